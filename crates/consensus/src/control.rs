@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::crash_detector::is_gone;
-use crate::leadership::Leadership;
+use crate::leadership::RaftLeadership;
 use crate::membership_health::{Health, HealthTracker, MembershipRefusal, may_add, may_promote, may_remove};
 use crate::network::client::Dialer;
 use crate::network::leader_lease::LeaseRequest;
@@ -137,7 +137,7 @@ pub(crate) trait Control: Send + Sync {
     async fn transfer(
         &self,
         to: Option<NodeId>,
-        leadership: watch::Receiver<Leadership>,
+        leadership: watch::Receiver<RaftLeadership>,
     ) -> Result<(), TransferError>;
     /// Returns the voter with the longest log among the other voters that have enough resources to lead.
     async fn successor(&self) -> Option<NodeId>;
@@ -146,7 +146,7 @@ pub(crate) trait Control: Send + Sync {
     async fn remove(
         &self,
         node: NodeId,
-        leadership: watch::Receiver<Leadership>,
+        leadership: watch::Receiver<RaftLeadership>,
     ) -> Result<(), MembershipError>;
     async fn shutdown(&self);
     fn members(&self) -> Members;
@@ -366,7 +366,7 @@ impl Control for RaftControl {
     async fn transfer(
         &self,
         to: Option<NodeId>,
-        mut leadership: watch::Receiver<Leadership>,
+        mut leadership: watch::Receiver<RaftLeadership>,
     ) -> Result<(), TransferError> {
         let me = self.metrics().id;
         let deadline = Instant::now() + TRANSFER_DEADLINE;
@@ -417,7 +417,7 @@ impl Control for RaftControl {
     async fn remove(
         &self,
         node: NodeId,
-        leadership: watch::Receiver<Leadership>,
+        leadership: watch::Receiver<RaftLeadership>,
     ) -> Result<(), MembershipError> {
         self.comply(|members, health| may_remove(members, health, node)).await?;
         if NodeId(self.metrics().id) == node {

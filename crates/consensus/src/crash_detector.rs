@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::leadership::{Leadership, RaftWatch};
+use crate::leadership::{RaftLeadership, RaftWatch};
 use crate::metrics::CRASH_ELECTIONS;
 use crate::network::tcp::TcpStream;
 use crate::resource_guard::ResourceExhausted;
@@ -72,7 +72,7 @@ enum CrashEvidence {
 /// had a shorter log.
 pub(crate) async fn detect(
     raft: Raft,
-    mut leadership: watch::Receiver<Leadership>,
+    mut leadership: watch::Receiver<RaftLeadership>,
     route: Route,
     full: watch::Receiver<Option<ResourceExhausted>>,
     outrun: watch::Receiver<u64>,
@@ -90,7 +90,7 @@ pub(crate) async fn detect(
 async fn watch_one(
     raft: &Raft,
     route: &Route,
-    leadership: &mut watch::Receiver<Leadership>,
+    leadership: &mut watch::Receiver<RaftLeadership>,
     (full, outrun): (&watch::Receiver<Option<ResourceExhausted>>, &watch::Receiver<u64>),
 ) {
     let now = leadership.borrow_and_update().clone();
@@ -159,8 +159,8 @@ fn proof_of(error: &io::Error) -> CrashEvidence {
 /// is known, at most [`SPLIT_RETRIES`] times.
 async fn replace(
     raft: &Raft,
-    dead: &Leadership,
-    mut leadership: watch::Receiver<Leadership>,
+    dead: &RaftLeadership,
+    mut leadership: watch::Receiver<RaftLeadership>,
     mut outrun: watch::Receiver<u64>,
 ) {
     let mut watch: RaftWatch = raft.metrics();

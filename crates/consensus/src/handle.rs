@@ -14,7 +14,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::control::{Control, MembershipError, ReadError, SnapshotError, TransferError};
 use crate::erased::Proposals;
-use crate::leadership::Leadership;
+use crate::leadership::RaftLeadership;
 use crate::membership_health::{Health, HealthTracker};
 use crate::network::peer_verifier::PeerVerifier;
 use crate::network::staleness::StalenessTracker;
@@ -104,7 +104,7 @@ impl<O> Future for Ticket<O> {
 /// State shared by all clones of a [`Handle`].
 pub(crate) struct Shared {
     pub(crate) losses: watch::Receiver<u64>,
-    pub(crate) leadership: watch::Receiver<Leadership>,
+    pub(crate) leadership: watch::Receiver<RaftLeadership>,
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) health_tracker: HealthTracker,
     pub(crate) applied: watch::Receiver<u64>,
@@ -178,7 +178,7 @@ impl<O: Send + 'static> Handle<O> {
     }
 
     /// Returns a watch on the current leader and term.
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+    pub fn leadership(&self) -> watch::Receiver<RaftLeadership> {
         self.shared.leadership.clone()
     }
 

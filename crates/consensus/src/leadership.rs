@@ -14,7 +14,7 @@ use crate::status::Members;
 
 /// The current term and its leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Leadership {
+pub struct RaftLeadership {
     /// The newest term that this node knows.
     pub term: u64,
     /// The elected leader of that term, if this node knows the leader and its address. A node that has just joined
@@ -30,7 +30,7 @@ pub(crate) type RaftWatch = WatchReceiverOf<Types, RaftMetrics<Types>>;
 /// Publishes changes of leader and members until Raft ends. If Raft fails, the node stops with a fatal error.
 pub(crate) async fn follow(
     mut raft: RaftWatch,
-    (leadership, members): (watch::Sender<Leadership>, watch::Sender<Members>),
+    (leadership, members): (watch::Sender<RaftLeadership>, watch::Sender<Members>),
     stop: CancellationToken,
     fatal: Fatal,
 ) {
@@ -46,7 +46,7 @@ pub(crate) async fn follow(
         });
         let stopping = stop.is_cancelled();
         if let Some(failed) = failed {
-            publish(&leadership, Leadership { leader: None, is_self: false, ..now });
+            publish(&leadership, RaftLeadership { leader: None, is_self: false, ..now });
             if !stopping {
                 fatal.report(format_args!("Raft ended: {failed}"));
             }
@@ -64,18 +64,18 @@ pub(crate) async fn follow(
     }
 }
 
-fn judge(metrics: &RaftMetrics<Types>) -> Leadership {
+fn judge(metrics: &RaftMetrics<Types>) -> RaftLeadership {
     let leader =
         metrics.current_leader.and_then(|id| Some((NodeId(id), info(&metrics.membership_config, id)?)));
     let is_self = metrics.state.is_leader() && metrics.current_leader == Some(metrics.id);
-    Leadership { term: metrics.current_term, leader, is_self }
+    RaftLeadership { term: metrics.current_term, leader, is_self }
 }
 
 fn info(members: &StoredMembership, id: u64) -> Option<NodeInfo> {
     members.get_node(&id).cloned()
 }
 
-fn publish(leadership: &watch::Sender<Leadership>, now: Leadership) {
+fn publish(leadership: &watch::Sender<RaftLeadership>, now: RaftLeadership) {
     leadership.send_if_modified(|current| {
         if *current == now {
             return false;

@@ -57,7 +57,7 @@ pub use blocking::lower_thread_priority;
 pub use control::{MembershipError, ReadError, SnapshotError, TransferError};
 pub use envelope::{Envelope, Origin};
 pub use handle::{Handle, ProposalError, ProposeError, ProposeOptions, Ticket};
-pub use leadership::Leadership;
+pub use leadership::RaftLeadership;
 pub use machine::{Corrupt, EntryContext, LogPosition, Machine, Stamp};
 pub use membership_health::{Health, LAG_ENTRIES_MAX, MembershipRefusal};
 pub use mesarch_storage::{DataDirError, DiskError, NodeInfo, SnapshotFile};

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::control::{Control, TransferError};
 use crate::erased::DynProposals;
-use crate::leadership::Leadership;
+use crate::leadership::RaftLeadership;
 
 /// Maximum wait for each background task to end.
 const TASK_DEADLINE: Duration = Duration::from_secs(2);
@@ -54,7 +54,7 @@ pub struct RunningNode {
     stop: CancellationToken,
     tasks: Vec<(&'static str, JoinHandle<()>)>,
     control: Arc<dyn Control>,
-    leadership: watch::Receiver<Leadership>,
+    leadership: watch::Receiver<RaftLeadership>,
     log: Log,
     dir: Arc<DataDir>,
     fatal: Fatal,
@@ -65,7 +65,7 @@ impl RunningNode {
         server: JoinHandle<Result<(), tonic::transport::Error>>,
         stop_serving: CancellationToken,
         stop: CancellationToken,
-        control: (Arc<dyn Control>, watch::Receiver<Leadership>),
+        control: (Arc<dyn Control>, watch::Receiver<RaftLeadership>),
         proposals: Arc<dyn DynProposals>,
         stored: (Log, Arc<DataDir>),
         fatal: Fatal,

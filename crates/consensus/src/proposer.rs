@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backpressure::{ApplyLagThrottle, pause};
 use crate::envelope::Envelope;
 use crate::erased::{DynProposals, Packed};
-use crate::leadership::Leadership;
+use crate::leadership::RaftLeadership;
 use crate::metrics::ProposeMetrics;
 use crate::proposal_queue::{BatchThreshold, QueueLimits};
 use crate::start::Clock;
@@ -91,7 +91,7 @@ enum AppendResult {
 pub(crate) struct ProposerDeps {
     pub(crate) raft: Raft,
     pub(crate) proposals: Arc<dyn DynProposals>,
-    pub(crate) leadership: watch::Receiver<Leadership>,
+    pub(crate) leadership: watch::Receiver<RaftLeadership>,
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) throttle: ApplyLagThrottle,
     /// Number of entries with promised commands that were given up while this node led.

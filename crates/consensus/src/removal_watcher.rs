@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocking::run_blocking;
 use crate::control::Control;
-use crate::leadership::Leadership;
+use crate::leadership::RaftLeadership;
 use crate::network::client::Dialer;
 use crate::network::staleness::StalenessTracker;
 
@@ -47,7 +47,7 @@ impl MembershipStatus {
 /// Task that detects the removal of this node.
 pub(crate) struct RemovalWatcher {
     pub(crate) control: Arc<dyn Control>,
-    pub(crate) leadership: watch::Receiver<Leadership>,
+    pub(crate) leadership: watch::Receiver<RaftLeadership>,
     pub(crate) staleness: StalenessTracker,
     pub(crate) dialer: Dialer,
     pub(crate) dir: Arc<DataDir>,

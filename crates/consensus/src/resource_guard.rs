@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::blocking::run_blocking;
 use crate::control::Control;
 use crate::free_memory::free_memory;
-use crate::leadership::Leadership;
+use crate::leadership::RaftLeadership;
 use crate::metrics::FULL;
 use crate::options::Reserve;
 
@@ -102,7 +102,7 @@ pub(crate) async fn watch_resources(
 /// and a leader without resources can still serve them from its reserve.
 pub(crate) async fn step_aside(
     control: Arc<dyn Control>,
-    mut leadership: watch::Receiver<Leadership>,
+    mut leadership: watch::Receiver<RaftLeadership>,
     mut full: watch::Receiver<Option<ResourceExhausted>>,
     stop: CancellationToken,
 ) {
@@ -141,7 +141,7 @@ pub(crate) async fn step_aside(
 async fn transfer_to(
     control: &dyn Control,
     node: NodeId,
-    leadership: watch::Receiver<Leadership>,
+    leadership: watch::Receiver<RaftLeadership>,
 ) -> Duration {
     match control.transfer(Some(node), leadership).await {
         Ok(()) => {

@@ -23,7 +23,7 @@ use crate::envelope::Origin;
 use crate::erased::{DynMachine, DynProposals, Proposals, Replicated};
 use crate::first_start::{FirstStart, finish};
 use crate::handle::{Handle, Shared};
-use crate::leadership::{Leadership, follow};
+use crate::leadership::{RaftLeadership, follow};
 use crate::machine::{Machine, Stamp};
 use crate::membership_health::{HealthTracker, watch_members};
 use crate::network::client::Dialer;
@@ -155,7 +155,7 @@ pub struct Consensus;
 
 /// Watches on the leader, the members, and the exhausted resource, if any.
 type StatusChannels =
-    (watch::Receiver<Leadership>, watch::Receiver<Members>, watch::Receiver<Option<ResourceExhausted>>);
+    (watch::Receiver<RaftLeadership>, watch::Receiver<Members>, watch::Receiver<Option<ResourceExhausted>>);
 
 /// The listener for connections from other masters.
 struct RaftListener {
@@ -280,7 +280,7 @@ impl Node {
         clock: Clock,
     ) -> (Shared, RunningNode) {
         let stop = CancellationToken::new();
-        let (leadership_sender, leadership) = watch::channel(Leadership::default());
+        let (leadership_sender, leadership) = watch::channel(RaftLeadership::default());
         let (members_sender, members) = watch::channel(Members::default());
         let health_tracker = HealthTracker::new(options.timing);
         let control = Arc::new(RaftControl {
@@ -351,7 +351,7 @@ impl Node {
         door: RaftListener,
         stop: CancellationToken,
         proposals: Arc<dyn DynProposals>,
-        control: (Arc<RaftControl>, watch::Receiver<Leadership>),
+        control: (Arc<RaftControl>, watch::Receiver<RaftLeadership>),
         full: watch::Receiver<Option<ResourceExhausted>>,
     ) -> RunningNode {
         let stop_serving = CancellationToken::new();
@@ -420,7 +420,7 @@ impl Node {
     fn standing(
         &self,
         control: Arc<RaftControl>,
-        leadership: watch::Receiver<Leadership>,
+        leadership: watch::Receiver<RaftLeadership>,
         dir: Arc<DataDir>,
     ) -> RemovalWatcher {
         let (staleness, dialer, fatal) = (self.staleness.clone(), self.dialer.clone(), self.fatal.clone());

@@ -13,7 +13,7 @@ use mesarch_consensus::Handle;
 use mesarch_fault_injection::{Fault, on};
 use mesarch_http_server::BodyReader;
 use mesarch_mesos_api::MasterIdentity;
-use mesarch_render::{LeaderView, RenderPool, StateSource, StateVersion};
+use mesarch_render::{LeaderInfo, RenderPool, StateSource, StateVersion};
 use mesarch_state::Published;
 use mesarch_telemetry::Exporter;
 use mesarch_types::WallMillis;
@@ -23,8 +23,7 @@ use crate::{
     Options,
     agent_links::Links,
     blocking_pool::BlockingPool,
-    leader::LeaderHandle,
-    leadership::{LeadershipStatus, settled},
+    leadership::{Leadership, settled},
     operator_streams::Subscribers,
     queue_memory::QueueMemory,
     scheduler_streams::SchedulerStreams,
@@ -54,7 +53,7 @@ pub(crate) struct ServerContext {
     /// Memory of the queued events of all schedulers.
     pub(crate) stream_memory: QueueMemory,
     pub(crate) links: Arc<Links>,
-    pub(crate) view: watch::Receiver<LeadershipStatus>,
+    pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) consensus: ConsensusHandle,
     pub(crate) exporter: Option<Exporter>,
     /// Allocation policies that operators can choose from.
@@ -115,17 +114,6 @@ impl StateSource for PublishedState {
     }
 }
 
-/// The master that must serve a request for the leader.
-#[derive(Clone, Debug)]
-pub(crate) enum Leadership {
-    /// This master leads.
-    Here(Arc<LeaderHandle>),
-    /// Another master leads. Contains its client address as `host:port`.
-    Elsewhere(Arc<str>),
-    /// The cluster has no leader at the moment.
-    Nobody,
-}
-
 impl ServerContext {
     /// Creates the semaphore for requests that wait for a leader.
     pub(crate) fn held_places() -> Semaphore {
@@ -148,23 +136,21 @@ impl ServerContext {
     }
 
     /// Returns the leader that this master knows, for reads that any master may serve.
-    pub(crate) fn last_leader(&self) -> Option<LeaderView> {
+    pub(crate) fn last_leader(&self) -> Option<LeaderInfo> {
         let status = self.consensus.0.status();
         let leader = status.leader?;
         let (_, info) = status.members.all().find(|(node, _)| **node == leader)?;
-        Some(LeaderView { identity: MasterIdentity::new(leader, &info.client), elected: None })
+        Some(LeaderInfo { identity: MasterIdentity::new(leader, &info.client), elected: None })
     }
 
     /// Returns the current leader. If there is none, waits for a short time until a leader is elected.
     pub(crate) async fn leadership(&self) -> Leadership {
-        let mut view = self.view.borrow().clone();
-        if let (LeadershipStatus::Electing { .. }, Ok(_place)) = (&view, self.held.try_acquire()) {
-            view = Box::pin(settled(&self.view, self.patience())).await;
-        }
-        match view {
-            LeadershipStatus::Leading(session) => Leadership::Here(session),
-            LeadershipStatus::Following { leader, .. } => Leadership::Elsewhere(leader),
-            LeadershipStatus::Electing { .. } => Leadership::Nobody,
+        let current = self.leadership.borrow().clone();
+        match (&current, self.held.try_acquire()) {
+            (Leadership::Electing { .. }, Ok(_permit)) => {
+                Box::pin(settled(&self.leadership, self.patience())).await
+            }
+            _ => current,
         }
     }
 

@@ -6,9 +6,10 @@ use tokio::sync::watch;
 
 use crate::leader::LeaderHandle;
 
-/// The leadership status of the cluster.
+/// The master that serves requests. Follows [`mesarch_consensus::RaftLeadership`], but this master leads only after
+/// its term has begun in the state.
 #[derive(Clone, Debug)]
-pub(crate) enum LeadershipStatus {
+pub(crate) enum Leadership {
     /// There is no leader, or this node was elected but its BeginTerm is not applied yet.
     Electing {
         /// The latest known term.
@@ -25,7 +26,7 @@ pub(crate) enum LeadershipStatus {
     Leading(Arc<LeaderHandle>),
 }
 
-impl LeadershipStatus {
+impl Leadership {
     /// Returns the latest known term.
     pub(crate) fn term(&self) -> u64 {
         match self {
@@ -36,17 +37,14 @@ impl LeadershipStatus {
 }
 
 /// Waits for a leader for at most `patience`, then returns the current status.
-pub(crate) async fn settled(
-    view: &watch::Receiver<LeadershipStatus>,
-    patience: Duration,
-) -> LeadershipStatus {
-    let mut view = view.clone();
-    let known = |view: &LeadershipStatus| !matches!(view, LeadershipStatus::Electing { .. });
+pub(crate) async fn settled(leadership: &watch::Receiver<Leadership>, patience: Duration) -> Leadership {
+    let mut leadership = leadership.clone();
+    let known = |leadership: &Leadership| !matches!(leadership, Leadership::Electing { .. });
     // `wait_for` fails if the sender is dropped. The master is then shutting down, so there is no leader either.
-    if let Ok(Ok(found)) = tokio::time::timeout(patience, view.wait_for(known)).await {
+    if let Ok(Ok(found)) = tokio::time::timeout(patience, leadership.wait_for(known)).await {
         return found.clone();
     }
-    view.borrow().clone()
+    leadership.borrow().clone()
 }
 
 #[cfg(test)]
@@ -57,22 +55,22 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_waits_until_there_is_a_leader() {
-        let (send, view) = watch::channel(LeadershipStatus::Electing { term: 1 });
+        let (send, leadership) = watch::channel(Leadership::Electing { term: 1 });
         let long = Duration::from_secs(60);
-        let held = tokio::spawn(async move { settled(&view, long).await });
-        send.send_replace(LeadershipStatus::Electing { term: 2 });
-        send.send_replace(LeadershipStatus::Following { term: 2, leader: "h:1".into() });
+        let held = tokio::spawn(async move { settled(&leadership, long).await });
+        send.send_replace(Leadership::Electing { term: 2 });
+        send.send_replace(Leadership::Following { term: 2, leader: "h:1".into() });
         let found = tokio::time::timeout(long / 2, held).await.expect("released").expect("no panic");
-        assert!(matches!(found, LeadershipStatus::Following { term: 2, .. }));
+        assert!(matches!(found, Leadership::Following { term: 2, .. }));
     }
 
     #[tokio::test]
     async fn the_wait_for_a_leader_ends_at_its_timeout_or_at_shutdown() {
-        let (send, view) = watch::channel(LeadershipStatus::Electing { term: 1 });
+        let (send, leadership) = watch::channel(Leadership::Electing { term: 1 });
         let (began, patience) = (Instant::now(), Duration::from_millis(20));
-        assert!(matches!(settled(&view, patience).await, LeadershipStatus::Electing { .. }));
+        assert!(matches!(settled(&leadership, patience).await, Leadership::Electing { .. }));
         assert!(began.elapsed() >= patience);
         drop(send);
-        assert!(matches!(settled(&view, Duration::from_secs(60)).await, LeadershipStatus::Electing { .. }));
+        assert!(matches!(settled(&leadership, Duration::from_secs(60)).await, Leadership::Electing { .. }));
     }
 }

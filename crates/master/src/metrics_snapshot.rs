@@ -14,7 +14,7 @@ use mesarch_types::{
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::{context::ServerContext, event_counts::short_name, leadership::LeadershipStatus, metrics};
+use crate::{context::ServerContext, event_counts::short_name, leadership::Leadership, metrics};
 
 /// Characters that are percent-encoded in metric names, as in Mesos.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -23,7 +23,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 pub(crate) type Values = BTreeMap<String, f64>;
 
 pub(crate) fn gather(server: &ServerContext) -> Values {
-    let leading = matches!(*server.view.borrow(), LeadershipStatus::Leading(_));
+    let leading = matches!(*server.leadership.borrow(), Leadership::Leading(_));
     let mut values = Values::from([
         ("master/elected".to_owned(), if leading { 1.0 } else { 0.0 }),
         ("master/uptime_secs".to_owned(), server.uptime.elapsed().as_secs_f64()),

@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::{
     events::HEARTBEAT_INTERVAL,
-    leadership::LeadershipStatus,
+    leadership::Leadership,
     metrics,
     queue_memory::{QueueMemory, QueueUsage},
     state_events::{StateDelta, StateEvent},
@@ -227,7 +227,7 @@ pub(crate) struct Subscription {
     pub(crate) from: u64,
     pub(crate) content_type: ContentType,
     /// The term in which this master must keep leading. `None` for stale reads.
-    pub(crate) leader: Option<(u64, tokio::sync::watch::Receiver<LeadershipStatus>)>,
+    pub(crate) leader: Option<(u64, tokio::sync::watch::Receiver<Leadership>)>,
     pub(crate) queue: Queue,
     pub(crate) heartbeat: Bytes,
     /// Encodes a state change as records.
@@ -274,12 +274,12 @@ impl Subscription {
 }
 
 /// Waits until this master no longer leads in the given term. Never returns for stale reads.
-async fn deposed(leader: Option<(u64, tokio::sync::watch::Receiver<LeadershipStatus>)>) {
-    let Some((term, mut view)) = leader else { return std::future::pending().await };
+async fn deposed(leader: Option<(u64, tokio::sync::watch::Receiver<Leadership>)>) {
+    let Some((term, mut leadership)) = leader else { return std::future::pending().await };
     let leads =
-        |view: &LeadershipStatus| matches!(view, LeadershipStatus::Leading(session) if session.term == term);
+        |leadership: &Leadership| matches!(leadership, Leadership::Leading(session) if session.term == term);
     // `wait_for` fails if the sender is dropped. The master is then shutting down, so it no longer leads.
-    let _ = view.wait_for(|view| !leads(view)).await;
+    let _ = leadership.wait_for(|leadership| !leads(leadership)).await;
 }
 
 #[cfg(test)]
@@ -420,7 +420,7 @@ mod tests {
     async fn a_stream_of_the_leader_ends_with_its_term() {
         let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
         let (mut subscription, _records) = subscription(&subscribers, &events, 0);
-        let (_view, following) = tokio::sync::watch::channel(LeadershipStatus::Electing { term: 4 });
+        let (_sender, following) = tokio::sync::watch::channel(Leadership::Electing { term: 4 });
         subscription.leader = Some((3, following));
         assert_eq!(subscription.run().await, CloseReason::NotLeader);
     }

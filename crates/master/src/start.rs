@@ -34,7 +34,7 @@ use crate::{
     event_queue::ALL_STREAMS_BYTES_MAX,
     grpc, http,
     leader::{self, Deps as LeaderDeps},
-    leadership::LeadershipStatus,
+    leadership::Leadership,
     operator_streams::{STATE_COPIES_BYTES_MAX, Subscribers},
     queue_memory::QueueMemory,
     raft_runtime::RaftRuntime,
@@ -183,7 +183,7 @@ impl Master {
             silence_max: options.agent_silence_max(),
         };
         let (stop, stop_serving) = (CancellationToken::new(), CancellationToken::new());
-        let (set_view, view) = watch::channel(LeadershipStatus::Electing { term: 0 });
+        let (leadership_sender, leadership) = watch::channel(Leadership::Electing { term: 0 });
         let leader = LeaderDeps {
             consensus: handle.clone(),
             handles: handles.clone(),
@@ -214,7 +214,7 @@ impl Master {
             streams,
             stream_memory: QueueMemory::new(ALL_STREAMS_BYTES_MAX),
             links,
-            view,
+            leadership,
             consensus: state_source,
             exporter: deps.exporter,
             policies: deps.policies,
@@ -236,7 +236,7 @@ impl Master {
             client: client_address,
             raft: raft_address,
             consensus,
-            leader: tokio::spawn(leader::run(leader, set_view, stop.clone())),
+            leader: tokio::spawn(leader::run(leader, leadership_sender, stop.clone())),
             server: tokio::spawn(http::serve(client, server, services, stop_serving.clone())),
             stop: stop.drop_guard(),
             stop_serving: stop_serving.drop_guard(),

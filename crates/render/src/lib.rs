@@ -27,6 +27,6 @@ pub mod v0;
 pub mod v1;
 
 pub use pool::{
-    CacheKey, LeaderView, MasterView, RenderError, RenderPool, Rendered, ResponseKind, StateSource,
+    CacheKey, LeaderInfo, MasterView, RenderError, RenderPool, Rendered, ResponseKind, StateSource,
     StateVersion, Visibility,
 };

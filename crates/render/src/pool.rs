@@ -72,7 +72,7 @@ pub struct MasterView {
 
 /// The leader that a response names.
 #[derive(Clone, Debug)]
-pub struct LeaderView {
+pub struct LeaderInfo {
     /// Identity of the leader, without the cluster id.
     pub identity: MasterIdentity,
     /// Time of its election, if this master leads.
@@ -177,13 +177,13 @@ type Rows = Arc<Mutex<HashMap<CacheKey, InFlightRenders>>>;
 
 struct Job {
     key: CacheKey,
-    leader: Option<LeaderView>,
+    leader: Option<LeaderInfo>,
     rendering: Arc<PendingResponse>,
     writer: Writer,
 }
 
 impl Job {
-    fn new(key: CacheKey, leader: Option<LeaderView>) -> Self {
+    fn new(key: CacheKey, leader: Option<LeaderInfo>) -> Self {
         let (writer, start) = chunk_stream();
         let rendering = Arc::new(PendingResponse {
             start: Mutex::new(Some(start)),
@@ -241,7 +241,7 @@ impl RenderPool {
     ///
     /// # Errors
     /// Returns an error if rendering did not start in time or failed.
-    pub async fn rendered(&self, key: CacheKey, leader: Option<LeaderView>) -> Result<Rendered, RenderError> {
+    pub async fn rendered(&self, key: CacheKey, leader: Option<LeaderInfo>) -> Result<Rendered, RenderError> {
         let (mut reader, rendering) = self.reader(key, leader).await?;
         let first = tokio::time::timeout(BEGIN_WAIT, reader.next()).await.map_err(|_| RenderError::Busy)?;
         let first = first.unwrap_or(Ok(Bytes::new())).map_err(|Aborted| RenderError::Failed)?;
@@ -254,7 +254,7 @@ impl RenderPool {
     async fn reader(
         &self,
         key: CacheKey,
-        leader: Option<LeaderView>,
+        leader: Option<LeaderInfo>,
     ) -> Result<(chunk_stream::Reader, Arc<PendingResponse>), RenderError> {
         if let Some(joined) = self.join(&self.rows.lock(), &key) {
             return Ok(joined);
@@ -343,7 +343,7 @@ impl Worker {
         &self,
         source: &Arc<dyn StateSource>,
         key: &CacheKey,
-        leader: Option<LeaderView>,
+        leader: Option<LeaderInfo>,
         rendering: &Arc<PendingResponse>,
         writer: Writer,
     ) -> io::Result<()> {
@@ -387,7 +387,7 @@ impl Worker {
 fn write_response(
     kind: &ResponseKind,
     master: &MasterView,
-    leader: Option<LeaderView>,
+    leader: Option<LeaderInfo>,
     state: &State,
     out: &mut ResponseWriter,
 ) -> io::Result<()> {

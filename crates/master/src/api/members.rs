@@ -41,9 +41,9 @@ impl MemberChange {
                     return Ok(());
                 }
                 Err(MembershipError::NotLeader { .. }) => {
-                    // `server.view` is slightly behind Raft, so wait before reading it.
+                    // `server.leadership` is slightly behind Raft, so wait before reading it.
                     tokio::time::sleep(RETRY_PAUSE).await;
-                    settled(&server.view, NEXT_LEADER_WAIT).await;
+                    settled(&server.leadership, NEXT_LEADER_WAIT).await;
                 }
                 outcome => return outcome.map_err(ApiError::from),
             }

@@ -29,8 +29,9 @@ pub(crate) use state_subscription::{StateSubscription, subscribe};
 
 use crate::{
     calls::{self, CallError},
-    context::{Leadership, ServerContext},
+    context::ServerContext,
     leader::{Encoded, LeaderHandle},
+    leadership::Leadership,
 };
 
 /// A request of an operator that this master handles as the leader.
@@ -65,8 +66,8 @@ impl<'a> Operator<'a> {
 /// Returns the leader's session if this master leads.
 pub(crate) async fn leader(server: &ServerContext) -> Result<Arc<LeaderHandle>, ApiError> {
     match server.leadership().await {
-        Leadership::Here(leader) => Ok(leader),
-        Leadership::Elsewhere(address) => Err(ApiError::Elsewhere(address)),
-        Leadership::Nobody => Err(ApiError::NoLeader),
+        Leadership::Leading(leader) => Ok(leader),
+        Leadership::Following { leader, .. } => Err(ApiError::Elsewhere(leader)),
+        Leadership::Electing { .. } => Err(ApiError::NoLeader),
     }
 }

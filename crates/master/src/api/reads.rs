@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use mesarch_http_server::{Consistency, RequestContext};
 use mesarch_render::{
-    CacheKey, LeaderView, RenderError, Rendered, ResponseKind, StateSource, StateVersion, Visibility,
+    CacheKey, LeaderInfo, RenderError, Rendered, ResponseKind, StateSource, StateVersion, Visibility,
 };
 use mesarch_state::Published;
 
@@ -67,7 +67,7 @@ pub(crate) async fn render(
     source.confirm(server).await?;
     let (term, leader) = match source.session() {
         Some(session) => {
-            let leader = LeaderView { identity: server.identity.clone(), elected: Some(session.since) };
+            let leader = LeaderInfo { identity: server.identity.clone(), elected: Some(session.since) };
             (Some(session.term), Some(leader))
         }
         None => (None, server.last_leader()),

@@ -42,7 +42,7 @@ pub(crate) async fn subscribe(
     let (first, version) = first.await?;
     let heartbeat = recordio::encode_message(content_type, &v1::heartbeat());
     let (queue, records) = queue([first, heartbeat.clone()], &server.state_copies);
-    let leader = source.session().map(|session| (session.term, server.view.clone()));
+    let leader = source.session().map(|session| (session.term, server.leadership.clone()));
     let (place, from) = (server.subscribers.enter(), version.index);
     let subscription =
         Subscription { place, events, from, content_type, leader, queue, heartbeat, write: encode };

@@ -16,7 +16,7 @@ use tonic_health::pb::{
 };
 
 use super::SERVICES;
-use crate::leadership::LeadershipStatus;
+use crate::leadership::Leadership;
 
 /// Services that only the leader fully supports.
 const OF_LEADER: [&str; 2] = [scheduler_server::SERVICE_NAME, operator_server::SERVICE_NAME];
@@ -24,7 +24,7 @@ const OF_LEADER: [&str; 2] = [scheduler_server::SERVICE_NAME, operator_server::S
 /// The gRPC health service.
 #[derive(Debug)]
 pub(super) struct Service {
-    pub(super) view: watch::Receiver<LeadershipStatus>,
+    pub(super) leadership: watch::Receiver<Leadership>,
 }
 
 #[tonic::async_trait]
@@ -36,7 +36,7 @@ impl Health for Service {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let service = &request.get_ref().service;
-        match status(service, &self.view.borrow()) {
+        match status(service, &self.leadership.borrow()) {
             ServingStatus::ServiceUnknown => Err(Status::not_found(format!("no such service: {service}"))),
             status => Ok(Response::new(response(status))),
         }
@@ -47,26 +47,27 @@ impl Health for Service {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let service: Arc<str> = request.into_inner().service.into();
-        let first = (self.view.clone(), None);
-        let changes = stream::unfold(first, move |(view, last)| next(service.clone(), view, last));
+        let first = (self.leadership.clone(), None);
+        let changes =
+            stream::unfold(first, move |(leadership, last)| next(service.clone(), leadership, last));
         Ok(Response::new(changes.boxed()))
     }
 }
 
-type Watch = (watch::Receiver<LeadershipStatus>, Option<ServingStatus>);
+type Watch = (watch::Receiver<Leadership>, Option<ServingStatus>);
 
 /// Returns the next status that differs from the last one, or `None` when the master stops.
 async fn next(
     service: Arc<str>,
-    mut view: watch::Receiver<LeadershipStatus>,
+    mut leadership: watch::Receiver<Leadership>,
     last: Option<ServingStatus>,
 ) -> Option<(Result<HealthCheckResponse, Status>, Watch)> {
     loop {
-        let now = status(&service, &view.borrow_and_update());
+        let now = status(&service, &leadership.borrow_and_update());
         if last != Some(now) {
-            return Some((Ok(response(now)), (view, Some(now))));
+            return Some((Ok(response(now)), (leadership, Some(now))));
         }
-        view.changed().await.ok()?;
+        leadership.changed().await.ok()?;
     }
 }
 
@@ -74,8 +75,8 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status as i32 }
 }
 
-fn status(service: &str, view: &LeadershipStatus) -> ServingStatus {
-    let leads = matches!(view, LeadershipStatus::Leading(_));
+fn status(service: &str, leadership: &Leadership) -> ServingStatus {
+    let leads = matches!(leadership, Leadership::Leading(_));
     if OF_LEADER.contains(&service) && !leads {
         ServingStatus::NotServing
     } else if service.is_empty() || SERVICES.contains(&service) {

@@ -21,7 +21,7 @@ use crate::{
     context::{ConsensusHandle, ServerContext},
     events,
     leader::{LeaderHandle, LeaderInput},
-    leadership::LeadershipStatus,
+    leadership::Leadership,
 };
 
 /// Maximum time until an agent must send its first message.
@@ -44,7 +44,7 @@ impl AgentLink for Service {
         &self,
         request: Request<Streaming<FromAgent>>,
     ) -> Result<Response<Self::ConnectStream>, Status> {
-        let LeadershipStatus::Leading(session) = self.server.view.borrow().clone() else {
+        let Leadership::Leading(session) = self.server.leadership.borrow().clone() else {
             return Err(Status::failed_precondition("this master does not lead"));
         };
         let link = self.server.links.name(session.term);
@@ -61,7 +61,7 @@ impl AgentLink for Service {
         let own: Arc<str> = Arc::from(self.server.identity.address());
         let consensus = self.server.consensus.clone();
         let watched = LeaderWatchSources {
-            view: self.server.view.clone(),
+            leadership: self.server.leadership.clone(),
             members: consensus.0.memberships(),
             consensus,
         };
@@ -79,7 +79,7 @@ fn outgoing(
 
 /// Sources of [`LeaderChange`] messages: the current leader and the members of the cluster.
 struct LeaderWatchSources {
-    view: watch::Receiver<LeadershipStatus>,
+    leadership: watch::Receiver<Leadership>,
     members: watch::Receiver<Members>,
     consensus: ConsensusHandle,
 }
@@ -93,27 +93,27 @@ async fn next_change(
     own: Arc<str>,
 ) -> Option<(Result<LeaderChange, Status>, Watch)> {
     loop {
-        let now = change(&watched.view.borrow_and_update(), &watched.members.borrow_and_update(), &own);
+        let now = change(&watched.leadership.borrow_and_update(), &watched.members.borrow_and_update(), &own);
         let (cluster, _) = watched.consensus.0.identity();
         let now = LeaderChange { cluster: cluster.map(|id| id.to_string()).unwrap_or_default(), ..now };
         if last.as_ref() != Some(&now) {
             return Some((Ok(now.clone()), (watched, Some(now))));
         }
         tokio::select! {
-            changed = watched.view.changed() => changed.ok()?,
+            changed = watched.leadership.changed() => changed.ok()?,
             changed = watched.members.changed() => changed.ok()?,
         }
     }
 }
 
-fn change(view: &LeadershipStatus, members: &Members, own: &str) -> LeaderChange {
-    let (leader, here) = match view {
-        LeadershipStatus::Electing { .. } => (String::new(), false),
-        LeadershipStatus::Following { leader, .. } => (leader.to_string(), false),
-        LeadershipStatus::Leading(_) => (own.to_owned(), true),
+fn change(leadership: &Leadership, members: &Members, own: &str) -> LeaderChange {
+    let (leader, here) = match leadership {
+        Leadership::Electing { .. } => (String::new(), false),
+        Leadership::Following { leader, .. } => (leader.to_string(), false),
+        Leadership::Leading(_) => (own.to_owned(), true),
     };
     let masters = members.all().map(|(_, info)| info.client.clone()).collect();
-    LeaderChange { term: view.term(), leader, here, masters, ..Default::default() }
+    LeaderChange { term: leadership.term(), leader, here, masters, ..Default::default() }
 }
 
 /// Reads the messages of one agent.

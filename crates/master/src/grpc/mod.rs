@@ -52,7 +52,7 @@ pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
         .add_service(Service::new(scheduler::Calls { server: server.clone() }, CALL_BYTES_MAX))
         .add_service(Service::new(operator::Calls { server: server.clone() }, CALL_BYTES_MAX))
         .add_service(AdminServer::new(admin::Service { server: server.clone() }))
-        .add_service(HealthServer::new(health::Service { view: server.view.clone() }));
+        .add_service(HealthServer::new(health::Service { leadership: server.leadership.clone() }));
     // The descriptors are compiled in, so this does not fail. Without them only reflection would be missing.
     grpc::reflected(services.clone(), &SERVICES, FILE_DESCRIPTOR_SET).unwrap_or_else(|error| {
         tracing::error!(%error, "gRPC reflection is not served");

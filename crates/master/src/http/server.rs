@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::routes::{self, Endpoint};
-use crate::{context::ServerContext, leadership::LeadershipStatus};
+use crate::{context::ServerContext, leadership::Leadership};
 
 /// Number of file descriptors that client connections cannot use.
 ///
@@ -71,7 +71,7 @@ impl ConnectionService for ClientPort {
     }
 
     fn client_refused(&self, client: Option<ClientKind>) {
-        if let LeadershipStatus::Leading(session) = &*self.server.view.borrow() {
+        if let Leadership::Leading(session) = &*self.server.leadership.borrow() {
             session.refused_clients.record(client);
         }
     }

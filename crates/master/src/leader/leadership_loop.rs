@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesarch_consensus::{Handle, Leadership};
+use mesarch_consensus::{Handle, RaftLeadership};
 use mesarch_leader_core::Config;
 use mesarch_state::{Command, command::BeginTerm};
 use tokio::sync::{mpsc, watch};
@@ -16,7 +16,7 @@ use crate::{
     agent_links::Links,
     clock::Clock,
     effect_executor::EffectExecutor,
-    leadership::LeadershipStatus,
+    leadership::Leadership,
     metrics,
     scheduler_streams::SchedulerStreams,
     state_machine::{AppliedEntry, CommandResult, FEED_ENTRIES_MAX, LeaderFeed, StateHandles},
@@ -44,53 +44,52 @@ pub(crate) struct Deps {
     pub(crate) performer: EffectExecutor,
 }
 
-/// Runs until `stop` is cancelled or consensus ends. Publishes the current leader in `view`.
-pub(crate) async fn run(deps: Deps, view: watch::Sender<LeadershipStatus>, stop: CancellationToken) {
+/// Runs until `stop` is cancelled or consensus ends. Publishes the current leader in `leadership`.
+pub(crate) async fn run(deps: Deps, leadership: watch::Sender<Leadership>, stop: CancellationToken) {
     metrics::begin();
-    let mut leadership = deps.consensus.leadership();
+    let mut raft = deps.consensus.leadership();
     loop {
-        let now = leadership.borrow_and_update().clone();
+        let now = raft.borrow_and_update().clone();
         if now.is_self {
-            lead(&deps, &view, now.term, &mut leadership, &stop).await;
-            end(&deps, &view, now.term);
-            if !stop.is_cancelled() && current(&leadership, now.term) {
+            lead(&deps, &leadership, now.term, &mut raft, &stop).await;
+            end(&deps, &leadership, now.term);
+            if !stop.is_cancelled() && current(&raft, now.term) {
                 // Raft still sees this master as the leader. Its term ended early because BeginTerm failed, the quorum
                 // was lost, or commands were lost that clients believe to be accepted. Begin the term again.
                 tokio::time::sleep(RETRY_PAUSE).await;
-                leadership.mark_changed();
+                raft.mark_changed();
             }
         } else {
-            view.send_if_modified(|known| replace(known, following(&now)));
+            leadership.send_if_modified(|known| replace(known, following(&now)));
         }
         tokio::select! {
-            changed = leadership.changed() => if changed.is_err() { return },
+            changed = raft.changed() => if changed.is_err() { return },
             () = stop.cancelled() => return,
         }
     }
 }
 
-fn current(leadership: &watch::Receiver<Leadership>, term: u64) -> bool {
-    let now = leadership.borrow();
+fn current(raft: &watch::Receiver<RaftLeadership>, term: u64) -> bool {
+    let now = raft.borrow();
     now.is_self && now.term == term
 }
 
-fn following(now: &Leadership) -> LeadershipStatus {
+fn following(now: &RaftLeadership) -> Leadership {
     match &now.leader {
         Some((_, node)) if !now.is_self => {
-            LeadershipStatus::Following { term: now.term, leader: Arc::from(node.client.as_str()) }
+            Leadership::Following { term: now.term, leader: Arc::from(node.client.as_str()) }
         }
-        _ => LeadershipStatus::Electing { term: now.term },
+        _ => Leadership::Electing { term: now.term },
     }
 }
 
-/// Updates the view. Returns true if the view has changed.
-fn replace(known: &mut LeadershipStatus, new: LeadershipStatus) -> bool {
+/// Returns true if `known` has changed.
+fn replace(known: &mut Leadership, new: Leadership) -> bool {
     let same = match (&*known, &new) {
-        (LeadershipStatus::Electing { term: a }, LeadershipStatus::Electing { term: b }) => a == b,
-        (
-            LeadershipStatus::Following { term: a, leader: x },
-            LeadershipStatus::Following { term: b, leader: y },
-        ) => a == b && x == y,
+        (Leadership::Electing { term: a }, Leadership::Electing { term: b }) => a == b,
+        (Leadership::Following { term: a, leader: x }, Leadership::Following { term: b, leader: y }) => {
+            a == b && x == y
+        }
         _ => false,
     };
     *known = new;
@@ -100,13 +99,13 @@ fn replace(known: &mut LeadershipStatus, new: LeadershipStatus) -> bool {
 /// Proposes BeginTerm and leads until the term ends.
 async fn lead(
     deps: &Deps,
-    view: &watch::Sender<LeadershipStatus>,
+    leadership: &watch::Sender<Leadership>,
     term: u64,
-    leadership: &mut watch::Receiver<Leadership>,
+    raft: &mut watch::Receiver<RaftLeadership>,
     stop: &CancellationToken,
 ) {
     let elected = Instant::now();
-    view.send_if_modified(|known| replace(known, LeadershipStatus::Electing { term }));
+    leadership.send_if_modified(|known| replace(known, Leadership::Electing { term }));
     let (session, inbox) = LeaderHandle::new(
         term,
         deps.consensus.clone(),
@@ -114,7 +113,7 @@ async fn lead(
         deps.config.allocation_interval,
     );
     let mut entries = open_feed(deps, term);
-    let over = term_over(leadership, term);
+    let over = term_over(raft, term);
     tokio::pin!(over);
     let begun = tokio::select! {
         begun = begin(deps, &session, &mut entries) => begun,
@@ -129,7 +128,7 @@ async fn lead(
     let mut losses = deps.consensus.losses();
     // Publish the session before the leader's state machine has read the state. Requests can be proposed at once, and
     // messages to the leader task wait in its queue.
-    view.send_replace(LeadershipStatus::Leading(session.clone()));
+    leadership.send_replace(Leadership::Leading(session.clone()));
     let Some(mut work) = Term::begin(deps, session.clone(), inbox, first).await else { return };
     tokio::select! {
         () = work.run(&mut entries) => {}
@@ -147,8 +146,8 @@ async fn lead(
         }
         () = stop.cancelled() => {}
     }
-    // Update the view before the streams end, so that reconnecting clients are redirected at once.
-    view.send_replace(LeadershipStatus::Electing { term });
+    // Publish the change before the streams end, so that reconnecting clients are redirected at once.
+    leadership.send_replace(Leadership::Electing { term });
     work.end().await;
 }
 
@@ -159,20 +158,19 @@ fn open_feed(deps: &Deps, term: u64) -> mpsc::Receiver<AppliedEntry> {
 }
 
 /// Removes everything that belongs to the term and closes all streams and links.
-fn end(deps: &Deps, view: &watch::Sender<LeadershipStatus>, term: u64) {
+fn end(deps: &Deps, leadership: &watch::Sender<Leadership>, term: u64) {
     deps.handles.feed.store(None);
     let now = deps.consensus.leadership().borrow().clone();
-    let next =
-        if now.term == term && now.is_self { LeadershipStatus::Electing { term } } else { following(&now) };
-    view.send_replace(next);
+    let next = if now.term == term && now.is_self { Leadership::Electing { term } } else { following(&now) };
+    leadership.send_replace(next);
     metrics::leading(false);
     deps.streams.close_all();
     deps.links.close_all("this master does not lead any more");
 }
 
-async fn term_over(leadership: &mut watch::Receiver<Leadership>, term: u64) {
+async fn term_over(raft: &mut watch::Receiver<RaftLeadership>, term: u64) {
     // An error means that consensus has stopped, which also ends the term.
-    let _ = leadership.wait_for(|now| !(now.is_self && now.term == term)).await;
+    let _ = raft.wait_for(|now| !(now.is_self && now.term == term)).await;
 }
 
 /// Proposes BeginTerm and waits until it is applied. Returns the entry that contains it, or `None` if the term cannot

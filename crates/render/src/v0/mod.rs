@@ -24,7 +24,7 @@ pub(crate) use roles::{RoleHoldings, role_holdings};
 
 use crate::{
     maintenance,
-    pool::{LeaderView, MasterView},
+    pool::{LeaderInfo, MasterView},
     response_writer::ResponseWriter,
     v1,
 };
@@ -55,7 +55,7 @@ pub enum Read {
 pub(crate) fn write(
     read: Read,
     query: &Query,
-    views: (&MasterView, Option<LeaderView>),
+    views: (&MasterView, Option<LeaderInfo>),
     state: &State,
     out: &mut ResponseWriter,
 ) -> io::Result<()> {
@@ -68,7 +68,7 @@ pub(crate) fn write(
 fn write_json(
     read: Read,
     query: &Query,
-    (master, leader): (&MasterView, Option<LeaderView>),
+    (master, leader): (&MasterView, Option<LeaderInfo>),
     state: &State,
     out: &mut ResponseWriter,
 ) -> io::Result<()> {

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     fragment_cache::CachedItem,
-    pool::{LeaderView, MasterView},
+    pool::{LeaderInfo, MasterView},
     v1::drain_info,
 };
 
@@ -80,7 +80,7 @@ struct LeaderJson {
 /// Writes `/state`. `leader` is the last known leader, if this master does not lead.
 pub(super) fn state(
     master: &MasterView,
-    leader: Option<LeaderView>,
+    leader: Option<LeaderInfo>,
     state: &State,
     out: &mut JsonWriter<'_>,
 ) -> io::Result<()> {
@@ -96,7 +96,7 @@ pub(super) fn state(
     )
 }
 
-fn head<'a>(master: &'a MasterView, leader: Option<LeaderView>, state: &State) -> StateHead<'a> {
+fn head<'a>(master: &'a MasterView, leader: Option<LeaderInfo>, state: &State) -> StateHead<'a> {
     let own = master.identity.within(state.cluster());
     let active = state.agents().filter(|agent| agent.is_active()).count();
     let counts = state.counts();

@@ -27,7 +27,7 @@ use crate::{
     api::{self, ApiError, Invalid, MemberChange, Operator},
     clock::wall_now,
     context::ServerContext,
-    leadership::LeadershipStatus,
+    leadership::Leadership,
     membership::MembershipReport,
 };
 
@@ -71,7 +71,7 @@ impl Admin for Service {
             term: known.term,
             leader,
             leader_client: leader_client.map(|member| member.client.clone()).unwrap_or_default(),
-            leading: matches!(*self.server.view.borrow(), LeadershipStatus::Leading(_)),
+            leading: matches!(*self.server.leadership.borrow(), Leadership::Leading(_)),
             applied: known.applied,
             members,
             cluster: known.cluster.map_or_else(Default::default, |cluster| cluster.0.to_vec().into()),
