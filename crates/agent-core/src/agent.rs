@@ -13,7 +13,7 @@ use mesarch_types::{
 use crate::{
     DurableState, ExecutorEvent, ExecutorKey, Input, LinkRefusal, MasterMessage, Now, Output, Record, Run,
     ToMaster, ToProvider,
-    timers::{Timer, Timers},
+    deadlines::{Deadline, Deadlines},
 };
 
 /// Timeouts and intervals, all in milliseconds.
@@ -53,7 +53,7 @@ pub struct Agent {
     pub(crate) link: Option<LinkState>,
     pub(crate) deliveries: BTreeMap<TaskKey, DeliveryState>,
     pub(crate) runs: BTreeMap<ExecutorKey, RunState>,
-    pub(crate) timers: Timers,
+    pub(crate) deadlines: Deadlines,
     /// Recently removed tasks that the masters may not know to be removed, oldest first.
     pub(crate) forgotten: VecDeque<(Millis, TaskKey, mesarch_types::UpdateUuid)>,
     /// Ended executors that the masters have not confirmed yet, at most [`EXITS_MAX`](crate::attach::EXITS_MAX).
@@ -162,7 +162,7 @@ impl Agent {
             link: None,
             deliveries: BTreeMap::new(),
             runs: BTreeMap::new(),
-            timers: Timers::default(),
+            deadlines: Deadlines::default(),
             forgotten: VecDeque::new(),
             exited: BTreeMap::new(),
             owes_inventory: false,
@@ -201,7 +201,7 @@ impl Agent {
 
     /// The time at which the shell must send the next [`Input::Timer`].
     pub fn next_wake(&self) -> Option<Millis> {
-        self.timers.next()
+        self.deadlines.next()
     }
 
     /// The state that survives a restart.
@@ -297,10 +297,10 @@ impl Agent {
     }
 
     fn fire(&mut self, out: &mut StepOutput) {
-        while let Some((at, timer)) = self.timers.pop_due(out.now.mono) {
-            match timer {
-                Timer::Repeat(key) => self.repeat_due(out, &key, at),
-                Timer::Run(key) => self.run_due(out, &key, at),
+        while let Some((at, deadline)) = self.deadlines.pop_due(out.now.mono) {
+            match deadline {
+                Deadline::Repeat(key) => self.repeat_due(out, &key, at),
+                Deadline::Run(key) => self.run_due(out, &key, at),
             }
         }
     }

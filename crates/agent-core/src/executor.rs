@@ -9,7 +9,7 @@ use crate::{
     Agent, ExecutorEvent, ExecutorKey, ExecutorSpec, Output, Record, Resume, Run, RunPhase, StartExecutor,
     ToMaster,
     agent::{DeliveryStage, RunState, StepOutput},
-    timers::Timer,
+    deadlines::Deadline,
 };
 
 /// Wait status of a run whose process never existed or whose status is unknown.
@@ -51,10 +51,10 @@ impl Agent {
             return;
         };
         if let Some(old) = std::mem::replace(&mut state.deadline, deadline) {
-            self.timers.cancel(old, Timer::Run(key.clone()));
+            self.deadlines.cancel(old, Deadline::Run(key.clone()));
         }
         if let Some(at) = deadline {
-            self.timers.set(at, Timer::Run(key.clone()));
+            self.deadlines.set(at, Deadline::Run(key.clone()));
         }
     }
 

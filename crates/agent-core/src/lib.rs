@@ -47,6 +47,7 @@
 
 mod agent;
 mod attach;
+mod deadlines;
 mod deterministic_ids;
 mod durable;
 mod executor;
@@ -57,7 +58,6 @@ mod record;
 mod recover;
 mod resources;
 mod task;
-mod timers;
 mod updates;
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use mesarch_types::{Millis, Reason, TaskKey, TaskState, UpdateUuid};
 
 use crate::{
     Agent, Body, ExecutorEvent, ExecutorKey, ExecutorUpdate, Record, Run, TaskFacts, ToMaster, Update,
-    agent::StepOutput, timers::Timer,
+    agent::StepOutput, deadlines::Deadline,
 };
 
 impl Agent {
@@ -84,10 +84,10 @@ impl Agent {
             return;
         };
         if let Some((old, _)) = std::mem::replace(&mut delivery.repeat, repeat) {
-            self.timers.cancel(old, Timer::Repeat(key.clone()));
+            self.deadlines.cancel(old, Deadline::Repeat(key.clone()));
         }
         if let Some((at, _)) = repeat {
-            self.timers.set(at, Timer::Repeat(key.clone()));
+            self.deadlines.set(at, Deadline::Repeat(key.clone()));
         }
     }
 

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesarch_leader_core::{Config, Input, Leader, LinkHandshake, Output, Ticket, ToAgent};
+use mesarch_leader_core::{Config, Input, Leader, LinkHandshake, Output, ProposalId, ToAgent};
 use mesarch_state::{
     Command, Effect, FEATURE_LEVEL_MAX, Outcome, State,
     command::{AgentSpec, BeginTerm, DeclineOffers, FrameworkSpec, Link, Refuse, Subscribe},
@@ -31,7 +31,7 @@ struct Load {
     leader: Option<Leader>,
     index: u64,
     now: Millis,
-    proposals: VecDeque<(Ticket, Command)>,
+    proposals: VecDeque<(ProposalId, Command)>,
     declines: BTreeMap<FrameworkId, Vec<OfferId>>,
     pings: Vec<(Link, u64)>,
     leader_time: Duration,
@@ -47,7 +47,7 @@ impl Load {
         self.leader_time += begun.elapsed();
         for output in outputs {
             match output {
-                Output::Propose { ticket, command } => self.proposals.push_back((ticket, command)),
+                Output::Propose { id, command } => self.proposals.push_back((id, command)),
                 Output::Perform(Effect::SendOffer { framework, offer }) => {
                     self.offers += 1;
                     self.declines.entry(framework).or_default().push(offer);
@@ -69,9 +69,9 @@ impl Load {
     }
 
     fn settle(&mut self) {
-        while let Some((ticket, command)) = self.proposals.pop_front() {
+        while let Some((id, command)) = self.proposals.pop_front() {
             let outcome = self.apply(command);
-            self.step(Input::Answered { ticket, outcome, index: self.index });
+            self.step(Input::Answered { id, outcome, index: self.index });
         }
     }
 

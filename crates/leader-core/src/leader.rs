@@ -15,7 +15,7 @@ use crate::{
     frameworks::{Frameworks, OfferAges},
     inverse_offer_planner::InversePlanner,
     links::Links,
-    message::{Input, Output, ProposalFailure, Ticket, ToAgent},
+    message::{Input, Output, ProposalFailure, ProposalId, ToAgent},
     offer_planner::{PlanInFlight, Planner},
     proposals::{ProposalKind, ProposalTracker},
     step_context::StepContext,
@@ -180,8 +180,8 @@ impl Components {
     fn take(&mut self, context: &mut StepContext<'_>, input: Input) {
         match input {
             Input::Applied { index, changes, effects } => self.applied(context, index, &changes, effects),
-            Input::Answered { ticket, outcome, index } => self.answered(context, ticket, &outcome, index),
-            Input::Lost { ticket, why } => self.lost(context, ticket, why),
+            Input::Answered { id, outcome, index } => self.answered(context, id, &outcome, index),
+            Input::Lost { id, why } => self.lost(context, id, why),
             Input::LinkOpened { link, hello } => self.links.opened(context, link, hello),
             Input::LinkInventory { link, inventory } => self.links.inventory(context, link, inventory),
             Input::LinkClosed { link } => self.links.closed(context, link),
@@ -306,22 +306,20 @@ impl Components {
         }
     }
 
-    fn answered(&mut self, context: &mut StepContext<'_>, ticket: Ticket, outcome: &Outcome, index: u64) {
-        match context.proposals.answered(ticket) {
+    fn answered(&mut self, context: &mut StepContext<'_>, id: ProposalId, outcome: &Outcome, index: u64) {
+        match context.proposals.answered(id) {
             Some(ProposalKind::Attach(link)) => self.links.answered(context, link, outcome),
-            Some(ProposalKind::Plan) => {
-                self.planner.answered(context, &mut self.index, ticket, outcome, index)
-            }
+            Some(ProposalKind::Plan) => self.planner.answered(context, &mut self.index, id, outcome, index),
             Some(ProposalKind::Inverse) => self.inverse.answered(context, &mut self.index, outcome, index),
             Some(ProposalKind::Exit(executor, newest)) => self.exit_noted(context, executor, newest),
             Some(ProposalKind::Once | ProposalKind::Surely) | None => {}
         }
     }
 
-    fn lost(&mut self, context: &mut StepContext<'_>, ticket: Ticket, why: ProposalFailure) {
+    fn lost(&mut self, context: &mut StepContext<'_>, id: ProposalId, why: ProposalFailure) {
         context.counters.too_large += u64::from(why == ProposalFailure::TooLarge);
-        match context.proposals.lost(ticket, why, context.now) {
-            Some(ProposalKind::Plan) => self.planner.lost(context, &mut self.index, ticket),
+        match context.proposals.lost(id, why, context.now) {
+            Some(ProposalKind::Plan) => self.planner.lost(context, &mut self.index, id),
             Some(ProposalKind::Inverse) => self.inverse.lost(context, &mut self.index),
             Some(ProposalKind::Attach(link)) if why == ProposalFailure::TooLarge => {
                 self.links.too_large(context, link)

@@ -45,6 +45,6 @@ pub use feature_level::next_level;
 pub use leader::Leader;
 pub use message::{
     Attach, AttachMethod, CloseReason, FromAgent, Input, LinkHandshake, Output, Process, ProposalFailure,
-    Ticket, ToAgent,
+    ProposalId, ToAgent,
 };
 pub use offer_planner::PlanInFlight;

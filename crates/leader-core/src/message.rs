@@ -14,7 +14,7 @@ use mesarch_types::{
 
 /// Identifies a proposal of one [`Leader`](crate::Leader). Numbers start at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct ProposalId(pub u64);
 
 /// Reason for which a proposal is not in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub enum Input {
     /// A proposal was applied. This input may come before or after the [`Input::Applied`] of the same index.
     Answered {
         /// The proposal.
-        ticket: Ticket,
+        id: ProposalId,
         /// The result of `apply`.
         outcome: Outcome,
         /// Log index of the proposal's entry.
@@ -50,7 +50,7 @@ pub enum Input {
     /// its outcome is reported later, or the term ends.
     Lost {
         /// The proposal.
-        ticket: Ticket,
+        id: ProposalId,
         /// The reason.
         why: ProposalFailure,
     },
@@ -214,7 +214,7 @@ pub enum Output {
     /// Propose a command for the log, and report the result with [`Input::Answered`] or [`Input::Lost`].
     Propose {
         /// Identifies the proposal.
-        ticket: Ticket,
+        id: ProposalId,
         /// The proposed command.
         command: Command,
     },

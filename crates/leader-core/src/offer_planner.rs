@@ -14,7 +14,7 @@ use mesarch_state::{
 use mesarch_types::{AgentId, Epoch, Millis, Resources};
 
 use crate::{
-    allocator_index::AllocatorIndex, message::Ticket, proposals::ProposalKind, step_context::StepContext,
+    allocator_index::AllocatorIndex, message::ProposalId, proposals::ProposalKind, step_context::StepContext,
 };
 
 /// Maximum number of offers in one plan.
@@ -53,7 +53,7 @@ pub struct PlanInFlight {
 struct InFlightPlan {
     plan: PlanInFlight,
     /// Unanswered commands, with the agents of their offers.
-    open: BTreeMap<Ticket, Vec<AgentId>>,
+    open: BTreeMap<ProposalId, Vec<AgentId>>,
     /// Highest log index of the answered commands.
     last_index: u64,
     issued: usize,
@@ -97,12 +97,12 @@ impl Planner {
         &mut self,
         context: &mut StepContext<'_>,
         index: &mut AllocatorIndex,
-        ticket: Ticket,
+        id: ProposalId,
         outcome: &Outcome,
         at: u64,
     ) {
         let Some(flight) = &mut self.flight else { return };
-        let Some(agents) = flight.open.remove(&ticket) else {
+        let Some(agents) = flight.open.remove(&id) else {
             return;
         };
         flight.last_index = flight.last_index.max(at);
@@ -123,9 +123,9 @@ impl Planner {
     }
 
     /// Handles a command that did not get into the log. Its agents are planned again.
-    pub(crate) fn lost(&mut self, context: &mut StepContext<'_>, index: &mut AllocatorIndex, ticket: Ticket) {
+    pub(crate) fn lost(&mut self, context: &mut StepContext<'_>, index: &mut AllocatorIndex, id: ProposalId) {
         let nothing = Outcome::Issued(Vec::new());
-        self.answered(context, index, ticket, &nothing, 0);
+        self.answered(context, index, id, &nothing, 0);
     }
 
     /// Records that the entry at `index` has been applied to the index.

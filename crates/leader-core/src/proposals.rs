@@ -8,7 +8,7 @@ use mesarch_state::{
 };
 use mesarch_types::{LaunchId, Millis};
 
-use crate::message::{CloseReason, Output, ProposalFailure, Ticket, ToAgent};
+use crate::message::{CloseReason, Output, ProposalFailure, ProposalId, ToAgent};
 
 /// Delay before a proposal that did not get into the log is repeated.
 pub(crate) const RETRY_AFTER: Millis = Millis(250);
@@ -43,35 +43,35 @@ struct TrackedProposal {
 #[derive(Debug, Default)]
 pub(crate) struct ProposalTracker {
     last: u64,
-    open: BTreeMap<Ticket, TrackedProposal>,
+    open: BTreeMap<ProposalId, TrackedProposal>,
     retries: VecDeque<(Millis, TrackedProposal)>,
     outputs: Vec<Output>,
 }
 
 impl ProposalTracker {
     /// Proposes `command`.
-    pub(crate) fn propose(&mut self, purpose: ProposalKind, command: Command) -> Ticket {
+    pub(crate) fn propose(&mut self, purpose: ProposalKind, command: Command) -> ProposalId {
         self.last += 1;
-        let ticket = Ticket(self.last);
+        let id = ProposalId(self.last);
         let must = matches!(purpose, ProposalKind::Surely | ProposalKind::Attach(_) | ProposalKind::Exit(..));
         let kept = must.then(|| command.clone());
-        self.open.insert(ticket, TrackedProposal { purpose, command: kept });
-        self.outputs.push(Output::Propose { ticket, command });
-        ticket
+        self.open.insert(id, TrackedProposal { purpose, command: kept });
+        self.outputs.push(Output::Propose { id, command });
+        id
     }
 
     /// Removes a proposal that was applied, and returns its purpose. Returns `None` if another component made the
     /// proposal.
-    pub(crate) fn answered(&mut self, ticket: Ticket) -> Option<ProposalKind> {
-        self.open.remove(&ticket).map(|open| open.purpose)
+    pub(crate) fn answered(&mut self, id: ProposalId) -> Option<ProposalKind> {
+        self.open.remove(&id).map(|open| open.purpose)
     }
 
     /// Removes a proposal that is not in the log.
     ///
     /// If the proposal must get into the log, it is repeated after [`RETRY_AFTER`], unless it is too large for any
     /// entry.
-    pub(crate) fn lost(&mut self, ticket: Ticket, why: ProposalFailure, now: Millis) -> Option<ProposalKind> {
-        let open = self.open.remove(&ticket)?;
+    pub(crate) fn lost(&mut self, id: ProposalId, why: ProposalFailure, now: Millis) -> Option<ProposalKind> {
+        let open = self.open.remove(&id)?;
         let purpose = open.purpose.clone();
         if open.command.is_some() && why == ProposalFailure::NoPlace {
             self.retries.push_back((now.saturating_add(RETRY_AFTER), open));
@@ -138,19 +138,15 @@ mod tests {
             (ProposalKind::Attach(gone_link), false),
         ] {
             let mut proposals = ProposalTracker::default();
-            let ticket = proposals.propose(purpose.clone(), command());
-            assert_eq!(proposals.lost(ticket, ProposalFailure::NoPlace, Millis(0)), Some(purpose.clone()));
-            assert_eq!(
-                proposals.lost(ticket, ProposalFailure::NoPlace, Millis(0)),
-                None,
-                "a ticket ends once"
-            );
+            let id = proposals.propose(purpose.clone(), command());
+            assert_eq!(proposals.lost(id, ProposalFailure::NoPlace, Millis(0)), Some(purpose.clone()));
+            assert_eq!(proposals.lost(id, ProposalFailure::NoPlace, Millis(0)), None, "a ticket ends once");
             proposals.take();
             let wanted = |purpose: &ProposalKind| *purpose != ProposalKind::Attach(gone_link);
             proposals.retry(Millis(RETRY_AFTER.0 - 1), wanted);
             assert!(proposals.take().is_empty());
             proposals.retry(RETRY_AFTER, wanted);
-            let expect = again.then(|| Output::Propose { ticket: Ticket(2), command: command() });
+            let expect = again.then(|| Output::Propose { id: ProposalId(2), command: command() });
             assert_eq!(proposals.take(), expect.into_iter().collect::<Vec<_>>(), "{purpose:?}");
             assert_eq!(proposals.next_retry(), None);
         }
@@ -159,8 +155,8 @@ mod tests {
     #[test]
     fn proposals_that_are_too_large_are_not_retried() {
         let mut proposals = ProposalTracker::default();
-        let ticket = proposals.propose(ProposalKind::Surely, command());
-        assert_eq!(proposals.lost(ticket, ProposalFailure::TooLarge, Millis(0)), Some(ProposalKind::Surely));
+        let id = proposals.propose(ProposalKind::Surely, command());
+        assert_eq!(proposals.lost(id, ProposalFailure::TooLarge, Millis(0)), Some(ProposalKind::Surely));
         assert_eq!(proposals.next_retry(), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Events of the simulation.
 
 use mesarch_agent_core::{MasterMessage, Run, ToMaster};
-use mesarch_leader_core::Ticket;
+use mesarch_leader_core::ProposalId;
 use mesarch_state::{Command, command::OutboxPosition};
 use mesarch_types::{
     AgentId, Epoch, FencingToken, FrameworkId, OfferId, OperationId, StreamId, TaskId, TaskState, UpdateUuid,
@@ -16,7 +16,7 @@ pub(crate) enum Event {
     /// A quorum has stored a proposal.
     Commit { term: u64, proposer: Proposer, command: Command },
     /// A proposal did not get into the log.
-    NoPlace { term: u64, ticket: Ticket },
+    NoPlace { term: u64, id: ProposalId },
     /// The leader receives the entries that were applied but held back.
     Drain { term: u64 },
     /// A new leader is elected.
@@ -65,7 +65,7 @@ pub(crate) enum Event {
 #[derive(Clone, Debug)]
 pub(crate) enum Proposer {
     /// The leader.
-    Mind(Ticket),
+    Mind(ProposalId),
     /// A subscribing scheduler.
     Subscriber(usize),
     /// A scheduler's call, which gets no result.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use mesarch_agent_core::ToMaster;
-use mesarch_leader_core::{Config, Input, Leader, Output, ProposalFailure, Ticket, ToAgent};
+use mesarch_leader_core::{Config, Input, Leader, Output, ProposalFailure, ProposalId, ToAgent};
 use mesarch_state::{
     Applied, Command, Effect, FEATURE_LEVEL_MAX, Outcome, State,
     command::{BeginTerm, Link},
@@ -98,12 +98,12 @@ impl World {
         if term != self.master.term || self.master.leader.is_none() {
             return;
         }
-        if let Proposer::Mind(ticket) = proposer
+        if let Proposer::Mind(id) = proposer
             && !self.calm
             && self.rng.chance(2)
         {
             // The proposal loses its place, because a later one was committed first.
-            return self.mind(Input::Lost { ticket, why: ProposalFailure::NoPlace });
+            return self.mind(Input::Lost { id, why: ProposalFailure::NoPlace });
         }
         let (proposers, commands): (Vec<_>, Vec<_>) = self.entry(term, proposer, command).into_iter().unzip();
         let (outcomes, applied) = self.apply(commands);
@@ -112,7 +112,7 @@ impl World {
         for (proposer, outcome) in proposers.into_iter().zip(outcomes) {
             match proposer {
                 Proposer::Subscriber(scheduler) => self.subscribed(scheduler, &outcome),
-                Proposer::Mind(ticket) => answers.push(Input::Answered { ticket, outcome, index }),
+                Proposer::Mind(id) => answers.push(Input::Answered { id, outcome, index }),
                 Proposer::Caller => {}
             }
         }
@@ -265,7 +265,7 @@ impl World {
     fn carry_out(&mut self, outputs: Vec<Output>) {
         for output in outputs {
             match output {
-                Output::Propose { ticket, command } => self.proposed(ticket, command),
+                Output::Propose { id, command } => self.proposed(id, command),
                 Output::Send { link, message } => self.send(link, message),
                 Output::CloseLink { link, .. } => self.close(link.serial),
                 Output::Perform(effect) => self.perform(effect),
@@ -273,12 +273,12 @@ impl World {
         }
     }
 
-    fn proposed(&mut self, ticket: Ticket, command: Command) {
+    fn proposed(&mut self, id: ProposalId, command: Command) {
         if !self.calm && self.rng.chance(3) {
             let term = self.master.term;
-            return self.soon(1, 5, Event::NoPlace { term, ticket });
+            return self.soon(1, 5, Event::NoPlace { term, id });
         }
-        self.propose(Proposer::Mind(ticket), command);
+        self.propose(Proposer::Mind(id), command);
     }
 
     fn send(&mut self, link: Link, message: ToAgent) {

@@ -258,9 +258,9 @@ impl World {
         self.note_line(&event);
         match event {
             Event::Commit { term, proposer, command } => self.committed(term, proposer, command),
-            Event::NoPlace { term, ticket } => {
+            Event::NoPlace { term, id } => {
                 if term == self.master.term {
-                    self.mind(Input::Lost { ticket, why: ProposalFailure::NoPlace });
+                    self.mind(Input::Lost { id, why: ProposalFailure::NoPlace });
                 }
             }
             Event::Drain { term } => self.drain(term),

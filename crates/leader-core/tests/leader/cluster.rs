@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 
-use mesarch_leader_core::{Config, Input, Leader, LinkHandshake, Output, ProposalFailure, Ticket, ToAgent};
+use mesarch_leader_core::{
+    Config, Input, Leader, LinkHandshake, Output, ProposalFailure, ProposalId, ToAgent,
+};
 use mesarch_state::{
     Command, FEATURE_LEVEL_MAX, Outcome, State, check,
     command::{AgentSpec, BeginTerm, FrameworkSpec, Link, Subscribe},
@@ -29,7 +31,7 @@ pub(crate) struct Cluster {
     pub(crate) term: u64,
     pub(crate) index: u64,
     /// Proposals that are not yet applied.
-    pub(crate) queue: VecDeque<(Ticket, Command)>,
+    pub(crate) queue: VecDeque<(ProposalId, Command)>,
     /// Number of proposals to lose next.
     pub(crate) lose: usize,
     /// Reason for which they are lost.
@@ -103,9 +105,9 @@ impl Cluster {
     fn sort(&mut self, outputs: Vec<Output>) {
         for output in outputs {
             match output {
-                Output::Propose { ticket, command } => {
+                Output::Propose { id, command } => {
                     self.proposed.push(command.clone());
-                    self.queue.push_back((ticket, command));
+                    self.queue.push_back((id, command));
                 }
                 other => self.outputs.push_back(other),
             }
@@ -114,17 +116,17 @@ impl Cluster {
 
     /// Applies the leader's next proposal.
     pub(crate) fn apply_next(&mut self) -> bool {
-        let Some((ticket, command)) = self.queue.pop_front() else {
+        let Some((id, command)) = self.queue.pop_front() else {
             return false;
         };
         if self.lose > 0 {
             self.lose -= 1;
-            self.step(Input::Lost { ticket, why: self.loss });
+            self.step(Input::Lost { id, why: self.loss });
             return true;
         }
         let outcome = self.apply(command);
         let index = self.index;
-        self.step(Input::Answered { ticket, outcome, index });
+        self.step(Input::Answered { id, outcome, index });
         true
     }
 

@@ -11,7 +11,7 @@ use std::{
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use mesarch_consensus::ProposalError;
-use mesarch_leader_core::{Input, Leader, Output, PlanInFlight, ProposalFailure, Ticket};
+use mesarch_leader_core::{Input, Leader, Output, PlanInFlight, ProposalFailure, ProposalId};
 use mesarch_state::{Change, Command, State, model::Attachment};
 use tokio::{
     sync::mpsc,
@@ -43,11 +43,11 @@ pub(super) struct Term {
     clock: Arc<Clock>,
     handles: StateHandles,
     inbox: mpsc::Receiver<LeaderInput>,
-    proposals: VecDeque<(Ticket, Command)>,
+    proposals: VecDeque<(ProposalId, Command)>,
     /// The proposal that waits for a slot in the proposal queue. Only one waits at a time, to keep proposals in order.
-    placing: Option<BoxFuture<'static, (Ticket, Result<PendingProposal, EnqueueError>)>>,
+    placing: Option<BoxFuture<'static, (ProposalId, Result<PendingProposal, EnqueueError>)>>,
     /// Proposals that are queued but have no result yet.
-    open: FuturesUnordered<BoxFuture<'static, (Ticket, Result<CommandResult, ProposalError>)>>,
+    open: FuturesUnordered<BoxFuture<'static, (ProposalId, Result<CommandResult, ProposalError>)>>,
     works: VecDeque<EffectTask>,
     outbound: mpsc::Sender<EffectTask>,
     effects: JoinHandle<()>,
@@ -62,8 +62,8 @@ pub(super) struct Term {
 /// Event that the loop handles next.
 enum Event {
     Applied(AppliedEntry),
-    Answered(Ticket, Result<CommandResult, ProposalError>),
-    Placed(Ticket, Result<PendingProposal, EnqueueError>),
+    Answered(ProposalId, Result<CommandResult, ProposalError>),
+    Placed(ProposalId, Result<PendingProposal, EnqueueError>),
     Told(LeaderInput),
     Room,
 }
@@ -137,8 +137,8 @@ impl Term {
                     Some(entry) => Event::Applied(entry),
                     None => return,
                 },
-                Some((ticket, answer)) = self.open.next() => Event::Answered(ticket, answer),
-                (ticket, placed) = ready(&mut self.placing) => Event::Placed(ticket, placed),
+                Some((id, answer)) = self.open.next() => Event::Answered(id, answer),
+                (id, placed) = ready(&mut self.placing) => Event::Placed(id, placed),
                 Some(message) = self.inbox.recv(), if has_room => Event::Told(message),
                 Ok(_) = self.outbound.reserve(), if !self.works.is_empty() => Event::Room,
                 () = tokio::time::sleep_until(wake.into()) => Event::Told(LeaderInput::Input(Input::Wake)),
@@ -160,12 +160,12 @@ impl Term {
 
     fn event_at_hand(&mut self, entries: &mut mpsc::Receiver<AppliedEntry>) -> Option<Event> {
         let placed = self.placing.as_mut().and_then(FutureExt::now_or_never);
-        if let Some((ticket, placed)) = placed {
-            return Some(Event::Placed(ticket, placed));
+        if let Some((id, placed)) = placed {
+            return Some(Event::Placed(id, placed));
         }
         // Check results here as well as in the main wait: there can be as many results as inputs.
-        if let Some((ticket, answer)) = self.open.next().now_or_never().flatten() {
-            return Some(Event::Answered(ticket, answer));
+        if let Some((id, answer)) = self.open.next().now_or_never().flatten() {
+            return Some(Event::Answered(id, answer));
         }
         if self.works.len() < BACKLOG_MAX
             && let Ok(entry) = entries.try_recv()
@@ -210,21 +210,21 @@ impl Term {
                 self.handles.counts.applied(&newest.state, &changes);
                 self.step(Input::Applied { index, changes, effects }, Some(index));
             }
-            Event::Answered(ticket, Ok(CommandResult { index, outcome })) => {
-                self.step(Input::Answered { ticket, outcome, index }, None);
+            Event::Answered(id, Ok(CommandResult { index, outcome })) => {
+                self.step(Input::Answered { id, outcome, index }, None);
             }
             // The proposal was dropped because a later entry was queued first or Raft rejected the proposal for too
             // long. The term may continue.
-            Event::Answered(ticket, Err(ProposalError::NotCommitted)) => {
-                tracing::debug!(?ticket, "a proposal of the leader was not committed");
-                self.step(Input::Lost { ticket, why: ProposalFailure::NoPlace }, None);
+            Event::Answered(id, Err(ProposalError::NotCommitted)) => {
+                tracing::debug!(?id, "a proposal of the leader was not committed");
+                self.step(Input::Lost { id, why: ProposalFailure::NoPlace }, None);
             }
             // The result will never be known here: this node is stopping, or it installed a snapshot that contains the
             // entry.
-            Event::Answered(ticket, Err(error @ ProposalError::Unknown)) => {
-                tracing::debug!(?ticket, %error, "the outcome of a proposal is unknown")
+            Event::Answered(id, Err(error @ ProposalError::Unknown)) => {
+                tracing::debug!(?id, %error, "the outcome of a proposal is unknown")
             }
-            Event::Placed(ticket, placed) => self.placed(ticket, placed),
+            Event::Placed(id, placed) => self.placed(id, placed),
             Event::Told(LeaderInput::Input(input)) => {
                 if input == Input::Wake {
                     self.publish_figures();
@@ -265,20 +265,20 @@ impl Term {
         metrics::removals_held(held);
     }
 
-    fn placed(&mut self, ticket: Ticket, placed: Result<PendingProposal, EnqueueError>) {
+    fn placed(&mut self, id: ProposalId, placed: Result<PendingProposal, EnqueueError>) {
         self.placing = None;
         match placed {
             Ok(placed) => {
-                self.open.push(async move { (ticket, placed.resolved().await) }.boxed());
+                self.open.push(async move { (id, placed.resolved().await) }.boxed());
             }
             Err(error @ (EnqueueError::TooLarge { .. } | EnqueueError::Unreadable)) => {
-                tracing::error!(?ticket, %error, "a proposal of the leader does not fit into the log");
+                tracing::error!(?id, %error, "a proposal of the leader does not fit into the log");
                 crate::metrics::too_large();
-                self.step(Input::Lost { ticket, why: ProposalFailure::TooLarge }, None);
+                self.step(Input::Lost { id, why: ProposalFailure::TooLarge }, None);
             }
             Err(error) => {
-                tracing::debug!(?ticket, %error, "a proposal of the leader could not be queued");
-                self.step(Input::Lost { ticket, why: ProposalFailure::NoPlace }, None);
+                tracing::debug!(?id, %error, "a proposal of the leader could not be queued");
+                self.step(Input::Lost { id, why: ProposalFailure::NoPlace }, None);
             }
         }
     }
@@ -319,7 +319,7 @@ impl Term {
         let mut effects = Vec::new();
         for output in outputs {
             match output {
-                Output::Propose { ticket, command } => self.proposals.push_back((ticket, command)),
+                Output::Propose { id, command } => self.proposals.push_back((id, command)),
                 Output::Perform(effect) => effects.push(effect),
                 Output::Send { link, message } => self.works.push_back(EffectTask::Send { link, message }),
                 Output::CloseLink { link, reason } => {
@@ -349,11 +349,11 @@ impl Term {
         if self.placing.is_some() {
             return;
         }
-        let Some((ticket, command)) = self.proposals.pop_front() else {
+        let Some((id, command)) = self.proposals.pop_front() else {
             return;
         };
         let session = self.session.clone();
-        self.placing = Some(async move { (ticket, session.place(&command).await) }.boxed());
+        self.placing = Some(async move { (id, session.place(&command).await) }.boxed());
     }
 
     fn wake(&self) -> Instant {
