@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::{Log, NodeInfo, SnapshotFile, SnapshotStore, Types};
 use mesarch_types::NodeId;
@@ -128,42 +128,11 @@ pub(crate) fn abandoned_after(lease: Duration) -> Duration {
 }
 
 /// Operations of a [`Handle`](crate::Handle) that need Raft.
-#[async_trait::async_trait]
-pub(crate) trait Control: Send + Sync {
-    async fn read(&self, policy: ReadPolicy) -> Result<(), ReadError>;
-    /// Returns true if no quorum has granted this node a lease for so long that another node leads by now, provided
-    /// that a quorum exists.
-    fn is_abandoned(&self) -> bool;
-    async fn transfer(
-        &self,
-        to: Option<NodeId>,
-        leadership: watch::Receiver<RaftLeadership>,
-    ) -> Result<(), TransferError>;
-    /// Returns the voter with the longest log among the other voters that have enough resources to lead.
-    async fn successor(&self) -> Option<NodeId>;
-    async fn add_learner(&self, node: NodeId, info: NodeInfo, level: u32) -> Result<(), MembershipError>;
-    async fn promote(&self, node: NodeId) -> Result<(), MembershipError>;
-    async fn remove(
-        &self,
-        node: NodeId,
-        leadership: watch::Receiver<RaftLeadership>,
-    ) -> Result<(), MembershipError>;
-    async fn shutdown(&self);
-    fn members(&self) -> Members;
-    fn status(&self) -> Status;
-    /// Returns a snapshot that covers at least everything applied on this node now.
-    async fn snapshot(&self) -> Result<SnapshotFile, SnapshotError>;
-    /// Returns the log index of the committed entry with the current members, if `node` is one of them.
-    fn member_since(&self, node: NodeId) -> Option<u64>;
-    /// Returns true during a membership change, while two sets of voters must both agree (joint consensus).
-    fn is_joint(&self) -> bool;
-    /// Completes an unfinished membership change.
-    async fn finish_change(&self);
-    async fn known_levels(&self) -> BTreeMap<NodeId, Option<u32>>;
-}
-
+///
+/// Methods that other crates await return boxed futures, so that openraft is compiled only in this crate.
 pub(crate) struct RaftControl {
     pub(crate) raft: Raft,
+    pub(crate) leadership: watch::Receiver<RaftLeadership>,
     pub(crate) log: Log,
     pub(crate) snapshots: SnapshotStore,
     /// Index of the last entry applied here.
@@ -179,6 +148,203 @@ pub(crate) struct RaftControl {
 }
 
 impl RaftControl {
+    pub(crate) fn read(&self, policy: ReadPolicy) -> BoxFuture<'_, Result<(), ReadError>> {
+        Box::pin(async move {
+            let broken = match policy {
+                // Fault injection: skip the check that a quorum has granted a lease recently.
+                ReadPolicy::LeaseRead => on(Fault::LeaseIgnored),
+                // Fault injection: skip the check that a quorum confirms the leadership.
+                ReadPolicy::ReadIndex => on(Fault::BarrierIgnored),
+            };
+            if broken {
+                return Ok(());
+            }
+            let (from, deadline) = (self.dialer.lease.next(), Instant::now() + READ_DEADLINE);
+            let (lease, mut policy) = (matches!(policy, ReadPolicy::LeaseRead).then_some(self.lease), policy);
+            while Instant::now() < deadline {
+                self.read_as_raft_sees_it(policy, deadline).await?;
+                let is_granted = self.granted().is_some_and(|granted| {
+                    granted.number >= from || lease.is_some_and(|lease| granted.at.elapsed() < lease)
+                });
+                if is_granted {
+                    return Ok(());
+                }
+                // Raft counted an old response as a new one. Ask the other nodes again.
+                policy = ReadPolicy::ReadIndex;
+            }
+            Err(ReadError::NoQuorum)
+        })
+    }
+
+    /// Returns true if no quorum has granted this node a lease for so long that another node leads by now, provided
+    /// that a quorum exists.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.granted().is_some_and(|granted| granted.at.elapsed() > abandoned_after(self.lease))
+    }
+
+    pub(crate) fn transfer(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<(), TransferError>> {
+        Box::pin(async move {
+            let (me, mut leadership) = (self.metrics().id, self.leadership.clone());
+            let deadline = Instant::now() + TRANSFER_DEADLINE;
+            let mut gone = BTreeSet::new();
+            loop {
+                let target = self.target(to, &gone)?;
+                self.raft.trigger().transfer_leader(target).await.map_err(|_| TransferError::Stopped)?;
+                tokio::select! {
+                    taken_over = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(id, _)| id.0 != me)) => {
+                        return taken_over.map(drop).map_err(|_| TransferError::Stopped);
+                    }
+                    // Masters that shut down at the same time must not wait for each other. Try the next voter, if there is
+                    // one.
+                    () = self.gone(target) => drop(gone.insert(target)),
+                    () = sleep_until(deadline) => return Err(TransferError::TimedOut),
+                }
+            }
+        })
+    }
+
+    /// Returns the voter with the longest log among the other voters that have enough resources to lead.
+    pub(crate) async fn successor(&self) -> Option<NodeId> {
+        let (metrics, members) = (self.metrics(), self.members());
+        let others = members.voters.iter().filter(|(node, _)| node.0 != metrics.id);
+        let calls = others.map(async |(node, info)| {
+            let has_resources = self.dialer.peer(*node, info).has_resources().await;
+            has_resources.is_ok_and(|has_resources| has_resources).then_some(node.0)
+        });
+        let able = join_all(calls.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        furthest(&metrics, &able).map(NodeId)
+    }
+
+    pub(crate) fn add_learner(
+        &self,
+        node: NodeId,
+        info: NodeInfo,
+        level: u32,
+    ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            self.require_leadership()?;
+            if may_add(&self.members(), node, &info)? {
+                return Ok(());
+            }
+            self.exchange_disks().await;
+            self.probe(node, &info, level).await?;
+            // From now on, the new node refuses the same disks as the other members.
+            self.exchange_disks_with(node, &info).await;
+            self.change(ChangeMembers::AddNodes(BTreeMap::from([(node.0, info)]))).await
+        })
+    }
+
+    pub(crate) fn promote(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            self.comply(|members, health| may_promote(members, health, node)).await?;
+            self.change(ChangeMembers::AddVoterIds(BTreeSet::from([node.0]))).await
+        })
+    }
+
+    pub(crate) fn remove(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            self.comply(|members, health| may_remove(members, health, node)).await?;
+            if NodeId(self.metrics().id) == node {
+                let handed_over = self.transfer(None).await;
+                handed_over.map_err(|error| MembershipError::Refused(error.to_string()))?;
+                return Err(MembershipError::NotLeader { leader: self.metrics().current_leader.map(NodeId) });
+            }
+            let removed = BTreeSet::from([node.0]);
+            if self.members().voters.contains_key(&node) {
+                // Make the voter a learner first. It then still receives the log entry about this change, and starts no
+                // more elections.
+                self.change(ChangeMembers::RemoveVoters(removed.clone())).await?;
+                self.brought_up(node).await;
+            }
+            self.change(ChangeMembers::RemoveNodes(removed)).await
+        })
+    }
+
+    pub(crate) fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Err(error) = self.raft.shutdown().await {
+                tracing::warn!(%error, "Raft did not shut down cleanly");
+            }
+        })
+    }
+
+    pub(crate) fn members(&self) -> Members {
+        Members::of(&self.metrics())
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        let mut status = Status::of(&self.metrics());
+        let silent = |granted: LeaseRequest| granted.at.elapsed().as_millis() as u64;
+        status.quorum_silent_ms = status.quorum_silent_ms.and(self.granted().map(silent));
+        for (node, replication) in &mut status.replication {
+            replication.snapshot = self.dialer.transfers.progress(*node);
+        }
+        status.log_bytes = self.log.bytes();
+        status.log_entries = self.log.entries();
+        status
+    }
+
+    /// Returns a snapshot that covers at least everything applied on this node now.
+    pub(crate) fn snapshot(&self) -> BoxFuture<'_, Result<SnapshotFile, SnapshotError>> {
+        Box::pin(async move {
+            let goal = *self.applied.borrow();
+            if goal == 0 {
+                return Err(SnapshotError::Empty);
+            }
+            let deadline = Instant::now() + SNAPSHOT_DEADLINE;
+            while Instant::now() < deadline {
+                let newest = self.snapshots.newest();
+                let covers = |it: &SnapshotFile| it.meta().last_log_id.is_some_and(|last| last.index >= goal);
+                if let Some(newest) = newest.filter(covers) {
+                    return Ok(newest);
+                }
+                // A snapshot in progress may have started before `goal` was applied. Request snapshots until one covers
+                // `goal`.
+                self.raft.trigger().snapshot().await.map_err(|_| SnapshotError::Stopped)?;
+                sleep(SNAPSHOT_LOOK_EVERY).await;
+            }
+            Err(SnapshotError::TimedOut)
+        })
+    }
+
+    /// Returns the log index of the committed entry with the current members, if `node` is one of them.
+    pub(crate) fn member_since(&self, node: NodeId) -> Option<u64> {
+        let committed = self.metrics().committed_membership_config;
+        committed.get_node(&node.0)?;
+        committed.log_id().as_ref().map(|id| id.index)
+    }
+
+    /// Returns true during a membership change, while two sets of voters must both agree (joint consensus).
+    pub(crate) fn is_joint(&self) -> bool {
+        self.metrics().membership_config.membership().get_joint_config().len() > 1
+    }
+
+    /// Completes an unfinished membership change.
+    pub(crate) async fn finish_change(&self) {
+        // An empty change completes the joint configuration: after it, only the new set of voters decides.
+        match self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await {
+            Ok(()) => tracing::info!("finished a membership change that an earlier leader started"),
+            Err(error) => tracing::info!(%error, "a membership change is unfinished"),
+        }
+    }
+
+    pub(crate) fn known_levels(&self) -> BoxFuture<'_, BTreeMap<NodeId, Option<u32>>> {
+        Box::pin(async move {
+            let (me, members) = (NodeId(self.metrics().id), self.members());
+            let calls = members.all().map(|(node, info)| async move {
+                if *node == me {
+                    return (*node, Some(self.level));
+                }
+                let answer = self.dialer.peer(*node, info).known_level().await;
+                if let Err(error) = &answer {
+                    tracing::debug!(%node, %error, "cannot get the feature level of a member");
+                }
+                (*node, answer.ok())
+            });
+            join_all(calls.collect::<Vec<_>>()).await.into_iter().collect()
+        })
+    }
+
     async fn read_as_raft_sees_it(&self, policy: ReadPolicy, deadline: Instant) -> Result<(), ReadError> {
         match timeout_at(deadline, self.raft.ensure_linearizable(policy)).await {
             Err(_) => Err(ReadError::NoQuorum),
@@ -329,190 +495,6 @@ fn furthest(metrics: &RaftMetrics<Types>, others: &BTreeSet<u64>) -> Option<u64>
         others.contains(&id.0) && other.silent_ms.is_some_and(|silent_ms| silent_ms < 1_000)
     });
     alive.max_by_key(|(_, other)| other.matched).map(|(id, _)| id.0)
-}
-
-#[async_trait::async_trait]
-impl Control for RaftControl {
-    async fn read(&self, policy: ReadPolicy) -> Result<(), ReadError> {
-        let broken = match policy {
-            // Fault injection: skip the check that a quorum has granted a lease recently.
-            ReadPolicy::LeaseRead => on(Fault::LeaseIgnored),
-            // Fault injection: skip the check that a quorum confirms the leadership.
-            ReadPolicy::ReadIndex => on(Fault::BarrierIgnored),
-        };
-        if broken {
-            return Ok(());
-        }
-        let (from, deadline) = (self.dialer.lease.next(), Instant::now() + READ_DEADLINE);
-        let (lease, mut policy) = (matches!(policy, ReadPolicy::LeaseRead).then_some(self.lease), policy);
-        while Instant::now() < deadline {
-            self.read_as_raft_sees_it(policy, deadline).await?;
-            let is_granted = self.granted().is_some_and(|granted| {
-                granted.number >= from || lease.is_some_and(|lease| granted.at.elapsed() < lease)
-            });
-            if is_granted {
-                return Ok(());
-            }
-            // Raft counted an old response as a new one. Ask the other nodes again.
-            policy = ReadPolicy::ReadIndex;
-        }
-        Err(ReadError::NoQuorum)
-    }
-
-    fn is_abandoned(&self) -> bool {
-        self.granted().is_some_and(|granted| granted.at.elapsed() > abandoned_after(self.lease))
-    }
-
-    async fn transfer(
-        &self,
-        to: Option<NodeId>,
-        mut leadership: watch::Receiver<RaftLeadership>,
-    ) -> Result<(), TransferError> {
-        let me = self.metrics().id;
-        let deadline = Instant::now() + TRANSFER_DEADLINE;
-        let mut gone = BTreeSet::new();
-        loop {
-            let target = self.target(to, &gone)?;
-            self.raft.trigger().transfer_leader(target).await.map_err(|_| TransferError::Stopped)?;
-            tokio::select! {
-                taken_over = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(id, _)| id.0 != me)) => {
-                    return taken_over.map(drop).map_err(|_| TransferError::Stopped);
-                }
-                // Masters that shut down at the same time must not wait for each other. Try the next voter, if there is
-                // one.
-                () = self.gone(target) => drop(gone.insert(target)),
-                () = sleep_until(deadline) => return Err(TransferError::TimedOut),
-            }
-        }
-    }
-
-    async fn successor(&self) -> Option<NodeId> {
-        let (metrics, members) = (self.metrics(), self.members());
-        let others = members.voters.iter().filter(|(node, _)| node.0 != metrics.id);
-        let calls = others.map(async |(node, info)| {
-            let has_resources = self.dialer.peer(*node, info).has_resources().await;
-            has_resources.is_ok_and(|has_resources| has_resources).then_some(node.0)
-        });
-        let able = join_all(calls.collect::<Vec<_>>()).await.into_iter().flatten().collect();
-        furthest(&metrics, &able).map(NodeId)
-    }
-
-    async fn add_learner(&self, node: NodeId, info: NodeInfo, level: u32) -> Result<(), MembershipError> {
-        self.require_leadership()?;
-        if may_add(&self.members(), node, &info)? {
-            return Ok(());
-        }
-        self.exchange_disks().await;
-        self.probe(node, &info, level).await?;
-        // From now on, the new node refuses the same disks as the other members.
-        self.exchange_disks_with(node, &info).await;
-        self.change(ChangeMembers::AddNodes(BTreeMap::from([(node.0, info)]))).await
-    }
-
-    async fn promote(&self, node: NodeId) -> Result<(), MembershipError> {
-        self.comply(|members, health| may_promote(members, health, node)).await?;
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([node.0]))).await
-    }
-
-    async fn remove(
-        &self,
-        node: NodeId,
-        leadership: watch::Receiver<RaftLeadership>,
-    ) -> Result<(), MembershipError> {
-        self.comply(|members, health| may_remove(members, health, node)).await?;
-        if NodeId(self.metrics().id) == node {
-            let handed_over = self.transfer(None, leadership).await;
-            handed_over.map_err(|error| MembershipError::Refused(error.to_string()))?;
-            return Err(MembershipError::NotLeader { leader: self.metrics().current_leader.map(NodeId) });
-        }
-        let removed = BTreeSet::from([node.0]);
-        if self.members().voters.contains_key(&node) {
-            // Make the voter a learner first. It then still receives the log entry about this change, and starts no
-            // more elections.
-            self.change(ChangeMembers::RemoveVoters(removed.clone())).await?;
-            self.brought_up(node).await;
-        }
-        self.change(ChangeMembers::RemoveNodes(removed)).await
-    }
-
-    async fn shutdown(&self) {
-        if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not shut down cleanly");
-        }
-    }
-
-    fn members(&self) -> Members {
-        Members::of(&self.metrics())
-    }
-
-    fn status(&self) -> Status {
-        let mut status = Status::of(&self.metrics());
-        let silent = |granted: LeaseRequest| granted.at.elapsed().as_millis() as u64;
-        status.quorum_silent_ms = status.quorum_silent_ms.and(self.granted().map(silent));
-        for (node, replication) in &mut status.replication {
-            replication.snapshot = self.dialer.transfers.progress(*node);
-        }
-        status.log_bytes = self.log.bytes();
-        status.log_entries = self.log.entries();
-        status
-    }
-
-    async fn snapshot(&self) -> Result<SnapshotFile, SnapshotError> {
-        let goal = *self.applied.borrow();
-        if goal == 0 {
-            return Err(SnapshotError::Empty);
-        }
-        let deadline = Instant::now() + SNAPSHOT_DEADLINE;
-        while Instant::now() < deadline {
-            let newest = self.snapshots.newest();
-            let covers = |it: &SnapshotFile| it.meta().last_log_id.is_some_and(|last| last.index >= goal);
-            if let Some(newest) = newest.filter(covers) {
-                return Ok(newest);
-            }
-            // A snapshot in progress may have started before `goal` was applied. Request snapshots until one covers
-            // `goal`.
-            self.raft.trigger().snapshot().await.map_err(|_| SnapshotError::Stopped)?;
-            sleep(SNAPSHOT_LOOK_EVERY).await;
-        }
-        Err(SnapshotError::TimedOut)
-    }
-
-    fn member_since(&self, node: NodeId) -> Option<u64> {
-        let committed = self.metrics().committed_membership_config;
-        committed.get_node(&node.0)?;
-        committed.log_id().as_ref().map(|id| id.index)
-    }
-
-    fn is_joint(&self) -> bool {
-        self.metrics().membership_config.membership().get_joint_config().len() > 1
-    }
-
-    async fn finish_change(&self) {
-        // An empty change completes the joint configuration: after it, only the new set of voters decides.
-        match self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await {
-            Ok(()) => tracing::info!("finished a membership change that an earlier leader started"),
-            Err(error) => tracing::info!(%error, "a membership change is unfinished"),
-        }
-    }
-
-    async fn known_levels(&self) -> BTreeMap<NodeId, Option<u32>> {
-        let (me, members) = (NodeId(self.metrics().id), self.members());
-        let calls = members.all().map(|(node, info)| async move {
-            if *node == me {
-                return (*node, Some(self.level));
-            }
-            let answer = self.dialer.peer(*node, info).known_level().await;
-            (
-                *node,
-                answer
-                    .inspect_err(
-                        |error| tracing::debug!(%node, %error, "cannot get the feature level of a member"),
-                    )
-                    .ok(),
-            )
-        });
-        join_all(calls.collect::<Vec<_>>()).await.into_iter().collect()
-    }
 }
 
 fn membership_error(error: RaftError<Types, ClientWriteError<Types>>) -> MembershipError {

@@ -12,10 +12,10 @@ use mesarch_storage::{Fatal, NodeInfo, SnapshotFile};
 use mesarch_types::{ClusterId, NodeId};
 use tokio::sync::{oneshot, watch};
 
-use crate::control::{Control, MembershipError, ReadError, SnapshotError, TransferError};
+use crate::control::{MembershipError, RaftControl, ReadError, SnapshotError, TransferError};
 use crate::erased::Proposals;
 use crate::leadership::RaftLeadership;
-use crate::membership_health::{Health, HealthTracker};
+use crate::membership_health::Health;
 use crate::network::peer_verifier::PeerVerifier;
 use crate::network::staleness::StalenessTracker;
 use crate::proposal_queue::Queued;
@@ -104,13 +104,11 @@ impl<O> Future for Ticket<O> {
 /// State shared by all clones of a [`Handle`].
 pub(crate) struct Shared {
     pub(crate) losses: watch::Receiver<u64>,
-    pub(crate) leadership: watch::Receiver<RaftLeadership>,
     pub(crate) members: watch::Receiver<Members>,
-    pub(crate) health_tracker: HealthTracker,
     pub(crate) applied: watch::Receiver<u64>,
     pub(crate) staleness: StalenessTracker,
     pub(crate) full: watch::Receiver<Option<ResourceExhausted>>,
-    pub(crate) control: Arc<dyn Control>,
+    pub(crate) control: Arc<RaftControl>,
     pub(crate) identity: Box<dyn Fn() -> (Option<ClusterId>, u64) + Send + Sync>,
     pub(crate) verifier: PeerVerifier,
     pub(crate) fatal: Fatal,
@@ -170,7 +168,7 @@ impl<O: Send + 'static> Handle<O> {
         if command.len() > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes: command.len(), max: COMMAND_BYTES_MAX });
         }
-        let leadership = self.shared.leadership.borrow();
+        let leadership = self.shared.control.leadership.borrow();
         if !leadership.is_self || leadership.term != term {
             return Err(ProposeError::NotLeader { leader: leadership.leader.clone() });
         }
@@ -179,7 +177,7 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Returns a watch on the current leader and term.
     pub fn leadership(&self) -> watch::Receiver<RaftLeadership> {
-        self.shared.leadership.clone()
+        self.shared.control.leadership.clone()
     }
 
     /// Waits until the local state includes everything that was committed on any node before this call (ReadIndex).
@@ -222,7 +220,7 @@ impl<O: Send + 'static> Handle<O> {
     /// Transfers the leadership to `to`, or by default to the follower with the longest log. Returns when another node
     /// leads. Times out after 2 s.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<(), TransferError> {
-        self.shared.control.transfer(to, self.leadership()).await
+        self.shared.control.transfer(to).await
     }
 
     /// Returns a snapshot that covers at least everything applied on this node at the time of the call. Uses the newest
@@ -246,7 +244,7 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Returns the health of all members. Empty on a node that does not lead.
     pub fn health(&self) -> BTreeMap<NodeId, Health> {
-        self.shared.health_tracker.look(&self.shared.control.status())
+        self.shared.control.health_tracker.look(&self.shared.control.status())
     }
 
     /// Returns true while a membership change is in progress (joint consensus). If this leader fails, the next leader
@@ -276,7 +274,7 @@ impl<O: Send + 'static> Handle<O> {
     /// Network latency is not included. If the other nodes have replaced a leader that still runs, changes by the new
     /// leader are not accounted for.
     pub fn staleness(&self) -> Option<Duration> {
-        let silent = match self.shared.leadership.borrow().is_self {
+        let silent = match self.shared.control.leadership.borrow().is_self {
             true => self.shared.control.status().quorum_silent_ms.map(Duration::from_millis),
             false => None,
         };
@@ -329,7 +327,7 @@ impl<O: Send + 'static> Handle<O> {
     /// # Errors
     /// Same as for [`add_learner`](Handle::add_learner).
     pub async fn remove(&self, node: NodeId) -> Result<(), MembershipError> {
-        self.shared.control.remove(node, self.leadership()).await
+        self.shared.control.remove(node).await
     }
 
     /// Asks all members, including learners, for the highest feature level that they support. The value is `None` if a

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::backpressure::ApplyLagThrottle;
-use crate::control::Control;
+use crate::control::RaftControl;
 use crate::erased::DynProposals;
 use crate::metrics::{
     self, COMMANDS_OPEN, MEMBER_HEALTHY, MEMBER_LAG, MEMBER_SILENT, MEMBER_SNAPSHOT, MEMBER_SNAPSHOT_SENT,
@@ -238,8 +238,7 @@ pub(crate) fn may_remove(
 
 /// Updates the gauges of the members and of the open proposals until `stop`. Completes membership changes that an earlier leader left unfinished.
 pub(crate) async fn watch_members(
-    control: Arc<dyn Control>,
-    health_tracker: HealthTracker,
+    control: Arc<RaftControl>,
     throttle: ApplyLagThrottle,
     proposals: Arc<dyn DynProposals>,
     stop: CancellationToken,
@@ -252,7 +251,7 @@ pub(crate) async fn watch_members(
             _ = ticks.tick() => {}
         }
         let status = control.status();
-        show(&status, &health_tracker.look(&status), &mut shown);
+        show(&status, &control.health_tracker.look(&status), &mut shown);
         let behind = throttle.behind(|node| status.members.voters.contains_key(&NodeId(node)));
         ::metrics::gauge!(NEAREST_BEHIND).set(behind.as_secs_f64());
         ::metrics::gauge!(COMMANDS_OPEN).set(proposals.open() as f64);

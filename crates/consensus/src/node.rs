@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesarch_storage::{DataDir, Fatal, Log};
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::control::{Control, TransferError};
+use crate::control::{RaftControl, TransferError};
 use crate::erased::DynProposals;
-use crate::leadership::RaftLeadership;
 
 /// Maximum wait for each background task to end.
 const TASK_DEADLINE: Duration = Duration::from_secs(2);
@@ -53,8 +51,7 @@ pub struct RunningNode {
     stop_serving: CancellationToken,
     stop: CancellationToken,
     tasks: Vec<(&'static str, JoinHandle<()>)>,
-    control: Arc<dyn Control>,
-    leadership: watch::Receiver<RaftLeadership>,
+    control: Arc<RaftControl>,
     log: Log,
     dir: Arc<DataDir>,
     fatal: Fatal,
@@ -65,13 +62,13 @@ impl RunningNode {
         server: JoinHandle<Result<(), tonic::transport::Error>>,
         stop_serving: CancellationToken,
         stop: CancellationToken,
-        control: (Arc<dyn Control>, watch::Receiver<RaftLeadership>),
+        control: Arc<RaftControl>,
         proposals: Arc<dyn DynProposals>,
         stored: (Log, Arc<DataDir>),
         fatal: Fatal,
     ) -> Self {
         let server = tokio::spawn(guard_listener(server, stop_serving.clone()));
-        let ((control, leadership), (log, dir)) = (control, stored);
+        let (log, dir) = stored;
         Self {
             address: None,
             proposals,
@@ -80,7 +77,6 @@ impl RunningNode {
             stop,
             tasks: Vec::new(),
             control,
-            leadership,
             log,
             dir,
             fatal,
@@ -105,7 +101,7 @@ impl RunningNode {
     /// Shuts the node down cleanly: transfers the leadership if this node leads, stops Raft, closes the listener, then
     /// syncs and closes the log.
     pub async fn stop(self) -> Result<(), StopError> {
-        match self.control.transfer(None, self.leadership.clone()).await {
+        match self.control.transfer(None).await {
             Ok(()) => tracing::info!("handed the leadership over"),
             Err(TransferError::NotLeader | TransferError::NoTarget) => {}
             Err(error) => tracing::warn!(%error, "stopping without handing the leadership over"),

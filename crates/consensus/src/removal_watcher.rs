@@ -14,12 +14,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use mesarch_storage::{DataDir, Fatal, RemovalMarker};
 use mesarch_types::NodeId;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::run_blocking;
-use crate::control::Control;
-use crate::leadership::RaftLeadership;
+use crate::control::RaftControl;
 use crate::network::client::Dialer;
 use crate::network::staleness::StalenessTracker;
 
@@ -46,8 +44,7 @@ impl MembershipStatus {
 
 /// Task that detects the removal of this node.
 pub(crate) struct RemovalWatcher {
-    pub(crate) control: Arc<dyn Control>,
-    pub(crate) leadership: watch::Receiver<RaftLeadership>,
+    pub(crate) control: Arc<RaftControl>,
     pub(crate) staleness: StalenessTracker,
     pub(crate) dialer: Dialer,
     pub(crate) dir: Arc<DataDir>,
@@ -91,7 +88,7 @@ impl RemovalWatcher {
     }
 
     fn is_alone(&self) -> bool {
-        !self.leadership.borrow().is_self
+        !self.control.leadership.borrow().is_self
             && self.staleness.staleness().is_none_or(|silence| silence > SILENCE_MAX)
     }
 

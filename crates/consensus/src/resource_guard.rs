@@ -11,9 +11,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::run_blocking;
-use crate::control::Control;
+use crate::control::RaftControl;
 use crate::free_memory::free_memory;
-use crate::leadership::RaftLeadership;
 use crate::metrics::FULL;
 use crate::options::Reserve;
 
@@ -101,11 +100,11 @@ pub(crate) async fn watch_resources(
 /// The node keeps the leadership while all other nodes lack resources as well. Each transfer disconnects all clients,
 /// and a leader without resources can still serve them from its reserve.
 pub(crate) async fn step_aside(
-    control: Arc<dyn Control>,
-    mut leadership: watch::Receiver<RaftLeadership>,
+    control: Arc<RaftControl>,
     mut full: watch::Receiver<Option<ResourceExhausted>>,
     stop: CancellationToken,
 ) {
+    let mut leadership = control.leadership.clone();
     let mut is_stuck = false;
     loop {
         let short_leader = async {
@@ -127,7 +126,7 @@ pub(crate) async fn step_aside(
         }
         is_stuck = successor.is_none();
         let pause = match successor {
-            Some(node) => transfer_to(&*control, node, leadership.clone()).await,
+            Some(node) => transfer_to(&control, node).await,
             None => STEP_ASIDE_RETRY,
         };
         tokio::select! {
@@ -138,12 +137,8 @@ pub(crate) async fn step_aside(
 }
 
 /// Transfers the leadership to `node`. Returns the pause before the next transfer.
-async fn transfer_to(
-    control: &dyn Control,
-    node: NodeId,
-    leadership: watch::Receiver<RaftLeadership>,
-) -> Duration {
-    match control.transfer(Some(node), leadership).await {
+async fn transfer_to(control: &RaftControl, node: NodeId) -> Duration {
+    match control.transfer(Some(node)).await {
         Ok(()) => {
             tracing::warn!(%node, "transferred the leadership, because this node lacks resources");
             STEP_ASIDE_PAUSE

@@ -153,10 +153,6 @@ impl From<DiskError> for StartError {
 /// Entry point of this crate; see [`Consensus::start`].
 pub struct Consensus;
 
-/// Watches on the leader, the members, and the exhausted resource, if any.
-type StatusChannels =
-    (watch::Receiver<RaftLeadership>, watch::Receiver<Members>, watch::Receiver<Option<ResourceExhausted>>);
-
 /// The listener for connections from other masters.
 struct RaftListener {
     address: SocketAddr,
@@ -282,22 +278,21 @@ impl Node {
         let stop = CancellationToken::new();
         let (leadership_sender, leadership) = watch::channel(RaftLeadership::default());
         let (members_sender, members) = watch::channel(Members::default());
-        let health_tracker = HealthTracker::new(options.timing);
         let control = Arc::new(RaftControl {
             raft: self.raft.clone(),
+            leadership: leadership.clone(),
             log: stored.log.clone(),
             snapshots: stored.snapshots.clone(),
             applied: self.applied.clone(),
-            health_tracker: health_tracker.clone(),
+            health_tracker: HealthTracker::new(options.timing),
             lease: options.timing.election_max,
             route: self.route.clone(),
             dialer: self.dialer.clone(),
             level: self.level,
         });
         let (full_sender, full) = watch::channel(shortage(&options.data_dir, options.reserve));
-        let controlling = (control.clone(), leadership.clone());
         let mut running =
-            self.serve(&stored, door, stop.clone(), proposals.clone(), controlling, full.clone());
+            self.serve(&stored, door, stop.clone(), proposals.clone(), control.clone(), full.clone());
         if stored.dir.identity().cluster.is_none() {
             running.spawn("first start", self.create_cluster(&options, &stored, stop.clone()));
         }
@@ -310,7 +305,7 @@ impl Node {
             let detecting = detect(raft, leadership.clone(), route, full.clone(), outrun, stop.clone());
             running.spawn("detector", detecting);
         }
-        let aside = step_aside(control.clone(), leadership.clone(), full.clone(), stop.clone());
+        let aside = step_aside(control.clone(), full.clone(), stop.clone());
         running.spawn("step aside", aside);
         let (losses_sender, losses) = watch::channel(0);
         let parts = ProposerDeps {
@@ -325,20 +320,13 @@ impl Node {
             stop: stop.clone(),
         };
         running.spawn("proposer", Proposer::new(parts).run());
-        let watching = watch_members(
-            control.clone(),
-            health_tracker.clone(),
-            self.dialer.throttle.clone(),
-            proposals,
-            stop.clone(),
-        );
+        let watching = watch_members(control.clone(), self.dialer.throttle.clone(), proposals, stop.clone());
         running.spawn("members", watching);
         let checking = check_address(options.node_id, options.advertise, members.clone());
         running.spawn("address", checking);
-        let standing = self.standing(control.clone(), leadership.clone(), stored.dir.clone());
-        running.spawn("standing", standing.run(stop.clone()));
-        let watches = (leadership, members, full);
-        let shared = self.shared(losses, watches, (control.clone(), health_tracker), stored.dir);
+        let watcher = self.removal_watcher(control.clone(), stored.dir.clone());
+        running.spawn("standing", watcher.run(stop.clone()));
+        let shared = self.shared(losses, members, full, control.clone(), stored.dir);
         let comparing = compare(self.taken, self.digests, control, self.dialer, stop);
         running.spawn("comparison", comparing);
         (shared, running)
@@ -351,7 +339,7 @@ impl Node {
         door: RaftListener,
         stop: CancellationToken,
         proposals: Arc<dyn DynProposals>,
-        control: (Arc<RaftControl>, watch::Receiver<RaftLeadership>),
+        control: Arc<RaftControl>,
         full: watch::Receiver<Option<ResourceExhausted>>,
     ) -> RunningNode {
         let stop_serving = CancellationToken::new();
@@ -369,10 +357,8 @@ impl Node {
         };
         let server = tokio::spawn(serve(door.accepting, service, stop_serving.clone()));
         let disk = (stored.log.clone(), stored.dir.clone());
-        let (control, leadership) = control;
         let fatal = self.fatal.clone();
-        let mut running =
-            RunningNode::new(server, stop_serving, stop, (control, leadership), proposals, disk, fatal);
+        let mut running = RunningNode::new(server, stop_serving, stop, control, proposals, disk, fatal);
         running.address = Some(door.address);
         running
     }
@@ -417,22 +403,18 @@ impl Node {
     }
 
     /// Creates the task that detects the removal of this node from the cluster.
-    fn standing(
-        &self,
-        control: Arc<RaftControl>,
-        leadership: watch::Receiver<RaftLeadership>,
-        dir: Arc<DataDir>,
-    ) -> RemovalWatcher {
+    fn removal_watcher(&self, control: Arc<RaftControl>, dir: Arc<DataDir>) -> RemovalWatcher {
         let (staleness, dialer, fatal) = (self.staleness.clone(), self.dialer.clone(), self.fatal.clone());
-        RemovalWatcher { control, leadership, staleness, dialer, dir, fatal, member_at: None }
+        RemovalWatcher { control, staleness, dialer, dir, fatal, member_at: None }
     }
 
     /// Builds the part of a handle that does not depend on the outcome type.
     fn shared(
         &self,
         losses: watch::Receiver<u64>,
-        (leadership, members, full): StatusChannels,
-        (control, health_tracker): (Arc<RaftControl>, HealthTracker),
+        members: watch::Receiver<Members>,
+        full: watch::Receiver<Option<ResourceExhausted>>,
+        control: Arc<RaftControl>,
         dir: Arc<DataDir>,
     ) -> Shared {
         let identity = Box::new(move || {
@@ -440,19 +422,8 @@ impl Node {
             (identity.cluster, identity.incarnation)
         });
         let (applied, staleness, fatal) = (self.applied.clone(), self.staleness.clone(), self.fatal.clone());
-        Shared {
-            losses,
-            leadership,
-            members,
-            health_tracker,
-            applied,
-            staleness,
-            full,
-            control,
-            identity,
-            verifier: self.verifier.clone(),
-            fatal,
-        }
+        let verifier = self.verifier.clone();
+        Shared { losses, members, applied, staleness, full, control, identity, verifier, fatal }
     }
 }
 

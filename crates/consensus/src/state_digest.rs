@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
-use crate::control::Control;
+use crate::control::RaftControl;
 use crate::erased::DynFrozen;
 use crate::metrics::{self, DigestMetrics};
 use crate::network::client::Dialer;
@@ -199,7 +199,7 @@ impl Checkpoints {
 pub(crate) async fn compare(
     mut taken: mpsc::Receiver<FrozenState>,
     digests: DigestExchange,
-    control: Arc<dyn Control>,
+    control: Arc<RaftControl>,
     dialer: Dialer,
     stop: CancellationToken,
 ) {
@@ -219,7 +219,7 @@ pub(crate) async fn compare(
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = exchange(&digests, &*control, &dialer) => {}
+            () = exchange(&digests, &control, &dialer) => {}
         }
     }
 }
@@ -243,7 +243,7 @@ async fn digest(taken: FrozenState, digests: &DigestExchange) {
 
 /// Sends the digests of this node to all other members concurrently, and processes their responses. Members that do not
 /// respond are asked again later.
-async fn exchange(digests: &DigestExchange, control: &dyn Control, dialer: &Dialer) {
+async fn exchange(digests: &DigestExchange, control: &RaftControl, dialer: &Dialer) {
     let (ours, members) = (digests.checkpoints(), control.members());
     let others = members.all().filter(|(node, _)| **node != digests.0.me);
     let calls = others.map(|(node, info)| ask(*node, info, dialer, &ours, digests));
