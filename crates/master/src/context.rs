@@ -68,8 +68,6 @@ pub(crate) struct ServerContext {
     pub(crate) bodies: BodyReader,
     /// Renders all other reads of the state.
     pub(crate) renderer: RenderPool,
-    /// The published state, for reads.
-    pub(crate) published: Arc<PublishedState>,
     /// Limits the number of large calls that are processed concurrently.
     pub(crate) large: BlockingPool,
     pub(crate) holds: AtomicU64,
@@ -89,29 +87,21 @@ impl std::fmt::Debug for ConsensusHandle {
     }
 }
 
-/// The published state of this master.
-#[derive(Debug)]
-pub(crate) struct PublishedState {
-    pub(crate) handles: StateHandles,
-    pub(crate) consensus: ConsensusHandle,
-}
-
-impl StateSource for PublishedState {
-    fn newest(&self) -> Arc<Published> {
-        self.handles.newest()
-    }
-
-    fn read(&self) -> (Arc<Published>, StateVersion) {
+/// Returns the published state of this master, for reads.
+pub(crate) fn state_source(handles: StateHandles, consensus: Handle<CommandResult>) -> Arc<StateSource> {
+    let published = handles.published.clone();
+    let read = move || {
         // Read the age before the state, so that the state is never older than reported.
-        let (staleness, at) = (self.consensus.0.staleness(), Instant::now());
-        let published = self.handles.newest();
+        let (staleness, at) = (consensus.staleness(), Instant::now());
+        let published = handles.newest();
         // Injected bug: reports an index that may be newer than the state.
         let index = match on(Fault::IndexUnapplied) {
-            true => self.consensus.0.status().last_log.unwrap_or_default(),
+            true => consensus.status().last_log.unwrap_or_default(),
             false => published.index,
         };
         (published, StateVersion { index, staleness, at })
-    }
+    };
+    Arc::new(StateSource { published, read: Box::new(read) })
 }
 
 impl ServerContext {

@@ -29,7 +29,7 @@ use crate::{
     agent_links::Links,
     blocking_pool::BlockingPool,
     clock::{Clock, wall_now},
-    context::{ConsensusHandle, PublishedState, ServerContext},
+    context::{ConsensusHandle, ServerContext, state_source},
     effect_executor::EffectExecutor,
     event_queue::ALL_STREAMS_BYTES_MAX,
     grpc, http,
@@ -196,16 +196,14 @@ impl Master {
             performer,
         };
         let bodies = BodyReader::new(options.port.body_limits());
-        let (state_source, started) = (ConsensusHandle(handle), wall_now());
-        let published =
-            Arc::new(PublishedState { handles: handles.clone(), consensus: state_source.clone() });
+        let (source, started) = (state_source(handles.clone(), handle.clone()), wall_now());
         let view_of_master = MasterView {
             identity: identity.clone(),
             started,
             cluster: options.cluster.clone(),
             flags: options.mesos_flags(&identity),
         };
-        let renderer = RenderPool::new(published.clone(), view_of_master, lower_thread_priority);
+        let renderer = RenderPool::new(source, view_of_master, lower_thread_priority);
         let renderer = renderer.map_err(StartError::Threads)?;
         let server = Arc::new(ServerContext {
             options,
@@ -215,7 +213,7 @@ impl Master {
             stream_memory: QueueMemory::new(ALL_STREAMS_BYTES_MAX),
             links,
             leadership,
-            consensus: state_source,
+            consensus: ConsensusHandle(handle),
             exporter: deps.exporter,
             policies: deps.policies,
             started,
@@ -224,7 +222,6 @@ impl Master {
             reads: ServerContext::read_places(),
             bodies,
             renderer,
-            published,
             large: BlockingPool::new(),
             holds: AtomicU64::new(0),
             subscribers: Subscribers::default(),

@@ -19,7 +19,7 @@ use mesarch_mesos_api::{ContentType, MasterIdentity, Query};
 use mesarch_state::{Published, State};
 use mesarch_types::WallMillis;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::{
     chunk_stream::{self, Aborted, StreamHead, Writer, chunk_stream},
@@ -38,12 +38,11 @@ const PLACE_WAIT: Duration = Duration::from_secs(10);
 const BEGIN_WAIT: Duration = Duration::from_secs(30);
 
 /// Published state of a master.
-pub trait StateSource: Send + Sync + 'static {
-    /// Returns the newest state.
-    fn newest(&self) -> Arc<Published>;
-
+pub struct StateSource {
+    /// The newest state.
+    pub published: watch::Receiver<Arc<Published>>,
     /// Returns the newest state, and its version for the client.
-    fn read(&self) -> (Arc<Published>, StateVersion);
+    pub read: Box<dyn Fn() -> (Arc<Published>, StateVersion) + Send + Sync>,
 }
 
 /// The version of the state that a response contains.
@@ -198,7 +197,7 @@ impl Job {
 pub struct RenderPool {
     jobs: mpsc::Sender<Job>,
     rows: Rows,
-    source: Arc<dyn StateSource>,
+    source: Arc<StateSource>,
 }
 
 impl std::fmt::Debug for RenderPool {
@@ -213,7 +212,7 @@ impl RenderPool {
     ///
     /// # Errors
     /// Returns an error if a thread cannot be started.
-    pub fn new(source: Arc<dyn StateSource>, master: MasterView, begin: fn()) -> io::Result<Self> {
+    pub fn new(source: Arc<StateSource>, master: MasterView, begin: fn()) -> io::Result<Self> {
         let (jobs, queue) = mpsc::channel(JOBS_MAX);
         let (queue, rows) = (Arc::new(Mutex::new(queue)), Rows::default());
         let (fragments, master) = (Arc::<FragmentCache>::default(), Arc::new(master));
@@ -234,6 +233,11 @@ impl RenderPool {
             std::thread::Builder::new().name("render".to_owned()).spawn(work)?;
         }
         Ok(Self { jobs, rows, source })
+    }
+
+    /// Returns the newest state and its version, for responses that the caller writes.
+    pub fn read(&self) -> (Arc<Published>, StateVersion) {
+        (self.source.read)()
     }
 
     /// Returns the response for `key` from the current state or a newer one. `leader` is the leader that the response
@@ -286,7 +290,7 @@ impl RenderPool {
         rows: &HashMap<CacheKey, InFlightRenders>,
         key: &CacheKey,
     ) -> Option<(chunk_stream::Reader, Arc<PendingResponse>)> {
-        let index = self.source.newest().index;
+        let index = self.source.published.borrow().index;
         let row = rows.get(key)?;
         let candidates = [Some(&row.now), row.next.as_ref().map(|job| &job.rendering)];
         candidates.into_iter().flatten().find_map(|one| Some((one.join(index)?, one.clone())))
@@ -299,7 +303,7 @@ struct Worker {
     jobs: mpsc::WeakSender<Job>,
     rows: Rows,
     fragments: Arc<FragmentCache>,
-    source: Weak<dyn StateSource>,
+    source: Weak<StateSource>,
     master: Arc<MasterView>,
 }
 
@@ -341,7 +345,7 @@ impl Worker {
 
     fn write(
         &self,
-        source: &Arc<dyn StateSource>,
+        source: &Arc<StateSource>,
         key: &CacheKey,
         leader: Option<LeaderInfo>,
         rendering: &Arc<PendingResponse>,
@@ -349,16 +353,16 @@ impl Worker {
     ) -> io::Result<()> {
         let (published, version) = {
             let _rows = self.rows.lock();
-            let (published, version) = source.read();
+            let (published, version) = (source.read)();
             // A job runs only once, so the value is not set yet.
             let _ = rendering.version.set(version);
             (published, version)
         };
-        let (newest, joined) = (source.clone(), rendering.clone());
+        let (source, joined) = (source.clone(), rendering.clone());
         let before_chunk = move || {
             // No new request can join a response from an old state. Drop the start, so that chunks are freed after all
             // readers have received them.
-            if newest.newest().index != version.index {
+            if source.published.borrow().index != version.index {
                 drop(joined.start.lock().take());
             }
         };

@@ -5,9 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mesarch_http_server::{Consistency, RequestContext};
-use mesarch_render::{
-    CacheKey, LeaderInfo, RenderError, Rendered, ResponseKind, StateSource, StateVersion, Visibility,
-};
+use mesarch_render::{CacheKey, LeaderInfo, RenderError, Rendered, ResponseKind, StateVersion, Visibility};
 use mesarch_state::Published;
 
 use super::{ApiError, leader, validation::invalid};
@@ -89,7 +87,7 @@ pub(crate) async fn snapshot<T: Send + 'static>(
     let Ok(Ok(place)) = tokio::time::timeout(READ_WAIT, server.reads.clone().acquire_owned()).await else {
         return Err(ApiError::TooManyReads);
     };
-    let (published, version) = server.published.read();
+    let (published, version) = server.renderer.read();
     // Hold the permit until `look` has returned, even if the client has gone.
     let span = tracing::Span::current();
     let look = move || {

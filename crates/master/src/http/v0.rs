@@ -140,7 +140,7 @@ async fn answer_read(
         let mut response = empty(StatusCode::OK);
         let media_type = http::HeaderValue::from_static(media_type);
         response.headers_mut().insert(http::header::CONTENT_TYPE, media_type);
-        let version = mesarch_render::StateSource::read(&*server.published).1;
+        let version = server.renderer.read().1;
         add_freshness(source, version, response.headers_mut());
         return Ok(response);
     }
