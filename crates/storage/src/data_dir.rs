@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use mesarch_types::{ClusterId, NodeId};
 use parking_lot::Mutex;
 
-use crate::disk::{OnDisk, create_dir, drop_page_cache, replace, sync_dir};
+use crate::disk::{cannot, create_dir, drop_page_cache, replace, sync_dir};
 use crate::divergence_marker::DivergenceMarker;
 use crate::identity::{DiskId, Identity, unique_bytes};
 use crate::removal_marker::RemovalMarker;
@@ -191,7 +191,7 @@ impl DataDir {
     /// Deletes the divergence record, because the data on disk does not contain the wrong state. Blocks.
     pub fn clear_damage(&self) -> Result<(), DiskError> {
         let path = damage_file(&self.path);
-        fs::remove_file(&path).on(&path, "remove")?;
+        fs::remove_file(&path).map_err(cannot("remove", &path))?;
         sync_dir(&self.path)
     }
 
@@ -217,11 +217,11 @@ impl DataDir {
 
 /// Fails if a directory without an identity has other files, so that a wrong path is never taken as a data directory.
 fn refuse_foreign(path: &Path) -> Result<(), DataDirError> {
-    if path.join("identity").try_exists().on(path, "inspect")? {
+    if path.join("identity").try_exists().map_err(cannot("inspect", path))? {
         return Ok(());
     }
-    for entry in fs::read_dir(path).on(path, "list")? {
-        let entry = entry.on(path, "list")?;
+    for entry in fs::read_dir(path).map_err(cannot("list", path))? {
+        let entry = entry.map_err(cannot("list", path))?;
         let name = entry.file_name();
         let file = name == "lock" || name == "identity.tmp";
         // Our folders are empty as long as there is no identity.
@@ -241,7 +241,7 @@ fn is_empty_folder(path: &Path) -> bool {
 ///
 /// Only an empty folder can be removed. This repeats the check of `refuse_foreign`, now under the lock.
 fn remove_unfinished(path: &Path) -> Result<(), DataDirError> {
-    if path.join("identity").try_exists().on(path, "inspect")? {
+    if path.join("identity").try_exists().map_err(cannot("inspect", path))? {
         return Ok(());
     }
     for folder in FOLDERS {
@@ -284,7 +284,7 @@ fn require_folder(path: &Path) -> Result<(), DiskError> {
 
 fn lock(path: &Path) -> Result<File, DataDirError> {
     let lock_path = path.join("lock");
-    let file = File::create(&lock_path).on(&lock_path, "create")?;
+    let file = File::create(&lock_path).map_err(cannot("create", &lock_path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DataDirError::Locked { path: path.to_path_buf() }),

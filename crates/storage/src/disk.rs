@@ -99,20 +99,14 @@ impl DiskError {
     }
 }
 
-/// Attaches a path and an action to an [`io::Result`].
-pub(crate) trait OnDisk<T> {
-    fn on(self, path: &Path, action: &'static str) -> Result<T, DiskError>;
-}
-
-impl<T> OnDisk<T> for io::Result<T> {
-    fn on(self, path: &Path, action: &'static str) -> Result<T, DiskError> {
-        self.map_err(|source| DiskError::io(path, action, source))
-    }
+/// Returns a function for `map_err` that adds the failed action and its path to an error.
+pub(crate) fn cannot(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
+    move |source| DiskError::io(path, action, source)
 }
 
 /// Makes the entries of a directory (created, renamed, removed files) durable.
 pub(crate) fn sync_dir(path: &Path) -> Result<(), DiskError> {
-    File::open(path).and_then(|dir| dir.sync_all()).on(path, "sync the directory")
+    File::open(path).and_then(|dir| dir.sync_all()).map_err(cannot("sync the directory", path))
 }
 
 /// Drops the page cache of all files below `folder`, so that the next reads return the data on disk.
@@ -122,20 +116,20 @@ pub(crate) fn sync_dir(path: &Path) -> Result<(), DiskError> {
 /// reboot loses. Only clean pages can be dropped, so this function syncs each file first. An error of that sync is only
 /// logged: the file then has the content that is on disk, which is what the caller needs.
 pub(crate) fn drop_page_cache(folder: &Path) -> Result<(), DiskError> {
-    for entry in fs::read_dir(folder).on(folder, "list")? {
-        let entry = entry.on(folder, "list")?;
+    for entry in fs::read_dir(folder).map_err(cannot("list", folder))? {
+        let entry = entry.map_err(cannot("list", folder))?;
         let path = entry.path();
-        let kind = entry.file_type().on(&path, "inspect")?;
+        let kind = entry.file_type().map_err(cannot("inspect", &path))?;
         if kind.is_dir() {
             drop_page_cache(&path)?;
         } else if kind.is_file() {
-            let file = File::open(&path).on(&path, "open")?;
+            let file = File::open(&path).map_err(cannot("open", &path))?;
             if let Err(error) = file.sync_all() {
                 tracing::warn!(path = %path.display(), %error, "a write of an earlier process did not reach the disk");
             }
             fadvise(&file, 0, None, Advice::DontNeed)
                 .map_err(io::Error::from)
-                .on(&path, "drop the page cache of")?;
+                .map_err(cannot("drop the page cache of", &path))?;
         }
     }
     Ok(())
@@ -147,7 +141,7 @@ pub(crate) fn create_dir(path: &Path) -> Result<(), DiskError> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let above = parent.map_or(Ok(()), fs::create_dir_all);
     let created = above.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(path));
-    created.on(path, "create the directory")?;
+    created.map_err(cannot("create the directory", path))?;
     parent.map_or(Ok(()), sync_dir)
 }
 
@@ -155,10 +149,10 @@ pub(crate) fn create_dir(path: &Path) -> Result<(), DiskError> {
 /// directory.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), DiskError> {
     let beside = path.with_extension("tmp");
-    let mut file = File::create(&beside).on(&beside, "create")?;
-    file.write_all(bytes).on(&beside, "write")?;
-    file.sync_all().on(&beside, "sync")?;
-    fs::rename(&beside, path).on(path, "rename into place")?;
+    let mut file = File::create(&beside).map_err(cannot("create", &beside))?;
+    file.write_all(bytes).map_err(cannot("write", &beside))?;
+    file.sync_all().map_err(cannot("sync", &beside))?;
+    fs::rename(&beside, path).map_err(cannot("rename into place", path))?;
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use crate::backend::{MetaKey, Record};
 use crate::codec::{CodecError, decode_entry, decode_log_id};
 use crate::data_dir::{read_damage, read_identity, read_removal};
-use crate::disk::OnDisk;
+use crate::disk::cannot;
 use crate::types::{Entry, LogId};
 use crate::{DiskError, DivergenceMarker, Identity, RemovalMarker, SledLog, SnapshotFile, sled_log};
 
@@ -90,8 +90,8 @@ impl OfflineDataDir {
     pub fn snapshots(&self) -> Result<Vec<Result<SnapshotFile, DiskError>>, DiskError> {
         let folder = self.path.join("snapshots");
         let mut paths = Vec::new();
-        for entry in fs::read_dir(&folder).on(&folder, "list")? {
-            let path = entry.on(&folder, "list")?.path();
+        for entry in fs::read_dir(&folder).map_err(cannot("list", &folder))? {
+            let path = entry.map_err(cannot("list", &folder))?.path();
             if path.extension().is_some_and(|extension| extension == "snapshot") {
                 paths.push(path);
             }
@@ -195,14 +195,14 @@ fn lock_for_reading(path: &Path) -> Result<Option<File>, StoppedDirError> {
 }
 
 fn copy_files(from: &Path, to: &Path) -> Result<(), DiskError> {
-    for entry in fs::read_dir(from).on(from, "list")? {
-        let entry = entry.on(from, "list")?;
+    for entry in fs::read_dir(from).map_err(cannot("list", from))? {
+        let entry = entry.map_err(cannot("list", from))?;
         let (source, target) = (entry.path(), to.join(entry.file_name()));
-        if entry.file_type().on(&source, "inspect")?.is_dir() {
-            fs::create_dir(&target).on(&target, "create the directory")?;
+        if entry.file_type().map_err(cannot("inspect", &source))?.is_dir() {
+            fs::create_dir(&target).map_err(cannot("create the directory", &target))?;
             copy_files(&source, &target)?;
         } else {
-            fs::copy(&source, &target).map(drop).on(&source, "copy")?;
+            fs::copy(&source, &target).map(drop).map_err(cannot("copy", &source))?;
         }
     }
     Ok(())

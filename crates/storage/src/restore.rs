@@ -15,7 +15,7 @@ use mesarch_types::{ClusterId, NodeId};
 use crate::backend::{LogBackend, MetaKey};
 use crate::codec::{encode_log_id, encode_vote};
 use crate::data_dir::{FOLDERS, write_identity};
-use crate::disk::{OnDisk, create_dir, sync_dir};
+use crate::disk::{cannot, create_dir, sync_dir};
 use crate::types::{LogId, Membership, SnapshotMeta, StoredMembership, log_id, vote};
 use crate::{DiskError, Identity, NodeInfo, SledLog, SnapshotStore, unique_bytes};
 
@@ -95,7 +95,7 @@ pub fn write(
     encode: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<u64, SeedError> {
     create_dir(path)?;
-    if fs::read_dir(path).on(path, "list")?.next().is_some() {
+    if fs::read_dir(path).map_err(cannot("list", path))?.next().is_some() {
         return Err(SeedError::NotEmpty { path: path.to_path_buf() });
     }
     for folder in FOLDERS {

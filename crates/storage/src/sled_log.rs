@@ -25,7 +25,7 @@ use mesarch_fault_injection::{Fault, on};
 
 use crate::DiskError;
 use crate::backend::{Loaded, LogBackend, MetaKey, Record};
-use crate::disk::{OnDisk, create_dir, sync_dir};
+use crate::disk::{cannot, create_dir, sync_dir};
 
 /// Maximum size of a value, in bytes. Must stay well below sled's limit of 16 KB for inline values.
 pub const CHUNK_BYTES: usize = 8 << 10;
@@ -112,7 +112,7 @@ impl SledLog {
         let (newest, recorded) = as_damage(path, || newest_sync(path, &meta))?;
         let witness = SyncMarker::open(path, newest)?;
         let file_path = path.join("db");
-        let file = File::open(&file_path).on(&file_path, "open")?;
+        let file = File::open(&file_path).map_err(cannot("open", &file_path))?;
         let (syncer, path) = (syncer(file), path.to_path_buf());
         let (chunks, sums, doomed) = (BTreeMap::new(), RunningChecksums::default(), VecDeque::new());
         let mut opened =
@@ -121,7 +121,7 @@ impl SledLog {
         // sled writes this file in two steps and never syncs it. sled cannot open a database with an incomplete `conf`
         // file.
         let settings = opened.path.join("conf");
-        File::open(&settings).and_then(|file| file.sync_all()).on(&settings, "sync")?;
+        File::open(&settings).and_then(|file| file.sync_all()).map_err(cannot("sync", &settings))?;
         sync_dir(&opened.path)?;
         Ok(opened)
     }
@@ -344,7 +344,7 @@ impl Drop for SledLog {
         let ended = self.guarded(|log| {
             // Ignore the error: the flush fails on a full disk, and sled's own drop handles that case.
             drop(log.db.flush());
-            file.sync_all().on(&log.path, "sync")
+            file.sync_all().map_err(cannot("sync", &log.path))
         });
         if let Err(error) = ended {
             let cause = std::error::Error::source(&error).map(ToString::to_string);
@@ -416,7 +416,7 @@ impl LogBackend for SledLog {
         self.put_extent(number, &[(SYNC, &number.to_le_bytes())])?;
         self.db.flush().map_err(|error| self.error("flush", error))?;
         if !on(Fault::SyncSkipped) {
-            (self.syncer)().on(&self.path, "sync")?;
+            (self.syncer)().map_err(cannot("sync", &self.path))?;
         }
         self.witness.advance()
     }
@@ -509,11 +509,11 @@ fn put_frame(value: &mut Vec<u8>, bytes: &[u8]) {
 /// Removes `snap.*.generating` files, which a crash can leave. sled does not open a database with such a file. They
 /// contain no data that the log does not have.
 fn remove_unfinished_snapshots(path: &Path) -> Result<(), DiskError> {
-    for entry in fs::read_dir(path).on(path, "list")? {
-        let file = entry.on(path, "list")?.path();
+    for entry in fs::read_dir(path).map_err(cannot("list", path))? {
+        let file = entry.map_err(cannot("list", path))?.path();
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         if name.starts_with("snap.") && name.ends_with(".generating") {
-            fs::remove_file(&file).on(&file, "remove")?;
+            fs::remove_file(&file).map_err(cannot("remove", &file))?;
         }
     }
     Ok(())

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::DiskError;
 use crate::codec::{from_bytes, to_bytes};
-use crate::disk::{OnDisk, create_dir, sync_dir};
+use crate::disk::{cannot, create_dir, sync_dir};
 use crate::metrics::{SNAPSHOT_BYTES, SNAPSHOT_SECONDS};
 use crate::types::SnapshotMeta;
 
@@ -101,7 +101,7 @@ impl SnapshotFile {
     /// Returns a handle of the same file, which is already checked, under its new path.
     fn moved_to(&self, path: &Path) -> Result<Self, DiskError> {
         let Open { file, bytes, body_from, meta, .. } = &*self.0;
-        let file = file.try_clone().on(path, "open")?;
+        let file = file.try_clone().map_err(cannot("open", path))?;
         let (temporary, path) = (AtomicBool::new(false), path.to_path_buf());
         Ok(Self(Arc::new(Open {
             path,
@@ -114,8 +114,8 @@ impl SnapshotFile {
     }
 
     fn open(path: &Path, temporary: bool) -> Result<Self, DiskError> {
-        let file = File::open(path).on(path, "open")?;
-        let bytes = file.metadata().on(path, "inspect")?.len();
+        let file = File::open(path).map_err(cannot("open", path))?;
+        let bytes = file.metadata().map_err(cannot("inspect", path))?.len();
         let (meta, body_from) = check(path, &file, bytes)?;
         let temporary = AtomicBool::new(temporary);
         Ok(Self(Arc::new(Open { path: path.to_path_buf(), file, bytes, body_from, meta, temporary })))
@@ -155,11 +155,11 @@ impl SnapshotStore {
     pub fn open(folder: &Path) -> Result<Self, DiskError> {
         create_dir(folder)?;
         let mut names = Vec::new();
-        for entry in fs::read_dir(folder).on(folder, "list")? {
-            let path = entry.on(folder, "list")?.path();
+        for entry in fs::read_dir(folder).map_err(cannot("list", folder))? {
+            let path = entry.map_err(cannot("list", folder))?.path();
             match path.extension().and_then(|extension| extension.to_str()) {
                 Some("snapshot") => names.push(path),
-                Some("unfinished") => fs::remove_file(&path).on(&path, "remove")?,
+                Some("unfinished") => fs::remove_file(&path).map_err(cannot("remove", &path))?,
                 _ => {}
             }
         }
@@ -185,7 +185,7 @@ impl SnapshotStore {
     ) -> Result<SnapshotFile, DiskError> {
         let started = Instant::now();
         let (path, file) = self.create()?;
-        let written = write_file(file, meta, encode).on(&path, "write the snapshot");
+        let written = write_file(file, meta, encode).map_err(cannot("write the snapshot", &path));
         let file = written.and_then(|()| SnapshotFile::open(&path, true)).inspect_err(|_| {
             let _ = fs::remove_file(&path);
         })?;
@@ -206,7 +206,7 @@ impl SnapshotStore {
         let mut kept = self.0.kept.lock();
         let path = self.0.folder.join(file_name(snapshot.meta()));
         let placed = if snapshot.0.temporary.swap(false, Ordering::AcqRel) {
-            fs::rename(&snapshot.0.path, &path).on(&path, "rename into place")?;
+            fs::rename(&snapshot.0.path, &path).map_err(cannot("rename into place", &path))?;
             sync_dir(&self.0.folder)?;
             snapshot.moved_to(&path)?
         } else {
@@ -219,10 +219,10 @@ impl SnapshotStore {
 
     fn remove_all_but(&self, kept: &RetainedSnapshots) -> Result<(), DiskError> {
         let folder = &self.0.folder;
-        for entry in fs::read_dir(folder).on(folder, "list")? {
-            let path = entry.on(folder, "list")?.path();
+        for entry in fs::read_dir(folder).map_err(cannot("list", folder))? {
+            let path = entry.map_err(cannot("list", folder))?.path();
             if path.extension().is_some_and(|extension| extension == "snapshot") && !kept.has(&path) {
-                fs::remove_file(&path).on(&path, "remove")?;
+                fs::remove_file(&path).map_err(cannot("remove", &path))?;
             }
         }
         Ok(())
@@ -234,7 +234,7 @@ impl SnapshotStore {
         let mut options = OpenOptions::new();
         // Only the owner may read the file: it contains the environment variables of all tasks.
         options.write(true).create(true).truncate(true).mode(0o600);
-        let file = options.open(&path).on(&path, "create")?;
+        let file = options.open(&path).map_err(cannot("create", &path))?;
         Ok((path, file))
     }
 }
@@ -279,7 +279,7 @@ impl IncomingSnapshot {
             return Err(DiskError::corrupt(&self.path, "the sender sent more bytes than announced"));
         }
         match &mut self.file {
-            Some(file) => file.write_all(part).on(&self.path, "write"),
+            Some(file) => file.write_all(part).map_err(cannot("write", &self.path)),
             None => Ok(()),
         }
     }
@@ -290,7 +290,7 @@ impl IncomingSnapshot {
             return Err(DiskError::corrupt(&self.path, "the sender sent fewer bytes than announced"));
         }
         if let Some(file) = &self.file {
-            file.finish().on(&self.path, "sync")?;
+            file.finish().map_err(cannot("sync", &self.path))?;
         }
         let checked = SnapshotFile::open(&self.path, true)?;
         // From now on, the `SnapshotFile` removes the file.
@@ -411,7 +411,7 @@ fn check(path: &Path, file: &File, bytes: u64) -> Result<(SnapshotMeta, u64), Di
     let content = bytes.checked_sub(TRAILER_BYTES).filter(|content| *content >= HEAD_BYTES);
     let content = content.ok_or_else(|| wrong("too short for a snapshot"))?;
     let mut head = [0; HEAD_BYTES as usize];
-    file.read_exact_at(&mut head, 0).on(path, "read")?;
+    file.read_exact_at(&mut head, 0).map_err(cannot("read", path))?;
     if head[..8] != MAGIC {
         return Err(wrong("it is not a snapshot"));
     }
@@ -435,16 +435,16 @@ fn meta_of_version_1(
         return Err(wrong("the meta data is too long"));
     }
     let mut meta = vec![0; meta_bytes as usize];
-    file.read_exact_at(&mut meta, HEAD_BYTES).on(path, "read")?;
+    file.read_exact_at(&mut meta, HEAD_BYTES).map_err(cannot("read", path))?;
     let meta = from_bytes(&meta, "snapshot meta data").map_err(|error| wrong(&error.to_string()))?;
     Ok((meta, body_from))
 }
 
 fn check_trailer(path: &Path, file: &File, content: u64) -> Result<(), DiskError> {
     let mut trailer = [0; TRAILER_BYTES as usize];
-    file.read_exact_at(&mut trailer, content).on(path, "read")?;
+    file.read_exact_at(&mut trailer, content).map_err(cannot("read", path))?;
     let mut expected = content.to_le_bytes().to_vec();
-    expected.extend_from_slice(&checksum(file, content).on(path, "read")?.to_le_bytes());
+    expected.extend_from_slice(&checksum(file, content).map_err(cannot("read", path))?.to_le_bytes());
     expected.extend_from_slice(&TRAILER_MAGIC);
     if trailer[..] != expected[..] {
         return Err(DiskError::corrupt(path, "the checksum does not match"));

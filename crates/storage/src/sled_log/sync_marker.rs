@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::DiskError;
-use crate::disk::{OnDisk, seal, unseal};
+use crate::disk::{cannot, seal, unseal};
 
 const MAGIC: [u8; 8] = *b"MSRHWTNS";
 const VERSION: u32 = 1;
@@ -33,7 +33,7 @@ impl SyncMarker {
     pub(super) fn open(folder: &Path, in_sled: u64) -> Result<Self, DiskError> {
         let path = folder.join(NAME);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
-        let file = file.on(&path, "open")?;
+        let file = file.map_err(cannot("open", &path))?;
         let acknowledged = read(&file, &path)?;
         if acknowledged > in_sled {
             let what = format!(
@@ -52,14 +52,14 @@ impl SyncMarker {
     pub(super) fn advance(&mut self) -> Result<(), DiskError> {
         self.newest += 1;
         let sealed = seal(MAGIC, VERSION, &self.newest.to_le_bytes());
-        self.file.write_all_at(&sealed, 0).on(&self.path, "write")
+        self.file.write_all_at(&sealed, 0).map_err(cannot("write", &self.path))
     }
 }
 
 /// Reads the number. Returns 0 if the file is empty or was not on disk when the host crashed.
 fn read(file: &File, path: &Path) -> Result<u64, DiskError> {
     let mut sealed = [0; 24];
-    let count = file.read_at(&mut sealed, 0).on(path, "read")?;
+    let count = file.read_at(&mut sealed, 0).map_err(cannot("read", path))?;
     if sealed[..count].iter().all(|byte| *byte == 0) {
         return Ok(0);
     }
