@@ -1,0 +1,170 @@
+//! Commands that register, attach and detach agents.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mesarch_proto::mesos::v1::AgentInfo;
+use mesarch_types::{
+    AgentCapabilities, AgentId, Attribute, FrameworkId, LaunchId, ResourceVersion, Resources, TaskState,
+    UpdateUuid, cbor,
+};
+use minicbor::{Decode, Encode};
+use serde::Serialize;
+
+use super::{ExecutorSpec, StoredResources, TaskSpec, json};
+
+/// Description of an agent: the original message, and typed copies of the fields that decisions depend on.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct AgentSpec {
+    /// Canonical encoding of `mesos.v1.AgentInfo`, without the id.
+    #[cbor(n(0), with = "cbor")]
+    #[serde(serialize_with = "json::message::<AgentInfo, _>")]
+    pub info: Bytes,
+    /// Host name of the agent, as used by operators and whitelists.
+    #[cbor(n(1), with = "cbor")]
+    pub hostname: Arc<str>,
+    /// Port of the agent's own HTTP API.
+    #[n(2)]
+    pub port: u16,
+    /// Total resources of the agent.
+    #[n(3)]
+    pub total: Resources,
+    /// Attributes in the operator's order, for offer constraints. Numbers are rounded to three decimals when the command
+    /// is encoded; `info` contains the exact ones.
+    #[cbor(n(4), with = "cbor")]
+    pub attributes: Arc<[Attribute]>,
+    /// Capabilities of the agent.
+    #[n(5)]
+    pub capabilities: AgentCapabilities,
+    /// Version of the agent software, for display.
+    #[cbor(n(6), with = "cbor")]
+    pub version: Arc<str>,
+}
+
+/// One connection of an agent to a leader. Links are ordered: a link of a later term, or a later one of the same term,
+/// is newer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
+pub struct Link {
+    /// Term of the leader that accepted the link.
+    #[n(0)]
+    pub term: u64,
+    /// Number of the link, counted by that leader.
+    #[n(1)]
+    pub serial: u64,
+}
+
+/// See [`Command::RegisterAgent`](super::Command::RegisterAgent).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct RegisterAgent {
+    /// Random bytes that the agent generates and stores before its first request. The same nonce always gets the same
+    /// agent id.
+    #[cbor(n(0), with = "cbor")]
+    pub nonce: [u8; 16],
+    /// Description of the agent.
+    #[n(1)]
+    pub spec: AgentSpec,
+    /// The link on which the agent sent the request. The agent is attached with this link at once.
+    #[n(2)]
+    pub link: Link,
+}
+
+/// See [`Command::AttachAgent`](super::Command::AttachAgent).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct AttachAgent {
+    /// The agent that attaches.
+    #[n(0)]
+    pub agent: AgentId,
+    /// The new link. The command is rejected if the agent already has a newer one.
+    #[n(1)]
+    pub link: Link,
+    /// New description of the agent; `Some` if it changed since the agent's last attachment.
+    #[n(2)]
+    pub spec: Option<AgentSpec>,
+    /// All tasks and executors of the agent; `Some` if the task digests differ, or if the agent is unknown or
+    /// unreachable.
+    #[n(3)]
+    pub inventory: Option<Inventory>,
+    /// Version of the converted resources that the agent has stored. The default value means that the agent has stored
+    /// none, or that its software version does not store them.
+    #[n(4)]
+    pub stored: ResourceVersion,
+}
+
+/// Everything that an agent runs, and ended tasks whose last update is not yet acknowledged.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode, Serialize)]
+pub struct Inventory {
+    /// Tasks of the agent, in any order.
+    #[n(0)]
+    pub tasks: Vec<InventoryTask>,
+    /// Running executors.
+    #[n(1)]
+    pub executors: Vec<InventoryExecutor>,
+    /// Frameworks with their `FrameworkInfo`, as stored by the agent. Masters that lost a framework after a restore
+    /// recover it from here.
+    #[cbor(n(2), with = "cbor")]
+    #[serde(serialize_with = "json::frameworks")]
+    pub frameworks: Vec<(FrameworkId, Bytes)>,
+    /// The newest launch that the agent has received. A launch up to this one that is not listed has ended.
+    #[n(3)]
+    pub newest: LaunchId,
+    /// Converted resources, as stored by the agent. Masters that lost them after a restore recover them from here.
+    #[n(4)]
+    pub resources: Option<StoredResources>,
+}
+
+impl Inventory {
+    /// Size of the inventory in an encoded command, in bytes.
+    pub fn encoded_len(&self) -> usize {
+        cbor::encoded_len(self)
+    }
+}
+
+/// A task, as reported by its agent.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct InventoryTask {
+    /// Owner of the task.
+    #[n(0)]
+    pub framework: FrameworkId,
+    /// Launch of the task. A framework may use a task id again, so the id alone does not identify a launch.
+    #[n(1)]
+    pub launch: LaunchId,
+    /// Description of the task. Masters that lost the task after a restore recover it from here.
+    #[n(2)]
+    pub spec: TaskSpec,
+    /// Newest state that the agent knows.
+    #[n(3)]
+    pub state: TaskState,
+    /// The last update that the framework acknowledged, as stored by the agent.
+    #[n(4)]
+    pub acknowledged: Option<UpdateUuid>,
+}
+
+/// An executor, as reported by its agent.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct InventoryExecutor {
+    /// Owner of the executor.
+    #[n(0)]
+    pub framework: FrameworkId,
+    /// Description of the executor.
+    #[n(1)]
+    pub spec: ExecutorSpec,
+}
+
+/// See [`Command::DetachAgent`](super::Command::DetachAgent).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct DetachAgent {
+    /// The agent that is detached.
+    #[n(0)]
+    pub agent: AgentId,
+    /// The link that ended. The command is rejected if the agent has a newer one.
+    #[n(1)]
+    pub link: Link,
+}
+
+/// See [`Command::MarkUnreachable`](super::Command::MarkUnreachable).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct MarkUnreachable {
+    /// Agents with the last link of each. An agent with a newer link is not changed.
+    #[n(0)]
+    pub agents: Vec<(AgentId, Link)>,
+}
