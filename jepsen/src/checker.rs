@@ -87,7 +87,7 @@ pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
                 let its = stories.values_mut().filter(|story| story.framework == entry.process);
                 its.for_each(Story::framework_ends);
             }
-            Event::StatusReceived(told) => stories.entry(&told.task).or_default().tell(told),
+            Event::StatusReceived(told) => stories.entry(&told.task).or_default().record(told),
             Event::AgentReboots => stories.values_mut().for_each(Story::may_be_cut_short),
             Event::AgentEnds { .. } | Event::AgentsAway => {
                 agents_away = true;
@@ -222,7 +222,7 @@ impl<'a> Story<'a> {
         self.may_stay_unsent |= self.last.is_none();
     }
 
-    fn tell(&mut self, told: &'a ReportedStatus) {
+    fn record(&mut self, told: &'a ReportedStatus) {
         self.unsent |= told.is_unsent();
         self.not_launched |= told.not_launched;
         // After a restore, the masters may have taken an earlier task for this one, and have corrected that now.

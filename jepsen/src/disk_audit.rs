@@ -58,7 +58,7 @@ struct Line {
 ///
 /// # Errors
 /// The harness failed, for example because a program could not be started.
-pub(crate) async fn look(cluster: &mut Cluster) -> anyhow::Result<AuditResult> {
+pub(crate) async fn audit(cluster: &mut Cluster) -> anyhow::Result<AuditResult> {
     for master in &mut cluster.masters {
         if master.pid().is_some() && master.ended().is_none() {
             master.terminate().await?;

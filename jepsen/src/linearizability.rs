@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use crate::history::{Op, Seen};
 
-/// Maximum number of configurations per history. Beyond it the result is [`Judgement::Undecided`].
+/// Maximum number of configurations per history. Beyond it the result is [`Linearizability::Undecided`].
 pub(crate) const CONFIGURATIONS_MAX: usize = 2_000_000;
 
 /// An operation on one register.
@@ -29,7 +29,7 @@ pub(crate) struct Operation {
 
 /// Result of the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Judgement {
+pub(crate) enum Linearizability {
     /// Some order of the operations explains all results.
     Linearizable,
     /// No order explains the result of the operation with this index.
@@ -42,33 +42,33 @@ pub(crate) enum Judgement {
 type Configuration = (Option<u64>, BTreeSet<usize>);
 
 /// Checks the operations on one register, which is empty at first.
-pub(crate) fn judge(operations: &[Operation], configurations_max: usize) -> Judgement {
+pub(crate) fn check_register(operations: &[Operation], configurations_max: usize) -> Linearizability {
     let mut possible = BTreeSet::from([(None, BTreeSet::new())]);
     let mut open = BTreeSet::new();
     let mut looked_at = 0;
-    for (_, ends, index) in moments(operations) {
+    for (_, ends, index) in events(operations) {
         if !ends {
             open.insert(index);
             continue;
         }
         match step(operations, &open, index, possible, configurations_max.saturating_sub(looked_at)) {
-            None => return Judgement::Undecided,
+            None => return Linearizability::Undecided,
             Some((next, looked)) => {
                 looked_at += looked;
                 possible = next;
             }
         }
         if possible.is_empty() {
-            return Judgement::Not(index);
+            return Linearizability::Not(index);
         }
         open.remove(&index);
     }
-    Judgement::Linearizable
+    Linearizability::Linearizable
 }
 
 /// Starts (false) and ends (true) of operations in order of time. At the same time, starts come before ends, so that
 /// the operations count as concurrent.
-fn moments(operations: &[Operation]) -> BTreeSet<(u128, bool, usize)> {
+fn events(operations: &[Operation]) -> BTreeSet<(u128, bool, usize)> {
     let prunable = !operations.iter().any(|operation| operation.op == Op::Remove);
     let read: BTreeSet<u64> = operations
         .iter()
@@ -77,7 +77,7 @@ fn moments(operations: &[Operation]) -> BTreeSet<(u128, bool, usize)> {
             _ => None,
         })
         .collect();
-    let mut moments = BTreeSet::new();
+    let mut events = BTreeSet::new();
     for (index, operation) in operations.iter().enumerate() {
         // A write that no read returned can be ignored, unless a removal may depend on it.
         let idle = prunable && matches!(operation.op, Op::Write(value) if !read.contains(&value));
@@ -85,12 +85,12 @@ fn moments(operations: &[Operation]) -> BTreeSet<(u128, bool, usize)> {
             None if idle => continue,
             None => {}
             Some(ended) => {
-                moments.insert((ended, true, index));
+                events.insert((ended, true, index));
             }
         }
-        moments.insert((operation.begun, false, index));
+        events.insert((operation.begun, false, index));
     }
-    moments
+    events
 }
 
 /// Returns all configurations in which `ending` has taken effect, and the number of configurations visited. Returns
@@ -162,9 +162,9 @@ mod tests {
     }
 
     fn check(name: &str, operations: &[Operation], expect: bool) {
-        let judged = judge(operations, CONFIGURATIONS_MAX);
-        assert_eq!(judged == Judgement::Linearizable, expect, "{name}: {judged:?}");
-        assert_ne!(judged, Judgement::Undecided, "{name}");
+        let checked = check_register(operations, CONFIGURATIONS_MAX);
+        assert_eq!(checked == Linearizability::Linearizable, expect, "{name}: {checked:?}");
+        assert_ne!(checked, Linearizability::Undecided, "{name}");
     }
 
     #[test]
@@ -215,7 +215,7 @@ mod tests {
     fn a_search_that_takes_too_long_is_reported() {
         let mut many: Vec<Operation> = (0..20).map(|value| unknown(Op::Write(value), 0)).collect();
         many.extend((0..20).map(|value| read(value, 1, 2)));
-        assert_eq!(judge(&many, 1000), Judgement::Undecided);
+        assert_eq!(check_register(&many, 1000), Linearizability::Undecided);
     }
 
     /// Slow reference implementation that tries every order, with and without each unknown operation.

@@ -232,7 +232,7 @@ async fn until_interrupted(plan: run::Plan) -> anyhow::Result<Verdict> {
 }
 
 fn end(verdict: &Verdict) -> ExitCode {
-    report::tell(verdict);
+    report::print(verdict);
     ExitCode::from(verdict.status())
 }
 
@@ -285,8 +285,8 @@ mod tests {
             ("pause-single-master", "3", false),
         ] {
             let asked = ["mesarch-jepsen", "--nemesis", nemesis, "--masters", masters];
-            let judged = Arguments::try_parse_from(asked).and_then(possible);
-            assert_eq!(judged.is_ok(), good, "{nemesis} with {masters}");
+            let checked = Arguments::try_parse_from(asked).and_then(possible);
+            assert_eq!(checked.is_ok(), good, "{nemesis} with {masters}");
         }
         for (workload, good) in [("launch", true), ("register", false)] {
             let asked = ["mesarch-jepsen", "--nemesis", "restore", "--workload", workload];

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::{
     checker::{Anomaly, Promise},
     history::{Entry, Event, Kind, Op, Seen},
-    linearizability::{self, CONFIGURATIONS_MAX, Judgement, Operation},
+    linearizability::{self, CONFIGURATIONS_MAX, Linearizability, Operation},
 };
 
 pub(crate) struct RegisterResults {
@@ -21,10 +21,10 @@ pub(crate) fn check(entries: &[Entry], lease: Duration) -> RegisterResults {
     let mut found =
         RegisterResults { anomalies: Vec::new(), undecided: Vec::new(), registers: registers.len() };
     for (key, operations) in registers {
-        match linearizability::judge(&operations, CONFIGURATIONS_MAX) {
-            Judgement::Linearizable => {}
-            Judgement::Undecided => found.undecided.push(key.to_owned()),
-            Judgement::Not(index) => {
+        match linearizability::check_register(&operations, CONFIGURATIONS_MAX) {
+            Linearizability::Linearizable => {}
+            Linearizability::Undecided => found.undecided.push(key.to_owned()),
+            Linearizability::Not(index) => {
                 let Operation { op, begun, ended } = operations[index];
                 let seen = format!(
                     "no order of operations explains {op:?}, which started at {begun} ns and ended at {} ns",

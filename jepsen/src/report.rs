@@ -46,20 +46,20 @@ impl Verdict {
         faults: usize,
         anomalies: Vec<Anomaly>,
         entries: &[Entry],
-        judged: &CheckedProperties,
+        checked: &CheckedProperties,
         (found, grown): (&AuditResult, &PeakUsage),
         kept: Vec<PathBuf>,
     ) -> Self {
         let counts = Counts::of(entries);
         let inconclusive = match faults {
             0 if nemesis != Nemesis::None => Some("no fault was injected".to_owned()),
-            _ => counts.want(judged),
+            _ => counts.want(checked),
         };
         let mut told = vec![format!("faults {faults}")];
         if faults > 0 {
             told.push(format!("recovered within {} ms after each fault", counts.serves.as_millis()));
         }
-        told.extend(counts.tell(judged));
+        told.extend(counts.describe(checked));
         told.push(format!("terms {}", found.reigns.len()));
         told.push(format!(
             "log entries on all masters {}, states compared after {} of them",
@@ -138,8 +138,8 @@ fn place(kind: Kind) -> Option<usize> {
 
 impl Counts {
     /// The reason why the run proves nothing, if there is one.
-    fn want(&self, judged: &CheckedProperties) -> Option<String> {
-        match judged {
+    fn want(&self, checked: &CheckedProperties) -> Option<String> {
+        match checked {
             CheckedProperties::Tasks(_) if self.finished == 0 => Some("no task finished".to_owned()),
             CheckedProperties::Tasks(_) if self.unreadable > 0 => {
                 Some(format!("{} reports of agent resources were incomplete", self.unreadable))
@@ -176,10 +176,10 @@ impl Counts {
         }
     }
 
-    fn tell(&self, judged: &CheckedProperties) -> Vec<String> {
+    fn describe(&self, checked: &CheckedProperties) -> Vec<String> {
         let three =
             |what: &str, of: [usize; 3]| format!("{what} ok {}, fail {}, unknown {}", of[0], of[1], of[2]);
-        match judged {
+        match checked {
             CheckedProperties::Tasks(_) => vec![
                 three("ACCEPT", self.accepts),
                 format!("tasks finished {}", self.finished),
@@ -252,7 +252,7 @@ impl Counts {
 
 /// Prints the verdict. The last line is its short text.
 #[expect(clippy::print_stdout, reason = "this is the result")]
-pub(crate) fn tell(verdict: &Verdict) {
+pub(crate) fn print(verdict: &Verdict) {
     println!("{}", verdict.counts.join("; "));
     verdict.kept.iter().for_each(|path| println!("kept: {}", path.display()));
     for anomaly in verdict.anomalies.iter().take(SHOWN_MAX) {
@@ -309,13 +309,13 @@ mod tests {
         assert_eq!(verdict(Nemesis::KillAll, 0, vec![anomaly], &[]), 1);
         let of_registers = |undecided: &[&str], entries: &[Entry]| {
             let undecided = undecided.iter().map(|key| (*key).to_owned()).collect();
-            let judged = CheckedProperties::Registers { registers: 1, undecided };
+            let checked = CheckedProperties::Registers { registers: 1, undecided };
             Verdict::new(
                 Nemesis::None,
                 0,
                 vec![],
                 entries,
-                &judged,
+                &checked,
                 (&AuditResult::default(), &PeakUsage::default()),
                 vec![],
             )

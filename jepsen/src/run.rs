@@ -130,11 +130,11 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     let mut frameworks = Vec::new();
     let mut load = None;
     match plan.workload {
-        Workload::Tasks(manner) => {
+        Workload::Tasks(variant) => {
             for number in 1..=FRAMEWORKS {
                 let masters = cluster.addresses();
                 let framework = Framework::start(
-                    (number, manner),
+                    (number, variant),
                     masters,
                     plan.seed,
                     marks.clone(),
@@ -181,14 +181,14 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     let settled = settle(&frameworks).await;
     accounts.abort();
     let (entries, marks) = (recorder.entries(), Marks::read(&marks));
-    let (mut anomalies, judged) = judge(&plan, &entries, &marks);
+    let (mut anomalies, checked) = run_checkers(&plan, &entries, &marks);
     for outcome in [struck, settled, all_run(&mut cluster)] {
         anomalies.extend(outcome.err().map(|error| not_whole(&error)));
     }
     anomalies.extend(leak_check::processes(&cluster).await);
     let grown = leak_check::memory(&cluster);
     let found =
-        disk_audit::look(&mut cluster).await.context("cannot read the data directories of the masters")?;
+        disk_audit::audit(&mut cluster).await.context("cannot read the data directories of the masters")?;
     anomalies.extend(found.anomalies.iter().cloned());
     let grown =
         grown.and(leak_check::disks(&cluster).context("cannot measure the data directories of the masters")?);
@@ -201,7 +201,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         agent_disks.as_ref().map_or(Ok(()), |disks| disks.save(&folder))?;
         kept.push(folder);
     }
-    let verdict = Verdict::new(plan.nemesis, faults, anomalies, &entries, &judged, (&found, &grown), kept);
+    let verdict = Verdict::new(plan.nemesis, faults, anomalies, &entries, &checked, (&found, &grown), kept);
     let page = Page {
         title: plan.title(),
         verdict: verdict.word(),
@@ -236,12 +236,12 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
 }
 
 /// Runs the checkers of the workload. Returns the anomalies, and which data the checkers had.
-fn judge(plan: &Plan, entries: &[Entry], marks: &Marks) -> (Vec<Anomaly>, CheckedProperties) {
+fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Marks) -> (Vec<Anomaly>, CheckedProperties) {
     let mut anomalies: Vec<Anomaly> = entries.iter().filter_map(late).collect();
-    let judged = match plan.workload {
-        Workload::Tasks(manner) => {
+    let checked = match plan.workload {
+        Workload::Tasks(variant) => {
             anomalies.extend(checker::check(entries, marks));
-            CheckedProperties::Tasks(manner)
+            CheckedProperties::Tasks(variant)
         }
         Workload::Register => {
             let lease = if plan.reads == Reads::Lease { LEASE } else { Duration::ZERO };
@@ -258,7 +258,7 @@ fn judge(plan: &Plan, entries: &[Entry], marks: &Marks) -> (Vec<Anomaly>, Checke
             CheckedProperties::Members
         }
     };
-    (anomalies, judged)
+    (anomalies, checked)
 }
 
 /// An anomaly if the cluster served again only after more than [`SERVES_WITHIN`].

@@ -97,7 +97,7 @@ impl Framework {
 
     /// Subscribes and starts to launch tasks.
     pub(crate) async fn start(
-        (number, manner): (u32, TaskVariant),
+        (number, variant): (u32, TaskVariant),
         masters: Vec<String>,
         seed: u64,
         marks: PathBuf,
@@ -117,7 +117,7 @@ impl Framework {
         let (open_sender, open) = watch::channel(0);
         let actor = Actor {
             number,
-            manner,
+            variant,
             options,
             calls: scheduler.calls(),
             marks,
@@ -150,7 +150,7 @@ impl Framework {
 
 struct Actor {
     number: u32,
-    manner: TaskVariant,
+    variant: TaskVariant,
     /// Options with which the next scheduler subscribes.
     options: Options,
     calls: Calls,
@@ -191,7 +191,7 @@ impl Actor {
         stopped: watch::Receiver<bool>,
         open: watch::Sender<usize>,
     ) -> anyhow::Result<()> {
-        while self.manner == TaskVariant::FailOver && !*stopped.borrow() {
+        while self.variant == TaskVariant::FailOver && !*stopped.borrow() {
             let over = self.life();
             tokio::select! {
                 ended = self.live(&mut scheduler, &mut orders, &stopped, &open) => return ended,
@@ -279,7 +279,7 @@ impl Actor {
                         asked = Instant::now();
                         self.calls.revive(&[]).await?;
                     }
-                    if self.manner == TaskVariant::Reconcile {
+                    if self.variant == TaskVariant::Reconcile {
                         self.reconcile().await?;
                     }
                 }
@@ -296,7 +296,7 @@ impl Actor {
         if self.open() >= OPEN_MAX {
             return;
         }
-        let reuses = self.manner == TaskVariant::ReuseIds && self.random.random_bool(REUSED);
+        let reuses = self.variant == TaskVariant::ReuseIds && self.random.random_bool(REUSED);
         let id = if reuses { self.free_ids.pop_front() } else { None };
         let task = match id {
             Some(id) => {
@@ -428,7 +428,7 @@ impl Actor {
             Err(error @ CallError::Ended(_)) => return Err(error.into()),
         };
         self.close(kind);
-        if has_ended && kind == Kind::Ok && self.manner == TaskVariant::ReuseIds {
+        if has_ended && kind == Kind::Ok && self.variant == TaskVariant::ReuseIds {
             self.free_ids.push_back(id);
         }
         Ok(())
@@ -440,7 +440,7 @@ impl Actor {
             return;
         }
         self.not_launched.remove(&task);
-        match self.manner {
+        match self.variant {
             // Later answers to earlier reconciliations would call the task unknown after its next launch.
             TaskVariant::Reconcile => drop(self.ended.insert(task)),
             _ => self.wishes.push_back(task),
@@ -463,7 +463,7 @@ impl Actor {
     }
 
     fn passes_over(&mut self, uuid: &str) -> bool {
-        self.manner == TaskVariant::Updates
+        self.variant == TaskVariant::Updates
             && self.random.random_bool(0.5)
             && self.passed_over.insert(uuid.to_owned())
     }

@@ -51,7 +51,7 @@ async fn play(arguments: &[&str]) -> Result<BTreeMap<String, Verdict>> {
 }
 
 fn verdicts(text: &str) -> BTreeMap<String, Verdict> {
-    let judged = text.lines().filter_map(|line| {
+    let results = text.lines().filter_map(|line| {
         let (word, rest) = line.split_once(' ')?;
         let (case, note) = rest.split_once(' ').unwrap_or((rest, ""));
         let verdict = match word {
@@ -62,7 +62,7 @@ fn verdicts(text: &str) -> BTreeMap<String, Verdict> {
         };
         Some((case.trim_end_matches(':').to_owned(), verdict))
     });
-    judged.collect()
+    results.collect()
 }
 
 /// An entry of the list of cases that do not pass.
@@ -102,10 +102,10 @@ fn disagreements(verdicts: &BTreeMap<String, Verdict>, skipped: &BTreeMap<&str, 
 }
 
 /// Reports the skipped cases in the form that `cargo xtask verify` reads, past the capture of the test harness.
-fn report(judged: &BTreeMap<String, Verdict>, skipped: &BTreeMap<&str, Listed<'_>>) -> Result<()> {
+fn report(results: &BTreeMap<String, Verdict>, skipped: &BTreeMap<&str, Listed<'_>>) -> Result<()> {
     let lines = skipped.iter().map(|(case, listed)| format!("SKIPPED case {case}: {}\n", listed.reason));
-    let passed = judged.values().filter(|verdict| **verdict == Verdict::Passed).count();
-    let text = lines.collect::<String>() + &format!("golden: {passed} of {} cases pass\n", judged.len());
+    let passed = results.values().filter(|verdict| **verdict == Verdict::Passed).count();
+    let text = lines.collect::<String>() + &format!("golden: {passed} of {} cases pass\n", results.len());
     Ok(std::io::stderr().write_all(text.as_bytes())?)
 }
 
@@ -117,14 +117,14 @@ async fn conformance() -> Result<()> {
     let address = |cluster: &Cluster, master: usize| cluster.masters[master].address.to_string();
     let (master, follower) = (address(&cluster, leader), address(&cluster, (leader + 1) % 3));
     let agent = cluster.agents[0].address.to_string();
-    let mut judged = play(&[&master, &agent, "--follower", &follower]).await?;
+    let mut results = play(&[&master, &agent, "--follower", &follower]).await?;
 
     // The last master has no quorum, so it knows no leader and does not finish its recovery.
     for gone in [leader, (leader + 1) % 3] {
         cluster.masters[gone].kill()?;
     }
     let cases = cluster.dir().join("cases");
-    let of_last = judged.keys().filter(|case| WITHOUT_LEADER.iter().any(|start| case.starts_with(start)));
+    let of_last = results.keys().filter(|case| WITHOUT_LEADER.iter().any(|start| case.starts_with(start)));
     std::fs::write(&cases, of_last.map(|case| format!("{case}\n")).collect::<String>())?;
     let last = address(&cluster, (leader + 2) % 3);
     wait_for("the last master to know no leader", async || {
@@ -133,14 +133,14 @@ async fn conformance() -> Result<()> {
     })
     .await?;
     let cases = cases.display().to_string();
-    judged.extend(
+    results.extend(
         play(&[&last, &agent, "--recovering", &last, "--no-leader", &last, "--cases", &cases]).await?,
     );
 
     let list = std::fs::read_to_string(folder().join("skipped.tsv"))?;
     let skipped = skipped(&list)?;
-    report(&judged, &skipped)?;
-    let disagreements = disagreements(&judged, &skipped);
+    report(&results, &skipped)?;
+    let disagreements = disagreements(&results, &skipped);
     ensure!(disagreements.is_empty(), "{}", disagreements.join("\n"));
     Ok(())
 }
@@ -152,10 +152,10 @@ async fn responses_equal_recorded_mesos_except_listed_differences() {
 
 #[test]
 fn outdated_entries_in_the_list_of_differences_are_detected() {
-    let judged =
+    let results =
         verdicts("# played\nPASS a\nFAIL b: status 501 (+1 more)\nSKIP c (no --auth given)\nWARN a: x\n");
     let check = |list: &str, expect: &[&str]| {
-        let found = disagreements(&judged, &skipped(list).unwrap());
+        let found = disagreements(&results, &skipped(list).unwrap());
         assert_eq!(found, expect, "{list}");
     };
     let b = "b\tlater\tstatus 501 (+1 more)\n";

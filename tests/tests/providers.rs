@@ -44,7 +44,7 @@ impl Provider {
     async fn subscribe(agent: &str, root: &Path, done: Done) -> Result<Self> {
         let mut own = Self::open(agent, root, done, None).await?;
         own.disk = own.raw();
-        own.tell(json!([])).await?;
+        own.update_state(json!([])).await?;
         Ok(own)
     }
 
@@ -58,11 +58,11 @@ impl Provider {
         own.disk = self.disk.clone();
         let operation = json!({"uuid": apply["operation_uuid"], "info": apply["info"],
             "framework_id": apply["framework_id"], "latest_status": {"state": "OPERATION_PENDING"}});
-        own.tell(json!([operation])).await?;
+        own.update_state(json!([operation])).await?;
         Ok(own)
     }
 
-    async fn tell(&self, operations: Value) -> Result<()> {
+    async fn update_state(&self, operations: Value) -> Result<()> {
         let state =
             json!({"resources": [self.disk], "operations": operations, "resource_version_uuid": uuid(1)});
         self.call("UPDATE_STATE", "update_state", state).await

@@ -52,11 +52,7 @@ async fn told_by(cluster: &Cluster, who: usize) -> Result<Value> {
     Ok(json!({ "agents": agents, "frameworks": frameworks, "weights": weights }))
 }
 
-async fn check_all_tell_the_same(
-    cluster: &mut Cluster,
-    long_task: &LongRunningTask,
-    first: usize,
-) -> Result<()> {
+async fn check_all_agree(cluster: &mut Cluster, long_task: &LongRunningTask, first: usize) -> Result<()> {
     wait_until_it_agrees(cluster, first).await?;
     let expect = told_by(cluster, first).await?;
     ensure!(expect["frameworks"].as_array().is_some_and(|known| known.len() == 1), "{expect}");
@@ -94,7 +90,7 @@ async fn catch_up_by_snapshot() -> Result<()> {
         (status(address).await.ok()?.snapshot > had.applied + SNAPSHOT_ENTRIES).then_some(())
     })
     .await?;
-    check_all_tell_the_same(&mut cluster, &long_task, away).await?;
+    check_all_agree(&mut cluster, &long_task, away).await?;
     for master in &mut cluster.masters {
         master.terminate().await?;
     }
@@ -102,7 +98,7 @@ async fn catch_up_by_snapshot() -> Result<()> {
     for who in 0..cluster.masters.len() {
         cluster.wait_until_joined(who).await?;
     }
-    check_all_tell_the_same(&mut cluster, &long_task, away).await
+    check_all_agree(&mut cluster, &long_task, away).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -144,14 +144,14 @@ impl Agent {
             self.commit(out, Record::Identity(agent));
         }
         self.owes_inventory = false;
-        self.tell_again(out);
+        self.resend_pending(out);
         let keys: Vec<TaskKey> = self.durable.tasks.keys().cloned().collect();
         for key in keys {
             self.send_head(out, &key, self.config.repeat_first);
         }
     }
 
-    fn tell_again(&mut self, out: &mut StepOutput) {
+    fn resend_pending(&mut self, out: &mut StepOutput) {
         for (executor, Exit { newest, status }) in &self.exited {
             let (executor, newest, status) = (executor.clone(), *newest, *status);
             out.outputs.push(Output::ToMaster(ToMaster::ExecutorExited { executor, newest, status }));
@@ -167,7 +167,7 @@ impl Agent {
     ///
     /// Launches arrive in order. The newest accepted launch therefore tells the masters which launches for this
     /// executor were still on their way. Those start another run, to which this report does not apply.
-    pub(crate) fn tell_exit(&mut self, out: &mut StepOutput, executor: ExecutorKey, status: i32) {
+    pub(crate) fn report_exit(&mut self, out: &mut StepOutput, executor: ExecutorKey, status: i32) {
         let newest = self.durable.newest;
         if self.attached() {
             out.master(ToMaster::ExecutorExited { executor: executor.clone(), newest, status });

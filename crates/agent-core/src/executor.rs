@@ -184,7 +184,7 @@ impl Agent {
                 let run = executor.run(&state.container);
                 self.end_run(out, &run);
             }
-            None => self.tell_exit(out, executor.clone(), UNKNOWN_STATUS),
+            None => self.report_exit(out, executor.clone(), UNKNOWN_STATUS),
         }
     }
 
@@ -295,7 +295,7 @@ impl Agent {
         }
         self.start_waiting(out, &key);
         if !command {
-            self.tell_exit_unless_run(out, key, status);
+            self.report_exit_unless_run(out, key, status);
         }
     }
 
@@ -303,10 +303,15 @@ impl Agent {
     ///
     /// For the masters, the executor exists until this report. If tasks wait for a new run, `run_over` starts that run
     /// first, so the executor is not reported as ended in between.
-    pub(crate) fn tell_exit_unless_run(&mut self, out: &mut StepOutput, executor: ExecutorKey, status: i32) {
+    pub(crate) fn report_exit_unless_run(
+        &mut self,
+        out: &mut StepOutput,
+        executor: ExecutorKey,
+        status: i32,
+    ) {
         let own = |facts: &crate::RunFacts| !facts.spec.command;
         if !self.durable.runs.get(&executor).is_some_and(own) {
-            self.tell_exit(out, executor, status);
+            self.report_exit(out, executor, status);
         }
     }
 

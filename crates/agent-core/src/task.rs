@@ -204,7 +204,7 @@ impl Agent {
         );
         self.report(out, &launch.key, objection.state, Some(objection.reason), &objection.message);
         if !command {
-            self.tell_exit_unless_run(out, executor, UNKNOWN_STATUS);
+            self.report_exit_unless_run(out, executor, UNKNOWN_STATUS);
         }
     }
 

@@ -81,7 +81,7 @@ pub(crate) struct AgentRemainder {
 
 impl AllocationCycle {
     /// Creates a run that only determines the next client, for [`Allocator::explain`].
-    pub(crate) fn to_look(now: Millis, draw: u64, guaranteed: Vec<(QuotaIx, NodeIx)>) -> Self {
+    pub(crate) fn for_explanation(now: Millis, draw: u64, guaranteed: Vec<(QuotaIx, NodeIx)>) -> Self {
         Self { now, draw, guaranteed, ..Self::default() }
     }
 
@@ -98,7 +98,7 @@ impl Allocator {
     /// Makes a plan; see [`Allocator::plan`].
     pub(crate) fn run(&mut self, now: Millis, offers_max: usize) -> Vec<PlannedOffer> {
         self.advance_interval(now);
-        self.look_again_for_renewed();
+        self.revisit_for_renewed();
         let offers_max = offers_max.min(self.rate_limit.available(now));
         let mut run = AllocationCycle {
             now,
@@ -186,7 +186,7 @@ impl Allocator {
 
     /// Handles clients that were added, revived or changed. The next plan visits all agents with free resources, and
     /// each visited agent unblocks these clients.
-    pub(crate) fn look_again_for_renewed(&mut self) {
+    pub(crate) fn revisit_for_renewed(&mut self) {
         if self.clients.renewed.is_empty() {
             return;
         }

@@ -276,7 +276,7 @@ impl Allocator {
     /// the scenario runner; otherwise the same as [`Allocator::plan`].
     pub fn plan_only(&mut self, agents: &[AgentId], now: Millis, offers_max: usize) -> Vec<PlannedOffer> {
         self.advance_interval(now);
-        self.look_again_for_renewed();
+        self.revisit_for_renewed();
         self.end_old_filters(now);
         let later = std::mem::take(&mut self.agents.dirty);
         let slots: Vec<AgentIx> = agents.iter().filter_map(|id| self.agents.find(id)).collect();

@@ -80,7 +80,7 @@ impl EligibilityContext<'_> {
             true => (fitting, None),
             false => self.within_room(fitting, quota, stock),
         };
-        self.judge(client, (view, role), resources, cut, stock)
+        self.check_offer(client, (view, role), resources, cut, stock)
     }
 
     /// Returns the resources that the first stage can offer to `client`, whose role has unmet guarantees.
@@ -98,14 +98,14 @@ impl EligibilityContext<'_> {
         let fitting = fitting(view, role, stock);
         let (lacking, room) = (self.quotas.lacking(quota), self.quotas.room(Some(quota)));
         if stock.facts.plain && owes_all(&lacking, &room, &stock.facts.amounts) {
-            return self.judge(client, (view, role), fitting, None, stock);
+            return self.check_offer(client, (view, role), fitting, None, stock);
         }
         let countable = fitting.filter(counts);
         let named = lacking.iter().map(|(kind, amount)| (self.kinds.name(*kind).clone(), Scalar(*amount)));
         let needed = countable.shrink_to(&named.collect());
         if needed.is_empty() {
             let reserved = fitting.filter(|resource| !resource.reservations.is_empty());
-            return self.judge(client, (view, role), reserved, Some(QuotaCut::Limit), stock);
+            return self.check_offer(client, (view, role), reserved, Some(QuotaCut::Limit), stock);
         }
         let mut room = room;
         for (kind, left) in &mut room.limit {
@@ -117,7 +117,7 @@ impl EligibilityContext<'_> {
             room.target(self.kinds).map_or_else(|| rest.clone(), |target| rest.shrink_to_limits(&target));
         let cut = (more != rest).then_some(QuotaCut::Limit);
         let resources = &(&fitting.saturating_sub(&countable) + &needed) + &more;
-        self.judge(client, (view, role), resources, cut, stock)
+        self.check_offer(client, (view, role), resources, cut, stock)
     }
 
     fn within_room(
@@ -177,7 +177,7 @@ impl EligibilityContext<'_> {
     }
 
     /// Checks that the resources meet the minimum offer and that no filter of the client blocks them.
-    fn judge(
+    fn check_offer(
         &self,
         client: ClientIx,
         (view, role): (&FrameworkView, &Role),

@@ -347,7 +347,7 @@ impl Allocator {
     /// Returns the client that would get the next offer of the agent.
     fn first_in_order(&self, slot: AgentIx, stock: &FreeResources, now: Millis) -> Option<ClientIx> {
         let draw = mix(self.config.seed ^ mix(self.sequence));
-        let run = AllocationCycle::to_look(now, draw, self.guaranteed_roles());
+        let run = AllocationCycle::for_explanation(now, draw, self.guaranteed_roles());
         let remainder = AgentRemainder { slot, stock: stock.clone(), whole: false, given: Vec::new() };
         if let Some((client, _)) = self.pick_guaranteed(&remainder, &run) {
             return Some(client);

@@ -150,7 +150,7 @@ impl Agent {
 impl Allocator {
     pub(crate) fn add_filter(&mut self, client: ClientIx, slot: AgentIx, refusal: RefuseFilter) {
         // Handle earlier renewals first. Otherwise the next plan would clear the client's new blocked state.
-        self.look_again_for_renewed();
+        self.revisit_for_renewed();
         let life = self.clients.get(client).life;
         let agent = &mut self.agents.slots[slot];
         agent.learn_renewals(&self.clients);

@@ -54,7 +54,7 @@ pub fn active_agents(state: &Value) -> usize {
 ///
 /// The cluster is ready if all `masters` name the same leader, the leader serves requests, and each of `agents` is
 /// attached and active.
-pub async fn look(masters: &[String], agents: &[String]) -> Result<String, NotReady> {
+pub async fn check(masters: &[String], agents: &[String]) -> Result<String, NotReady> {
     let leader = agreed_leader(masters).await?;
     let state = json(&get(&leader, "/state").await?);
     let Some(state) = state else {
@@ -119,8 +119,8 @@ mod tests {
 
     #[tokio::test]
     async fn missing_masters_are_not_ready() {
-        assert!(matches!(look(&[], &[]).await, Err(NotReady::NoMasters)));
+        assert!(matches!(check(&[], &[]).await, Err(NotReady::NoMasters)));
         let nobody = ["127.0.0.1:9".to_owned()];
-        assert!(matches!(look(&nobody, &[]).await, Err(NotReady::Silent(_))));
+        assert!(matches!(check(&nobody, &[]).await, Err(NotReady::Silent(_))));
     }
 }

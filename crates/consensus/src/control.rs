@@ -398,7 +398,7 @@ impl RaftControl {
         loop {
             self.require_leadership()?;
             let status = Status::of(&self.metrics());
-            match rule(&status.members, &self.health_tracker.look(&status)) {
+            match rule(&status.members, &self.health_tracker.health(&status)) {
                 Ok(()) => return Ok(()),
                 Err(rule) if Instant::now() >= deadline => return Err(rule.into()),
                 Err(_) => sleep(RULE_LOOK_EVERY).await,

@@ -244,7 +244,7 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Returns the health of all members. Empty on a node that does not lead.
     pub fn health(&self) -> BTreeMap<NodeId, Health> {
-        self.shared.control.health_tracker.look(&self.shared.control.status())
+        self.shared.control.health_tracker.health(&self.shared.control.status())
     }
 
     /// Returns true while a membership change is in progress (joint consensus). If this leader fails, the next leader

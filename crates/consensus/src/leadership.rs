@@ -37,7 +37,7 @@ pub(crate) async fn follow(
     loop {
         let (now, belong, failed) = {
             let metrics = raft.borrow_watched();
-            (judge(&metrics), Members::of(&metrics), metrics.running_state.clone().err())
+            (leadership_of(&metrics), Members::of(&metrics), metrics.running_state.clone().err())
         };
         members.send_if_modified(|known| {
             let news = *known != belong;
@@ -64,7 +64,7 @@ pub(crate) async fn follow(
     }
 }
 
-fn judge(metrics: &RaftMetrics<Types>) -> RaftLeadership {
+fn leadership_of(metrics: &RaftMetrics<Types>) -> RaftLeadership {
     let leader =
         metrics.current_leader.and_then(|id| Some((NodeId(id), info(&metrics.membership_config, id)?)));
     let is_self = metrics.state.is_leader() && metrics.current_leader == Some(metrics.id);

@@ -143,11 +143,11 @@ impl HealthTracker {
     }
 
     /// Returns the current health of all members. Empty if `status` is not from a leader.
-    pub(crate) fn look(&self, status: &Status) -> BTreeMap<NodeId, Health> {
-        self.look_at(status, Instant::now())
+    pub(crate) fn health(&self, status: &Status) -> BTreeMap<NodeId, Health> {
+        self.health_at(status, Instant::now())
     }
 
-    fn look_at(&self, status: &Status, now: Instant) -> BTreeMap<NodeId, Health> {
+    fn health_at(&self, status: &Status, now: Instant) -> BTreeMap<NodeId, Health> {
         let mut known = self.known.lock();
         if status.role != Role::Leader || known.term != status.term {
             *known = HealthHistory { term: status.term, ..HealthHistory::default() };
@@ -251,7 +251,7 @@ pub(crate) async fn watch_members(
             _ = ticks.tick() => {}
         }
         let status = control.status();
-        show(&status, &control.health_tracker.look(&status), &mut shown);
+        show(&status, &control.health_tracker.health(&status), &mut shown);
         let behind = throttle.behind(|node| status.members.voters.contains_key(&NodeId(node)));
         ::metrics::gauge!(NEAREST_BEHIND).set(behind.as_secs_f64());
         ::metrics::gauge!(COMMANDS_OPEN).set(proposals.open() as f64);

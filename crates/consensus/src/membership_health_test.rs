@@ -55,7 +55,7 @@ fn a_voter_can_be_removed_only_with_a_healthy_majority_left() {
         let others = voters.iter().filter(|voter| **voter != 1);
         let others = others.map(|voter| (*voter, 5_000, if away.contains(voter) { 60_000 } else { 10 }));
         let status = status(members(voters, &[7]), &others.collect::<Vec<_>>());
-        let found = may_remove(&status.members, &health_tracker().look(&status), NodeId(*node));
+        let found = may_remove(&status.members, &health_tracker().health(&status), NodeId(*node));
         assert_eq!(&found, expect, "{voters:?} without {node}, away: {away:?}");
     }
 }
@@ -70,11 +70,11 @@ fn a_learner_is_promoted_only_if_it_answers_and_is_up_to_date() {
     ];
     for (matched, silent_ms, expect) in table {
         let status = status(members(&[1], &[4]), &[(4, matched, silent_ms)]);
-        let found = may_promote(&status.members, &health_tracker().look(&status), NodeId(4));
+        let found = may_promote(&status.members, &health_tracker().health(&status), NodeId(4));
         assert_eq!(found, expect, "{matched} {silent_ms}");
     }
     let unknown = status(members(&[1], &[4]), &[]);
-    let health = health_tracker().look(&unknown);
+    let health = health_tracker().health(&unknown);
     assert_eq!(may_promote(&unknown.members, &health, NodeId(4)), Err(MembershipRefusal::Silent(NodeId(4))));
     assert_eq!(
         may_promote(&unknown.members, &health, NodeId(5)),
@@ -105,19 +105,19 @@ fn a_new_member_needs_an_unused_id_and_unused_addresses() {
 fn only_a_leader_reports_health_and_its_duration() {
     let (health_tracker, began) = (health_tracker(), Instant::now());
     let at = |ms: u64| began + Duration::from_millis(ms);
-    let look = |silent_ms: u64, now: u64| {
+    let health_at = |silent_ms: u64, now: u64| {
         let status = status(members(&[1, 2], &[]), &[(2, 5_000, silent_ms)]);
-        let health = health_tracker.look_at(&status, at(now))[&NodeId(2)];
+        let health = health_tracker.health_at(&status, at(now))[&NodeId(2)];
         (health.healthy, health.for_ms)
     };
-    assert_eq!(look(10, 0), (true, 0));
-    assert_eq!(look(10, 700), (true, 700));
-    assert_eq!(look(3_000, 1_000), (false, 0));
-    assert_eq!(look(9_000, 7_000), (false, 6_000));
+    assert_eq!(health_at(10, 0), (true, 0));
+    assert_eq!(health_at(10, 700), (true, 700));
+    assert_eq!(health_at(3_000, 1_000), (false, 0));
+    assert_eq!(health_at(9_000, 7_000), (false, 6_000));
     let mut follower = status(members(&[1, 2], &[]), &[]);
     follower.role = Role::Follower;
-    assert!(health_tracker.look_at(&follower, at(7_000)).is_empty());
-    assert_eq!(look(10, 8_000), (true, 0), "another reign begins anew");
+    assert!(health_tracker.health_at(&follower, at(7_000)).is_empty());
+    assert_eq!(health_at(10, 8_000), (true, 0), "another reign begins anew");
 }
 
 #[test]

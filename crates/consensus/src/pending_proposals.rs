@@ -52,7 +52,7 @@ impl<O> PendingProposals<O> {
             _ => None,
         };
         if let Some(refusal) = refusal {
-            replies.into_iter().for_each(|reply| tell(reply, Err(refusal)));
+            replies.into_iter().for_each(|reply| send_outcome(reply, Err(refusal)));
             return None;
         }
         let first = table.next;
@@ -75,7 +75,7 @@ impl<O> PendingProposals<O> {
         {
             for (sequence, outcome) in (first..).zip(outcomes) {
                 if let Some(waiter) = table.open.remove(&sequence) {
-                    tell(waiter.reply, Ok(outcome));
+                    send_outcome(waiter.reply, Ok(outcome));
                 }
             }
         }
@@ -98,7 +98,7 @@ impl<O> PendingProposals<O> {
         let mut table = self.table.lock();
         for sequence in first..first + count {
             if let Some(waiter) = table.open.remove(&sequence) {
-                tell(waiter.reply, Err(ProposalError::NotCommitted));
+                send_outcome(waiter.reply, Err(ProposalError::NotCommitted));
             }
         }
     }
@@ -120,13 +120,13 @@ impl<O> PendingProposals<O> {
 impl<O> Table<O> {
     fn resolve_before(&mut self, term: u64, how: ProposalError) {
         for (_, waiter) in self.open.extract_if(.., |_, waiter| waiter.term < term) {
-            tell(waiter.reply, Err(how));
+            send_outcome(waiter.reply, Err(how));
         }
     }
 }
 
 /// Sends an outcome. The receiver may already be dropped.
-fn tell<O>(reply: Reply<O>, outcome: Result<O, ProposalError>) {
+fn send_outcome<O>(reply: Reply<O>, outcome: Result<O, ProposalError>) {
     drop(reply.send(outcome));
 }
 

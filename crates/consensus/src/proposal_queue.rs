@@ -245,7 +245,7 @@ impl<O> QueuePermit<'_, O> {
         // `take` returns this permit when it removes the command.
         place.forget();
         let due = command.options.patient.then(|| Instant::now() + queue.bounds.patience);
-        let tell = {
+        let must_notify = {
             let mut waiting = queue.waiting.lock();
             let was_much = waiting.is_much(&queue.bounds);
             waiting.push(QueuedProposal { command, room, due });
@@ -253,7 +253,7 @@ impl<O> QueuePermit<'_, O> {
                 waiting.wanted == BatchThreshold::Little && (due.is_none() || waiting.commands.len() == 1);
             is_news || (!was_much && waiting.is_much(&queue.bounds))
         };
-        if tell {
+        if must_notify {
             queue.news.notify_one();
         }
     }

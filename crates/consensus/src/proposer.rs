@@ -140,11 +140,11 @@ impl Proposer {
             let pause = self.pause_left();
             let may_send = self.has_place() && pause.is_zero();
             let must_retry = self.flights.is_empty() && !self.refused.is_empty();
-            let worth = self.worth();
+            let threshold = self.threshold();
             tokio::select! {
                 () = self.parts.stop.cancelled() => return,
-                () = proposals.batch_ready(worth), if may_send => {}
-                Some((flight, landing)) = self.flights.next() => self.land(flight, landing),
+                () = proposals.batch_ready(threshold), if may_send => {}
+                Some((flight, appended)) = self.flights.next() => self.finish_append(flight, appended),
                 () = sleep(RETRY_PAUSE), if must_retry => self.retry().await,
                 () = sleep(pause), if !pause.is_zero() => {}
             }
@@ -164,13 +164,13 @@ impl Proposer {
         self.parts.throttle.behind(|node| members.voters.contains_key(&NodeId(node)))
     }
 
-    fn worth(&self) -> BatchThreshold {
+    fn threshold(&self) -> BatchThreshold {
         if self.flights.len() < ENTRIES_OF_FEW { BatchThreshold::Little } else { BatchThreshold::Much }
     }
 
     async fn pack(&mut self) {
         while self.has_place() && self.pause_left().is_zero() {
-            let packed = self.parts.proposals.pack(self.worth(), fits, &|term| self.leads(term));
+            let packed = self.parts.proposals.pack(self.threshold(), fits, &|term| self.leads(term));
             let Some(packed) = packed else {
                 break;
             };
@@ -202,18 +202,18 @@ impl Proposer {
         let (responder, answer) = ProgressResponder::<Types, _>::complete_only();
         let write = self.parts.raft.write(flight.payload.clone());
         let sent = write.with_leader(committed_leader(flight.term)).responder(responder).await;
-        let landing = async move {
-            let landing = match sent {
-                Ok(()) => answer.await.map_or(AppendResult::Placed, |result| judge(&result)),
+        let appended = async move {
+            let appended = match sent {
+                Ok(()) => answer.await.map_or(AppendResult::Placed, |result| append_result(&result)),
                 Err(_) => AppendResult::Placed,
             };
-            (flight, landing)
+            (flight, appended)
         };
-        self.flights.push(Box::pin(landing));
+        self.flights.push(Box::pin(appended));
     }
 
-    fn land(&mut self, flight: InFlightEntry, landing: AppendResult) {
-        match landing {
+    fn finish_append(&mut self, flight: InFlightEntry, appended: AppendResult) {
+        match appended {
             AppendResult::Placed => {
                 self.placed = self.placed.max(flight.first);
                 self.metrics.commit_seconds.record(flight.since.elapsed());
@@ -256,7 +256,7 @@ fn fits(packed: usize, bytes: usize) -> bool {
 
 /// Decides whether an entry may have been appended. Only two errors prove that it was not; after any other error, the
 /// entry may still commit.
-fn judge(result: &ClientWriteResult<Types>) -> AppendResult {
+fn append_result(result: &ClientWriteResult<Types>) -> AppendResult {
     match result {
         Err(ClientWriteError::ForwardToLeader(forward)) => match forward.reason {
             ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => AppendResult::Refused,
@@ -286,7 +286,7 @@ mod tests {
             (ClientWriteError::LogEntryDiscarded(forward(ForwardReason::LeaseExpired)), AppendResult::Placed),
         ];
         for (error, expected) in cases {
-            assert_eq!(judge(&Err(error.clone())), expected, "{error}");
+            assert_eq!(append_result(&Err(error.clone())), expected, "{error}");
         }
     }
 

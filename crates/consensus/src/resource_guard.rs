@@ -85,11 +85,11 @@ pub(crate) async fn watch_resources(
             () = stop.cancelled() => return,
             _ = ticks.tick() => {}
         }
-        let look = {
+        let checked = {
             let path = path.clone();
             run_blocking(move || shortage(&path, reserve)).await
         };
-        if let Ok(found) = look {
+        if let Ok(found) = checked {
             publish(&full, found);
         }
     }

@@ -123,7 +123,7 @@ pub fn refusal(status: StatusCode, reason: &str) -> Response<Body> {
 /// requests.
 pub async fn serve<S: ConnectionService>(
     listener: TcpListener,
-    site: S,
+    service: S,
     limits: Limits,
     stop: CancellationToken,
 ) {
@@ -138,7 +138,7 @@ pub async fn serve<S: ConnectionService>(
                 Ok((stream, peer)) => match places.take() {
                     Some(place) => {
                         let handler = ConnectionHandler {
-                            site: site.clone(),
+                            service: service.clone(),
                             limits,
                             reserved: place.reserved,
                             host: peer.ip().to_canonical(),
@@ -154,13 +154,13 @@ pub async fn serve<S: ConnectionService>(
                         // Write without waiting: a rejected connection must not block the accept loop.
                         let _ = stream.try_write(NO_PLACE);
                         metrics::connection_refused();
-                        site.client_refused(None);
+                        service.client_refused(None);
                         warnings.refused("connection limit reached");
                     }
                 },
                 Err(error) => {
                     metrics::connection_refused();
-                    site.client_refused(None);
+                    service.client_refused(None);
                     warnings.refused(&error.to_string());
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
@@ -248,7 +248,7 @@ async fn connection<S: ConnectionService>(
             false => subscriptions.timed_out(&timeouts, host).await,
         }
     };
-    let builder = builder(limits, Spawner(handler.site.clone()));
+    let builder = builder(limits, Spawner(handler.service.clone()));
     // Box the future, so that a connection with a long event stream does not keep the memory that the handler needed to
     // build the response.
     let service = service_fn(move |request| handler.clone().pass(request, request_timeouts.clone()).boxed());
@@ -320,7 +320,7 @@ impl<S: ConnectionService, F: Future<Output = ()> + Send + 'static> Executor<F> 
 /// Context of a connection, shared by its requests.
 #[derive(Clone)]
 struct ConnectionHandler<S> {
-    site: S,
+    service: S,
     limits: Limits,
     /// True if the connection uses a reserved permit, so that it must not serve frameworks.
     reserved: bool,
@@ -369,8 +369,10 @@ impl<S: ConnectionService> ConnectionHandler<S> {
             Err(status) => return status.into_http(),
         };
         match grpc::is_call(request.uri().path()) {
-            true => Box::pin(grpc::answer(self.site.services(), self.site.bodies(), request, context)).await,
-            false => self.site.answer(request, connection, context).await,
+            true => {
+                Box::pin(grpc::answer(self.service.services(), self.service.bodies(), request, context)).await
+            }
+            false => self.service.answer(request, connection, context).await,
         }
     }
 
@@ -386,8 +388,8 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         } else if headers_bytes(request.headers()) > headers_bytes_max {
             let reason = format!("the headers are longer than {headers_bytes_max} bytes");
             (RejectReason::Headers, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason)
-        } else if self.reserved && self.site.audience(uri.path()) == ClientKind::Frameworks {
-            self.site.client_refused(Some(ClientKind::Frameworks));
+        } else if self.reserved && self.service.audience(uri.path()) == ClientKind::Frameworks {
+            self.service.client_refused(Some(ClientKind::Frameworks));
             let reason = "connection limit for frameworks reached; nothing was done, try again";
             (RejectReason::Reserve, StatusCode::SERVICE_UNAVAILABLE, reason.to_owned())
         } else {

@@ -25,7 +25,7 @@ pub(crate) enum AttachDecision {
 }
 
 /// Compares the agent's tasks with the state. Returns an error if the agent must not attach to this leader.
-pub(crate) fn judge(state: &State, hello: &Attach) -> Result<AttachDecision, CloseReason> {
+pub(crate) fn decide_attach(state: &State, hello: &Attach) -> Result<AttachDecision, CloseReason> {
     misplaced(state, hello)?;
     if state.gone_agent(&hello.agent).is_some() {
         return Err(CloseReason::Gone);

@@ -54,8 +54,8 @@ impl Frameworks {
                 self.watched.remove(&framework.id);
                 self.seen.insert(framework.id.clone());
                 if self.streams.get(&framework.id) != Some(epoch) {
-                    let look = context.after(context.config.resume_grace);
-                    context.timers.at(look, Timer::StreamMissing(framework.id.clone(), *epoch));
+                    let check_at = context.after(context.config.resume_grace);
+                    context.timers.at(check_at, Timer::StreamMissing(framework.id.clone(), *epoch));
                 }
             }
             Connection::Disconnected { epoch, at, .. } => {

@@ -78,7 +78,7 @@ impl InversePlanner {
             }
         }
         self.lands = Some(at);
-        self.land();
+        self.finish_plan();
     }
 
     /// Handles a plan that did not get into the log. The planner makes a new one.
@@ -89,10 +89,10 @@ impl InversePlanner {
     /// Records that the entry at `index` has been applied to the index.
     pub(crate) fn applied(&mut self, index: u64) {
         self.applied = index.max(self.applied);
-        self.land();
+        self.finish_plan();
     }
 
-    fn land(&mut self) {
+    fn finish_plan(&mut self) {
         if self.lands.is_some_and(|lands| lands <= self.applied) {
             self.flight = None;
             self.lands = None;

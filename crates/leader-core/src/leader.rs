@@ -211,7 +211,7 @@ impl Components {
 
     fn run_due(&mut self, context: &mut StepContext<'_>) {
         while let Some(timer) = context.timers.pop_due(context.now) {
-            self.look(context, timer);
+            self.handle_timer(context, timer);
         }
         let links = &self.links;
         let wanted =
@@ -225,7 +225,7 @@ impl Components {
         self.inverse.run(context, &mut self.index);
     }
 
-    fn look(&mut self, context: &mut StepContext<'_>, timer: Timer) {
+    fn handle_timer(&mut self, context: &mut StepContext<'_>, timer: Timer) {
         match timer {
             Timer::AgentAway(agent) => self.links.away(context, &agent),
             Timer::ExpectedAgents => self.links.expected_due(context),
@@ -312,7 +312,7 @@ impl Components {
             Some(ProposalKind::Plan) => self.planner.answered(context, &mut self.index, id, outcome, index),
             Some(ProposalKind::Inverse) => self.inverse.answered(context, &mut self.index, outcome, index),
             Some(ProposalKind::Exit(executor, newest)) => self.exit_noted(context, executor, newest),
-            Some(ProposalKind::Once | ProposalKind::Surely) | None => {}
+            Some(ProposalKind::Once | ProposalKind::WithRetry) | None => {}
         }
     }
 

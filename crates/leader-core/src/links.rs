@@ -26,7 +26,7 @@ use challenge::was_here_lately;
 use crate::{
     agent_removal::RemovalLimiter,
     agent_reports::is_partition_unaware,
-    attach::{AttachDecision, judge},
+    attach::{AttachDecision, decide_attach},
     message::{Attach, AttachMethod, CloseReason, LinkHandshake, Process, ToAgent},
     proposals::ProposalKind,
     step_context::StepContext,
@@ -157,7 +157,7 @@ impl Links {
     }
 
     fn returned(&mut self, context: &mut StepContext<'_>, link: Link, hello: Attach) {
-        let verdict = match judge(context.state, &hello) {
+        let verdict = match decide_attach(context.state, &hello) {
             Ok(verdict) => verdict,
             Err(reason) => return context.dismiss(link, reason),
         };
@@ -257,10 +257,10 @@ impl Links {
         let Phase::Asking { how, spec, stored } = &session.phase else {
             return;
         };
-        let may_tell_more =
+        let may_send_inventory =
             matches!(refusal, CommandRejection::InventoryNeeded | CommandRejection::UnknownAgent);
         match (&session.agent, how) {
-            (Some(agent), AttachMethod::Digest) if may_tell_more => {
+            (Some(agent), AttachMethod::Digest) if may_send_inventory => {
                 let (agent, peer) = (agent.clone(), session.peer.clone());
                 let phase =
                     Phase::Awaiting { spec: spec.clone(), stored: *stored, how: AttachMethod::Unknown };
@@ -357,8 +357,8 @@ impl Links {
         }
         let lost = LostAgent { since: context.now, last_seen };
         let lost = *self.away.entry(agent.clone()).or_insert(lost);
-        let look = lost.since.saturating_add(context.config.detach_after).max(context.after(LOOK_AGAIN));
-        context.timers.at(look, Timer::AgentAway(agent));
+        let check_at = lost.since.saturating_add(context.config.detach_after).max(context.after(LOOK_AGAIN));
+        context.timers.at(check_at, Timer::AgentAway(agent));
     }
 
     fn close(&mut self, context: &mut StepContext<'_>, link: Link, reason: CloseReason) {

@@ -119,7 +119,7 @@ impl Planner {
                 index.allocator.mark_dirty(agent);
             }
         }
-        self.land(context.now);
+        self.finish_plan(context.now);
     }
 
     /// Handles a command that did not get into the log. Its agents are planned again.
@@ -131,11 +131,11 @@ impl Planner {
     /// Records that the entry at `index` has been applied to the index.
     pub(crate) fn applied(&mut self, index: u64, now: Millis) {
         self.applied = index.max(self.applied);
-        self.land(now);
+        self.finish_plan(now);
     }
 
     /// Ends the plan in flight after all its commands have been answered and applied.
-    fn land(&mut self, now: Millis) {
+    fn finish_plan(&mut self, now: Millis) {
         let is_down = |flight: &mut InFlightPlan| flight.open.is_empty() && flight.last_index <= self.applied;
         let Some(flight) = self.flight.take_if(is_down) else {
             return;

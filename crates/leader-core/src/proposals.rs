@@ -20,7 +20,7 @@ pub(crate) enum ProposalKind {
     Once,
     /// Nothing depends on the answer, but a lost proposal is repeated. Valid only for commands that name what they end,
     /// or that can be applied twice.
-    Surely,
+    WithRetry,
     /// An agent on this link waits for its attachment. A lost proposal is repeated.
     Attach(Link),
     /// An agent waits for confirmation of this executor's end, reported with this newest launch. A lost proposal is
@@ -53,7 +53,8 @@ impl ProposalTracker {
     pub(crate) fn propose(&mut self, purpose: ProposalKind, command: Command) -> ProposalId {
         self.last += 1;
         let id = ProposalId(self.last);
-        let must = matches!(purpose, ProposalKind::Surely | ProposalKind::Attach(_) | ProposalKind::Exit(..));
+        let must =
+            matches!(purpose, ProposalKind::WithRetry | ProposalKind::Attach(_) | ProposalKind::Exit(..));
         let kept = must.then(|| command.clone());
         self.open.insert(id, TrackedProposal { purpose, command: kept });
         self.outputs.push(Output::Propose { id, command });
@@ -133,7 +134,7 @@ mod tests {
         for (purpose, again) in [
             (ProposalKind::Once, false),
             (ProposalKind::Plan, false),
-            (ProposalKind::Surely, true),
+            (ProposalKind::WithRetry, true),
             (ProposalKind::Attach(wanted_link), true),
             (ProposalKind::Attach(gone_link), false),
         ] {
@@ -155,8 +156,8 @@ mod tests {
     #[test]
     fn proposals_that_are_too_large_are_not_retried() {
         let mut proposals = ProposalTracker::default();
-        let id = proposals.propose(ProposalKind::Surely, command());
-        assert_eq!(proposals.lost(id, ProposalFailure::TooLarge, Millis(0)), Some(ProposalKind::Surely));
+        let id = proposals.propose(ProposalKind::WithRetry, command());
+        assert_eq!(proposals.lost(id, ProposalFailure::TooLarge, Millis(0)), Some(ProposalKind::WithRetry));
         assert_eq!(proposals.next_retry(), None);
     }
 }

@@ -39,7 +39,7 @@ impl StepContext<'_> {
 
     /// Proposes a command, and repeats the proposal if it does not get into the log.
     pub(crate) fn propose_with_retry(&mut self, command: Command) {
-        self.proposals.propose(ProposalKind::Surely, command);
+        self.proposals.propose(ProposalKind::WithRetry, command);
     }
 
     /// Closes a link. If the agent must not return, it first gets a shutdown message.

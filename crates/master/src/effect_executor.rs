@@ -65,12 +65,12 @@ type OfferBatch = BTreeMap<FrameworkId, Vec<OfferId>>;
 
 impl EffectExecutor {
     /// Executes tasks until the queue is closed and empty.
-    pub(crate) async fn run(self, session: Arc<LeaderHandle>, mut works: mpsc::Receiver<EffectTask>) {
+    pub(crate) async fn run(self, leader: Arc<LeaderHandle>, mut works: mpsc::Receiver<EffectTask>) {
         while let Some(work) = works.recv().await {
             match work {
                 EffectTask::Perform { index, effects } => self.perform(index, effects),
-                EffectTask::Open { stream, subscribed } => self.open(stream, *subscribed, session.clone()),
-                EffectTask::Send { link, message } => self.send(&session, link, &message),
+                EffectTask::Open { stream, subscribed } => self.open(stream, *subscribed, leader.clone()),
+                EffectTask::Send { link, message } => self.send(&leader, link, &message),
                 EffectTask::CloseLink { link, reason } => self.links.dismiss(link, reason),
             }
         }
@@ -78,10 +78,10 @@ impl EffectExecutor {
 
     /// Opens a stream. If its subscription has already ended, for example by a TEARDOWN, the stream ends at once: the
     /// effect that closes it may have been executed before the stream was open.
-    fn open(&self, stream: Arc<Stream>, subscribed: Event, session: Arc<LeaderHandle>) {
+    fn open(&self, stream: Arc<Stream>, subscribed: Event, leader: Arc<LeaderHandle>) {
         let published = self.handles.newest();
         let pending = open_work_of_framework(&published.state, &stream.framework);
-        self.streams.open(stream.clone(), session, subscribed);
+        self.streams.open(stream.clone(), leader, subscribed);
         let framework = published.state.framework(&stream.framework);
         if framework.and_then(|framework| framework.stream()).is_none_or(|(_, epoch)| epoch != stream.epoch) {
             let newest = framework.and_then(|framework| framework.last_stream());
@@ -161,13 +161,13 @@ impl EffectExecutor {
         }
     }
 
-    fn send(&self, session: &LeaderHandle, link: Link, message: &ToAgent) {
+    fn send(&self, leader: &LeaderHandle, link: Link, message: &ToAgent) {
         let published = self.handles.newest();
         if let ToAgent::Attached { how, .. } = message {
             metrics::attached(how_label(*how));
             self.handles.counts.attached(*how);
         }
-        let built = agent_link_codec::to_agent(&published.state, session.term, self.silence_max, message);
+        let built = agent_link_codec::to_agent(&published.state, leader.term, self.silence_max, message);
         match built {
             Some(built) => self.links.send(link, built),
             None => tracing::debug!(?message, "skipped a message, because its subject no longer exists"),

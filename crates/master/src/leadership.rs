@@ -31,7 +31,7 @@ impl Leadership {
     pub(crate) fn term(&self) -> u64 {
         match self {
             Self::Electing { term } | Self::Following { term, .. } => *term,
-            Self::Leading(session) => session.term,
+            Self::Leading(leader) => leader.term,
         }
     }
 }

@@ -84,10 +84,10 @@ mod tests {
     #[test]
     fn malformed_maintenance_schedules_are_rejected() {
         let check = |windows: Vec<WindowTold>, expect: Result<(), &str>| {
-            let judged = schedule(&Schedule { windows }).map(drop).map_err(|error| error.to_string());
+            let validated = schedule(&Schedule { windows }).map(drop).map_err(|error| error.to_string());
             match expect {
-                Ok(()) => assert_eq!(judged, Ok(())),
-                Err(part) => assert!(judged.unwrap_err().contains(part), "{part}"),
+                Ok(()) => assert_eq!(validated, Ok(())),
+                Err(part) => assert!(validated.unwrap_err().contains(part), "{part}"),
             }
         };
         check(vec![], Ok(()));

@@ -39,7 +39,11 @@ pub(crate) struct RequesterInfo {
 
 /// Validates an operation. The result is stored in the log in both cases. `before` is the position of the next launch
 /// after the operation.
-pub(crate) fn judge(operation: &offer::Operation, before: usize, requester: &mut RequesterInfo) -> Operation {
+pub(crate) fn validate_operation(
+    operation: &offer::Operation,
+    before: usize,
+    requester: &mut RequesterInfo,
+) -> Operation {
     let id = operation.id.as_ref().map(|id| id.value.as_str());
     Operation {
         before: u32::try_from(before).unwrap_or(u32::MAX),
@@ -47,7 +51,7 @@ pub(crate) fn judge(operation: &offer::Operation, before: usize, requester: &mut
         id: id.filter(|id| valid_text_id(id)).map(OperationId::from),
         uuid: UpdateUuid(uuid::Uuid::new_v4().into_bytes()),
         info: operation.encode_to_vec().into(),
-        judged: match id {
+        validated: match id {
             Some(id) if !valid_text_id(id) => Err("'Operation.id' is invalid".into()),
             _ => convert(operation, requester).map_err(Arc::from),
         },
@@ -248,14 +252,14 @@ mod tests {
             .replace("BY", r#""reservations":[{"type":"DYNAMIC","role":"ra","principal":"pp"}]"#)
             .replace("MOUNTED", r#""volume":{"container_path":"data","mode":"RW"}"#);
         let operation: offer::Operation = json::decode(text.as_bytes()).expect("well-formed");
-        let judged = judge(&operation, 3, &mut requester.clone());
-        assert_eq!(judged.before, 3);
-        match (judged.judged, expect) {
+        let validated = validate_operation(&operation, 3, &mut requester.clone());
+        assert_eq!(validated.before, 3);
+        match (validated.validated, expect) {
             (Ok(conversion), Ok(made)) => {
-                assert_eq!(conversion.sides().expect("judged").1.to_string(), made);
+                assert_eq!(conversion.sides().expect("validated").1.to_string(), made);
             }
             (Err(error), Err(part)) => assert!(error.contains(part), "{error} instead of {part}"),
-            (judged, expect) => panic!("{judged:?} instead of {expect:?} for {text}"),
+            (validated, expect) => panic!("{validated:?} instead of {expect:?} for {text}"),
         }
     }
 

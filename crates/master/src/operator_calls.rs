@@ -61,7 +61,7 @@ pub(crate) async fn execute(
     if let Some(read) = read_of(kind) {
         return Ok(Reply::State(read));
     }
-    let Some(leader) = source.session().cloned() else {
+    let Some(leader) = source.leader().cloned() else {
         let name = kind.as_str_name();
         return Err(invalid(format!(
             "consistency=stale: only supported for reads of the state, not for {name}"

@@ -277,7 +277,7 @@ impl Subscription {
 async fn deposed(leader: Option<(u64, tokio::sync::watch::Receiver<Leadership>)>) {
     let Some((term, mut leadership)) = leader else { return std::future::pending().await };
     let leads =
-        |leadership: &Leadership| matches!(leadership, Leadership::Leading(session) if session.term == term);
+        |leadership: &Leadership| matches!(leadership, Leadership::Leading(leader) if leader.term == term);
     // `wait_for` fails if the sender is dropped. The master is then shutting down, so it no longer leads.
     let _ = leadership.wait_for(|leadership| !leads(leadership)).await;
 }

@@ -115,7 +115,7 @@ impl LastCall {
 pub(crate) struct EventReceiver {
     queue: QueueReader,
     stream: Arc<Stream>,
-    session: Arc<LeaderHandle>,
+    leader: Arc<LeaderHandle>,
     /// Outbox position of the event that was returned last. Reported as delivered by the next call of [`EventReceiver::next`].
     delivered: Option<OutboxPosition>,
 }
@@ -126,7 +126,7 @@ impl Stream {
         framework: FrameworkId,
         epoch: Epoch,
         id: StreamId,
-        session: Arc<LeaderHandle>,
+        leader: Arc<LeaderHandle>,
         (queue, events): (Queue, QueueReader),
         connection: Option<Arc<ConnectionTimeouts>>,
     ) -> (Arc<Self>, EventReceiver) {
@@ -141,7 +141,7 @@ impl Stream {
             listed: AtomicU64::new(0),
             gone: Notify::new(),
         });
-        let events = EventReceiver { queue: events, stream: stream.clone(), session, delivered: None };
+        let events = EventReceiver { queue: events, stream: stream.clone(), leader, delivered: None };
         (stream, events)
     }
 
@@ -256,7 +256,7 @@ impl EventReceiver {
         if let Some(up_to) = self.delivered.take() {
             let (framework, epoch) = (self.stream.framework.clone(), self.stream.epoch);
             let input = mesarch_leader_core::Input::Delivered { framework, epoch, up_to };
-            self.session.tell(LeaderInput::Input(input)).await;
+            self.leader.send(LeaderInput::Input(input)).await;
         }
         let queued = self.queue.next().await?;
         self.delivered = queued.outbox;
@@ -291,7 +291,7 @@ impl SchedulerStreams {
     ///
     /// The first events are `subscribed` and a HEARTBEAT. Other tasks find the stream only after both are queued. When
     /// the connection ends, the leader task is notified.
-    pub(crate) fn open(self: &Arc<Self>, stream: Arc<Stream>, session: Arc<LeaderHandle>, subscribed: Event) {
+    pub(crate) fn open(self: &Arc<Self>, stream: Arc<Stream>, leader: Arc<LeaderHandle>, subscribed: Event) {
         let mut open = self.by_framework.lock();
         // With two concurrent subscriptions, the later one may open its stream first.
         let newer = open.get(&stream.framework).filter(|newer| newer.epoch > stream.epoch).cloned();
@@ -314,8 +314,8 @@ impl SchedulerStreams {
             stream.beat().await;
             streams.remove(&stream);
             let (framework, epoch) = (stream.framework.clone(), stream.epoch);
-            session
-                .tell(LeaderInput::Input(mesarch_leader_core::Input::StreamClosed { framework, epoch }))
+            leader
+                .send(LeaderInput::Input(mesarch_leader_core::Input::StreamClosed { framework, epoch }))
                 .await;
             // The connection may still send the queued events, unless other streams need their memory.
             stream.queue.evicted().await;

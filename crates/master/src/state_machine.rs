@@ -216,7 +216,7 @@ mod tests {
     #[tokio::test]
     async fn an_unsupported_feature_level_stops_the_master() {
         let supported = format!("supports the levels {FEATURE_LEVEL_MIN} to {FEATURE_LEVEL_MAX}");
-        let (mut replica, _outlets) = MasterStateMachine::new(Millis(100));
+        let (mut replica, _handles) = MasterStateMachine::new(Millis(100));
         let stopped =
             apply(&mut replica, 1, 1, begin_at(FEATURE_LEVEL_MIN - 1)).await.unwrap_err().to_string();
         assert!(stopped.contains(&supported), "{stopped}");
@@ -236,7 +236,7 @@ mod tests {
     #[tokio::test]
     async fn replayed_and_restored_states_have_the_same_checkpoints() {
         let entries = [(1, 5), (2, 90), (3, 120), (4, 130), (5, 450), (6, 450), (7, 500)];
-        let (mut replica, _outlets) = MasterStateMachine::new(Millis(100));
+        let (mut replica, _handles) = MasterStateMachine::new(Millis(100));
         let mut other = None;
         let mut compared = Vec::new();
         for (index, cluster_ms) in entries {

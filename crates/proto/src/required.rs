@@ -111,7 +111,7 @@ fn walk(table: &Table, mut bytes: &[u8], depth: usize) -> Result<(), Fault> {
         let (number, value) = record(&mut bytes, depth)?;
         if let Some(index) = table.fields.iter().position(|field| field.number == number) {
             let field = &table.fields[index];
-            if judge(field, value, depth).map_err(|fault| fault.below(field.name))? {
+            if check_value(field, value, depth).map_err(|fault| fault.below(field.name))? {
                 seen |= 1 << index;
             }
         }
@@ -122,7 +122,7 @@ fn walk(table: &Table, mut bytes: &[u8], depth: usize) -> Result<(), Fault> {
 }
 
 /// Checks the value of a field. Returns true if the value counts as present.
-fn judge(field: &Field, value: Value<'_>, depth: usize) -> Result<bool, Fault> {
+fn check_value(field: &Field, value: Value<'_>, depth: usize) -> Result<bool, Fault> {
     match (&field.check, value) {
         (Check::Enum(is_valid), Value::Varint(number)) => Ok(is_valid(number as i32)),
         (Check::Message(table), Value::Bytes(inner)) => walk(table, inner, depth).map(|()| true),

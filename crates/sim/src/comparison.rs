@@ -45,7 +45,7 @@ pub(crate) fn play(log: &[(CommandStamp, Command)], seed: u64, damaged: bool) ->
     let mut play = Play::new(log, Rng::new(seed), damaged);
     play.chaos()?;
     play.heal()?;
-    play.judge()
+    play.check_stopped()
 }
 
 impl<'a> Play<'a> {
@@ -88,7 +88,7 @@ impl<'a> Play<'a> {
             for from in 0..self.replicas.len() {
                 let told = self.replicas[from].comparison.checkpoints();
                 for to in 0..self.replicas.len() {
-                    self.tell(from, to, &told)?;
+                    self.send_digests(from, to, &told)?;
                 }
             }
         }
@@ -97,7 +97,7 @@ impl<'a> Play<'a> {
 
     /// Checks that the damaged replica has stopped, if it took a digest after the damage and a majority took one at the
     /// same entry.
-    fn judge(&self) -> Result<(), Violation> {
+    fn check_stopped(&self) -> Result<(), Violation> {
         let Some((who, position)) = self.damage else {
             return Ok(());
         };
@@ -174,10 +174,10 @@ impl<'a> Play<'a> {
             true => self.under_way[which].clone(),
             false => self.under_way.swap_remove(which),
         };
-        self.tell(from, to, &told)
+        self.send_digests(from, to, &told)
     }
 
-    fn tell(&mut self, from: usize, to: usize, told: &[Checkpoint]) -> Result<(), Violation> {
+    fn send_digests(&mut self, from: usize, to: usize, told: &[Checkpoint]) -> Result<(), Violation> {
         if self.replicas[to].stopped {
             return Ok(());
         }

@@ -90,7 +90,7 @@ impl Arguments {
 }
 
 /// Interval between two progress messages.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const REPORT_EVERY: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
@@ -102,7 +102,7 @@ fn main() -> ExitCode {
         if let Some(report) = report {
             returns.add(report.returns);
         }
-        if told.elapsed() > TELL_EVERY {
+        if told.elapsed() > REPORT_EVERY {
             told = Instant::now();
             eprintln!("{played} of {} seeds, {failed} failed", seeds.end - seeds.start);
         }
@@ -120,22 +120,22 @@ fn main() -> ExitCode {
 
 /// Runs all seeds and passes each report to `hear`; `None` if the simulation panicked.
 fn play(arguments: &Arguments, mut hear: impl FnMut(u64, Option<Report>)) {
-    let (Range { start, end }, (tell, told)) = (arguments.seeds(), mpsc::channel());
+    let (Range { start, end }, (sender, told)) = (arguments.seeds(), mpsc::channel());
     let next = AtomicU64::new(start);
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
-            let (tell, next) = (tell.clone(), &next);
+            let (sender, next) = (sender.clone(), &next);
             scope.spawn(move || {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     let options = arguments.options(seed);
-                    if seed >= end || tell.send((seed, catch_unwind(|| run(options)).ok())).is_err() {
+                    if seed >= end || sender.send((seed, catch_unwind(|| run(options)).ok())).is_err() {
                         return;
                     }
                 }
             });
         }
-        drop(tell);
+        drop(sender);
         told.into_iter().for_each(|(seed, report)| hear(seed, report));
     });
 }

@@ -458,7 +458,7 @@ impl World {
                 let known = self.master.state.framework(framework).and_then(|known| known.stream());
                 let Some((stream, _)) = known else { return };
                 let (framework, stream, resumed) = (framework.clone(), stream.clone(), *resumed);
-                self.tell(
+                self.notify(
                     &framework.clone(),
                     News::Subscribed { framework: framework.clone(), stream, resumed },
                 );
@@ -472,7 +472,7 @@ impl World {
         }
     }
 
-    fn tell(&mut self, framework: &FrameworkId, news: News) -> Option<Millis> {
+    fn notify(&mut self, framework: &FrameworkId, news: News) -> Option<Millis> {
         let delay = self.rng.between(1, 30);
         let stream = self.master.streams.get_mut(framework).filter(|stream| !stream.cut)?;
         stream.at = stream.at.max(Millis(self.now.0 + delay));
@@ -493,7 +493,7 @@ impl World {
         let state = &self.master.state;
         match effect {
             Effect::SendOffer { framework, offer } if state.offer(&offer).is_some() => {
-                self.tell(&framework, News::Offer(offer));
+                self.notify(&framework, News::Offer(offer));
             }
             Effect::SendUpdate { framework, task, uuid } => {
                 let Some(known) = state.task(&framework, &task) else {
@@ -503,12 +503,12 @@ impl World {
                     return;
                 };
                 let (state, agent) = (pending.state, known.agent.clone());
-                self.tell(&framework, News::Update { task, uuid, state, agent });
+                self.notify(&framework, News::Update { task, uuid, state, agent });
             }
             Effect::SendOperation { framework, operation, uuid } => {
                 let known = state.operation(&framework, &operation);
                 if known.is_some_and(|known| known.finished && known.uuid == uuid) {
-                    self.tell(&framework, News::Operation { operation, uuid });
+                    self.notify(&framework, News::Operation { operation, uuid });
                 }
             }
             Effect::SendOutbox { framework, position } => {
@@ -526,7 +526,7 @@ impl World {
                     None => return,
                 };
                 let epoch = self.master.streams.get(&framework).map(|stream| stream.epoch);
-                if let (Some(at), Some(epoch)) = (self.tell(&framework, news), epoch) {
+                if let (Some(at), Some(epoch)) = (self.notify(&framework, news), epoch) {
                     self.at(Millis(at.0 + 1), Event::Written { framework, epoch, position });
                 }
             }

@@ -262,7 +262,7 @@ impl World {
                 id: self.rng.chance(70).then(|| format!("operation-{serial}").into()),
                 uuid: UpdateUuid(uuid),
                 info: Default::default(),
-                judged: Ok(conversion),
+                validated: Ok(conversion),
             }
         });
         operations.collect()

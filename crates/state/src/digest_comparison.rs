@@ -108,7 +108,7 @@ impl DigestComparison {
         let own =
             LocalDigest { digest: checkpoint.digest, voters, verdict: None, differing: BTreeSet::new() };
         self.own.insert(checkpoint.index, own);
-        let mut verdicts = self.judge();
+        let mut verdicts = self.new_verdicts();
         while self.own.len() > CHECKPOINTS_KEPT
             && let Some((index, forgotten)) = self.own.pop_first()
         {
@@ -130,7 +130,7 @@ impl DigestComparison {
                 known.pop_first();
             }
         }
-        self.judge()
+        self.new_verdicts()
     }
 
     /// Digests that this replica reports to the others.
@@ -143,14 +143,14 @@ impl DigestComparison {
         self.own.values().any(|own| own.verdict.is_none())
     }
 
-    fn judge(&mut self) -> Vec<(u64, DigestVerdict)> {
+    fn new_verdicts(&mut self) -> Vec<(u64, DigestVerdict)> {
         let mut news = Vec::new();
         let Self { me, own, others } = self;
         for (index, own) in own.iter_mut() {
             let mut reported: BTreeMap<NodeId, u128> =
                 others.iter().filter_map(|(node, told)| Some((*node, *told.get(index)?))).collect();
             reported.insert(*me, own.digest);
-            news.extend(own.judge(&reported).into_iter().map(|verdict| (*index, verdict)));
+            news.extend(own.new_verdicts(&reported).into_iter().map(|verdict| (*index, verdict)));
         }
         news
     }
@@ -158,7 +158,7 @@ impl DigestComparison {
 
 impl LocalDigest {
     /// Returns new verdicts, given the digests in `reported`.
-    fn judge(&mut self, reported: &BTreeMap<NodeId, u128>) -> Vec<DigestVerdict> {
+    fn new_verdicts(&mut self, reported: &BTreeMap<NodeId, u128>) -> Vec<DigestVerdict> {
         let mut news = Vec::new();
         if self.verdict != Some(DigestVerdict::Agrees) {
             let verdict = verdict(self.digest, &self.voters, reported);

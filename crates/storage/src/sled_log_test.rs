@@ -46,13 +46,13 @@ fn every_sync_calls_fdatasync_after_flushing_sled() {
     let dir = tempfile::tempdir().unwrap();
     let on_disk = Arc::new(Mutex::new(Vec::new()));
     let (seen, path) = (on_disk.clone(), dir.path().to_path_buf());
-    let look = move |file: File| -> Syncer {
+    let make_syncer = move |file: File| -> Syncer {
         Box::new(move || {
             seen.lock().push(reopened(crash_copy(&path).path()).records.len());
             file.sync_data()
         })
     };
-    let mut log = SledLog::open_with(dir.path(), look).unwrap();
+    let mut log = SledLog::open_with(dir.path(), make_syncer).unwrap();
     for index in 0..3 {
         log.append(&[record(index, 5_000)]).unwrap();
         log.sync().unwrap();

@@ -300,7 +300,7 @@ impl Cluster {
     /// Waits until all masters report the same leader and all agents are attached to it.
     pub async fn wait_until_complete(&self) -> Result<()> {
         let (masters, agents) = (self.addresses(), addresses_of(&self.agents));
-        wait_for("all masters and agents", async || readiness::look(&masters, &agents).await.ok())
+        wait_for("all masters and agents", async || readiness::check(&masters, &agents).await.ok())
             .await
             .map(drop)
     }

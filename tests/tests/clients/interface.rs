@@ -9,7 +9,7 @@ use tokio::process::Command;
 
 use super::script::{Script, folder, installed};
 
-async fn judged_by_apaches_messages() -> Result<()> {
+async fn check_with_apaches_messages() -> Result<()> {
     let place = installed("interface", "1.7.2").await?;
     let cluster = Cluster::start(3, 1, Settings::default()).await?;
     let follower = (cluster.wait_for_leader().await? + 1) % 3;
@@ -27,5 +27,5 @@ async fn judged_by_apaches_messages() -> Result<()> {
 
 #[tokio::test]
 async fn messages_are_compatible_with_the_apache_protobuf_classes() {
-    judged_by_apaches_messages().await.unwrap();
+    check_with_apaches_messages().await.unwrap();
 }

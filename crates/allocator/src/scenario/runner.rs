@@ -72,7 +72,7 @@ pub fn play_with(registry: &Registry, scenario: &Scenario, report: &mut dyn FnMu
     let (mut cluster, mut news) = (Cluster::new(scenario, policies), NewOffers::default());
     for (step, number) in scenario.steps.iter().zip(1..) {
         let outcome = run(step, &mut cluster, &mut news);
-        tell(number, &mut cluster, &mut news, report);
+        report_step(number, &mut cluster, &mut news, report);
         if let Err(Mismatch { expected, got }) = outcome {
             return Verdict { name, failure: Some(Failure { step: number, expected, got }) };
         }
@@ -96,7 +96,7 @@ fn run(step: &Step, cluster: &mut Cluster, news: &mut NewOffers) -> Result<(), M
     }
 }
 
-fn tell(step: usize, cluster: &mut Cluster, news: &mut NewOffers, report: &mut dyn FnMut(StepReport)) {
+fn report_step(step: usize, cluster: &mut Cluster, news: &mut NewOffers, report: &mut dyn FnMut(StepReport)) {
     let offers = std::mem::take(&mut cluster.offers);
     let inverse_offers = std::mem::take(&mut cluster.inverse_offers);
     if offers.is_empty() && inverse_offers.is_empty() {

@@ -313,7 +313,7 @@ impl Calls {
             let tried = match tried {
                 // A SUBSCRIBE that was created before this call may still be in flight and would undo the change. The
                 // call is therefore repeated if the subscription has changed.
-                AttemptResult::Done if self.shared.terms.heed(&calls) && !self.stands(&up) => {
+                AttemptResult::Done if self.shared.terms.apply(&calls) && !self.stands(&up) => {
                     AttemptResult::Unknown(format!(
                         "{}: the stream ended before the response arrived",
                         up.leader
@@ -401,7 +401,7 @@ impl Calls {
         };
         let within = deadline.saturating_duration_since(Instant::now());
         match connection.send(request, within).await {
-            Ok(response) => self.judge(response, up, connection).await,
+            Ok(response) => self.classify_response(response, up, connection).await,
             Err(error) if error.may_have_arrived() => {
                 AttemptResult::Unknown(format!("{}: {error}", up.leader))
             }
@@ -409,7 +409,7 @@ impl Calls {
         }
     }
 
-    async fn judge(
+    async fn classify_response(
         &self,
         response: Response<Incoming>,
         up: &ActiveSubscription,

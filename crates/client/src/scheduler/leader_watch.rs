@@ -54,13 +54,13 @@ impl Report {
 
     /// Returns the new leader if the session must change to it.
     ///
-    /// `names` are the addresses of the current leader, and `term_heeded` is the last term that was handled. Each term
+    /// `names` are the addresses of the current leader, and `handled_term` is the last term that was handled. Each term
     /// is handled once, and only when its leader is known, because a term starts without a leader.
-    pub(super) fn heed(&self, names: &[String], term_heeded: &mut u64) -> Option<&str> {
-        if self.leader.is_empty() || self.term <= *term_heeded {
+    pub(super) fn new_leader(&self, names: &[String], handled_term: &mut u64) -> Option<&str> {
+        if self.leader.is_empty() || self.term <= *handled_term {
             return None;
         }
-        *term_heeded = self.term;
+        *handled_term = self.term;
         (!names.contains(&self.leader)).then_some(&self.leader)
     }
 }
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn a_leader_is_detected_after_a_report_without_leader() {
         let names = ["a".to_owned()];
-        let mut heeded = 1;
+        let mut handled_term = 1;
         for (told, expect) in [
             ((1, "b"), None),
             ((2, ""), None),
@@ -220,8 +220,8 @@ mod tests {
             ((3, "a"), None),
         ] {
             let told = report(told.0, told.1);
-            assert_eq!(told.heed(&names, &mut heeded), expect, "{told:?}");
+            assert_eq!(told.new_leader(&names, &mut handled_term), expect, "{told:?}");
         }
-        assert_eq!(heeded, 3);
+        assert_eq!(handled_term, 3);
     }
 }

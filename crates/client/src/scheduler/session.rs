@@ -115,7 +115,7 @@ pub(super) struct Session {
     watch: LeaderWatch,
     /// The newest term whose report has ended a stream. Each report may end only one stream, because the leader may
     /// advertise another address than the one used here.
-    term_heeded: u64,
+    handled_term: u64,
     /// Addresses of the current leader.
     names: Vec<String>,
     /// The cluster that accepted the first subscription.
@@ -145,7 +145,7 @@ impl Session {
             wish: Uuid::new_v4().to_string(),
             answer_max: ANSWER_FIRST,
             watch,
-            term_heeded: 0,
+            handled_term: 0,
             names: Vec::new(),
             cluster,
             refusing: BTreeSet::new(),
@@ -317,7 +317,7 @@ impl Session {
                     Ok(Some(Ok(frame))) => frame,
                 },
                 Ok(()) = self.watch.reports.changed(), if !self.names.is_empty() => {
-                    match self.heed_report() {
+                    match self.reported_leader() {
                         Some(leader) => return StreamError::Lost(format!("{leader} is the new leader")),
                         None => continue,
                     }
@@ -405,7 +405,7 @@ impl Session {
                 room = &mut room => {
                     return room.map_err(|_: SendError<()>| StreamError::Over(Ended::Closed));
                 }
-                Ok(()) = self.watch.reports.changed(), if !self.names.is_empty() => self.heed_report(),
+                Ok(()) = self.watch.reports.changed(), if !self.names.is_empty() => self.reported_leader(),
             };
             if let Some(leader) = newer {
                 return Err(StreamError::Lost(format!("{leader} is the new leader")));
@@ -414,10 +414,10 @@ impl Session {
     }
 
     /// The leader in the newest report, if it is not the current one.
-    fn heed_report(&mut self) -> Option<String> {
+    fn reported_leader(&mut self) -> Option<String> {
         self.watch.reports.mark_unchanged();
         let report = self.watch.newest();
-        report.heed(&self.names, &mut self.term_heeded).map(str::to_owned)
+        report.new_leader(&self.names, &mut self.handled_term).map(str::to_owned)
     }
 
     /// Starts a new subscription: calls can be sent, and the next SUBSCRIBE resumes this stream.

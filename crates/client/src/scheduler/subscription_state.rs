@@ -34,7 +34,7 @@ impl SubscriptionState {
     }
 
     /// Applies accepted calls. Returns true if one of them is of a kind that changes the settings.
-    pub(super) fn heed(&self, calls: &[Call]) -> bool {
+    pub(super) fn apply(&self, calls: &[Call]) -> bool {
         let mut terms = self.0.lock();
         // `any` would stop at the first match.
         calls.iter().fold(false, |changed, call| change(&mut terms, call) | changed)

@@ -56,8 +56,8 @@ pub(crate) fn play(seed: u64, pauses: bool) -> Result<Arc<Story>, String> {
         Scene { sim, story: story.clone(), random: StdRng::seed_from_u64(seed), members, pauses, steps: 0 };
     let played = scene.play();
     let histories: Vec<Vec<u64>> = machines.iter().map(|machine| machine.history()).collect();
-    let judged = story.end(scene.sim.elapsed(), &histories);
-    played.and(judged).map(|()| story.clone()).map_err(|why| format!("{why}\n{}", story.told()))
+    let checked = story.end(scene.sim.elapsed(), &histories);
+    played.and(checked).map(|()| story.clone()).map_err(|why| format!("{why}\n{}", story.told()))
 }
 
 struct Scene<'a> {
@@ -102,8 +102,8 @@ impl Scene<'_> {
         (nodes, rest)
     }
 
-    fn tell(&self, what: &str) {
-        self.story.tell_at(self.sim.elapsed(), what);
+    fn record(&self, what: &str) {
+        self.story.record_at(self.sim.elapsed(), what);
     }
 
     fn run(&mut self, time: Duration) -> Result<(), String> {
@@ -136,7 +136,7 @@ impl Scene<'_> {
     }
 
     fn crash(&mut self, nodes: &[String]) -> Result<(), String> {
-        self.tell(&format!("{nodes:?} crash"));
+        self.record(&format!("{nodes:?} crash"));
         nodes.iter().for_each(|node| self.sim.crash(node.as_str()));
         self.pass(LASTS_MS)?;
         nodes.iter().for_each(|node| self.sim.bounce(node.as_str()));
@@ -187,7 +187,7 @@ impl Scene<'_> {
         begin: impl FnOnce(&Sim<'_>),
         end: impl FnOnce(&Sim<'_>),
     ) -> Result<(), String> {
-        self.tell(what);
+        self.record(what);
         begin(&self.sim);
         self.pass(LASTS_MS)?;
         end(&self.sim);

@@ -39,14 +39,14 @@ const PAUSES: &str = "--pauses";
 fn main() -> ExitCode {
     let mut words = std::env::args().skip_while(|word| word != STORY).skip(1);
     if let Some(seed) = words.next() {
-        return tell(seed.parse().expect("a seed"), words.next().is_some_and(|word| word == PAUSES));
+        return run_and_print(seed.parse().expect("a seed"), words.next().is_some_and(|word| word == PAUSES));
     }
     the_same_seed_is_the_same_story();
     every_seed_keeps_the_promises()
 }
 
 /// Runs a seed in this process. Prints its log, with a summary as the last line.
-fn tell(seed: u64, pauses: bool) -> ExitCode {
+fn run_and_print(seed: u64, pauses: bool) -> ExitCode {
     // The simulation has its own time, so real time stamps are useless.
     let log = tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time();
     log.with_writer(std::io::stderr).init();

@@ -87,7 +87,7 @@ impl Machine {
         let deps = Deps { disk: Some(Box::new(open)), ..Deps::new(clock()) };
         let (handle, running) =
             Consensus::start(self.options(), Register(history.clone(), Arc::default()), deps).await?;
-        self.story.tell(&format!("node {} runs", self.id));
+        self.story.record(&format!("node {} runs", self.id));
         tokio::select! {
             why = running.failed() => Err(format!("node {} ended: {why}", self.id).into()),
             () = self.write(&handle) => Ok(()),

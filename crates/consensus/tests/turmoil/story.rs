@@ -33,13 +33,13 @@ impl Story {
         self.0.lock()
     }
 
-    pub(crate) fn tell(&self, what: &str) {
+    pub(crate) fn record(&self, what: &str) {
         let at = turmoil::sim_elapsed().unwrap_or_default();
-        self.tell_at(at, what);
+        self.record_at(at, what);
     }
 
     /// Records an event from outside the simulation, at this virtual time.
-    pub(crate) fn tell_at(&self, at: Duration, what: &str) {
+    pub(crate) fn record_at(&self, at: Duration, what: &str) {
         writeln!(self.known().told, "{:>9.3} {what}", at.as_secs_f64()).unwrap();
     }
 
@@ -58,7 +58,7 @@ impl Story {
             self.breaks(format!("nodes {leader} and {node} both lead term {term}"));
         }
         if news {
-            self.tell(&format!("node {node} leads term {term}"));
+            self.record(&format!("node {node} leads term {term}"));
         }
     }
 
@@ -69,7 +69,7 @@ impl Story {
 
     pub(crate) fn done(&self, number: u64, place: usize) {
         self.known().done.push((place, number));
-        self.tell(&format!("{number} is written at {place}"));
+        self.record(&format!("{number} is written at {place}"));
     }
 
     pub(crate) fn never(&self, number: u64) {
@@ -102,7 +102,7 @@ impl Story {
     }
 
     pub(crate) fn breaks(&self, what: String) {
-        self.tell(&format!("BROKEN: {what}"));
+        self.record(&format!("BROKEN: {what}"));
         self.known().broken.push(what);
     }
 

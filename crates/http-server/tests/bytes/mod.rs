@@ -89,7 +89,7 @@ pub async fn throw_at(address: SocketAddr) {
     let before = panics();
     let corpus = corpus();
     for (name, request) in &corpus {
-        judge(name, request, &exchange(address, request).await);
+        check_response(name, request, &exchange(address, request).await);
     }
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let (seed, seconds) = (number(SEED).unwrap_or(1), number(SECONDS));
@@ -99,7 +99,7 @@ pub async fn throw_at(address: SocketAddr) {
         let mut chance = Chance(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (count << 20));
         let request = changed(&corpus, &mut chance);
         let name = format!("request {count} of seed {seed}");
-        judge(&name, &request, &exchange(address, &request).await);
+        check_response(&name, &request, &exchange(address, &request).await);
         assert_eq!(panics(), before, "{name}: {}", request.escape_ascii());
         count += 1;
     }
@@ -145,7 +145,7 @@ fn is_stream(answer: &[u8]) -> bool {
     text.contains("transfer-encoding: chunked") && !text.ends_with("\r\n0\r\n\r\n")
 }
 
-fn judge(name: &str, request: &[u8], answer: &[u8]) {
+fn check_response(name: &str, request: &[u8], answer: &[u8]) {
     let status = answer.strip_prefix(b"HTTP/1.1 ").or_else(|| answer.strip_prefix(b"HTTP/1.0 "));
     let status = status.and_then(|rest| std::str::from_utf8(rest.get(..3)?).ok()?.parse::<u16>().ok());
     // An empty response is valid, and so is any response to an HTTP/2 preface.

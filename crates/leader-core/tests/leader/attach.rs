@@ -169,7 +169,7 @@ fn a_launch_right_before_an_attachment_is_sent_once() {
         id: None,
         uuid: UpdateUuid([2; 16]),
         info: Default::default(),
-        judged: Ok(Conversion::Reserve(resources("mem(ops,op):64"))),
+        validated: Ok(Conversion::Reserve(resources("mem(ops,op):64"))),
     };
     let mut scene = Scene::new();
     let (framework, _) = scene.cluster.subscribe(subscription("ops", 600));

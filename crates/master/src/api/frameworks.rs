@@ -30,7 +30,7 @@ impl Operator<'_> {
             return Err(ApiError::NotFound(format!("framework: there is no {framework}")));
         }
         let (answer, why) = oneshot::channel();
-        self.leader.tell(LeaderInput::Explain { framework, agent, answer }).await;
+        self.leader.send(LeaderInput::Explain { framework, agent, answer }).await;
         match tokio::time::timeout(EXPLANATION_WAIT, why).await {
             Ok(Ok(why)) => Ok(why),
             Ok(Err(_)) => Err(ApiError::Unavailable("this master does not lead any more".to_owned())),

@@ -63,7 +63,7 @@ impl<'a> Operator<'a> {
     }
 }
 
-/// Returns the leader's session if this master leads.
+/// Returns the leader's handle if this master leads.
 pub(crate) async fn leader(server: &ServerContext) -> Result<Arc<LeaderHandle>, ApiError> {
     match server.leadership().await {
         Leadership::Leading(leader) => Ok(leader),

@@ -33,10 +33,10 @@ impl ReadSource {
         }
     }
 
-    /// Returns the leader's session, or `None` for stale reads.
-    pub(crate) fn session(&self) -> Option<&Arc<LeaderHandle>> {
+    /// Returns the leader's handle, or `None` for stale reads.
+    pub(crate) fn leader(&self) -> Option<&Arc<LeaderHandle>> {
         match self {
-            Self::Leader(session, _) => Some(session),
+            Self::Leader(leader, _) => Some(leader),
             Self::Anyone => None,
         }
     }
@@ -63,10 +63,10 @@ pub(crate) async fn render(
     gzip: bool,
 ) -> Result<Rendered, ApiError> {
     source.confirm(server).await?;
-    let (term, leader) = match source.session() {
-        Some(session) => {
-            let leader = LeaderInfo { identity: server.identity.clone(), elected: Some(session.since) };
-            (Some(session.term), Some(leader))
+    let (term, leader) = match source.leader() {
+        Some(leader) => {
+            let info = LeaderInfo { identity: server.identity.clone(), elected: Some(leader.since) };
+            (Some(leader.term), Some(info))
         }
         None => (None, server.last_leader()),
     };
@@ -77,24 +77,24 @@ pub(crate) async fn render(
     })
 }
 
-/// Calls `look` with the newest state on a blocking thread.
+/// Calls `read` with the newest state on a blocking thread.
 pub(crate) async fn snapshot<T: Send + 'static>(
     server: &ServerContext,
     source: &ReadSource,
-    look: impl FnOnce(&Published) -> T + Send + 'static,
+    read: impl FnOnce(&Published) -> T + Send + 'static,
 ) -> Result<(T, StateVersion), ApiError> {
     source.confirm(server).await?;
     let Ok(Ok(place)) = tokio::time::timeout(READ_WAIT, server.reads.clone().acquire_owned()).await else {
         return Err(ApiError::TooManyReads);
     };
     let (published, version) = server.renderer.read();
-    // Hold the permit until `look` has returned, even if the client has gone.
+    // Hold the permit until `read` has returned, even if the client has gone.
     let span = tracing::Span::current();
-    let look = move || {
+    let read = move || {
         let _place = place;
-        span.in_scope(|| look(&published))
+        span.in_scope(|| read(&published))
     };
-    let seen = tokio::task::spawn_blocking(look).await.map_err(|error| {
+    let seen = tokio::task::spawn_blocking(read).await.map_err(|error| {
         tracing::error!(%error, "a read failed");
         ApiError::Internal("the response could not be written".to_owned())
     })?;

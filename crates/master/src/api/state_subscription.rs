@@ -42,11 +42,11 @@ pub(crate) async fn subscribe(
     let (first, version) = first.await?;
     let heartbeat = recordio::encode_message(content_type, &v1::heartbeat());
     let (queue, records) = queue([first, heartbeat.clone()], &server.state_copies);
-    let leader = source.session().map(|session| (session.term, server.leadership.clone()));
+    let leader = source.leader().map(|leader| (leader.term, server.leadership.clone()));
     let (place, from) = (server.subscribers.enter(), version.index);
     let subscription =
         Subscription { place, events, from, content_type, leader, queue, heartbeat, write: encode };
-    let (tell, end) = oneshot::channel();
+    let (end_sender, end) = oneshot::channel();
     tokio::spawn(async move {
         let end = subscription.run().await;
         metrics::subscriber_ended(end.why());
@@ -54,7 +54,7 @@ pub(crate) async fn subscribe(
             tracing::info!(why = end.why(), "closed an operator's event stream");
         }
         // The receiver may be gone.
-        let _ = tell.send(end);
+        let _ = end_sender.send(end);
     });
     Ok(StateSubscription { records, version, end })
 }

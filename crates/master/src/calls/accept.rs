@@ -18,7 +18,7 @@ use crate::{
     blocking_pool::LARGE_BYTES,
     leader::Encoded,
     operation_validation::{self, RequesterInfo},
-    task_validation::{Context, can_limit, group, invalid, judge},
+    task_validation::{Context, can_limit, group, invalid, validate_launch},
 };
 
 /// Maximum number of tasks in one ACCEPT.
@@ -36,7 +36,7 @@ impl CallContext<'_> {
         let (framework, list, refuse) =
             (self.framework(), accept.operations, refuse(accept.filters.as_ref()));
         let write = move || {
-            let (launches, operations) = judge_all(list, &context, &mut requester);
+            let (launches, operations) = validate_all(list, &context, &mut requester);
             let command = AcceptOffers { framework, offers, launches, operations, refuse };
             Encoded::from(&Command::AcceptOffers(command))
         };
@@ -123,7 +123,7 @@ fn check_operations(operations: &[offer::Operation]) -> Result<(), CallError> {
 }
 
 /// Validates all operations. Returns the launches, and the other operations with their positions between the launches.
-fn judge_all(
+fn validate_all(
     list: Vec<offer::Operation>,
     context: &Context,
     requester: &mut RequesterInfo,
@@ -132,8 +132,8 @@ fn judge_all(
     for operation in list {
         match kind(&operation) {
             Type::Launch => all.extend(launches(operation, context)),
-            Type::LaunchGroup => all.extend(group::judge(operation, all.len(), context)),
-            _ => operations.push(operation_validation::judge(&operation, all.len(), requester)),
+            Type::LaunchGroup => all.extend(group::validate_group(operation, all.len(), context)),
+            _ => operations.push(operation_validation::validate_operation(&operation, all.len(), requester)),
         }
     }
     (all, operations)
@@ -142,7 +142,7 @@ fn judge_all(
 fn launches(operation: offer::Operation, context: &Context) -> Vec<Launch> {
     let tasks = operation.launch.unwrap_or_default().task_infos.into_iter();
     match operation.id {
-        None => tasks.map(|task| judge(task, context)).collect(),
+        None => tasks.map(|task| validate_launch(task, context)).collect(),
         Some(_) => tasks
             .map(|task| invalid(&task, "Operation feedback ('id') is not allowed on LAUNCH".to_owned()))
             .collect(),
@@ -190,7 +190,7 @@ mod tests {
             capabilities: Default::default(),
             agent_resources: Default::default(),
         };
-        let (launches, operations) = judge_all(list, &context, &mut requester);
+        let (launches, operations) = validate_all(list, &context, &mut requester);
         let places: Vec<u32> = operations.iter().map(|operation| operation.before).collect();
         assert_eq!((launches.len(), places), (3, vec![0, 2, 3]));
     }

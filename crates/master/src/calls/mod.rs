@@ -225,7 +225,7 @@ fn in_time<T>(
 /// Context of one call whose framework and stream are verified.
 struct CallContext<'a> {
     server: &'a ServerContext,
-    session: &'a LeaderHandle,
+    leader: &'a LeaderHandle,
     caller: Caller,
     stream: Arc<Stream>,
 }
@@ -240,7 +240,7 @@ struct CallContext<'a> {
 /// frequent branches are boxed.
 pub(crate) async fn submit(
     server: &ServerContext,
-    session: &LeaderHandle,
+    leader: &LeaderHandle,
     caller: Caller,
     call: Box<Call>,
     kind: Type,
@@ -248,7 +248,7 @@ pub(crate) async fn submit(
 ) -> Result<(), CallError> {
     let stream = admit(server, &call, stream_id)?;
     metrics::called(kind);
-    let context = CallContext { server, session, caller, stream };
+    let context = CallContext { server, leader, caller, stream };
     match kind {
         Type::Teardown => Box::pin(context.teardown()).await,
         Type::Accept => Box::pin(context.accept(present(call.accept, "accept")?)).await,
@@ -295,7 +295,7 @@ pub(crate) async fn submit(
 /// Executes several well-formed ACKNOWLEDGE calls of one framework. Either all of them are queued or none.
 pub(crate) async fn acknowledge_together(
     server: &ServerContext,
-    session: &LeaderHandle,
+    leader: &LeaderHandle,
     caller: Caller,
     calls: Vec<Call>,
     stream_id: Option<&str>,
@@ -308,7 +308,7 @@ pub(crate) async fn acknowledge_together(
         return Err(CallError::NotTogether(position + 1));
     }
     calls.iter().for_each(|_| metrics::called(Type::Acknowledge));
-    CallContext { server, session, caller, stream }
+    CallContext { server, leader, caller, stream }
         .acknowledge(calls.into_iter().filter_map(|call| call.acknowledge))
         .await
 }
@@ -349,7 +349,7 @@ impl CallContext<'_> {
         );
         in_time(async move {
             let mut calls = self.stream.calls.lock().await;
-            calls.last = LastCall::Placed(self.session.place_for(self.caller, encoded).await?);
+            calls.last = LastCall::Placed(self.leader.place_for(self.caller, encoded).await?);
             if !leaves_suppression {
                 calls.suppressed = None;
             }
@@ -367,7 +367,7 @@ impl CallContext<'_> {
     async fn commit_encoded(&self, encoded: Encoded) -> Result<Outcome, CallError> {
         let placing = async {
             let mut calls = self.stream.calls.lock().await;
-            let placed = self.session.place_for(self.caller, encoded).await?.watched();
+            let placed = self.leader.place_for(self.caller, encoded).await?.watched();
             calls.last = LastCall::Watched(placed.clone());
             calls.suppressed = None;
             Ok(placed)
@@ -426,14 +426,14 @@ impl CallContext<'_> {
     /// Skips a SUPPRESS that repeats the previous one, see `Calls::suppressed`.
     async fn suppress(&self, roles: Vec<String>) -> Result<(), CallError> {
         let command = self.roles(roles);
-        let requested = Suppressed { term: self.session.term, roles: command.roles.clone() };
+        let requested = Suppressed { term: self.leader.term, roles: command.roles.clone() };
         let placing = async {
             let mut calls = self.stream.calls.lock().await;
             if calls.suppressed.as_ref() == Some(&requested) {
                 return Ok(());
             }
             let encoded = Encoded::from(&Command::Suppress(command));
-            calls.last = LastCall::Placed(self.session.place_for(self.caller, encoded).await?);
+            calls.last = LastCall::Placed(self.leader.place_for(self.caller, encoded).await?);
             calls.suppressed = Some(requested);
             Ok(())
         };
@@ -501,7 +501,7 @@ impl CallContext<'_> {
             executor: message.executor_id.value,
             data,
         };
-        let message = agent_link_codec::scheduler_message(&published.state, self.session.term, message);
+        let message = agent_link_codec::scheduler_message(&published.state, self.leader.term, message);
         self.server.links.send(agent.link, message);
     }
 
@@ -511,7 +511,7 @@ impl CallContext<'_> {
         self.server.consensus.0.lease_read().await.map_err(|_| CallError::NotLeader)?;
         let last = self.stream.calls.lock().await.last.watch();
         if let Some(last) = last {
-            self.session.flush_batch();
+            self.leader.flush_batch();
             decided(last.resolved()).await?;
         }
         Ok(())

@@ -87,7 +87,7 @@ impl StreamRequest {
 /// it.
 pub(crate) async fn subscribe(
     server: Arc<ServerContext>,
-    session: Arc<LeaderHandle>,
+    leader: Arc<LeaderHandle>,
     subscribe: call::Subscribe,
     requested: StreamRequest,
     reader: Reader,
@@ -116,21 +116,21 @@ pub(crate) async fn subscribe(
         stream: id,
         resume: requested.resume,
     };
-    let work = tokio::spawn(commit(server, session, command, is_named, reader).in_current_span());
+    let work = tokio::spawn(commit(server, leader, command, is_named, reader).in_current_span());
     // The task ends early only if it panics. Its progress is then unknown.
     work.await.unwrap_or(Err(CallError::Unknown))
 }
 
 async fn propose(
     server: &ServerContext,
-    session: &LeaderHandle,
+    leader: &LeaderHandle,
     caller: Caller,
     command: command::Subscribe,
 ) -> Result<Outcome, CallError> {
     let returns = command.framework.is_some();
-    let placed = session.place_for(caller, Encoded::from(&Command::Subscribe(command))).await;
+    let placed = leader.place_for(caller, Encoded::from(&Command::Subscribe(command))).await;
     if returns && matches!(placed, Err(EnqueueError::Busy)) {
-        session.refused_clients.record(Some(ClientKind::Frameworks));
+        leader.refused_clients.record(Some(ClientKind::Frameworks));
     }
     let placed = placed.map_err(|error| explained(server, error.into()))?;
     Ok(decided(placed.resolved()).await?.outcome)
@@ -138,18 +138,18 @@ async fn propose(
 
 async fn commit(
     server: Arc<ServerContext>,
-    session: Arc<LeaderHandle>,
+    leader: Arc<LeaderHandle>,
     command: command::Subscribe,
     is_named: bool,
     reader: Reader,
 ) -> Result<Subscription, CallError> {
     let stream_id = command.stream.clone();
-    let mut outcome = propose(&server, &session, reader.caller, command.clone()).await?;
+    let mut outcome = propose(&server, &leader, reader.caller, command.clone()).await?;
     if outcome == Outcome::Refused(CommandRejection::FailedOver) && !is_named {
         // The newer stream may belong to this client, if the client never received the response. Older SDKs do not send
         // the id of the new stream, so subscribe again without resuming.
         outcome =
-            propose(&server, &session, reader.caller, command::Subscribe { resume: None, ..command }).await?;
+            propose(&server, &leader, reader.caller, command::Subscribe { resume: None, ..command }).await?;
     }
     match outcome {
         Outcome::Subscribed { framework, stream: epoch, id, resumed } => {
@@ -157,8 +157,8 @@ async fn commit(
             let subscribed = Box::new(events::subscribed(&framework, &server.identity()));
             let queue = queue(reader.form, server.handles.clone(), &server.stream_memory);
             let (stream, events) =
-                Stream::new(framework, epoch, id.clone(), session.clone(), queue, reader.connection);
-            if !session.tell(LeaderInput::Open { stream: stream.clone(), subscribed }).await {
+                Stream::new(framework, epoch, id.clone(), leader.clone(), queue, reader.connection);
+            if !leader.send(LeaderInput::Open { stream: stream.clone(), subscribed }).await {
                 stream.close(None);
                 return Err(CallError::NotLeader);
             }

@@ -44,12 +44,12 @@ impl AgentLink for Service {
         &self,
         request: Request<Streaming<FromAgent>>,
     ) -> Result<Response<Self::ConnectStream>, Status> {
-        let Leadership::Leading(session) = self.server.leadership.borrow().clone() else {
+        let Leadership::Leading(leader) = self.server.leadership.borrow().clone() else {
             return Err(Status::failed_precondition("this master does not lead"));
         };
-        let link = self.server.links.name(session.term);
+        let link = self.server.links.name(leader.term);
         let queue = self.server.links.open(link);
-        let reader = Reader { server: self.server.clone(), session, link, agent: None };
+        let reader = Reader { server: self.server.clone(), leader, link, agent: None };
         tokio::spawn(reader.run(request.into_inner()));
         Ok(Response::new(outgoing(queue).boxed()))
     }
@@ -119,7 +119,7 @@ fn change(leadership: &Leadership, members: &Members, own: &str) -> LeaderChange
 /// Reads the messages of one agent.
 struct Reader {
     server: Arc<ServerContext>,
-    session: Arc<LeaderHandle>,
+    leader: Arc<LeaderHandle>,
     link: Link,
     /// The agent's id. If the agent registered on this link, the id is looked up when it is first needed.
     agent: Option<AgentId>,
@@ -128,7 +128,7 @@ struct Reader {
 impl Reader {
     /// Reads messages until the stream, the link or the term ends.
     async fn run(mut self, mut messages: Streaming<FromAgent>) {
-        let ended = self.session.clone();
+        let ended = self.leader.clone();
         let end = tokio::select! {
             end = self.read(&mut messages) => {
                 let Err(end) = end;
@@ -144,11 +144,11 @@ impl Reader {
             }
             End::Refused(reason) => self.server.links.refuse(self.link, &reason),
         }
-        self.tell(Input::LinkClosed { link: self.link }).await;
+        self.send(Input::LinkClosed { link: self.link }).await;
     }
 
-    async fn tell(&self, input: Input) -> bool {
-        self.session.tell(LeaderInput::Input(input)).await
+    async fn send(&self, input: Input) -> bool {
+        self.leader.send(LeaderInput::Input(input)).await
     }
 
     /// Reads messages until the link must end.
@@ -163,13 +163,13 @@ impl Reader {
         if let LinkHandshake::Attach(attach) = &hello {
             self.agent = Some(attach.agent.clone());
         }
-        if !self.tell(Input::LinkOpened { link: self.link, hello }).await {
+        if !self.send(Input::LinkOpened { link: self.link, hello }).await {
             return Err(End::not_leading());
         }
         loop {
             let kind = next(messages).await?;
             if let Some(input) = self.take(kind)?
-                && !self.tell(input).await
+                && !self.send(input).await
             {
                 return Err(End::not_leading());
             }

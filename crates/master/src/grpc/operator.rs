@@ -80,14 +80,14 @@ async fn answer(
         rest.iter().for_each(|chunk| bytes.extend_from_slice(chunk));
     }
     let mut response = Response::new(bytes.freeze());
-    tell_freshness(source, version, response.metadata_mut());
+    add_freshness_metadata(source, version, response.metadata_mut());
     Ok(response)
 }
 
 /// Error for a response that could not be written completely.
 const UNWRITTEN: &str = "the response could not be written";
 
-fn tell_freshness(source: &ReadSource, version: StateVersion, metadata: &mut MetadataMap) {
+fn add_freshness_metadata(source: &ReadSource, version: StateVersion, metadata: &mut MetadataMap) {
     let mut headers = HeaderMap::new();
     add_freshness(source, version, &mut headers);
     grpc::copy(&headers, &FRESHNESS, metadata);
@@ -105,7 +105,7 @@ async fn subscribe(
     let subscription = api::subscribe(&server, &source, ContentType::Protobuf).await;
     let StateSubscription { records, version, end } = subscription.map_err(|error| status(&error))?;
     let mut response = Response::new(outgoing(records, end));
-    tell_freshness(&source, version, response.metadata_mut());
+    add_freshness_metadata(&source, version, response.metadata_mut());
     Ok(response)
 }
 

@@ -52,7 +52,7 @@ async fn subscribe(
     request: Request<Bytes>,
 ) -> Result<Response<Outgoing<Bytes>>, Status> {
     let caller = context(&request)?.caller;
-    let session = api::leader(&server).await.map_err(|error| status(&error))?;
+    let leader = api::leader(&server).await.map_err(|error| status(&error))?;
     let (metadata, _, bytes) = request.into_parts();
     let (call, kind) = parse(&server, bytes).await?;
     if kind != Type::Subscribe {
@@ -65,7 +65,7 @@ async fn subscribe(
         .map_err(|error| status(&error.into()))?;
     let subscribe = call.subscribe.unwrap_or_default();
     let reader = Reader { caller, form: EventEncoding::Message, connection: None };
-    let subscription = match calls::subscribe(server.clone(), session, subscribe, requested, reader).await {
+    let subscription = match calls::subscribe(server.clone(), leader, subscribe, requested, reader).await {
         Ok(subscription) => subscription,
         Err(error) => return Err(failure(&server, &error.into()).await),
     };
@@ -90,13 +90,13 @@ async fn subscribe(
 /// Handles a call. The response is an empty message, `SubmitReply`.
 async fn submit(Calls { server }: Calls, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
     let caller = context(&request)?.caller;
-    let session = api::leader(&server).await.map_err(|error| status(&error))?;
+    let leader = api::leader(&server).await.map_err(|error| status(&error))?;
     let (metadata, _, bytes) = request.into_parts();
     let (call, kind) = parse(&server, bytes).await?;
     if kind == Type::Subscribe {
         return Err(Status::invalid_argument("Submit does not accept SUBSCRIBE calls; use Subscribe"));
     }
-    match calls::submit(&server, &session, caller, call, kind, text(&metadata, STREAM_ID)).await {
+    match calls::submit(&server, &leader, caller, call, kind, text(&metadata, STREAM_ID)).await {
         Ok(()) => Ok(Response::new(Bytes::new())),
         Err(error) => Err(failure(&server, &error.into()).await),
     }

@@ -74,7 +74,7 @@ pub(super) fn of(error: &ApiError) -> Response<Body> {
     let mut response = refusal(codes(kind).0, &error.to_string());
     match error {
         _ if kind == ErrorKind::Unknown => drop(response.headers_mut().remove(header::RETRY_AFTER)),
-        ApiError::Call(CallError::Full(full)) => tell_full(&mut response, full),
+        ApiError::Call(CallError::Full(full)) => add_exhausted_resource(&mut response, full),
         _ => {}
     }
     response
@@ -82,7 +82,7 @@ pub(super) fn of(error: &ApiError) -> Response<Body> {
 
 /// Adds the name of the exhausted resource to the response. `Retry-After` is longer than for a full queue, because
 /// resources take longer to become free.
-fn tell_full(response: &mut Response<Body>, full: &ResourceExhausted) {
+fn add_exhausted_resource(response: &mut Response<Body>, full: &ResourceExhausted) {
     const RETRY_AFTER_SECONDS: u16 = 5;
     response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(RETRY_AFTER_SECONDS));
     let what = match full.what {

@@ -53,21 +53,21 @@ pub(super) async fn call(
 ) -> Response<Body> {
     // On HTTP/2, other requests share the connection, so it must not be closed for a single stream.
     let connection = (request.version() < Version::HTTP_2).then_some(connection);
-    let session = match api::leader(&server).await {
-        Ok(session) => session,
+    let leader = match api::leader(&server).await {
+        Ok(leader) => leader,
         Err(error) => return Box::pin(target.failure(&server, &error)).await,
     };
     if request_parsing::holds_records(request.headers()) {
-        return match acknowledge_together(&server, &session, caller, request).await {
+        return match acknowledge_together(&server, &leader, caller, request).await {
             Ok(()) => empty(StatusCode::ACCEPTED),
             Err(refusal) => *refusal,
         };
     }
     let answer = match parse(&server, request).await {
         Ok(parsed) if parsed.kind == Type::Subscribe => {
-            Box::pin(subscribe(server.clone(), session, parsed, connection, caller)).await
+            Box::pin(subscribe(server.clone(), leader, parsed, connection, caller)).await
         }
-        Ok(parsed) => submit(&server, &session, caller, parsed).await,
+        Ok(parsed) => submit(&server, &leader, caller, parsed).await,
         Err(refusal) => return *refusal,
     };
     match answer {
@@ -90,7 +90,7 @@ async fn parse(server: &ServerContext, request: Request<Incoming>) -> Result<Par
 /// If this master no longer leads, the request fails without a redirect and the client must retry.
 async fn acknowledge_together(
     server: &ServerContext,
-    session: &LeaderHandle,
+    leader: &LeaderHandle,
     caller: Caller,
     request: Request<Incoming>,
 ) -> Result<(), ErrorResponse> {
@@ -100,7 +100,7 @@ async fn acknowledge_together(
         validate(call, None).map_err(|error| refused(CallError::Invalid(error)))?;
     }
     let stream_id = text(&parts.headers, &STREAM_ID);
-    calls::acknowledge_together(server, session, caller, calls, stream_id).await.map_err(refused)
+    calls::acknowledge_together(server, leader, caller, calls, stream_id).await.map_err(refused)
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
@@ -109,7 +109,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
 
 async fn submit(
     server: &ServerContext,
-    session: &LeaderHandle,
+    leader: &LeaderHandle,
     caller: Caller,
     parsed: ParsedCall,
 ) -> Result<Response<Body>, CallError> {
@@ -119,14 +119,14 @@ async fn submit(
     {
         return Ok(*refused);
     }
-    calls::submit(server, session, caller, call, kind, text(&headers, &STREAM_ID)).await?;
+    calls::submit(server, leader, caller, call, kind, text(&headers, &STREAM_ID)).await?;
     // UPDATE_FRAMEWORK is the only call whose response reports its result.
     Ok(empty(if kind == Type::UpdateFramework { StatusCode::OK } else { StatusCode::ACCEPTED }))
 }
 
 async fn subscribe(
     server: Arc<ServerContext>,
-    session: Arc<LeaderHandle>,
+    leader: Arc<LeaderHandle>,
     parsed: ParsedCall,
     connection: Option<Arc<ConnectionTimeouts>>,
     caller: Caller,
@@ -143,7 +143,7 @@ async fn subscribe(
     let reader = Reader { caller, form: EventEncoding::Record(content_type), connection };
     // The validation has checked that the field is present.
     let subscribe = call.subscribe.unwrap_or_default();
-    let (id, body) = match calls::subscribe(server, session, subscribe, requested, reader).await? {
+    let (id, body) = match calls::subscribe(server, leader, subscribe, requested, reader).await? {
         Subscription::Accepted { id, events } => (id, body::events(events)),
         Subscription::Rejected { id, error } => (id, body::single(events::error(&error), content_type)),
     };

@@ -71,8 +71,8 @@ impl ConnectionService for ClientPort {
     }
 
     fn client_refused(&self, client: Option<ClientKind>) {
-        if let Leadership::Leading(session) = &*self.server.leadership.borrow() {
-            session.refused_clients.record(client);
+        if let Leadership::Leading(leader) = &*self.server.leadership.borrow() {
+            leader.refused_clients.record(client);
         }
     }
 

@@ -15,7 +15,7 @@ use super::{Deps, LeaderHandle};
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
 /// Raises the feature level whenever possible, until the term ends. Never returns.
-pub(super) async fn rise(deps: &Deps, session: &LeaderHandle) {
+pub(super) async fn rise(deps: &Deps, leader: &LeaderHandle) {
     let mut last_logged = None;
     loop {
         let now = deps.handles.newest().state.level();
@@ -24,7 +24,7 @@ pub(super) async fn rise(deps: &Deps, session: &LeaderHandle) {
         }
         let known = deps.consensus.known_levels().await;
         match next_level(now, known.values().copied()) {
-            Some(level) => set(session, level).await,
+            Some(level) => set(leader, level).await,
             None if last_logged.as_ref() != Some(&known) => {
                 tracing::info!(
                     level = now,
@@ -41,8 +41,8 @@ pub(super) async fn rise(deps: &Deps, session: &LeaderHandle) {
 }
 
 /// Proposes the new level. If the proposal is lost, the next round proposes it again; `apply` rejects duplicates.
-async fn set(session: &LeaderHandle, level: u32) {
-    let placed = match session.place(&Command::SetLevel(SetLevel { level })).await {
+async fn set(leader: &LeaderHandle, level: u32) {
+    let placed = match leader.place(&Command::SetLevel(SetLevel { level })).await {
         Ok(placed) => placed,
         Err(error) => return tracing::debug!(level, %error, "the new feature level could not be proposed"),
     };

@@ -106,7 +106,7 @@ async fn lead(
 ) {
     let elected = Instant::now();
     leadership.send_if_modified(|known| replace(known, Leadership::Electing { term }));
-    let (session, inbox) = LeaderHandle::new(
+    let (leader, inbox) = LeaderHandle::new(
         term,
         deps.consensus.clone(),
         deps.handles.clone(),
@@ -116,7 +116,7 @@ async fn lead(
     let over = term_over(raft, term);
     tokio::pin!(over);
     let begun = tokio::select! {
-        begun = begin(deps, &session, &mut entries) => begun,
+        begun = begin(deps, &leader, &mut entries) => begun,
         () = &mut over => None,
         () = stop.cancelled() => None,
     };
@@ -124,15 +124,15 @@ async fn lead(
     tracing::info!(term, index = first.index, took = ?elected.elapsed(), "this master leads");
     metrics::term_begun(elected.elapsed());
     metrics::leading(true);
-    // Clients get responses from here on. Ignore earlier losses: they belong to sessions whose clients already know.
+    // Clients get responses from here on. Ignore earlier losses: they belong to handles whose clients already know.
     let mut losses = deps.consensus.losses();
-    // Publish the session before the leader's state machine has read the state. Requests can be proposed at once, and
+    // Publish the handle before the leader's state machine has read the state. Requests can be proposed at once, and
     // messages to the leader task wait in its queue.
-    leadership.send_replace(Leadership::Leading(session.clone()));
-    let Some(mut work) = Term::begin(deps, session.clone(), inbox, first).await else { return };
+    leadership.send_replace(Leadership::Leading(leader.clone()));
+    let Some(mut work) = Term::begin(deps, leader.clone(), inbox, first).await else { return };
     tokio::select! {
         () = work.run(&mut entries) => {}
-        () = feature_level::rise(deps, &session) => {}
+        () = feature_level::rise(deps, &leader) => {}
         () = &mut over => tracing::info!(term, "this master does not lead any more"),
         // Close all streams and links. If clients stayed connected to a leader without a quorum, the next leader would
         // treat them as disconnected.
@@ -177,7 +177,7 @@ async fn term_over(raft: &mut watch::Receiver<RaftLeadership>, term: u64) {
 /// begin.
 async fn begin(
     deps: &Deps,
-    session: &Arc<LeaderHandle>,
+    leader: &Arc<LeaderHandle>,
     entries: &mut mpsc::Receiver<AppliedEntry>,
 ) -> Option<AppliedEntry> {
     let state = &deps.handles.newest().state;
@@ -190,7 +190,7 @@ async fn begin(
     let policy = Some(deps.initial_policy.clone());
     let command = Command::BeginTerm(BeginTerm { cluster, incarnation, level: deps.feature_level, policy });
     let placed = loop {
-        match session.place(&command).await {
+        match leader.place(&command).await {
             Ok(placed) => break placed,
             Err(EnqueueError::NotLeader) => return None,
             Err(

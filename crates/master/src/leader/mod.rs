@@ -44,7 +44,7 @@ const RELIEF_BYTES_MAX: usize = 256 << 10;
 
 /// Handle to the leader task for one term. Request handlers get it after BeginTerm is applied.
 pub(crate) struct LeaderHandle {
-    /// Proposals of this session are rejected in any other term.
+    /// Proposals of this handle are rejected in any other term.
     pub(crate) term: u64,
     /// Start time of the term, for display only.
     pub(crate) since: WallMillis,
@@ -94,7 +94,7 @@ pub(crate) enum EnqueueError {
     /// The caller or the cluster does not meet the requirements of the command.
     #[error(transparent)]
     Unmet(#[from] Unmet),
-    /// This master no longer leads in the term of the session.
+    /// This master no longer leads in the term of the handle.
     #[error("this master does not lead any more")]
     NotLeader,
     /// The queue was full until the timeout, or this node accepts no new work.
@@ -123,17 +123,17 @@ impl LeaderHandle {
         let (inbox, messages) = mpsc::channel(INBOX_MAX);
         let declines_wait = allocation_interval >= PATIENT_INTERVAL;
         let refused_clients = RefusedClients::default();
-        let session =
+        let leader =
             Self { term, since: wall_now(), inbox, consensus, handles, declines_wait, refused_clients };
-        (Arc::new(session), messages)
+        (Arc::new(leader), messages)
     }
 
     /// Sends a message to the leader task. Returns false if the term has ended.
-    pub(crate) async fn tell(&self, message: LeaderInput) -> bool {
+    pub(crate) async fn send(&self, message: LeaderInput) -> bool {
         self.inbox.send(message).await.is_ok()
     }
 
-    /// Waits until the term of this session has ended on this master.
+    /// Waits until the term of this handle has ended on this master.
     pub(crate) async fn ended(&self) {
         self.inbox.closed().await;
     }

@@ -38,8 +38,8 @@ const FIGURES_EVERY: Duration = Duration::from_secs(1);
 
 /// The leader's state machine with the queues for its outputs.
 pub(super) struct Term {
-    leader: Leader,
-    session: Arc<LeaderHandle>,
+    core: Leader,
+    leader: Arc<LeaderHandle>,
     clock: Arc<Clock>,
     handles: StateHandles,
     inbox: mpsc::Receiver<LeaderInput>,
@@ -75,29 +75,29 @@ impl Term {
     /// Returns `None` if the runtime is shutting down.
     pub(super) async fn begin(
         deps: &Deps,
-        session: Arc<LeaderHandle>,
+        leader: Arc<LeaderHandle>,
         inbox: mpsc::Receiver<LeaderInput>,
         first: AppliedEntry,
     ) -> Option<Self> {
         let (config, now, begun) = (deps.config.clone(), deps.clock.now(), Instant::now());
         let AppliedEntry { index, published, .. } = first;
         let read = tokio::task::spawn_blocking(move || Leader::begin(config, &published.state, index, now));
-        let (leader, outputs) = match read.await.map_err(JoinError::try_into_panic) {
+        let (core, outputs) = match read.await.map_err(JoinError::try_into_panic) {
             Ok(read) => read,
             Err(Ok(panic)) => resume_unwind(panic),
             Err(Err(_never_run)) => return None,
         };
-        if let Some(policy) = leader.unknown_policy() {
+        if let Some(policy) = core.unknown_policy() {
             tracing::error!(
                 policy,
                 "this master does not support the cluster's allocation policy and uses the default one"
             );
         }
         let (outbound, works) = mpsc::channel(WORK_MAX);
-        let effects = tokio::spawn(deps.performer.clone().run(session.clone(), works));
+        let effects = tokio::spawn(deps.performer.clone().run(leader.clone(), works));
         let mut term = Self {
+            core,
             leader,
-            session,
             clock: deps.clock.clone(),
             handles: deps.handles.clone(),
             inbox,
@@ -206,7 +206,7 @@ impl Term {
             Event::Applied(entry) => {
                 let AppliedEntry { index, changes, effects, .. } = entry;
                 let newest = self.handles.newest();
-                tell_given_up(&newest.state, &changes);
+                log_unreachable(&newest.state, &changes);
                 self.handles.counts.applied(&newest.state, &changes);
                 self.step(Input::Applied { index, changes, effects }, Some(index));
             }
@@ -232,7 +232,7 @@ impl Term {
                 self.step(input, None);
             }
             Event::Told(LeaderInput::Explain { framework, agent, answer }) => {
-                let why = self.leader.explain(&framework, agent.as_ref(), self.clock.now());
+                let why = self.core.explain(&framework, agent.as_ref(), self.clock.now());
                 // The receiver may be gone.
                 drop(answer.send(why));
             }
@@ -244,13 +244,13 @@ impl Term {
     fn publish_figures(&mut self) {
         if self.figures.elapsed() >= FIGURES_EVERY {
             self.figures = Instant::now();
-            metrics::starving(self.leader.starving(self.clock.now()));
+            metrics::starving(self.core.starving(self.clock.now()));
             self.publish_held_removals();
         }
     }
 
     fn publish_held_removals(&mut self) {
-        let held = self.leader.counters().removals_held;
+        let held = self.core.counters().removals_held;
         if (held > 0) != (self.removals_held > 0) {
             match held {
                 0 => tracing::info!("disconnected agents are marked unreachable again"),
@@ -295,8 +295,8 @@ impl Term {
 
     fn step(&mut self, input: Input, index: Option<u64>) {
         let (newest, begun) = (self.handles.newest(), Instant::now());
-        let refused = &self.session.refused_clients;
-        let outputs = refused.step(&mut self.leader, &newest.state, self.clock.now(), input);
+        let refused = &self.leader.refused_clients;
+        let outputs = refused.step(&mut self.core, &newest.state, self.clock.now(), input);
         self.watch_plan(begun);
         self.sort(outputs, index);
     }
@@ -304,7 +304,7 @@ impl Term {
     /// Updates the plan metrics after a step that began at `begun`: records the duration of a finished plan and
     /// remembers the start of a new one.
     fn watch_plan(&mut self, begun: Instant) {
-        let now = self.leader.plan_in_flight();
+        let now = self.core.plan_in_flight();
         if self.plan.map(|(plan, _)| plan) == now {
             return;
         }
@@ -352,18 +352,18 @@ impl Term {
         let Some((id, command)) = self.proposals.pop_front() else {
             return;
         };
-        let session = self.session.clone();
-        self.placing = Some(async move { (id, session.place(&command).await) }.boxed());
+        let leader = self.leader.clone();
+        self.placing = Some(async move { (id, leader.place(&command).await) }.boxed());
     }
 
     fn wake(&self) -> Instant {
         let latest = self.figures + FIGURES_EVERY;
-        self.leader.next_wake().map_or(latest, |at| self.clock.instant_of(at).min(latest))
+        self.core.next_wake().map_or(latest, |at| self.clock.instant_of(at).min(latest))
     }
 }
 
 /// Logs every agent that became unreachable, because its tasks may be lost.
-fn tell_given_up(state: &State, changes: &[Change]) {
+fn log_unreachable(state: &State, changes: &[Change]) {
     for change in changes {
         // Other removals have a known cause: the agent left, or an operator removed it.
         let Change::AgentRemoved(id) = change else { continue };

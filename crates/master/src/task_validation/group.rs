@@ -21,17 +21,17 @@ use super::{
 const GROUP_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Validates a group. `first` is the position of its first task among all launches of the call.
-pub(crate) fn judge(operation: offer::Operation, first: usize, context: &Context) -> Vec<Launch> {
+pub(crate) fn validate_group(operation: offer::Operation, first: usize, context: &Context) -> Vec<Launch> {
     let offer::operation::LaunchGroup { executor, task_group } = operation.launch_group.unwrap_or_default();
     let mut tasks = task_group.tasks;
     for task in &mut tasks {
         task.executor.get_or_insert_with(|| executor.clone());
     }
-    let judged = match operation.id {
+    let validated = match operation.id {
         Some(_) => Err("Operation feedback ('id') is not allowed on LAUNCH_GROUP".to_owned()),
         None => validate(&tasks, &executor, context),
     };
-    let launches: Vec<Launch> = match judged {
+    let launches: Vec<Launch> = match validated {
         Ok(()) => tasks.into_iter().map(|task| described(task, context)).collect(),
         Err(message) => tasks.iter().map(|task| invalid(task, message.clone())).collect(),
     };

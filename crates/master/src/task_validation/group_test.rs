@@ -45,8 +45,8 @@ fn context() -> Context {
     Context { agent: Some(("a1".into(), true)), ..Context::of("f1", "eng") }
 }
 
-fn judged(operation: offer::Operation, context: &Context) -> Result<(), String> {
-    let launches = group::judge(operation, 7, context);
+fn validated(operation: offer::Operation, context: &Context) -> Result<(), String> {
+    let launches = group::validate_group(operation, 7, context);
     assert!(launches.iter().all(|launch| launch.group == Some(7)));
     let wrong: Vec<&str> = launches
         .iter()
@@ -66,7 +66,7 @@ fn judged(operation: offer::Operation, context: &Context) -> Result<(), String> 
 fn check_with(context: &Context, change: impl FnOnce(&mut Group), expect: Result<(), &str>) {
     let mut group = group();
     change(&mut group);
-    let found = judged(offer::Operation { launch_group: Some(group), ..Default::default() }, context);
+    let found = validated(offer::Operation { launch_group: Some(group), ..Default::default() }, context);
     match (found, expect) {
         (Ok(()), Ok(())) => {}
         (Err(message), Err(text)) if message.contains(text) => {}
@@ -200,6 +200,6 @@ fn the_tasks_of_a_group_are_validated_together() {
     check_with(&old, |_| {}, Err("does not support task groups"));
     let id = Some(v1::OperationId { value: "x".into() });
     let operation = offer::Operation { launch_group: Some(group()), id, ..Default::default() };
-    let found = judged(operation, &context()).expect_err("feedback");
+    let found = validated(operation, &context()).expect_err("feedback");
     assert!(found.contains("not allowed on LAUNCH_GROUP"), "{found}");
 }

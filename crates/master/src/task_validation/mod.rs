@@ -64,7 +64,7 @@ impl Context {
 type Rule = Result<(), String>;
 
 /// Validates a task. The result is stored in the log in both cases.
-pub(crate) fn judge(info: v1::TaskInfo, context: &Context) -> Launch {
+pub(crate) fn validate_launch(info: v1::TaskInfo, context: &Context) -> Launch {
     if let Err(message) = validate(&info, context) {
         return invalid(&info, message);
     }

@@ -36,7 +36,7 @@ fn context() -> Context {
 fn check(change: impl FnOnce(&mut v1::TaskInfo), expect: Result<(), &str>) {
     let mut info = task();
     change(&mut info);
-    let launch = judge(info.clone(), &context());
+    let launch = validate_launch(info.clone(), &context());
     let named = Some(info.agent_id.value.as_str()).filter(|id| !id.is_empty());
     assert_eq!(launch.agent.as_ref().map(|agent| agent.as_str()), named, "right or wrong");
     match (launch.task, expect) {
@@ -44,7 +44,7 @@ fn check(change: impl FnOnce(&mut v1::TaskInfo), expect: Result<(), &str>) {
         (ValidatedTask::Invalid { message, .. }, Err(text)) => {
             assert!(message.contains(text), "{message:?}, not {text:?}")
         }
-        (judged, expect) => panic!("{judged:?} instead of {expect:?}"),
+        (validated, expect) => panic!("{validated:?} instead of {expect:?}"),
     }
 }
 
@@ -112,7 +112,7 @@ fn task_limits_are_validated() {
     check(|t| t.limits = limit("disk", 1.0), Err("not supported"));
     let old_agent = Context { agent: Some(("a1".into(), false)), ..context() };
     let limited = v1::TaskInfo { limits: limit("cpus", 2.0), ..task() };
-    assert!(matches!(judge(limited, &old_agent).task, ValidatedTask::Invalid { .. }));
+    assert!(matches!(validate_launch(limited, &old_agent).task, ValidatedTask::Invalid { .. }));
 }
 
 #[test]

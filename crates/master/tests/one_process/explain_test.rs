@@ -16,9 +16,9 @@ use tonic::transport::Channel;
 
 use crate::{
     agent::{FakeAgent, info},
+    allocation_test::{admin, why},
     client::{Scheduler, framework_info},
     cluster::{Cluster, wait_for},
-    sharing_test::{admin, why},
 };
 
 /// Waits until the given reason is reported.

@@ -14,6 +14,7 @@ mod bytes;
 mod random;
 
 mod agents_test;
+mod allocation_test;
 mod consistency_test;
 mod edge_test;
 mod endpoints_test;
@@ -31,6 +32,5 @@ mod operator_test;
 mod random_task_test;
 mod reads_test;
 mod render_test;
-mod sharing_test;
 mod streams_test;
 mod subscribe_test;

@@ -48,7 +48,7 @@ async fn master_metrics_match_mesos_and_the_documentation() {
     agent.run_task().await;
     scheduler.launch(&offer, "of a used offer").await;
     assert_eq!(scheduler.update().await["state"], "TASK_DROPPED");
-    let mut operator = crate::sharing_test::admin(address).await;
+    let mut operator = crate::allocation_test::admin(address).await;
     let amounts = vec![Quantity { name: "cpus".into(), thousandths: 1000 }];
     let quota = RoleQuota {
         role: "eng".into(),

@@ -128,7 +128,7 @@ impl Cluster {
         let running: Vec<String> = running.map(|master| master.address.to_string()).collect();
         let deadline = Instant::now() + READY_WITHIN;
         loop {
-            let missing = match readiness::look(&running, agents).await {
+            let missing = match readiness::check(&running, agents).await {
                 Ok(leader) => return Ok(leader),
                 Err(missing) => missing,
             };

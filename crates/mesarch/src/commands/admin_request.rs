@@ -13,7 +13,7 @@ use mesarch_types::{Quantities, Scalar};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
-use crate::commands::{masters, tell};
+use crate::commands::{eprint, masters};
 use crate::exit_status::usage;
 
 /// Maximum time to search for a leader, unless the command sets another one.
@@ -62,7 +62,7 @@ pub(super) async fn change<T>(
     target: &Target,
     call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    tell(&format!("changing the cluster at {}", target.masters()?));
+    eprint(&format!("changing the cluster at {}", target.masters()?));
     ask(target, call).await
 }
 

@@ -10,7 +10,7 @@ use mesarch_storage::types::LogId;
 use mesarch_types::NodeId;
 use serde_json::{Value, json};
 
-use crate::commands::{members, print, tell};
+use crate::commands::{eprint, members, print};
 use crate::exit_status::usage;
 use mesarch_storage::NodeInfo;
 
@@ -66,9 +66,9 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
         counts.frameworks,
         counts.tasks
     ))?;
-    tell_dropped(&dropped, &member.client);
+    print_dropped(&dropped, &member.client);
     let (listen, raft) = (&member.client, &member.raft);
-    tell(&format!(
+    eprint(&format!(
         "next steps: make sure that no old master starts again; start this master with --node-id={} --data-dir={} \
          --listen={listen} --raft-listen={raft}; add other masters with `mesarch members add`",
         member.node,
@@ -78,7 +78,7 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
 }
 
 /// Lists the operator requests that the new cluster drops, each with the command that repeats it.
-fn tell_dropped(dropped: &DroppedRequests, master: &str) {
+fn print_dropped(dropped: &DroppedRequests, master: &str) {
     let commands = repeat_commands(dropped);
     if commands.is_empty() {
         return;
@@ -87,7 +87,7 @@ fn tell_dropped(dropped: &DroppedRequests, master: &str) {
     let lines = commands.iter().map(|(what, call)| {
         format!("\n  # {what}:\n  curl --location-trusted --header '{header}' --data '{call}' http://{master}/api/v1")
     });
-    tell(&format!(
+    eprint(&format!(
         "a restore drops drains, deactivations and maintenance. After the new master has started, repeat the requests that you still need:{}",
         lines.collect::<String>()
     ));

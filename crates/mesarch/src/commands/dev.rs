@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::interval;
 
 use crate::cluster::{Cluster, Plan, Ready};
-use crate::commands::{StopSignals, command_logs, command_runtime, print, tell};
+use crate::commands::{StopSignals, command_logs, command_runtime, eprint, print};
 use crate::exit_status::usage;
 
 const EXAMPLES: &str = "\
@@ -74,7 +74,7 @@ async fn serve(arguments: Arguments) -> Result<ExitCode> {
         _ = signals.next() => Ok(()),
         ended = run_until_failure(&mut cluster) => ended,
     };
-    tell("stopping the cluster; Ctrl-C kills it");
+    eprint("stopping the cluster; Ctrl-C kills it");
     tokio::select! {
         () = cluster.stop() => {}
         _ = signals.next() => cluster.kill(),
@@ -98,10 +98,10 @@ async fn watch(cluster: &mut Cluster, ready: &Ready) -> Result<()> {
     let mut looks = interval(LOOK_EVERY);
     for number in 1_u32.. {
         looks.tick().await;
-        cluster.newly_ended().iter().for_each(|how| tell(how));
+        cluster.newly_ended().iter().for_each(|how| eprint(how));
         let now = operator.leader().await.ok();
         if now != leader {
-            tell(
+            eprint(
                 &now.as_ref()
                     .map_or("the cluster has no leader".to_owned(), |now| format!("the leader is {now}")),
             );
@@ -112,7 +112,7 @@ async fn watch(cluster: &mut Cluster, ready: &Ready) -> Result<()> {
         {
             let count = active_agents(&state);
             if count != attached {
-                tell(&format!("{count} agents are attached"));
+                eprint(&format!("{count} agents are attached"));
                 attached = count;
             }
         }

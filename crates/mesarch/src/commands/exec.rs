@@ -25,9 +25,8 @@ use tokio::{
 use crate::commands::{
     StopSignals,
     admin_request::Target,
-    command_logs, command_runtime,
+    command_logs, command_runtime, eprint,
     task_location::{self, TaskLocation, list},
-    tell,
 };
 use crate::exit_status::status_of_signal;
 
@@ -125,7 +124,7 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
     let status = session.wait().await?;
     drop(terminal);
     if has_terminal && status == Signal::KILL.as_raw() {
-        tell("the command was killed; its task may have ended");
+        eprint("the command was killed; its task may have ended");
     }
     let exit =
         CommandExit::of(ExitStatus::from_raw(status)).context("the exit status of the command is unknown")?;

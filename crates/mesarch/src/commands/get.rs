@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::commands::admin_request::{Output, Target, ask_master};
 use crate::commands::members::members_of_any_master;
-use crate::commands::{command_logs, command_runtime, print, tell};
+use crate::commands::{command_logs, command_runtime, eprint, print};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -75,10 +75,10 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
         // Without the metrics, the list is still useful.
         let operator = Operator::new(arguments.target.masters()?.addresses);
         let metrics = runtime.block_on(operator.get("/metrics")).unwrap_or_default();
-        held_removals(&String::from_utf8_lossy(&metrics)).iter().for_each(|note| tell(note));
+        held_removals(&String::from_utf8_lossy(&metrics)).iter().for_each(|note| eprint(note));
     }
     if matches!(arguments.kind, Kind::Masters) {
-        rows.iter().flat_map(troubles).for_each(|trouble| tell(&trouble));
+        rows.iter().flat_map(troubles).for_each(|trouble| eprint(&trouble));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::commands::admin_request::Target;
 use crate::commands::task_location::{self, TaskLocation, list};
-use crate::commands::{command_logs, command_runtime, tell};
+use crate::commands::{command_logs, command_runtime, eprint};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -79,7 +79,7 @@ async fn copy(arguments: &Arguments) -> Result<()> {
         let waits = arguments.follow && !file.is_complete;
         match copy_new(&file, &mut offset).await {
             Err(error) if waits && error.is::<OperatorError>() => {
-                tell(&format!("{error}; the agent may be restarting, trying again"));
+                eprint(&format!("{error}; the agent may be restarting, trying again"));
             }
             copied => copied?,
         }

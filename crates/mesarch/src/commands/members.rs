@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::commands::admin_request::{Output, Target, ask, ask_any_master, ask_within, change, table};
-use crate::commands::{command_logs, command_runtime, print, tell};
+use crate::commands::{command_logs, command_runtime, eprint, print};
 use crate::duration::Span;
 use crate::exit_status::usage;
 
@@ -32,7 +32,7 @@ const LEADER_WITHIN: Duration = Duration::from_secs(2);
 /// Polling interval for a master that is catching up.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// Interval between two progress messages.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Time, in ms, for which a new member must be healthy before it counts as caught up.
 const HEALTHY_FOR_MS: u64 = 1_000;
 
@@ -107,7 +107,7 @@ pub(super) async fn members_of_any_master(target: &Target) -> Result<MembersRepl
         Ok(reply) => Ok(reply),
         Err(error) => {
             let Ok(reply) = ask_any_master(target, request).await else { return Err(error) };
-            tell(&format!(
+            eprint(&format!(
                 "{error:#}; this list comes from a master that is not the leader and may be out of date"
             ));
             Ok(reply)
@@ -125,7 +125,7 @@ async fn add(target: &Target, text: &str, timeout: Span) -> Result<()> {
     let request = AddMemberRequest { member: Some(member) };
     change(target, async |mut client| client.add_member(request.clone()).await).await?;
     let deadline = Instant::now() + Duration::from_millis(timeout.as_ms());
-    let mut tell_at = Instant::now() + TELL_EVERY;
+    let mut report_at = Instant::now() + REPORT_EVERY;
     loop {
         let progress = progress(target, node).await;
         if progress == Progress::CaughtUp {
@@ -138,9 +138,9 @@ async fn add(target: &Target, text: &str, timeout: Span) -> Result<()> {
                 "master {node} is a learner and {progress}; it continues to catch up, see `mesarch members list`"
             );
         }
-        if Instant::now() >= tell_at {
-            tell(&format!("master {node} {progress}"));
-            tell_at = Instant::now() + TELL_EVERY;
+        if Instant::now() >= report_at {
+            eprint(&format!("master {node} {progress}"));
+            report_at = Instant::now() + REPORT_EVERY;
         }
         sleep(LOOK_EVERY).await;
     }

@@ -88,7 +88,7 @@ impl StopSignals {
         tokio::select! {
             stopped = stopping => stopped,
             signal = self.next() => {
-                tell("received another signal; exiting without waiting");
+                eprint("received another signal; exiting without waiting");
                 std::process::exit(status_of_signal(signal).into())
             }
         }
@@ -131,6 +131,6 @@ fn print(text: &str) -> anyhow::Result<()> {
 
 /// Prints a message for the user on standard error.
 #[expect(clippy::print_stderr, reason = "messages for the user")]
-fn tell(text: &str) {
+fn eprint(text: &str) {
     eprintln!("mesarch: {text}");
 }

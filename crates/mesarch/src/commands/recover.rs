@@ -8,7 +8,7 @@ use mesarch_storage::{DivergenceMarker, OfflineDataDir, RemovalMarker};
 
 use crate::commands::cluster_restore::{Beginning, Target, begin};
 use crate::commands::debug::{self, Past};
-use crate::commands::{command_logs, print, tell};
+use crate::commands::{command_logs, eprint, print};
 use crate::exit_status::usage;
 
 const EXAMPLES: &str = "\
@@ -58,7 +58,7 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
     let Some(target) = arguments.target.filter(|_| !arguments.look) else {
         return Ok(ExitCode::SUCCESS);
     };
-    tell(
+    eprint(
         "changes that this master had not received are lost: missing tasks are adopted when their agents reconnect, but \
          missing frameworks, quotas and other settings are gone",
     );
@@ -78,12 +78,12 @@ fn check_markers(dir: &OfflineDataDir, last: u64, is_accepted: bool) -> Result<(
     let removal = dir.removal()?;
     if let Some(DivergenceMarker { agreed, differs, .. }) = damage {
         let hint = agreed.map_or(String::new(), |agreed| format!("; use --to {agreed} to stop before that"));
-        tell(&format!(
+        eprint(&format!(
             "this master is damaged: its state differed from the other masters after entry {differs}{hint}"
         ));
     }
     if let Some(RemovalMarker { decided }) = removal {
-        tell(&format!("this master was removed from the cluster by entry {decided}: it has no newer data"));
+        eprint(&format!("this master was removed from the cluster by entry {decided}: it has no newer data"));
     }
     if is_accepted || damage.is_none() && removal.is_none() {
         return Ok(());

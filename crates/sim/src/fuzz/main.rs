@@ -79,7 +79,7 @@ fn play(target: &'static Target, seed: u64, part: Duration, watch: &Watchdog, ou
             watch.rests();
             let text = shortened(target, text);
             eprintln!("fuzz: {}: text {count} of seed {seed} fails", target.name);
-            targets::tell(target, &text, out);
+            targets::report_failure(target, &text, out);
             return false;
         }
     }

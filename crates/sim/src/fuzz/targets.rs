@@ -76,7 +76,7 @@ impl Target {
 }
 
 /// Writes the input to a file and prints how to turn it into a test.
-pub(crate) fn tell(target: &Target, text: &str, out: &Path) {
+pub(crate) fn report_failure(target: &Target, text: &str, out: &Path) {
     match keep(out, target.file, text) {
         Ok(path) => eprintln!(
             "fuzz: {}: written to {}; copy it to {} and fix the failure that `{}` then shows",

@@ -10,7 +10,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::targets::{Target, tell};
+use crate::targets::{Target, report_failure};
 
 /// Maximum time for one input. An input normally takes milliseconds. It can take minutes on a busy machine, because
 /// this program runs with low priority.
@@ -34,7 +34,7 @@ impl Watchdog {
                 let current = seen.lock().clone();
                 if let Some((_, target, text)) = current.filter(|(begin, ..)| begin.elapsed() > TEXT_MAX) {
                     eprintln!("fuzz: {}: a text was not processed within {TEXT_MAX:?}", target.name);
-                    tell(target, &text, &out);
+                    report_failure(target, &text, &out);
                     process::exit(1);
                 }
             }

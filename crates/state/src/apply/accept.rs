@@ -136,7 +136,7 @@ impl ApplyContext<'_> {
         let message: Arc<str> = format!("Task launched with invalid offers: {problem}").into();
         let answer = |launch: &Launch| {
             let task = launch.task_id();
-            if self.tell_known_state(&c.framework, task) {
+            if self.send_known_state(&c.framework, task) {
                 return LaunchResult::AlreadyLive(task.clone());
             }
             let conclusion = GeneratedStatus {
@@ -145,7 +145,7 @@ impl ApplyContext<'_> {
                 message: message.clone(),
                 unreachable: None,
             };
-            self.tell_outcome(&c.framework, task, launch.agent.as_ref(), conclusion);
+            self.send_outcome(&c.framework, task, launch.agent.as_ref(), conclusion);
             LaunchResult::Refused(LaunchRefusal::InvalidOffers)
         };
         c.launches.iter().map(answer).collect()
@@ -161,14 +161,14 @@ impl ApplyContext<'_> {
 
     /// Sends the framework the known state of its task, like a reconciliation. Returns `false` if there is no known task
     /// with this id.
-    pub(super) fn tell_known_state(&mut self, framework: &FrameworkId, task: &TaskId) -> bool {
+    pub(super) fn send_known_state(&mut self, framework: &FrameworkId, task: &TaskId) -> bool {
         let Some((state, agent, unreachable)) = self.state.known_state(framework, task) else {
             return false;
         };
         let message = "The task id is in use by an earlier launch; nothing was launched";
         let conclusion =
             GeneratedStatus { unreachable, ..GeneratedStatus::new(state, Reason::Reconciliation, message) };
-        self.tell(framework, task, Some(&agent), conclusion);
+        self.send_status(framework, task, Some(&agent), conclusion);
         self.note_answer_from_backup(&(framework.clone(), task.clone()), &agent);
         true
     }
@@ -202,7 +202,7 @@ impl ApplyContext<'_> {
     fn launch(&mut self, offered: &mut OfferedResources, position: usize, launch: Launch) -> LaunchResult {
         let task = launch.task_id().clone();
         if self.is_live(&offered.framework, &task) {
-            self.tell_known_state(&offered.framework, &task);
+            self.send_known_state(&offered.framework, &task);
             return LaunchResult::AlreadyLive(task);
         }
         let named = launch.agent.clone().unwrap_or_else(|| offered.agent.clone());
@@ -214,7 +214,7 @@ impl ApplyContext<'_> {
                     _ => (TaskState::Error, Reason::TaskInvalid),
                 };
                 let conclusion = GeneratedStatus::new(state, reason, &rejection.message);
-                self.tell_outcome(&offered.framework, &task, Some(&named), conclusion);
+                self.send_outcome(&offered.framework, &task, Some(&named), conclusion);
                 LaunchResult::Refused(rejection.refusal)
             }
         }

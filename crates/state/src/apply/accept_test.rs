@@ -143,7 +143,7 @@ fn second_launches() -> [(&'static str, ValidatedTask); 4] {
 
 #[test]
 fn accept_with_valid_offers_never_ends_a_live_task() {
-    for (name, judged) in second_launches() {
+    for (name, validated) in second_launches() {
         for known in [TaskState::Staging, TaskState::Running, TaskState::Unreachable] {
             let mut world = World::new();
             let (agent, framework) = (world.agent(1), world.framework());
@@ -160,7 +160,7 @@ fn accept_with_valid_offers_never_ends_a_live_task() {
             let applied = world.apply(Command::AcceptOffers(AcceptOffers {
                 framework: framework.clone(),
                 offers: vec![offer.clone()],
-                launches: vec![Launch { agent: Some(other.clone()), group: None, task: judged.clone() }],
+                launches: vec![Launch { agent: Some(other.clone()), group: None, task: validated.clone() }],
                 operations: Vec::new(),
                 refuse: refuse(5),
             }));

@@ -213,7 +213,7 @@ impl ApplyContext<'_> {
             ended.state = state;
             ended.push_report(report(state, &conclusion, self.at.wall));
             self.change(Change::TaskUpdated { framework: key.0.clone(), task: key.1.clone(), state });
-            self.tell_outcome(&key.0, &key.1, Some(id), conclusion);
+            self.send_outcome(&key.0, &key.1, Some(id), conclusion);
             self.remember(task);
         }
         for key in self.task_ids_on(id) {
@@ -259,7 +259,7 @@ impl ApplyContext<'_> {
         }
         let known = GeneratedStatus { state: task.state, ..conclusion };
         if let Some(task) = self.remove_task(key) {
-            self.tell(&key.0, &key.1, Some(&task.agent), known);
+            self.send_status(&key.0, &key.1, Some(&task.agent), known);
             self.remember(task);
         }
     }
@@ -267,7 +267,7 @@ impl ApplyContext<'_> {
     /// Removes an agent that has no tasks, together with its offers, executors and nonce. Frameworks are notified about
     /// pending operations.
     fn take_out(&mut self, id: &AgentId) {
-        self.tell_operations_on(id, OperationState::GoneByOperator, GONE);
+        self.notify_operations_on(id, OperationState::GoneByOperator, GONE);
         self.forget_operations_on(id);
         self.withdraw_offers_of_agent(id);
         self.forget_inverse_offers_of_agent(id);

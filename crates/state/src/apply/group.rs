@@ -43,7 +43,7 @@ impl ApplyContext<'_> {
     ) -> LaunchResult {
         let task = launch.task_id();
         if self.is_live(&offered.framework, task) {
-            self.tell_known_state(&offered.framework, task);
+            self.send_known_state(&offered.framework, task);
             return LaunchResult::AlreadyLive(task.clone());
         }
         let (state, reason) = match rejection.refusal {
@@ -52,7 +52,7 @@ impl ApplyContext<'_> {
         };
         let named = launch.agent.clone().unwrap_or_else(|| offered.agent.clone());
         let conclusion = GeneratedStatus::new(state, reason, &rejection.message);
-        self.tell_outcome(&offered.framework, task, Some(&named), conclusion);
+        self.send_outcome(&offered.framework, task, Some(&named), conclusion);
         LaunchResult::Refused(rejection.refusal)
     }
 

@@ -139,7 +139,7 @@ fn an_invalid_task_rejects_the_whole_group() {
     });
     let busy = |id| TaskSpec { resources: resources("ports:[1-2]").allocated_to(&role()), ..member(id) };
     let live = ValidatedTask::Valid(member("before"));
-    let with_a = |judged: ValidatedTask| vec![ValidatedTask::Valid(member("a")), judged];
+    let with_a = |validated: ValidatedTask| vec![ValidatedTask::Valid(member("a")), validated];
     let table = [
         (with_a(bad), LaunchRefusal::InvalidGroup),
         (with_a(other), LaunchRefusal::InvalidGroup),

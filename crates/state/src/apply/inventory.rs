@@ -213,7 +213,7 @@ impl ApplyContext<'_> {
         self.add_task(task, true);
         self.drop_delivered_data(&key);
         if state != TaskState::Staging {
-            self.tell(&key.0, &key.1, Some(agent), back);
+            self.send_status(&key.0, &key.1, Some(agent), back);
         }
     }
 
@@ -248,7 +248,7 @@ impl ApplyContext<'_> {
         let ended = Arc::make_mut(&mut task);
         ended.state = state;
         ended.push_report(report(state, &conclusion, wall));
-        self.tell_outcome(&key.0, &key.1, Some(&task.agent), conclusion);
+        self.send_outcome(&key.0, &key.1, Some(&task.agent), conclusion);
         self.remember(task);
     }
 

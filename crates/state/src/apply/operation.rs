@@ -44,18 +44,18 @@ impl ApplyContext<'_> {
     /// Applies one operation to the remaining offered resources. A rejected operation changes nothing. The framework is
     /// notified if the operation has an id.
     pub(super) fn operate(&mut self, offered: &mut OfferedResources, operation: command::Operation) {
-        let command::Operation { id, uuid, info, mut judged, .. } = operation;
+        let command::Operation { id, uuid, info, mut validated, .. } = operation;
         let known = id.as_ref().and_then(|id| self.state.operation(&offered.framework, id));
         if known.is_some_and(|known| known.finished) && self.state.meta.level >= LEVEL_ENDED_IDS {
             // The offers are valid, so this is a new request. The end of the earlier operation must not answer it.
-            judged = Err("Operation has duplicate ID".into());
-        } else if id.as_ref().is_some_and(|id| self.tell_known_operation(&offered.framework, id)) {
+            validated = Err("Operation has duplicate ID".into());
+        } else if id.as_ref().is_some_and(|id| self.send_known_operation(&offered.framework, id)) {
             return;
         }
-        let done = judged.and_then(|conversion| self.convert_offered(offered, id.as_ref(), &conversion));
+        let done = validated.and_then(|conversion| self.convert_offered(offered, id.as_ref(), &conversion));
         match (done, id) {
             (Ok(done), id) => self.note_operation(offered, (id, uuid, info), done),
-            (Err(why), Some(id)) => self.tell_operation(
+            (Err(why), Some(id)) => self.notify_operation(
                 &offered.framework,
                 OperationNotification {
                     operation: id,
@@ -94,15 +94,18 @@ impl ApplyContext<'_> {
 
     /// Rejects an operation on invalid offers and notifies its framework.
     pub(super) fn reject_operation(&mut self, framework: &FrameworkId, id: &OperationId, message: &Arc<str>) {
-        if !self.tell_known_operation(framework, id) {
+        if !self.send_known_operation(framework, id) {
             let (operation, message) = (id.clone(), message.clone());
             let state = OperationState::Error;
-            self.tell_operation(framework, OperationNotification { operation, agent: None, state, message });
+            self.notify_operation(
+                framework,
+                OperationNotification { operation, agent: None, state, message },
+            );
         }
     }
 
     /// Sends the known state of an operation instead of applying it again, because an ACCEPT may be repeated.
-    fn tell_known_operation(&mut self, framework: &FrameworkId, id: &OperationId) -> bool {
+    fn send_known_operation(&mut self, framework: &FrameworkId, id: &OperationId) -> bool {
         let Some(known) = self.state.operation(framework, id) else { return false };
         let news = OperationNotification {
             operation: id.clone(),
@@ -110,11 +113,11 @@ impl ApplyContext<'_> {
             state: known.state(),
             message: "The operation id is in use by an earlier operation; nothing was done".into(),
         };
-        self.tell_operation(framework, news);
+        self.notify_operation(framework, news);
         true
     }
 
-    fn tell_operation(&mut self, framework: &FrameworkId, news: OperationNotification) {
+    fn notify_operation(&mut self, framework: &FrameworkId, news: OperationNotification) {
         let message = self.shortened(news.message);
         self.post(framework, OutboxItem::Operation(OperationNotification { message, ..news }));
     }
@@ -300,7 +303,7 @@ impl ApplyContext<'_> {
     }
 
     /// Sends frameworks the state of their pending operations on an agent. The operations stay pending.
-    pub(crate) fn tell_operations_on(&mut self, agent: &AgentId, state: OperationState, message: &str) {
+    pub(crate) fn notify_operations_on(&mut self, agent: &AgentId, state: OperationState, message: &str) {
         let pending = self.state.agents.get(agent).map(|agent| agent.operations.clone());
         let is_told = |key: &OperationKey| self.state.operations.get(key).is_some_and(|one| one.is_told());
         let pending: Vec<OperationKey> = pending.unwrap_or_default().into_iter().filter(is_told).collect();
@@ -311,7 +314,7 @@ impl ApplyContext<'_> {
                 state,
                 message: message.into(),
             };
-            self.tell_operation(&framework, news);
+            self.notify_operation(&framework, news);
         }
     }
 

@@ -35,9 +35,9 @@ fn world_of(capabilities: AgentCapabilities) -> (World, AgentId, FrameworkId) {
     (world, agent, framework)
 }
 
-fn operation(before: u32, id: &str, judged: Result<Conversion, Arc<str>>) -> Operation {
+fn operation(before: u32, id: &str, validated: Result<Conversion, Arc<str>>) -> Operation {
     let id = (!id.is_empty()).then(|| id.into());
-    Operation { before, id, uuid: uuid(7), info: Bytes::from_static(b"info"), judged }
+    Operation { before, id, uuid: uuid(7), info: Bytes::from_static(b"info"), validated }
 }
 
 fn reserve(text: &str) -> Result<Conversion, Arc<str>> {
@@ -189,8 +189,8 @@ fn the_end_of_an_operation_does_not_answer_a_new_one_with_the_same_id() {
 fn operation_results_are_resent_until_acknowledged() {
     let (mut world, agent, framework) = reserved();
     let version = owed_version(&world, &agent);
-    let tell = Effect::SendOperation { framework: framework.clone(), operation: "o".into(), uuid: uuid(7) };
-    assert_eq!(stored(&mut world, &agent, version).effects, std::slice::from_ref(&tell));
+    let effect = Effect::SendOperation { framework: framework.clone(), operation: "o".into(), uuid: uuid(7) };
+    assert_eq!(stored(&mut world, &agent, version).effects, std::slice::from_ref(&effect));
     assert_eq!(stored(&mut world, &agent, version).effects, [], "told twice");
     assert!(!world.state.agent(&agent).expect("known").is_owed_resources());
     world.begin_term();
@@ -199,7 +199,7 @@ fn operation_results_are_resent_until_acknowledged() {
         resume: Some("stream-1".into()),
         ..crate::testing::subscribe()
     };
-    assert!(world.apply(Command::Subscribe(resume)).effects.contains(&tell), "told by the next leader");
+    assert!(world.apply(Command::Subscribe(resume)).effects.contains(&effect), "told by the next leader");
     let acknowledge =
         |byte| AcknowledgeOperation { framework: framework.clone(), operation: "o".into(), uuid: uuid(byte) };
     let refused = Outcome::Refused(CommandRejection::UnknownOperation);

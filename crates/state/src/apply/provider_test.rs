@@ -64,17 +64,17 @@ impl Case {
         };
         let framework = world.framework();
         let mut case = Self { world, agent, framework, sequence: 0 };
-        case.tell(vec![word(true, Some(state(1, &raw(), &[])))]);
+        case.report(vec![word(true, Some(state(1, &raw(), &[])))]);
         case
     }
 
-    fn tell(&mut self, providers: Vec<ProviderReport>) -> Applied {
+    fn report(&mut self, providers: Vec<ProviderReport>) -> Applied {
         self.sequence += 1;
         let link = self.world.state.agent(&self.agent).expect("known").link;
-        self.tell_as(link, self.sequence, providers)
+        self.report_as(link, self.sequence, providers)
     }
 
-    fn tell_as(&mut self, link: Link, sequence: u64, providers: Vec<ProviderReport>) -> Applied {
+    fn report_as(&mut self, link: Link, sequence: u64, providers: Vec<ProviderReport>) -> Applied {
         let agent = self.agent.clone();
         self.world.apply(Command::UpdateProviders(UpdateProviders { agent, link, sequence, providers }))
     }
@@ -103,7 +103,7 @@ impl Case {
             id: (!id.is_empty()).then(|| id.into()),
             uuid: uuid(10 + u8::try_from(number).expect("few")),
             info: Bytes::from_static(b"operation"),
-            judged: Ok(conversion),
+            validated: Ok(conversion),
         });
         let operations = operations.collect();
         let launches = tasks.iter().cloned().map(launch_on_nothing).collect();
@@ -158,11 +158,11 @@ fn change() -> Conversion {
 fn provider_resources_are_offered_while_the_provider_is_connected() {
     let mut case = Case::new();
     assert_eq!(case.offerable(), "disk[raw]:100");
-    case.tell(vec![word(false, None)]);
+    case.report(vec![word(false, None)]);
     assert_eq!((case.total().as_str(), case.offerable().as_str()), ("disk[raw]:100", ""));
-    case.tell(vec![word(true, Some(state(1, &raw(), &[])))]);
+    case.report(vec![word(true, Some(state(1, &raw(), &[])))]);
     assert_eq!(case.offerable(), "disk[raw]:100");
-    case.tell(vec![]);
+    case.report(vec![]);
     assert_eq!(case.total(), "");
 }
 
@@ -171,7 +171,7 @@ fn a_provider_that_conflicts_with_the_agent_is_not_offered() {
     let mut case = Case::new();
     let conflict = Resource { provider: Some(PROVIDER.into()), ..one(&resources("cpus:{a}")) };
     let conflict = Resources::new([conflict]).expect("valid");
-    case.tell(vec![word(true, Some(state(2, &conflict, &[])))]);
+    case.report(vec![word(true, Some(state(2, &conflict, &[])))]);
     let total = case.world.state.agent(&case.agent).expect("known").view().total;
     assert_eq!(Resources::new(total.iter().cloned()).as_ref(), Ok(&total), "an offer of it can be stored");
     assert_eq!(case.offerable(), "");
@@ -180,12 +180,12 @@ fn a_provider_that_conflicts_with_the_agent_is_not_offered() {
 #[test]
 fn an_older_provider_report_is_ignored() {
     let mut case = Case::new();
-    case.tell(vec![word(false, None)]);
+    case.report(vec![word(false, None)]);
     let link = case.world.state.agent(&case.agent).expect("known").link;
-    let older = case.tell_as(link, 1, vec![word(true, None)]);
+    let older = case.report_as(link, 1, vec![word(true, None)]);
     assert_eq!(older.outcome, Outcome::Refused(CommandRejection::StaleLink));
     let other = Link { serial: link.serial + 1, ..link };
-    assert_eq!(case.tell_as(other, 9, vec![]).outcome, Outcome::Refused(CommandRejection::StaleLink));
+    assert_eq!(case.report_as(other, 9, vec![]).outcome, Outcome::Refused(CommandRejection::StaleLink));
     assert_eq!(case.offerable(), "");
 }
 
@@ -284,7 +284,7 @@ fn a_new_provider_report_settles_operations_on_the_old_one() {
         let mut case = Case::new();
         case.accept(&raw(), vec![("o", Conversion::Reserve(reserved.clone()))], &[]);
         let operations: Vec<_> = known.map(|ended| (uuid(10), ended)).into_iter().collect();
-        case.tell(vec![word(true, Some(state(2, &total, &operations)))]);
+        case.report(vec![word(true, Some(state(2, &total, &operations)))]);
         assert_eq!(case.total(), then, "{known:?}");
         case.ended(10, OperationState::Finished, Resources::default());
         assert_eq!((case.total().as_str(), case.operation("o")), (last, end), "{known:?}");
@@ -299,7 +299,7 @@ fn dependent_provider_operations_are_applied_together() {
         vec![("o1", Conversion::Reserve(reserved.clone())), ("o2", Conversion::ChangeDisk(one(&reserved)))];
     case.accept(&raw(), operations, &[]);
     assert_eq!(case.total(), "");
-    case.tell(vec![word(true, Some(state(2, &raw(), &[(uuid(10), false), (uuid(11), false)])))]);
+    case.report(vec![word(true, Some(state(2, &raw(), &[(uuid(10), false), (uuid(11), false)])))]);
     assert_eq!(case.total(), "");
     case.ended(10, OperationState::Finished, Resources::default());
     case.ended(11, OperationState::Finished, disk(DiskSource::Mount, "mount", "disk(eng,op):100"));
@@ -316,7 +316,7 @@ fn resources_of_a_failed_operation_wait_for_the_next_report() {
     case.ended(10, OperationState::Failed, Resources::default());
     case.ended(11, OperationState::Finished, mount());
     assert_eq!(case.offerable(), "", "the reservation failed, and the disk was changed all the same");
-    case.tell(vec![word(true, Some(state(2, &mount(), &[])))]);
+    case.report(vec![word(true, Some(state(2, &mount(), &[])))]);
     assert_eq!(case.offerable(), "disk[mount]:100");
 }
 
@@ -324,7 +324,7 @@ fn resources_of_a_failed_operation_wait_for_the_next_report() {
 fn operations_end_when_their_provider_is_gone() {
     let mut case = Case::new();
     case.accept(&raw(), vec![("o", change())], &[]);
-    case.tell(vec![]);
+    case.report(vec![]);
     assert_eq!(case.operation("o"), Some(OperationState::GoneByOperator));
     assert_eq!(case.total(), "");
 }

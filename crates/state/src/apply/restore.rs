@@ -130,7 +130,7 @@ impl ApplyContext<'_> {
     /// necessary if the agent runs a later launch with the same id.
     fn correct_answer(&mut self, task: &Task, runs_again: bool) {
         if self.state.answered_from_backup.remove(&task.launch).is_some() && !runs_again {
-            self.tell(&task.framework, &task.spec.id, Some(&task.agent), not_found());
+            self.send_status(&task.framework, &task.spec.id, Some(&task.agent), not_found());
         }
     }
 }

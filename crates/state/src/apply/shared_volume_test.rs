@@ -106,7 +106,7 @@ fn destroying_an_unused_shared_volume_rescinds_its_offers() {
     assert_eq!(error.to_string(), "disk(eng,op)[v]{SHARED}:30 is in use");
     // The framework cannot destroy the volume either, even if it was offered.
     let operation =
-        |judged| Operation { before: 0, id: None, uuid: uuid(1), info: Default::default(), judged };
+        |validated| Operation { before: 0, id: None, uuid: uuid(1), info: Default::default(), validated };
     let mut own = AcceptOffers {
         framework: other.clone(),
         offers: vec![rest],

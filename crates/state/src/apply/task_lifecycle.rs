@@ -188,7 +188,7 @@ impl ApplyContext<'_> {
         let Some(task) = self.end_task(key, &conclusion) else {
             return;
         };
-        self.tell(&task.framework, &task.spec.id, Some(&task.agent), conclusion);
+        self.send_status(&task.framework, &task.spec.id, Some(&task.agent), conclusion);
         self.remember(task);
     }
 
@@ -216,7 +216,7 @@ impl ApplyContext<'_> {
     }
 
     /// Records and sends the outcome of a task that is not in the task table.
-    pub(crate) fn tell_outcome(
+    pub(crate) fn send_outcome(
         &mut self,
         framework: &FrameworkId,
         task: &TaskId,
@@ -224,11 +224,11 @@ impl ApplyContext<'_> {
         conclusion: GeneratedStatus,
     ) {
         self.note_outcome(framework, &conclusion);
-        self.tell(framework, task, agent, conclusion);
+        self.send_status(framework, task, agent, conclusion);
     }
 
     /// Sends a framework a status that the masters generate, translated to the states that the framework supports.
-    pub(crate) fn tell(
+    pub(crate) fn send_status(
         &mut self,
         framework: &FrameworkId,
         task: &TaskId,

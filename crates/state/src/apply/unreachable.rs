@@ -47,7 +47,7 @@ impl ApplyContext<'_> {
         for key in executors {
             self.remove_executor(&key);
         }
-        self.tell_operations_on(id, OperationState::Unreachable, "Agent is unreachable");
+        self.notify_operations_on(id, OperationState::Unreachable, "Agent is unreachable");
         self.count_agent(id, Direction::Out);
         let Some(mut agent) = self.state.agents.remove(id) else {
             return;
@@ -79,7 +79,7 @@ impl ApplyContext<'_> {
         let agent = task.agent.clone();
         if let Some(state) = known.filter(|state| state.is_terminal()) {
             let task = self.remove_task(key)?;
-            self.tell(&key.0, &key.1, Some(&agent), removed(state));
+            self.send_status(&key.0, &key.1, Some(&agent), removed(state));
             self.remember(task);
             return None;
         }
@@ -95,7 +95,7 @@ impl ApplyContext<'_> {
         if let Some(framework) = self.framework_mut(&key.0) {
             framework.unreachable.insert(key.1.clone(), agent.clone());
         }
-        self.tell_outcome(&key.0, &key.1, Some(&agent), conclusion);
+        self.send_outcome(&key.0, &key.1, Some(&agent), conclusion);
         Some(self.without_any_data(task))
     }
 

@@ -395,7 +395,7 @@ fn messages_that_the_masters_write_are_short() {
     let (framework, at) = (world.framework(), world.at());
     world.state.meta.level = LEVEL_SHORT_MESSAGES;
     let refused = GeneratedStatus::new(TaskState::Error, Reason::TaskInvalid, &"\u{fc}".repeat(5000));
-    ApplyContext::new(&mut world.state, at).tell(&framework, &TaskId::from("t"), None, refused);
+    ApplyContext::new(&mut world.state, at).send_status(&framework, &TaskId::from("t"), None, refused);
     assert_eq!(world.news(&framework)[0].message.len(), 4096);
 }
 

@@ -31,7 +31,7 @@ pub struct Operation {
     pub info: Bytes,
     /// The validated conversion, or the reason why it is invalid.
     #[cbor(n(4), with = "cbor")]
-    pub judged: Result<Conversion, Arc<str>>,
+    pub validated: Result<Conversion, Arc<str>>,
 }
 
 /// See [`Command::ResourcesStored`](super::Command::ResourcesStored).

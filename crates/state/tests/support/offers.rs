@@ -104,13 +104,13 @@ impl Driver {
             (4, Some(volume)) => Conversion::Shrink { volume, subtract: Scalar::from_units(5) },
             _ => Conversion::Create(one(Self::volume(b))),
         };
-        let judged = if b == 7 { Err("bad".into()) } else { Ok(conversion) };
+        let validated = if b == 7 { Err("bad".into()) } else { Ok(conversion) };
         Operation {
             before: u32::from(number % 3),
             id: (!a.is_multiple_of(3)).then(|| OperationId::from(format!("o{}", b % 16))),
             uuid: UpdateUuid([a ^ b; 16]),
             info: Bytes::copy_from_slice(&[a, b, number]),
-            judged,
+            validated,
         }
     }
 

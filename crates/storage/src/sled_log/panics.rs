@@ -36,10 +36,10 @@ pub(super) fn as_damage<T>(path: &Path, work: impl FnOnce() -> Result<T, DiskErr
 fn silence() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let tell = panic::take_hook();
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             if !IS_CAUGHT.get() {
-                tell(info);
+                previous_hook(info);
             }
         }));
     });

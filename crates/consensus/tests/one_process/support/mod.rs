@@ -451,11 +451,11 @@ pub(crate) fn long_command(number: u64, bytes: usize) -> Bytes {
     command.into()
 }
 
-/// Waits until `look` returns a value.
-pub(crate) async fn until<T>(mut look: impl FnMut() -> Option<T>) -> T {
+/// Waits until `probe` returns a value.
+pub(crate) async fn until<T>(mut probe: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = probe() {
             return found;
         }
         assert!(Instant::now() < deadline, "it did not happen in time");

@@ -38,7 +38,7 @@ const LABELS: &[(&[&str], &str)] = &[
 
 /// Fields that identify no object, such as amounts and Mesos messages.
 const OPAQUE: &[&str] =
-    &["info", "status", "policy", "resources", "total", "attributes", "conversion", "judged"];
+    &["info", "status", "policy", "resources", "total", "attributes", "conversion", "validated"];
 
 /// A log command in a readable form.
 pub(super) struct FormattedCommand {

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::format::FormattedCommand;
 use super::{open, scratch, time};
 use crate::commands::admin_request::Output;
-use crate::commands::tell;
+use crate::commands::eprint;
 use crate::exit_status::usage;
 
 /// Prints the log of a stopped master, one line per command: index, term, time, name and affected objects
@@ -64,7 +64,7 @@ fn report_compacted_entries(dir: &OfflineDataDir, log: &StoredLog, from: u64) ->
         Some(covered) => format!("older entries are in the snapshot at {}", covered.index),
         None => "older entries are missing, because there is no intact snapshot".to_owned(),
     };
-    tell(&format!("the log begins at {}; {older}", purged.index + 1));
+    eprint(&format!("the log begins at {}; {older}", purged.index + 1));
     Ok(())
 }
 
@@ -93,7 +93,7 @@ impl<W: Write> Listing<W> {
         }
         self.out.flush()?;
         if let Some(first) = uncommitted {
-            tell(&format!(
+            eprint(&format!(
                 "the entries from {first} on may not be committed: this master did not know their state; compare with the logs of other masters"
             ));
         }
@@ -104,7 +104,7 @@ impl<W: Write> Listing<W> {
         self.damaged = true;
         // Flush first, so that the message appears between the right lines if both outputs go to one terminal.
         let _ = self.out.flush();
-        tell(&format!("{error:#}"));
+        eprint(&format!("{error:#}"));
     }
 
     fn entry(&mut self, entry: &Entry) -> io::Result<()> {

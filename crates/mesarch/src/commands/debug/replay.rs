@@ -16,7 +16,7 @@ use serde_json::json;
 use super::{open, scratch, time};
 use crate::commands::admin_request::Output;
 use crate::commands::get::{self, Kind};
-use crate::commands::{print, tell};
+use crate::commands::{eprint, print};
 use crate::exit_status::usage;
 
 /// Rebuilds the state after a log entry from the snapshot and the log, and answers a query about it
@@ -152,12 +152,12 @@ impl Past {
         Self::walk(dir, until, newest, |_| Ok(()))
     }
 
-    /// Replays the log, calls `look` with each state from index `from` on, and returns the last state.
+    /// Replays the log, calls `visit` with each state from index `from` on, and returns the last state.
     fn walk(
         dir: &OfflineDataDir,
         until: Until,
         from: u64,
-        mut look: impl FnMut(&Self) -> Result<()>,
+        mut visit: impl FnMut(&Self) -> Result<()>,
     ) -> Result<Self> {
         let to = if let Until::Entry(to) = until { Some(to) } else { None };
         let mut past = Self::from_snapshot(dir, from)?;
@@ -178,7 +178,7 @@ impl Past {
         past.committed = committed.max(past.index);
         let to = if until == Until::End { u64::MAX } else { to.unwrap_or(past.committed) };
         if past.index >= from && past.index <= to {
-            look(&past)?;
+            visit(&past)?;
         }
         // Damage after the last requested entry does not matter.
         while past.index < to
@@ -190,12 +190,12 @@ impl Past {
             })?;
             past.apply(&entry).with_context(|| format!("entry {}", entry.log_id.index))?;
             if past.index >= from {
-                look(&past)?;
+                visit(&past)?;
             }
         }
         ensure!(until == Until::End || past.index == to, "--to {to}: the log ends at {}", past.index);
         if until != Until::End && to > committed {
-            tell(&format!(
+            eprint(&format!(
                 "entry {to} may not be committed: this master knew of commits up to {committed}, and later entries may have been replaced"
             ));
         }
@@ -209,7 +209,7 @@ impl Past {
             let file = match found {
                 Ok(file) => file,
                 Err(error) => {
-                    tell(&format!("ignored a snapshot: {error}"));
+                    eprint(&format!("ignored a snapshot: {error}"));
                     continue;
                 }
             };
@@ -225,7 +225,7 @@ impl Past {
             return Ok(Self { index, term, committed: 0, state });
         }
         if let Some(oldest) = oldest {
-            tell(&format!(
+            eprint(&format!(
                 "the snapshot at {oldest} is newer than the requested entry; the log must contain all entries from the first one on"
             ));
         }

@@ -253,10 +253,10 @@ fn is_running(pid: &str) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-async fn wait<T>(what: &str, look: impl AsyncFn() -> Option<T>) -> Result<T> {
+async fn wait<T>(what: &str, probe: impl AsyncFn() -> Option<T>) -> Result<T> {
     let looking = async {
         loop {
-            if let Some(found) = look().await {
+            if let Some(found) = probe().await {
                 return found;
             }
             sleep(Duration::from_millis(5)).await;

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use crate::commands::admin_request::Target;
-use crate::commands::{StopSignals, command_logs, command_runtime, tell};
+use crate::commands::{StopSignals, command_logs, command_runtime, eprint};
 use crate::duration::Span;
 use crate::exit_status::{status_of_signal, usage};
 
@@ -50,7 +50,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of cores and of megabytes.
 const AMOUNT_MAX: f64 = 1e9;
 /// Time to subscribe before a message is printed.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const REPORT_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs a command on the cluster and waits until it ends
 #[derive(clap::Args)]
@@ -95,7 +95,7 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
 async fn launch_and_wait(arguments: Arguments) -> Result<ExitCode> {
     let task = task(&arguments)?;
     let masters = arguments.target.masters()?;
-    tell(&format!("running on the cluster at {masters}"));
+    eprint(&format!("running on the cluster at {masters}"));
     let began = Instant::now();
     let deadline = arguments.launch_timeout.map(|span| began + span.0);
     let mut options = Options::new(masters.addresses, framework_info(&arguments));
@@ -131,7 +131,7 @@ async fn launch_and_wait(arguments: Arguments) -> Result<ExitCode> {
         status = ended => status.map(ExitCode::from),
         signal = signalled_twice => {
             let timeout = Span(FAILOVER_TIMEOUT);
-            tell(&format!("exiting without waiting; if the task still runs, the cluster kills it within {timeout}"));
+            eprint(&format!("exiting without waiting; if the task still runs, the cluster kills it within {timeout}"));
             Ok(ExitCode::from(status_of_signal(signal)))
         }
     }
@@ -141,10 +141,10 @@ async fn launch_and_wait(arguments: Arguments) -> Result<ExitCode> {
 async fn connect(options: Options) -> Result<Scheduler> {
     let timeout = options.connect_max;
     let scheduler = Scheduler::start(options);
-    match scheduler.subscribed(TELL_AFTER.min(timeout)).await {
-        Err(Ended::NoLeader { last, .. }) if timeout > TELL_AFTER => {
-            tell(&format!("cannot subscribe yet ({last}); retrying for {}", Span(timeout)));
-            scheduler.subscribed(timeout - TELL_AFTER).await?;
+    match scheduler.subscribed(REPORT_AFTER.min(timeout)).await {
+        Err(Ended::NoLeader { last, .. }) if timeout > REPORT_AFTER => {
+            eprint(&format!("cannot subscribe yet ({last}); retrying for {}", Span(timeout)));
+            scheduler.subscribed(timeout - REPORT_AFTER).await?;
         }
         subscribed => subscribed?,
     }
@@ -242,7 +242,7 @@ impl Run<'_> {
             Event::Offers(offers) => self.take_offers(offers).await.map(|()| None),
             Event::Update(status) => Ok(self.take_update(&status).await),
             Event::Disconnected { reason } => {
-                tell(&format!("lost the connection to the leader ({reason}); searching for a leader"));
+                eprint(&format!("lost the connection to the leader ({reason}); searching for a leader"));
                 Ok(None)
             }
             Event::Subscribed { framework, .. } => {
@@ -324,10 +324,10 @@ impl Run<'_> {
             && let Some(sandbox) = sandbox::find(task, offer, status).await
         {
             self.sandbox_printed = true;
-            tell(&format!("sandbox on {}: {sandbox}", offer.hostname));
-            tell(&format!("to see its output: mesarch logs -f {}", task.task_id.value));
+            eprint(&format!("sandbox on {}: {sandbox}", offer.hostname));
+            eprint(&format!("to see its output: mesarch logs -f {}", task.task_id.value));
         }
-        tell(&outcome::describe(&task.task_id, status, &offer.hostname));
+        eprint(&outcome::describe(&task.task_id, status, &offer.hostname));
         is_terminal(status.state()).then(|| outcome::exit_status(status, self.interrupted))
     }
 
@@ -338,7 +338,7 @@ impl Run<'_> {
             return Ok(Some(status_of_signal(signal)));
         };
         let id: TaskId = task.task_id.clone();
-        tell("killing the task");
+        eprint("killing the task");
         self.scheduler.calls().kill(&id, Some(&task.agent_id), None).await.context("cannot kill the task")?;
         Ok(None)
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::commands::admin_request::{Target, ask};
-use crate::commands::tell;
+use crate::commands::eprint;
 
 /// Time without a launch after which all reasons are printed.
 const ALL_REASONS_AFTER: Duration = Duration::from_secs(5);
@@ -38,5 +38,5 @@ async fn ask_reasons(target: &Target, framework: &str) -> Vec<Why> {
 }
 
 fn print(why: &Why) {
-    tell(&format!("still waiting for an offer: {}", why.text));
+    eprint(&format!("still waiting for an offer: {}", why.text));
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::commands::admin_request::Output;
 use crate::commands::debug;
-use crate::commands::{command_logs, print, tell};
+use crate::commands::{command_logs, eprint, print};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -63,7 +63,7 @@ fn inspect_all(file: Option<PathBuf>, data_dir: Option<PathBuf>, output: Output)
         (None, None) => Vec::new(),
     };
     if files.is_empty() {
-        tell("there are no snapshots");
+        eprint("there are no snapshots");
     }
     let mut intact = true;
     for file in files {
@@ -71,7 +71,7 @@ fn inspect_all(file: Option<PathBuf>, data_dir: Option<PathBuf>, output: Output)
             Ok(properties) => print(&shown(&properties, output)?)?,
             Err(error) => {
                 intact = false;
-                tell(&format!("{error:#}"));
+                eprint(&format!("{error:#}"));
             }
         }
     }
