@@ -120,6 +120,12 @@ pub struct Handle<O> {
     pub(crate) shared: Arc<Shared>,
 }
 
+impl<O> std::fmt::Debug for Handle<O> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Handle")
+    }
+}
+
 impl<O> Clone for Handle<O> {
     fn clone(&self) -> Self {
         Self { proposals: self.proposals.clone(), shared: self.shared.clone() }

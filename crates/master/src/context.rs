@@ -54,7 +54,7 @@ pub(crate) struct ServerContext {
     pub(crate) stream_memory: QueueMemory,
     pub(crate) links: Arc<Links>,
     pub(crate) leadership: watch::Receiver<Leadership>,
-    pub(crate) consensus: ConsensusHandle,
+    pub(crate) consensus: Handle<CommandResult>,
     pub(crate) exporter: Option<Exporter>,
     /// Allocation policies that operators can choose from.
     pub(crate) policies: Registry,
@@ -75,16 +75,6 @@ pub(crate) struct ServerContext {
     pub(crate) subscribers: Subscribers,
     /// Memory of the states that operators have not read yet at the beginning of their subscriptions.
     pub(crate) state_copies: QueueMemory,
-}
-
-/// Wraps the consensus handle to implement `Debug`.
-#[derive(Clone)]
-pub(crate) struct ConsensusHandle(pub(crate) Handle<CommandResult>);
-
-impl std::fmt::Debug for ConsensusHandle {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Handle")
-    }
 }
 
 /// Returns the published state of this master, for reads.
@@ -127,7 +117,7 @@ impl ServerContext {
 
     /// Returns the leader that this master knows, for reads that any master may serve.
     pub(crate) fn last_leader(&self) -> Option<LeaderInfo> {
-        let status = self.consensus.0.status();
+        let status = self.consensus.status();
         let leader = status.leader?;
         let (_, info) = status.members.all().find(|(node, _)| **node == leader)?;
         Some(LeaderInfo { identity: MasterIdentity::new(leader, &info.client), elected: None })

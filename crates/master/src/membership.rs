@@ -66,7 +66,7 @@ impl MemberRole {
 impl MembershipReport {
     /// Returns the members as this master currently sees them.
     pub(crate) fn of(server: &ServerContext) -> Self {
-        let consensus = &server.consensus.0;
+        let consensus = &server.consensus;
         let status = consensus.status();
         let health = consensus.health();
         let leader = status.leader;

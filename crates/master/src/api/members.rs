@@ -29,7 +29,7 @@ impl MemberChange {
     /// majority. After that, this method retries if this master leads again. Otherwise it redirects the client to the
     /// new leader.
     pub(crate) async fn apply(self, server: &ServerContext) -> Result<(), ApiError> {
-        let members = server.consensus.0.membership();
+        let members = server.consensus.membership();
         for _ in 0..TRIES_MAX {
             leader(server).await?;
             match self.try_once(server).await {
@@ -55,7 +55,7 @@ impl MemberChange {
     }
 
     async fn try_once(&self, server: &ServerContext) -> Result<(), MembershipError> {
-        let consensus = &server.consensus.0;
+        let consensus = &server.consensus;
         match self {
             Self::Add(node, info) => {
                 consensus.add_learner(*node, info.clone(), server.newest().state.level()).await
@@ -80,5 +80,5 @@ impl From<MembershipError> for ApiError {
 /// Transfers the leadership to another master, or to one that the leader chooses.
 pub(crate) async fn transfer_leader(server: &ServerContext, to: Option<NodeId>) -> Result<(), ApiError> {
     leader(server).await?;
-    server.consensus.0.transfer(to).await.map_err(|error| ApiError::Conflict(error.to_string()))
+    server.consensus.transfer(to).await.map_err(|error| ApiError::Conflict(error.to_string()))
 }

@@ -45,8 +45,8 @@ impl ReadSource {
     pub(crate) async fn confirm(&self, server: &ServerContext) -> Result<(), ApiError> {
         let confirmed = match self {
             Self::Anyone => Ok(()),
-            Self::Leader(_, Consistency::Linearizable) => server.consensus.0.read_barrier().await,
-            Self::Leader(..) => server.consensus.0.lease_read().await,
+            Self::Leader(_, Consistency::Linearizable) => server.consensus.read_barrier().await,
+            Self::Leader(..) => server.consensus.lease_read().await,
         };
         confirmed.map_err(|error| {
             tracing::debug!(%error, "rejected a read: this master may no longer be the leader");

@@ -7,7 +7,7 @@ use crate::context::ServerContext;
 
 /// Returns a snapshot file. Unless `stale` is set, it contains everything that was committed before the call.
 pub(crate) async fn backup(server: &ServerContext, stale: bool) -> Result<SnapshotFile, ApiError> {
-    let consensus = &server.consensus.0;
+    let consensus = &server.consensus;
     if !stale {
         leader(server).await?;
         consensus.read_barrier().await.map_err(|error| ApiError::Unavailable(error.to_string()))?;

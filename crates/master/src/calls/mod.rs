@@ -190,7 +190,7 @@ impl From<EnqueueError> for CallError {
 /// Replaces [`CallError::Busy`] with the exhausted resource, if there is one.
 fn explained(server: &ServerContext, error: CallError) -> CallError {
     match error {
-        CallError::Busy => server.consensus.0.status().full.map_or(CallError::Busy, CallError::Full),
+        CallError::Busy => server.consensus.status().full.map_or(CallError::Busy, CallError::Full),
         other => other,
     }
 }
@@ -508,7 +508,7 @@ impl CallContext<'_> {
     /// Waits until the local state contains all earlier calls of the framework. Returns an error unless this master
     /// still holds the leader lease.
     async fn caught_up(&self) -> Result<(), CallError> {
-        self.server.consensus.0.lease_read().await.map_err(|_| CallError::NotLeader)?;
+        self.server.consensus.lease_read().await.map_err(|_| CallError::NotLeader)?;
         let last = self.stream.calls.lock().await.last.watch();
         if let Some(last) = last {
             self.leader.flush_batch();

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
-use mesarch_consensus::Members;
+use mesarch_consensus::{Handle, Members};
 use mesarch_leader_core::{Input, LinkHandshake};
 use mesarch_proto::link::{
     ExecutorMessage, FromAgent, LeaderChange, ToAgent, WatchLeaderRequest, agent_link_server::AgentLink,
@@ -18,10 +18,11 @@ use super::Outgoing;
 use crate::{
     agent_link_codec::{self, InvalidMessage},
     agent_links,
-    context::{ConsensusHandle, ServerContext},
+    context::ServerContext,
     events,
     leader::{LeaderHandle, LeaderInput},
     leadership::Leadership,
+    state_machine::CommandResult,
 };
 
 /// Maximum time until an agent must send its first message.
@@ -62,7 +63,7 @@ impl AgentLink for Service {
         let consensus = self.server.consensus.clone();
         let watched = LeaderWatchSources {
             leadership: self.server.leadership.clone(),
-            members: consensus.0.memberships(),
+            members: consensus.memberships(),
             consensus,
         };
         let changes =
@@ -81,7 +82,7 @@ fn outgoing(
 struct LeaderWatchSources {
     leadership: watch::Receiver<Leadership>,
     members: watch::Receiver<Members>,
-    consensus: ConsensusHandle,
+    consensus: Handle<CommandResult>,
 }
 
 type Watch = (LeaderWatchSources, Option<LeaderChange>);
@@ -94,7 +95,7 @@ async fn next_change(
 ) -> Option<(Result<LeaderChange, Status>, Watch)> {
     loop {
         let now = change(&watched.leadership.borrow_and_update(), &watched.members.borrow_and_update(), &own);
-        let (cluster, _) = watched.consensus.0.identity();
+        let (cluster, _) = watched.consensus.identity();
         let now = LeaderChange { cluster: cluster.map(|id| id.to_string()).unwrap_or_default(), ..now };
         if last.as_ref() != Some(&now) {
             return Some((Ok(now.clone()), (watched, Some(now))));

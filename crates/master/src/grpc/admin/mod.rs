@@ -47,12 +47,12 @@ impl Admin for Service {
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         let file =
             api::backup(&self.server, request.into_inner().stale).await.map_err(|error| status(&error))?;
-        let node = self.server.consensus.0.status().node.0;
+        let node = self.server.consensus.status().node.0;
         Ok(Response::new(snapshot_download::stream_file(node, file)))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {
-        let known = self.server.consensus.0.status();
+        let known = self.server.consensus.status();
         let voters = known.members.voters.iter().map(|(node, info)| (node, info, true));
         let learners = known.members.learners.iter().map(|(node, info)| (node, info, false));
         let members: Vec<Member> = voters
