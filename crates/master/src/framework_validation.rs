@@ -35,7 +35,9 @@ pub(crate) enum InvalidFramework {
     Role(#[from] InvalidRole),
     #[error("suppressed role '{0}' is not contained in the roles of the framework")]
     Suppressed(String),
-    #[error("'FrameworkInfo.failover_timeout' is out of range: {0} seconds")]
+    #[error(
+        "'FrameworkInfo.failover_timeout' is out of range: {0} seconds; the limit is {DURATION_SECONDS_MAX}"
+    )]
     FailoverTimeout(String),
     #[error("{0}")]
     Rules(#[from] InvalidRules),

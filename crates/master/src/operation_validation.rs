@@ -79,7 +79,8 @@ fn convert(operation: &offer::Operation, requester: &mut RequesterInfo) -> Resul
         }
         Type::ShrinkVolume => {
             let shrink = operation.shrink_volume.as_ref().ok_or_else(missing)?;
-            let subtract = Scalar::from_f64(shrink.subtract.value).ok_or("'subtract' is out of range")?;
+            let subtract = Scalar::from_f64(shrink.subtract.value)
+                .ok_or("'subtract' must be a number of at most 9.2e15 MB")?;
             Conversion::Shrink { volume: single(&shrink.volume, requester)?, subtract }
         }
         Type::CreateDisk => create_disk(operation.create_disk.as_ref().ok_or_else(missing)?, requester)?,

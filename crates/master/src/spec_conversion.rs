@@ -22,7 +22,7 @@ pub(crate) enum InvalidSpec {
     Undecodable { what: &'static str, reason: String },
     #[error("{0}")]
     Resources(#[from] InvalidResource),
-    #[error("the agent's port is out of range: {0}")]
+    #[error("the agent's port {0} is not between 0 and 65535")]
     Port(i32),
 }
 

@@ -161,7 +161,7 @@ pub enum ResourceError {
         name: Arc<str>,
     },
     /// An amount exceeds 9.2e15.
-    #[error("the sum of {name} is out of range")]
+    #[error("the sum of {name} exceeds the limit of 9.2e15")]
     Overflow {
         /// Name of the resource.
         name: Arc<str>,

@@ -148,7 +148,7 @@ pub(super) fn validate_together(what: &str, parts: &[&[v1::Resource]]) -> Rule {
         }
         sum = sum
             .checked_add(&part)
-            .ok_or_else(|| format!("{what} use resources whose sum is out of range"))?;
+            .ok_or_else(|| format!("{what} use resources whose sum exceeds the limit of 9.2e15"))?;
     }
     unique_persistence(what, &sum)?;
     one_kind_of_revocability(what, &sum)

@@ -115,7 +115,7 @@ pub enum ConversionError {
     #[error("a persistent volume {id} exists for the role")]
     VolumeExists { id: Arc<str> },
     /// The sum is out of range.
-    #[error("the result is out of range")]
+    #[error("an amount of the converted resources exceeds the limit of 9.2e15")]
     Overflow,
 }
 

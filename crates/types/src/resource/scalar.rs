@@ -22,7 +22,7 @@ pub enum ScalarTextError {
     #[error("not a decimal number")]
     Syntax,
     /// The number exceeds ±9.2e15.
-    #[error("number out of range")]
+    #[error("not between -9.2e15 and 9.2e15")]
     Range,
 }
 

@@ -63,7 +63,7 @@ fn errors_name_the_piece() {
         ),
         ("cpus:-1", "resource cpus is negative"),
         ("cpus:1;cpus:[1-2]", "resource cpus has values of different kinds"),
-        ("m:9000000000000000;m:9000000000000000", "the sum of m is out of range"),
+        ("m:9000000000000000;m:9000000000000000", "the sum of m exceeds the limit of 9.2e15"),
     ];
     for (text, expect) in table {
         assert_eq!(parse(text).expect_err(text).to_string(), expect);
