@@ -9,7 +9,7 @@
 //! - [`LogBackend`]: the interface to the disk, implemented by [`SledLog`] and, for tests, [`MemoryLog`]
 //! - [`SnapshotStore`]: snapshot files
 //! - [`DataDir`]: the locked directory with the node's [`Identity`], a [`DivergenceMarker`] and a [`RemovalMarker`]
-//! - [`seed`]: creates the data directory of a restored cluster
+//! - [`restore`]: creates the data directory of a restored cluster
 //! - [`OfflineDataDir`]: read-only access to the directory of a stopped master, for debugging
 //!
 //! # Durability guarantees

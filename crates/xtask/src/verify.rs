@@ -87,6 +87,11 @@ pub(crate) fn verify(full: bool) -> Result<ExitCode> {
     run.step("packages", |_| packages::install().map(|()| true))?;
     run.command("format", cargo(&["fmt", "--all", "--", "--check"])?)?;
     run.step("lints", |_| lint())?;
+    if full {
+        let mut doc = cargo(&["doc", "--workspace", "--no-deps", "--document-private-items"])?;
+        doc.env("RUSTDOCFLAGS", "--deny warnings");
+        run.command("links in doc comments", doc)?;
+    }
     let are_programs_built =
         run.command("build", cargo(&["build", profile.option(), "--workspace", "--bins", "--examples"])?)?;
     let mut binaries = Vec::new();

@@ -1,4 +1,4 @@
-//! Follows Raft's elections: publishes who leads, and runs a [`Term`](super::term::Term) while this master leads.
+//! Follows Raft's elections: publishes who leads, and runs a [`Term`] while this master leads.
 
 use std::{
     sync::Arc,

@@ -25,7 +25,7 @@
 //!
 //! # Implementation
 //!
-//! The build script generates an implementation of [`Message`] for each message; this module contains the common code.
+//! The build script generates an implementation of `Message` for each message; this module contains the common code.
 //!
 //! Reading: `kind` has a type for each proto type, and `visit` passes values from serde to it. `read` has a function for
 //! each field label. This code is compiled only for messages that are read from JSON, in the crate that reads them.

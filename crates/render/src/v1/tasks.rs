@@ -79,7 +79,7 @@ fn encode(task: &Task, reported: TaskState, out: &mut Encoder<'_>) {
     fields.limits().for_each(|entry| out.bytes(17, entry));
 }
 
-/// Writes the same message as [`status`], as a field of the task.
+/// Writes the same message as [`status()`], as a field of the task.
 fn encode_status(task: &Task, report: &Report, out: &mut Encoder<'_>) {
     const DATA: u32 = 3;
     match report.uuid {

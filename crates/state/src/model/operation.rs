@@ -20,7 +20,7 @@ pub struct Operation {
     /// Owner of the operation.
     #[n(0)]
     pub framework: FrameworkId,
-    /// Id chosen by the framework. Operations without one get an id that no framework can choose (see [`unnamed`]).
+    /// Id chosen by the framework. Operations without one get an id that no framework can choose (see `unnamed`).
     #[n(1)]
     pub id: OperationId,
     /// Agent of the resources.
