@@ -10,6 +10,13 @@ use std::{
 
 use futures::future::{BoxFuture, FutureExt};
 use mesarch_agent_core::{self as core, Config, Record};
+use mesarch_containers::{
+    Settings,
+    cgroup::RunGroups,
+    downloads::{self, DownloadSettings},
+    files::{delete_tree, fetch_caches},
+    inherited, users,
+};
 use mesarch_mesos_api::convert::resources_from_v1;
 use mesarch_types::{AgentCapability, Millis, Resources};
 use tokio::sync::mpsc;
@@ -21,12 +28,8 @@ use crate::{
     background_tasks::Tasks,
     checkpoint::{Checkpoint, CheckpointError},
     clock::Clock,
-    containerizer::{
-        cgroup::RunGroups,
-        posix::{PosixContainerizer, TaskSettings},
-    },
+    containerizer::{Containerizer, TaskSettings},
     disk_thread::without_files,
-    downloads::{self, DownloadSettings},
     environment::ExecutorEnvDefaults,
     executor_address,
     executor_call_counts::Calls,
@@ -37,7 +40,6 @@ use crate::{
         context::{HandlerContext, RenderMetrics},
         server::serve,
     },
-    inherited,
     launch_validation::LaunchValidator,
     leader_connection::{LeaderConnector, Refusal},
     link_codec::{LinkEncoder, Process},
@@ -46,19 +48,19 @@ use crate::{
     providers::Providers,
     requests::REQUESTS_MAX,
     resource_use::DiskUse,
-    sandbox::{delete_tree, fetch_caches},
     sandbox_cleanup::{CleanupSettings, clean_up},
     sessions::Sessions,
     snapshot::StartupInfo,
     streams::Streams,
     task_status::StatusBuilder,
-    users, volumes,
+    volumes,
 };
 
 /// An agent that has locked its work directory and bound its address, but does not run yet.
 pub struct Agent {
     options: Options,
     program: PathBuf,
+    settings: Settings,
     listener: TcpListener,
     identity: AgentIdentity,
     checkpoint: Checkpoint,
@@ -162,11 +164,14 @@ impl Agent {
     /// Returns an error if any of these steps fails. The work directory and the address are free again then.
     pub fn new(options: Options) -> Result<Self, StartError> {
         options.validate()?;
-        inherited::adapt();
         let program = match &options.executor_program {
             Some(program) => program.clone(),
             None => std::env::current_exe().map_err(StartError::Program)?,
         };
+        let settings = settings(&options, &program);
+        // Each task needs several files, and its user must be able to enter the agent's new directories.
+        mesarch_http_server::raise_open_files();
+        inherited::set_umask();
         let (checkpoint, records) = Checkpoint::open(&options.work_dir)?;
         let failed = |source| StartError::Listen { address: options.listen, source };
         let listener = TcpListener::bind(options.listen).map_err(failed)?;
@@ -179,7 +184,7 @@ impl Agent {
             return Err(StartError::Moved { earlier: *earlier, address, executors: lost.len() });
         }
         check_total(&identity, &records)?;
-        Ok(Self { options, program, listener, identity, checkpoint, records, metrics: None })
+        Ok(Self { options, program, settings, listener, identity, checkpoint, records, metrics: None })
     }
 
     /// Serves the text that `render` returns at `/metrics`.
@@ -247,23 +252,12 @@ impl Agent {
         let settings = TaskSettings {
             groups: self.options.limits.then(|| groups(&work_dir)).flatten(),
             switch_user: self.options.switch_user && can_switch_user(&work_dir),
-            // Executors have another current directory.
-            docker_socket: absolute(&self.options.docker_socket),
-            docker_config: self.options.docker_config.as_deref().map(absolute),
-            docker_registry: self.options.docker_registry.clone(),
-            fetch_cache_mb: self.options.fetch_cache_mb,
-            downloads: DownloadSettings {
-                stall_timeout: Duration::from_millis(self.options.fetcher_stall_timeout_ms),
-                insecure_registries: self.options.insecure_registries.clone(),
-                variables: downloads::variables(|name| std::env::var(name).ok()),
-            },
-            output_mb_max: self.options.output_mb_max,
+            containers: Arc::new(self.settings),
         };
         let has_limits = settings.groups.is_some();
-        let posix =
-            PosixContainerizer::new(work_dir, self.program, common, settings, sender.clone(), tasks.clone());
+        let containerizer = Containerizer::new(common, settings, sender.clone(), tasks.clone());
         let context = {
-            let sessions = Sessions::new(posix.clone(), tasks.clone());
+            let sessions = Sessions::new(containerizer.clone(), tasks.clone());
             let bodies = self.options.port.body_limits();
             let progress = progress.clone();
             HandlerContext::new(
@@ -303,7 +297,7 @@ impl Agent {
             clock,
             requests,
             streams: Streams::new(sender, tasks.clone()),
-            posix,
+            containerizer,
             encoder,
             history,
             facts,
@@ -325,7 +319,7 @@ impl Agent {
             clean_up(
                 self.options.work_dir.clone(),
                 cleanup(&self.options),
-                runner.posix.clone(),
+                runner.containerizer.clone(),
                 runner.requests_again.clone(),
             ),
         );
@@ -382,6 +376,25 @@ fn config(options: &Options) -> Config {
         registration_timeout: Millis(options.executor_registration_timeout_ms),
         repeat_first: Millis(options.update_repeat_ms),
         ..Config::default()
+    }
+}
+
+fn settings(options: &Options, program: &Path) -> Settings {
+    Settings {
+        work_dir: options.work_dir.clone(),
+        program: vec![program.to_owned()],
+        // Executors have another current directory.
+        docker_socket: absolute(&options.docker_socket),
+        docker_config: options.docker_config.as_deref().map(absolute),
+        docker_registry: options.docker_registry.clone(),
+        fetch_cache_bytes_max: options.fetch_cache_mb.saturating_mul(1 << 20),
+        downloads: DownloadSettings {
+            stall_timeout: Duration::from_millis(options.fetcher_stall_timeout_ms),
+            insecure_registries: options.insecure_registries.clone(),
+            variables: downloads::variables(|name| std::env::var(name).ok()),
+        },
+        output_bytes_max: options.output_mb_max.saturating_mul(1 << 20),
+        open_files: inherited::open_files(),
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use mesarch_containers::gpu_count;
 use mesarch_mesos_api::convert::{ResourceForm, attributes_to_v1, resources_to_v1};
 use mesarch_proto::mesos::v1::{
     self,
@@ -17,7 +18,6 @@ use mesarch_types::{AgentCapability, FaultDomain, Ranges, Resource, Resources, S
 use prost::Message;
 
 use crate::{
-    gpus,
     options::{Advertised, InvalidOptions, Options},
     volumes::refusal_of_mount,
 };
@@ -104,7 +104,7 @@ fn resources(options: &Options) -> Result<Resources, InvalidOptions> {
         return Err(InvalidOptions::Resources(reason));
     }
     let named = |name: &str| given.iter().any(|resource| &*resource.name == name);
-    if gpus::count(&resources_to_v1(&given, ResourceForm::New)).fract() > 0.0 {
+    if gpu_count(&resources_to_v1(&given, ResourceForm::New)).fract() > 0.0 {
         return Err(InvalidOptions::Resources("gpus must be a whole number".to_owned()));
     }
     let found = detect(&options.work_dir).into_iter().filter(|resource| !named(&resource.name));

@@ -13,6 +13,7 @@ mod wiping;
 use std::{collections::BTreeSet, fs, sync::Arc, time::Instant};
 
 use mesarch_agent_core::{self as core, Input, Output, Record, Run, RunPhase, ToMaster};
+use mesarch_containers::files::runs_meta;
 use mesarch_http_server::ByteBudget;
 use mesarch_proto::link::{FromAgent, from_agent};
 use mesarch_types::ProviderId;
@@ -22,7 +23,7 @@ use crate::{
     background_tasks::Tasks,
     checkpoint::{Checkpoint, CheckpointError},
     clock::Clock,
-    containerizer::posix::PosixContainerizer,
+    containerizer::Containerizer,
     executor_call_counts::Calls,
     gpus::Gpus,
     history::History,
@@ -33,7 +34,7 @@ use crate::{
     providers::Providers,
     requests::{GoneRefusal, LINK_MESSAGES_BYTES_MAX, Request},
     resource_use::DiskUse,
-    sandbox::{delete_meta, run_meta, runs_meta},
+    sandbox::{delete_meta, run_meta},
     snapshot::{AgentSnapshot, StartupInfo},
     streams::Streams,
     task_status::launch_failure,
@@ -51,7 +52,7 @@ pub(crate) struct AgentLoop {
     pub(crate) clock: Clock,
     pub(crate) requests: mpsc::Receiver<Request>,
     pub(crate) streams: Streams,
-    pub(crate) posix: PosixContainerizer,
+    pub(crate) containerizer: Containerizer,
     pub(crate) encoder: LinkEncoder,
     pub(crate) history: History,
     pub(crate) calls: Calls,
@@ -161,7 +162,7 @@ impl AgentLoop {
     /// Searches for the executors of a previous agent process. Those that have ended are reported to the core. Must be called
     /// before [`AgentLoop::run`].
     pub(crate) fn adopt(&self) {
-        self.posix.remove_ended_containers();
+        self.containerizer.resume_removals();
         let rebooted = home::has_rebooted(&self.facts.work_dir);
         let runs: Vec<_> = self.core.runs().map(|view| run_meta(&self.facts.work_dir, &view.run)).collect();
         let noted = fs::read_dir(runs_meta(&self.facts.work_dir)).into_iter().flatten().flatten();
@@ -171,7 +172,7 @@ impl AgentLoop {
         for view in earlier {
             let facts = self.core.durable().runs.get(&view.run.key());
             if let Some((facts, agent)) = facts.zip(self.core.id()) {
-                self.posix.adopt(agent, view.run, &facts.spec, rebooted);
+                self.containerizer.adopt(agent, view.run, &facts.spec, rebooted);
             }
         }
     }
@@ -234,7 +235,7 @@ impl AgentLoop {
             }
             Request::Heartbeat { run, stream } => self.heartbeat(&run, stream),
             Request::State { reply } => {
-                let _ = reply.send(Box::new(self.look()));
+                let _ = reply.send(Box::new(self.snapshot()));
             }
         }
     }
@@ -293,13 +294,13 @@ impl AgentLoop {
                     ::metrics::counter!(metrics::LAUNCHES).increment(1);
                     if let Some(agent) = self.core.id() {
                         let limits = self.limits(&start.run).unwrap_or_default();
-                        self.posix.start(agent.clone(), *start, limits);
+                        self.containerizer.start(agent.clone(), *start, limits);
                     }
                 }
-                Output::KillExecutor(run) => self.posix.kill(&run),
+                Output::KillExecutor(run) => self.containerizer.kill(&run),
                 Output::ToExecutor(run, event) => {
                     if on.is_some() && on == self.streams.number(&run) {
-                        self.tell_executor(&run, event);
+                        self.send_event(&run, event);
                     }
                 }
                 Output::ToProvider(order) => self.order(order),
@@ -336,15 +337,15 @@ impl AgentLoop {
         }
     }
 
-    fn look(&self) -> AgentSnapshot {
+    fn snapshot(&self) -> AgentSnapshot {
         AgentSnapshot {
             core: self.core.clone(),
             history: self.history.clone(),
             identity: self.encoder.identity.clone(),
             renderer: self.encoder.renderer.clone(),
             facts: Arc::clone(&self.facts),
-            pids: self.posix.pids(),
-            groups: self.posix.groups(),
+            pids: self.containerizer.pids(),
+            containerizer: self.containerizer.clone(),
             disk_use: self.disk_use.clone(),
             launch_failures: self.launch_failures,
             providers: self.providers.shown(),
@@ -362,7 +363,7 @@ impl AgentLoop {
             tracing::info!(agent = ?self.core.id(), "attached to the leader");
             self.encoder.process.has_moved = false;
             self.home.settle();
-            self.posix.accept();
+            self.containerizer.accept();
         }
         if !attached {
             self.detached.get_or_insert_with(Instant::now);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mesarch_agent_core::{ExecutorKey, ExecutorSpec, FrameworkSpec, MasterMessage, ResourceFacts, RunTask};
+use mesarch_containers::Settings;
 use mesarch_mesos_api::{
     ContentType,
     convert::{ResourceForm, resources_to_v1},
@@ -24,12 +25,11 @@ use serde_json::Map;
 use tokio::time::timeout;
 
 use super::*;
-use crate::containerizer::posix::TaskSettings;
+use crate::containerizer::TaskSettings;
 use crate::{
     Options,
     agent_info::AgentIdentity,
     background_tasks::Tasks,
-    downloads::DownloadSettings,
     environment::ExecutorEnvDefaults,
     link_codec::Process,
     requests::{EventStream, REQUESTS_MAX},
@@ -77,24 +77,13 @@ impl Driven {
         };
         // The test plays the role of the executor, so no process is started.
         let tasks = Tasks::default();
-        let settings = TaskSettings {
-            groups: None,
-            switch_user: false,
-            docker_socket: "/no/such/socket".into(),
-            docker_config: None,
-            docker_registry: None,
-            fetch_cache_mb: 0,
-            downloads: DownloadSettings::default(),
-            output_mb_max: 1,
+        let containers = Settings {
+            work_dir: dir.path().into(),
+            program: vec!["/no/such/program".into()],
+            ..Settings::default()
         };
-        let posix = PosixContainerizer::new(
-            dir.path().into(),
-            "/no/such/program".into(),
-            common,
-            settings,
-            sender.clone(),
-            tasks.clone(),
-        );
+        let settings = TaskSettings { groups: None, switch_user: false, containers: Arc::new(containers) };
+        let containerizer = Containerizer::new(common, settings, sender.clone(), tasks.clone());
         let renderer = StatusBuilder { agent: None, ip: identity.address.ip() };
         let facts = StartupInfo::new(dir.path().into(), Map::new(), clock.now().wall);
         let providers = Providers::new(core.durable(), sender.clone(), tasks.clone());
@@ -117,7 +106,7 @@ impl Driven {
             clock,
             requests,
             streams: Streams::new(sender, tasks),
-            posix,
+            containerizer,
             history: History::default(),
             facts: Arc::new(facts),
             disk_use: Default::default(),
@@ -307,7 +296,7 @@ async fn a_container_that_an_executor_could_not_start_counts_as_a_launch_failure
         answer.try_recv().unwrap().unwrap();
     }
     driven.runner.flush().await.unwrap();
-    assert_eq!(driven.runner.look().launch_failures, 1);
+    assert_eq!(driven.runner.snapshot().launch_failures, 1);
 }
 
 #[tokio::test]

@@ -1,41 +1,16 @@
 //! Environment variables of executors. Executors do not inherit the agent's own environment.
 
-use std::{collections::BTreeMap, ffi::OsString, net::SocketAddr, path::Path};
+use std::{ffi::OsString, net::SocketAddr, path::Path};
 
 use mesarch_agent_core::StartExecutor;
-use mesarch_proto::mesos::v1::{CommandInfo, ExecutorInfo, Resource};
+use mesarch_containers::environment::{PATH, Variables};
+use mesarch_proto::mesos::v1::{ExecutorInfo, Resource};
 use mesarch_types::{AgentId, Millis};
 
-/// Default search path for programs.
-pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Tells a new process where to write its identity. The variable is removed before the executor starts.
-pub(crate) const RUN_FILE: &str = "MESARCH_RUN_FILE";
-/// Text that the new process writes to this file after its identity. Missing if there is none.
-pub(crate) const RUN_STARTER: &str = "MESARCH_RUN_STARTER";
-
+/// Variable with the [`Settings`](mesarch_containers::Settings) of a built-in executor, as JSON.
+pub(crate) const SETTINGS: &str = "MESARCH_SETTINGS";
 /// The user as which a built-in executor starts tasks. Missing if all tasks run as the agent's user.
 pub(crate) const TASK_USER: &str = "MESARCH_TASK_USER";
-
-/// Socket of the Docker Engine in which a built-in executor starts containers.
-pub(crate) const DOCKER_SOCKET: &str = "MESARCH_DOCKER_SOCKET";
-
-/// File with the agent's credentials for the registries of Docker images. Missing if there is none.
-pub(crate) const DOCKER_CONFIG: &str = "MESARCH_DOCKER_CONFIG";
-/// Directory for the caches of fetched files, and the maximum size of each, in megabytes.
-pub(crate) const FETCH_CACHE: &str = "MESARCH_FETCH_CACHE";
-pub(crate) const FETCH_CACHE_MB: &str = "MESARCH_FETCH_CACHE_MB";
-
-/// Source of the images that run without Docker. Missing if the name of each image contains its registry.
-pub(crate) const DOCKER_REGISTRY: &str = "MESARCH_DOCKER_REGISTRY";
-/// Directory with images and containers without Docker.
-pub(crate) const PROVISIONER: &str = "MESARCH_PROVISIONER";
-
-/// Limit of open files for the programs of tasks. Missing if they inherit the one of the executor.
-pub(crate) const OPEN_FILES: &str = "MESARCH_OPEN_FILES";
-
-/// Maximum size of an output file of a task, in megabytes.
-pub(crate) const OUTPUT_MB: &str = "MESARCH_OUTPUT_MB";
-pub(crate) const OUTPUT_MB_DEFAULT: u64 = 100;
 
 /// Settings that are the same for all executors of an agent.
 #[derive(Clone, Debug)]
@@ -53,8 +28,8 @@ pub(crate) fn variables(
     start: &StartExecutor,
     info: &ExecutorInfo,
     sandbox: &Path,
-) -> BTreeMap<String, OsString> {
-    let mut all = BTreeMap::new();
+) -> Variables {
+    let mut all = Variables::new();
     let mut set = |name: &str, value: String| all.insert(name.to_owned(), OsString::from(value));
     set("PATH", PATH.to_owned());
     set("LIBPROCESS_PORT", "0".to_owned());
@@ -80,15 +55,6 @@ pub(crate) fn variables(
     all
 }
 
-/// Adds the variables of a command, which override the present ones.
-pub(crate) fn add_variables(all: &mut BTreeMap<String, OsString>, command: Option<&CommandInfo>) {
-    let environment = command.and_then(|command| command.environment.as_ref());
-    for variable in environment.into_iter().flat_map(|environment| &environment.variables) {
-        // Tasks with variables of type SECRET have been rejected before.
-        all.insert(variable.name.clone(), variable.value.clone().unwrap_or_default().into());
-    }
-}
-
 fn allocation_role(resources: &[Resource]) -> Option<String> {
     resources.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.clone())
 }
@@ -106,11 +72,12 @@ fn duration(duration: Millis) -> String {
 #[cfg(test)]
 mod tests {
     use mesarch_agent_core::{ExecutorSpec, Run};
-    use mesarch_proto::mesos::v1::{Environment, environment};
+    use mesarch_containers::environment::add_variables;
+    use mesarch_proto::mesos::v1::{CommandInfo, Environment, environment};
 
     use super::*;
 
-    fn variables_of(checkpoint: bool, own: &[(&str, &str)]) -> BTreeMap<String, OsString> {
+    fn variables_of(checkpoint: bool, own: &[(&str, &str)]) -> Variables {
         let common = ExecutorEnvDefaults {
             address: "127.0.0.1:5051".parse().unwrap(),
             pid: "slave(1)@127.0.0.1:5051".to_owned(),

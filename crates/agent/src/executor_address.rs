@@ -6,11 +6,12 @@ use std::{
     path::Path,
 };
 
-use crate::{
-    containerizer::process::ProcessState,
-    run_record::RunRecord,
-    sandbox::{PROCESS, is_elsewhere, runs_meta},
+use mesarch_containers::{
+    files::{PROCESS, runs_meta},
+    process::ProcessState,
 };
+
+use crate::{run_record::RunRecord, sandbox::is_elsewhere};
 
 /// The earlier addresses at which running executors search for this agent, one for each executor. They could not reconnect.
 /// `address` is the advertised address, and `listening` the bound one.

@@ -10,16 +10,10 @@ use std::{
 };
 
 use mesarch_agent_core::DurableState;
+use mesarch_containers::{files::runs_meta, gpu_count, properties};
 use mesarch_proto::mesos::v1::{Resource, TaskInfo, environment::Variable};
 use mesarch_types::{ContainerId, TaskId};
 
-use crate::{docker, sandbox::runs_meta};
-
-pub(crate) const RESOURCE: &str = "gpus";
-/// Variable for the container runtime of NVIDIA.
-pub(crate) const VISIBLE: &str = "NVIDIA_VISIBLE_DEVICES";
-/// Variable for the programs. The GPUs of a Docker container have other numbers inside.
-const VISIBLE_TO_CUDA: &str = "CUDA_VISIBLE_DEVICES";
 /// Directory with a file for each task that has GPUs, next to the identity of the executor.
 const FOLDER: &str = "gpus";
 
@@ -32,12 +26,6 @@ pub(crate) type GpuFile = (PathBuf, String);
 pub(crate) struct Gpus {
     count: usize,
     assigned: BTreeMap<Owner, BTreeSet<usize>>,
-}
-
-/// Number of GPUs among these resources.
-pub(crate) fn count(resources: &[Resource]) -> f64 {
-    let gpus = resources.iter().filter(|resource| resource.name == RESOURCE);
-    gpus.filter_map(|resource| resource.scalar.as_ref()).map(|scalar| scalar.value).sum()
 }
 
 impl Gpus {
@@ -54,7 +42,7 @@ impl Gpus {
                 assigned.insert((run.into(), task.into()), numbers);
             }
         }
-        Self { count: count(resources) as usize, assigned }
+        Self { count: gpu_count(resources) as usize, assigned }
     }
 
     /// Assigns GPUs to new tasks of a run, and describes them in their environments. Returns the files to write before the
@@ -67,7 +55,7 @@ impl Gpus {
     ) -> io::Result<Vec<GpuFile>> {
         let mut files = Vec::new();
         for task in tasks {
-            let wanted = count(&task.resources) as usize;
+            let wanted = gpu_count(&task.resources) as usize;
             if wanted == 0 {
                 continue;
             }
@@ -105,7 +93,7 @@ pub(crate) fn record(work_dir: &Path, files: &[GpuFile]) -> io::Result<()> {
 
 /// Describes the recorded GPUs of a running task in its environment, for commands that run next to the task. Blocking.
 pub(crate) fn describe_recorded(work_dir: &Path, container: &ContainerId, task: &mut TaskInfo) {
-    if count(&task.resources) > 0.0
+    if gpu_count(&task.resources) > 0.0
         && let Ok(numbers) = fs::read_to_string(runs_meta(work_dir).join(file_of(container, task)))
     {
         describe(task, &numbers);
@@ -118,10 +106,7 @@ fn file_of(container: &ContainerId, task: &TaskInfo) -> PathBuf {
 }
 
 fn describe(task: &mut TaskInfo, numbers: &str) {
-    let names = match docker::is_used_by(task.container.as_ref()) {
-        true => &[VISIBLE][..],
-        false => &[VISIBLE, VISIBLE_TO_CUDA],
-    };
+    let names = properties(task.container.as_ref()).gpu_variables;
     let command = task.command.get_or_insert_default();
     let variables = &mut command.environment.get_or_insert_default().variables;
     variables.extend(names.iter().map(|name| Variable {

@@ -7,7 +7,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use crate::{containerizer::process::boot, users::create_private};
+use mesarch_containers::{process::boot, users::create_private};
 
 /// File in the work directory with its [`Origin`] when a leader last accepted the agent. One value per line.
 const RECORD: &str = "meta/machine";

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use mesarch_agent_core::{ExecutorSpec, FrameworkSpec, RunTask, RunTaskGroup};
+use mesarch_containers::{gpu_count, inherited, properties, refusal_of_uris};
 use mesarch_mesos_api::{
     convert::resources_from_v1,
     link::{InvalidField, decode_key},
@@ -15,15 +16,15 @@ use mesarch_mesos_api::{
 use mesarch_proto::{
     link,
     mesos::v1::{
-        self, CommandInfo, ContainerInfo, DurationInfo, ExecutorInfo, FrameworkInfo, KillPolicy, NetworkInfo,
-        TaskInfo, container_info, environment, executor_info, framework_info, linux_info, value,
+        self, CommandInfo, DurationInfo, ExecutorInfo, FrameworkInfo, KillPolicy, TaskInfo, environment,
+        executor_info, framework_info, value,
     },
 };
 use mesarch_types::{FrameworkId, Millis, ReservationKind, Resource, Resources};
 use prost::Message;
 use tokio::time::timeout;
 
-use crate::{container_volumes, docker, gpus, images, inherited, volumes};
+use crate::volumes;
 
 /// Default time between SIGTERM and SIGKILL, in milliseconds.
 pub(crate) const KILL_GRACE_MS: u64 = 3_000;
@@ -115,7 +116,7 @@ impl LaunchValidator {
     /// Describes the built-in executor for a task with a command, in the same form as Mesos.
     fn command_executor(&self, task: &TaskInfo, framework: &FrameworkId) -> ExecutorSpec {
         let own = task.command.clone().unwrap_or_default();
-        let default = match docker::is_used_by(task.container.as_ref()) {
+        let default = match properties(task.container.as_ref()).uses_shutdown_grace {
             true => self.shutdown_grace.0,
             false => KILL_GRACE_MS,
         };
@@ -232,29 +233,7 @@ fn converted(task: &TaskInfo) -> Result<Resources, InvalidField> {
 
 /// Reason why this agent cannot run a task, if any. A task must not start without a feature that its framework expects.
 fn refusal(task: &TaskInfo) -> Option<String> {
-    let executor = task.executor.as_ref();
-    if executor.is_none() && docker::is_used_by(task.container.as_ref()) {
-        return docker::refusal(task).or_else(|| refusal_of_features(task));
-    }
-    let is_default = executor.is_some_and(|executor| executor.r#type() == executor_info::Type::Default);
-    let is_custom = executor.is_some() && !is_default;
-    let own = task.container.as_ref();
-    if !is_custom
-        && images::of(own).is_some()
-        && let Some(why) = images::refusal(task)
-    {
-        return Some(why);
-    }
-    let task_use =
-        if is_custom { ContainerUse::Nothing } else { ContainerUse::Task { in_group: is_default } };
-    let executor_use = if is_custom { ContainerUse::Executor } else { ContainerUse::Nothing };
-    let refused = own
-        .and_then(|own| of_container(own, task_use))
-        .or_else(|| executor.and_then(|executor| of_container(executor.container.as_ref()?, executor_use)));
-    if refused.is_some() {
-        return refused;
-    }
-    refusal_of_features(task)
+    mesarch_containers::refusal(task).or_else(|| refusal_of_features(task))
 }
 
 /// Reason why a task cannot run that does not depend on its container, if any.
@@ -265,11 +244,10 @@ fn refusal_of_features(task: &TaskInfo) -> Option<String> {
         return Some("not implemented: executors with a resource provider's resources".to_owned());
     }
     let is_custom = executor.is_some_and(|executor| executor.r#type() != executor_info::Type::Default);
-    let has_image = images::of(task.container.as_ref()).is_some();
-    if gpus::count(own) > 0.0 || gpus::count(&task.resources) > 0.0 && (is_custom || has_image) {
-        return Some("not implemented: gpus for custom executors, and for images without Docker".to_owned());
+    if gpu_count(own) > 0.0 || gpu_count(&task.resources) > 0.0 && is_custom {
+        return Some("not implemented: gpus for custom executors".to_owned());
     }
-    if gpus::count(&task.resources).fract() > 0.0 {
+    if gpu_count(&task.resources).fract() > 0.0 {
         return Some("a task can only have whole gpus".to_owned());
     }
     if let Some(what) = [&task.resources[..], own].into_iter().find_map(volumes::refusal) {
@@ -290,56 +268,7 @@ fn refusal_of_features(task: &TaskInfo) -> Option<String> {
     let Some(command) = command else {
         return Some("neither the task nor its executor has a command".to_owned());
     };
-    crate::fetcher::refusal(&command.uris)
-}
-
-/// The processes that run in a container. They determine which features it supports.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ContainerUse {
-    /// A task of a built-in executor.
-    Task { in_group: bool },
-    /// A custom executor with its tasks.
-    Executor,
-    /// Nothing that gets the features of this container: the default executor, or a task of a custom executor.
-    Nothing,
-}
-
-/// Reason why a container is not supported, if any.
-fn of_container(container: &ContainerInfo, used: ContainerUse) -> Option<String> {
-    let is_unused = used == ContainerUse::Nothing;
-    let has_image = container.mesos.as_ref().is_some_and(|mesos| mesos.image.is_some());
-    let linux = container.linux_info.clone().unwrap_or_default();
-    let capabilities = [&linux.capability_info, &linux.bounding_capabilities, &linux.effective_capabilities];
-    let ipc = linux.ipc_mode() == linux_info::IpcMode::Private || linux.shm_size.is_some();
-    // Frameworks also use these names for the network of the machine.
-    let has_network = |network: &NetworkInfo| !matches!(network.name(), "" | "default");
-    let asked = [
-        (
-            container.r#type != container_info::Type::Mesos as i32,
-            "custom executors and task groups in Docker containers",
-        ),
-        (
-            has_image && !matches!(used, ContainerUse::Task { .. }),
-            "custom executors in containers with images",
-        ),
-        (
-            is_unused && !container.volumes.is_empty(),
-            "volumes of the default executor, and of tasks with a custom executor",
-        ),
-        (
-            is_unused && container.rlimit_info.is_some(),
-            "rlimit_info of the default executor, and of tasks with a custom executor",
-        ),
-        (container.tty_info.is_some() && !matches!(used, ContainerUse::Task { .. }), "tty_info of executors"),
-        (container.network_infos.iter().any(has_network), "networks of containers"),
-        (container.hostname.is_some() && !has_image, "hostnames of containers without an image"),
-        (capabilities.into_iter().any(Option::is_some), "linux_info: capabilities"),
-        (linux.seccomp.is_some(), "linux_info: seccomp"),
-        (ipc, "linux_info: private IPC namespaces and shared memory"),
-    ];
-    let missing =
-        asked.into_iter().find_map(|(asked, what)| asked.then(|| format!("not implemented: {what}")));
-    missing.or_else(|| container_volumes::refusal(container, used == ContainerUse::Task { in_group: true }))
+    refusal_of_uris(&command.uris)
 }
 
 /// Returns true if a variable is a secret. Secrets would need a secret store, and must not appear in logs.

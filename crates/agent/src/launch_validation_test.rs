@@ -1,7 +1,8 @@
 //! Tests for the choice of the executor and for the rejection of unsupported features.
 
 use mesarch_proto::mesos::v1::{
-    Environment, ExecutorId, LinuxInfo, TaskId, command_info::Uri, environment::Variable,
+    ContainerInfo, Environment, ExecutorId, LinuxInfo, NetworkInfo, TaskId, command_info::Uri,
+    container_info, environment::Variable, linux_info,
 };
 
 use super::*;

@@ -2,10 +2,10 @@
 //!
 //! [`Agent`] keeps a gRPC link to the leader, starts executors in sandboxes, and serves the executor API
 //! (`/api/v1/executor`) and the operator API (`/api/v1`). The crate `mesarch-agent-core` decides what happens to tasks
-//! and updates. This crate owns the files, processes and sockets around it.
+//! and updates, and `mesarch-containers` runs the programs. This crate owns the files and sockets around them.
 //!
 //! Start reading at `agent_loop.rs` (the main loop), then `leader_connection.rs`, `http/executor.rs`,
-//! `containerizer/posix.rs`, `launcher.rs` and `builtin_executor/`.
+//! `containerizer/` and `builtin_executor/`.
 //!
 //! # Invariants
 //!
@@ -33,22 +33,15 @@ mod agent_loop;
 mod background_tasks;
 mod checkpoint;
 mod clock;
-mod container_volumes;
 mod containerizer;
 mod disk_thread;
-mod docker;
-mod downloads;
 mod environment;
 mod executor_address;
 mod executor_call_counts;
-mod fetch_cache;
-mod fetcher;
 mod gpus;
 mod history;
 mod home;
 mod http;
-mod images;
-mod inherited;
 mod launch_validation;
 mod leader_connection;
 mod limitation;
@@ -66,14 +59,11 @@ mod shorten;
 mod snapshot;
 mod streams;
 mod task_status;
-mod terminal;
-mod users;
 mod volume_access;
 mod volumes;
 mod wire;
 
 pub mod builtin_executor;
-pub mod launcher;
 pub mod master_watch;
 pub mod metrics;
 pub mod options;

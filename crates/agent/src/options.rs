@@ -10,7 +10,7 @@ use mesarch_types::{Attribute, FaultDomain, Resources, Role, parse_attributes};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::{environment::OUTPUT_MB_DEFAULT, master_watch::with_causes, resource_flag};
+use crate::{master_watch::with_causes, resource_flag};
 
 /// Maximum time without a complete request on a connection, in ms. It is shorter than the time after which clients
 /// assume that the server is dead.
@@ -113,7 +113,7 @@ impl Default for Options {
             domain: None,
             switch_user: true,
             limits: true,
-            output_mb_max: OUTPUT_MB_DEFAULT,
+            output_mb_max: 100,
             docker_socket: PathBuf::from("/var/run/docker.sock"),
             docker_config: None,
             docker_registry: None,

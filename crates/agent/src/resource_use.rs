@@ -4,18 +4,17 @@
 use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
 use mesarch_agent_core::{Input, Run};
+use mesarch_containers::cgroup::RunGroups;
 use mesarch_mesos_api::convert::resources_from_v1;
 use mesarch_types::ContainerId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    containerizer::cgroup::RunGroups,
-    images,
     limitation::Limitation,
     metrics::{TASKS_CPU_SECONDS, TASKS_DISK_BYTES, TASKS_MEMORY_BYTES},
     requests::Request,
-    sandbox::{SandboxPaths, provisioner},
+    sandbox::SandboxPaths,
     snapshot::AgentSnapshot,
 };
 
@@ -42,9 +41,9 @@ impl DiskUse {
             // Both fail only if the main loop has ended.
             let _ = requests.send(Request::State { reply }).await;
             let Ok(state) = state.await else { return };
-            let groups = state.groups.clone();
+            let groups = state.containerizer.groups().cloned();
             if let Some(Err(error)) = groups.as_ref().map(RunGroups::balance) {
-                tracing::warn!(%error, "cannot divide the CPU time between Docker containers and other tasks");
+                tracing::warn!(%error, "cannot divide the CPU time between the tasks");
             }
             let measured = tokio::task::spawn_blocking(move || measure(&state)).await.unwrap_or_default();
             let used: BTreeMap<_, _> =
@@ -78,16 +77,11 @@ fn measure(state: &AgentSnapshot) -> Vec<(Run, u64, Option<u64>)> {
         let given = resources_from_v1(&given).unwrap_or_default().quantities();
         let limit = (given.get("disk").to_f64() * MB as f64) as u64;
         let sandbox = SandboxPaths::new(&state.facts.work_dir, agent, &run).sandbox;
-        let container = images::containers(&provisioner(&state.facts.work_dir), run.container.as_str());
-        (run, bytes_below(&sandbox) + bytes_written(&container), (limit > 0).then_some(limit))
+        let written = state.containerizer.containers(&run.container).written_directories();
+        let used = written.iter().chain([&sandbox]).map(|directory| bytes_below(directory)).sum();
+        (run, used, (limit > 0).then_some(limit))
     });
     measured.collect()
-}
-
-/// The space of the files that containers without Docker have written, except those in their sandboxes.
-fn bytes_written(containers: &Path) -> u64 {
-    let entries = fs::read_dir(containers).into_iter().flatten().flatten();
-    entries.map(|container| bytes_below(&container.path().join("upper"))).sum()
 }
 
 /// The space of a directory with everything in it. Links are not followed.

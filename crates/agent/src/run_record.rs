@@ -1,4 +1,4 @@
-//! The file [`PROCESS`](crate::sandbox::PROCESS) of a run: the identity of its process, and the agent that has started it.
+//! The file [`PROCESS`](mesarch_containers::files::PROCESS) of a run: the identity of its process, and the agent that has started it.
 //!
 //! A framework chooses the environment of its executors, so the agent must not look there for its own data.
 
@@ -9,7 +9,7 @@ use std::{
     str::FromStr,
 };
 
-use crate::containerizer::process::{BadNote, ProcessId};
+use mesarch_containers::process::{BadNote, ProcessId};
 
 /// Identifies the process of a run, and describes the agent process that has started it.
 #[derive(Clone, Debug, PartialEq, Eq)]

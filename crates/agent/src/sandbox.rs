@@ -5,21 +5,19 @@ use std::{
     io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
 };
 
 use mesarch_agent_core::Run;
+use mesarch_containers::{files::runs_meta, users};
 use mesarch_types::AgentId;
 use nix::unistd::User;
-
-use crate::{environment::PATH, users};
 
 /// Paths that belong to one executor run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SandboxPaths {
     /// `<work_dir>/slaves/<agent>/frameworks/<fw>/executors/<ex>/runs/<container>`.
     pub(crate) sandbox: PathBuf,
-    /// Directory with the file [`PROCESS`]. A process can belong to the run only as long as this directory exists.
+    /// Directory with the file [`PROCESS`](mesarch_containers::files::PROCESS). A process can belong to the run only as long as this directory exists.
     pub(crate) meta: PathBuf,
 }
 
@@ -69,20 +67,6 @@ impl SandboxPaths {
     }
 }
 
-/// Deletes a directory with everything in it, except mounted file systems. Blocking.
-///
-/// Tasks can nest directories so deeply that a recursive function would overflow its stack. The program `rm` can delete
-/// them.
-pub(crate) fn delete_tree(path: &Path) -> io::Result<()> {
-    let mut rm = Command::new("rm");
-    rm.args(["--recursive", "--force", "--one-file-system", "--"]).arg(path);
-    let output = rm.env_clear().env("PATH", PATH).stdin(Stdio::null()).output()?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
-    }
-}
-
 /// Returns true if `other` is another directory than `work_dir`. Returns false if `other` does not exist any more, because it
 /// may have been renamed.
 pub(crate) fn is_elsewhere(other: &Path, work_dir: &Path) -> bool {
@@ -97,38 +81,6 @@ pub(crate) fn work_dir_of(sandbox: &Path) -> Option<&Path> {
     sandbox.ancestors().nth(DEPTH)
 }
 
-/// Directory with the images and containers of an agent that runs them without Docker.
-pub(crate) fn provisioner(work_dir: &Path) -> PathBuf {
-    work_dir.join("provisioner")
-}
-
-/// Directory with the caches for fetched files.
-pub(crate) fn fetch_caches(work_dir: &Path) -> PathBuf {
-    work_dir.join("fetch")
-}
-
-/// File with the [`RunRecord`](crate::run_record::RunRecord) of a run, written by its process.
-pub(crate) const PROCESS: &str = "process";
-
-/// File with the process id of a run's Docker container, written by the executor.
-pub(crate) const CONTAINER: &str = "container";
-
-/// File that exists while a run's Docker container may exist but has not started, or has ended, written by the executor.
-pub(crate) const UNUSED_CONTAINER: &str = "unused-container";
-
-/// File with the identity of the first process in a container with volumes, written by the executor.
-pub(crate) const PROGRAM: &str = "program";
-
-/// Directory with an empty file for each Docker container of an ended run that could not be removed yet.
-pub(crate) fn ended_containers(work_dir: &Path) -> PathBuf {
-    work_dir.join("meta").join("containers")
-}
-
-/// Directories with the identities of the runs' processes.
-pub(crate) fn runs_meta(work_dir: &Path) -> PathBuf {
-    work_dir.join("meta").join("runs")
-}
-
 /// Directory with the identity of a run's process. The path does not contain the agent id, so a recovering agent can find
 /// it.
 pub(crate) fn run_meta(work_dir: &Path, run: &Run) -> PathBuf {
@@ -137,9 +89,7 @@ pub(crate) fn run_meta(work_dir: &Path, run: &Run) -> PathBuf {
 
 /// Deletes the directory with the identity of an ended run's process.
 pub(crate) fn delete_meta(meta: PathBuf) {
-    // Earlier versions wrote a file instead of the directory.
-    let deleted = if meta.is_file() { fs::remove_file(&meta) } else { fs::remove_dir_all(&meta) };
-    if let Err(error) = deleted
+    if let Err(error) = fs::remove_dir_all(&meta)
         && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(path = %meta.display(), %error, "cannot delete the directory of an ended executor run");
@@ -159,7 +109,7 @@ pub(crate) fn revoke_start(meta: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use rustix::fs::{CWD, Mode, OFlags, mkdirat, openat};
+    use mesarch_containers::files::PROCESS;
 
     use super::*;
 
@@ -192,20 +142,6 @@ mod tests {
         fs::create_dir_all(&meta).unwrap();
         fs::write(meta.join(PROCESS), "1 2 boot").unwrap();
         assert!(!revoke_start(&meta) && meta.exists());
-    }
-
-    #[test]
-    fn deeply_nested_directories_are_deleted() {
-        let dir = tempfile::tempdir().unwrap();
-        let sandbox = dir.path().join("sandbox");
-        fs::create_dir(&sandbox).unwrap();
-        let mut inner = openat(CWD, &sandbox, OFlags::DIRECTORY, Mode::empty()).unwrap();
-        for _ in 0..15_000 {
-            mkdirat(&inner, "d", Mode::RWXU).unwrap();
-            inner = openat(&inner, "d", OFlags::DIRECTORY, Mode::empty()).unwrap();
-        }
-        delete_tree(&sandbox).unwrap();
-        assert!(!sandbox.exists());
     }
 
     #[test]

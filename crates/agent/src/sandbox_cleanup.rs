@@ -10,9 +10,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use mesarch_containers::files::delete_tree;
 use tokio::sync::mpsc;
 
-use crate::{containerizer::posix::PosixContainerizer, requests::Request, sandbox::delete_tree};
+use crate::{containerizer::Containerizer, requests::Request};
 
 /// Settings for the deletion of sandboxes.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +37,7 @@ struct Sandbox {
 pub(crate) async fn clean_up(
     work_dir: PathBuf,
     settings: CleanupSettings,
-    runs: PosixContainerizer,
+    runs: Containerizer,
     requests: mpsc::Sender<Request>,
 ) {
     loop {
@@ -51,7 +52,7 @@ pub(crate) async fn clean_up(
     }
 }
 
-fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &PosixContainerizer) -> io::Result<()> {
+fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer) -> io::Result<()> {
     let disk = rustix::fs::statvfs(work_dir)?;
     let used = 1.0 - disk.f_bavail as f64 / disk.f_blocks.max(1) as f64;
     let age_max = age_max(settings, used);

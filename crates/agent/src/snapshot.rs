@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
 use crate::{
-    agent_info::AgentIdentity, containerizer::cgroup::RunGroups, executor_call_counts::Calls,
-    history::History, resource_use::DiskUse, task_status::StatusBuilder,
+    agent_info::AgentIdentity, containerizer::Containerizer, executor_call_counts::Calls, history::History,
+    resource_use::DiskUse, task_status::StatusBuilder,
 };
 
 /// A snapshot of the agent's state, which is rendered outside the main loop. Descriptions and statuses are the largest
@@ -24,8 +24,7 @@ pub(crate) struct AgentSnapshot {
     pub(crate) facts: Arc<StartupInfo>,
     /// Process ids of the executors.
     pub(crate) pids: BTreeMap<ContainerId, i32>,
-    /// Control groups of the runs, if this agent can create them.
-    pub(crate) groups: Option<RunGroups>,
+    pub(crate) containerizer: Containerizer,
     pub(crate) disk_use: DiskUse,
     /// Number of tasks whose container could not be started, since the start of the agent.
     pub(crate) launch_failures: u64,

@@ -16,6 +16,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use mesarch_containers::files::delete_tree;
 use mesarch_proto::mesos::v1::{self, resource::DiskInfo};
 use mesarch_types::{DiskSource, Resource, Resources, id::TEXT_ID_BYTES_MAX, valid_text_id};
 use nix::unistd::User;
@@ -25,7 +26,7 @@ use rustix::{
     io::Errno,
 };
 
-use crate::{disk_thread::without_files, sandbox::delete_tree};
+use crate::disk_thread::without_files;
 
 /// Directory for volumes under the root of a disk.
 const VOLUMES: &str = "volumes";

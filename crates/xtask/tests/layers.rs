@@ -24,6 +24,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("render", &["types", "proto", "state", "mesos-api"]),
     ("storage", &["fault-injection", "types", "telemetry"]),
     ("consensus", &["fault-injection", "storage", "state", "proto", "types", "telemetry"]),
+    ("containers", &["types", "proto", "mesos-api"]),
     ("client", &["types", "proto", "mesos-api"]),
     (
         "master",
@@ -49,6 +50,7 @@ const TABLE: &[(&str, &[&str])] = &[
         &[
             "fault-injection",
             "agent-core",
+            "containers",
             "client",
             "mesos-api",
             "node-api",

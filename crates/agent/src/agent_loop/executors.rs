@@ -4,6 +4,7 @@ use std::{io, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
 use mesarch_agent_core::{ExecutorEvent, Input, Output, Resume, Run, RunPhase};
+use mesarch_containers::{cgroup::Limits, task_directory};
 use mesarch_mesos_api::{ContentType, executor::validate_status, link::encode_uuid};
 use mesarch_proto::mesos::v1::{
     AgentId, ContainerId, ExecutorInfo, FrameworkId, FrameworkInfo, KillPolicy, TaskGroupInfo, TaskId,
@@ -17,8 +18,6 @@ use tokio::time::timeout;
 
 use super::{AgentLoop, PendingOutput};
 use crate::{
-    builtin_executor::task_directory,
-    containerizer::cgroup::Limits,
     gpus::{self, GpuFile},
     requests::{CallRefusal, EventStream, Request, admit_message},
     sandbox::SandboxPaths,
@@ -36,7 +35,7 @@ impl AgentLoop {
         let (run, _) = self.run_of(&call)?;
         let subscribe = call.subscribe.unwrap_or_default();
         let now = self.clock.now().wall;
-        let pid = self.posix.pid(&run.container);
+        let pid = self.containerizer.pid(&run.container);
         let complete = |update: call::Update| {
             // Without this update, the executor can still reconnect.
             if let Err(error) = validate_status(&update.status, &call.executor_id) {
@@ -66,7 +65,7 @@ impl AgentLoop {
         if let Some(update) = call.update {
             let now = self.clock.now().wall;
             // The HTTP handler has already rejected updates without a uuid or with an unknown state.
-            let pid = self.posix.pid(&run.container);
+            let pid = self.containerizer.pid(&run.container);
             if let Ok(update) = self.encoder.renderer.complete(update.status, &run, pid, now) {
                 let ended = update.state.is_terminal();
                 self.step(Input::ExecutorUpdate { run: run.clone(), update });
@@ -90,7 +89,7 @@ impl AgentLoop {
         Ok((view.run, view.phase))
     }
 
-    pub(super) fn tell_executor(&mut self, run: &Run, event: ExecutorEvent) {
+    pub(super) fn send_event(&mut self, run: &Run, event: ExecutorEvent) {
         match self.event(run, event) {
             Ok(event) => self.deliver(run, event),
             Err(error) => {
@@ -114,7 +113,7 @@ impl AgentLoop {
         self.limits_due.extend(launches);
         for run in std::mem::take(&mut self.limits_due) {
             if let Some(limits) = self.limits(&run) {
-                self.posix.limit(&run, &limits);
+                self.containerizer.limit(&run, &limits);
             }
         }
     }
@@ -243,21 +242,21 @@ impl AgentLoop {
         let framework = framework.and_then(|facts| FrameworkInfo::decode(facts.spec.info.clone()).ok());
         let framework = framework.unwrap_or_default();
         let sandbox = SandboxPaths::new(&self.facts.work_dir, self.core.id()?, run).sandbox;
-        let (posix, tasks) = (self.posix.clone(), tasks.to_vec());
+        let (containerizer, tasks) = (self.containerizer.clone(), tasks.to_vec());
         let prepare = async move {
             let gpus = gpus?;
             for task in &tasks {
-                posix.volumes().open_all(posix.work_dir(), &task.resources).await?;
+                containerizer.volumes().open_all(containerizer.work_dir(), &task.resources).await?;
             }
             let link = move || {
-                gpus::record(posix.work_dir(), &gpus)?;
+                gpus::record(containerizer.work_dir(), &gpus)?;
                 tasks.iter().try_for_each(|task| {
                     let mut directory = sandbox.clone();
                     if in_group(task) {
                         directory = task_directory(&sandbox, &task.task_id.value);
                         std::fs::create_dir_all(&directory)?;
                     }
-                    posix.link_volumes(&directory, task, &framework)
+                    containerizer.link_volumes(&directory, task, &framework)
                 })
             };
             let missing = |_| io::Error::new(io::ErrorKind::TimedOut, "a disk does not answer");

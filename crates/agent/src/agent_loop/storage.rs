@@ -115,7 +115,7 @@ impl AgentLoop {
             };
             let mut tasks = self.core.durable().tasks_of(run).filter(|(_, task)| !task.state.is_terminal());
             if killed.is_none_or(|killed| tasks.all(|(key, _)| key.task == *killed)) {
-                self.posix.kill(run);
+                self.containerizer.kill(run);
             }
         }
     }

@@ -19,7 +19,7 @@ impl AgentLoop {
     /// Starts to create the volumes in `made` and to wipe those in `gone`.
     pub(super) fn align_volumes(&self, made: &Resources, gone: &Resources) {
         let path = |volume: &Resource| volumes::path(&self.facts.work_dir, volume);
-        let (volumes, mut paths) = (self.posix.volumes().clone(), Vec::new());
+        let (volumes, mut paths) = (self.containerizer.volumes().clone(), Vec::new());
         // This also includes volumes from earlier calls.
         volumes.set_wiping(self.core.durable().resources.gone.iter().filter_map(path).collect());
         for volume in made.iter().filter(|resource| resource.is_persistent()) {

@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use mesarch_agent::{builtin_executor, builtin_executor::ExecutorKind, launcher};
+use mesarch_agent::{builtin_executor, builtin_executor::ExecutorKind};
+use mesarch_containers::launcher;
 
 fn main() -> ExitCode {
     let name = std::env::args().nth(1).unwrap_or_default();

@@ -10,9 +10,11 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream},
     os::unix::{fs::MetadataExt, process::CommandExt},
     process::Command,
+    sync::Arc,
     time::Duration,
 };
 
+use mesarch_containers::{Container, ExecError, environment::PATH};
 use mesarch_proto::mesos::v1::{
     CheckInfo, CheckStatusInfo, CommandInfo, HealthCheck, TaskInfo, check_info, check_status_info,
     health_check, network_info::Protocol,
@@ -23,8 +25,6 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
-
-use crate::environment::PATH;
 
 /// Timeout of a check without a timeout.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
@@ -43,26 +43,20 @@ pub(super) enum CheckReport {
     Check(CheckStatusInfo),
 }
 
-/// Reason why a check has no exit status, status code or connection.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum CheckError {
-    /// The task has not answered, or the command of the check does not exist. The task is not healthy.
-    #[error("{0}")]
-    Failed(#[source] io::Error),
-    /// The check could not run.
-    #[error("{0}")]
-    NotRun(#[from] io::Error),
-}
-
 /// Runs commands next to the program of a task.
 pub(super) trait CommandRunner: Clone + Send + Sync + 'static {
-    /// Returns the exit status. A command that takes longer than `longest` fails. It is then killed, as well as when the
-    /// future is dropped.
+    /// Returns the exit status. A command that takes longer than `longest` fails, and is killed.
     fn run(
         &self,
         command: CommandInfo,
         longest: Duration,
-    ) -> impl Future<Output = Result<i32, CheckError>> + Send;
+    ) -> impl Future<Output = Result<i32, ExecError>> + Send;
+}
+
+impl CommandRunner for Arc<Container> {
+    async fn run(&self, command: CommandInfo, longest: Duration) -> Result<i32, ExecError> {
+        self.clone().check(command, longest).await
+    }
 }
 
 /// Starts the checks of a task. They end when the result is dropped.
@@ -120,14 +114,14 @@ enum Probe {
 
 impl<R: CommandRunner> CheckTarget<R> {
     /// Runs a probe. Returns the exit status, the status code of HTTP, or 0 for a successful connection.
-    async fn probe(&self, probe: &Probe, longest: Duration) -> Result<u32, CheckError> {
+    async fn probe(&self, probe: &Probe, longest: Duration) -> Result<u32, ExecError> {
         let pid = self.pid;
         match probe.clone() {
             Probe::Command(command) => self.runner.run(command, longest).await.map(i32::cast_unsigned),
             Probe::Http(url) => in_network(pid, longest, move || request(&url, longest)).await,
             Probe::Tcp(address) => {
                 let connect = move || TcpStream::connect_timeout(&address, longest).map(|_| 0);
-                in_network(pid, longest, move || connect().map_err(CheckError::Failed)).await
+                in_network(pid, longest, move || connect().map_err(ExecError::Failed)).await
             }
         }
     }
@@ -145,8 +139,8 @@ async fn watch_health<R: CommandRunner>(check: HealthCheck, target: CheckTarget<
             (Probe::Http(_), Ok(code)) => Some(format!("HTTP status {code}")),
             (_, Ok(0)) => None,
             (_, Ok(status)) => Some(format!("exit status {status}")),
-            (_, Err(CheckError::Failed(error))) => Some(error.to_string()),
-            (_, Err(CheckError::NotRun(error))) => {
+            (_, Err(ExecError::Failed(error))) => Some(error.to_string()),
+            (_, Err(ExecError::NotRun(error))) => {
                 tracing::warn!(task = %reports.task, %error, "a health check cannot run; trying again");
                 sleep(seconds(check.interval_seconds())).await;
                 continue;
@@ -176,8 +170,8 @@ async fn watch<R: CommandRunner>(check: CheckInfo, target: CheckTarget<R>, repor
     loop {
         let now = match target.probe(&probe, limit(check.timeout_seconds())).await {
             Ok(result) => status(check.r#type(), Some(Some(result))),
-            Err(CheckError::Failed(_)) => status(check.r#type(), Some(None)),
-            Err(CheckError::NotRun(error)) => {
+            Err(ExecError::Failed(_)) => status(check.r#type(), Some(None)),
+            Err(ExecError::NotRun(error)) => {
                 tracing::warn!(task = %reports.task, %error, "a check cannot run; trying again");
                 last
             }
@@ -249,15 +243,15 @@ fn address(protocol: Protocol, port: u32) -> SocketAddr {
 async fn in_network<T: Send + 'static>(
     pid: Option<i32>,
     longest: Duration,
-    job: impl FnOnce() -> Result<T, CheckError> + Send + 'static,
-) -> Result<T, CheckError> {
+    job: impl FnOnce() -> Result<T, ExecError> + Send + 'static,
+) -> Result<T, ExecError> {
     let (sender, result) = oneshot::channel();
     // The thread keeps the network, so it cannot serve other jobs.
     std::thread::Builder::new().spawn(move || {
         // Fails only if the check has ended.
-        let _ = sender.send(enter_network(pid).map_err(CheckError::NotRun).and_then(|()| job()));
+        let _ = sender.send(enter_network(pid).map_err(ExecError::NotRun).and_then(|()| job()));
     })?;
-    let result = timeout(longest, result).await.map_err(|late| CheckError::Failed(late.into()))?;
+    let result = timeout(longest, result).await.map_err(|late| ExecError::Failed(late.into()))?;
     result.map_err(io::Error::other)?
 }
 
@@ -273,7 +267,7 @@ fn enter_network(pid: Option<i32>) -> io::Result<()> {
 
 /// Returns the status code of an HTTP response, like Mesos with the program `curl`. It follows redirects and accepts any
 /// certificate.
-fn request(url: &str, longest: Duration) -> Result<u32, CheckError> {
+fn request(url: &str, longest: Duration) -> Result<u32, ExecError> {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--location", "--insecure", "--globoff", "--output", "/dev/null"]);
     curl.args(["--write-out", "%{http_code}", "--max-time", &longest.as_secs_f64().to_string(), "--", url]);
@@ -281,7 +275,7 @@ fn request(url: &str, longest: Duration) -> Result<u32, CheckError> {
     curl.process_group(0);
     let output = curl.env_clear().env("PATH", PATH).output()?;
     let code = std::str::from_utf8(&output.stdout).ok().and_then(|code| code.trim().parse().ok());
-    let failed = || CheckError::Failed(io::Error::other("the service did not answer"));
+    let failed = || ExecError::Failed(io::Error::other("the service did not answer"));
     code.filter(|code| *code > 0).ok_or_else(failed)
 }
 
@@ -297,10 +291,7 @@ fn limit(timeout: f64) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        collections::VecDeque,
-        sync::{Arc, Mutex},
-    };
+    use std::{collections::VecDeque, sync::Mutex};
 
     use super::*;
 
@@ -312,10 +303,10 @@ mod tests {
     struct Answers(Arc<Mutex<VecDeque<i32>>>);
 
     impl CommandRunner for Answers {
-        async fn run(&self, _: CommandInfo, _: Duration) -> Result<i32, CheckError> {
+        async fn run(&self, _: CommandInfo, _: Duration) -> Result<i32, ExecError> {
             let next = self.0.lock().unwrap().pop_front();
             match next {
-                Some(NOT_RUN) => Err(CheckError::NotRun(io::ErrorKind::ConnectionRefused.into())),
+                Some(NOT_RUN) => Err(ExecError::NotRun(io::ErrorKind::ConnectionRefused.into())),
                 Some(status) => Ok(status),
                 None => std::future::pending().await,
             }

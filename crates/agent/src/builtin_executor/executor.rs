@@ -2,19 +2,17 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    path::{Path, PathBuf},
     process::ExitCode,
-    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
 use mesarch_client::executor::{Event, Subscribed};
+use mesarch_containers::{Ending, Running, process::ProcessId, properties};
 use mesarch_proto::mesos::v1::{
-    CommandInfo, ContainerId, DurationInfo, KillPolicy, TaskInfo, TaskState, TaskStatus,
+    ContainerId, DurationInfo, KillPolicy, TaskInfo, TaskState, TaskStatus,
     framework_info::capability::Type as Capability,
 };
-use rustix::process::Signal;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -22,23 +20,11 @@ use tokio::{
 };
 
 use super::{
-    AgentEvent, Ending, ExecutorConfig, ExecutorKind, Running,
-    checks::{self, CheckError, CheckReport, CommandRunner},
-    output::OutputFile,
-    process::{TaskProcess, fetch, run_beside, task_group},
+    AgentEvent, ExecutorConfig, ExecutorKind,
+    checks::{self, CheckReport},
     task::Task,
 };
-use crate::{
-    container_volumes::without_image,
-    containerizer::{
-        cgroup::Cgroup,
-        process::{ProcessId, end_run},
-    },
-    docker, images,
-    launch_validation::{KILL_GRACE_MS, has},
-    sandbox::{CONTAINER, PROGRAM, UNUSED_CONTAINER},
-    users,
-};
+use crate::launch_validation::{KILL_GRACE_MS, has};
 
 /// The part of the shutdown grace period that the executor needs for itself. Its tasks get the rest.
 const OWN_GRACE: Duration = Duration::from_secs(2);
@@ -49,26 +35,13 @@ const QUEUE_MAX: usize = 8;
 
 /// The id of a task whose program runs.
 type Started = (String, Running);
-/// Reports the start of a task's program to the executor.
-#[derive(Debug)]
-pub(crate) struct StartReport {
-    task: String,
-    sender: mpsc::Sender<Started>,
-}
-
-impl StartReport {
-    pub(crate) async fn send(self, running: Running) {
-        // Fails only if the executor has ended.
-        let _ = self.sender.send((self.task, running)).await;
-    }
-}
 
 /// The id of an ended task, and how it has ended.
 type Ended = (String, std::io::Result<Ending>);
 
 /// A built-in executor and its tasks.
 pub(super) struct Executor {
-    config: Arc<ExecutorConfig>,
+    config: ExecutorConfig,
     /// Sender for updates. The agent receives them in this order.
     updates: mpsc::Sender<TaskStatus>,
     /// Updates that are not sent yet: at most four per launched task, and those of its checks.
@@ -76,7 +49,7 @@ pub(super) struct Executor {
     /// Uuids of updates that the agent has not acknowledged.
     unacknowledged: BTreeSet<Bytes>,
     /// The framework wants to receive TASK_KILLING.
-    tells_killing: bool,
+    reports_killing: bool,
     /// Container id of this executor run.
     container: Option<ContainerId>,
     tasks: BTreeMap<String, Task>,
@@ -90,31 +63,9 @@ pub(super) struct Executor {
     ending: bool,
 }
 
-/// Runs the commands of a task's checks.
-#[derive(Clone)]
-struct CheckCommands {
-    config: Arc<ExecutorConfig>,
-    task: Arc<TaskInfo>,
-    /// Name of the control group of the task.
-    name: String,
-    /// Name of the Docker container of the task, if it has one.
-    container: Option<String>,
-    /// The first process of the task, unless it has ended.
-    process: Option<ProcessId>,
-}
-
-impl CommandRunner for CheckCommands {
-    async fn run(&self, command: CommandInfo, longest: Duration) -> Result<i32, CheckError> {
-        if let Some(container) = &self.container {
-            return docker::exec(&self.config.docker_socket, container, &command, longest).await;
-        }
-        run_beside(&self.config, &self.task, &self.name, self.process.as_ref(), &command, longest).await
-    }
-}
-
 /// The next event in the main loop.
 enum Next {
-    Heard(Option<AgentEvent>),
+    Event(Option<AgentEvent>),
     Started(Option<Started>),
     Ended(Option<Result<Ended, tokio::task::JoinError>>),
     Checked(Option<(String, CheckReport)>),
@@ -127,11 +78,11 @@ impl Executor {
         let (started_sender, started) = mpsc::channel(QUEUE_MAX);
         let (checked_sender, checked) = mpsc::channel(QUEUE_MAX);
         Self {
-            config: Arc::new(config),
+            config,
             updates,
             waiting: VecDeque::new(),
             unacknowledged: BTreeSet::new(),
-            tells_killing: false,
+            reports_killing: false,
             container: None,
             tasks: BTreeMap::new(),
             processes: JoinSet::new(),
@@ -145,11 +96,11 @@ impl Executor {
     }
 
     /// Runs until no task is running and all updates are acknowledged, or until the agent is gone.
-    pub(super) async fn run(mut self, mut heard: mpsc::Receiver<AgentEvent>) -> ExitCode {
+    pub(super) async fn run(mut self, mut events: mpsc::Receiver<AgentEvent>) -> ExitCode {
         loop {
             let due = self.tasks.values().filter_map(Task::due).min();
             let next = tokio::select! {
-                said = heard.recv() => Next::Heard(said),
+                event = events.recv() => Next::Event(event),
                 started = self.started.recv() => Next::Started(started),
                 checked = self.checked.recv() => Next::Checked(checked),
                 ended = self.processes.join_next(), if !self.processes.is_empty() => Next::Ended(ended),
@@ -163,9 +114,9 @@ impl Executor {
                 () = at(due) => Next::Due,
             };
             match next {
-                Next::Heard(Some(Ok(event))) => self.event(event),
-                Next::Heard(Some(Err(ended))) => return self.give_up(&ended.to_string()).await,
-                Next::Heard(None) => return self.give_up("lost the connection to the agent").await,
+                Next::Event(Some(Ok(event))) => self.event(event),
+                Next::Event(Some(Err(ended))) => return self.give_up(&ended.to_string()).await,
+                Next::Event(None) => return self.give_up("lost the connection to the agent").await,
                 Next::Started(Some((task, running))) => self.task_started(&task, running),
                 Next::Ended(Some(Ok((task, ending)))) => self.task_ended(&task, ending),
                 Next::Checked(Some((task, report))) => self.task_checked(&task, report),
@@ -193,9 +144,9 @@ impl Executor {
             (Event::Launch(task), ExecutorKind::Default) => {
                 self.groups += 1;
                 let (signals, _) = mpsc::channel(QUEUE_MAX);
-                let task = Task::new(*task, self.groups, String::new(), self.nested_container(), signals);
+                let task = Task::new(*task, self.groups, self.nested_container(), signals);
                 let message = "The default executor only runs task groups".to_owned();
-                self.tell(task.status(TaskState::TaskFailed, Some(message)));
+                self.report(task.status(TaskState::TaskFailed, Some(message)));
             }
             (Event::Kill { task, policy }, _) => self.kill(&task.value, policy.as_ref()),
             (Event::Acknowledged { uuid, .. }, _) => drop(self.unacknowledged.remove(&uuid)),
@@ -209,7 +160,7 @@ impl Executor {
     }
 
     fn subscribed(&mut self, subscribed: Subscribed) {
-        self.tells_killing = has(&subscribed.framework, Capability::TaskKillingState);
+        self.reports_killing = has(&subscribed.framework, Capability::TaskKillingState);
         self.container = subscribed.container;
     }
 
@@ -226,28 +177,27 @@ impl Executor {
         let mut ids = Vec::new();
         for info in tasks {
             let (signals, received) = mpsc::channel(QUEUE_MAX);
-            let container = self.nested_container();
-            let name = task_group(container.as_ref().map(|container| container.value.as_str())).to_owned();
-            let task = Task::new(info, self.groups, name, container, signals);
-            self.tell(task.status(TaskState::TaskStarting, None));
+            let task = Task::new(info, self.groups, self.nested_container(), signals);
+            self.report(task.status(TaskState::TaskStarting, None));
             if self.ending {
                 let message = "The executor is shutting down".to_owned();
-                self.tell(task.status(TaskState::TaskKilled, Some(message)));
+                self.report(task.status(TaskState::TaskKilled, Some(message)));
                 continue;
             }
             ids.push((task.info.task_id.value.clone(), received));
             self.tasks.insert(task.info.task_id.value.clone(), task);
         }
-        for (id, mut signals) in ids {
+        for (id, signals) in ids {
             let Some(task) = self.tasks.get(&id) else { continue };
-            let (info, name) = (task.info.clone(), task.name.clone());
-            let (config, started) = (self.config.clone(), self.started_sender.clone());
-            let container = docker::name(self.container.as_ref().map_or("", |container| &container.value));
+            let (container, sender) = (self.config.container(task, None), self.started_sender.clone());
             self.processes.spawn(async move {
-                let start = StartReport { task: id.clone(), sender: started };
-                let ending = match docker::is_used_by(info.container.as_ref()) {
-                    true => run_in_docker(&config, &info, &name, container, &mut signals, start).await,
-                    false => run(config, info, name, &mut signals, start).await,
+                let ending = match container.start(signals).await {
+                    Ok(started) => {
+                        // Fails only if the executor has ended.
+                        let _ = sender.send((id.clone(), started.running)).await;
+                        started.wait.await
+                    }
+                    Err(error) => Err(error),
                 };
                 (id, ending)
             });
@@ -257,33 +207,11 @@ impl Executor {
     fn task_started(&mut self, id: &str, running: Running) {
         // A program that starts after the kill is reported only when it has ended.
         let Some(task) = self.tasks.get_mut(id).filter(|task| !task.is_killed()) else { return };
-        let in_docker = docker::is_used_by(task.info.container.as_ref());
-        if let (true, Some(pid), Some(meta)) = (in_docker, running.pid, &self.config.meta)
-            && let Err(error) = std::fs::write(meta.join(CONTAINER), pid.to_string())
-        {
-            tracing::warn!(%error, "the agent cannot measure the resources that the container uses");
-        }
-        let process = running.pid.and_then(|pid| ProcessId::of(pid).ok());
-        if let (ExecutorKind::Command, Some(process), Some(meta)) =
-            (self.config.kind, &process, &self.config.meta)
-            && without_image(task.info.container.as_ref())
-                .is_some_and(|container| !container.volumes.is_empty())
-            && let Err(error) = std::fs::write(meta.join(PROGRAM), process.to_string())
-        {
-            tracing::warn!(%error, "no commands can run next to the task");
-        }
-        let container = self.container.as_ref().map_or("", |container| &container.value);
-        let commands = CheckCommands {
-            config: self.config.clone(),
-            task: Arc::new(task.info.clone()),
-            name: task.name.clone(),
-            container: in_docker.then(|| docker::name(container)),
-            process,
-        };
-        let checks = checks::start(&task.info, running.pid, commands, &self.checked_sender);
+        let container = self.config.container(task, running.pid.and_then(|pid| ProcessId::of(pid).ok()));
+        let checks = checks::start(&task.info, running.pid, container, &self.checked_sender);
         task.started(running, checks);
         let status = task.status(TaskState::TaskRunning, None);
-        self.tell(status);
+        self.report(status);
     }
 
     /// Handles a new result of a check.
@@ -291,7 +219,7 @@ impl Executor {
         let Some(task) = self.tasks.get_mut(id).filter(|task| !task.is_killed()) else { return };
         let kill = matches!(report, CheckReport::Health { kill: true, .. });
         let status = task.checked(report);
-        self.tell(status);
+        self.report(status);
         if kill {
             self.kill(id, None);
         }
@@ -299,14 +227,13 @@ impl Executor {
 
     fn kill(&mut self, id: &str, policy: Option<&KillPolicy>) {
         let Some(task) = self.tasks.get_mut(id) else { return };
-        // Containers get the time that the agent gives to executors.
-        let default = match docker::is_used_by(task.info.container.as_ref()) {
+        let default = match properties(task.info.container.as_ref()).uses_shutdown_grace {
             true => self.config.shutdown_grace.saturating_sub(OWN_GRACE),
             false => Duration::from_millis(KILL_GRACE_MS),
         };
-        if task.kill(policy, default) && self.tells_killing {
+        if task.kill(policy, default) && self.reports_killing {
             let status = task.status(TaskState::TaskKilling, None);
-            self.tell(status);
+            self.report(status);
         }
     }
 
@@ -325,9 +252,9 @@ impl Executor {
         }
         let Some(task) = self.tasks.remove(id) else { return };
         let status = task.ended(ending);
-        let well = status.state == TaskState::TaskFinished as i32;
-        self.tell(status);
-        if !well {
+        let has_finished = status.state == TaskState::TaskFinished as i32;
+        self.report(status);
+        if !has_finished {
             self.kill_group(task.group);
         }
     }
@@ -365,78 +292,10 @@ impl Executor {
         ExitCode::FAILURE
     }
 
-    fn tell(&mut self, status: TaskStatus) {
+    fn report(&mut self, status: TaskStatus) {
         self.unacknowledged.extend(status.uuid.clone());
         self.waiting.push_back(status);
     }
-}
-
-/// Runs a task in a Docker container until nothing of it is left.
-async fn run_in_docker(
-    config: &Arc<ExecutorConfig>,
-    task: &TaskInfo,
-    name: &str,
-    container: String,
-    signals: &mut mpsc::Receiver<Signal>,
-    start: StartReport,
-) -> std::io::Result<Ending> {
-    // These are opened before anything of the framework can change the sandbox.
-    let owner = config.user.as_deref().map(users::find).transpose()?;
-    let output = |name| OutputFile::open(&config.sandbox, name, owner.clone(), config.output_bytes_max);
-    let outputs = [output("stdout")?, output("stderr")?];
-    let volumes = linked_volumes(&config.sandbox, task);
-    tokio::select! {
-        fetched = fetch(config, task, name) => fetched?,
-        Some(_) = signals.recv() => return Err(std::io::Error::other("killed while its files were fetched")),
-    }
-    let options = docker::ContainerOptions {
-        name: container,
-        sandbox: config.sandbox.clone(),
-        volumes,
-        credentials: config.docker_config.clone(),
-        group: config.group.as_ref().and_then(Cgroup::parent),
-        unused: config.meta.as_ref().map(|meta| meta.join(UNUSED_CONTAINER)),
-    };
-    docker::run(&config.docker_socket, task, options, outputs, signals, start).await
-}
-
-/// Directories of the persistent volumes that the agent has linked into the sandbox of a task.
-pub(super) fn linked_volumes(sandbox: &Path, task: &TaskInfo) -> Vec<PathBuf> {
-    let disks = task.resources.iter().filter_map(|resource| resource.disk.as_ref());
-    let persistent = disks.filter(|disk| disk.persistence.is_some());
-    let links = persistent.filter_map(|disk| Some(sandbox.join(&disk.volume.as_ref()?.container_path)));
-    links.filter_map(|link| std::fs::read_link(link).ok()).collect()
-}
-
-/// Runs a task as a process until nothing of it is left.
-async fn run(
-    config: Arc<ExecutorConfig>,
-    task: TaskInfo,
-    name: String,
-    signals: &mut mpsc::Receiver<Signal>,
-    start: StartReport,
-) -> std::io::Result<Ending> {
-    let prepare = async {
-        fetch(&config, &task, &name).await?;
-        match images::of(task.container.as_ref()) {
-            Some(image) => config.images.pull(image).await.map(Some),
-            None => Ok(None),
-        }
-    };
-    let prepared = tokio::select! {
-        prepared = prepare => prepared,
-        Some(_) = signals.recv() => Err(std::io::Error::other("killed while its files were fetched")),
-    };
-    if let (Err(_), Some(tasks)) = (&prepared, &config.group) {
-        let group = tasks.child(&name);
-        end_run(None, Some(group.clone())).await;
-        // A group that cannot be removed now is removed with the group of the run.
-        let _ = group.remove();
-    }
-    let image = prepared?;
-    let prepared =
-        tokio::task::spawn_blocking(move || TaskProcess::prepare(&config, &task, &name, image.as_ref()));
-    prepared.await??.run(signals, start).await
 }
 
 async fn at(due: Option<Instant>) {

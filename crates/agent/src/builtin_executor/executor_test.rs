@@ -11,6 +11,11 @@ use std::{
 };
 
 use mesarch_client::executor::{Ended, Event, Subscribed};
+use mesarch_containers::{
+    RunContainers, Settings,
+    cgroup::{Cgroup, Limits, RunGroups},
+    task_directory,
+};
 use mesarch_proto::mesos::v1::{
     CommandInfo, ContainerId, ContainerInfo, DurationInfo, FrameworkInfo, KillPolicy, Resource, TaskId,
     TaskInfo,
@@ -29,19 +34,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{
-    containerizer::{
-        cgroup::{Cgroup, Limits, RunGroups, TASKS},
-        process::SEARCHES,
-    },
-    images::ImageStore,
-    sandbox::UNUSED_CONTAINER,
-};
-
-use super::{
-    AgentEvent, CheckError, ExecutorConfig, ExecutorKind, executor::Executor, process::run_beside,
-    task_directory,
-};
+use super::{AgentEvent, ExecutorConfig, ExecutorKind, executor::Executor};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Name of [`launcher`]. With this name as an argument, the test program runs nothing else.
@@ -54,7 +47,7 @@ const READY: &str = "echo > ready";
 #[test]
 fn launcher() {
     if std::env::args().any(|argument| argument == LAUNCHER) {
-        let ended = crate::launcher::main();
+        let ended = mesarch_containers::launcher::main();
         // The test program would end with a status of its own.
         let status = (0..=u8::MAX).find(|status| ExitCode::from(*status) == ended);
         std::process::exit(status.unwrap().into());
@@ -64,20 +57,16 @@ fn launcher() {
 fn config(kind: ExecutorKind, sandbox: &Path, group: Option<Cgroup>) -> ExecutorConfig {
     let launcher = ["--exact", LAUNCHER, "--nocapture"];
     let launcher = [std::env::current_exe().unwrap()].into_iter().chain(launcher.map(PathBuf::from));
-    ExecutorConfig {
-        kind,
-        sandbox: sandbox.to_owned(),
-        meta: None,
-        shutdown_grace: Duration::from_secs(3),
-        user: None,
-        group,
+    let settings = Settings {
+        work_dir: sandbox.into(),
+        program: launcher.collect(),
+        docker_socket: sandbox.join("docker"),
         output_bytes_max: 1 << 20,
-        docker_socket: PathBuf::new(),
-        docker_config: None,
-        images: ImageStore::default(),
-        fetch_cache: (PathBuf::new(), 0),
-        launcher: launcher.collect(),
-    }
+        ..Settings::default()
+    };
+    let run = RunContainers { settings: Arc::new(settings), id: "run".into(), group };
+    std::fs::create_dir_all(run.meta()).unwrap();
+    ExecutorConfig { kind, sandbox: sandbox.into(), run, shutdown_grace: Duration::from_secs(3), user: None }
 }
 
 struct Script {
@@ -207,29 +196,6 @@ async fn a_program_that_does_not_exist_never_runs() {
 }
 
 #[tokio::test]
-async fn a_check_fails_without_its_program_but_not_without_its_files() {
-    let sandbox = tempfile::tempdir().unwrap();
-    let config = config(ExecutorKind::Command, sandbox.path(), None);
-    let check =
-        async |command: &CommandInfo| run_beside(&config, &task("t", ""), "t", None, command, DEADLINE).await;
-    let mut command = missing_program("t").command.unwrap();
-    let result = check(&command).await;
-    assert!(matches!(result, Err(CheckError::Failed(_))), "{result:?}");
-    command.uris = vec![Uri { value: "/no/such".into(), ..Default::default() }];
-    let result = check(&command).await;
-    assert!(matches!(result, Err(CheckError::NotRun(_))), "{result:?}");
-}
-
-#[tokio::test]
-async fn a_check_does_not_search_through_all_processes() {
-    let sandbox = tempfile::tempdir().unwrap();
-    let config = config(ExecutorKind::Command, sandbox.path(), None);
-    let command = task("t", "sleep 1000 & exit 3").command.unwrap();
-    let status = run_beside(&config, &task("t", ""), "t", None, &command, DEADLINE).await.unwrap();
-    assert_eq!((status, SEARCHES.get()), (3, 0));
-}
-
-#[tokio::test]
 async fn a_killed_command_is_killed_even_with_exit_status_zero() {
     let line = format!("trap 'exit 0' TERM; {READY}; while :; do sleep 0.05; done");
     let mut script = Script::command(task("t", &line)).await;
@@ -280,7 +246,7 @@ async fn unpacking_an_archive_can_need_more_memory_than_its_task() {
         std::process::Command::new("sh").args(["-c", line]).current_dir(dir.path()).status().unwrap();
     assert!(packed.success());
     let run = small_run(dir.path());
-    let mut script = Script::with_group(ExecutorKind::Command, Some(run.child(TASKS))).await;
+    let mut script = Script::with_group(ExecutorKind::Command, Some(run.clone())).await;
     let mut task = task("t", "test -s file && grep -q /workload/ /proc/self/cgroup");
     let archive = dir.path().join("a.tar.xz").display().to_string();
     task.command.as_mut().unwrap().uris = vec![Uri { value: archive, ..Default::default() }];
@@ -294,7 +260,7 @@ async fn unpacking_an_archive_can_need_more_memory_than_its_task() {
 async fn a_child_process_that_needs_too_much_memory_ends_the_task() {
     let work_dir = tempfile::tempdir().unwrap();
     let run = small_run(work_dir.path());
-    let mut script = Script::with_group(ExecutorKind::Command, Some(run.child(TASKS))).await;
+    let mut script = Script::with_group(ExecutorKind::Command, Some(run.clone())).await;
     // `tail` has to keep everything, because there is no line break.
     let line = "head -c 200000000 /dev/zero | tail; exec sleep 1000";
     script.hear(Event::Launch(Box::new(task("t", line)))).await;
@@ -346,13 +312,8 @@ async fn a_docker_task_can_be_killed_while_the_engine_does_not_answer() {
     let steps = [("/version", false), ("/images/", false), ("/containers/create", true), ("/start", true)];
     for (silent, may_exist) in steps {
         let sandbox = tempfile::tempdir().unwrap();
-        let (socket, meta) = (sandbox.path().join("docker"), sandbox.path().to_owned());
-        let mut requests = engine(&socket, silent);
-        let config = ExecutorConfig {
-            docker_socket: socket,
-            meta: Some(meta.clone()),
-            ..config(ExecutorKind::Command, sandbox.path(), None)
-        };
+        let config = config(ExecutorKind::Command, sandbox.path(), None);
+        let (mut requests, meta) = (engine(&config.run.settings.docker_socket, silent), config.run.meta());
         let mut script = Script::with_config(config, sandbox).await;
         let docker = container_info::DockerInfo { image: "box".into(), ..Default::default() };
         let docker = ContainerInfo {
@@ -365,7 +326,11 @@ async fn a_docker_task_can_be_killed_while_the_engine_does_not_answer() {
         while !timeout(DEADLINE, requests.recv()).await.expect("in time").unwrap().contains(silent) {}
         script.kill("t", None).await;
         script.command_states(&[TaskKilling, TaskKilled]).await;
-        assert_eq!(meta.join(UNUSED_CONTAINER).exists(), may_exist, "the agent removes the container later");
+        assert_eq!(
+            meta.join("unused-container").exists(),
+            may_exist,
+            "the agent removes the container later"
+        );
         script.ends().await;
     }
 }

@@ -3,6 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytes::Bytes;
+use mesarch_containers::{CommandExit, Ending, Running, properties};
 use mesarch_proto::mesos::v1::{
     CheckStatusInfo, ContainerId, ContainerStatus, KillPolicy, NetworkInfo, TaskInfo, TaskState, TaskStatus,
     network_info::{IpAddress, Protocol},
@@ -11,12 +12,8 @@ use mesarch_proto::mesos::v1::{
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
-use super::{
-    CommandExit,
-    checks::{self, CheckReport},
-};
+use super::checks::{self, CheckReport};
 use crate::{
-    docker,
     launch_validation::{kill_grace, millis},
     limitation::Limitation,
 };
@@ -27,10 +24,8 @@ pub(super) struct Task {
     pub(super) info: TaskInfo,
     /// Number of the task's group.
     pub(super) group: u64,
-    /// Name of the task's control group.
-    pub(super) name: String,
     /// Id of the nested container. `None` if the task runs in the container of its executor.
-    container: Option<ContainerId>,
+    pub(super) container: Option<ContainerId>,
     /// Signals for the processes of the task.
     signals: mpsc::Sender<Signal>,
     running: Running,
@@ -54,38 +49,16 @@ struct Kill {
     overdue: bool,
 }
 
-/// Facts about the running program of a task.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Running {
-    /// The first process.
-    pub(crate) pid: Option<i32>,
-    /// Addresses of the task's own. Empty if the task has the network of the machine.
-    pub(crate) addresses: Vec<IpAddr>,
-    /// Output of `docker inspect` for the container, as JSON. Frameworks get it with TASK_RUNNING.
-    pub(crate) details: Option<Bytes>,
-}
-
-/// Exit status of a task's program, and its memory use if that exceeded the limit.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Ending {
-    /// `None` if the status is unknown.
-    pub(crate) exit: Option<CommandExit>,
-    /// The memory limit and the highest memory use, in megabytes, if the task has exceeded the limit.
-    pub(crate) exceeded_memory_mb: Option<(u64, u64)>,
-}
-
 impl Task {
     pub(super) fn new(
         info: TaskInfo,
         group: u64,
-        name: String,
         container: Option<ContainerId>,
         signals: mpsc::Sender<Signal>,
     ) -> Self {
         Self {
             info,
             group,
-            name,
             container,
             signals,
             running: Running::default(),
@@ -191,9 +164,7 @@ impl Task {
             }
             Err(error) => format!("The command cannot be started: {error}"),
         };
-        if docker::is_used_by(self.info.container.as_ref()) {
-            message = message.replacen("Command", "Container", 1);
-        }
+        message = message.replacen("Command", properties(self.info.container.as_ref()).noun, 1);
         if let Some(sickness) = &self.sickness {
             message = format!("{message}; killed because its health check failed: {sickness}");
         }

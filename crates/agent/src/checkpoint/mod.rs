@@ -25,6 +25,7 @@ use std::{
 };
 
 use mesarch_agent_core::Record;
+use mesarch_containers::users::PRIVATE;
 use mesarch_fault_injection::{Fault, on};
 use rand::Rng;
 use rustix::{
@@ -32,7 +33,6 @@ use rustix::{
     io::Errno,
 };
 
-use crate::users::PRIVATE;
 use frames::{FrameError, Marker};
 
 /// Maximum time to wait for the lock. A child process of the previous owner inherits the lock between fork and exec.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesarch_agent_core::{ExecutorKey, RunFacts};
+use mesarch_containers::usage::{ProcessTable, Usage};
 use mesarch_mesos_api::Query;
 use mesarch_proto::mesos::v1::{
     self, ContainerStatus, ExecutorInfo, ResourceStatistics, agent::response::get_containers::Container,
@@ -12,18 +13,7 @@ use prost::Message;
 use serde_json::{Value, json};
 
 use super::state::json::{json_of, resources};
-use crate::{
-    clock::wall_now,
-    containerizer::{
-        cgroup::Cgroup,
-        usage::{ProcessTable, Usage},
-    },
-    docker,
-    history::TaskHistoryEntry,
-    sandbox::{CONTAINER, run_meta},
-    snapshot::AgentSnapshot,
-    task_status::seconds,
-};
+use crate::{clock::wall_now, history::TaskHistoryEntry, snapshot::AgentSnapshot, task_status::seconds};
 
 const MB: u64 = 1024 * 1024;
 
@@ -56,7 +46,7 @@ pub(super) fn nested(snapshot: &AgentSnapshot) -> Vec<Container> {
 
 /// Resource usage of all runs whose processes exist.
 fn usages(snapshot: &AgentSnapshot) -> BTreeMap<&ContainerId, Usage> {
-    if let Some(groups) = &snapshot.groups {
+    if let Some(groups) = snapshot.containerizer.groups() {
         let pids = snapshot.pids.keys();
         return pids.filter_map(|container| Some((container, groups.of(container).usage()?))).collect();
     }
@@ -79,9 +69,8 @@ fn container(
     usage: Option<&Usage>,
 ) -> Container {
     let info = ExecutorInfo::decode(facts.spec.info.clone()).unwrap_or_default();
-    let in_docker = docker::is_used_by(info.container.as_ref());
-    let container_usage = in_docker.then(|| docker_usage(snapshot, key, facts)).flatten();
-    let usage = if in_docker { container_usage.as_ref() } else { usage };
+    let usage =
+        snapshot.containerizer.containers(&facts.container).usage(info.container.as_ref(), usage.copied());
     let container_id = v1::ContainerId { value: facts.container.to_string(), ..Default::default() };
     let pid = snapshot.pids.get(&facts.container).and_then(|pid| u32::try_from(*pid).ok());
     Container {
@@ -94,20 +83,14 @@ fn container(
             ..Default::default()
         }),
         container_id,
-        resource_statistics: usage.map(|usage| statistics(usage, snapshot, key, facts)),
+        resource_statistics: usage.map(|usage| statistics(&usage, snapshot, key, facts)),
     }
-}
-
-/// Resource usage of a run's Docker container. Its processes belong to Docker, not to the executor.
-fn docker_usage(snapshot: &AgentSnapshot, key: &ExecutorKey, facts: &RunFacts) -> Option<Usage> {
-    let note = run_meta(&snapshot.facts.work_dir, &key.run(&facts.container)).join(CONTAINER);
-    Cgroup::of_process(std::fs::read_to_string(note).ok()?.parse().ok()?)?.usage()
 }
 
 /// Resource usage and limits of a container.
 ///
 /// The limits are the resources that the executor and its tasks have requested, like in Mesos without an isolator. The
-/// kernel may enforce other ones; see `containerizer/cgroup.rs`.
+/// kernel may enforce other ones; see [`mesarch_containers::cgroup`].
 fn statistics(
     usage: &Usage,
     snapshot: &AgentSnapshot,

@@ -84,18 +84,18 @@ impl HandlerContext {
         render: impl FnOnce(&AgentSnapshot) -> Response + Send + 'static,
     ) -> Response {
         let Some(turn) = turn(&self.reads).await else { return busy() };
-        let Some(look) = self.look().await else { return self.no_snapshot() };
-        in_turn(turn, move || render(&look)).await
+        let Some(snapshot) = self.snapshot().await else { return self.no_snapshot() };
+        in_turn(turn, move || render(&snapshot)).await
     }
 
     /// Takes a snapshot of the agent. Returns `None` if the agent is shutting down, or if its main loop does not answer in time.
-    pub(super) async fn look(&self) -> Option<Box<AgentSnapshot>> {
+    pub(super) async fn snapshot(&self) -> Option<Box<AgentSnapshot>> {
         let (reply, answer) = oneshot::channel();
-        let look = async {
+        let snapshot = async {
             self.requests.send(Request::State { reply }).await.ok()?;
             answer.await.ok()
         };
-        timeout(SNAPSHOT_WITHIN, look).await.ok().flatten()
+        timeout(SNAPSHOT_WITHIN, snapshot).await.ok().flatten()
     }
 
     /// Response for a request that needs a snapshot, if there is none.

@@ -7,6 +7,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
+use mesarch_containers::prune_images;
 use mesarch_mesos_api::{
     ContentType,
     agent::validate,
@@ -18,7 +19,7 @@ use mesarch_node_api::{
     request_parsing::{negotiate, refuse},
 };
 use mesarch_proto::mesos::v1::{
-    Resource, ResourceProviderInfo,
+    Image, Resource, ResourceProviderInfo,
     agent::{
         Call, Response as Answer,
         call::{MarkResourceProviderGone, Type},
@@ -34,9 +35,7 @@ use super::{
     state::v1,
 };
 use crate::{
-    images,
     requests::{GoneRefusal, Request},
-    sandbox::provisioner,
     snapshot::AgentSnapshot,
 };
 
@@ -140,7 +139,7 @@ pub(super) async fn carry_out(
         Type::GetOperations => short(context, content_type, operations).await,
         Type::PruneImages => {
             let excluded = call.prune_images.unwrap_or_default().excluded_images;
-            prune(context, excluded.iter().filter_map(images::name).map(str::to_owned).collect()).await
+            prune(context, excluded).await
         }
         Type::GetResourceProviders => short(context, content_type, resource_providers).await,
         Type::MarkResourceProviderGone => {
@@ -197,10 +196,10 @@ pub(super) async fn carry_out(
     }
 }
 
-/// Deletes the images that no container uses, except those with these names.
-async fn prune(context: &HandlerContext, kept: Vec<String>) -> Response {
-    let directory = provisioner(&context.facts.work_dir);
-    let work = move || match images::prune(&directory, &kept) {
+/// Deletes the images that no container uses, except `kept`.
+async fn prune(context: &HandlerContext, kept: Vec<Image>) -> Response {
+    let settings = context.sessions.settings().clone();
+    let work = move || match prune_images(&settings, &kept) {
         Ok(()) => StatusCode::OK.into_response(),
         Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
             *refuse(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())

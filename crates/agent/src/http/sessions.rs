@@ -10,6 +10,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use mesarch_containers::{Chunk, OutputStream};
 use mesarch_http_server::ContentEncoding;
 use mesarch_mesos_api::{
     ContentType,
@@ -34,7 +35,7 @@ use super::{
     context::{HandlerContext, not_implemented},
     operator,
 };
-use crate::sessions::{Chunk, Input, OutputStream, Parent, SessionError};
+use crate::sessions::{Input, Parent, SessionError};
 
 /// Header with the encodings that the client accepts for the records of the response.
 const MESSAGE_ACCEPT: HeaderName = HeaderName::from_static("message-accept");
@@ -143,8 +144,8 @@ async fn check(
     let Some(parent) = id.parent.clone() else {
         return bad("container_id.parent is missing; it names the container of the task");
     };
-    let Some(look) = context.look().await else { return Err(Box::new(context.no_snapshot())) };
-    let Some(parent) = Parent::find(&look, &parent) else {
+    let Some(snapshot) = context.snapshot().await else { return Err(Box::new(context.no_snapshot())) };
+    let Some(parent) = Parent::find(&snapshot, &parent) else {
         return bad(&format!(
             "container_id.parent: the container {} does not run on this agent",
             parent.value
@@ -218,7 +219,10 @@ pub(super) async fn launch_nested(context: &HandlerContext, call: LaunchNestedCo
 
 /// Returns true for the container of a running task or executor.
 async fn is_task(context: &HandlerContext, id: &ContainerId) -> bool {
-    context.look().await.is_some_and(|look| Parent::find(&look, id).is_some_and(|found| found.has_id(id)))
+    context
+        .snapshot()
+        .await
+        .is_some_and(|snapshot| Parent::find(&snapshot, id).is_some_and(|found| found.has_id(id)))
 }
 
 fn failed(error: &SessionError) -> Response {

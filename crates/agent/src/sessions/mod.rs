@@ -2,21 +2,20 @@
 //!
 //! For the API, a session is a container that is nested in the one of the task. It ends when its command ends, when the
 //! connection that started it breaks, or with its task.
-//!
-//! | file | content |
-//! |---|---|
-//! | `parent.rs` | finds the container in which a session runs |
-//! | `nested.rs` | containers with their own sandbox, which survive the agent |
-//! | `process.rs` | runs the command of a session as a process; `crate::docker` runs it in a Docker container |
 
-mod nested;
 mod parent;
-mod process;
 
-use std::{collections::VecDeque, io, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque, io, os::unix::process::ExitStatusExt, path::PathBuf, pin::Pin, sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
-use futures::{StreamExt, stream::BoxStream};
+use futures::StreamExt;
+use mesarch_containers::{
+    Chunk, Exec, ExecMode, ExecStreams, KILLED, Resize, Settings,
+    nested::{self, Nested},
+};
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerId, TtyInfo, tty_info::WindowSize};
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -27,11 +26,7 @@ use tokio::{
 };
 
 pub(crate) use self::parent::Parent;
-use self::{nested::Nested, process::ProcessControl};
-use crate::{
-    background_tasks::Tasks, containerizer::posix::PosixContainerizer, docker::ExecControl,
-    sandbox::delete_meta, terminal,
-};
+use crate::{background_tasks::Tasks, containerizer::Containerizer, sandbox::delete_meta};
 
 /// Maximum number of running sessions of an agent.
 pub(crate) const SESSIONS_MAX: usize = 256;
@@ -43,18 +38,6 @@ const CHUNKS_MAX: usize = 16;
 const REST_WITHIN: Duration = Duration::from_secs(1);
 /// The character that ends the input of a terminal.
 const END_OF_TEXT: u8 = 4;
-/// Wait status of a session that was lost.
-const KILLED: i32 = 9;
-
-/// Origin of a chunk of output. Terminals have only standard output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OutputStream {
-    Stdout,
-    Stderr,
-}
-
-/// A chunk of output with its origin.
-pub(crate) type Chunk = (OutputStream, Bytes);
 
 /// Input of a session.
 #[derive(Clone, Debug, PartialEq)]
@@ -64,25 +47,6 @@ pub(crate) enum Input {
     End,
     /// The operator's terminal has this size now. Has no effect on sessions without a terminal.
     Resize(WindowSize),
-}
-
-/// A command that has started, with its streams.
-pub(crate) struct StartedCommand {
-    pub(crate) input: Pin<Box<dyn AsyncWrite + Send>>,
-    pub(crate) output: BoxStream<'static, Chunk>,
-    pub(crate) control: Control,
-}
-
-/// Controls a command, depending on where it runs.
-pub(crate) enum Control {
-    Process(ProcessControl),
-    Docker(ExecControl),
-}
-
-/// A terminal whose size can be changed.
-pub(crate) enum Terminal {
-    Process(std::os::fd::OwnedFd),
-    Docker(ExecControl),
 }
 
 /// Reason why a call about a session fails.
@@ -104,7 +68,7 @@ pub(crate) struct Sessions(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    posix: PosixContainerizer,
+    containerizer: Containerizer,
     tasks: Tasks,
     /// Running and ended sessions, oldest first.
     known: Mutex<VecDeque<Session>>,
@@ -128,9 +92,10 @@ type Readers = Arc<Mutex<Vec<mpsc::Sender<Chunk>>>>;
 
 impl Sessions {
     /// Finds the nested containers that earlier agent processes have started. Blocking.
-    pub(crate) fn new(posix: PosixContainerizer, tasks: Tasks) -> Self {
-        let sessions = Self(Arc::new(Inner { posix, tasks, known: Mutex::default() }));
-        for (container, executor) in nested::recover(&sessions.0.posix) {
+    pub(crate) fn new(containerizer: Containerizer, tasks: Tasks) -> Self {
+        let recovered = nested::recover(containerizer.work_dir(), containerizer.groups().is_some());
+        let sessions = Self(Arc::new(Inner { containerizer, tasks, known: Mutex::default() }));
+        for (container, executor) in recovered {
             let executor_ended = async move {
                 if executor.ended().await.is_err() {
                     // It cannot be watched. The control group of the run contains the container.
@@ -141,6 +106,11 @@ impl Sessions {
             let _ = sessions.watch(container, executor_ended);
         }
         sessions
+    }
+
+    /// Settings of the agent's containers.
+    pub(crate) fn settings(&self) -> &Arc<Settings> {
+        self.0.containerizer.settings()
     }
 
     /// Starts a command in a container of its own that is nested in the one of `parent`. Returns false if a container with this
@@ -154,9 +124,10 @@ impl Sessions {
         if self.exists(&id) {
             return Ok(false);
         }
-        let started = nested::launch(&self.0.posix, parent.clone(), id, command).await;
-        let container = started.map_err(|error| SessionError::Start(error.to_string()))?;
-        self.watch(container, parent.ended(&self.0.posix)).map(|()| true)
+        let started =
+            async { nested::launch(&parent.container(&self.0.containerizer).await?, id, command).await };
+        let container = started.await.map_err(|error| SessionError::Start(error.to_string()))?;
+        self.watch(container, parent.ended(&self.0.containerizer)).map(|()| true)
     }
 
     fn watch(
@@ -203,20 +174,13 @@ impl Sessions {
         let (reply, started) = oneshot::channel();
         let inner = self.0.clone();
         self.0.tasks.spawn("session", async move {
-            let gone = parent.ended(&inner.posix);
+            let gone = parent.ended(&inner.containerizer);
             tokio::pin!(gone);
             let start = async {
-                if !parent.is_in_docker() {
-                    return process::start(&inner.posix, parent.clone(), command, terminal.as_ref()).await;
-                }
-                let socket = inner.posix.docker_socket();
-                let command = parent.start_in_docker(socket, &command, terminal.is_some()).await?;
-                if let Some((terminal, size)) =
-                    command.control.terminal().zip(terminal.and_then(|info| info.window_size))
-                {
-                    terminal.resize(&size).await;
-                }
-                Ok(command)
+                let container = parent.container(&inner.containerizer).await?;
+                let mut exec =
+                    container.exec(command, terminal.map_or(ExecMode::Pipes, ExecMode::Terminal)).await?;
+                Ok((exec.start().await?, exec))
             };
             let result = tokio::select! {
                 started = start => started,
@@ -225,10 +189,10 @@ impl Sessions {
                 () = &mut gone => Err(gone_error("the task")),
             };
             let status = match result {
-                Ok(command) => {
+                Ok((streams, exec)) => {
                     // Fails only if the caller has gone away. Then the output is closed too.
                     let _ = reply.send(Ok(()));
-                    drive(command, inputs, received, (output, readers.clone()), gone).await
+                    drive(exec, streams, inputs, received, (output, readers.clone()), gone).await
                 }
                 Err(error) => {
                     let _ = reply.send(Err(SessionError::Start(error.to_string())));
@@ -316,13 +280,14 @@ pub(crate) fn name(id: &ContainerId) -> String {
 /// Copies the input and the output of a command until it has ended. Kills it if the reader of its output or the container
 /// of its task is gone. Returns the raw wait status.
 async fn drive(
-    command: StartedCommand,
+    mut exec: Box<dyn Exec>,
+    streams: ExecStreams,
     inputs: mpsc::Receiver<Input>,
     mut signals: mpsc::Receiver<Signal>,
     (output, readers): (mpsc::Sender<Chunk>, Readers),
     container_ended: impl Future<Output = ()>,
 ) -> i32 {
-    let StartedCommand { input, output: mut chunks, mut control } = command;
+    let ExecStreams { input, output: mut chunks, resize } = streams;
     let reader = output.clone();
     let (over, mut is_over) = watch::channel(false);
     let copy_output = async move {
@@ -349,22 +314,22 @@ async fn drive(
             }
         }
     };
-    let copy_input = copy_input(input, control.terminal(), inputs);
+    let copy_input = copy_input(input, resize, inputs);
     tokio::pin!(copy_output, copy_input, container_ended);
     let (mut has_output, mut has_input, mut is_wanted) = (true, true, true);
     let status = loop {
         tokio::select! {
-            status = control.ended(), if !has_output || control.ends_before_output() => break status,
+            status = exec.wait() => break status.map_or(KILLED, ExitStatusExt::into_raw),
             () = &mut copy_output, if has_output => has_output = false,
             () = &mut copy_input, if has_input => has_input = false,
-            Some(signal) = signals.recv() => control.signal(signal).await,
+            Some(signal) = signals.recv() => exec.signal(signal).await,
             () = reader.closed(), if is_wanted => {
                 is_wanted = false;
-                control.signal(Signal::KILL).await;
+                exec.signal(Signal::KILL).await;
             }
             () = &mut container_ended, if is_wanted => {
                 is_wanted = false;
-                control.signal(Signal::KILL).await;
+                exec.signal(Signal::KILL).await;
             }
         }
     };
@@ -378,14 +343,15 @@ async fn drive(
 /// Passes input to a command until no more can follow.
 async fn copy_input(
     input: Pin<Box<dyn AsyncWrite + Send>>,
-    terminal: Option<Terminal>,
+    resize: Option<Resize>,
     mut inputs: mpsc::Receiver<Input>,
 ) {
     let mut input = Some(input);
     while let Some(next) = inputs.recv().await {
         // After an error, the command does not read its input any more.
-        match (next, &terminal) {
-            (Input::Resize(size), Some(terminal)) => terminal.resize(&size).await,
+        match (next, &resize) {
+            // Fails if the command has ended.
+            (Input::Resize(size), Some(resize)) => drop(resize(size).await),
             (Input::Resize(_), None) => {}
             (Input::End, Some(_)) => write(&mut input, &[END_OF_TEXT]).await,
             (Input::End, None) => {
@@ -404,68 +370,6 @@ async fn write(input: &mut Option<Pin<Box<dyn AsyncWrite + Send>>>, data: &[u8])
     {
         *input = None;
     }
-}
-
-impl Control {
-    /// The terminal of the command, if it has one.
-    fn terminal(&self) -> Option<Terminal> {
-        match self {
-            Self::Process(process) => process.terminal().map(Terminal::Process),
-            Self::Docker(exec) => exec.has_terminal().then(|| Terminal::Docker(exec.clone())),
-        }
-    }
-
-    /// Returns false if the end of the output is the first sign of the command's end.
-    fn ends_before_output(&self) -> bool {
-        matches!(self, Self::Process(_))
-    }
-
-    /// Waits until the command has ended. Returns the raw wait status. Cancel-safe.
-    async fn ended(&mut self) -> i32 {
-        match self {
-            Self::Process(process) => process.ended().await,
-            Self::Docker(exec) => exec.status().await.map_or(KILLED, |status| status << 8),
-        }
-    }
-
-    async fn signal(&self, signal: Signal) {
-        match self {
-            Self::Process(process) => process.signal(signal),
-            Self::Docker(exec) => exec.signal(signal).await,
-        }
-    }
-}
-
-impl Terminal {
-    async fn resize(&self, size: &WindowSize) {
-        let resized = match self {
-            Self::Process(terminal) => terminal::resize(terminal, size),
-            Self::Docker(exec) => exec.resize(size).await,
-        };
-        // The command has probably ended.
-        if let Err(error) = resized {
-            tracing::debug!(%error, "cannot resize the terminal of a session");
-        }
-    }
-}
-
-/// Reads a stream in chunks until it ends.
-fn chunks(
-    reader: impl tokio::io::AsyncRead + Send + Unpin + 'static,
-    origin: OutputStream,
-) -> BoxStream<'static, Chunk> {
-    use tokio::io::AsyncReadExt;
-    /// Maximum size of a chunk.
-    const CHUNK_BYTES: usize = 32 * 1024;
-    futures::stream::unfold(reader, move |mut reader| async move {
-        let mut data = bytes::BytesMut::with_capacity(CHUNK_BYTES);
-        match reader.read_buf(&mut data).await {
-            // Reading from a terminal fails when its last process has ended.
-            Ok(0) | Err(_) => None,
-            Ok(_) => Some(((origin, data.freeze()), reader)),
-        }
-    })
-    .boxed()
 }
 
 /// Creates the error for a container that has ended.

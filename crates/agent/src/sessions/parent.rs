@@ -1,28 +1,22 @@
 //! Finds the container in which a session runs.
 
-use std::{
-    collections::BTreeMap,
-    ffi::OsString,
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::PathBuf, sync::Arc};
 
 use mesarch_agent_core::{ExecutorKey, Run, RunFacts};
-use mesarch_proto::mesos::v1::{
-    CommandInfo, ContainerId, ContainerInfo, ExecutorInfo, FrameworkInfo, TaskInfo,
+use mesarch_containers::{
+    Container, ContainerKind, environment,
+    process::{ProcessId, environment_of},
+    properties,
 };
+use mesarch_proto::mesos::v1::{ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo};
 use prost::Message;
 
-use super::{StartedCommand, gone_error};
+use super::gone_error;
 use crate::{
-    builtin_executor::{ExecutorKind, task_directory, task_group, task_variables},
-    containerizer::{
-        cgroup::{Cgroup, TASKS},
-        posix::{PosixContainerizer, builtin},
-        process::{ProcessId, environment_of},
-    },
-    docker, gpus, images,
-    sandbox::{PROGRAM, SandboxPaths, provisioner, run_meta},
+    builtin_executor::ExecutorKind,
+    containerizer::{Containerizer, builtin},
+    gpus,
+    sandbox::SandboxPaths,
     snapshot::AgentSnapshot,
 };
 
@@ -35,14 +29,14 @@ pub(crate) struct Parent {
     /// `None` for the framework's own executors.
     kind: Option<ExecutorKind>,
     executor: ExecutorInfo,
-    pub(super) framework: FrameworkInfo,
+    framework: FrameworkInfo,
     /// The task of the container. `None` for an executor with several tasks.
     task: Option<TaskInfo>,
     /// Id of the task's container, if it is nested in the one of the executor.
     nested: Option<String>,
     /// The first process of such a task.
     program: Option<i32>,
-    pub(super) directory: PathBuf,
+    sandbox: PathBuf,
 }
 
 impl Parent {
@@ -93,10 +87,6 @@ impl Parent {
         if let Some(task) = &mut task {
             gpus::describe_recorded(&snapshot.facts.work_dir, &run.container, task);
         }
-        let directory = match (&nested, &task) {
-            (Some(_), Some(task)) => task_directory(&sandbox, &task.task_id.value),
-            _ => sandbox,
-        };
         Some(Self {
             pid: *snapshot.pids.get(&run.container)?,
             run: run.clone(),
@@ -106,13 +96,13 @@ impl Parent {
             task,
             program: program.and_then(|pid| i32::try_from(pid).ok()),
             nested: nested.map(|(id, ..)| id),
-            directory,
+            sandbox,
         })
     }
 
     /// Waits until the container has ended.
-    pub(super) fn ended(&self, posix: &PosixContainerizer) -> impl Future<Output = ()> + use<> {
-        let (posix, run) = (posix.clone(), self.run.container.clone());
+    pub(super) fn ended(&self, containerizer: &Containerizer) -> impl Future<Output = ()> + use<> {
+        let (containerizer, run) = (containerizer.clone(), self.run.container.clone());
         let process = self.program.and_then(|pid| ProcessId::of(pid).ok());
         async move {
             let task_ended = async {
@@ -123,7 +113,7 @@ impl Parent {
                 }
             };
             tokio::select! {
-                () = posix.ended(&run) => {}
+                () = containerizer.ended(&run) => {}
                 () = task_ended => {}
             }
         }
@@ -136,71 +126,31 @@ impl Parent {
 
     /// Returns true if the container has its own file system.
     pub(crate) fn has_image(&self) -> bool {
-        self.is_in_docker()
-            || images::of(self.task.as_ref().and_then(|task| task.container.as_ref())).is_some()
+        properties(self.task.as_ref().and_then(|task| task.container.as_ref())).has_image
     }
 
-    pub(super) fn is_in_docker(&self) -> bool {
-        docker::is_used_by(self.executor.container.as_ref())
-            || docker::is_used_by(self.task.as_ref().and_then(|task| task.container.as_ref()))
+    /// Describes the container as its executor does.
+    pub(super) async fn container(&self, containerizer: &Containerizer) -> io::Result<Arc<Container>> {
+        let (parent, containerizer) = (self.clone(), containerizer.clone());
+        tokio::task::spawn_blocking(move || parent.describe(&containerizer).map(Arc::new)).await?
     }
 
-    pub(super) async fn start_in_docker(
-        &self,
-        socket: &Path,
-        command: &CommandInfo,
-        terminal: bool,
-    ) -> io::Result<StartedCommand> {
-        docker::start_exec(socket, &docker::name(self.run.container.as_str()), command, terminal).await
-    }
-
-    /// The container of a task with an image that runs without Docker.
-    pub(super) fn image_container(&self, work_dir: &Path) -> Option<images::Container> {
-        images::of(self.task.as_ref()?.container.as_ref())?;
-        let group = task_group(self.nested.as_deref());
-        Some(images::Container::new(&provisioner(work_dir), self.run.container.as_str(), group))
-    }
-
-    /// The settings of the container.
-    pub(super) fn container(&self) -> Option<&ContainerInfo> {
-        match (&self.task, self.kind) {
-            (Some(task), Some(_)) => task.container.as_ref(),
-            (_, None) => self.executor.container.as_ref(),
-            (None, Some(_)) => None,
-        }
-    }
-
-    /// The first process of the container.
-    pub(super) fn process(&self, work_dir: &Path) -> io::Result<ProcessId> {
-        let process = match (self.program, self.kind) {
-            (Some(pid), _) => ProcessId::of(pid).ok(),
-            (None, None) => ProcessId::of(self.pid).ok(),
-            (None, Some(_)) => ProcessId::noted(&run_meta(work_dir, &self.run).join(PROGRAM)),
+    fn describe(self, containerizer: &Containerizer) -> io::Result<Container> {
+        let ExecutorInfo { command, container, .. } = self.executor;
+        let variables = environment_of(self.pid).ok_or_else(|| gone_error("the executor of the task"))?;
+        let (kind, process) = match (self.nested, self.kind) {
+            (Some(id), _) => (ContainerKind::GroupTask(id), self.program),
+            (None, Some(ExecutorKind::Command)) => (ContainerKind::Task, None),
+            (None, _) => (ContainerKind::Executor, Some(self.pid)),
         };
-        process.ok_or_else(|| gone_error("the program of the task"))
-    }
-
-    /// The commands that can name the user of the container.
-    pub(super) fn commands(&self) -> [Option<&CommandInfo>; 2] {
-        [self.task.as_ref().and_then(|task| task.command.as_ref()), self.executor.command.as_ref()]
-    }
-
-    /// The control group of the container, in which sessions have a group of their own.
-    pub(super) fn group(&self, run: &Cgroup) -> Cgroup {
-        match self.kind {
-            Some(_) => run.child(TASKS).child(task_group(self.nested.as_deref())),
-            None => run.child(TASKS),
-        }
-    }
-
-    /// The environment variables of the container's program. Blocking.
-    pub(super) fn variables(&self) -> io::Result<BTreeMap<String, OsString>> {
-        let own = environment_of(self.pid).ok_or_else(|| gone_error("the executor of the task"))?;
-        Ok(match (&self.task, self.kind) {
-            (Some(task), Some(kind)) => task_variables(kind, own, task, &self.directory),
-            _ => {
-                own.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect()
-            }
+        Ok(Container {
+            run: containerizer.containers(&self.run.container),
+            kind,
+            default_user: containerizer.user(&[command.as_ref()], &self.framework)?.map(|user| user.name),
+            task: self.task.unwrap_or_else(|| TaskInfo { command, container, ..Default::default() }),
+            sandbox: self.sandbox,
+            executor_variables: environment::collect(variables),
+            process: process.and_then(|pid| ProcessId::of(pid).ok()),
         })
     }
 }

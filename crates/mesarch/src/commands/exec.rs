@@ -7,13 +7,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail};
-use mesarch_agent::builtin_executor::CommandExit;
 use mesarch_client::{
     OperatorError,
     exec::{Input, Output, Session},
     operator::Operator,
     v1::{CommandInfo, ContainerId, Environment, environment::Variable, tty_info::WindowSize},
 };
+use mesarch_containers::CommandExit;
 use rustix::process::Signal;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use serde_json::Value;

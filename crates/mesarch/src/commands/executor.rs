@@ -5,7 +5,8 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use mesarch_agent::{builtin_executor, builtin_executor::ExecutorKind, launcher};
+use mesarch_agent::{builtin_executor, builtin_executor::ExecutorKind};
+use mesarch_containers::launcher;
 
 use super::command_runtime;
 use crate::exit_status;

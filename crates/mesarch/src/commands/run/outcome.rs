@@ -1,7 +1,7 @@
 //! Converts the final state of a task to the exit status of `run`.
 
-use mesarch_agent::builtin_executor::CommandExit;
 use mesarch_client::v1::{TaskId, TaskState, TaskStatus, task_status::Reason};
+use mesarch_containers::CommandExit;
 use rustix::process::Signal;
 
 use crate::exit_status::{STATUS_RUN, status_of_signal};

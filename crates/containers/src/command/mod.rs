@@ -1,0 +1,94 @@
+//! Runs tasks as plain commands, which see the files and the network of the machine.
+
+#[cfg(test)]
+mod command_test;
+
+use std::{fs, io, path::Path, sync::Arc};
+
+use async_trait::async_trait;
+use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo};
+
+use crate::{
+    Container, ContainerKind, Exec, ExecError, ExecMode, Properties, Running, Signals, Started,
+    container::{gone_error, unless_killed},
+    environment::{CUDA_DEVICES, NVIDIA_DEVICES},
+    launcher::{exec::LauncherExec, task::TaskProcess},
+    process::ProcessId,
+    runtime::Runtime,
+    validation::{ContainerUse, refusal_of_launcher},
+};
+
+/// File of a run with the identity of the first process in a container with volumes.
+const PROGRAM: &str = "program";
+
+/// The runtime for containers without an image.
+pub(crate) struct CommandRuntime;
+
+#[async_trait]
+impl Runtime for CommandRuntime {
+    fn accepts(&self, _: &ContainerInfo) -> bool {
+        true
+    }
+
+    fn properties(&self) -> Properties {
+        let gpu_variables = &[NVIDIA_DEVICES, CUDA_DEVICES];
+        Properties { noun: "Command", has_image: false, uses_shutdown_grace: false, gpu_variables }
+    }
+
+    fn refusal(&self, _: &TaskInfo, info: &ContainerInfo, used: ContainerUse) -> Option<String> {
+        if info.hostname.is_some() {
+            return Some("not implemented: hostnames of containers without an image".to_owned());
+        }
+        refusal_of_launcher(info, used).or_else(|| {
+            let paths = || info.volumes.iter().map(|volume| Path::new(&volume.container_path));
+            let is_nested = |path: &&Path| paths().any(|other| *path != other && path.starts_with(other));
+            let path = paths().find(is_nested)?.display();
+            Some(format!("container.volumes: {path} is in another volume, which needs an image"))
+        })
+    }
+
+    async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
+        unless_killed(&mut signals, container.fetch()).await?;
+        let command = CommandInfo { uris: Vec::new(), ..container.task.command.clone().unwrap_or_default() };
+        let mut process = TaskProcess::start(&container, &mut signals, move |container, _| {
+            container.main_program(&command)
+        })
+        .await?;
+        record_process(&container, process.pid());
+        let running = Running { pid: Some(process.pid()), ..Running::default() };
+        let wait = Box::pin(async move {
+            let ending = process.wait(&mut signals, TaskProcess::signal).await;
+            process.finish(&container).await;
+            ending
+        });
+        Ok(Started { running, wait })
+    }
+
+    async fn exec(
+        &self,
+        container: Arc<Container>,
+        command: CommandInfo,
+        mode: ExecMode,
+    ) -> Result<Box<dyn Exec>, ExecError> {
+        let exec = LauncherExec::prepare(&container, command, mode, |container, command, _| {
+            let recorded = || ProcessId::noted(&container.run.meta().join(PROGRAM));
+            let process =
+                || container.process.clone().or_else(recorded).ok_or_else(|| gone_error("the task"));
+            let (info, user) = (container.task.container.as_ref(), container.user(None));
+            container.program(command).beside(info, user.as_deref(), process)
+        });
+        exec.await
+    }
+}
+
+/// Records the process whose volumes further commands must see. Tasks of a group name it in their status updates instead.
+fn record_process(container: &Container, pid: i32) {
+    let has_volumes = container.task.container.as_ref().is_some_and(|info| !info.volumes.is_empty());
+    if has_volumes
+        && container.kind == ContainerKind::Task
+        && let Ok(process) = ProcessId::of(pid)
+        && let Err(error) = fs::write(container.run.meta().join(PROGRAM), process.to_string())
+    {
+        tracing::warn!(%error, "no commands can run next to the task");
+    }
+}

@@ -1,0 +1,283 @@
+//! The description of a container, and the steps that all runtimes share.
+
+use std::{
+    fs, io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use mesarch_proto::mesos::v1::{CommandInfo, TaskInfo};
+use nix::unistd::User;
+use rustix::process::Signal;
+use tokio::{sync::mpsc, task::spawn_blocking};
+
+use crate::{
+    CommandExit, Exec, ExecError, ExecMode, RunContainers,
+    cgroup::{Cgroup, TASKS},
+    environment::{PATH, PRIVATE, Variables, add_variables},
+    exec::run_to_end,
+    launcher::{Program, exec::LauncherExec},
+    output::OutputFile,
+    process::{ProcessId, end_run},
+    runtime::{Runtime, select},
+    users,
+    volumes::Sandbox,
+};
+
+/// Variables of the default executor that its tasks inherit. Tasks of the command executor inherit all of them, as in Mesos.
+const SHARED: [&str; 3] = ["MESOS_SANDBOX", "MESOS_ALLOCATION_ROLE", "MESOS_CONTAINER_IP"];
+
+/// Signals for all processes of a container. Any signal cancels a start.
+pub type Signals = mpsc::Receiver<Signal>;
+
+/// The description of a container, which may not run.
+#[derive(Clone, Debug)]
+pub struct Container {
+    /// The executor run to which the container belongs.
+    pub run: RunContainers,
+    /// The position of the container in the run.
+    pub kind: ContainerKind,
+    /// The task. The container of an executor has only the fields `command` and `container`.
+    pub task: TaskInfo,
+    /// Sandbox of the executor.
+    pub sandbox: PathBuf,
+    /// The user of commands that request none. `None` means that all commands run as the user of the agent.
+    pub default_user: Option<String>,
+    /// Environment variables of the executor.
+    pub executor_variables: Variables,
+    /// The first process, if the caller knows it.
+    pub process: Option<ProcessId>,
+}
+
+/// The position of a container in its executor run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ContainerKind {
+    /// The only task of a command executor.
+    Task,
+    /// A task of a default executor, with the id of its nested container.
+    GroupTask(String),
+    /// A custom or default executor itself.
+    Executor,
+}
+
+/// A container whose program has started.
+pub struct Started {
+    /// Facts about the program.
+    pub running: Running,
+    /// Passes on signals and copies the output, until no process of the container is left.
+    pub wait: BoxFuture<'static, io::Result<Ending>>,
+}
+
+/// Facts about the running program of a task.
+#[derive(Clone, Debug, Default)]
+pub struct Running {
+    /// The first process.
+    pub pid: Option<i32>,
+    /// Addresses of the container. Empty if the task has the network of the machine.
+    pub addresses: Vec<IpAddr>,
+    /// The runtime's description of the container. Frameworks get it as the data of TASK_RUNNING.
+    pub details: Option<Bytes>,
+}
+
+/// Exit status of a task's program, and its memory use if that exceeded the limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Ending {
+    /// `None` if the status is unknown.
+    pub exit: Option<CommandExit>,
+    /// The memory limit and the highest memory use, in megabytes, if the task has exceeded the limit.
+    pub exceeded_memory_mb: Option<(u64, u64)>,
+}
+
+/// Path of a task's directory in the sandbox of its default executor. Tools rely on it.
+pub fn task_directory(sandbox: &Path, task: &str) -> PathBuf {
+    sandbox.join("tasks").join(task)
+}
+
+impl Container {
+    /// Fetches the files and the image of the task, and starts its program.
+    ///
+    /// # Errors
+    /// Returns an error if the program cannot be started, or if a signal arrives first.
+    pub async fn start(self: Arc<Self>, signals: Signals) -> io::Result<Started> {
+        let started = self.runtime().start(self.clone(), signals).await;
+        if started.is_err() {
+            self.remove_group().await;
+        }
+        started
+    }
+
+    /// Prepares another command in the running container, with the same files, variables and limits.
+    ///
+    /// # Errors
+    /// Returns an error if the container has ended or its runtime does not answer.
+    pub async fn exec(
+        self: Arc<Self>,
+        command: CommandInfo,
+        mode: ExecMode,
+    ) -> Result<Box<dyn Exec>, ExecError> {
+        self.runtime().exec(self, command, mode).await
+    }
+
+    /// Runs the command of a check in the container. Returns its exit status, or 128 plus the number of the signal that ended it.
+    ///
+    /// # Errors
+    /// Returns [`ExecError::Failed`] if the command does not exist, or runs for longer than `longest`. It is killed then.
+    pub async fn check(self: Arc<Self>, command: CommandInfo, longest: Duration) -> Result<i32, ExecError> {
+        let exec = tokio::time::timeout(longest, self.exec(command, ExecMode::Check)).await;
+        run_to_end(exec.map_err(io::Error::from)??, longest).await
+    }
+
+    /// The program of a container without an image, with its volumes and resource limits. `command` replaces that of the
+    /// task. Blocking.
+    ///
+    /// # Errors
+    /// Returns an error if the user does not exist or a volume is invalid.
+    pub fn main_program(&self, command: &CommandInfo) -> io::Result<Program> {
+        let (directory, owner) = (self.directory(), self.owner(None)?);
+        let sandbox = Sandbox { directory: &directory, parent: self.parent_sandbox(), owner: owner.as_ref() };
+        let program = self.program(command).with_cache(&self.run.settings, command, owner.as_ref());
+        program.in_container(self.task.container.as_ref(), &sandbox)
+    }
+
+    fn runtime(&self) -> &'static dyn Runtime {
+        select(self.task.container.as_ref())
+    }
+
+    /// Name of the container among those of its run.
+    pub(crate) fn name(&self) -> &str {
+        if let ContainerKind::GroupTask(id) = &self.kind { id } else { "task" }
+    }
+
+    /// The control group, which may not exist.
+    pub(crate) fn group(&self) -> Option<Cgroup> {
+        let tasks = self.run.group.as_ref()?.child(TASKS);
+        Some(if self.kind == ContainerKind::Executor { tasks } else { tasks.child(self.name()) })
+    }
+
+    /// Kills all processes in the control group, and removes the group.
+    pub(crate) async fn remove_group(&self) {
+        if let Some(group) = self.group() {
+            end_run(None, Some(group.clone())).await;
+            // A group that cannot be removed now is removed with the group of the run.
+            let _ = group.remove();
+        }
+    }
+
+    /// The directory in which the program runs.
+    pub(crate) fn directory(&self) -> PathBuf {
+        let nested = |sandbox| task_directory(sandbox, &self.task.task_id.value);
+        self.parent_sandbox().map_or_else(|| self.sandbox.clone(), nested)
+    }
+
+    /// The sandbox of the executor, if the container is nested in the one of the executor.
+    pub(crate) fn parent_sandbox(&self) -> Option<&Path> {
+        matches!(self.kind, ContainerKind::GroupTask(_)).then_some(&self.sandbox)
+    }
+
+    /// The user that `command` requests, or else the user of the container.
+    pub(crate) fn user(&self, command: Option<&CommandInfo>) -> Option<String> {
+        let default = self.default_user.as_deref()?;
+        let mut requested = command.into_iter().chain(&self.task.command).map(CommandInfo::user);
+        Some(requested.find(|name| !name.is_empty()).unwrap_or(default).to_owned())
+    }
+
+    /// Looks up [`Container::user`]. Blocking.
+    pub(crate) fn owner(&self, command: Option<&CommandInfo>) -> io::Result<Option<User>> {
+        self.user(command).as_deref().map(users::find).transpose()
+    }
+
+    /// The environment variables of the program, unless it runs in an image.
+    pub(crate) fn variables(&self) -> Variables {
+        let mut all = self.executor_variables.clone();
+        all.retain(|name, _| match self.kind {
+            ContainerKind::Task | ContainerKind::Executor => !name.starts_with(PRIVATE),
+            ContainerKind::GroupTask(_) => SHARED.contains(&name.as_str()),
+        });
+        all.entry("PATH".to_owned()).or_insert_with(|| PATH.into());
+        all.insert("MESOS_SANDBOX".to_owned(), self.directory().into());
+        add_variables(&mut all, self.task.command.as_ref());
+        all
+    }
+
+    /// A command with the user, directory and variables of the container, but without its image and volumes.
+    pub(crate) fn program(&self, command: &CommandInfo) -> Program {
+        let mut variables = self.variables();
+        add_variables(&mut variables, Some(command));
+        Program::new(&self.run.settings, command, variables, self.directory(), self.user(Some(command)))
+    }
+
+    /// Directories of the persistent volumes that the agent has linked into the directory. Blocking.
+    pub(crate) fn persistent_volumes(&self) -> Vec<PathBuf> {
+        let disks = self.task.resources.iter().filter_map(|resource| resource.disk.as_ref());
+        let volumes = disks.filter(|disk| disk.persistence.is_some()).filter_map(|disk| disk.volume.as_ref());
+        volumes
+            .filter_map(|volume| fs::read_link(self.directory().join(&volume.container_path)).ok())
+            .collect()
+    }
+
+    /// Creates the directory of a task in a group, for its user. Blocking.
+    fn create_directory(&self, owner: Option<&User>) -> io::Result<()> {
+        if self.parent_sandbox().is_none() {
+            return Ok(());
+        }
+        // The directories above it belong to the agent's user, so no task can replace them by links.
+        fs::create_dir_all(self.directory())?;
+        users::give(&self.directory(), owner)
+    }
+
+    /// Opens the files for standard output and standard error. Blocking.
+    pub(crate) fn outputs(&self, owner: Option<&User>) -> io::Result<[OutputFile; 2]> {
+        self.create_directory(owner)?;
+        let bytes_max = self.run.settings.output_bytes_max;
+        let open = |name| OutputFile::open(&self.directory(), name, owner.cloned(), bytes_max);
+        Ok([open("stdout")?, open("stderr")?])
+    }
+
+    /// Fetches the files of the task into its directory, as its user.
+    pub(crate) async fn fetch(self: &Arc<Self>) -> io::Result<()> {
+        let uris = self.task.command.as_ref().map(|command| command.uris.clone()).unwrap_or_default();
+        if uris.is_empty() {
+            return Ok(());
+        }
+        let nothing = CommandInfo { value: Some(":".to_owned()), uris, ..Default::default() };
+        let exec = LauncherExec::prepare(self, nothing, ExecMode::Check, |container, command, owner| {
+            container.create_directory(owner)?;
+            Ok(container.program(command).with_cache(&container.run.settings, command, owner))
+        });
+        match run_to_end(exec.await?, Duration::MAX).await? {
+            0 => Ok(()),
+            status => {
+                Err(io::Error::other(format!("the process that fetches files ended with status {status}")))
+            }
+        }
+    }
+
+    /// Runs blocking work on a background thread.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let container = self.clone();
+        spawn_blocking(move || work(&container)).await?
+    }
+}
+
+/// Runs a step of a start. A signal cancels the step.
+pub(crate) async fn unless_killed<T>(
+    signals: &mut Signals,
+    step: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    tokio::select! {
+        result = step => result,
+        Some(_) = signals.recv() => Err(io::Error::other("killed during the start")),
+    }
+}
+
+/// Creates the error for a process or container that has ended.
+pub(crate) fn gone_error(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, format!("{what} has ended"))
+}

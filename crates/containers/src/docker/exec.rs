@@ -1,0 +1,163 @@
+//! Runs further commands in running containers.
+
+use std::{io, os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
+
+use async_trait::async_trait;
+use bollard::{
+    Docker,
+    container::LogOutput,
+    errors::Error,
+    exec::{CreateExecOptions, ResizeExecOptions, StartExecOptions, StartExecResults},
+};
+use futures::{StreamExt, stream};
+use mesarch_proto::mesos::v1::{CommandInfo, tty_info::WindowSize};
+use rustix::{
+    io::Errno,
+    process::{Pid, Signal, test_kill_process},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{connect, describe, is_missing, name, request};
+use crate::{
+    Exec, ExecError, ExecMode, ExecStreams, OutputStream, Resize, RunContainers,
+    process::{TaskProcesses, signal_tree},
+};
+
+/// First and longest pause before the next question for the exit status. The daemon learns it shortly after the end of the
+/// output, unless the command has closed its output before.
+const STATUS_PAUSE: Duration = Duration::from_millis(20);
+const STATUS_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A command in a container.
+struct DockerExec {
+    docker: Docker,
+    id: String,
+    mode: ExecMode,
+    /// Cancelled at the end of the output, which is the first sign of the command's end.
+    output_ended: CancellationToken,
+}
+
+/// Prepares a command in the container of a run.
+pub(super) async fn create(
+    run: &RunContainers,
+    mut command: CommandInfo,
+    mode: ExecMode,
+) -> Result<Box<dyn Exec>, ExecError> {
+    let is_session = mode != ExecMode::Check;
+    if is_session && !command.arguments.is_empty() {
+        // The first argument is the name of the program, as for processes. Checks have the form of the task's command.
+        command.arguments.remove(0);
+    }
+    let options = CreateExecOptions {
+        cmd: Some(request::words(&command).map_err(|error| ExecError::Failed(io::Error::other(error)))?),
+        env: Some(request::variables(&command)),
+        user: command.user.filter(|_| is_session),
+        attach_stdin: Some(is_session),
+        attach_stdout: Some(true),
+        attach_stderr: Some(true),
+        tty: Some(matches!(mode, ExecMode::Terminal(_))),
+        ..Default::default()
+    };
+    let docker = connect(&run.settings.docker_socket).map_err(failed)?;
+    let id = docker.create_exec(&name(run), options).await.map_err(failed)?.id;
+    Ok(Box::new(DockerExec { docker, id, mode, output_ended: CancellationToken::new() }))
+}
+
+fn failed(error: Error) -> io::Error {
+    io::Error::other(describe(&error))
+}
+
+#[async_trait]
+impl Exec for DockerExec {
+    async fn start(&mut self) -> Result<ExecStreams, ExecError> {
+        let terminal = if let ExecMode::Terminal(info) = &self.mode { Some(info) } else { None };
+        let start = StartExecOptions { tty: terminal.is_some(), ..Default::default() };
+        let StartExecResults::Attached { output, input } =
+            self.docker.start_exec(&self.id, Some(start)).await.map_err(failed)?
+        else {
+            return Err(io::Error::other("the Docker Engine has not attached the command").into());
+        };
+        let chunk = |chunk: LogOutput| match chunk {
+            LogOutput::StdErr { message } => (OutputStream::Stderr, message),
+            other => (OutputStream::Stdout, other.into_bytes()),
+        };
+        let state = (output, self.output_ended.clone().drop_guard());
+        let output = stream::unfold(state, move |(mut output, guard)| async move {
+            Some((chunk(output.next().await?.ok()?), (output, guard)))
+        });
+        if let Some(size) = terminal.and_then(|info| info.window_size) {
+            // Fails if the command has already ended.
+            let _ = self.resize()(size).await;
+        }
+        Ok(ExecStreams { input, output: output.boxed(), resize: terminal.map(|_| self.resize()) })
+    }
+
+    async fn wait(&mut self) -> io::Result<ExitStatus> {
+        self.output_ended.cancelled().await;
+        let mut pause = STATUS_PAUSE;
+        loop {
+            let found = self.docker.inspect_exec(&self.id).await.map_err(failed)?;
+            if found.running != Some(true) {
+                let status = found.exit_code.and_then(|status| i32::try_from(status).ok());
+                let status = status.map(|status| ExitStatus::from_raw(status << 8));
+                return status.ok_or_else(|| io::Error::other("the exit status of the command is unknown"));
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(STATUS_PAUSE_MAX);
+        }
+    }
+
+    async fn kill(&mut self) {
+        let mut pause = STATUS_PAUSE;
+        loop {
+            match self.docker.inspect_exec(&self.id).await {
+                // A command that has not started has no exit status.
+                Ok(found) if found.exit_code.is_some() => return,
+                Err(error) if is_missing(&error) => return,
+                _ => self.signal(Signal::KILL).await,
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(STATUS_PAUSE_MAX);
+        }
+    }
+
+    async fn signal(&mut self, signal: Signal) {
+        // The daemon has no request for this.
+        let Ok(found) = self.docker.inspect_exec(&self.id).await else { return };
+        let pid = found.pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 0);
+        let Some(pid) = pid.filter(|_| found.running == Some(true)) else { return };
+        let is_allowed = Pid::from_raw(pid).map(test_kill_process) != Some(Err(Errno::PERM));
+        match (is_allowed, &found.container_id) {
+            (false, Some(container)) => self.signal_inside(container, pid, signal).await,
+            _ => signal_tree(Some(pid), TaskProcesses::Group(pid), signal),
+        }
+    }
+}
+
+impl DockerExec {
+    /// Sends a signal from inside the container, because an agent without root may not send it.
+    async fn signal_inside(&self, container: &str, pid: i32, signal: Signal) {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        // The last id is the one in the innermost namespace.
+        let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
+        let Some(id) = ids.and_then(|ids| ids.split_whitespace().last()) else { return };
+        let line = format!("kill -{} -{id}", signal.as_raw());
+        let words = ["/bin/sh", "-c", &line].map(str::to_owned).to_vec();
+        let options = CreateExecOptions { cmd: Some(words), ..Default::default() };
+        if let Ok(exec) = self.docker.create_exec(container, options).await {
+            let start = StartExecOptions { detach: true, ..Default::default() };
+            // Fails if the container has ended.
+            let _ = self.docker.start_exec(&exec.id, Some(start)).await;
+        }
+    }
+
+    fn resize(&self) -> Resize {
+        let (docker, id) = (self.docker.clone(), self.id.clone());
+        Box::new(move |size: WindowSize| {
+            let characters = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
+            let size = ResizeExecOptions { height: characters(size.rows), width: characters(size.columns) };
+            let (docker, id) = (docker.clone(), id.clone());
+            Box::pin(async move { docker.resize_exec(&id, size).await.map_err(failed) })
+        })
+    }
+}

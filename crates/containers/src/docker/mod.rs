@@ -1,0 +1,336 @@
+//! Runs tasks in containers of a Docker Engine.
+//!
+//! The command executor creates the container of its task, copies the output of the container into the sandbox, and waits
+//! for its end. The container has the name `mesos-CONTAINER`, so the agent can remove it if the executor has ended.
+//!
+//! The daemon can restart at any time. Containers either survive that, or they end. Therefore, each step is repeated until
+//! the daemon answers, and the state of the container decides what happens next.
+
+mod container;
+mod credentials;
+mod exec;
+mod output;
+mod parameters;
+mod removal;
+mod request;
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bollard::{
+    Docker, auth::DockerCredentials, errors::Error, models::ContainerInspectResponse,
+    query_parameters::CreateImageOptionsBuilder,
+};
+use futures::StreamExt;
+use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo, container_info};
+use rustix::process::Signal;
+use tokio::time::timeout;
+
+use self::container::{DockerContainer, RemovalResult};
+use crate::{
+    CommandExit, Container, Ending, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd,
+    Running, Settings, Signals, Started, cgroup::Cgroup, container::unless_killed,
+    environment::NVIDIA_DEVICES, output::OutputFile, runtime::Runtime, usage::Usage, users::create_private,
+    validation::ContainerUse,
+};
+
+/// Maximum time for a request, in seconds. Pulling an image takes many short ones.
+const REQUEST_SECONDS_MAX: u64 = 120;
+/// First and longest pause before a request to the daemon is repeated.
+const PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Maximum time for the daemon to answer a request that needs no work. Then it counts as silent.
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum time for the daemon to remove an ended container. Then the agent removes it later.
+const REMOVE_WITHIN: Duration = Duration::from_secs(15);
+/// Maximum time without progress while an image is pulled. Layers also wait for those of other images.
+const PROGRESS_WITHIN: Duration = Duration::from_secs(15 * 60);
+/// Variable with the name of the container, as in Mesos.
+const CONTAINER_NAME: &str = "MESOS_CONTAINER_NAME";
+/// File of a run with the process id of its container.
+const PID: &str = "container";
+/// File of a run that exists while its container may exist but has not started, or has ended.
+const UNUSED: &str = "unused-container";
+const MB: u64 = 1_048_576;
+
+/// The runtime for `DOCKER` containers.
+pub(crate) struct DockerRuntime;
+
+#[async_trait]
+impl Runtime for DockerRuntime {
+    fn accepts(&self, info: &ContainerInfo) -> bool {
+        info.r#type() == container_info::Type::Docker
+    }
+
+    fn properties(&self) -> Properties {
+        // The GPUs have other numbers inside the container, so programs need no variable.
+        let gpu_variables = &[NVIDIA_DEVICES];
+        Properties { noun: "Container", has_image: true, uses_shutdown_grace: true, gpu_variables }
+    }
+
+    fn refusal(&self, task: &TaskInfo, _: &ContainerInfo, used: ContainerUse) -> Option<String> {
+        match used {
+            ContainerUse::Task { in_group: false } => {
+                request::create(task, &ContainerOptions::default()).err()
+            }
+            _ => Some("not implemented: custom executors and task groups in Docker containers".to_owned()),
+        }
+    }
+
+    async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
+        // These are opened before anything of the framework can change the sandbox.
+        let opened = container.blocking(|container| {
+            Ok((container.outputs(container.owner(None)?.as_ref())?, container.persistent_volumes()))
+        });
+        let (outputs, volumes) = unless_killed(&mut signals, opened).await?;
+        unless_killed(&mut signals, container.fetch()).await?;
+        let run = &container.run;
+        let options = ContainerOptions {
+            name: name(run),
+            sandbox: container.directory(),
+            volumes,
+            credentials: run.settings.docker_config.clone(),
+            group: run.group.clone(),
+            unused: run.meta().join(UNUSED),
+        };
+        let started = start(&run.settings.docker_socket, &container.task, options, outputs, signals).await?;
+        if let Some(Err(error)) =
+            started.running.pid.map(|pid| fs::write(run.meta().join(PID), pid.to_string()))
+        {
+            tracing::warn!(%error, "the agent cannot measure the resources that the container uses");
+        }
+        Ok(started)
+    }
+
+    async fn exec(
+        &self,
+        container: Arc<Container>,
+        command: CommandInfo,
+        mode: ExecMode,
+    ) -> Result<Box<dyn Exec>, ExecError> {
+        exec::create(&container.run, command, mode).await
+    }
+
+    fn usage(&self, run: &RunContainers, _: Option<Usage>) -> Option<Usage> {
+        // The processes of the container descend from the daemon, not from the executor.
+        Cgroup::of_process(fs::read_to_string(run.meta().join(PID)).ok()?.parse().ok()?)?.usage()
+    }
+
+    async fn remove(
+        &self,
+        run: &RunContainers,
+        executor: Option<&ContainerInfo>,
+        end: RunEnd,
+    ) -> Option<Removal> {
+        if self.accepts(executor?) { removal::remove(run, end).await } else { None }
+    }
+
+    fn resume_removals(&self, settings: &Settings) -> Vec<Removal> {
+        removal::resume(settings)
+    }
+}
+
+/// Name and paths of a task's container on this machine.
+#[derive(Clone, Debug, Default)]
+struct ContainerOptions {
+    /// Name of the container.
+    name: String,
+    sandbox: PathBuf,
+    /// Directories of persistent volumes. The sandbox contains links to them, so they have the same path in the container.
+    volumes: Vec<PathBuf>,
+    /// File with the agent's credentials for registries.
+    credentials: Option<PathBuf>,
+    /// Control group of the run. It contains the one of the container, so that the run gets its part of the CPU time.
+    group: Option<Cgroup>,
+    /// Path of the file [`UNUSED`]. If it exists, the agent removes the container after the end of the executor.
+    unused: PathBuf,
+}
+
+impl ContainerOptions {
+    fn record_unused(&self) -> io::Result<()> {
+        create_private(&self.unused).map(drop)
+    }
+
+    fn forget_unused(&self) {
+        // If this fails, the agent removes the container after the end of the executor, which is always right.
+        let _ = fs::remove_file(&self.unused);
+    }
+}
+
+/// Name of the container for a run.
+fn name(run: &RunContainers) -> String {
+    format!("mesos-{}", run.id)
+}
+
+/// Prepares a connection to the daemon. Fails if the socket does not exist.
+fn connect(socket: &Path) -> Result<Docker, Error> {
+    let path = socket.to_string_lossy();
+    Docker::connect_with_unix(&path, REQUEST_SECONDS_MAX, bollard::API_DEFAULT_VERSION)
+}
+
+/// Starts a task in a new container. If the daemon does not answer after the end of the container, the agent removes it later.
+async fn start(
+    socket: &Path,
+    task: &TaskInfo,
+    options: ContainerOptions,
+    outputs: [OutputFile; 2],
+    mut signals: Signals,
+) -> io::Result<Started> {
+    let request = request::create(task, &options).map_err(io::Error::other)?;
+    let failed = |error: Error| io::Error::other(describe(&error));
+    let pull = task.container.as_ref().and_then(|container| container.docker.as_ref());
+    let pull = pull.is_some_and(|docker| docker.force_pull_image());
+    let image = request.image.clone().unwrap_or_default();
+    let docker = unless_killed(&mut signals, with_image(socket, &image, pull, &options)).await?;
+    let container = DockerContainer { docker, name: options.name.clone() };
+    // The daemon continues to create the container if this request is cancelled, and even if this process ends.
+    options.record_unused()?;
+    let created = unless_killed(&mut signals, async { Ok(container.create(request).await) }).await?;
+    if matches!(created, Err(Error::DockerResponseServerError { .. })) {
+        discard(&container, &options, &mut signals).await;
+    }
+    let attached = created.map_err(failed)?;
+    let started = unless_killed(&mut signals, async { container.start().await.map_err(failed) }).await;
+    let found = match started {
+        Ok(found) => found,
+        Err(error) => {
+            // It may have started.
+            discard(&container, &options, &mut signals).await;
+            return Err(error);
+        }
+    };
+    options.forget_unused();
+    let running = facts(&found);
+    let wait = Box::pin(async move {
+        let ending = container.finish(&found, attached, outputs, &mut signals).await;
+        if ending.is_none() || timeout(REMOVE_WITHIN, container.remove()).await.is_err() {
+            options.record_unused().unwrap_or_else(|error| {
+            tracing::error!(container = %options.name, %error, "an ended Docker container is not removed");
+        });
+        }
+        Ok(ending.unwrap_or_default())
+    });
+    Ok(Started { running, wait })
+}
+
+/// Removes a container whose start has failed. If the daemon takes too long, or at the next signal, the agent removes the container
+/// after the end of the executor.
+async fn discard(container: &DockerContainer, options: &ContainerOptions, signals: &mut Signals) {
+    tokio::select! {
+        removal = timeout(REMOVE_WITHIN, container.remove()) => {
+            if removal.is_ok_and(|removal| removal != RemovalResult::Failed) {
+                options.forget_unused();
+            }
+        }
+        Some(_) = signals.recv() => {}
+    }
+}
+
+/// Connects to the daemon, and pulls an image if it is missing or if `pull` is set.
+async fn with_image(
+    socket: &Path,
+    image: &str,
+    pull: bool,
+    options: &ContainerOptions,
+) -> io::Result<Docker> {
+    let unreachable = |error| {
+        io::Error::other(format!(
+            "cannot reach the Docker Engine of this agent at {}: {error}",
+            socket.display()
+        ))
+    };
+    let docker = connect(socket).map_err(unreachable)?.negotiate_version().await.map_err(unreachable)?;
+    // The answer to an invalid name is not that the image is missing. Pulling it fails with an error that contains the name.
+    let is_refused = |error| matches!(error, Error::DockerResponseServerError { .. });
+    if pull || docker.inspect_image(image).await.is_err_and(is_refused) {
+        let login = credentials::find(image, &options.sandbox, options.credentials.as_deref());
+        pull_image(&docker, image, login).await.map_err(|error| {
+            io::Error::other(format!("cannot pull the image {image}: {}", describe(&error)))
+        })?;
+    }
+    Ok(docker)
+}
+
+async fn pull_image(docker: &Docker, image: &str, login: Option<DockerCredentials>) -> Result<(), Error> {
+    // Without a tag, the daemon would pull all of them.
+    let is_exact = image.contains('@') || image.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    let image = if is_exact { image.to_owned() } else { format!("{image}:latest") };
+    let options = CreateImageOptionsBuilder::new().from_image(&image).build();
+    let mut progress = docker.create_image(Some(options), None, login);
+    while let Some(step) = timeout(PROGRESS_WITHIN, progress.next()).await.transpose() {
+        let silent = |_| Error::DockerStreamError {
+            error: format!("no progress for {} minutes", PROGRESS_WITHIN.as_secs() / 60),
+        };
+        step.map_err(silent)??;
+    }
+    Ok(())
+}
+
+/// Parses the stop signal of an image: a number or a name, with or without `SIG`. Returns `None` for real-time signals.
+fn parse_signal(text: &str) -> Option<Signal> {
+    let name = text.to_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let named = || format!("SIG{name}").parse::<nix::sys::signal::Signal>().ok().map(|signal| signal as i32);
+    Signal::from_named_raw(name.parse().ok().or_else(named)?)
+}
+
+fn is_missing(error: &Error) -> bool {
+    matches!(error, Error::DockerResponseServerError { status_code: 404, .. })
+}
+
+fn describe(error: &Error) -> String {
+    match error {
+        Error::DockerResponseServerError { message, .. } => message.clone(),
+        Error::DockerStreamError { error } => error.clone(),
+        other => other.to_string(),
+    }
+}
+
+fn is_running(found: &ContainerInspectResponse) -> bool {
+    found.state.as_ref().and_then(|state| state.running).unwrap_or(false)
+}
+
+/// The first process and the addresses of a container. On the network of the machine, it has no address of its own.
+fn facts(found: &ContainerInspectResponse) -> Running {
+    // An ended container has the process 0.
+    let pid = found.state.as_ref().and_then(|state| i32::try_from(state.pid?).ok()).filter(|pid| *pid > 0);
+    let networks = found.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
+    let addresses = networks.into_iter().flat_map(|networks| networks.values());
+    let addresses =
+        addresses.flat_map(|network| [network.ip_address.clone(), network.global_ipv6_address.clone()]);
+    let addresses = addresses.flatten().filter_map(|address| address.parse().ok()).collect();
+    let details = serde_json::to_vec(&[found]).ok().map(Into::into);
+    Running { pid, addresses, details }
+}
+
+/// The exit status of a container. `found` is `None` if it does not exist any more.
+fn ending(found: Option<&ContainerInspectResponse>) -> Ending {
+    let state = found.and_then(|found| found.state.as_ref());
+    let exit = state.and_then(|state| state.exit_code).and_then(|status| i32::try_from(status).ok());
+    // Docker also sets this if the program has continued without the process that was killed.
+    let was_killed = exit != Some(0) && state.and_then(|state| state.oom_killed).unwrap_or(false);
+    let limit = found.and_then(|found| found.host_config.as_ref()?.memory);
+    let limit = limit.and_then(|bytes| u64::try_from(bytes).ok()).map(|bytes| bytes / MB);
+    Ending {
+        exit: exit.map(CommandExit::Exited),
+        exceeded_memory_mb: limit.filter(|_| was_killed).map(|limit| (limit, limit)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stop_signals_are_names_or_numbers() {
+        for text in ["SIGQUIT", "quit", "3"] {
+            assert_eq!(parse_signal(text), Some(Signal::QUIT), "{text}");
+        }
+        assert_eq!(parse_signal("SIGRTMIN+3"), None);
+    }
+}

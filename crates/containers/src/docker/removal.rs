@@ -1,0 +1,100 @@
+//! Removes the containers of ended executors.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::{DockerContainer, PAUSE, PAUSE_MAX, RemovalResult, UNUSED, connect, name};
+use crate::{Removal, RunContainers, RunEnd, Settings, users::create_private};
+
+/// Maximum time for the daemon to create a container although nobody waits for it any more.
+const CREATED_WITHIN: Duration = Duration::from_secs(10 * 60);
+
+/// Removes the container of a run. Waits for the daemon only if the container may be running, because the daemon may start much
+/// later than the agent, or be slow.
+pub(super) async fn remove(run: &RunContainers, end: RunEnd) -> Option<Removal> {
+    match end {
+        RunEnd::Copied => None,
+        _ if end == RunEnd::Rebooted || run.meta().join(UNUSED).exists() => Some(record(run).await),
+        RunEnd::Clean => None,
+        _ => {
+            remove_once(&run.settings.docker_socket, &name(run)).await;
+            None
+        }
+    }
+}
+
+/// The removals that earlier agent processes have recorded.
+pub(super) fn resume(settings: &Settings) -> Vec<Removal> {
+    let entries = fs::read_dir(records(settings)).into_iter().flatten().flatten();
+    entries.map(|entry| remove_recorded(settings, entry.file_name().to_string_lossy().into())).collect()
+}
+
+/// Directory with an empty file for each container of an ended run that is not removed yet.
+fn records(settings: &Settings) -> PathBuf {
+    settings.work_dir.join("meta").join("containers")
+}
+
+/// Records a removal for later agent processes, and returns it.
+async fn record(run: &RunContainers) -> Removal {
+    let container = name(run);
+    let file = records(&run.settings).join(&container);
+    let recorded = tokio::task::spawn_blocking(move || create_synced(&file)).await;
+    if let Err(error) = recorded.map_err(io::Error::other).flatten() {
+        tracing::warn!(%container, %error, "cannot record a Docker container that must be removed");
+    }
+    remove_recorded(&run.settings, container)
+}
+
+/// Removes a container, and then its record.
+fn remove_recorded(settings: &Settings, container: String) -> Removal {
+    let (socket, record) = (settings.docker_socket.clone(), records(settings).join(&container));
+    Box::pin(async move {
+        if remove_unused(&socket, &container).await {
+            // If this fails, the next agent process finds that the container does not exist.
+            let _ = fs::remove_file(record);
+        }
+    })
+}
+
+/// Removes a container with its anonymous volumes, and ends it if it is running. If the container does not exist, waits whether
+/// the daemon is still creating it. Returns false if the daemon cannot remove the ended container.
+async fn remove_unused(socket: &Path, name: &str) -> bool {
+    let (began, mut pause) = (Instant::now(), PAUSE);
+    loop {
+        match remove_once(socket, name).await {
+            RemovalResult::Missing if began.elapsed() < CREATED_WITHIN => {}
+            removal => return removal != RemovalResult::Failed,
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+async fn remove_once(socket: &Path, name: &str) -> RemovalResult {
+    let mut pause = PAUSE;
+    let docker = loop {
+        match connect(socket) {
+            Ok(docker) => break docker,
+            // The daemon may not have started yet, and the container may still be running.
+            Err(error) => {
+                tracing::warn!(container = %name, %error, "cannot remove a Docker container; trying again")
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    };
+    DockerContainer { docker, name: name.to_owned() }.remove().await
+}
+
+/// Creates an empty file that survives a crash of the machine.
+fn create_synced(path: &Path) -> io::Result<()> {
+    let Some(folder) = path.parent() else { return Ok(()) };
+    fs::create_dir_all(folder)?;
+    create_private(path)?.sync_all()?;
+    fs::File::open(folder)?.sync_all()
+}

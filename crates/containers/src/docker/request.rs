@@ -1,0 +1,356 @@
+//! Converts the description of a task to a request that creates its container.
+
+use std::collections::HashMap;
+
+use bollard::models::{
+    ContainerCreateBody, DeviceRequest, HostConfig, Mount, MountBindOptions, MountType, PortBinding,
+};
+use mesarch_proto::mesos::v1::{
+    CommandInfo, ContainerInfo, TaskInfo, Volume, container_info::docker_info::Network, volume,
+};
+
+use super::{CONTAINER_NAME, ContainerOptions, parameters};
+use crate::{
+    cgroup::{Cgroup, Limits, PIDS_MAX},
+    environment::NVIDIA_DEVICES,
+    gpu_count,
+};
+
+/// Path of the sandbox inside the container, as in Mesos.
+const SANDBOX: &str = "/mnt/mesos/sandbox";
+/// Name that some frameworks use for the network that every Docker Engine has.
+const DEFAULT_NETWORK: &str = "default";
+const BRIDGE: &str = "bridge";
+
+/// Creates the request for the container of a task.
+///
+/// # Errors
+/// The text names the field that is wrong or not supported.
+pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<ContainerCreateBody, String> {
+    let sandbox = options.sandbox.display();
+    let container = task.container.clone().unwrap_or_default();
+    let docker = container.docker.clone().ok_or("container.docker is missing")?;
+    let command = task.command.clone().unwrap_or_default();
+    let limits = Limits::new(&[], std::slice::from_ref(task));
+    let network = network(&container)?;
+    let (exposed, bindings) = ports(task, &container, &network)?;
+    if container.hostname.is_some() && network == "host" {
+        return Err("container.hostname is not possible on the host network".to_owned());
+    }
+    // Unlike binds, mounts can have colons in their paths. Ids of tasks are part of the path of a sandbox.
+    let mut mounts = vec![mount(sandbox.to_string(), SANDBOX.to_owned())];
+    let volumes = options.volumes.iter().map(|volume| volume.display().to_string());
+    mounts.extend(volumes.map(|volume| mount(volume.clone(), volume)));
+    let mut binds = Vec::new();
+    for volume in &container.volumes {
+        let (source, target) = paths(volume, &sandbox.to_string(), docker.volume_driver.is_some())?;
+        let is_read_only = volume.mode() == volume::Mode::Ro;
+        match source.contains(':') || target.contains(':') {
+            false => binds.push(format!("{source}:{target}:{}", if is_read_only { "ro" } else { "rw" })),
+            true => mounts.push(mount_of_volume(source, target, is_read_only)?),
+        }
+    }
+    let mut drivers = container
+        .volumes
+        .iter()
+        .filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref()?.driver.as_ref());
+    let driver = docker.volume_driver.as_ref().or_else(|| drivers.next());
+    if drivers.any(|other| Some(other) != driver) {
+        return Err("container.volumes: all Docker volumes of a task must have the same driver".to_owned());
+    }
+    let host = HostConfig {
+        privileged: Some(docker.privileged()),
+        cgroup_parent: options.group.as_ref().and_then(Cgroup::docker_path),
+        cpu_shares: limits.cpu_shares(),
+        cpu_period: limits.cpu_quota_us().map(|(_, period)| period),
+        cpu_quota: limits.cpu_quota_us().map(|(quota, _)| quota),
+        memory: limits.memory_bytes(),
+        pids_limit: Some(PIDS_MAX.into()),
+        mounts: Some(mounts),
+        binds: Some(binds),
+        volume_driver: driver.cloned(),
+        device_requests: gpus_of(task, &command).map(|gpus| vec![gpus]),
+        network_mode: Some(network),
+        port_bindings: Some(bindings),
+        ..Default::default()
+    };
+    let (entrypoint, arguments) = arguments(&command)?;
+    let mut request = ContainerCreateBody {
+        image: Some(docker.image.clone()),
+        hostname: container.hostname.clone(),
+        env: Some(environment(task, &command, &options.name)),
+        exposed_ports: Some(exposed),
+        entrypoint,
+        cmd: Some(arguments).filter(|arguments| !arguments.is_empty()),
+        host_config: Some(host),
+        ..Default::default()
+    };
+    // The names in a network depend on the network.
+    let is_network = |key: &str| ["net", "network"].contains(&key);
+    let (networks, others): (Vec<_>, Vec<_>) =
+        docker.parameters.iter().partition(|parameter| is_network(&parameter.key));
+    for parameter in networks.into_iter().chain(others) {
+        parameters::apply(&mut request, &parameter.key, &parameter.value)?;
+    }
+    Ok(request)
+}
+
+fn mount(source: String, target: String) -> Mount {
+    let (source, target) = (Some(source), Some(target));
+    Mount { source, target, typ: Some(MountType::BIND), ..Default::default() }
+}
+
+/// Mounts a directory of the machine. Docker creates missing directories for binds, and for mounts only on request.
+fn mount_of_volume(source: String, target: String, is_read_only: bool) -> Result<Mount, String> {
+    if !source.starts_with('/') {
+        return Err(format!("container.volumes: {source:?} or {target:?} contains a colon"));
+    }
+    let options = MountBindOptions { create_mountpoint: Some(true), ..Default::default() };
+    Ok(Mount { read_only: Some(is_read_only), bind_options: Some(options), ..mount(source, target) })
+}
+
+/// The GPUs that the agent has given to a task.
+fn gpus_of(task: &TaskInfo, command: &CommandInfo) -> Option<DeviceRequest> {
+    if gpu_count(&task.resources) == 0.0 {
+        return None;
+    }
+    let mut variables = command.environment.iter().flat_map(|environment| environment.variables.iter().rev());
+    let numbers = variables.find(|variable| variable.name == NVIDIA_DEVICES)?.value().to_owned();
+    Some(DeviceRequest {
+        device_ids: Some(numbers.split(',').map(str::to_owned).collect()),
+        capabilities: Some(vec![vec!["gpu".to_owned()]]),
+        ..Default::default()
+    })
+}
+
+fn network(container: &ContainerInfo) -> Result<String, String> {
+    let docker = container.docker.clone().unwrap_or_default();
+    // Mesos runs containers on the network of the machine if the framework does not name another one.
+    let network = docker.network.map_or(Ok(Network::Host), Network::try_from);
+    match network.map_err(|_| "container.docker.network is unknown")? {
+        Network::Host => Ok("host".to_owned()),
+        Network::Bridge => Ok(BRIDGE.to_owned()),
+        Network::None => Ok("none".to_owned()),
+        Network::User => match container.network_infos.as_slice() {
+            [info] => {
+                let name = info.name.clone().filter(|name| !name.is_empty() && name != DEFAULT_NETWORK);
+                Ok(name.unwrap_or_else(|| BRIDGE.to_owned()))
+            }
+            _ => Err("container.network_infos must contain one entry for the network USER".to_owned()),
+        },
+    }
+}
+
+/// Published ports, and the host ports to which they are bound.
+type Ports = (Vec<String>, HashMap<String, Option<Vec<PortBinding>>>);
+
+fn ports(task: &TaskInfo, container: &ContainerInfo, network: &str) -> Result<Ports, String> {
+    let mappings = container.docker.iter().flat_map(|docker| &docker.port_mappings);
+    let offered = task.resources.iter().filter(|resource| resource.name == "ports");
+    let offered: Vec<_> =
+        offered.filter_map(|resource| resource.ranges.as_ref()).flat_map(|ranges| &ranges.range).collect();
+    let mut ports = Ports::default();
+    for mapping in mappings {
+        if ["host", "none"].contains(&network) {
+            return Err(format!("container.docker.port_mappings are not possible on the network {network}"));
+        }
+        let host = u64::from(mapping.host_port);
+        if !offered.iter().any(|range| (range.begin..=range.end).contains(&host)) {
+            return Err(format!(
+                "container.docker.port_mappings: the task has no resource for the host port {host}"
+            ));
+        }
+        let port = format!(
+            "{}/{}",
+            mapping.container_port,
+            mapping.protocol.as_deref().unwrap_or("tcp").to_lowercase()
+        );
+        let binding = PortBinding { host_ip: None, host_port: Some(host.to_string()) };
+        ports.1.entry(port.clone()).or_default().get_or_insert_default().push(binding);
+        ports.0.push(port);
+    }
+    Ok(ports)
+}
+
+/// The source of a volume and its path in the container. If the container has a volume driver, a relative `host_path` is the name
+/// of a volume.
+fn paths(volume: &Volume, sandbox: &str, has_driver: bool) -> Result<(String, String), String> {
+    let path = &volume.container_path;
+    let inside = if path.starts_with('/') { path.clone() } else { format!("{SANDBOX}/{path}") };
+    let docker = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
+    let source = match (&volume.host_path, docker) {
+        (Some(host), _) if host.starts_with('/') || (has_driver && !host.is_empty()) => host.clone(),
+        (Some(host), _) if path.starts_with('/') && is_inside(host) => format!("{sandbox}/{host}"),
+        (Some(host), _) => {
+            return Err(format!(
+                "container.volumes: host_path {host:?} is neither absolute nor in the sandbox"
+            ));
+        }
+        (None, Some(docker)) => docker.name.clone(),
+        (None, None) => {
+            return Err(format!("container.volumes: {path:?} has neither a host_path nor a Docker volume"));
+        }
+    };
+    Ok((source, inside))
+}
+
+fn is_inside(path: &str) -> bool {
+    !path.is_empty() && path.split('/').all(|part| part != "..")
+}
+
+/// Entry point and arguments. `None` and an empty list mean those of the image.
+fn arguments(command: &CommandInfo) -> Result<(Option<Vec<String>>, Vec<String>), String> {
+    let mut words = words(command)?;
+    // A shell replaces the entry point of the image.
+    let entrypoint = command.shell().then(|| vec![words.remove(0)]);
+    Ok((entrypoint, words))
+}
+
+/// The program and the arguments of a command.
+pub(super) fn words(command: &CommandInfo) -> Result<Vec<String>, String> {
+    let value = command.value.clone();
+    if command.shell() {
+        let line = value
+            .ok_or("command.value is missing; set command.shell to false to run the image's own command")?;
+        return Ok(vec!["/bin/sh".to_owned(), "-c".to_owned(), line]);
+    }
+    Ok(value.into_iter().chain(command.arguments.iter().cloned()).collect())
+}
+
+/// The variables of a command in the form `name=value`.
+pub(super) fn variables(command: &CommandInfo) -> Vec<String> {
+    let described = command.environment.iter().flat_map(|environment| &environment.variables);
+    described.map(|variable| format!("{}={}", variable.name, variable.value())).collect()
+}
+
+fn environment(task: &TaskInfo, command: &CommandInfo, name: &str) -> Vec<String> {
+    let role = task.resources.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.clone());
+    // Later variables override earlier ones with the same name.
+    let mut all = variables(command);
+    all.extend([format!("MESOS_SANDBOX={SANDBOX}"), format!("{CONTAINER_NAME}={name}")]);
+    all.extend(role.map(|role| format!("MESOS_ALLOCATION_ROLE={role}")));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_mesos_api::json;
+
+    use super::*;
+
+    /// A request for a task whose container has these fields in addition to an image.
+    fn request(docker: &str, container: &str, task: &str) -> Result<ContainerCreateBody, String> {
+        request_in("/box", docker, container, task)
+    }
+
+    fn request_in(
+        sandbox: &str,
+        docker: &str,
+        container: &str,
+        task: &str,
+    ) -> Result<ContainerCreateBody, String> {
+        let text = format!(
+            r#"{{"name":"t","task_id":{{"value":"t"}},"agent_id":{{"value":"S"}},
+                "resources":[{{"name":"cpus","type":"SCALAR","scalar":{{"value":0.5}}}},
+                             {{"name":"mem","type":"SCALAR","scalar":{{"value":64}}}},
+                             {{"name":"ports","type":"RANGES","ranges":{{"range":[{{"begin":31000,"end":31001}}]}}}}],
+                "container":{{"type":"DOCKER","docker":{{"image":"img"{docker}}}{container}}}{task}}}"#
+        );
+        let volumes = vec!["/volume".into()];
+        let name = "mesos-c".into();
+        let options = ContainerOptions { name, sandbox: sandbox.into(), volumes, ..Default::default() };
+        create(&json::decode(text.as_bytes()).unwrap(), &options)
+    }
+
+    const COMMAND: &str = r#","command":{"shell":false}"#;
+
+    #[test]
+    fn a_command_replaces_the_one_of_the_image() {
+        let of = |command: &str| {
+            let request = request("", "", &format!(r#","command":{command}"#)).unwrap();
+            (request.entrypoint.unwrap_or_default().join(" "), request.cmd.unwrap_or_default().join(" "))
+        };
+        assert_eq!(of(r#"{"value":"a | b"}"#), ("/bin/sh".into(), "-c a | b".into()));
+        assert_eq!(of(r#"{"shell":false}"#), (String::new(), String::new()));
+        assert_eq!(of(r#"{"shell":false,"value":"x","arguments":["y"]}"#), (String::new(), "x y".into()));
+        assert!(request("", "", r#","command":{}"#).is_err());
+    }
+
+    #[test]
+    fn resources_become_limits() {
+        let host = request("", "", COMMAND).unwrap().host_config.unwrap();
+        assert_eq!((host.cpu_shares, host.memory, host.cpu_quota), (Some(512), Some(64 << 20), None));
+        let mounts: Vec<_> =
+            host.mounts.unwrap().into_iter().map(|mount| (mount.source, mount.target)).collect();
+        let some = |path: &str| Some(path.to_owned());
+        let expect = [(some("/box"), some("/mnt/mesos/sandbox")), (some("/volume"), some("/volume"))];
+        assert_eq!(mounts, expect);
+        let limits = r#","command":{"shell":false},"limits":{"cpus":{"value":2},"mem":{"value":"Infinity"}}"#;
+        let host = request("", "", limits).unwrap().host_config.unwrap();
+        assert_eq!((host.cpu_quota, host.cpu_period, host.memory), (Some(200_000), Some(100_000), None));
+    }
+
+    #[test]
+    fn networks_have_the_names_of_docker() {
+        let of = |docker: &str, container: &str| {
+            request(docker, container, COMMAND)
+                .map(|request| request.host_config.unwrap().network_mode.unwrap())
+        };
+        assert_eq!(of("", "").unwrap(), "host");
+        assert_eq!(of(r#","network":"BRIDGE""#, "").unwrap(), "bridge");
+        let user = r#","network":"USER""#;
+        assert_eq!(of(user, r#","network_infos":[{"name":"own"}]"#).unwrap(), "own");
+        assert_eq!(of(user, r#","network_infos":[{"name":"default"}]"#).unwrap(), "bridge");
+        assert_eq!(of(user, r#","network_infos":[{"name":""}]"#).unwrap(), "bridge");
+        assert!(of(user, "").is_err());
+    }
+
+    #[test]
+    fn only_offered_ports_are_published() {
+        let map = |port: u32, network: &str| {
+            let mapping = format!(
+                r#","network":"{network}","port_mappings":[{{"host_port":{port},"container_port":80,"protocol":"TCP"}}]"#
+            );
+            request(&mapping, "", COMMAND)
+        };
+        let request = map(31_000, "BRIDGE").unwrap();
+        let bindings = request.host_config.unwrap().port_bindings.unwrap();
+        let binding = bindings["80/tcp"].as_ref().unwrap();
+        assert_eq!(binding[0].host_port.as_deref(), Some("31000"));
+        assert!(map(80, "BRIDGE").unwrap_err().contains("port 80"));
+        assert!(map(31_000, "HOST").is_err());
+    }
+
+    #[test]
+    fn volumes_come_from_the_machine_the_sandbox_or_docker() {
+        let of = |volume: &str| {
+            let request = request("", &format!(r#","volumes":[{volume}]"#), COMMAND)?;
+            Ok::<_, String>(request.host_config.unwrap().binds.unwrap().pop().unwrap())
+        };
+        let path = |host: &str, inside: &str| {
+            of(&format!(r#"{{"mode":"RO","host_path":"{host}","container_path":"{inside}"}}"#))
+        };
+        assert_eq!(path("/srv", "/data").unwrap(), "/srv:/data:ro");
+        assert_eq!(path("/srv", "data").unwrap(), "/srv:/mnt/mesos/sandbox/data:ro");
+        assert_eq!(path("data", "/data").unwrap(), "/box/data:/data:ro");
+        for (host, inside) in [("data", "data"), ("../x", "/data"), ("", "/data")] {
+            assert!(path(host, inside).is_err(), "{host:?}");
+        }
+        let docker = r#"{"mode":"RW","container_path":"/data","source":{"type":"DOCKER_VOLUME","docker_volume":{"name":"v"}}}"#;
+        assert_eq!(of(docker).unwrap(), "v:/data:rw");
+        assert!(of(r#"{"mode":"RW","container_path":"/data"}"#).is_err());
+    }
+
+    /// The ids of Chronos' tasks contain colons, and the path of a sandbox contains the id of the task.
+    #[test]
+    fn paths_of_volumes_can_contain_colons() {
+        let volume = r#","volumes":[{"mode":"RO","host_path":"sub","container_path":"/data"}]"#;
+        let host = request_in("/ct:1:0:job:", "", volume, COMMAND).unwrap().host_config.unwrap();
+        let mount = host.mounts.unwrap().pop().unwrap();
+        assert_eq!(
+            (mount.source.as_deref(), mount.target.as_deref()),
+            (Some("/ct:1:0:job:/sub"), Some("/data"))
+        );
+        assert_eq!(mount.read_only, Some(true));
+    }
+}

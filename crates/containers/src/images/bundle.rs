@@ -1,0 +1,238 @@
+//! Settings of a container, in the format of the Open Container Initiative.
+
+use std::path::{Path, PathBuf};
+
+use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo, Volume, volume};
+use nix::unistd::{User, getgrouplist};
+use serde_json::{Value, json};
+
+use super::{SANDBOX, name, of, seccomp, store::ImageConfig};
+use crate::{
+    environment::PATH,
+    volumes::{Sandbox, named_limits},
+};
+
+/// Capabilities of root in a container, as in Docker.
+pub(super) const CAPABILITIES: [&str; 14] = [
+    "CAP_AUDIT_WRITE",
+    "CAP_CHOWN",
+    "CAP_DAC_OVERRIDE",
+    "CAP_FOWNER",
+    "CAP_FSETID",
+    "CAP_KILL",
+    "CAP_MKNOD",
+    "CAP_NET_BIND_SERVICE",
+    "CAP_NET_RAW",
+    "CAP_SETFCAP",
+    "CAP_SETGID",
+    "CAP_SETPCAP",
+    "CAP_SETUID",
+    "CAP_SYS_CHROOT",
+];
+/// Name of the limit of open files.
+const OPEN_FILES: &str = "RLIMIT_NOFILE";
+/// Files of the machine that a container needs to use its network.
+const NETWORK_FILES: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
+/// Parts of `/proc` and `/sys` that show or change the machine, as in Docker.
+const MASKED: [&str; 9] = [
+    "/proc/acpi",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+    "/sys/firmware",
+];
+const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+
+/// Reason why a task with an image cannot run, if any.
+pub(crate) fn refusal(task: &TaskInfo) -> Option<String> {
+    let container = task.container.as_ref()?;
+    match of(Some(container)).map(name)? {
+        None => return Some("container.mesos.image: only Docker images are supported".to_owned()),
+        Some(name) if name.is_empty() || name.starts_with('-') => {
+            return Some(format!("container.mesos.image: {name:?} is not the name of an image"));
+        }
+        Some(_) => {}
+    }
+    let command = task.command.clone().unwrap_or_default();
+    (command.shell() && command.value.is_none()).then(|| {
+        "command.value is missing; set command.shell to false to run the image's own command".to_owned()
+    })
+}
+
+/// The mount of a volume whose content is at `source`.
+pub(super) fn volume(volume: &Volume, source: &Path) -> Value {
+    let path = &volume.container_path;
+    let inside = if path.starts_with('/') { path.clone() } else { format!("{SANDBOX}/{path}") };
+    bind(source, &inside, volume.mode() == volume::Mode::Ro)
+}
+
+fn bind(source: &Path, destination: &str, read_only: bool) -> Value {
+    let mode = if read_only { "ro" } else { "rw" };
+    json!({ "destination": destination, "type": "bind", "source": source, "options": ["rbind", mode] })
+}
+
+/// The program of a container with its arguments, as in Mesos. Without a value, a command uses the entry point of the image. If the
+/// image has none, the program is the first word of its own command. Empty if there is no program.
+pub(super) fn words(command: &CommandInfo, image: Option<&ImageConfig>) -> Vec<String> {
+    let value = command.value.clone();
+    if command.shell() {
+        return ["/bin/sh".to_owned(), "-c".to_owned()].into_iter().chain(value).collect();
+    }
+    let arguments = command.arguments.iter().cloned();
+    if let Some(program) = value {
+        // The first argument is the name of the program, as for commands without an image.
+        return [program].into_iter().chain(arguments.skip(1)).collect();
+    }
+    let ImageConfig { entrypoint, cmd, .. } = image.cloned().unwrap_or_default();
+    match (entrypoint.is_empty(), command.arguments.is_empty()) {
+        (_, true) => entrypoint.into_iter().chain(cmd).collect(),
+        (false, false) => entrypoint.into_iter().chain(arguments).collect(),
+        (true, false) => cmd
+            .first()
+            .map(|program| [program.clone()].into_iter().chain(arguments).collect())
+            .unwrap_or_default(),
+    }
+}
+
+/// The variables of a container. Later ones override earlier ones.
+fn variables(image: &ImageConfig, task: &TaskInfo) -> Vec<String> {
+    let command = task.command.iter().filter_map(|command| command.environment.as_ref());
+    let own = command.flat_map(|environment| &environment.variables);
+    let mut all = vec![format!("PATH={PATH}")];
+    all.extend(image.env.iter().cloned());
+    all.push(format!("MESOS_SANDBOX={SANDBOX}"));
+    all.extend(own.map(|variable| format!("{}={}", variable.name, variable.value())));
+    all
+}
+
+/// The resource limits of a container. `open_files` is the soft and the hard limit of open files, unless the container has its own.
+/// Without a value, `runc` would pass on a limit that was raised for the agent or for `runc` itself.
+fn limits(container: &ContainerInfo, open_files: Option<(u64, u64)>) -> Vec<Value> {
+    let own: Vec<_> = container.rlimit_info.iter().flat_map(named_limits).collect();
+    let has_own = own.iter().any(|(name, ..)| name == OPEN_FILES);
+    let open_files = open_files.filter(|_| !has_own).map(|(soft, hard)| (OPEN_FILES.to_owned(), soft, hard));
+    let all = own.into_iter().chain(open_files);
+    all.map(|(name, soft, hard)| json!({ "type": name, "soft": soft, "hard": hard })).collect()
+}
+
+/// The supplementary groups of a user.
+fn groups_of(owner: &User) -> Vec<u32> {
+    let name = std::ffi::CString::new(owner.name.as_str()).unwrap_or_default();
+    getgrouplist(&name, owner.gid).unwrap_or_default().into_iter().map(|group| group.as_raw()).collect()
+}
+
+/// The settings of a task's container. `persistent` are directories that have the same path in the container, and `volumes` the
+/// mounts of the other volumes.
+pub(super) fn settings(
+    image: &ImageConfig,
+    task: &TaskInfo,
+    sandbox: &Sandbox<'_>,
+    persistent: &[PathBuf],
+    volumes: Vec<Value>,
+    open_files: Option<(u64, u64)>,
+) -> Result<Value, String> {
+    let command = task.command.clone().unwrap_or_default();
+    let words = words(&command, Some(image));
+    if words.is_empty() {
+        return Err("neither the task nor its image names a program".to_owned());
+    }
+    let owner = sandbox.owner;
+    let (uid, gid) = owner.map_or((0, 0), |owner| (owner.uid.as_raw(), owner.gid.as_raw()));
+    // Other users can only get capabilities from files.
+    let active: &[&str] = if uid == 0 { &CAPABILITIES } else { &[] };
+    let mut mounts = vec![
+        json!({ "destination": "/proc", "type": "proc", "source": "proc", "options": ["nosuid", "noexec", "nodev"] }),
+        json!({ "destination": "/dev", "type": "tmpfs", "source": "tmpfs",
+            "options": ["nosuid", "strictatime", "mode=755", "size=65536k"] }),
+        json!({ "destination": "/dev/pts", "type": "devpts", "source": "devpts",
+            "options": ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"] }),
+        json!({ "destination": "/dev/shm", "type": "tmpfs", "source": "shm",
+            "options": ["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"] }),
+        json!({ "destination": "/dev/mqueue", "type": "mqueue", "source": "mqueue", "options": ["nosuid", "noexec", "nodev"] }),
+        json!({ "destination": "/sys", "type": "sysfs", "source": "sysfs", "options": ["nosuid", "noexec", "nodev", "ro"] }),
+    ];
+    let files = NETWORK_FILES.iter().filter(|file| Path::new(file).exists());
+    mounts.extend(files.map(|file| bind(Path::new(file), file, true)));
+    mounts.push(bind(sandbox.directory, SANDBOX, false));
+    mounts.extend(persistent.iter().map(|volume| bind(volume, &volume.to_string_lossy(), false)));
+    mounts.extend(volumes);
+    let container = task.container.clone().unwrap_or_default();
+    let terminal = container.tty_info.as_ref();
+    let size = terminal.and_then(|terminal| terminal.window_size.as_ref());
+    let limits = limits(&container, open_files);
+    let seccomp = seccomp::profile().map_err(|error| error.to_string())?;
+    Ok(json!({
+        "ociVersion": "1.0.2",
+        "process": {
+            "terminal": terminal.is_some(),
+            "consoleSize": size.map(|size| json!({ "height": size.rows, "width": size.columns })),
+            "user": { "uid": uid, "gid": gid, "additionalGids": owner.map(groups_of).unwrap_or_default() },
+            "noNewPrivileges": uid != 0,
+            "rlimits": limits,
+            "args": words,
+            "env": variables(image, task),
+            "cwd": image.working_dir.clone().filter(|path| !path.is_empty()).unwrap_or_else(|| SANDBOX.to_owned()),
+            "capabilities": { "bounding": CAPABILITIES, "effective": active, "permitted": active },
+        },
+        "root": { "path": "root" },
+        "hostname": container.hostname(),
+        "mounts": mounts,
+        "linux": {
+            // The network is that of the machine. The limits are those of the control group in which `runc` starts.
+            "namespaces": [{ "type": "pid" }, { "type": "ipc" }, { "type": "uts" }, { "type": "mount" }],
+            // Only harmless devices, such as `/dev/null`, are exceptions.
+            "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
+            "seccomp": seccomp,
+            "maskedPaths": MASKED,
+            "readonlyPaths": READ_ONLY,
+        },
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_mesos_api::json;
+
+    use super::*;
+
+    #[test]
+    fn containers_get_the_usual_limit_of_open_files_or_their_own() {
+        let limits = |limits: &str| {
+            let text = format!(r#"{{ "type": "MESOS", "rlimit_info": {{ "rlimits": [{limits}] }} }}"#);
+            super::limits(&json::decode(text.as_bytes()).unwrap(), Some((1024, 4096)))
+        };
+        let usual = json!({ "type": "RLIMIT_NOFILE", "soft": 1024, "hard": 4096 });
+        assert_eq!(limits(""), std::slice::from_ref(&usual));
+        assert_eq!(limits(r#"{ "type": "RLMT_CORE", "soft": 1, "hard": 1 }"#)[1], usual);
+        let own = r#"{ "type": "RLMT_NOFILE", "soft": 5, "hard": 6 }"#;
+        assert_eq!(limits(own), [json!({ "type": "RLIMIT_NOFILE", "soft": 5, "hard": 6 })]);
+    }
+
+    /// The table of Mesos. The columns are images with neither an entry point nor a command, with a command, with an entry
+    /// point, and with both.
+    #[test]
+    fn commands_and_images_are_combined_as_in_mesos() {
+        let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        let images =
+            [("", ""), ("", "cmd c"), ("entry e", ""), ("entry e", "cmd c")].map(|(entrypoint, cmd)| {
+                ImageConfig { entrypoint: list(entrypoint), cmd: list(cmd), ..Default::default() }
+            });
+        for (command, expected) in [
+            (r#"{ "shell": false }"#, ["", "cmd c", "entry e", "entry e cmd c"]),
+            (r#"{ "shell": false, "arguments": ["x", "y"] }"#, ["", "cmd x y", "entry e x y", "entry e x y"]),
+            (r#"{ "shell": false, "value": "/bin/p" }"#, ["/bin/p"; 4]),
+            (r#"{ "shell": false, "value": "/bin/p", "arguments": ["p", "x"] }"#, ["/bin/p x"; 4]),
+            (r#"{ "value": "a|b" }"#, ["/bin/sh -c a|b"; 4]),
+            (r#"{ "value": "a|b", "arguments": ["x"] }"#, ["/bin/sh -c a|b"; 4]),
+        ] {
+            let command: CommandInfo = json::decode(command.as_bytes()).unwrap();
+            for (image, expected) in images.iter().zip(expected) {
+                assert_eq!(words(&command, Some(image)), list(expected), "{command:?} with {image:?}");
+            }
+        }
+    }
+}

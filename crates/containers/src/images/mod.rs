@@ -1,0 +1,182 @@
+//! Runs tasks in containers with an image and without Docker (`ContainerInfo.MESOS`).
+//!
+//! `skopeo` copies the image from its registry into a store of the agent, `tar` unpacks its layers, the kernel's overlay file
+//! system joins them with a writable one, and `runc` starts the container. The launcher mounts the file system in its own
+//! mount namespace, so the mount disappears with the last process of the container.
+//!
+//! | path in `provisioner` | content |
+//! |---|---|
+//! | `blobs` | files of the images, shared by all of them |
+//! | `images/NAME` | an image: the names of its files |
+//! | `layers/DIGEST` | an unpacked layer, read-only |
+//! | `containers/CONTAINER/TASK` | a running container: its settings, its state and the files that it has written |
+
+mod bundle;
+mod layer;
+mod registry;
+mod runc;
+mod seccomp;
+mod store;
+
+use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Image, TaskInfo, image};
+use rustix::process::Signal;
+use tokio::task::spawn_blocking;
+
+use self::{runc::RuncContainer, store::ImageStore};
+use crate::{
+    Container, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running, Settings,
+    Signals, Started,
+    container::unless_killed,
+    files::delete_tree,
+    gpu_count,
+    launcher::{exec::LauncherExec, task::TaskProcess},
+    process::{TaskProcesses, send, signal_tree},
+    runtime::Runtime,
+    validation::{ContainerUse, refusal_of_launcher},
+};
+
+/// Directory of the sandbox in a container, as in Mesos.
+const SANDBOX: &str = "/mnt/mesos/sandbox";
+/// Interval between checks whether a container has started.
+const START_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The runtime for `MESOS` containers with an image.
+pub(crate) struct ImageRuntime;
+
+#[async_trait]
+impl Runtime for ImageRuntime {
+    fn accepts(&self, info: &ContainerInfo) -> bool {
+        of(Some(info)).is_some()
+    }
+
+    fn properties(&self) -> Properties {
+        Properties { noun: "Command", has_image: true, uses_shutdown_grace: false, gpu_variables: &[] }
+    }
+
+    fn refusal(&self, task: &TaskInfo, info: &ContainerInfo, used: ContainerUse) -> Option<String> {
+        if !matches!(used, ContainerUse::Task { .. }) {
+            return Some("not implemented: custom executors in containers with images".to_owned());
+        }
+        if gpu_count(&task.resources) > 0.0 {
+            return Some("not implemented: gpus for images without Docker".to_owned());
+        }
+        bundle::refusal(task).or_else(|| refusal_of_launcher(info, used))
+    }
+
+    async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
+        unless_killed(&mut signals, container.fetch()).await?;
+        let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
+        let image = unless_killed(&mut signals, store(&container.run.settings).pull(image)).await?;
+        let started = TaskProcess::start(&container, &mut signals, move |container, owner| {
+            find(container).create(&image, container, owner)
+        });
+        let mut process = match started.await {
+            Ok(process) => process,
+            Err(error) => {
+                return container.blocking(|container| find(container).remove()).await.and(Err(error));
+            }
+        };
+        let runc = find(&container);
+        tokio::select! {
+            // The second call below returns the same result.
+            _ = process.wait(&mut signals, |process, signal| deliver(&runc, process, signal)) => {}
+            () = program_started(&runc) => {}
+        }
+        let pid = runc.pid().ok_or_else(|| io::Error::other(runc.failure()));
+        let wait = Box::pin(async move {
+            let ending = process.wait(&mut signals, |process, signal| deliver(&runc, process, signal)).await;
+            let removed = spawn_blocking(move || runc.remove()).await;
+            process.finish(&container).await;
+            removed?.and(ending)
+        });
+        match pid {
+            Ok(pid) => Ok(Started { running: Running { pid: Some(pid), ..Running::default() }, wait }),
+            Err(error) => wait.await.and(Err(error)),
+        }
+    }
+
+    async fn exec(
+        &self,
+        container: Arc<Container>,
+        command: CommandInfo,
+        mode: ExecMode,
+    ) -> Result<Box<dyn Exec>, ExecError> {
+        let has_terminal = matches!(mode, ExecMode::Terminal(_));
+        let exec = LauncherExec::prepare(&container, command, mode, move |container, command, owner| {
+            Ok(find(container).exec(command, owner, has_terminal))
+        });
+        exec.await
+    }
+
+    fn written_directories(&self, run: &RunContainers) -> Vec<PathBuf> {
+        let entries = fs::read_dir(runc::containers(run)).into_iter().flatten().flatten();
+        entries.map(|container| container.path().join("upper")).collect()
+    }
+
+    async fn remove(&self, run: &RunContainers, _: Option<&ContainerInfo>, end: RunEnd) -> Option<Removal> {
+        let ended = run.clone();
+        let removed = spawn_blocking(move || match end {
+            RunEnd::Copied => delete_tree(&runc::containers(&ended)),
+            _ => runc::remove_run(&ended),
+        });
+        if let Err(error) = removed.await.map_err(io::Error::other).flatten() {
+            tracing::warn!(container = %run.id, %error, "cannot remove the container of an ended executor");
+        }
+        None
+    }
+
+    fn prune_images(&self, settings: &Settings, kept: &[Image]) -> io::Result<()> {
+        let kept: Vec<_> = kept.iter().filter_map(name).map(str::to_owned).collect();
+        store::prune(&provisioner(settings), &kept)
+    }
+}
+
+fn find(container: &Container) -> RuncContainer {
+    RuncContainer::new(&container.run, container.name())
+}
+
+async fn program_started(runc: &RuncContainer) {
+    while runc.pid().is_none() {
+        tokio::time::sleep(START_INTERVAL).await;
+    }
+}
+
+/// Sends a signal to all processes of a container. `runc` would pass it on only to the first process. That is often a shell, which
+/// does not get it.
+fn deliver(runc: &RuncContainer, process: &TaskProcess, signal: Signal) {
+    match runc.pid() {
+        _ if signal == Signal::KILL => process.signal(signal),
+        Some(first) => signal_tree(Some(first), TaskProcesses::Group(first), signal),
+        None => send(process.pid(), signal),
+    }
+}
+
+fn provisioner(settings: &Settings) -> PathBuf {
+    settings.work_dir.join("provisioner")
+}
+
+fn store(settings: &Settings) -> ImageStore {
+    ImageStore {
+        directory: provisioner(settings),
+        registry: settings.docker_registry.clone(),
+        credentials: settings.docker_config.clone(),
+        downloads: settings.downloads.clone(),
+    }
+}
+
+/// The image of a container.
+fn of(container: Option<&ContainerInfo>) -> Option<&Image> {
+    container?.mesos.as_ref()?.image.as_ref()
+}
+
+/// The name of a Docker image.
+fn name(image: &Image) -> Option<&str> {
+    image.docker.as_ref().filter(|_| image.r#type() == image::Type::Docker).map(|docker| docker.name.as_str())
+}
+
+fn text(output: &[u8]) -> String {
+    String::from_utf8_lossy(output).trim().to_owned()
+}

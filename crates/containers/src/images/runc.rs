@@ -1,0 +1,167 @@
+//! A container of `runc`: its directory, and the commands that start and remove it.
+
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    fs, io,
+    path::PathBuf,
+    process::{Command, Stdio},
+    sync::Arc,
+};
+
+use mesarch_proto::mesos::v1::CommandInfo;
+use nix::unistd::User;
+
+use super::{bundle, provisioner, store::UnpackedImage, text};
+use crate::{
+    Container, RunContainers, Settings,
+    environment::PATH,
+    files::delete_tree,
+    inherited,
+    launcher::Program,
+    volumes::{Mount, Sandbox, VolumePath},
+};
+
+/// The program that starts containers.
+const RUNC: &str = "runc";
+/// Directory with the state of `runc`.
+const STATE: &str = "state";
+/// File with the process id of the container's program, as soon as it runs.
+const PID: &str = "pid";
+/// File with the messages of `runc`.
+const LOG: &str = "log";
+
+/// Directory with the containers of a run.
+pub(super) fn containers(run: &RunContainers) -> PathBuf {
+    provisioner(&run.settings).join("containers").join(run.id.as_str())
+}
+
+/// The container of a task.
+#[derive(Clone, Debug)]
+pub(super) struct RuncContainer {
+    /// Name for `runc`. It also names control groups, so it is unique on the machine.
+    name: String,
+    /// Directory of the container. The user of the task has no access to it.
+    directory: PathBuf,
+    settings: Arc<Settings>,
+}
+
+impl RuncContainer {
+    /// `name` is the name of the container in its run.
+    pub(super) fn new(run: &RunContainers, name: &str) -> Self {
+        let (directory, settings) = (containers(run).join(name), run.settings.clone());
+        Self { name: format!("{}-{name}", run.id), directory, settings }
+    }
+
+    /// Creates the container. Returns the program that runs it. Blocking.
+    pub(super) fn create(
+        &self,
+        image: &UnpackedImage,
+        container: &Container,
+        owner: Option<&User>,
+    ) -> io::Result<Program> {
+        let (task, directory) = (&container.task, container.directory());
+        let sandbox = Sandbox { directory: &directory, parent: container.parent_sandbox(), owner };
+        for name in ["root", "upper", "work", STATE] {
+            fs::create_dir_all(self.directory.join(name))?;
+        }
+        // The names are short, because the kernel limits the list of all layers to the size of a page.
+        for (number, layer) in image.layers.iter().enumerate() {
+            std::os::unix::fs::symlink(layer, self.directory.join(number.to_string()))?;
+        }
+        // With `--keep`, the control group still has the reason of the end.
+        let mut program = self.program(&["run", "--keep", "--pid-file", PID, "--bundle", ".", &self.name]);
+        program.layers = image.layers.len();
+        let mut volumes = Vec::new();
+        for volume in task.container.iter().flat_map(|container| &container.volumes) {
+            let source = match sandbox.source(volume).map_err(io::Error::other)? {
+                VolumePath::Machine(path) => path,
+                // `runc` would follow the links of the task, so the launcher mounts these volumes first.
+                source => {
+                    let path = self.directory.join(format!("volume-{}", volumes.len()));
+                    let target = VolumePath::New(path.clone());
+                    program.mounts.push(Mount { source, target, read_only: false });
+                    path
+                }
+            };
+            volumes.push(bundle::volume(volume, &source));
+        }
+        let persistent = container.persistent_volumes();
+        let open_files = self.settings.open_files.map(inherited::open_files_range);
+        let settings = bundle::settings(&image.config, task, &sandbox, &persistent, volumes, open_files);
+        let settings = serde_json::to_vec(&settings.map_err(io::Error::other)?)?;
+        fs::write(self.directory.join("config.json"), settings)?;
+        Ok(program)
+    }
+
+    /// The reason why the container has not started.
+    pub(super) fn failure(&self) -> String {
+        let log = fs::read_to_string(self.directory.join(LOG)).unwrap_or_default();
+        let last =
+            log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok()).next_back();
+        let message = last.and_then(|entry| Some(entry["msg"].as_str()?.to_owned()));
+        message
+            .unwrap_or_else(|| "runc has failed; its message is in the standard error of the task".to_owned())
+    }
+
+    /// The first process of the container, if the container has started.
+    pub(super) fn pid(&self) -> Option<i32> {
+        fs::read_to_string(self.directory.join(PID)).ok()?.parse().ok()
+    }
+
+    /// The program that runs another command in the container.
+    pub(super) fn exec(&self, command: &CommandInfo, owner: Option<&User>, terminal: bool) -> Program {
+        let environment = command.environment.iter().flat_map(|environment| &environment.variables);
+        let variables: Vec<_> =
+            environment.map(|one| format!("--env={}={}", one.name, one.value())).collect();
+        let user = owner.map(|owner| format!("--user={}:{}", owner.uid, owner.gid));
+        let words = bundle::words(command, None);
+        let mut arguments = vec!["exec"];
+        arguments.extend(terminal.then_some("--tty"));
+        arguments.extend(user.as_deref());
+        arguments.extend(variables.iter().map(String::as_str));
+        arguments.push(&self.name);
+        arguments.extend(words.iter().map(String::as_str));
+        self.program(&arguments)
+    }
+
+    fn program(&self, arguments: &[&str]) -> Program {
+        let start = [RUNC, "--root", STATE, "--log", LOG, "--log-format", "json"];
+        let command = CommandInfo {
+            shell: Some(false),
+            value: Some(RUNC.to_owned()),
+            arguments: start.iter().chain(arguments).map(|&word| word.to_owned()).collect(),
+            ..Default::default()
+        };
+        // Nothing that a framework chooses may have an effect on `runc`.
+        let variables = BTreeMap::from([("PATH".to_owned(), OsString::from(PATH))]);
+        Program::new(&self.settings, &command, variables, self.directory.clone(), None)
+    }
+
+    /// Kills what is left of the container, and deletes it. Has no effect if it does not exist. Blocking.
+    pub(super) fn remove(&self) -> io::Result<()> {
+        if !self.directory.exists() {
+            return Ok(());
+        }
+        let mut runc = Command::new(RUNC);
+        runc.args(["--root", STATE, "delete", "--force", &self.name])
+            .current_dir(&self.directory)
+            .env_clear()
+            .env("PATH", PATH);
+        let output = runc.stdin(Stdio::null()).output()?;
+        if !output.status.success() {
+            tracing::warn!(container = %self.directory.display(), error = %text(&output.stderr), "runc cannot delete a container");
+        }
+        delete_tree(&self.directory)
+    }
+}
+
+/// Removes all containers of a run. Blocking.
+pub(super) fn remove_run(run: &RunContainers) -> io::Result<()> {
+    let all = containers(run);
+    let Ok(entries) = fs::read_dir(&all) else { return Ok(()) };
+    for task in entries {
+        RuncContainer::new(run, &task?.file_name().to_string_lossy()).remove()?;
+    }
+    fs::remove_dir(&all)
+}

@@ -1,0 +1,386 @@
+//! The images of an agent. Several executors use the store at the same time.
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::{DirBuilderExt, symlink},
+    path::{Component, Path, PathBuf},
+    process::Stdio,
+    sync::Arc,
+    time::Duration,
+};
+
+use mesarch_proto::mesos::v1::Image;
+use rustix::{
+    fs::{FlockOperation, flock, syncfs},
+    io::Errno,
+};
+use serde::{Deserialize, de::DeserializeOwned};
+use tokio::process::Command;
+
+use super::{
+    layer, name,
+    registry::{Address, finish_unless_stalled},
+    text,
+};
+use crate::{downloads::DownloadSettings, environment::PATH, files::delete_tree};
+
+/// Suffix of lock files, and pause before the next attempt to get a lock.
+const LOCK: &str = "lock";
+const LOCK_PAUSE: Duration = Duration::from_millis(50);
+
+/// The images of an agent.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ImageStore {
+    /// The directory `provisioner` in the agent's work directory.
+    pub(crate) directory: PathBuf,
+    /// Source of the images whose name does not contain a registry: a directory with archives, or the URL of a registry. The default
+    /// is Docker Hub. A directory is the source of all images.
+    pub(crate) registry: Option<String>,
+    /// File with credentials for registries.
+    pub(crate) credentials: Option<PathBuf>,
+    pub(crate) downloads: DownloadSettings,
+}
+
+/// An image whose layers are in the store.
+#[derive(Clone, Debug)]
+pub(crate) struct UnpackedImage {
+    pub(super) config: ImageConfig,
+    /// Directories of the layers, the uppermost first.
+    pub(super) layers: Vec<PathBuf>,
+    /// Lock that keeps the layers until a container uses them.
+    _in_use: Arc<File>,
+}
+
+/// Program, environment variables and directory that an image sets for its containers.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ImageConfig {
+    #[serde(deserialize_with = "list")]
+    pub(super) env: Vec<String>,
+    #[serde(deserialize_with = "list")]
+    pub(super) entrypoint: Vec<String>,
+    #[serde(deserialize_with = "list")]
+    pub(super) cmd: Vec<String>,
+    pub(super) working_dir: Option<String>,
+}
+
+/// Reads a list that may be null.
+fn list<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Vec<String>, D::Error> {
+    Ok(Option::deserialize(value)?.unwrap_or_default())
+}
+
+#[derive(Deserialize)]
+struct Index {
+    manifests: Vec<Blob>,
+}
+
+#[derive(Deserialize)]
+struct Manifest {
+    config: Blob,
+    layers: Vec<Blob>,
+}
+
+#[derive(Deserialize)]
+struct ConfigFile {
+    #[serde(default)]
+    config: Option<ImageConfig>,
+}
+
+/// A file of an image.
+#[derive(Deserialize)]
+struct Blob {
+    digest: String,
+}
+
+impl Blob {
+    /// The hexadecimal digest, which is the name of the file. The value comes from the image, so it could be anything.
+    fn name(&self) -> io::Result<&str> {
+        let digest = self.digest.strip_prefix("sha256:");
+        let digest =
+            digest.filter(|digest| digest.len() == 64 && digest.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        digest.ok_or_else(|| {
+            io::Error::other(format!("it has a file with the unknown digest {:?}", self.digest))
+        })
+    }
+}
+
+impl ImageStore {
+    /// Copies an image into the store, unless it is there, and unpacks its layers. If the future is dropped, the started
+    /// programs are killed.
+    pub(crate) async fn pull(&self, image: &Image) -> io::Result<UnpackedImage> {
+        let name = name(image).ok_or_else(|| io::Error::other("only Docker images are supported"))?;
+        let pulled = self.pull_named(name, image.cached()).await;
+        pulled.map_err(|error| io::Error::other(format!("cannot pull the image {name:?}: {error}")))
+    }
+
+    async fn pull_named(&self, name: &str, may_be_old: bool) -> io::Result<UnpackedImage> {
+        // Images can contain programs that make every user root.
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        for directory in ["blobs", "images", "layers"] {
+            fs::create_dir_all(self.directory.join(directory))?;
+        }
+        let in_use =
+            Arc::new(locked(&self.directory.join("all"), FlockOperation::NonBlockingLockShared).await?);
+        let place = self.directory.join("images").join(file_name(name));
+        // Another task may be copying the same image.
+        let _lock = locked(&place, FlockOperation::NonBlockingLockExclusive).await?;
+        let archive = self.archive(name)?;
+        let changed = |path: &Path| path.metadata().and_then(|facts| facts.modified()).ok();
+        let copied = changed(&place.join("index.json"));
+        let is_old = archive.as_deref().and_then(changed) > copied;
+        if !may_be_old || copied.is_none() || is_old {
+            self.copy(name, archive, &place).await?;
+        }
+        let index: Index = read(&place.join("index.json"))?;
+        let manifest = index.manifests.first().ok_or_else(|| io::Error::other("it has no manifest"))?;
+        let manifest: Manifest = read(&self.blob(manifest)?)?;
+        let config: ConfigFile = read(&self.blob(&manifest.config)?)?;
+        let mut layers = Vec::new();
+        for layer in manifest.layers.iter().rev() {
+            let directory = self.unpack(layer).await?;
+            // Empty layers are often repeated, which the kernel does not allow. Only the uppermost one has an effect.
+            if !layers.contains(&directory) {
+                layers.push(directory);
+            }
+        }
+        Ok(UnpackedImage { config: config.config.unwrap_or_default(), layers, _in_use: in_use })
+    }
+
+    fn blob(&self, blob: &Blob) -> io::Result<PathBuf> {
+        Ok(self.directory.join("blobs/sha256").join(blob.name()?))
+    }
+
+    /// Path of the archive of an image, if images come from a directory.
+    fn archive(&self, name: &str) -> io::Result<Option<PathBuf>> {
+        let Some(directory) = self.registry.as_ref().filter(|registry| registry.starts_with('/')) else {
+            return Ok(None);
+        };
+        let file = PathBuf::from(format!("{name}.tar"));
+        match file.components().all(|part| matches!(part, Component::Normal(_))) {
+            true => Ok(Some(Path::new(directory).join(file))),
+            false => Err(io::Error::other("it is outside the directory of this agent's images")),
+        }
+    }
+
+    async fn copy(&self, name: &str, archive: Option<PathBuf>, place: &Path) -> io::Result<()> {
+        // A layout that contains an image already would keep it.
+        let fresh = with_suffix(place, "new");
+        delete_tree(&fresh)?;
+        let mut skopeo = program("skopeo");
+        skopeo.args(["copy", "--quiet", "--dest-shared-blob-dir"]).arg(self.directory.join("blobs"));
+        let to = format!("oci:{}:image", fresh.display());
+        if let Some(archive) = archive {
+            if !archive.exists() {
+                return Err(io::Error::other(format!("there is no archive {}", archive.display())));
+            }
+            // The name of the link has no colon, after which `skopeo` would expect something else.
+            let link = with_suffix(place, "tar");
+            remove_if_present(fs::remove_file(&link))?;
+            symlink(archive, &link)?;
+            skopeo.arg(format!("docker-archive:{}", link.display())).arg(to);
+            finish(skopeo).await?;
+        } else {
+            let DownloadSettings { stall_timeout, insecure_registries, variables } = &self.downloads;
+            let address = Address::new(name, self.registry.as_deref(), insecure_registries);
+            // Without this flag, the machine's own configuration of registries counts.
+            skopeo.args(address.is_insecure.then_some("--src-tls-verify=false"));
+            if let Some(file) = &self.credentials {
+                skopeo.arg("--src-authfile").arg(file);
+            }
+            skopeo.arg(address.url).arg(to).envs(variables);
+            finish_unless_stalled(skopeo, &fresh, *stall_timeout).await?;
+        }
+        delete_tree(place)?;
+        let place = place.to_owned();
+        tokio::task::spawn_blocking(move || publish(&fresh, &place)).await?
+    }
+
+    /// Unpacks a layer, unless another image has unpacked it. Returns its directory.
+    async fn unpack(&self, layer: &Blob) -> io::Result<PathBuf> {
+        let place = self.directory.join("layers").join(layer.name()?);
+        let _lock = locked(&place, FlockOperation::NonBlockingLockExclusive).await?;
+        if place.exists() {
+            return Ok(place);
+        }
+        let fresh = with_suffix(&place, "new");
+        delete_tree(&fresh)?;
+        fs::create_dir(&fresh)?;
+        layer::unpack(&self.blob(layer)?, &fresh).await?;
+        let unpacked = place.clone();
+        tokio::task::spawn_blocking(move || publish(&fresh, &unpacked)).await??;
+        Ok(place)
+    }
+}
+
+/// The name of an image as part of a path.
+fn file_name(image: &str) -> String {
+    format!("image-{}", image.replace('%', "%25").replace('/', "%2F").replace(':', "%3A"))
+}
+
+/// Adds a suffix to a name that can itself contain dots.
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut path = path.as_os_str().to_owned();
+    path.push(".");
+    path.push(suffix);
+    path.into()
+}
+
+/// Waits until this task has the lock of a path. Cancel-safe.
+async fn locked(path: &Path, operation: FlockOperation) -> io::Result<File> {
+    let file = File::create(with_suffix(path, LOCK))?;
+    loop {
+        match flock(&file, operation) {
+            Err(Errno::WOULDBLOCK) => tokio::time::sleep(LOCK_PAUSE).await,
+            locked => return Ok(locked.map(|()| file)?),
+        }
+    }
+}
+
+fn remove_if_present(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Gives a complete directory its final name. All its files are synced first, so that a directory with this name is also
+/// complete after a power failure. Blocking.
+fn publish(fresh: &Path, place: &Path) -> io::Result<()> {
+    syncfs(File::open(fresh)?)?;
+    fs::rename(fresh, place)
+}
+
+/// Deletes a directory that counts as complete as long as it has its name.
+fn delete_complete(path: &Path) -> io::Result<()> {
+    let old = with_suffix(path, "old");
+    fs::rename(path, &old)?;
+    delete_tree(&old)
+}
+
+/// Deletes the images that no container uses, except those with these names. Blocking.
+///
+/// # Errors
+/// Fails if a container is being started.
+pub(crate) fn prune(directory: &Path, kept: &[String]) -> io::Result<()> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    let lock = File::create(with_suffix(&directory.join("all"), LOCK))?;
+    let busy =
+        |_| io::Error::new(io::ErrorKind::ResourceBusy, "a container is being started; try again later");
+    flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(busy)?;
+    let kept: Vec<String> = kept.iter().map(|name| file_name(name)).collect();
+    let mut blobs = BTreeSet::new();
+    for image in entries(&directory.join("images")).filter(|path| !is_lock(path)) {
+        let is_kept = image.file_name().is_some_and(|name| kept.iter().any(|kept| name == kept.as_str()));
+        match is_kept {
+            true => blobs.extend(blobs_of(directory, &image)?),
+            false => delete_complete(&image)?,
+        }
+    }
+    let containers = entries(&directory.join("containers")).flat_map(|run| entries(&run).collect::<Vec<_>>());
+    let links = containers.flat_map(|container| entries(&container).collect::<Vec<_>>());
+    let used = links.filter_map(|link| Some(fs::read_link(link).ok()?.file_name()?.to_owned()));
+    let layers: BTreeSet<_> = used.chain(blobs.iter().map(OsString::from)).collect();
+    let is_unused = |path: &PathBuf, used: &BTreeSet<OsString>| {
+        !is_lock(path) && path.file_name().is_some_and(|name| !used.contains(name))
+    };
+    entries(&directory.join("layers"))
+        .filter(|path| is_unused(path, &layers))
+        .try_for_each(|path| delete_complete(&path))?;
+    let blobs = blobs.into_iter().map(OsString::from).collect();
+    entries(&directory.join("blobs/sha256"))
+        .filter(|path| is_unused(path, &blobs))
+        .try_for_each(fs::remove_file)
+}
+
+/// The files of an image.
+fn blobs_of(directory: &Path, image: &Path) -> io::Result<Vec<String>> {
+    if !image.join("index.json").exists() {
+        // It was not copied completely.
+        return Ok(Vec::new());
+    }
+    let index: Index = read(&image.join("index.json"))?;
+    let mut names = Vec::new();
+    for manifest in index.manifests {
+        let content: Manifest = read(&directory.join("blobs/sha256").join(manifest.name()?))?;
+        for blob in content.layers.iter().chain([&content.config, &manifest]) {
+            names.push(blob.name()?.to_owned());
+        }
+    }
+    Ok(names)
+}
+
+fn is_lock(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == LOCK)
+}
+
+/// Paths in a directory. Empty if it does not exist.
+fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// The message of a program: the last one if it writes lines such as `level=fatal msg="…"`, and otherwise all lines.
+fn message(output: &str) -> String {
+    let last = output.lines().last().and_then(|last| last.split_once("msg=\"")?.1.strip_suffix('"'));
+    last.map_or_else(|| output.lines().collect::<Vec<_>>().join("; "), |last| last.replace("\\\"", "\""))
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    let bad = |error: &dyn std::fmt::Display| io::Error::other(format!("{}: {error}", path.display()));
+    serde_json::from_slice(&fs::read(path).map_err(|error| bad(&error))?).map_err(|error| bad(&error))
+}
+
+pub(super) fn program(name: &str) -> Command {
+    let mut command = Command::new(name);
+    command.env_clear().env("PATH", PATH).env("HOME", "/root").stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+/// Runs a program to its end. The error contains what it has printed.
+pub(super) async fn finish(mut command: Command) -> io::Result<()> {
+    let name = command.as_std().get_program().to_string_lossy().into_owned();
+    let output = command.output().await;
+    let output = output.map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot run {name}: {error}; is it installed?"))
+    })?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(message(&text(&output.stderr)))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_come_from_a_directory() {
+        let store = ImageStore { registry: Some("/srv/images".into()), ..Default::default() };
+        assert_eq!(store.archive("team/app:1").unwrap().unwrap(), Path::new("/srv/images/team/app:1.tar"));
+        for outside in ["../secret", "/etc/secret", "team/../../secret"] {
+            assert!(store.archive(outside).is_err(), "{outside}");
+        }
+    }
+
+    #[test]
+    fn the_message_of_a_program_is_shortened() {
+        let line = r#"time="2026" level=fatal msg="no \"box\" here""#;
+        assert_eq!(message(line), r#"no "box" here"#);
+        assert_eq!(message("tar: bad\ntar: exiting now"), "tar: bad; tar: exiting now");
+    }
+
+    #[test]
+    fn names_of_images_are_parts_of_paths() {
+        assert_eq!(file_name("host:5000/a_b:1"), "image-host%3A5000%2Fa_b%3A1");
+        assert_eq!(file_name(".."), "image-..");
+    }
+
+    #[test]
+    fn files_of_an_image_have_digests_as_names() {
+        let name = |digest: &str| Blob { digest: digest.to_owned() }.name().map(str::to_owned).ok();
+        let digest = "0123456789abcdef".repeat(4);
+        assert_eq!(name(&format!("sha256:{digest}")), Some(digest));
+        assert_eq!(name("sha256:../../etc/passwd"), None);
+    }
+}

@@ -1,0 +1,133 @@
+//! Runs the main program of a task with the launcher, and tracks everything that the program starts.
+
+use std::{io, os::fd::OwnedFd, process::Stdio, sync::Arc};
+
+use mesarch_proto::mesos::v1::TaskInfo;
+use nix::unistd::User;
+use rustix::process::Signal;
+
+use super::{Launch, Program, ProgramInput, SUBCOMMAND};
+use crate::{
+    CommandExit, Container, Ending, Signals,
+    cgroup::{Cgroup, Limits, MemoryWatch, memory_exceeded},
+    container::unless_killed,
+    output::OutputPipe,
+    process::{TaskProcesses, signal_tree},
+    terminal::Terminal,
+};
+
+/// The first process of a task. It is a child of the executor.
+pub(crate) struct TaskProcess {
+    launch: Launch,
+    group: Option<Cgroup>,
+    memory: Option<MemoryWatch>,
+    outputs: Vec<OutputPipe>,
+}
+
+impl TaskProcess {
+    /// Starts the program of a container. `program` gets the user of the container, and may block.
+    pub(crate) async fn start(
+        container: &Arc<Container>,
+        signals: &mut Signals,
+        program: impl FnOnce(&Container, Option<&User>) -> io::Result<Program> + Send + 'static,
+    ) -> io::Result<Self> {
+        let (mut process, program, user_side) =
+            container.blocking(|container| Self::spawn(container, program)).await?;
+        let started = unless_killed(signals, process.launch.run(&program)).await;
+        drop(user_side);
+        let Err(error) = started else { return Ok(process) };
+        process.signal(Signal::KILL);
+        process.launch.child.wait().await?;
+        process.finish(container).await;
+        Err(error)
+    }
+
+    /// Creates the control group and the output files, and starts the launcher. Also returns the user side of the program's terminal,
+    /// which must stay open until the program has opened it. Blocking.
+    fn spawn(
+        container: &Container,
+        program: impl FnOnce(&Container, Option<&User>) -> io::Result<Program>,
+    ) -> io::Result<(Self, Program, Option<OwnedFd>)> {
+        let group = container.group();
+        let terminal = container.task.container.as_ref().and_then(|info| info.tty_info.as_ref());
+        if terminal.is_some() && group.is_none() {
+            // Its processes leave the session of the executor, so they could survive it.
+            return Err(io::Error::other("terminals for tasks need an agent with control groups"));
+        }
+        let processes = group.as_ref().map(Cgroup::create_task).transpose()?;
+        group.as_ref().map_or(Ok(()), |group| limit_alone(group, &container.task))?;
+        let memory = group.as_ref().map(Cgroup::watch_memory);
+        let owner = container.owner(None)?;
+        let [stdout, stderr] = container.outputs(owner.as_ref())?;
+        let mut program = program(container, owner.as_ref())?;
+        let mut launcher = container.run.settings.command(SUBCOMMAND, processes.as_ref());
+        let (outputs, user_side) = match terminal {
+            Some(info) => {
+                let Terminal { controller, path, user_side } = Terminal::open(info, owner.as_ref())?;
+                launcher.stdout(Stdio::null()).stderr(Stdio::null());
+                program.input = ProgramInput::Terminal(path);
+                (vec![OutputPipe::of_terminal(controller, stdout)?], Some(user_side))
+            }
+            None => {
+                // A program with a terminal leads a session instead.
+                launcher.process_group(0);
+                let ((out, stdout), (err, stderr)) = (OutputPipe::new(stdout)?, OutputPipe::new(stderr)?);
+                launcher.stdout(out).stderr(err);
+                (vec![stdout, stderr], None)
+            }
+        };
+        Ok((Self { launch: Launch::spawn(launcher)?, group, memory, outputs }, program, user_side))
+    }
+
+    pub(crate) fn pid(&self) -> i32 {
+        self.launch.pid
+    }
+
+    /// Waits until the first process has ended, and kills the others. `deliver` passes on each signal. Cancel-safe, and can be
+    /// called again.
+    pub(crate) async fn wait(
+        &mut self,
+        signals: &mut Signals,
+        deliver: impl Fn(&Self, Signal),
+    ) -> io::Result<Ending> {
+        let mut is_over = false;
+        let status = loop {
+            tokio::select! {
+                biased;
+                status = self.launch.child.wait() => break status,
+                // As in Mesos, the limit ends the whole task, because the rest of it may not work any more.
+                () = memory_exceeded(self.memory.as_ref()), if !is_over => {
+                    is_over = true;
+                    self.signal(Signal::KILL);
+                }
+                Some(signal) = signals.recv() => deliver(self, signal),
+            }
+        };
+        self.signal(Signal::KILL);
+        let exceeded_memory_mb = self.memory.as_ref().and_then(MemoryWatch::exceeded_mb);
+        Ok(Ending { exit: CommandExit::of(status?), exceeded_memory_mb })
+    }
+
+    /// Sends a signal to all processes of the task. Blocking.
+    pub(crate) fn signal(&self, signal: Signal) {
+        let scope = self.group.as_ref().map_or(TaskProcesses::Group(self.pid()), TaskProcesses::Cgroup);
+        signal_tree(self.launch.child.id().map(|_| self.pid()), scope, signal);
+    }
+
+    /// Waits until no process of the ended task is left and its output is complete.
+    pub(crate) async fn finish(self, container: &Container) {
+        container.remove_group().await;
+        for output in self.outputs {
+            output.finish().await;
+        }
+    }
+}
+
+/// Limits the control group of a task if the task asks for limits of its own. All tasks of an executor share the others.
+fn limit_alone(group: &Cgroup, task: &TaskInfo) -> io::Result<()> {
+    let linux = task.container.as_ref().and_then(|container| container.linux_info.as_ref());
+    match linux.is_some_and(|linux| !linux.share_cgroups()) {
+        true => group.limit(&Limits::new(&[], std::slice::from_ref(task))),
+        false => Ok(()),
+    }
+}

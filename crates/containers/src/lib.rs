@@ -1,0 +1,48 @@
+//! Runs the programs of tasks on one machine: as plain commands, in images with `runc`, or in a Docker Engine.
+//!
+//! Callers describe a [`Container`], and this crate selects its runtime. A built-in executor [starts](Container::start) the
+//! container and waits for its end. Any process that has the same description, such as a restarted agent, can
+//! [run commands](Container::exec) in the container. [`RunContainers`] measures and removes all containers of an executor run.
+//!
+//! `runtime.rs` has the trait of the runtimes, and `command/`, `images/` and `docker/` implement it. The public modules are the
+//! parts with which the agent also starts and tracks executors.
+//!
+//! # Invariants
+//!
+//! - Only `runtime.rs` names the runtimes. No other code asks which one a task uses.
+//! - Nothing that a framework chooses has an effect on a process with the agent's privileges, see [`launcher`].
+//! - A signal interrupts the download of files and images, and every wait for a Docker Engine during a start.
+
+mod command;
+mod container;
+mod docker;
+mod exec;
+mod exit_status;
+mod fetch_cache;
+mod fetcher;
+mod images;
+mod output;
+mod runtime;
+mod settings;
+mod terminal;
+mod validation;
+mod volumes;
+
+pub mod cgroup;
+pub mod downloads;
+pub mod environment;
+pub mod files;
+pub mod inherited;
+pub mod launcher;
+pub mod nested;
+pub mod process;
+pub mod usage;
+pub mod users;
+
+pub use container::{Container, ContainerKind, Ending, Running, Signals, Started, task_directory};
+pub use exec::{Chunk, Exec, ExecError, ExecMode, ExecStreams, KILLED, OutputStream, Resize};
+pub use exit_status::{CommandExit, NotAnEnding};
+pub use fetcher::refusal as refusal_of_uris;
+pub use runtime::{Properties, Removal, RunContainers, RunEnd, properties, prune_images, resume_removals};
+pub use settings::Settings;
+pub use validation::{GPUS, gpu_count, refusal};

@@ -1,0 +1,208 @@
+//! The output of tasks: files in the sandbox that do not grow without limit.
+//!
+//! A file that has reached its maximum size is renamed, `stdout` to `stdout.1`, and replaces the previous one there. A task
+//! writes into a pipe, so it cannot write faster than the executor copies.
+
+use std::{
+    fs::File,
+    io::{self, Write},
+    os::{fd::OwnedFd, unix::fs::MetadataExt},
+    path::Path,
+    time::Duration,
+};
+
+use nix::unistd::User;
+use rustix::fs::{AtFlags, Mode, OFlags, open, openat, renameat, unlinkat};
+use tokio::{io::AsyncReadExt, net::unix::pipe, task::JoinHandle, time::timeout};
+
+use crate::users;
+
+/// Bytes that are copied at once.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Maximum time to copy the rest of the output after the end of a task. A process that has escaped from the task could hold
+/// the pipe open forever.
+pub(crate) const REST_WITHIN: Duration = Duration::from_secs(10);
+
+/// One output file of a task.
+#[derive(Debug)]
+pub(crate) struct OutputFile {
+    /// The directory that contains the file. Its user can change everything in it, so no path is followed again.
+    directory: OwnedFd,
+    name: &'static str,
+    owner: Option<User>,
+    file: File,
+    bytes: u64,
+    bytes_max: u64,
+}
+
+impl OutputFile {
+    /// Opens or creates a file for appending. Blocking.
+    pub(crate) fn open(
+        directory: &Path,
+        name: &'static str,
+        owner: Option<User>,
+        bytes_max: u64,
+    ) -> io::Result<Self> {
+        let directory = open(directory, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        let file = create(&directory, name, OFlags::empty(), owner.as_ref())?;
+        let bytes = file.metadata()?.len();
+        Ok(Self { directory, name, owner, file, bytes, bytes_max })
+    }
+
+    /// Appends data, and rotates the file if it is full. Blocking.
+    pub(crate) fn write(&mut self, data: &[u8]) -> io::Result<()> {
+        if self.bytes > 0 && self.bytes.saturating_add(data.len() as u64) > self.bytes_max {
+            // Fails if the task has removed or replaced the files. Its older output is lost then.
+            let _ = renameat(&self.directory, self.name, &self.directory, format!("{}.1", self.name));
+            self.file = self.replace()?;
+            self.bytes = 0;
+        }
+        self.file.write_all(data)?;
+        self.bytes += data.len() as u64;
+        Ok(())
+    }
+
+    fn replace(&self) -> io::Result<File> {
+        match create(&self.directory, self.name, OFlags::EXCL, self.owner.as_ref()) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                // The task was faster.
+                unlinkat(&self.directory, self.name, AtFlags::empty())?;
+                create(&self.directory, self.name, OFlags::EXCL, self.owner.as_ref())
+            }
+            created => created,
+        }
+    }
+}
+
+fn create(directory: &OwnedFd, name: &str, flags: OFlags, owner: Option<&User>) -> io::Result<File> {
+    // Without NONBLOCK, opening a named pipe could take forever.
+    let safe = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let flags = flags | safe | OFlags::CREATE | OFlags::APPEND | OFlags::WRONLY;
+    let file = File::from(openat(directory, name, flags, Mode::from_raw_mode(0o644))?);
+    let facts = file.metadata()?;
+    if !facts.is_file() || facts.nlink() > 1 {
+        return Err(io::Error::other(format!("{name} in the sandbox is not a regular file of its own")));
+    }
+    owner.map_or(Ok(()), |owner| users::give_file(&file, owner)).map(|()| file)
+}
+
+/// Writes an output file outside the main loop.
+#[derive(Debug)]
+pub(crate) struct OutputWriter {
+    /// `None` while a background thread writes, and after a panic of that thread.
+    file: Option<OutputFile>,
+}
+
+impl OutputWriter {
+    pub(crate) fn new(file: OutputFile) -> Self {
+        Self { file: Some(file) }
+    }
+
+    /// Appends data. After an error, for example because the disk is full, this data is lost and later data is written
+    /// again if possible.
+    pub(crate) async fn write(&mut self, data: Vec<u8>) {
+        let Some(mut file) = self.file.take() else { return };
+        let written = tokio::task::spawn_blocking(move || {
+            let written = file.write(&data);
+            (file, written)
+        });
+        // Fails only if the writing thread panics.
+        let Ok((file, written)) = written.await else { return };
+        if let Err(error) = written {
+            tracing::warn!(file = file.name, %error, "cannot write the output of a task");
+        }
+        self.file = Some(file);
+    }
+}
+
+/// Copies from a pipe to an output file, until all writers have closed the pipe.
+#[derive(Debug)]
+pub(crate) struct OutputPipe(JoinHandle<()>);
+
+impl OutputPipe {
+    /// Creates a pipe. Returns its writing end, for the processes of the task.
+    pub(crate) fn new(file: OutputFile) -> io::Result<(OwnedFd, Self)> {
+        let (reader, writer) = io::pipe()?;
+        // Programs that open `/dev/stdout` need access to the pipe itself.
+        file.owner.as_ref().map_or(Ok(()), |owner| users::give_file(&writer, owner))?;
+        Ok((writer.into(), Self::copy(pipe::Receiver::from_owned_fd(reader.into())?, file)))
+    }
+
+    /// Copies what a terminal shows.
+    pub(crate) fn of_terminal(controller: OwnedFd, file: OutputFile) -> io::Result<Self> {
+        Ok(Self::copy(pipe::Receiver::from_owned_fd_unchecked(controller)?, file))
+    }
+
+    fn copy(mut reader: pipe::Receiver, file: OutputFile) -> Self {
+        let mut output = OutputWriter::new(file);
+        let copy = async move {
+            loop {
+                let mut data = Vec::with_capacity(CHUNK_BYTES);
+                match reader.read_buf(&mut data).await {
+                    Ok(0) | Err(_) => return,
+                    Ok(_) => output.write(data).await,
+                }
+            }
+        };
+        Self(tokio::spawn(copy))
+    }
+
+    /// Waits until everything is copied.
+    pub(crate) async fn finish(mut self) {
+        if timeout(REST_WITHIN, &mut self.0).await.is_err() {
+            self.0.abort();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::read_to_string;
+
+    use super::*;
+
+    #[test]
+    fn a_full_file_is_rotated() {
+        let dir = tempfile::tempdir().unwrap();
+        let content = |name: &str| read_to_string(dir.path().join(name)).unwrap_or_default();
+        let open = || OutputFile::open(dir.path(), "stdout", None, 10).unwrap();
+        let mut output = open();
+        output.write(b"12345").unwrap();
+        output.write(b"67890").unwrap();
+        assert_eq!((content("stdout"), content("stdout.1")), ("1234567890".into(), String::new()));
+        output.write(b"a").unwrap();
+        assert_eq!((content("stdout"), content("stdout.1")), ("a".into(), "1234567890".into()));
+        open().write(b"more than ten bytes").unwrap();
+        assert_eq!((content("stdout"), content("stdout.1")), ("more than ten bytes".into(), "a".into()));
+    }
+
+    #[test]
+    fn a_task_cannot_redirect_its_output_to_other_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let other = dir.path().join("other");
+        std::fs::write(&other, "kept").unwrap();
+        let sandbox = dir.path().join("sandbox");
+        std::fs::create_dir(&sandbox).unwrap();
+        let mut output = OutputFile::open(&sandbox, "stdout", None, 1).unwrap();
+        output.write(b"a").unwrap();
+        for name in ["stdout", "stdout.1"] {
+            let _ = std::fs::remove_file(sandbox.join(name));
+            std::os::unix::fs::symlink(&other, sandbox.join(name)).unwrap();
+        }
+        output.write(b"b").unwrap();
+        output.write(b"c").unwrap();
+        assert_eq!(read_to_string(&other).unwrap(), "kept");
+        assert_eq!(read_to_string(sandbox.join("stdout")).unwrap(), "c");
+        assert!(OutputFile::open(&sandbox, "stdout.1", None, 1).is_ok());
+    }
+
+    #[tokio::test]
+    async fn everything_in_the_pipe_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let (writer, pipe) =
+            OutputPipe::new(OutputFile::open(dir.path(), "stdout", None, 1 << 30).unwrap()).unwrap();
+        std::thread::spawn(move || File::from(writer).write_all(&[b'x'; 1 << 20]).unwrap());
+        pipe.finish().await;
+        assert_eq!(dir.path().join("stdout").metadata().unwrap().len(), 1 << 20);
+    }
+}

@@ -1,0 +1,76 @@
+//! Users of this machine, as which tasks run, and the permissions of their directories and of the agent's files.
+
+use std::{
+    fs, io,
+    os::fd::AsFd,
+    os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, fchown},
+    path::{Path, PathBuf},
+};
+
+use nix::unistd::{Uid, User};
+
+/// Permissions of sandboxes: full access for the user of the task, and read access for its group.
+const SANDBOX: u32 = 0o750;
+/// Permission to pass through a directory, for all users but its owner.
+const PASS: u32 = 0o011;
+/// Permissions of the agent's own files.
+pub const PRIVATE: u32 = 0o600;
+/// Permissions of a directory that contains the directories of several users.
+const SHARED: u32 = 0o755;
+
+/// Finds a user by name. Blocking: the user may come from a directory service.
+///
+/// # Errors
+/// Returns an error that names the user if it does not exist.
+pub fn find(name: &str) -> io::Result<User> {
+    let missing = || {
+        io::Error::new(io::ErrorKind::NotFound, format!("the user {name:?} does not exist on this machine"))
+    };
+    User::from_name(name)?.ok_or_else(missing)
+}
+
+/// The user of this process.
+pub fn current() -> io::Result<User> {
+    let uid = Uid::effective();
+    let missing =
+        || io::Error::new(io::ErrorKind::NotFound, format!("the user {uid} of the agent has no name"));
+    User::from_uid(uid)?.ok_or_else(missing)
+}
+
+/// Returns true if this process can start tasks as other users.
+pub fn can_switch() -> bool {
+    Uid::effective().is_root()
+}
+
+/// Lets all users pass through a directory of the agent's user, to directories that belong to them.
+pub fn share(directory: &Path) -> io::Result<()> {
+    fs::set_permissions(directory, fs::Permissions::from_mode(SHARED))
+}
+
+/// Lets all users pass through the work directory to their sandboxes. Returns the directories above it through which they
+/// cannot pass.
+pub fn open_path(work_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mode = |directory: &Path| fs::metadata(directory).map(|found| found.permissions().mode());
+    let own = mode(work_dir)?;
+    if own & PASS != PASS {
+        fs::set_permissions(work_dir, fs::Permissions::from_mode(own | PASS))?;
+    }
+    let closed = |directory: &&Path| mode(directory).is_ok_and(|mode| mode & PASS != PASS);
+    Ok(work_dir.ancestors().skip(1).filter(closed).map(Path::to_owned).collect())
+}
+
+/// Creates a file that only the agent's user can read, or empties it.
+pub fn create_private(path: &Path) -> io::Result<fs::File> {
+    fs::File::options().write(true).create(true).truncate(true).mode(PRIVATE).open(path)
+}
+
+/// Gives an open file to a user.
+pub fn give_file(file: impl AsFd, owner: &User) -> io::Result<()> {
+    fchown(file, Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))
+}
+
+/// Sets the permissions of a sandbox or a directory in it, and gives it to a user.
+pub fn give(directory: &Path, owner: Option<&User>) -> io::Result<()> {
+    fs::set_permissions(directory, fs::Permissions::from_mode(SANDBOX))?;
+    owner.map_or(Ok(()), |user| chown(directory, Some(user.uid.as_raw()), Some(user.gid.as_raw())))
+}
