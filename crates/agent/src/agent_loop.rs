@@ -267,7 +267,7 @@ impl AgentLoop {
             }
         }
         self.serve_providers();
-        self.tell_of_providers();
+        self.report_providers();
         self.measure();
         Ok(())
     }

@@ -243,7 +243,7 @@ impl LeaderConnector {
                 end = session.run(leader) => Some(end),
                 _ = self.leader_above(Some(term)) => None,
             };
-            self.tell(Request::Input(Input::LinkClosed { link })).await;
+            self.submit(Request::Input(Input::LinkClosed { link })).await;
             self.first_word_max = first_word_max(self.first_word_max, end.as_ref());
             if began.elapsed() > backoff::LONGEST {
                 backoff.reset();
@@ -251,14 +251,14 @@ impl LeaderConnector {
             }
             match end {
                 Some(LinkEnd::OtherCluster) => {
-                    self.tell_end(link, term, &LinkEnd::OtherCluster);
+                    self.log_end(link, term, &LinkEnd::OtherCluster);
                     self.foreign.insert((master, cluster));
                     if self.is_lost_for_long() {
                         return Refusal::OtherCluster;
                     }
                 }
                 Some(LinkEnd::Copied(leader)) => return Refusal::Copied(leader),
-                Some(end) => self.tell_end(link, term, &end),
+                Some(end) => self.log_end(link, term, &end),
                 None => tracing::info!(link, term, "connecting to a leader with a newer term"),
             }
             // Connect to a leader with a newer term at once. Wait before connecting to the same leader again.
@@ -286,7 +286,7 @@ impl LeaderConnector {
     }
 
     /// Logs each reason once, and a warning if the next link ends for the same reason: the agent may never be able to attach.
-    fn tell_end(&mut self, link: u64, term: u64, end: &LinkEnd) {
+    fn log_end(&mut self, link: u64, term: u64, end: &LinkEnd) {
         let (text, (last, count)) = (end.to_string(), &self.last_end);
         let count = if text == *last { count + 1 } else { 1 };
         match end {
@@ -305,7 +305,7 @@ impl LeaderConnector {
         self.last_end = (text, count);
     }
 
-    async fn tell(&self, request: Request) {
+    async fn submit(&self, request: Request) {
         // The runner lives longer than this task, so a send can fail only at shutdown.
         let _ = self.requests.send(request).await;
     }
@@ -409,7 +409,7 @@ impl Session {
         let (open, mut given_up) = oneshot::channel();
         let pongs = sender.downgrade();
         let master = leader.master.clone();
-        self.tell(Request::LinkOpened { link: self.link, master, sender, open }).await?;
+        self.submit(Request::LinkOpened { link: self.link, master, sender, open }).await?;
         let mut client = AgentLinkClient::new(leader.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -451,7 +451,7 @@ impl Session {
         if let Kind::KillTask(kill) = &kind
             && kill.draining
         {
-            self.tell(Request::Drained { key: decode_key(kill.key.clone())? }).await?;
+            self.submit(Request::Drained { key: decode_key(kill.key.clone())? }).await?;
         }
         if matches!(kind, Kind::Ping(_)) && self.progress.is_stuck() {
             tracing::error!(
@@ -481,9 +481,9 @@ impl Session {
         else {
             return Ok(());
         };
-        self.tell(Request::Input(Input::Master { link: self.link, fence, message })).await?;
+        self.submit(Request::Input(Input::Master { link: self.link, fence, message })).await?;
         if is_accepted {
-            self.tell(Request::LinkAccepted { link: self.link }).await?;
+            self.submit(Request::LinkAccepted { link: self.link }).await?;
         }
         Ok(())
     }
@@ -513,7 +513,7 @@ impl Session {
         sender.try_send(pong).map_err(|_| LinkEnd::GivenUp)
     }
 
-    async fn tell(&self, request: Request) -> Result<(), LinkEnd> {
+    async fn submit(&self, request: Request) -> Result<(), LinkEnd> {
         self.requests.send(request).await.map_err(|_| LinkEnd::GivenUp)
     }
 }

@@ -77,7 +77,7 @@ pub struct MasterStatus {
     doubted: Arc<Notify>,
     /// The newest term that this master reported, or for which a reconnect was triggered because other masters named
     /// this one as the leader.
-    heeded: Arc<AtomicU64>,
+    handled_term: Arc<AtomicU64>,
 }
 
 impl MasterStatus {
@@ -104,7 +104,7 @@ impl MasterStatus {
     /// If this master is unreachable, the agent reconnects at once, but only once per term. Terms that this master has
     /// reported itself do not count: other masters may repeat them before they notice that it has died.
     fn leads_by_hearsay(&self, term: u64) {
-        if !self.answers() && self.heeded.fetch_max(term, Relaxed) < term {
+        if !self.answers() && self.handled_term.fetch_max(term, Relaxed) < term {
             self.doubt();
         }
     }
@@ -120,7 +120,7 @@ impl MasterStatus {
             trouble: Some("not contacted yet".into()),
             connection: 0,
             doubted: Arc::default(),
-            heeded: Arc::default(),
+            handled_term: Arc::default(),
         }
     }
 }
@@ -243,7 +243,7 @@ async fn watch_once(
         tracing::debug!(master = %blank.master, term, %leader, here, "received a leader report");
         let leads = here.then(|| (term, channel.clone()));
         let (told, names) = ((term, masters.into()), leader.into());
-        blank.heeded.fetch_max(term, Relaxed);
+        blank.handled_term.fetch_max(term, Relaxed);
         let cluster = cluster.into();
         standing.send_replace(MasterStatus { leads, told, names, cluster, trouble: None, ..blank.clone() });
         let again = async {
@@ -352,7 +352,7 @@ mod tests {
     async fn a_master_is_retried_at_once_when_others_report_it_as_leader() {
         let away = MasterStatus::unknown("b");
         // The master has reported this term itself.
-        away.heeded.store(4, Relaxed);
+        away.handled_term.store(4, Relaxed);
         let tried = |term| {
             let follows = MasterStatus {
                 told: (term, Arc::default()),

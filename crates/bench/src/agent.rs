@@ -31,12 +31,12 @@ const TASK_MAX: Duration = Duration::from_secs(60);
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     let mut report = Report::of_cluster("agent", 1);
     let program = |id: &str| TaskBuilder::program(id, "true", &["true".to_owned()]);
-    let mut tell = |kind, values| report.labelled("accept_to_running_ms", "ms", &[("task", kind)], values);
-    tell("command", start_times(args.tasks, logs, &[], program).await?);
-    tell("command without limits", start_times(args.tasks, logs, &["--no-limits"], program).await?);
+    let mut add = |kind, values| report.labelled("accept_to_running_ms", "ms", &[("task", kind)], values);
+    add("command", start_times(args.tasks, logs, &[], program).await?);
+    add("command without limits", start_times(args.tasks, logs, &["--no-limits"], program).await?);
     if let Some(image) = args.docker {
         let container = |id: &str| TaskBuilder::docker(id, &image, &["true".to_owned()]);
-        tell("Docker container", start_times(args.tasks, logs, &[], container).await?);
+        add("Docker container", start_times(args.tasks, logs, &[], container).await?);
         report.labelled(
             "duration_ms",
             "ms",

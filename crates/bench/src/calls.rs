@@ -73,7 +73,7 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
         for _ in 0..args.runs {
             runs.push(frameworks.run(&cluster, Duration::from_secs(args.seconds)).await?);
         }
-        tell(&mut report, &labels, &runs);
+        add_figures(&mut report, &labels, &runs);
     }
     let agents = start_agents(&cluster, args.agents).await?;
     for &tasks in &args.tasks {
@@ -82,13 +82,13 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
         for _ in 0..args.runs {
             runs.push(accept_all(&cluster, &args, tasks).await?);
         }
-        tell(&mut report, &labels, &runs);
+        add_figures(&mut report, &labels, &runs);
     }
     drop(agents);
     Ok(report)
 }
 
-fn tell(report: &mut Report, labels: &[(&str, &str)], runs: &[Run]) {
+fn add_figures(report: &mut Report, labels: &[(&str, &str)], runs: &[Run]) {
     report.labelled("calls_per_s", "1/s", labels, runs.iter().map(|run| run.calls_per_s).collect());
     let cpu = runs.iter().map(|run| run.leader_cpu_us).collect();
     report.labelled("leader_cpu_us_per_call", "us", labels, cpu);

@@ -58,7 +58,7 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
                 sleep(populate::LOOK_EVERY).await;
             }
             let leader = cluster.leader().await.context("the cluster has no leader")?;
-            Sizes::of(&cluster, leader)?.tell(&mut report, &[("after", &tasks.to_string())]);
+            Sizes::of(&cluster, leader)?.add_figures(&mut report, &[("after", &tasks.to_string())]);
         }
         anyhow::Ok(())
     };

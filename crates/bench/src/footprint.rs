@@ -37,7 +37,7 @@ impl Sizes {
     }
 
     /// Adds the sizes to the report, with these additional labels.
-    pub(crate) fn tell(self, report: &mut Report, labels: &[(&str, &str)]) {
+    pub(crate) fn add_figures(self, report: &mut Report, labels: &[(&str, &str)]) {
         let whose = |of| [&[("of", of)], labels].concat();
         report.labelled("memory_mb", "MB", &whose("leader"), vec![self.leader]);
         report.labelled("memory_mb", "MB", &whose("followers"), self.followers);

@@ -70,7 +70,7 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     let leader = cluster.leader().await.context("the cluster has no leader")?;
     let mut scene = Scene { cluster, fleet, leader };
     let mut report = report(&args, filled);
-    Sizes::of(&scene.cluster, leader)?.tell(&mut report, &[]);
+    Sizes::of(&scene.cluster, leader)?.add_figures(&mut report, &[]);
     scene.commits(&args, &mut report).await?;
     eprintln!("killing and restarting a follower");
     report.figure("follower_back_s", "s", vec![scene.follower_again().await?]);

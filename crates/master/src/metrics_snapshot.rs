@@ -28,7 +28,7 @@ pub(crate) fn gather(server: &ServerContext) -> Values {
         ("master/elected".to_owned(), if leading { 1.0 } else { 0.0 }),
         ("master/uptime_secs".to_owned(), server.uptime.elapsed().as_secs_f64()),
     ]);
-    values.extend(Host::look().metrics().map(|(name, value)| (name.to_owned(), value)));
+    values.extend(Host::read().metrics().map(|(name, value)| (name.to_owned(), value)));
     count(&mut values, "operator_event_stream_subscribers", server.subscribers.count());
     for (name, amount) in calls() {
         values.insert(format!("master/messages_{name}"), amount as f64);

@@ -98,7 +98,7 @@ pub fn logging(query: &Query) -> Response<Body> {
 
 /// Answers `/system/stats.json`.
 pub fn system(query: &Query) -> Response<Body> {
-    let host = Host::look();
+    let host = Host::read();
     let [one, five, fifteen] = host.loads;
     let view = SystemView {
         avg_load_1min: one,

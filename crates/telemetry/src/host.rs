@@ -15,7 +15,7 @@ pub struct Host {
 
 impl Host {
     /// Reads the current values from the kernel. Does not block.
-    pub fn look() -> Self {
+    pub fn read() -> Self {
         /// The kernel returns load averages as multiples of 1/65536.
         const LOAD_UNIT: f64 = 65_536.0;
         let info = rustix::system::sysinfo();
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn host_metrics_are_plausible() {
-        let host = Host::look();
+        let host = Host::read();
         assert!(host.cpus >= 1 && host.mem_total_bytes > host.mem_free_bytes, "{host:?}");
         assert!(host.loads.iter().all(|load| *load >= 0.0));
     }

@@ -144,7 +144,7 @@ impl AgentLoop {
     }
 
     /// Sends reports about resource providers to the leader. The leader ignores them until the agent is attached.
-    pub(super) fn tell_of_providers(&mut self) {
+    pub(super) fn report_providers(&mut self) {
         let link = self.link_number().filter(|_| self.core.attached());
         let messages = self.providers.take_for_master(link);
         self.send(messages);

@@ -12,7 +12,7 @@ use crate::snapshot::AgentSnapshot;
 /// Collects all metrics by name.
 pub(super) fn gather(snapshot: &AgentSnapshot) -> BTreeMap<String, f64> {
     let mut values: BTreeMap<String, f64> =
-        Host::look().metrics().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        Host::read().metrics().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
     let mut set = |name: &str, value: f64| {
         values.insert(format!("slave/{name}"), value);
     };

@@ -150,7 +150,7 @@ impl Providers {
         let watch = watch(closed, id.clone(), self.opened, self.requests.clone());
         self.tasks.spawn("event stream of a resource provider", watch);
         let subscribed = event::Subscribed { provider_id: to_v1(&id) };
-        self.tell(&id, Event { subscribed: Some(subscribed), ..of(event::Type::Subscribed) });
+        self.send_event(&id, Event { subscribed: Some(subscribed), ..of(event::Type::Subscribed) });
         (stream_id, EventStream { frames: receiver, _open: open })
     }
 
@@ -180,7 +180,7 @@ impl Providers {
 
     /// Tells a provider that it was removed for good, and removes it.
     pub(crate) fn remove(&mut self, id: &ProviderId) {
-        self.tell(id, of(event::Type::Teardown));
+        self.send_event(id, of(event::Type::Teardown));
         self.write();
         self.known.remove(id);
         self.is_news = true;
@@ -220,7 +220,7 @@ impl Providers {
         let again = provider.hear(update);
         self.is_news = true;
         again.into_iter().for_each(|order| self.apply(order));
-        self.tell_ends(id);
+        self.report_ends(id);
         Ok(CallEffect::Ready)
     }
 
@@ -236,7 +236,7 @@ impl Providers {
             return;
         }
         provider.operations.entry(operation).or_default().end_with(status);
-        self.tell_end(id, operation);
+        self.report_end(id, operation);
     }
 
     /// Sends an operation to its provider, unless the provider has it already.
@@ -246,7 +246,7 @@ impl Providers {
             return self.drop_operation(&order, "The resource provider is unknown to its agent");
         };
         if provider.operations.contains_key(&order.operation) {
-            return self.tell_end(&id, order.operation);
+            return self.report_end(&id, order.operation);
         }
         let is_full = provider.is_full();
         if !provider.is_ready && !is_full {
@@ -273,7 +273,7 @@ impl Providers {
         };
         let known = OperationProgress { order: Some(order.clone()), ..OperationProgress::default() };
         provider.operations.insert(order.operation, known);
-        self.tell(&id, Event { apply_operation: Some(apply), ..of(event::Type::ApplyOperation) });
+        self.send_event(&id, Event { apply_operation: Some(apply), ..of(event::Type::ApplyOperation) });
     }
 
     /// Reports an operation as dropped. The status needs no acknowledgement, because the agent answers each repeated
@@ -300,7 +300,7 @@ impl Providers {
         };
         let acknowledge_operation_status = Some(acknowledge);
         let kind = of(event::Type::AcknowledgeOperationStatus);
-        self.tell(id, Event { acknowledge_operation_status, ..kind });
+        self.send_event(id, Event { acknowledge_operation_status, ..kind });
     }
 
     /// Asks a provider to make resources usable. Does nothing if the provider is not ready.
@@ -309,7 +309,7 @@ impl Providers {
             return;
         }
         let publish = event::PublishResources { uuid: uuid_to_v1(uuid), resources: resources.to_vec() };
-        self.tell(id, Event { publish_resources: Some(publish), ..of(event::Type::PublishResources) });
+        self.send_event(id, Event { publish_resources: Some(publish), ..of(event::Type::PublishResources) });
     }
 
     /// Repeats the reports to the leader, and asks providers for the results of pending operations, because messages
@@ -317,19 +317,19 @@ impl Providers {
     pub(crate) fn tick(&mut self) {
         self.is_news |= self.was_any;
         for id in self.known.keys().cloned().collect::<Vec<_>>() {
-            self.tell_ends(&id);
+            self.report_ends(&id);
             let Some(provider) = self.known.get(&id).filter(|provider| provider.is_ready) else { continue };
             let open = provider.operations.iter().filter(|(_, known)| known.end.is_none());
             let operation_uuids: Vec<Uuid> = open.map(|(uuid, _)| uuid_to_v1(*uuid)).collect();
             if !operation_uuids.is_empty() {
                 let reconcile = Some(event::ReconcileOperations { operation_uuids });
                 let kind = of(event::Type::ReconcileOperations);
-                self.tell(&id, Event { reconcile_operations: reconcile, ..kind });
+                self.send_event(&id, Event { reconcile_operations: reconcile, ..kind });
             }
         }
     }
 
-    fn tell_ends(&mut self, id: &ProviderId) {
+    fn report_ends(&mut self, id: &ProviderId) {
         let Some(provider) = self.known.get(id) else { return };
         for (uuid, known) in &provider.operations {
             let told = known.end.clone().map(|end| ((id.clone(), *uuid), end));
@@ -337,7 +337,7 @@ impl Providers {
         }
     }
 
-    fn tell_end(&mut self, id: &ProviderId, operation: UpdateUuid) {
+    fn report_end(&mut self, id: &ProviderId, operation: UpdateUuid) {
         let known = self.known.get(id).and_then(|provider| provider.operations.get(&operation));
         let end = known.and_then(|known| known.end.clone());
         self.for_master.extend(end.map(|end| ((id.clone(), operation), end)));
@@ -361,7 +361,7 @@ impl Providers {
             self.told_on = link;
             self.is_news |= self.was_any;
             for id in self.known.keys().cloned().collect::<Vec<_>>() {
-                self.tell_ends(&id);
+                self.report_ends(&id);
             }
         }
         let mut messages = Vec::new();
@@ -400,7 +400,7 @@ impl Providers {
         (self.opened, open as u64)
     }
 
-    fn tell(&mut self, id: &ProviderId, event: Event) {
+    fn send_event(&mut self, id: &ProviderId, event: Event) {
         let stream = self.known.get(id).and_then(|provider| provider.stream.as_ref());
         if let Some(number) = stream.map(|stream| stream.number) {
             self.outgoing.push((id.clone(), number, event));

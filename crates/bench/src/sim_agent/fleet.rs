@@ -262,7 +262,7 @@ fn watch_masters(
         running.spawn_on(master_watch::follow(master.clone(), is_local.then_some(from), sender), threads);
         standings.push(standing);
     }
-    let tell = async move {
+    let run = async move {
         loop {
             master_watch::news(&mut standings).await;
             let now: Leaders =
@@ -274,7 +274,7 @@ fn watch_masters(
             });
         }
     };
-    running.spawn_on(tell, threads);
+    running.spawn_on(run, threads);
     receiver
 }
 

@@ -133,11 +133,11 @@ mod tests {
     #[tokio::test]
     async fn an_isolated_thread_can_wake_tasks_of_other_threads() {
         let (told, mut heard) = watch::channel(false);
-        let tell = async move {
+        let run = async move {
             sleep(LOOK_EVERY).await;
             told.send_replace(true);
         };
-        let thread = thread::spawn(move || own_runtime().map(|runtime| runtime.block_on(tell)));
+        let thread = thread::spawn(move || own_runtime().map(|runtime| runtime.block_on(run)));
         let woken = timeout(SOON, heard.wait_for(|told| *told)).await.map(|heard| heard.is_ok());
         match thread.join().unwrap() {
             Ok(()) => assert_eq!(woken, Ok(true)),

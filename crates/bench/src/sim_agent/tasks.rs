@@ -130,7 +130,7 @@ impl Tasks {
         Ok(match message {
             Hear::Attached(welcome) => {
                 self.agent = welcome.agent;
-                self.tell_again()
+                self.repeat_updates()
             }
             Hear::RunTask(run) => vec![self.run(run)?],
             Hear::RunTaskGroup(group) => {
@@ -157,7 +157,7 @@ impl Tasks {
     }
 
     /// Repeats the reports that the last leader may not have received.
-    fn tell_again(&self) -> Vec<Say> {
+    fn repeat_updates(&self) -> Vec<Say> {
         let forgotten: Vec<ForgottenUpdate> = self.forgotten.iter().cloned().collect();
         let mut said = Vec::new();
         if !forgotten.is_empty() {
