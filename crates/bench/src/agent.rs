@@ -8,10 +8,13 @@ use mesarch_client::{
     scheduler::{Event, Options, Scheduler},
     v1::{Offer, TaskState},
 };
-use mesarch_testkit::{Cluster, Settings};
+use mesarch_testkit::{Cluster, Settings, wait_for};
 use tokio::{process::Command, time::timeout};
 
-use crate::{cluster::Logs, report::Report};
+use crate::{
+    cluster::{Logs, cpu_used},
+    report::Report,
+};
 
 /// Options of the benchmark.
 #[derive(clap::Args)]
@@ -19,6 +22,9 @@ pub(crate) struct Args {
     /// Number of tasks of each kind. They run one after the other.
     #[arg(long, default_value_t = 50)]
     tasks: usize,
+    /// Number of tasks that start at once, to measure the throughput and the CPU time of a task.
+    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    burst: u32,
     /// Also measures `docker run` and tasks in Docker containers with this image, which must contain the program `true`.
     #[arg(long, value_name = "IMAGE")]
     docker: Option<String>,
@@ -27,10 +33,9 @@ pub(crate) struct Args {
 /// Maximum time for one task.
 const TASK_MAX: Duration = Duration::from_secs(60);
 
-/// Measures the time from ACCEPT to TASK_RUNNING, in ms.
+/// Measures the time from ACCEPT to TASK_RUNNING, and the cost of many short tasks.
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     let mut report = Report::of_cluster("agent", 1);
-    let program = |id: &str| TaskBuilder::program(id, "true", &["true".to_owned()]);
     let mut add = |kind, values| report.labelled("accept_to_running_ms", "ms", &[("task", kind)], values);
     add("command", start_times(args.tasks, logs, &[], program).await?);
     add("command without limits", start_times(args.tasks, logs, &["--no-limits"], program).await?);
@@ -44,7 +49,52 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
             docker_runs(args.tasks, &image).await?,
         );
     }
+    burst(args.burst, logs, &mut report).await?;
     Ok(report)
+}
+
+fn program(id: &str) -> TaskBuilder {
+    TaskBuilder::program(id, "true", &["true".to_owned()])
+}
+
+/// Launches tasks in one ACCEPT, and waits for their end. The CPU time is that of the agent, its executors and their tasks.
+async fn burst(count: u32, logs: &Logs, report: &mut Report) -> anyhow::Result<()> {
+    let agent_flags = vec![format!("--resources=cpus:{count};mem:{}", u64::from(count) * 32)];
+    let cluster = Cluster::start(1, 1, Settings { agent_flags, ..logs.settings() }).await?;
+    let agent = cluster.agents.first().and_then(|agent| agent.pid()).context("the agent has ended")?;
+    let mut scheduler = Scheduler::connect(Options::new(cluster.addresses(), framework("bench"))).await?;
+    let offer =
+        timeout(TASK_MAX, next_offer(&mut scheduler, &mut Vec::new())).await.context("no offer")??;
+    let resources = carve(&offer.resources, 0.1, 32.0).context("the agent is too small")?;
+    let task = |number| program(&format!("task-{number}")).resources(resources.clone()).on(&offer.agent_id);
+    let (began, cpu_before, mut finished) = (Instant::now(), cpu_used(agent)?, 0);
+    scheduler.calls().launch([offer.id.clone()], (0..count).map(task)).await?;
+    while finished < count {
+        if let Event::Update(status) = timeout(TASK_MAX, scheduler.next()).await.context("a task hangs")??
+            && is_terminal(status.state())
+        {
+            ensure!(status.state() == TaskState::TaskFinished, "a task ended with {status:?}");
+            finished += 1;
+        }
+    }
+    report.figure("tasks_per_second", "1/s", vec![f64::from(count) / began.elapsed().as_secs_f64()]);
+    let runs = cluster.work_dir(0).join("meta/runs");
+    wait_for("the end of all executors", async || runs.read_dir().ok()?.next().is_none().then_some(()))
+        .await?;
+    let cpu = (cpu_used(agent)? - cpu_before) / count;
+    report.figure("cpu_per_task_ms", "ms", vec![cpu.as_secs_f64() * 1000.0]);
+    Ok(())
+}
+
+async fn next_offer(scheduler: &mut Scheduler, offers: &mut Vec<Offer>) -> anyhow::Result<Offer> {
+    loop {
+        if let Some(offer) = offers.pop() {
+            return Ok(offer);
+        }
+        if let Event::Offers(new) = scheduler.next().await? {
+            offers.extend(new);
+        }
+    }
 }
 
 /// Runs tasks on a new agent with these flags.
@@ -75,16 +125,7 @@ async fn start_time(
     task: TaskBuilder,
     offers: &mut Vec<Offer>,
 ) -> anyhow::Result<f64> {
-    let offer = loop {
-        match offers.pop() {
-            Some(offer) => break offer,
-            None => {
-                if let Event::Offers(new) = scheduler.next().await? {
-                    offers.extend(new);
-                }
-            }
-        }
-    };
+    let offer = next_offer(scheduler, offers).await?;
     let resources = carve(&offer.resources, 0.1, 32.0).context("the agent is too small")?;
     let task = task.resources(resources).on(&offer.agent_id);
     let (began, mut time) = (Instant::now(), None);

@@ -80,15 +80,15 @@ impl Cluster {
     }
 }
 
-/// CPU time of a process so far, user and system.
+/// CPU time of a process so far, user and system, with that of its ended children.
 pub(crate) fn cpu_used(pid: u32) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .with_context(|| format!("process {pid} has ended"))?;
-    // The fields follow the name in parentheses: field 3 is the state, fields 14 and 15 are the times in clock ticks.
+    // The fields follow the name in parentheses: field 3 is the state, fields 14 to 17 are the times in clock ticks.
     let (_, fields) = stat.rsplit_once(')').context("unreadable process status")?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
     let ticks: u64 = fields
-        .get(11..13)
+        .get(11..15)
         .context("incomplete process status")?
         .iter()
         .map(|f| f.parse::<u64>().unwrap_or(0))
