@@ -392,7 +392,9 @@ impl Cgroup {
 fn with_children(dir: &Path) -> Vec<PathBuf> {
     let (mut all, mut next) = (vec![dir.to_owned()], 0);
     while let Some(dir) = all.get(next) {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        // A group has dozens of files. The number of its links is 2, plus one for each child.
+        let has_children = fs::metadata(dir).is_ok_and(|found| found.nlink() != 2);
+        let entries = has_children.then(|| fs::read_dir(dir)).into_iter().flatten().flatten().flatten();
         let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
         let children: Vec<PathBuf> = children.map(|entry| entry.path()).collect();
         all.extend(children);

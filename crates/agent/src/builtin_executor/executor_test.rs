@@ -14,6 +14,7 @@ use mesarch_client::executor::{Ended, Event, Subscribed};
 use mesarch_containers::{
     RunContainers, Settings,
     cgroup::{Cgroup, Limits, RunGroups},
+    process::ProcessId,
     task_directory,
 };
 use mesarch_proto::mesos::v1::{
@@ -268,6 +269,26 @@ async fn a_child_process_that_needs_too_much_memory_ends_the_task() {
     assert_eq!(last.reason(), Reason::ContainerLimitationMemory);
     let exceeded = last.limitation.unwrap().resources.remove(0);
     assert_eq!((exceeded.name.as_str(), exceeded.scalar.unwrap().value), ("mem", 32.0));
+    script.ends().await;
+    run.remove().unwrap();
+}
+
+#[tokio::test]
+async fn a_process_that_leaves_its_control_group_ends_with_its_task() {
+    let work_dir = tempfile::tempdir().unwrap();
+    let run = small_run(work_dir.path());
+    let mut script = Script::with_group(ExecutorKind::Command, Some(run.clone())).await;
+    let leave =
+        "find /sys/fs/cgroup -path \"*/$(grep -om1 'run-[^/]*' /proc/self/cgroup)/executor/cgroup.procs\"";
+    let line = format!(
+        "for file in $({leave}); do echo $$ >$file; done; sleep 1000 & echo $! >pid; ! grep workload /proc/$!/cgroup"
+    );
+    script.hear(Event::Launch(Box::new(task("t", &line)))).await;
+    script.command_states(&[TaskStarting, TaskRunning, TaskFinished]).await;
+    let pid = std::fs::read_to_string(script.sandbox.path().join("pid")).unwrap();
+    if let Ok(process) = ProcessId::of(pid.trim().parse().unwrap()) {
+        timeout(DEADLINE, process.ended()).await.expect("it ends").unwrap();
+    }
     script.ends().await;
     run.remove().unwrap();
 }

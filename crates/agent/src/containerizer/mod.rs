@@ -85,6 +85,8 @@ struct TrackedRun {
     /// The container that the framework has requested for the executor.
     container: Option<ContainerInfo>,
     sandbox: PathBuf,
+    /// The limits with which this agent process has started the run, until its first launch.
+    first_limits: Option<Limits>,
 }
 
 impl Containerizer {
@@ -115,13 +117,17 @@ impl Containerizer {
 
     /// Starts a run in the background, as soon as [`Containerizer::accept`] was called.
     pub(crate) fn start(&self, agent: AgentId, start: StartExecutor, limits: Limits) {
-        let (inner, killed) = (self.0.clone(), self.0.enlist(&agent, &start.run, &start.executor));
+        let (inner, killed) =
+            (self.0.clone(), self.0.enlist(&agent, &start.run, &start.executor, Some(limits)));
         self.0.tasks.spawn("executor", inner.run(agent, start, limits, killed));
     }
 
     /// Changes the limits of a run, because its tasks have changed.
     pub(crate) fn limit(&self, run: &Run, limits: &Limits) {
-        if let Some(group) = self.0.group(run)
+        let first =
+            self.0.runs.lock().get_mut(&run.container).and_then(|tracked| tracked.first_limits.take());
+        if first != Some(*limits)
+            && let Some(group) = self.0.group(run)
             && let Err(error) = group.limit_run(limits)
         {
             tracing::warn!(executor = %run.executor, %error, "cannot change the limits of an executor's tasks");
@@ -179,7 +185,7 @@ impl Containerizer {
     /// Tracks a run that a previous agent process may have started. `rebooted` means that this process ran before the last
     /// boot of the machine.
     pub(crate) fn adopt(&self, agent: &AgentId, run: Run, executor: &ExecutorSpec, rebooted: bool) {
-        let (inner, killed) = (self.0.clone(), self.0.enlist(agent, &run, executor));
+        let (inner, killed) = (self.0.clone(), self.0.enlist(agent, &run, executor, None));
         self.0.tasks.spawn("adopted executor", inner.watch_foreign(run, killed, rebooted));
     }
 
@@ -220,11 +226,23 @@ impl Containerizer {
 }
 
 impl Inner {
-    fn enlist(&self, agent: &AgentId, run: &Run, executor: &ExecutorSpec) -> CancellationToken {
+    fn enlist(
+        &self,
+        agent: &AgentId,
+        run: &Run,
+        executor: &ExecutorSpec,
+        first_limits: Option<Limits>,
+    ) -> CancellationToken {
         let killed = CancellationToken::new();
         let info = ExecutorInfo::decode(executor.info.clone()).unwrap_or_default();
         let sandbox = SandboxPaths::new(&self.work_dir, agent, run).sandbox;
-        let tracked = TrackedRun { killed: killed.clone(), pid: None, container: info.container, sandbox };
+        let tracked = TrackedRun {
+            killed: killed.clone(),
+            pid: None,
+            container: info.container,
+            sandbox,
+            first_limits,
+        };
         self.runs.lock().insert(run.container.clone(), tracked);
         killed
     }

@@ -114,7 +114,11 @@ impl Inner {
             // It holds the files for the output.
             drop(command);
             self.note_pid(run, &child);
-            return Ok(watch_child(child, killed.cancelled(), self.group(run)).await);
+            let (session, group) = (pid_of(&child), self.group(run));
+            let status = watch_child(child, killed.cancelled()).await;
+            // The search for a session reads all processes of the machine. A successful executor has ended its tasks itself.
+            end_run(session.filter(|_| status != 0 || group.is_none()), group).await;
+            return Ok(status);
         };
         let mut launch = Launch::spawn(command).map_err(StartError::Spawn)?;
         self.note_pid(run, &launch.child);
@@ -123,7 +127,9 @@ impl Inner {
             // The launcher is killed below.
             () = killed.cancelled() => Ok(()),
         };
-        let status = watch_child(launch.child, must_end(memory, killed), self.group(run)).await;
+        let session = pid_of(&launch.child);
+        let status = watch_child(launch.child, must_end(memory, killed)).await;
+        end_run(session, self.group(run)).await;
         started.map(|()| status).map_err(StartError::Spawn)
     }
 
@@ -209,9 +215,8 @@ fn pid_of(child: &Child) -> Option<i32> {
     child.id().and_then(|pid| i32::try_from(pid).ok())
 }
 
-/// Waits until the process has ended or must be killed, and then kills the rest of its run.
-async fn watch_child(mut child: Child, must_end: impl Future<Output = ()>, group: Option<Cgroup>) -> i32 {
-    let pid = pid_of(&child);
+/// Waits until the process has ended, and kills it if it must end. Returns its raw wait status.
+async fn watch_child(mut child: Child, must_end: impl Future<Output = ()>) -> i32 {
     let status = tokio::select! {
         status = child.wait() => status,
         () = must_end => {
@@ -220,6 +225,5 @@ async fn watch_child(mut child: Child, must_end: impl Future<Output = ()>, group
             child.wait().await
         }
     };
-    end_run(pid, group).await;
     status.map_or(UNKNOWN_STATUS, ExitStatusExt::into_raw)
 }

@@ -112,6 +112,10 @@ impl TaskProcess {
     pub(crate) fn signal(&self, signal: Signal) {
         let scope = self.group.as_ref().map_or(TaskProcesses::Group(self.pid()), TaskProcesses::Cgroup);
         signal_tree(self.launch.child.id().map(|_| self.pid()), scope, signal);
+        if signal == Signal::KILL {
+            // Processes of root can leave the control group.
+            signal_tree(None, TaskProcesses::Group(self.pid()), signal);
+        }
     }
 
     /// Waits until no process of the ended task is left and its output is complete.
