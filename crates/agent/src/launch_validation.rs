@@ -22,6 +22,7 @@ use mesarch_proto::{
 };
 use mesarch_types::{FrameworkId, Millis, ReservationKind, Resource, Resources};
 use prost::Message;
+use rustix::fs::{StatVfs, statvfs};
 use tokio::time::timeout;
 
 use crate::volumes;
@@ -168,8 +169,15 @@ fn shortage(work_dir: &Path) -> Option<String> {
             "the agent has too many open files: it may open {free} more, and a launch needs {FREE_FILES_MIN}; raise its limit"
         ));
     }
+    disk_shortage(&statvfs(work_dir).ok()?, work_dir)
+}
+
+/// Reason why the disk of the work directory is too full for a launch, if any.
+pub(crate) fn disk_shortage(disk: &StatVfs, work_dir: &Path) -> Option<String> {
     // Some file systems do not know their size.
-    let disk = rustix::fs::statvfs(work_dir).ok().filter(|disk| disk.f_blocks > 0)?;
+    if disk.f_blocks == 0 {
+        return None;
+    }
     if disk.f_files > 0 && disk.f_favail < FREE_INODES_MIN {
         let (free, work_dir) = (disk.f_favail, work_dir.display());
         return Some(format!(

@@ -11,9 +11,10 @@ use std::{
 };
 
 use mesarch_containers::files::delete_tree;
+use rustix::fs::{StatVfs, statvfs};
 use tokio::sync::mpsc;
 
-use crate::{containerizer::Containerizer, requests::Request};
+use crate::{containerizer::Containerizer, launch_validation::disk_shortage, requests::Request};
 
 /// Settings for the deletion of sandboxes.
 #[derive(Clone, Copy, Debug)]
@@ -53,8 +54,7 @@ pub(crate) async fn clean_up(
 }
 
 fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer) -> io::Result<()> {
-    let disk = rustix::fs::statvfs(work_dir)?;
-    let used = 1.0 - disk.f_bavail as f64 / disk.f_blocks.max(1) as f64;
+    let used = used_part(&statvfs(work_dir)?, work_dir);
     let age_max = age_max(settings, used);
     let (mut deleted, now) = (0_u32, SystemTime::now());
     for sandbox in sandboxes(work_dir) {
@@ -80,6 +80,16 @@ fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer)
         tracing::info!(deleted, disk_used_percent = percent, "deleted the sandboxes of ended executors");
     }
     Ok(())
+}
+
+/// The used part of the blocks or of the inodes, whichever is larger. A disk on which no task can start counts as full.
+fn used_part(disk: &StatVfs, work_dir: &Path) -> f64 {
+    // Some file systems have no fixed number of them.
+    let part = |free: u64, all: u64| all.saturating_sub(free) as f64 / all.max(1) as f64;
+    match disk_shortage(disk, work_dir) {
+        Some(_) => 1.0,
+        None => part(disk.f_bavail, disk.f_blocks).max(part(disk.f_favail, disk.f_files)),
+    }
 }
 
 /// The maximum age of a sandbox when this part of the disk is used.
@@ -130,6 +140,15 @@ mod tests {
         for (used, expect) in [(0.0, 0.9), (0.5, 0.4), (0.9, 0.0), (1.0, 0.0)] {
             let days = age_max(&settings, used).as_secs_f64() / 86_400.0;
             assert!((days - 7.0 * expect).abs() < 1e-6, "{used}: {days} days");
+        }
+    }
+
+    #[test]
+    fn used_inodes_count_like_used_blocks() {
+        for (f_favail, f_files, used) in [(0, 0, 0.5), (1000, 1000, 0.5), (250, 1000, 0.75), (50, 100, 1.0)] {
+            let disk =
+                StatVfs { f_bavail: 1 << 20, f_blocks: 2 << 20, f_favail, f_files, ..statvfs("/").unwrap() };
+            assert_eq!(used_part(&disk, Path::new("/")), used);
         }
     }
 

@@ -154,9 +154,15 @@ fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
         return if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) };
     }
     let wiped = volumes.join(WIPED);
-    fs::create_dir_all(&wiped)?;
     let place = wiped.join(uuid::Uuid::new_v4().to_string());
-    fs::rename(path, &place)?;
+    if let Err(error) = fs::create_dir_all(&wiped).and_then(|()| fs::rename(path, &place)) {
+        if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+            return Err(error);
+        }
+        // Both steps need free space, and this volume may have filled the disk. After a crash, the agent wipes it again.
+        delete_tree(path)?;
+        return fs::File::open(path.parent().unwrap_or(volumes))?.sync_all().map(|()| None);
+    }
     for folder in [Some(wiped.as_path()), path.parent()].into_iter().flatten() {
         fs::File::open(folder)?.sync_all()?;
     }
@@ -288,6 +294,19 @@ mod tests {
     fn create(work_dir: &Path, volumes: &Resources) {
         let paths = volumes.iter().map(|volume| path(work_dir, volume).unwrap());
         paths.for_each(|path| fs::create_dir_all(path).unwrap());
+    }
+
+    #[test]
+    fn a_volume_that_has_filled_its_disk_is_wiped() {
+        use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+        let (dir, volumes) = (tempfile::tempdir().unwrap(), all(&[volume("v", "eng")]));
+        // The root and the four directories of the volume use all inodes.
+        mount("mesarch-test", dir.path(), "tmpfs", MountFlags::empty(), c"nr_inodes=5").expect("needs root");
+        create(dir.path(), &volumes);
+        let has_space = || fs::create_dir(dir.path().join("new")).is_ok();
+        let steps = (has_space(), wipe(dir.path(), &volumes, &mut Vec::new()).is_ok(), has_space());
+        unmount(dir.path(), UnmountFlags::DETACH).unwrap();
+        assert_eq!(steps, (false, true, true));
     }
 
     #[test]
