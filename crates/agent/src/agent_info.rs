@@ -100,7 +100,7 @@ fn resources(options: &Options) -> Result<Resources, InvalidOptions> {
     let given = options.parse_resources()?;
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let work_dir = std::path::absolute(&options.work_dir).unwrap_or_else(|_| options.work_dir.clone());
-    if let Some(reason) = given.iter().find_map(|disk| refusal_of_mount(&work_dir, disk, &mounts)) {
+    if let Some(reason) = given.iter().find_map(|disk| refusal_of_mount(&work_dir, disk, &given, &mounts)) {
         return Err(InvalidOptions::Resources(reason));
     }
     let named = |name: &str| given.iter().any(|resource| &*resource.name == name);

@@ -18,7 +18,7 @@ use std::{
 
 use mesarch_containers::files::delete_tree;
 use mesarch_proto::mesos::v1::{self, resource::DiskInfo};
-use mesarch_types::{DiskSource, Resource, Resources, id::TEXT_ID_BYTES_MAX, valid_text_id};
+use mesarch_types::{Disk, DiskSource, Resource, Resources, id::TEXT_ID_BYTES_MAX, valid_text_id};
 use nix::unistd::User;
 use prost::Message;
 use rustix::{
@@ -77,19 +77,33 @@ fn root(work_dir: &Path, source: DiskSource, info: &[u8]) -> Option<PathBuf> {
     Some(work_dir.join(root))
 }
 
-/// Reason why a configured disk of type MOUNT cannot be used, if any. `mounts` is the content of `/proc/self/mountinfo`.
+/// Reason why a configured disk of type MOUNT cannot be used, if any. `all` contains the disk, and `mounts` is the content of `/proc/self/mountinfo`.
 ///
 /// A volume on such a disk is the whole file system, and everything in it is deleted with the volume. If the disk is not mounted,
 /// this would be a directory of another file system. The disk itself is not accessed, because it may not answer.
-pub(crate) fn refusal_of_mount(work_dir: &Path, disk: &Resource, mounts: &str) -> Option<String> {
+pub(crate) fn refusal_of_mount(
+    work_dir: &Path,
+    disk: &Resource,
+    all: &Resources,
+    mounts: &str,
+) -> Option<String> {
+    let root_of = |disk: &Disk| root(work_dir, disk.source, &disk.info);
     let disk = disk.disk.as_ref().filter(|disk| disk.source == DiskSource::Mount)?;
-    let root: PathBuf = root(work_dir, disk.source, &disk.info)?.components().collect();
+    let root: PathBuf = root_of(disk)?.components().collect();
     let escaped = root.to_str()?.replace('\\', "\\134").replace(' ', "\\040").replace('\t', "\\011");
     let is_mounted = mounts.lines().any(|line| line.split(' ').nth(4) == Some(&escaped));
     if !is_mounted {
         return Some(format!("{} is not a mount point; mount the disk first", root.display()));
     }
-    work_dir.starts_with(&root).then(|| {
+    let roots = all.iter().filter_map(|other| root_of(other.disk.as_ref()?));
+    if roots.filter(|other| other.starts_with(&root)).count() > 1 {
+        return Some(format!(
+            "{} contains another declared disk, which would be deleted with a volume",
+            root.display()
+        ));
+    }
+    let target = fs::canonicalize(work_dir).unwrap_or_default();
+    (work_dir.starts_with(&root) || target.starts_with(&root)).then(|| {
         format!("{} contains the work directory, which would be deleted with a volume", root.display())
     })
 }
@@ -277,7 +291,7 @@ mod tests {
     use std::sync::Arc;
 
     use mesarch_mesos_api::json;
-    use mesarch_types::{Disk, Role, parse_resources};
+    use mesarch_types::{Role, parse_resources};
 
     use super::*;
 
@@ -310,18 +324,31 @@ mod tests {
     }
 
     #[test]
-    fn whole_disks_must_be_mounted_and_must_not_contain_the_work_directory() {
-        let mounts =
-            "36 35 98:0 / / rw - ext4 /dev/a rw\n37 36 98:1 / /mnt/my\\040disk rw - ext4 /dev/b rw\n";
-        let refusal = |root: &str| {
-            let info = format!(r#"{{"source":{{"type":"MOUNT","mount":{{"root":"{root}"}}}}}}"#);
-            let disk = format!(r#"[{{"name":"disk","type":"SCALAR","scalar":{{"value":9}},"disk":{info}}}]"#);
-            let disks = crate::resource_flag::parse(&disk, &"*".into()).unwrap();
-            refusal_of_mount(Path::new("/var/agent"), disks.iter().next().unwrap(), mounts)
+    fn whole_disks_must_be_mounted_and_must_not_contain_other_data_of_the_agent() {
+        let mounts = ["/", "/usr", "/mnt/my\\040disk"]
+            .map(|path| format!("36 35 98:0 / {path} rw - ext4 /dev/a rw\n"))
+            .concat();
+        let dir = tempfile::tempdir().unwrap();
+        let work_dir = dir.path().join("agent");
+        std::os::unix::fs::symlink("/usr/lib", &work_dir).unwrap();
+        let disk = |kind: &str, root: &str| {
+            let source = serde_json::json!({ "type": kind.to_uppercase(), kind: { "root": root } });
+            serde_json::json!({ "name": "disk", "type": "SCALAR", "scalar": { "value": 9 }, "disk": { "source": source } })
         };
-        assert_eq!(refusal("/mnt/my disk/"), None);
-        assert!(refusal("/mnt").unwrap().starts_with("/mnt is not a mount point"));
-        assert!(refusal("/").unwrap().contains("contains the work directory"));
+        let refusal = |disks: &[serde_json::Value]| {
+            let all =
+                crate::resource_flag::parse(&serde_json::to_string(disks).unwrap(), &"*".into()).unwrap();
+            all.iter().find_map(|disk| refusal_of_mount(&work_dir, disk, &all, &mounts))
+        };
+        let mounted = disk("mount", "/mnt/my disk/");
+        assert_eq!(refusal(&[mounted.clone(), disk("path", "/mnt/other")]), None);
+        assert!(refusal(&[disk("mount", "/mnt")]).unwrap().starts_with("/mnt is not a mount point"));
+        for root in ["/", "/usr"] {
+            assert!(refusal(&[disk("mount", root)]).unwrap().contains("contains the work directory"));
+        }
+        for other in [mounted.clone(), disk("path", "/mnt/my disk/a")] {
+            assert!(refusal(&[mounted.clone(), other]).unwrap().contains("another declared disk"));
+        }
     }
 
     #[test]
