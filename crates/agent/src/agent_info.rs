@@ -4,7 +4,6 @@ use std::{
     fs,
     net::{SocketAddr, ToSocketAddrs},
     path::Path,
-    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -14,11 +13,12 @@ use mesarch_proto::mesos::v1::{
     self,
     domain_info::fault_domain::{RegionInfo, ZoneInfo},
 };
-use mesarch_types::{AgentCapability, FaultDomain, Ranges, Resource, Resources, Scalar};
+use mesarch_types::{AgentCapability, FaultDomain, Resources};
 use prost::Message;
 
 use crate::{
     options::{Advertised, InvalidOptions, Options},
+    resource_flag,
     volumes::refusal_of_mount,
 };
 
@@ -29,7 +29,7 @@ const DISK_KEPT_MB: u64 = 5 * 1024;
 /// Fallback values of Mesos if the machine's memory or disk size is unknown.
 const MEM_UNKNOWN_MB: u64 = 1024;
 const DISK_UNKNOWN_MB: u64 = 10 * 1024;
-const PORTS: (u64, u64) = (31_000, 32_000);
+const PORTS: &str = "[31000-32000]";
 
 /// `mesos.v1.AgentInfo` without the id, and the agent's address.
 #[derive(Clone, Debug)]
@@ -96,19 +96,19 @@ fn found_at(options: &Options, listening: SocketAddr) -> Result<(String, SocketA
 
 /// The configured resources. Those that the operator does not name are detected.
 fn resources(options: &Options) -> Result<Resources, InvalidOptions> {
-    let refused = |error: &dyn std::fmt::Display| InvalidOptions::Resources(error.to_string());
     let given = options.parse_resources()?;
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let work_dir = std::path::absolute(&options.work_dir).unwrap_or_else(|_| options.work_dir.clone());
     if let Some(reason) = given.iter().find_map(|disk| refusal_of_mount(&work_dir, disk, &given, &mounts)) {
         return Err(InvalidOptions::Resources(reason));
     }
-    let named = |name: &str| given.iter().any(|resource| &*resource.name == name);
+    let named = |name: &str| resource_flag::names(options.resources.as_deref().unwrap_or_default(), name);
     if gpu_count(&resources_to_v1(&given, ResourceForm::New)).fract() > 0.0 {
         return Err(InvalidOptions::Resources("gpus must be a whole number".to_owned()));
     }
-    let found = detect(&options.work_dir).into_iter().filter(|resource| !named(&resource.name));
-    let found = Resources::new(found).map_err(|error| refused(&error))?;
+    let found = detect(&options.work_dir).into_iter().filter(|(name, _)| !named(name));
+    let found: Vec<_> = found.map(|(name, amount)| format!("{name}:{amount}")).collect();
+    let found = options.parse_in_default_role(&found.join(";"))?;
     given.checked_add(&found).ok_or_else(|| InvalidOptions::Resources("the amounts are too large".to_owned()))
 }
 
@@ -118,19 +118,19 @@ fn domain_to_v1(domain: &FaultDomain) -> v1::DomainInfo {
     v1::DomainInfo { fault_domain: Some(v1::domain_info::FaultDomain { region, zone }) }
 }
 
-fn detect(work_dir: &Path) -> Vec<Resource> {
+/// The names and amounts of the machine's resources.
+fn detect(work_dir: &Path) -> [(&'static str, String); 4] {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
     let memory = rustix::system::sysinfo();
     let memory = (memory.totalram as u64).saturating_mul(u64::from(memory.mem_unit)) / MB;
     let disk =
         rustix::fs::statvfs(work_dir).map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / MB);
-    let mut found = vec![
-        scalar("cpus", cores),
-        scalar("mem", left(memory, MEM_KEPT_MB, MEM_UNKNOWN_MB)),
-        scalar("disk", left(disk, DISK_KEPT_MB, DISK_UNKNOWN_MB)),
-    ];
-    found.extend(Ranges::new([PORTS]).map(|ports| Resource::new(Arc::from("ports"), ports)));
-    found
+    [
+        ("cpus", cores.to_string()),
+        ("mem", left(memory, MEM_KEPT_MB, MEM_UNKNOWN_MB).to_string()),
+        ("disk", left(disk, DISK_KEPT_MB, DISK_UNKNOWN_MB).to_string()),
+        ("ports", PORTS.to_owned()),
+    ]
 }
 
 /// The part of `total` that can be offered: all but `kept`, or half on small machines.
@@ -140,11 +140,6 @@ fn left(total: u64, kept: u64, unknown: u64) -> u64 {
         total if total >= 2 * kept => total - kept,
         total => total / 2,
     }
-}
-
-fn scalar(name: &str, whole: u64) -> Resource {
-    let thousandths = i64::try_from(whole.saturating_mul(1000)).unwrap_or(i64::MAX);
-    Resource::new(Arc::from(name), Scalar(thousandths))
 }
 
 #[cfg(test)]
@@ -172,6 +167,18 @@ mod tests {
         assert_eq!(names.iter().filter(|name| *name == "cpus").count(), 1);
         for name in ["gpus", "mem", "disk", "ports"] {
             assert!(names.iter().any(|found| found == name), "{name} in {names:?}");
+        }
+    }
+
+    #[test]
+    fn empty_amounts_are_not_detected_and_detected_resources_get_the_default_role() {
+        let json = r#"[{"name":"disk","type":"SCALAR","scalar":{"value":0}},{"name":"ports","type":"RANGES","ranges":{}}]"#;
+        for text in ["disk(ops):0; ports:[]", json] {
+            let options =
+                Options { resources: Some(text.into()), default_role: "eng".into(), ..Options::default() };
+            let found = resources(&options).unwrap();
+            assert_eq!(found.iter().map(|resource| &*resource.name).collect::<Vec<_>>(), ["cpus", "mem"]);
+            assert!(found.iter().all(|resource| resource.reserved_role() == Some(&"eng".into())), "{found}");
         }
     }
 

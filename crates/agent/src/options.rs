@@ -254,11 +254,15 @@ impl Options {
 
     /// The configured resources.
     pub(crate) fn parse_resources(&self) -> Result<Resources, InvalidOptions> {
+        self.parse_in_default_role(self.resources.as_deref().unwrap_or_default())
+    }
+
+    /// Parses resources. Those without a role get [`Options::default_role`].
+    pub(crate) fn parse_in_default_role(&self, text: &str) -> Result<Resources, InvalidOptions> {
         // An agent of an earlier version may have a longer role than new roles.
         let role = Role::parse_unlimited(&self.default_role)
             .map_err(|error| InvalidOptions::DefaultRole(error.to_string()))?;
-        resource_flag::parse(self.resources.as_deref().unwrap_or_default(), &role)
-            .map_err(InvalidOptions::Resources)
+        resource_flag::parse(text, &role).map_err(InvalidOptions::Resources)
     }
 
     /// The configured attributes.

@@ -28,6 +28,16 @@ pub(crate) fn parse(text: &str, default_role: &Role) -> Result<Resources, String
     resources_from_v1(&resources).map_err(|error| with_causes(&error))
 }
 
+/// Returns true if valid text names a resource, even with an empty amount, which [`parse`] drops.
+pub(crate) fn names(text: &str, name: &str) -> bool {
+    match serde_json::from_str::<Vec<Value>>(text) {
+        Ok(entries) => entries.iter().any(|entry| entry["name"] == name),
+        Err(_) => text
+            .split([';', '\n'])
+            .any(|entry| entry.split(['(', '{', ':']).next().map(str::trim) == Some(name)),
+    }
+}
+
 /// Reason why an operator cannot declare this resource, if any.
 fn refusal(resource: &Resource) -> Option<&'static str> {
     if resource.provider_id.is_some() || resource.allocation_info.is_some() {

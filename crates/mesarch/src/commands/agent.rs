@@ -52,7 +52,7 @@ pub(crate) struct Arguments {
     /// Attributes of this machine that frameworks see, as `name:value;…`
     #[arg(long, value_parser = mesos_flags::text, value_name = "TEXT|file:///PATH")]
     attributes: Option<String>,
-    /// Role of resources that are listed without a role
+    /// Role of resources that are detected, or listed without a role
     #[arg(long, default_value_t = Options::default().default_role, value_name = "ROLE")]
     default_role: String,
     /// Region and zone of this machine; agents outside the leader's region are offered only to region-aware frameworks
