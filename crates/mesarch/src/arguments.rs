@@ -64,7 +64,6 @@ pub(crate) fn named_as_flags<A: clap::Args>(text: &str) -> String {
 }
 
 /// Prints help and version to standard output with status 0, and any other error as one line on standard error.
-#[expect(clippy::print_stderr, reason = "this is where errors are shown")]
 pub(crate) fn report(error: &clap::Error) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
@@ -77,7 +76,7 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
             ExitCode::from(STATUS_USAGE)
         }
         _ => {
-            eprintln!("mesarch: {}", one_line(&error.to_string()));
+            crate::commands::eprint(&one_line(&error.to_string()));
             ExitCode::from(if runs_command(&std::env::args_os().collect::<Vec<_>>()) {
                 STATUS_RUN
             } else {

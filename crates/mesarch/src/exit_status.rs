@@ -31,9 +31,8 @@ pub(crate) fn usage(text: impl Into<String>) -> anyhow::Error {
 pub(crate) const NO_LEADER_HINT: &str = "check that the cluster runs and that --master or $MESARCH_MASTER names its masters; `mesarch dev` starts a local cluster";
 
 /// Prints the error with its causes and returns the exit status.
-#[expect(clippy::print_stderr, reason = "this is where errors are shown")]
 pub(crate) fn report(error: &anyhow::Error, runs_command: bool) -> ExitCode {
-    eprintln!("mesarch: {}", line(error));
+    crate::commands::eprint(&line(error));
     ExitCode::from(match error.downcast_ref::<Usage>() {
         _ if runs_command => STATUS_RUN,
         Some(_) => STATUS_USAGE,

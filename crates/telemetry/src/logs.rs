@@ -32,7 +32,7 @@ pub enum LogError {
 
 /// Starts logging to standard error. Uses `filter` if it is given, then [`FILTER_VARIABLE`], then [`FILTER_DEFAULT`].
 ///
-/// Colours are used only on a terminal.
+/// Colours are used only on a terminal. Messages that cannot be written are lost.
 pub fn init(filter: Option<&str>) -> Result<(), LogError> {
     let from_environment = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.trim().is_empty());
     let text = filter.map(str::to_owned).or(from_environment).unwrap_or_else(|| FILTER_DEFAULT.to_owned());
@@ -40,6 +40,8 @@ pub fn init(filter: Option<&str>) -> Result<(), LogError> {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
+        // Otherwise, a failed write is reported with `eprintln!`, which panics on a full disk or a closed pipe.
+        .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal())
         .with_filter_reloading();
     let handle = builder.reload_handle();
@@ -199,5 +201,18 @@ mod tests {
             let error = parse(bad).unwrap_err();
             assert!(error.to_string().contains(bad), "{error}");
         }
+    }
+
+    #[test]
+    fn logging_to_a_full_disk_does_not_panic() {
+        const IS_CHILD: &str = "MESARCH_TEST_FULL_DISK";
+        if std::env::var_os(IS_CHILD).is_some() {
+            init(Some("info")).unwrap();
+            return tracing::error!("lost");
+        }
+        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+        child.args(["logging_to_a_full_disk", "--nocapture"]).env(IS_CHILD, "1");
+        let output = child.stderr(std::fs::File::create("/dev/full").unwrap()).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
     }
 }

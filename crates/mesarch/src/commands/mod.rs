@@ -130,7 +130,7 @@ fn print(text: &str) -> anyhow::Result<()> {
 }
 
 /// Prints a message for the user on standard error.
-#[expect(clippy::print_stderr, reason = "messages for the user")]
-fn eprint(text: &str) {
-    eprintln!("mesarch: {text}");
+pub(crate) fn eprint(text: &str) {
+    // There is no other place to report a failed write.
+    let _ = writeln!(std::io::stderr(), "mesarch: {text}");
 }
