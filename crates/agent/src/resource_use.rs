@@ -1,7 +1,14 @@
 //! Measures what the tasks of this agent use, for its metrics, and ends runs that use more disk space than their tasks have
 //! requested.
 
-use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use mesarch_agent_core::{Input, Run};
 use mesarch_containers::cgroup::RunGroups;
@@ -84,14 +91,17 @@ fn measure(state: &AgentSnapshot) -> Vec<(Run, u64, Option<u64>)> {
     measured.collect()
 }
 
-/// The space of a directory with everything in it. Links are not followed.
+/// The space of a directory with everything in it. Symbolic links are not followed, and a file with several names counts once.
 fn bytes_below(directory: &Path) -> u64 {
     let (mut sum, mut open) = (0, vec![directory.to_owned()]);
+    let mut linked = BTreeSet::new();
     while let Some(directory) = open.pop() {
         // The task can delete anything at any time.
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let Ok(facts) = entry.metadata() else { continue };
-            sum += facts.blocks() * BLOCK_BYTES;
+            if facts.is_dir() || facts.nlink() == 1 || linked.insert((facts.dev(), facts.ino())) {
+                sum += facts.blocks() * BLOCK_BYTES;
+            }
             if facts.is_dir() {
                 open.push(entry.path());
             }
@@ -112,6 +122,7 @@ mod tests {
         fs::write(dir.path().join("other"), vec![1; 4 << 20]).unwrap();
         std::os::unix::fs::symlink("../other", sandbox.join("link")).unwrap();
         fs::write(sandbox.join("a/b/file"), vec![1; 1 << 20]).unwrap();
+        fs::hard_link(sandbox.join("a/b/file"), sandbox.join("same")).unwrap();
         fs::File::create(sandbox.join("sparse")).unwrap().set_len(1 << 30).unwrap();
         let bytes = bytes_below(&sandbox);
         assert!((1 << 20..2 << 20).contains(&bytes), "{bytes}");
