@@ -67,9 +67,6 @@ fn shares(info: &v1::TaskInfo) -> bool {
 }
 
 fn validate(tasks: &[v1::TaskInfo], executor: &v1::ExecutorInfo, context: &Context) -> Rule {
-    if context.agent.as_ref().is_some_and(|(_, is_new)| !is_new) {
-        return Err("The agent's version does not support task groups".to_owned());
-    }
     if tasks.iter().map(Message::encoded_len).sum::<usize>() > GROUP_BYTES_MAX {
         return Err(format!("Task group is larger than {GROUP_BYTES_MAX} bytes"));
     }

@@ -196,8 +196,8 @@ fn the_tasks_of_a_group_are_validated_together() {
     check(many, Err("at most 10000 are allowed"));
     let revocable = v1::Resource { revocable: Some(Default::default()), ..scalar("cpus", 1.0) };
     check(|g| first(g).resources = vec![revocable], Err("both revocable and non-revocable"));
-    let old = Context { agent: Some(("a1".into(), false)), ..context() };
-    check_with(&old, |_| {}, Err("does not support task groups"));
+    let without_limits = Context { agent: Some(("a1".into(), false)), ..context() };
+    check_with(&without_limits, |_| {}, Ok(()));
     let id = Some(v1::OperationId { value: "x".into() });
     let operation = offer::Operation { launch_group: Some(group()), id, ..Default::default() };
     let found = validated(operation, &context()).expect_err("feedback");
