@@ -2,7 +2,7 @@
 //!
 //! The masters' log is authoritative, so the agent replaces its stored version whenever the leader sends a different
 //! one. The received version is never older than the stored one, because links keep the order and the fence excludes
-//! former leaders. The only exception is a cluster that was restored from a backup.
+//! former leaders. A cluster that was restored from a backup adopts the stored version before it changes anything.
 
 use std::collections::BTreeSet;
 
@@ -47,14 +47,8 @@ impl Agent {
     }
 
     /// Returns the volumes that must be removed from disk.
-    ///
-    /// After a restore, the masters may not know all volumes that they had created. Volumes that are missing in the new
-    /// version then stay on disk, so that their content can be recovered.
     fn volumes_gone(&self, told: &ResourceFacts) -> Resources {
         let before = &self.durable.resources;
-        if before.version.incarnation != told.version.incarnation {
-            return Resources::default();
-        }
         let kept: BTreeSet<VolumeKey<'_>> = told.made.iter().filter_map(volume_key).collect();
         before.made.filter(|volume| volume_key(volume).is_some_and(|key| !kept.contains(&key)))
     }

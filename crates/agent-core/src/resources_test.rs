@@ -62,10 +62,10 @@ fn resizing_a_volume_keeps_it() {
 }
 
 #[test]
-fn a_restored_cluster_does_not_wipe_unknown_volumes() {
+fn the_first_volume_that_is_destroyed_after_a_restore_is_wiped() {
     let mut driver = Driver::attached();
     driver.master(told(1, 5, &volume("v", "disk(eng,op):9")));
-    expect(&driver.master(told(2, 3, &Resources::default())), &["stored 3"]);
+    expect(&driver.master(told(2, 3, &Resources::default())), &["volumes  not disk(eng,op)[v]:9"]);
     assert_eq!(driver.agent.durable().resources.version.epoch, Epoch(3));
 }
 

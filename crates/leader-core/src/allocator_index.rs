@@ -57,7 +57,7 @@ impl AllocatorIndex {
             index.allocator.set_framework(framework.view());
         }
         for agent in state.agents() {
-            index.allocator.set_agent(agent.view());
+            index.set_agent(state, agent);
             index.take_all(agent);
         }
         for filter in state.filters() {
@@ -76,9 +76,10 @@ impl AllocatorIndex {
         }
     }
 
-    fn set_agent(&mut self, agent: &Agent) {
+    fn set_agent(&mut self, state: &State, agent: &Agent) {
         let view = agent.view();
-        let active = view.active && !self.refuse_launches.contains(&agent.id);
+        // Resources that are free in a backup may be in use now.
+        let active = view.active && !state.is_unheard(agent) && !self.refuse_launches.contains(&agent.id);
         self.allocator.set_agent(AgentView { active, ..view });
     }
 
@@ -89,7 +90,7 @@ impl AllocatorIndex {
             false => self.refuse_launches.remove(id),
         };
         if let Some(agent) = state.agent(id).filter(|_| has_changed) {
-            self.set_agent(agent);
+            self.set_agent(state, agent);
         }
     }
 
@@ -101,7 +102,7 @@ impl AllocatorIndex {
         match change {
             Change::Agent(id) => {
                 if let Some(agent) = state.agent(id) {
-                    self.set_agent(agent);
+                    self.set_agent(state, agent);
                 }
             }
             Change::AgentRemoved(id) => {

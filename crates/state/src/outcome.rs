@@ -60,6 +60,8 @@ pub enum OperatorError {
     HasNoQuota(Role),
     #[error("agent: there is no {0}")]
     UnknownAgent(AgentId),
+    #[error("agent: {0} has not reported its resources since the restore; try again when it is connected")]
+    AgentNotBack(AgentId),
     #[error("resources: {0}")]
     Conversion(ConversionError),
     #[error("agent: {0} is not deactivated")]

@@ -67,13 +67,18 @@ impl Cluster {
 
     /// Replaces the leader. Everything that is not in the log is lost.
     pub(crate) fn fail_over(&mut self) {
+        self.begin_term(1);
+    }
+
+    /// Like [`Cluster::fail_over`]. A higher incarnation means that the state was restored from a backup.
+    pub(crate) fn begin_term(&mut self, incarnation: u64) {
         self.leader = None;
         self.queue.clear();
         self.outputs.clear();
         self.term += 1;
         self.apply(Command::BeginTerm(BeginTerm {
             cluster: CLUSTER,
-            incarnation: 1,
+            incarnation,
             level: FEATURE_LEVEL_MAX,
             policy: None,
         }));

@@ -68,6 +68,18 @@ fn an_agent_that_refuses_launches_is_not_offered() {
 }
 
 #[test]
+fn expected_agents_are_offered_after_a_failover_but_not_after_a_restore() {
+    for (incarnation, count) in [(1, 1), (2, 0)] {
+        let mut cluster = Cluster::new(Config::default());
+        cluster.register(1);
+        cluster.begin_term(incarnation);
+        let (framework, _) = cluster.subscribe(subscription("eng", 600));
+        cluster.pass(SECOND);
+        assert_eq!(offers(&cluster, &framework).len(), count);
+    }
+}
+
+#[test]
 fn only_one_plan_is_in_flight() {
     let mut cluster = Cluster::new(Config::default());
     cluster.subscribe(subscription("eng", 600));

@@ -103,7 +103,10 @@ impl ApplyContext<'_> {
     fn has_shrunk(&self, c: &AttachAgent) -> bool {
         let away = || self.state.unreachable.get(&c.agent).map(|away| &*away.agent);
         let known = self.state.agents.get(&c.agent).map(|known| &**known).or_else(away);
+        // After a restore, the agent may know that these reservations were removed.
+        let stored = c.inventory.as_ref().and_then(|inventory| inventory.resources.as_ref());
         known
+            .filter(|known| stored.is_none_or(|stored| stored.version <= known.converted_at))
             .zip(c.spec.as_ref())
             .is_some_and(|(known, spec)| known.stores_resources() && !known.can_bring(spec))
     }

@@ -26,6 +26,8 @@ impl ApplyContext<'_> {
     /// Withdraws the offers that contain the needed resources, then applies the conversion.
     pub(crate) fn convert_resources(&mut self, c: &ConvertResources) -> Outcome {
         let planned = match self.state.agents.get(&c.agent) {
+            // The new version would replace the reservations and volumes that were made after the backup.
+            Some(agent) if self.state.is_unheard(agent) => Err(OperatorError::AgentNotBack(c.agent.clone())),
             // A resource provider would have to carry out the conversion and confirm it, but there is no framework to
             // notify.
             Some(agent) if agent.is_asked_of_provider(&c.conversion) => {

@@ -12,8 +12,8 @@ use crate::{
     Applied, Change, Command, Effect, Outcome,
     command::*,
     model::{OperationNotification, OutboxItem},
-    outcome::{CommandRejection, LaunchRefusal, LaunchResult},
-    testing::{World, agent_spec, launch_on_nothing, link, refuse, resources, role, task, uuid},
+    outcome::{CommandRejection, LaunchRefusal, LaunchResult, OperatorError},
+    testing::{World, agent_spec, begin_term, launch_on_nothing, link, refuse, resources, role, task, uuid},
 };
 
 const DISK: &str = "cpus:8;mem:1024;disk:100";
@@ -394,4 +394,31 @@ fn an_agent_with_less_than_its_converted_resources_is_rejected() {
         assert_eq!(outcome, expected, "{offered}");
         assert_eq!(total(&world, &agent) == before, expect.is_some(), "{offered}");
     }
+}
+
+#[test]
+fn restored_masters_change_no_resources_before_they_know_those_of_the_agent() {
+    let (mut world, agent, _) = reserved();
+    let stored = ResourceVersion { epoch: mesarch_types::Epoch(u64::MAX), ..owed_version(&world, &agent) };
+    world.term += 1;
+    world.apply(Command::BeginTerm(BeginTerm { incarnation: 2, ..begin_term() }));
+    let conversion = Conversion::Reserve(resources("disk(eng,op):1"));
+    let reserve = Command::ConvertResources(ConvertResources { agent: agent.clone(), conversion });
+    assert_eq!(
+        world.apply(reserve.clone()).outcome,
+        Outcome::Denied(OperatorError::AgentNotBack(agent.clone()))
+    );
+    // Since the backup, the reservation was replaced and the disk has shrunk.
+    let newer =
+        StoredResources { version: stored, taken: resources("disk:20"), made: resources("disk(ops,op):20") };
+    let spec = Some(AgentSpec {
+        total: resources("disk:30"),
+        capabilities: AgentCapabilities::all(),
+        ..agent_spec()
+    });
+    let inventory = Some(Inventory { resources: Some(newer), ..Inventory::default() });
+    let link = Link { term: world.term, serial: 1 };
+    world.apply(Command::AttachAgent(AttachAgent { agent: agent.clone(), link, spec, inventory, stored }));
+    world.apply(reserve);
+    assert_eq!(total(&world, &agent), "disk:9;disk(eng,op):1;disk(ops,op):20");
 }
