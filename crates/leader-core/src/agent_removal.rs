@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_state::{
     Command,
-    command::{Link, MarkUnreachable},
+    command::{Link, MarkUnreachable, RescindOffers},
     model::{Agent, Attachment},
 };
 use mesarch_types::{AgentId, Epoch, Millis, TokenBucket};
@@ -22,6 +22,8 @@ const SILENT_PINGS: u64 = 2;
 /// Minimum time for disconnected agents to return after the start of a term. After a time without any master, agents try
 /// to connect every ten seconds.
 const RETURN_TIME: Millis = Millis::from_secs(15);
+/// Interval at which the leader checks that the log has a recent entry, while it waits for agents.
+const RECORD_TIME_EVERY: Millis = Millis::from_secs(5);
 /// Interval at which postponed removals are checked again.
 const LOOK_AGAIN: Millis = Millis(1000);
 
@@ -42,6 +44,8 @@ pub(crate) struct RemovalLimiter {
     rate_limit: TokenBucket,
     /// True while the timer for checking `due` is set.
     armed: bool,
+    /// True while the timer for [`Self::record_time`] is set.
+    records_time: bool,
 }
 
 impl RemovalLimiter {
@@ -49,7 +53,16 @@ impl RemovalLimiter {
         let rate_limit = TokenBucket::new(config.agent_removals_per_second_max);
         let (detached, silent, due) = Default::default();
         let (not_before, postponed_until) = (Millis::ZERO, Millis::ZERO);
-        Self { detached, silent, due, not_before, postponed_until, rate_limit, armed: false }
+        Self {
+            detached,
+            silent,
+            due,
+            not_before,
+            postponed_until,
+            rate_limit,
+            armed: false,
+            records_time: false,
+        }
     }
 
     /// Handles a change of an agent's attachment. `last_seen` is the latest time at which the agent may have been alive,
@@ -139,8 +152,26 @@ impl RemovalLimiter {
         self.postponed_until = context.after(context.config.silence_max());
     }
 
+    /// Proposes an empty command if the log is idle. The state and the next leader know the cluster time only from the newest
+    /// entry, so the time that agents have been absent would not count for them.
+    pub(crate) fn record_time(&mut self, context: &mut StepContext<'_>) {
+        self.records_time = false;
+        let is_idle =
+            context.proposals.is_idle() && context.now > context.state.now().saturating_add(LOOK_AGAIN);
+        if is_idle && self.awaits_agents(context) {
+            context.propose_with_retry(Command::RescindOffers(RescindOffers { offers: Vec::new() }));
+        }
+    }
+
+    fn awaits_agents(&self, context: &StepContext<'_>) -> bool {
+        !self.detached.is_empty() || context.state.awaits_unknown_agents()
+    }
+
     /// Marks agents unreachable, as far as the percentage limit and the rate limit allow.
     pub(crate) fn run(&mut self, context: &mut StepContext<'_>, links: &Links) {
+        if self.awaits_agents(context) && !std::mem::replace(&mut self.records_time, true) {
+            context.timers.at(context.after(RECORD_TIME_EVERY), Timer::RecordTime);
+        }
         if self.due.is_empty() {
             context.counters.removals_held = 0;
             return;

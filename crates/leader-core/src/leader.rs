@@ -233,6 +233,7 @@ impl Components {
             Timer::Ping(link) => self.links.ping_due(context, &mut self.removals, link),
             Timer::Inventory(link) => self.links.inventory_due(context, link),
             Timer::Challenge(link) => self.links.challenge_due(context, link),
+            Timer::RecordTime => self.removals.record_time(context),
             Timer::Removals => self.removals.disarm(),
             Timer::FailoverEnd(framework, epoch) => self.frameworks.failover_due(context, &framework, epoch),
             Timer::StreamMissing(framework, epoch) => self.frameworks.stream_due(context, &framework, epoch),

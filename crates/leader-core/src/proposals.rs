@@ -61,6 +61,11 @@ impl ProposalTracker {
         id
     }
 
+    /// Returns true if no proposal waits for its result or for another attempt.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.open.is_empty() && self.retries.is_empty()
+    }
+
     /// Removes a proposal that was applied, and returns its purpose. Returns `None` if another component made the
     /// proposal.
     pub(crate) fn answered(&mut self, id: ProposalId) -> Option<ProposalKind> {

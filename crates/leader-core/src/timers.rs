@@ -24,6 +24,8 @@ pub(crate) enum Timer {
     Challenge(Link),
     /// Continue to mark agents unreachable.
     Removals,
+    /// Record the cluster time in the log.
+    RecordTime,
     /// Check if the framework that was disconnected at this epoch has returned.
     FailoverEnd(FrameworkId, Epoch),
     /// Check if this subscription has an open stream.
@@ -49,6 +51,7 @@ impl Timer {
             | Self::Inventory(_)
             | Self::Challenge(_)
             | Self::Removals
+            | Self::RecordTime
             | Self::ExpectedFrameworks
             | Self::Offers
             | Self::Operations => self.clone(),

@@ -135,6 +135,9 @@ pub(crate) struct Meta {
     pub(crate) next_agent: u64,
     #[n(11)]
     pub(crate) next_offer: u64,
+    /// Cluster time of the first term after the last restore.
+    #[n(12)]
+    pub(crate) restored_at: Option<Millis>,
 }
 
 /// The result of applying one command.

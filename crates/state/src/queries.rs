@@ -117,6 +117,13 @@ impl State {
         agent.incarnation != self.meta.incarnation
     }
 
+    /// Returns true for 15 s after a restore. In this time, agents return that are missing or unreachable in the backup.
+    pub fn awaits_unknown_agents(&self) -> bool {
+        /// After a time without any master, agents try to connect every ten seconds.
+        const RETURN_TIME: Millis = Millis::from_secs(15);
+        self.meta.restored_at.is_some_and(|at| self.meta.now < at.saturating_add(RETURN_TIME))
+    }
+
     /// Like [`State::agents`], with the shared allocations. The state never modifies a record that a reader holds, but
     /// replaces it.
     pub fn agent_arcs(&self) -> impl Iterator<Item = &Arc<Agent>> {

@@ -294,3 +294,21 @@ fn an_agent_that_waits_for_its_attachment_to_be_committed_is_not_absent() {
         };
     }
 }
+
+#[test]
+fn an_idle_log_records_the_time_while_agents_are_awaited() {
+    let (mut cluster, crowd) = crowd(Config::default(), 1);
+    cluster.input(Input::LinkClosed { link: crowd[0].1 });
+    pass(&mut cluster, 60, &[]);
+    assert!(cluster.now.saturating_sub(cluster.state.now()) <= Millis::from_secs(6));
+
+    let mut restored = Cluster::new(Config::default());
+    restored.begin_term(2);
+    assert!(restored.state.awaits_unknown_agents());
+    pass(&mut restored, 60, &[]);
+    assert!(!restored.state.awaits_unknown_agents());
+    assert!(
+        restored.now.saturating_sub(restored.state.now()) > Millis::from_secs(30),
+        "the log is idle again"
+    );
+}

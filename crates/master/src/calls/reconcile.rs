@@ -95,6 +95,9 @@ fn of_unknown(
         let state = if framework.is_partition_aware() { new } else { new.for_partition_unaware() };
         of_master(task, agent, state, Reason::Reconciliation, message, wall)
     };
+    if state.awaits_unknown_agents() && agent.is_none_or(|id| state.agent(id).is_none()) {
+        return None;
+    }
     let Some(id) = agent else {
         let any = *unheard.get_or_insert_with(|| state.agents().any(|agent| state.is_unheard(agent)));
         return (!any).then(|| build_status(TaskState::Unknown, "Reconciliation: Task is unknown"));

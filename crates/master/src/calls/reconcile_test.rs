@@ -187,6 +187,11 @@ fn tasks_of_an_agent_are_unknown_after_a_restore() {
     world.begin(2);
     world.check(&framework, Some(&agent), None);
     world.check(&framework, None, None);
+    world.check(&framework, Some(&AgentId::from("nobody")), None);
+    // Each entry takes a millisecond.
+    world.index += 15_000;
+    world.begin(2);
+    world.check(&framework, None, None);
     world.check(&framework, Some(&AgentId::from("nobody")), Some(TaskState::Lost));
 }
 

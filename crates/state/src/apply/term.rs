@@ -27,6 +27,7 @@ impl ApplyContext<'_> {
         match meta.cluster {
             Some(cluster) if cluster != c.cluster => return Err(CommandRejection::WrongCluster),
             Some(_) if c.incarnation < meta.incarnation => return Err(CommandRejection::StaleIncarnation),
+            Some(_) if c.incarnation > meta.incarnation => meta.restored_at = Some(at.now),
             Some(_) => {}
             None => {
                 meta.level = c.level;
