@@ -13,12 +13,18 @@ const AGENT_RESOURCES_MAX: usize = 10_000;
 /// them with the agent's attributes, which have at most 1 MiB, and gRPC clients refuse messages above 4 MiB by default.
 const AGENT_RESOURCES_BYTES_MAX: usize = 3 << 20;
 
+/// Maximum number of operations of one call, multiplied by the distinct resources of their agent. Every master needs time for
+/// this product, also after a restart.
+const VISITS_MAX: usize = 2_000_000;
+
 /// Number of distinct resources of an agent, and their size.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ResourcesSize {
     count: usize,
     /// Size in an offer, in bytes of protobuf.
     bytes: usize,
+    /// Number of operations of the call so far.
+    operations: usize,
 }
 
 impl ResourcesSize {
@@ -30,7 +36,19 @@ impl ResourcesSize {
             resource.allocation_info = Some(AllocationInfo { role });
         }
         let bytes = list.iter().map(|resource| size_in_list(resource.encoded_len())).sum();
-        Self { count: resources.iter_counted().len(), bytes }
+        Self { count: resources.iter_counted().len(), bytes, operations: 0 }
+    }
+
+    /// Counts an operation. Returns an error if the call has too many for an agent of this size.
+    pub(crate) fn count_operation(&mut self) -> Result<(), String> {
+        self.operations += 1;
+        let (count, max) = (self.count, VISITS_MAX / self.count.max(1));
+        if self.operations > max {
+            return Err(format!(
+                "the agent has {count} distinct resources, so one call may have at most {max} operations; use further calls"
+            ));
+        }
+        Ok(())
     }
 
     /// Adds resources that an operation creates. The resources that the operation replaces still count. Returns an
@@ -49,7 +67,7 @@ impl ResourcesSize {
                  {AGENT_RESOURCES_BYTES_MAX} are allowed"
             ));
         }
-        *self = Self { count, bytes };
+        (self.count, self.bytes) = (count, bytes);
         Ok(())
     }
 }
@@ -92,6 +110,14 @@ mod tests {
         assert!(check(AGENT_RESOURCES_MAX, 0).is_err_and(|error| error.contains("at most 10000")));
         assert_eq!(check(200, 15_000), Ok(()));
         assert!(check(2000, 15_000).is_err_and(|error| error.contains("at most 3145728")));
+    }
+
+    #[test]
+    fn agents_with_many_reservations_allow_fewer_operations_per_call() {
+        for (count, allowed) in [(0, 1000), (2000, 1000), (AGENT_RESOURCES_MAX, 200)] {
+            let mut size = ResourcesSize { count, ..ResourcesSize::default() };
+            assert_eq!((0..1000).filter(|_| size.count_operation().is_ok()).count(), allowed);
+        }
     }
 
     #[test]

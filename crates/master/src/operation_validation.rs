@@ -90,6 +90,7 @@ fn convert(operation: &offer::Operation, requester: &mut RequesterInfo) -> Resul
         }
     };
     conversion.provider().map_err(|error| error.to_string())?;
+    requester.agent_resources.count_operation()?;
     if let Conversion::Reserve(made) | Conversion::Create(made) = &conversion {
         requester.agent_resources.add(made)?;
     }
