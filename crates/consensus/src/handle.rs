@@ -149,8 +149,7 @@ impl<O: Send + 'static> Handle<O> {
         command: Bytes,
     ) -> Result<Ticket<O>, ProposeError> {
         self.check(term, &command)?;
-        let shared = &self.shared;
-        if let Some(full) = shared.full.borrow().clone().filter(|full| full.refuses(options.reserve)) {
+        if let Some(full) = self.shortage().filter(|full| full.refuses(options.reserve)) {
             return Err(ProposeError::Full(full));
         }
         match tokio::time::timeout(PLACE_WAIT, self.proposals.queue.place(command.len())).await {
@@ -162,6 +161,11 @@ impl<O: Send + 'static> Handle<O> {
                 Ok(Ticket { outcome })
             }
         }
+    }
+
+    /// The resource that this node runs low on, if any.
+    pub fn shortage(&self) -> Option<ResourceExhausted> {
+        self.shared.full.borrow().clone()
     }
 
     /// Ends the extra wait of all queued [`patient`](ProposeOptions::patient) commands, because a caller now waits for

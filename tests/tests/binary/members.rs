@@ -65,6 +65,8 @@ async fn grow_and_shrink() -> Result<()> {
     refused(&first, &["members", "add", "9=127.0.0.1:9/8"], "rule \"answers\"").await?;
     refused(&first, &["members", "promote", "9"], "rule \"member\"").await?;
     let fourth = cluster.add_master(&[])?;
+    // It knows no members yet, which is not an empty list.
+    refused(&cluster.addresses()[fourth], &["members", "list"], "master").await?;
     good(&first, &["members", "add", &cluster.member(fourth)]).await?;
     good(&first, &["members", "promote", "4"]).await?;
     ensure!(voters(&first).await? == (vec![1, 2, 3, 4], true), "four vote");

@@ -163,6 +163,8 @@ impl Reader {
         let hello = agent_link_codec::hello(hello)?;
         if let LinkHandshake::Attach(attach) = &hello {
             self.agent = Some(attach.agent.clone());
+        } else if let Some(shortage) = self.server.consensus.shortage() {
+            return Err(End::Refused(format!("the leader accepts no new agents: {shortage}")));
         }
         if !self.send(Input::LinkOpened { link: self.link, hello }).await {
             return Err(End::not_leading());

@@ -106,7 +106,13 @@ pub(super) async fn members_of_any_master(target: &Target) -> Result<MembersRepl
     match ask_within(target, LEADER_WITHIN, request).await {
         Ok(reply) => Ok(reply),
         Err(error) => {
-            let Ok(reply) = ask_any_master(target, request).await else { return Err(error) };
+            let of_member = async |client| match request(client).await? {
+                reply if reply.get_ref().members.is_empty() => {
+                    Err(tonic::Status::unavailable("not in a cluster"))
+                }
+                reply => Ok(reply),
+            };
+            let Ok(reply) = ask_any_master(target, of_member).await else { return Err(error) };
             eprint(&format!(
                 "{error:#}; this list comes from a master that is not the leader and may be out of date"
             ));
