@@ -7,6 +7,7 @@ use std::{
 
 use mesarch_http_server::{InvalidPort, PortOptions};
 use mesarch_types::{Attribute, FaultDomain, Resources, Role, parse_attributes};
+use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -69,8 +70,8 @@ pub struct Options {
     pub fetch_cache_mb: u64,
     /// Maximum time without data from a server during the download of a file or an image.
     pub fetcher_stall_timeout_ms: u64,
-    /// Program with the subcommands `command-executor`, `default-executor` and `executor-launcher`. The default is this
-    /// program.
+    /// Absolute path of the program that runs built-in executors and the launcher: `mesarch` or the smaller `mesarch-executor`, of
+    /// the same version. The default is this program.
     pub executor_program: Option<PathBuf>,
     /// Maximum time from the start of an executor, or from a restart of the agent, to the executor's SUBSCRIBE. Then the agent
     /// kills it.
@@ -202,6 +203,9 @@ pub enum InvalidOptions {
     /// The text does not describe attributes.
     #[error("attributes: {0}")]
     Attributes(String),
+    /// The program for executors cannot be started.
+    #[error("executor-program: {0} is not the absolute path of an executable file")]
+    ExecutorProgram(PathBuf),
     /// The text is not a valid role.
     #[error("default-role: {0}")]
     DefaultRole(String),
@@ -228,6 +232,11 @@ impl Options {
         self.advertise.as_deref().map(Advertised::parse).transpose()?;
         if !self.work_dir.is_absolute() {
             return Err(InvalidOptions::RelativeWorkDir(self.work_dir.clone()));
+        }
+        let can_run =
+            |path: &Path| path.is_absolute() && path.is_file() && access(path, Access::EXEC_OK).is_ok();
+        if let Some(program) = self.executor_program.as_ref().filter(|program| !can_run(program)) {
+            return Err(InvalidOptions::ExecutorProgram(program.clone()));
         }
         let is_known = |registry: &&String| {
             registry.contains("://") || registry.starts_with('/') && Path::new(registry).is_dir()
@@ -403,6 +412,7 @@ mod tests {
         check(|it| it.resources = Some("cpus".into()), "resources: ");
         check(|it| it.resources = Some("cpus:-1".into()), "resources: ");
         check(|it| it.attributes = Some("rack".into()), "attributes: ");
+        check(|it| it.executor_program = Some("/etc/passwd".into()), "executor-program: ");
         check(|it| it.default_role = "*/a".into(), "default-role: ");
         check(|it| it.domain = Some("eu".into()), "domain: \"eu\" is not REGION/ZONE");
         check(|it| it.executor_reregistration_timeout_ms = 15_001, "executor-reregistration-timeout");

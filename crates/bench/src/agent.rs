@@ -25,6 +25,9 @@ pub(crate) struct Args {
     /// Number of tasks that start at once, to measure the throughput and the CPU time of a task.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
     burst: u32,
+    /// Further flags for the agents, such as `--executor-program=FILE`.
+    #[arg(last = true, value_name = "AGENT_FLAGS")]
+    flags: Vec<String>,
     /// Also measures `docker run` and tasks in Docker containers with this image, which must contain the program `true`.
     #[arg(long, value_name = "IMAGE")]
     docker: Option<String>,
@@ -37,19 +40,19 @@ const TASK_MAX: Duration = Duration::from_secs(60);
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     let mut report = Report::of_cluster("agent", 1);
     let mut add = |kind, values| report.labelled("accept_to_running_ms", "ms", &[("task", kind)], values);
-    add("command", start_times(args.tasks, logs, &[], program).await?);
-    add("command without limits", start_times(args.tasks, logs, &["--no-limits"], program).await?);
-    if let Some(image) = args.docker {
-        let container = |id: &str| TaskBuilder::docker(id, &image, &["true".to_owned()]);
-        add("Docker container", start_times(args.tasks, logs, &[], container).await?);
+    add("command", start_times(&args, logs, &[], program).await?);
+    add("command without limits", start_times(&args, logs, &["--no-limits"], program).await?);
+    if let Some(image) = &args.docker {
+        let container = |id: &str| TaskBuilder::docker(id, image, &["true".to_owned()]);
+        add("Docker container", start_times(&args, logs, &[], container).await?);
         report.labelled(
             "duration_ms",
             "ms",
             &[("command", "docker run")],
-            docker_runs(args.tasks, &image).await?,
+            docker_runs(args.tasks, image).await?,
         );
     }
-    burst(args.burst, logs, &mut report).await?;
+    burst(&args, logs, &mut report).await?;
     Ok(report)
 }
 
@@ -58,8 +61,9 @@ fn program(id: &str) -> TaskBuilder {
 }
 
 /// Launches tasks in one ACCEPT, and waits for their end. The CPU time is that of the agent, its executors and their tasks.
-async fn burst(count: u32, logs: &Logs, report: &mut Report) -> anyhow::Result<()> {
-    let agent_flags = vec![format!("--resources=cpus:{count};mem:{}", u64::from(count) * 32)];
+async fn burst(args: &Args, logs: &Logs, report: &mut Report) -> anyhow::Result<()> {
+    let (count, mut agent_flags) = (args.burst, args.flags.clone());
+    agent_flags.push(format!("--resources=cpus:{count};mem:{}", u64::from(count) * 32));
     let cluster = Cluster::start(1, 1, Settings { agent_flags, ..logs.settings() }).await?;
     let agent = cluster.agents.first().and_then(|agent| agent.pid()).context("the agent has ended")?;
     let mut scheduler = Scheduler::connect(Options::new(cluster.addresses(), framework("bench"))).await?;
@@ -99,16 +103,16 @@ async fn next_offer(scheduler: &mut Scheduler, offers: &mut Vec<Offer>) -> anyho
 
 /// Runs tasks on a new agent with these flags.
 async fn start_times(
-    count: usize,
+    args: &Args,
     logs: &Logs,
     flags: &[&str],
     task: impl Fn(&str) -> TaskBuilder,
 ) -> anyhow::Result<Vec<f64>> {
-    let agent_flags = flags.iter().map(|&flag| flag.to_owned()).collect();
+    let agent_flags = flags.iter().map(|&flag| flag.to_owned()).chain(args.flags.clone()).collect();
     let cluster = Cluster::start(1, 1, Settings { agent_flags, ..logs.settings() }).await?;
     let mut scheduler = Scheduler::connect(Options::new(cluster.addresses(), framework("bench"))).await?;
     let (mut times, mut offers) = (Vec::new(), Vec::new());
-    for number in 0..count {
+    for number in 0..args.tasks {
         let task = task(&format!("task-{number}"));
         let time = timeout(TASK_MAX, start_time(&mut scheduler, task, &mut offers)).await;
         times.push(time.context("a task hangs")??);

@@ -70,7 +70,7 @@ fn fault(name: &str) -> Result<mesarch_fault_injection::Fault, String> {
 }
 
 fn main() -> ExitCode {
-    if let Some(status) = commands::executor::run_if_requested(std::env::args_os()) {
+    if let Some(status) = mesarch_agent::builtin_executor::run_if_requested() {
         return status;
     }
     let cli = match Cli::try_parse_from(arguments::normalized(std::env::args_os())) {

@@ -54,7 +54,7 @@ type AgentEvent = Result<Event, Ended>;
 
 /// The built-in executors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExecutorKind {
+pub(crate) enum ExecutorKind {
     /// Runs one task, in the sandbox of the executor.
     Command,
     /// Runs task groups.
@@ -63,7 +63,7 @@ pub enum ExecutorKind {
 
 impl ExecutorKind {
     /// The hidden subcommand that runs this executor.
-    pub const fn subcommand(self) -> &'static str {
+    pub(crate) const fn subcommand(self) -> &'static str {
         match self {
             Self::Command => "command-executor",
             Self::Default => "default-executor",
@@ -71,7 +71,7 @@ impl ExecutorKind {
     }
 
     /// The executor that a hidden subcommand runs.
-    pub fn of_subcommand(name: &str) -> Option<Self> {
+    fn of_subcommand(name: &str) -> Option<Self> {
         [Self::Command, Self::Default].into_iter().find(|kind| kind.subcommand() == name)
     }
 }
@@ -103,19 +103,28 @@ impl ExecutorConfig {
     }
 }
 
-/// Runs until no task is running and all updates are acknowledged, or until the agent is gone for good.
-///
-/// The hidden subcommands `command-executor` and `default-executor` call this function. All settings come from the
-/// environment.
-pub async fn run(kind: ExecutorKind) -> ExitCode {
-    let (environment, config) = match prepare(kind) {
-        Ok(prepared) => prepared,
-        Err(error) => {
-            // Standard error is a file in the sandbox. There is no other place to report an error.
-            let _ = writeln!(std::io::stderr(), "cannot start the executor: {error}");
-            return ExitCode::from(2);
-        }
+/// Runs a built-in executor or the launcher, if the first argument of this process is one of their hidden subcommands. Returns
+/// `None` otherwise. All settings come from the environment. The process must not have other threads yet.
+pub fn run_if_requested() -> Option<ExitCode> {
+    let kind = match std::env::args_os().nth(1)?.to_str()? {
+        launcher::SUBCOMMAND => return Some(launcher::main()),
+        launcher::MONITOR => return Some(launcher::monitor()),
+        name => ExecutorKind::of_subcommand(name)?,
     };
+    let ended = prepare(kind).and_then(|(environment, config)| {
+        mesarch_telemetry::logs::init(None)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(runtime.block_on(run(environment, config)))
+    });
+    Some(ended.unwrap_or_else(|error| {
+        // Standard error is a file in the sandbox. There is no other place to report an error.
+        let _ = writeln!(std::io::stderr(), "cannot start the executor: {error}");
+        ExitCode::from(2)
+    }))
+}
+
+/// Runs until no task is running and all updates are acknowledged, or until the agent is gone for good.
+async fn run(environment: Environment, config: ExecutorConfig) -> ExitCode {
     let tasks = Tasks::default();
     if config.run.group.is_none() {
         tasks.spawn("adopted processes", adopt_orphans());

@@ -31,7 +31,7 @@ impl Process {
             masters: masters.iter().map(|master| master.address.to_string()).collect(),
             listen: "127.0.0.1:0".parse().unwrap(),
             work_dir: work_dir.to_owned(),
-            executor_program: Some(env!("CARGO_BIN_EXE_mesarch-test-executor").into()),
+            executor_program: Some(env!("CARGO_BIN_EXE_mesarch-executor").into()),
             executor_reregistration_timeout_ms: 15_000,
             ..Options::default()
         };

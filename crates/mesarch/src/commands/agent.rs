@@ -59,6 +59,10 @@ pub(crate) struct Arguments {
     /// [default: the leader's region and zone]
     #[arg(long, value_parser = mesos_flags::domain, value_name = "REGION/ZONE")]
     domain: Option<String>,
+    /// Absolute path of `mesarch-executor` of the same version, with which tasks start faster and need less memory
+    /// [default: this program]
+    #[arg(long, value_name = "FILE")]
+    executor_program: Option<PathBuf>,
     /// Run all tasks as the user of the agent, and not as the users that their frameworks request. Only an agent that runs as
     /// root can switch users
     #[arg(long)]
@@ -199,7 +203,7 @@ fn options(arguments: Arguments) -> Result<Options> {
         insecure_registries: arguments.insecure_registry,
         fetch_cache_mb: arguments.fetcher_cache_size,
         output_mb_max: arguments.max_output_size,
-        executor_program: None,
+        executor_program: arguments.executor_program,
         executor_registration_timeout_ms: timing.executor_registration_timeout.as_ms(),
         executor_reregistration_timeout_ms: timing.executor_reregistration_timeout.as_ms(),
         executor_shutdown_grace_ms: timing.executor_shutdown_grace_period.as_ms(),

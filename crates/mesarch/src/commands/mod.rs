@@ -8,7 +8,6 @@ pub(crate) mod debug;
 pub(crate) mod demo;
 pub(crate) mod dev;
 pub(crate) mod exec;
-pub(crate) mod executor;
 pub(crate) mod get;
 pub(crate) mod logs;
 pub(crate) mod master;
