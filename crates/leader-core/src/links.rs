@@ -296,8 +296,9 @@ impl Links {
         session.agent = Some(agent.id.clone());
         self.away.remove(&agent.id);
         self.replaced.remove(&agent.id);
-        if how == AttachMethod::Registered
-            && let Some(earlier) = self.addresses.registered(context.state, agent)
+        if how != AttachMethod::Registered {
+            self.addresses.attached(agent);
+        } else if let Some(earlier) = self.addresses.registered(context.state, agent)
             && self.attached(&earlier).is_none()
         {
             self.replaced.insert(earlier.clone());

@@ -14,6 +14,13 @@ use mesarch_types::AgentId;
 pub(super) struct Addresses(BTreeMap<(Arc<str>, u16), AgentId>);
 
 impl Addresses {
+    /// Records a known agent, which may have been unreachable or at another address.
+    pub(super) fn attached(&mut self, agent: &Agent) {
+        if !self.0.is_empty() {
+            self.0.insert(address(agent), agent.id.clone());
+        }
+    }
+
     /// Records a new agent. Returns the earlier agent at the same address.
     pub(super) fn registered(&mut self, state: &State, agent: &Agent) -> Option<AgentId> {
         if self.0.is_empty() {

@@ -102,6 +102,19 @@ fn a_reinstalled_agent_replaces_the_earlier_one_at_once() {
 }
 
 #[test]
+fn an_agent_that_came_to_its_address_in_this_term_is_replaced_too() {
+    let mut cluster = Cluster::new(Config::default());
+    let (old, link) = cluster.register_at("elsewhere", 1);
+    cluster.input(Input::LinkClosed { link });
+    let link = cluster.link();
+    cluster.input(Input::LinkOpened { link, hello: hello(old.clone(), false) });
+    cluster.input(Input::LinkClosed { link });
+    cluster.register_at("h0", 9);
+    cluster.pass(SECOND);
+    assert!(cluster.state.unreachable_agent(&old).is_some());
+}
+
+#[test]
 fn an_agent_with_a_link_stays_when_another_one_registers_with_its_host_name() {
     let (mut cluster, crowd) = crowd(Config::default(), 1);
     cluster.register_at("h0", 9);
