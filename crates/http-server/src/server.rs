@@ -50,8 +50,9 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Idle time after which an HTTP/2 connection is checked with a ping.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
-/// Maximum time for the response to the ping.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum time for the response to the ping. It is longer than the 75 s for which an agent may be paused by default, because
+/// tasks without checkpointing are lost with the connection of their agent.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(100);
 /// Pause after a failed `accept`. The usual cause is that no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum time for the graceful shutdown of an idle connection.
