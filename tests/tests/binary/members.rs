@@ -67,6 +67,10 @@ async fn grow_and_shrink() -> Result<()> {
     let fourth = cluster.add_master(&[])?;
     // It knows no members yet, which is not an empty list.
     refused(&cluster.addresses()[fourth], &["members", "list"], "master").await?;
+    ensure!(
+        cluster.masters[fourth].log().contains("belongs to no cluster"),
+        "its log says what it waits for"
+    );
     good(&first, &["members", "add", &cluster.member(fourth)]).await?;
     good(&first, &["members", "promote", "4"]).await?;
     ensure!(voters(&first).await? == (vec![1, 2, 3, 4], true), "four vote");

@@ -1,6 +1,7 @@
 //! A cluster is started with the commands of the runbook and of the shipped systemd units. Every command of the runbook
 //! must be run by some test. Another cluster is started with the commands of the page about operating a cluster.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -170,4 +171,16 @@ fn every_runbook_command_is_tested() {
         }
     }
     assert!(seen >= 20, "{seen} commands");
+}
+
+#[test]
+fn the_docs_use_the_directories_of_the_units_and_create_their_user() {
+    for (unit, flag) in [(MASTER, "--data-dir="), (AGENT, "--work-dir=")] {
+        let values = |text: &'static str| {
+            text.split_whitespace().filter_map(|word| word.strip_prefix(flag)).collect::<BTreeSet<_>>()
+        };
+        assert_eq!((values(OPERATING), values(unit).len()), (values(unit), 1));
+    }
+    let user = MASTER.lines().find_map(|line| line.strip_prefix("User=")).unwrap();
+    assert!(RUNBOOK.split('`').any(|command| command.starts_with("useradd ") && command.ends_with(user)));
 }
