@@ -31,7 +31,7 @@ use crate::{
     environment::{RUN_FILE, add_variables},
     files::{PROCESS, runs_meta},
     launcher::{self, Launch, Program},
-    process::{ProcessId, members, send},
+    process::{ProcessId, ProcessState, members, send},
     users,
 };
 
@@ -92,7 +92,8 @@ fn prepare(parent: &Container, id: &ContainerId, command: &CommandInfo) -> io::R
     let meta = parent.run.meta().join(NESTED).join(&id.value);
     fs::create_dir_all(&meta)?;
     fs::write(meta.join(ID), id.encode_to_vec())?;
-    let group = parent.group().map(|group| group.child(&id.value));
+    // The id could be the name of another group.
+    let group = parent.group().map(|group| group.child(&format!("{NESTED}-{}", id.value)));
     group.iter().try_for_each(Cgroup::create)?;
     let mut monitor = parent.run.settings.command(launcher::MONITOR, group.as_ref());
     monitor.env(RUN_FILE, meta.join(PROCESS)).stdout(stdout).stderr(stderr);
@@ -127,6 +128,8 @@ pub fn recover(work_dir: &Path, has_groups: bool) -> Vec<(Nested, ProcessId)> {
         let id = ContainerId::decode(fs::read(meta.join(ID)).ok()?.as_slice()).ok()?;
         // The control group of the monitor contains the whole container.
         let group = has_groups.then(|| Cgroup::of_process(process.pid)).flatten();
+        // Any other process may have the id of an ended monitor.
+        let group = group.filter(|_| process.fate().is_ok_and(|state| state == ProcessState::Runs));
         Some((Nested { id, meta, process, group }, executor))
     });
     found.collect()
@@ -165,7 +168,10 @@ impl Nested {
     fn signal(&self, signal: Signal) {
         let processes = match &self.group {
             Some(group) => group.processes(),
-            None => members(self.process.pid),
+            None if self.process.fate().is_ok_and(|state| state != ProcessState::Replaced) => {
+                members(self.process.pid)
+            }
+            None => return,
         };
         let processes = processes.unwrap_or_default().into_iter().filter(|pid| *pid != self.process.pid);
         processes.for_each(|pid| send(pid, signal));
@@ -174,5 +180,23 @@ impl Nested {
     /// Directory with the files about the container. Its sandbox is deleted with that of its parent.
     pub fn meta(&self) -> PathBuf {
         self.meta.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_group_of_a_process_that_has_the_id_of_an_ended_monitor_is_not_adopted() {
+        let dir = tempfile::tempdir().unwrap();
+        let run = runs_meta(dir.path()).join("run");
+        let meta = run.join(NESTED).join("c");
+        fs::create_dir_all(&meta).unwrap();
+        fs::write(meta.join(ID), ContainerId::default().encode_to_vec()).unwrap();
+        for directory in [run, meta] {
+            fs::write(directory.join(PROCESS), format!("{} 1 earlier-boot", std::process::id())).unwrap();
+        }
+        assert_eq!(recover(dir.path(), true)[0].0.group, None);
     }
 }
