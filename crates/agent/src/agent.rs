@@ -168,7 +168,7 @@ impl Agent {
             Some(program) => program.clone(),
             None => std::env::current_exe().map_err(StartError::Program)?,
         };
-        let settings = settings(&options, &program);
+        let settings = settings(&options);
         // Each task needs several files, and its user must be able to enter the agent's new directories.
         mesarch_http_server::raise_open_files();
         inherited::set_umask();
@@ -379,10 +379,11 @@ fn config(options: &Options) -> Config {
     }
 }
 
-fn settings(options: &Options, program: &Path) -> Settings {
+fn settings(options: &Options) -> Settings {
     Settings {
         work_dir: options.work_dir.clone(),
-        program: vec![program.to_owned()],
+        // This version, even if an upgrade has already replaced its file.
+        program: vec![options.executor_program.clone().unwrap_or_else(|| "/proc/self/exe".into())],
         // Executors have another current directory.
         docker_socket: absolute(&options.docker_socket),
         docker_config: options.docker_config.as_deref().map(absolute),

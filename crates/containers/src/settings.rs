@@ -39,7 +39,7 @@ impl Settings {
     /// Prepares a subcommand of [`Settings::program`] that enters `group` and inherits no environment variables.
     pub fn command(&self, subcommand: &str, group: Option<&Cgroup>) -> Command {
         let mut command = Command::new(self.program.first().cloned().unwrap_or_default());
-        command.args(self.program.iter().skip(1)).arg(subcommand).env_clear();
+        command.arg0("mesarch").args(self.program.iter().skip(1)).arg(subcommand).env_clear();
         command.envs(group.map(|group| (CGROUP, group.to_variable())));
         command.env(DOWNLOADS, self.downloads.to_variable());
         command
