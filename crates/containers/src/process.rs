@@ -352,7 +352,7 @@ pub(crate) fn signal_tree(root: Option<i32>, scope: TaskProcesses<'_>, signal: S
 }
 
 /// A process, its descendants, and all other processes in `scope`. Empty if the process cannot belong to a task.
-fn tree(root: Option<i32>, scope: TaskProcesses<'_>) -> Vec<i32> {
+pub(crate) fn tree(root: Option<i32>, scope: TaskProcesses<'_>) -> Vec<i32> {
     let group = if let TaskProcesses::Group(group) = scope { Some(group) } else { None };
     if let Some(pid) = root.into_iter().chain(group).find(|pid| *pid <= INIT) {
         tracing::error!(pid, "this process cannot belong to a task; sending it no signal");

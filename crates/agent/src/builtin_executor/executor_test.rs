@@ -208,6 +208,21 @@ async fn a_killed_command_is_killed_even_with_exit_status_zero() {
 }
 
 #[tokio::test]
+async fn a_program_below_a_shell_gets_the_grace_period() {
+    for (handler, grace_ms, is_saved) in [("sleep 0.2; echo >saved; exit", 3_600_000, true), ("", 100, false)]
+    {
+        let line = format!("(trap '{handler}' TERM; {READY}; while :; do sleep 0.05; done); true");
+        let mut script = Script::command(task("t", &line)).await;
+        script.command_states(&[TaskStarting, TaskRunning]).await;
+        script.ready("").await;
+        script.kill("t", Some(grace_ms)).await;
+        script.command_states(&[TaskKilling, TaskKilled]).await;
+        assert_eq!(script.sandbox.path().join("saved").exists(), is_saved);
+        script.ends().await;
+    }
+}
+
+#[tokio::test]
 async fn a_second_kill_can_shorten_the_grace_period() {
     let line = format!("trap '' TERM; {READY}; while :; do sleep 0.05; done");
     let mut script = Script::command(task("t", &line)).await;

@@ -12,7 +12,7 @@ use crate::{
     cgroup::{Cgroup, Limits, MemoryWatch, memory_exceeded},
     container::unless_killed,
     output::OutputPipe,
-    process::{TaskProcesses, signal_tree},
+    process::{ProcessId, TaskProcesses, signal_tree, tree},
     terminal::Terminal,
 };
 
@@ -90,7 +90,7 @@ impl TaskProcess {
         signals: &mut Signals,
         deliver: impl Fn(&Self, Signal),
     ) -> io::Result<Ending> {
-        let mut is_over = false;
+        let (mut is_over, mut terminating) = (false, Vec::new());
         let status = loop {
             tokio::select! {
                 biased;
@@ -100,9 +100,17 @@ impl TaskProcess {
                     is_over = true;
                     self.signal(Signal::KILL);
                 }
-                Some(signal) = signals.recv() => deliver(self, signal),
+                Some(signal) = signals.recv() => {
+                    terminating = if signal == Signal::KILL { Vec::new() } else { self.processes() };
+                    deliver(self, signal);
+                }
             }
         };
+        // A shell ends at once after SIGTERM, but its programs need the grace period.
+        tokio::select! {
+            () = all_ended(terminating) => {}
+            Some(_) = signals.recv() => {}
+        }
         self.signal(Signal::KILL);
         let exceeded_memory_mb = self.memory.as_ref().and_then(MemoryWatch::exceeded_mb);
         Ok(Ending { exit: CommandExit::of(status?), exceeded_memory_mb })
@@ -110,12 +118,22 @@ impl TaskProcess {
 
     /// Sends a signal to all processes of the task. Blocking.
     pub(crate) fn signal(&self, signal: Signal) {
-        let scope = self.group.as_ref().map_or(TaskProcesses::Group(self.pid()), TaskProcesses::Cgroup);
-        signal_tree(self.launch.child.id().map(|_| self.pid()), scope, signal);
+        signal_tree(self.launch.child.id().map(|_| self.pid()), self.scope(), signal);
         if signal == Signal::KILL {
             // Processes of root can leave the control group.
             signal_tree(None, TaskProcesses::Group(self.pid()), signal);
         }
+    }
+
+    /// The processes of the running task, without the sessions of operators. Blocking.
+    fn processes(&self) -> Vec<ProcessId> {
+        let sessions = self.group.as_ref().map(Cgroup::session_processes).unwrap_or_default();
+        let own = tree(Some(self.pid()), self.scope()).into_iter().filter(|pid| !sessions.contains(pid));
+        own.filter_map(|pid| ProcessId::of(pid).ok()).collect()
+    }
+
+    fn scope(&self) -> TaskProcesses<'_> {
+        self.group.as_ref().map_or(TaskProcesses::Group(self.pid()), TaskProcesses::Cgroup)
     }
 
     /// Waits until no process of the ended task is left and its output is complete.
@@ -124,6 +142,12 @@ impl TaskProcess {
         for output in self.outputs {
             output.finish().await;
         }
+    }
+}
+
+async fn all_ended(processes: Vec<ProcessId>) {
+    for process in processes {
+        process.ended_at_last().await;
     }
 }
 
