@@ -54,9 +54,11 @@ pub trait Exec: Send {
     /// Sends a signal to the command and everything that it has started.
     async fn signal(&mut self, signal: Signal);
 
-    /// Kills the command, also after a cancelled start. Returns when the command cannot continue.
-    async fn kill(&mut self) {
+    /// Kills the command, also after a cancelled start. Returns when the command cannot continue: with false if it had
+    /// already ended.
+    async fn kill(&mut self) -> bool {
         self.signal(Signal::KILL).await;
+        true
     }
 }
 
@@ -101,8 +103,8 @@ pub(crate) async fn run_to_end(mut exec: Box<dyn Exec>, longest: Duration) -> Re
         }
         Err(late) => (late, false),
     };
-    // If the kill takes too long as well, the runtime is slow, and the command may have ended in time.
-    let is_killed = timeout(KILLED_WITHIN, exec.kill()).await.is_ok();
+    // Unless the kill finds the command running, the command may have ended in time, and only the runtime was slow.
+    let is_killed = timeout(KILLED_WITHIN, exec.kill()).await == Ok(true);
     Err(if has_started && is_killed {
         ExecError::Failed(late.into())
     } else {
@@ -112,4 +114,44 @@ pub(crate) async fn run_to_end(mut exec: Box<dyn Exec>, longest: Duration) -> Re
 
 fn shell_status(status: ExitStatus) -> i32 {
     status.code().or_else(|| Some(128 + status.signal()?)).unwrap_or(-1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A command whose runtime does not report its end.
+    struct Silent {
+        is_running: bool,
+    }
+
+    #[async_trait]
+    impl Exec for Silent {
+        async fn start(&mut self) -> Result<ExecStreams, ExecError> {
+            Ok(ExecStreams {
+                input: Box::pin(tokio::io::sink()),
+                output: futures::stream::empty().boxed(),
+                resize: None,
+            })
+        }
+
+        async fn wait(&mut self) -> io::Result<ExitStatus> {
+            std::future::pending().await
+        }
+
+        async fn signal(&mut self, _: Signal) {}
+
+        async fn kill(&mut self) -> bool {
+            self.is_running
+        }
+    }
+
+    #[tokio::test]
+    async fn a_late_check_fails_only_if_its_command_still_runs() {
+        for is_running in [true, false] {
+            let error =
+                run_to_end(Box::new(Silent { is_running }), Duration::from_millis(1)).await.unwrap_err();
+            assert_eq!(matches!(error, ExecError::Failed(_)), is_running);
+        }
+    }
 }

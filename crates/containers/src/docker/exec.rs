@@ -27,6 +27,8 @@ use crate::{
 /// output, unless the command has closed its output before.
 const STATUS_PAUSE: Duration = Duration::from_millis(20);
 const STATUS_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Exit status that the daemon reports after SIGKILL.
+const STATUS_KILLED: i64 = 137;
 
 /// A command in a container.
 struct DockerExec {
@@ -107,13 +109,13 @@ impl Exec for DockerExec {
         }
     }
 
-    async fn kill(&mut self) {
+    async fn kill(&mut self) -> bool {
         let mut pause = STATUS_PAUSE;
         loop {
             match self.docker.inspect_exec(&self.id).await {
                 // A command that has not started has no exit status.
-                Ok(found) if found.exit_code.is_some() => return,
-                Err(error) if is_missing(&error) => return,
+                Ok(found) if found.exit_code.is_some() => return found.exit_code == Some(STATUS_KILLED),
+                Err(error) if is_missing(&error) => return false,
                 _ => self.signal(Signal::KILL).await,
             }
             tokio::time::sleep(pause).await;
