@@ -297,8 +297,13 @@ async fn programs_below_a_shell_can_end_in_order(test: &mut Test) -> Result<()> 
         "mesos": { "image": { "type": "DOCKER", "docker": { "name": "box" } } } });
     let program = "trap 'echo saved; exit' TERM; echo ready; while :; do sleep 0.1; done";
     for (id, container) in [("database-in-docker", json!({})), ("database-in-image", image)] {
-        test.launch(id, json!({}), container, json!({ "value": format!("sh -c \"{program}\"; true") }))
-            .await?;
+        test.launch(
+            id,
+            json!({}),
+            container,
+            json!({ "value": format!("exec env -i /bin/sh -c '/bin/sh -c \"$0\"; true' \"{program}\"") }),
+        )
+        .await?;
         let status = test.update(|state| state == TaskState::TaskRunning).await?;
         wait_for("the program", async || test.output(id).ok().filter(|output| !output.is_empty())).await?;
         test.scheduler.calls().kill(&status.task_id, None, Some(DEADLINE / 2)).await?;

@@ -10,19 +10,19 @@ use bollard::{
     },
 };
 use futures::{FutureExt, StreamExt};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, test_kill_process};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ANSWER_WITHIN, CONTAINER_NAME, PAUSE, PAUSE_MAX, describe, ending, facts, is_missing, is_running,
-    output::Attached, parse_signal,
+    ANSWER_WITHIN, PAUSE, PAUSE_MAX, describe, ending, facts, is_missing, is_running, output::Attached,
+    parse_signal,
 };
 use crate::{
     Ending,
     cgroup::{Cgroup, DOCKER_SLICE},
     output::OutputFile,
-    process::{ProcessId, ProcessState, TaskProcesses, environment_of, handles, send, signal_tree},
+    process::{ProcessId, ProcessState, TaskProcesses, handles, send, signal_tree},
 };
 
 /// Number of further attempts to remove a container that has ended. Then the end of its task is reported anyway.
@@ -136,11 +136,11 @@ impl DockerContainer {
     }
 
     /// The first process of the container. `None` if it runs on another machine, or if the agent runs in a container itself and
-    /// does not see it.
+    /// does not see it, or may not send it signals.
     fn first_process(&self, found: &ContainerInspectResponse) -> Option<ProcessId> {
         let pid = facts(found).pid?;
-        let variables = environment_of(pid)?;
-        let is_here = variables.iter().any(|(name, value)| name == CONTAINER_NAME && *value == *self.name);
+        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+        let is_here = groups.contains(found.id.as_deref()?) && test_kill_process(Pid::from_raw(pid)?).is_ok();
         if is_here { ProcessId::of(pid).ok() } else { None }
     }
 
