@@ -184,6 +184,11 @@ pub fn boot() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
+/// Reads a file of a process in `/proc`. The name of the process need not be UTF-8, because the kernel cuts it after 15 bytes.
+pub(crate) fn read_text(pid: i32, file: &str) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/{file}"))?).into_owned())
+}
+
 /// Returns true if reading failed because the process does not exist.
 fn is_gone(error: &io::Error) -> bool {
     let gone = rustix::io::Errno::SRCH.raw_os_error();
@@ -256,7 +261,7 @@ impl Stat {
     }
 
     fn read(pid: i32) -> io::Result<Self> {
-        let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        let text = read_text(pid, "stat")?;
         // The second field is the program name in parentheses, which may itself contain parentheses.
         let after_name = text.rfind(')').and_then(|end| text.get(end + 1..));
         let fields: Vec<&str> = after_name.unwrap_or_default().split_whitespace().collect();
@@ -371,7 +376,7 @@ pub(crate) fn tree(root: Option<i32>, scope: TaskProcesses<'_>) -> Vec<i32> {
 
 /// Returns true if a process has a handler for a signal, or waits for it.
 pub(crate) fn handles(pid: i32, signal: Signal) -> io::Result<bool> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let status = read_text(pid, "status")?;
     let sets = status.lines().filter_map(|line| {
         let (name, set) = line.split_once(':')?;
         ["SigBlk", "SigCgt"].contains(&name).then(|| u64::from_str_radix(set.trim(), 16).ok())?
@@ -480,6 +485,13 @@ mod tests {
         for bad in ["", "1 2 x", "5", "5 6", "5 6 b more", "x 6 b"] {
             assert_eq!(bad.parse::<ProcessId>(), Err(BadNote), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn the_name_of_a_process_can_end_within_a_character() {
+        nix::sys::prctl::set_name(c"\xd0").unwrap();
+        let thread = nix::unistd::gettid().as_raw();
+        assert!(Stat::read(thread).is_ok() && handles(thread, Signal::TERM).is_ok());
     }
 
     #[test]

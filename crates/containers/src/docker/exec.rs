@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::{connect, describe, is_missing, name, request};
 use crate::{
     Exec, ExecError, ExecMode, ExecStreams, OutputStream, Resize, RunContainers,
-    process::{TaskProcesses, signal_tree},
+    process::{TaskProcesses, read_text, signal_tree},
 };
 
 /// First and longest pause before the next question for the exit status. The daemon learns it shortly after the end of the
@@ -139,7 +139,7 @@ impl Exec for DockerExec {
 impl DockerExec {
     /// Sends a signal from inside the container, because an agent without root may not send it.
     async fn signal_inside(&self, container: &str, pid: i32, signal: Signal) {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let status = read_text(pid, "status").unwrap_or_default();
         // The last id is the one in the innermost namespace.
         let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
         let Some(id) = ids.and_then(|ids| ids.split_whitespace().last()) else { return };
