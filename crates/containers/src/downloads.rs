@@ -1,6 +1,6 @@
 //! Settings for everything that an agent downloads for tasks: files and images.
 //!
-//! The agent passes them to its built-in executors and launchers in the variable [`DOWNLOADS`]. The programs of tasks do not get
+//! The agent passes them to its built-in executors and launchers in an environment variable. The programs of tasks do not get
 //! them, because the address of a proxy can contain a password.
 
 use std::{collections::BTreeMap, env, time::Duration};
