@@ -125,14 +125,23 @@ impl ImageStore {
         let in_use =
             Arc::new(locked(&self.directory.join("all"), FlockOperation::NonBlockingLockShared).await?);
         let place = self.directory.join("images").join(file_name(name));
+        let changed = |path: &Path| path.metadata().and_then(|facts| facts.modified()).ok();
+        let failure = with_suffix(&place, "failure");
+        let earlier_failure = changed(&failure);
         // Another task may be copying the same image.
         let _lock = locked(&place, FlockOperation::NonBlockingLockExclusive).await?;
         let archive = self.archive(name)?;
-        let changed = |path: &Path| path.metadata().and_then(|facts| facts.modified()).ok();
         let copied = changed(&place.join("index.json"));
         let is_old = archive.as_deref().and_then(changed) > copied;
         if !may_be_old || copied.is_none() || is_old {
-            self.copy(name, archive, &place).await?;
+            // Otherwise, each waiting task would add its own timeout to the wait of the others.
+            if changed(&failure) != earlier_failure {
+                return Err(io::Error::other(fs::read_to_string(&failure)?));
+            }
+            // If the failure cannot be recorded, the next task tries itself.
+            self.copy(name, archive, &place)
+                .await
+                .inspect_err(|error| drop(fs::write(&failure, error.to_string())))?;
         }
         let index: Index = read(&place.join("index.json"))?;
         let manifest = index.manifests.first().ok_or_else(|| io::Error::other("it has no manifest"))?;
@@ -361,6 +370,25 @@ mod tests {
         for outside in ["../secret", "/etc/secret", "team/../../secret"] {
             assert!(store.archive(outside).is_err(), "{outside}");
         }
+    }
+
+    #[tokio::test]
+    async fn tasks_that_wait_for_the_same_image_fail_together() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = |registry: &str| ImageStore {
+            directory: dir.path().into(),
+            registry: Some(registry.into()),
+            ..Default::default()
+        };
+        let pull = async |registry| store(registry).pull_named("box", true).await.unwrap_err().to_string();
+        fs::create_dir(dir.path().join("images")).unwrap();
+        let lock =
+            locked(&dir.path().join("images/image-box"), FlockOperation::NonBlockingLockExclusive).await;
+        let mut waiting = std::pin::pin!(pull("/second"));
+        assert!(futures::poll!(&mut waiting).is_pending());
+        drop(lock);
+        assert_eq!(pull("/first").await, waiting.await);
+        assert!(pull("/later").await.contains("/later/box.tar"), "a later task tries again");
     }
 
     #[test]
