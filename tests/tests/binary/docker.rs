@@ -276,6 +276,7 @@ async fn containers_run_and_end() -> Result<()> {
     let ended = super::command::run(&masters, &["run", "--docker", "box", "--", "--words"]).await?;
     ensure!(ended.status == 0, "{ended:?}");
 
+    a_paused_container_can_be_killed(&mut test).await?;
     programs_below_a_shell_can_end_in_order(&mut test).await?;
     a_published_port_is_reachable(&mut test).await?;
     containers_outlive_the_agent_and_the_engine(&mut test).await?;
@@ -418,6 +419,16 @@ async fn late_checks_are_killed(test: &mut Test) -> Result<()> {
         left.next().is_none().then_some(())
     })
     .await
+}
+
+async fn a_paused_container_can_be_killed(test: &mut Test) -> Result<()> {
+    test.launch("paused", json!({}), json!({}), json!({ "value": "exec sleep 1000" })).await?;
+    let status = test.update(|state| state == TaskState::TaskRunning).await?;
+    test.engine.docker(&["pause", test.engine.docker(&["ps", "--quiet", "--latest"])?.trim()])?;
+    test.scheduler.calls().kill(&status.task_id, None, Some(std::time::Duration::from_millis(500))).await?;
+    let status = test.update(is_terminal).await?;
+    ensure!(status.state() == TaskState::TaskKilled, "{status:?}");
+    Ok(())
 }
 
 async fn a_container_can_be_killed_while_the_engine_hangs(test: &mut Test) -> Result<()> {

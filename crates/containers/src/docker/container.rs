@@ -149,7 +149,10 @@ impl DockerContainer {
     /// runs them.
     async fn signal(&self, name: &str, first: Option<&ProcessId>) {
         let options = KillContainerOptionsBuilder::new().signal(name).build();
-        let send = || self.docker.kill_container(&self.name, Some(options.clone()));
+        let send = || async {
+            self.unpause().await;
+            self.docker.kill_container(&self.name, Some(options.clone())).await
+        };
         let signal = parse_signal(name);
         let Some(first) = first.cloned() else {
             // Fails if the container has ended.
@@ -168,6 +171,15 @@ impl DockerContainer {
             // Fails only if the thread panics.
             let _ = tokio::task::spawn_blocking(move || signal_processes(&first, signal, sent)).await;
         }
+        if signal == Some(Signal::KILL) {
+            self.unpause().await;
+        }
+    }
+
+    /// Lets the processes continue, because frozen ones get no signals.
+    async fn unpause(&self) {
+        // Fails unless an operator has paused the container.
+        let _ = self.docker.unpause_container(&self.name).await;
     }
 
     /// The container, if it exists.
