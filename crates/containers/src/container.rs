@@ -45,6 +45,9 @@ pub struct Container {
     pub task: TaskInfo,
     /// Sandbox of the executor.
     pub sandbox: PathBuf,
+    /// Directories of the persistent volumes that [`Container::start`] mounts at the same paths in an image. They must not come from
+    /// the links in the sandbox, because tasks can replace those.
+    pub persistent_volumes: Vec<PathBuf>,
     /// The user of commands that request none. `None` means that all commands run as the user of the agent.
     pub default_user: Option<String>,
     /// Environment variables of the executor.
@@ -210,13 +213,9 @@ impl Container {
         Program::new(&self.run.settings, command, variables, self.directory(), self.user(Some(command)))
     }
 
-    /// Directories of the persistent volumes that the agent has linked into the directory. Blocking.
-    pub(crate) fn persistent_volumes(&self) -> Vec<PathBuf> {
-        let disks = self.task.resources.iter().filter_map(|resource| resource.disk.as_ref());
-        let volumes = disks.filter(|disk| disk.persistence.is_some()).filter_map(|disk| disk.volume.as_ref());
-        volumes
-            .filter_map(|volume| fs::read_link(self.directory().join(&volume.container_path)).ok())
-            .collect()
+    /// The canonical paths of the persistent volumes, at which the links in the sandbox point. Blocking.
+    pub(crate) fn resolve_volumes(&self) -> io::Result<Vec<PathBuf>> {
+        self.persistent_volumes.iter().map(fs::canonicalize).collect()
     }
 
     /// Creates the directory of a task in a group, for its user. Blocking.

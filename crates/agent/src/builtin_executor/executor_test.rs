@@ -308,6 +308,19 @@ async fn a_process_that_leaves_its_control_group_ends_with_its_task() {
     run.remove().unwrap();
 }
 
+#[test]
+fn a_link_in_the_sandbox_does_not_choose_the_directory_of_a_volume() {
+    let dir = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("/etc", dir.path().join("data")).unwrap();
+    let volume = br#"{ "name": "disk", "type": "SCALAR", "scalar": { "value": 1 }, "role": "eng",
+        "disk": { "persistence": { "id": "v" }, "volume": { "container_path": "data", "mode": "RW" } } }"#;
+    let info =
+        TaskInfo { resources: vec![mesarch_mesos_api::json::decode(volume).unwrap()], ..task("t", "") };
+    let task = super::Task::new(info, 1, None, mpsc::channel(1).0);
+    let container = config(ExecutorKind::Command, dir.path(), None).container(&task, None);
+    assert_eq!(container.persistent_volumes, [dir.path().join("volumes/roles/eng/v")]);
+}
+
 /// Answers requests to a Docker Engine until the first line of one contains `silent`. Sends the first line of each request.
 fn engine(socket: &Path, silent: &'static str) -> mpsc::UnboundedReceiver<String> {
     let listener = UnixListener::bind(socket).unwrap();

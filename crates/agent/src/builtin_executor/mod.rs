@@ -40,6 +40,7 @@ use self::{executor::Executor, task::Task};
 use crate::{
     background_tasks::Tasks,
     environment::{SETTINGS, TASK_USER},
+    volumes,
 };
 
 /// Maximum number of queued events from the agent.
@@ -91,11 +92,14 @@ struct ExecutorConfig {
 impl ExecutorConfig {
     /// Describes the container of a task. `process` is its first process, if it runs.
     fn container(&self, task: &Task, process: Option<ProcessId>) -> Arc<Container> {
+        // The agent has failed the launch if a volume has no valid path.
+        let volume = |resource| Some(volumes::place(&self.run.settings.work_dir, resource).ok()??.1);
         Arc::new(Container {
             run: self.run.clone(),
             kind: task.container.clone().map_or(ContainerKind::Task, |id| ContainerKind::GroupTask(id.value)),
             task: task.info.clone(),
             sandbox: self.sandbox.clone(),
+            persistent_volumes: task.info.resources.iter().filter_map(volume).collect(),
             default_user: self.user.clone(),
             executor_variables: environment::collect(std::env::vars_os()),
             process,

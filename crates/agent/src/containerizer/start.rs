@@ -172,6 +172,7 @@ impl Inner {
                 kind: ContainerKind::Executor,
                 task: TaskInfo { container: info.container, ..Default::default() },
                 sandbox: paths.sandbox,
+                persistent_volumes: Vec::new(),
                 default_user: user,
                 executor_variables: variables,
                 process: None,

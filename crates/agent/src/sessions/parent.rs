@@ -146,6 +146,7 @@ impl Parent {
         Ok(Container {
             run: containerizer.containers(&self.run.container),
             kind,
+            persistent_volumes: Vec::new(),
             default_user: containerizer.user(&[command.as_ref()], &self.framework)?.map(|user| user.name),
             task: self.task.unwrap_or_else(|| TaskInfo { command, container, ..Default::default() }),
             sandbox: self.sandbox,

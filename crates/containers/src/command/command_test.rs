@@ -27,6 +27,7 @@ async fn check(command: CommandInfo) -> Result<i32, ExecError> {
         kind: ContainerKind::Task,
         task: TaskInfo::default(),
         sandbox: sandbox.path().into(),
+        persistent_volumes: Vec::new(),
         default_user: None,
         executor_variables: Default::default(),
         process: None,

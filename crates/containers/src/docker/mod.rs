@@ -84,16 +84,14 @@ impl Runtime for DockerRuntime {
 
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
         // These are opened before anything of the framework can change the sandbox.
-        let opened = container.blocking(|container| {
-            Ok((container.outputs(container.owner(None)?.as_ref())?, container.persistent_volumes()))
-        });
-        let (outputs, volumes) = unless_killed(&mut signals, opened).await?;
+        let opened = container.blocking(|container| container.outputs(container.owner(None)?.as_ref()));
+        let outputs = unless_killed(&mut signals, opened).await?;
         unless_killed(&mut signals, container.fetch()).await?;
         let run = &container.run;
         let options = ContainerOptions {
             name: name(run),
             sandbox: container.directory(),
-            volumes,
+            volumes: unless_killed(&mut signals, container.blocking(Container::resolve_volumes)).await?,
             credentials: run.settings.docker_config.clone(),
             group: run.group.clone(),
             unused: run.meta().join(UNUSED),

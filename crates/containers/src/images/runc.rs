@@ -86,7 +86,7 @@ impl RuncContainer {
             };
             volumes.push(bundle::volume(volume, &source));
         }
-        let persistent = container.persistent_volumes();
+        let persistent = container.resolve_volumes()?;
         let open_files = self.settings.open_files.map(inherited::open_files_range);
         let settings = bundle::settings(&image.config, task, &sandbox, &persistent, volumes, open_files);
         let settings = serde_json::to_vec(&settings.map_err(io::Error::other)?)?;
