@@ -24,6 +24,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The first process of the machine. All others descend from it or from process 0, which a Docker Engine also names if a process
 /// has not started yet.
 const INIT: i32 = 1;
+/// The kernel's flag for a process that is exiting.
+const PF_EXITING: u64 = 4;
 /// Interval between searches for adopted processes that have ended.
 const ORPHANS_EVERY: Duration = Duration::from_secs(5);
 /// Interval between log messages about a session that does not end.
@@ -69,6 +71,13 @@ impl ProcessId {
             Err(error) if is_gone(&error) => Ok(ProcessState::Ended),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns true if the process has ended or is exiting. The first process of a container is exiting while the kernel kills the
+    /// others.
+    pub fn is_ending(&self) -> bool {
+        Stat::read(self.pid)
+            .map_or_else(|error| is_gone(&error), |stat| stat.start != self.start || stat.is_exiting)
     }
 
     /// Like [`ProcessId::fate`], but retries until the state can be read.
@@ -224,6 +233,7 @@ impl FromStr for ProcessId {
 #[derive(Clone, Copy, Debug)]
 pub struct Stat {
     state: char,
+    is_exiting: bool,
     pub(crate) parent: i32,
     group: i32,
     /// Id of the process that leads the session.
@@ -244,6 +254,7 @@ impl Stat {
     pub(crate) fn made_up(parent: i32, session: i32) -> Self {
         Self {
             state: 'S',
+            is_exiting: false,
             parent,
             group: session,
             session,
@@ -271,6 +282,7 @@ impl Stat {
         let amount = |number: usize| field(number).parse::<u64>().unwrap_or_default();
         Ok(Self {
             state: field(3).chars().next().unwrap_or('?'),
+            is_exiting: amount(9) & PF_EXITING != 0,
             parent: number(field(4))?,
             group: number(field(5))?,
             session: number(field(6))?,

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use mesarch_containers::{Container, ExecError, environment::PATH};
+use mesarch_containers::{Container, ExecError, environment::PATH, process::ProcessId};
 use mesarch_proto::mesos::v1::{
     CheckInfo, CheckStatusInfo, CommandInfo, HealthCheck, TaskInfo, check_info, check_status_info,
     health_check, network_info::Protocol,
@@ -28,6 +28,8 @@ use tokio::{
 
 /// Timeout of a check without a timeout.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
+/// Time for which results are held back after the end of the task's first process. The end of the task cancels them.
+const ENDS_WITHIN: Duration = Duration::from_secs(30);
 /// Status codes of healthy services.
 const HEALTHY_STATUS: std::ops::Range<u32> = 200..400;
 
@@ -67,7 +69,8 @@ pub(super) fn start(
     reports: &mpsc::Sender<(String, CheckReport)>,
 ) -> JoinSet<()> {
     let mut checks = JoinSet::new();
-    let reports = Reports { task: task.task_id.value.clone(), sender: reports.clone() };
+    let process = pid.and_then(|pid| ProcessId::of(pid).ok());
+    let reports = Reports { task: task.task_id.value.clone(), process, sender: reports.clone() };
     let target = CheckTarget { pid, runner };
     if let Some(check) = task.health_check.clone() {
         checks.spawn(watch_health(check, target.clone(), reports.clone()));
@@ -86,11 +89,17 @@ pub(super) fn unknown(check: &CheckInfo) -> CheckStatusInfo {
 #[derive(Clone)]
 struct Reports {
     task: String,
+    /// The first process of the task.
+    process: Option<ProcessId>,
     sender: mpsc::Sender<(String, CheckReport)>,
 }
 
 impl Reports {
     async fn send(&self, report: CheckReport) {
+        // A check also fails if its task finishes meanwhile.
+        if self.process.as_ref().is_some_and(ProcessId::is_ending) {
+            sleep(ENDS_WITHIN).await;
+        }
         // Fails only if the executor has ended.
         let _ = self.sender.send((self.task.clone(), report)).await;
     }
@@ -371,6 +380,16 @@ mod tests {
         let found = reports(health(0.0), &[0, NOT_RUN, NOT_RUN, NOT_RUN, 1, NOT_RUN, 1], 3).await;
         let failure = Some("exit status 1");
         assert_eq!(found, [report(None, false), report(failure, false), report(failure, true)]);
+    }
+
+    #[tokio::test]
+    async fn a_task_that_has_just_ended_is_not_unhealthy() {
+        let mut child = Command::new("true").spawn().unwrap();
+        let (pid, (sender, mut reports)) = (child.id().cast_signed(), mpsc::channel(8));
+        ProcessId::of(pid).unwrap().ended().await.unwrap();
+        let _checks = start(&health(0.0), Some(pid), Answers(Arc::new(Mutex::new([137].into()))), &sender);
+        assert!(timeout(Duration::from_millis(100), reports.recv()).await.is_err());
+        child.wait().unwrap();
     }
 
     #[tokio::test]

@@ -76,7 +76,8 @@ impl Runtime for ImageRuntime {
         let mut process = match started.await {
             Ok(process) => process,
             Err(error) => {
-                return container.blocking(|container| find(container).remove()).await.and(Err(error));
+                remove_ended(find(&container)).await;
+                return Err(error);
             }
         };
         let runc = find(&container);
@@ -88,9 +89,9 @@ impl Runtime for ImageRuntime {
         let pid = runc.pid().ok_or_else(|| io::Error::other(runc.failure()));
         let wait = Box::pin(async move {
             let ending = process.wait(&mut signals, |process, signal| deliver(&runc, process, signal)).await;
-            let removed = spawn_blocking(move || runc.remove()).await;
+            remove_ended(runc).await;
             process.finish(&container).await;
-            removed?.and(ending)
+            ending
         });
         match pid {
             Ok(pid) => Ok(Started { running: Running { pid: Some(pid), ..Running::default() }, wait }),
@@ -136,6 +137,13 @@ impl Runtime for ImageRuntime {
 
 fn find(container: &Container) -> RuncContainer {
     RuncContainer::new(&container.run, container.name())
+}
+
+/// Removes a container. A failure does not change the result of its task, and the agent tries again after the run.
+async fn remove_ended(runc: RuncContainer) {
+    if let Err(error) = spawn_blocking(move || runc.remove()).await.map_err(io::Error::other).flatten() {
+        tracing::warn!(%error, "cannot remove an ended container");
+    }
 }
 
 async fn program_started(runc: &RuncContainer) {
