@@ -33,7 +33,7 @@ use crate::{
     files::delete_tree,
     gpu_count,
     launcher::{exec::LauncherExec, task::TaskProcess},
-    process::{TaskProcesses, send, signal_tree},
+    process::{TaskProcesses, signal_tree},
     runtime::Runtime,
     validation::{ContainerUse, refusal_of_launcher},
 };
@@ -81,10 +81,19 @@ impl Runtime for ImageRuntime {
             }
         };
         let runc = find(&container);
+        // A `runc` that is killed while it creates the container leaves control groups behind, so it gets the grace period.
+        let mut is_cancelled = false;
+        let cancel = |process: &TaskProcess, signal| match signal {
+            Signal::KILL => process.signal(signal),
+            _ => is_cancelled = true,
+        };
         tokio::select! {
             // The second call below returns the same result.
-            _ = process.wait(&mut signals, |process, signal| deliver(&runc, process, signal)) => {}
+            _ = process.wait(&mut signals, cancel) => {}
             () = program_started(&runc) => {}
+        }
+        if is_cancelled {
+            process.signal(Signal::KILL);
         }
         let pid = runc.pid().ok_or_else(|| io::Error::other(runc.failure()));
         let wait = Box::pin(async move {
@@ -156,9 +165,10 @@ async fn program_started(runc: &RuncContainer) {
 /// does not get it.
 fn deliver(runc: &RuncContainer, process: &TaskProcess, signal: Signal) {
     match runc.pid() {
-        _ if signal == Signal::KILL => process.signal(signal),
-        Some(first) => signal_tree(Some(first), TaskProcesses::Group(first), signal),
-        None => send(process.pid(), signal),
+        Some(first) if signal != Signal::KILL => {
+            signal_tree(Some(first), TaskProcesses::Group(first), signal)
+        }
+        _ => process.signal(signal),
     }
 }
 

@@ -88,7 +88,7 @@ impl TaskProcess {
     pub(crate) async fn wait(
         &mut self,
         signals: &mut Signals,
-        deliver: impl Fn(&Self, Signal),
+        mut deliver: impl FnMut(&Self, Signal),
     ) -> io::Result<Ending> {
         let (mut is_over, mut terminating) = (false, Vec::new());
         let status = loop {
