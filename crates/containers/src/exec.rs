@@ -54,11 +54,11 @@ pub trait Exec: Send {
     /// Sends a signal to the command and everything that it has started.
     async fn signal(&mut self, signal: Signal);
 
-    /// Kills the command, also after a cancelled start. Returns when the command cannot continue: with false if it had
-    /// already ended.
-    async fn kill(&mut self) -> bool {
+    /// Kills the command, also after a cancelled start. Returns when the command cannot continue, with its status if it had
+    /// ended by itself.
+    async fn kill(&mut self) -> io::Result<Option<ExitStatus>> {
         self.signal(Signal::KILL).await;
-        true
+        Ok(None)
     }
 }
 
@@ -103,13 +103,12 @@ pub(crate) async fn run_to_end(mut exec: Box<dyn Exec>, longest: Duration) -> Re
         }
         Err(late) => (late, false),
     };
-    // Unless the kill finds the command running, the command may have ended in time, and only the runtime was slow.
-    let is_killed = timeout(KILLED_WITHIN, exec.kill()).await == Ok(true);
-    Err(if has_started && is_killed {
-        ExecError::Failed(late.into())
-    } else {
-        ExecError::NotRun(late.into())
-    })
+    match timeout(KILLED_WITHIN, exec.kill()).await {
+        // Only the runtime was slow.
+        Ok(Ok(Some(status))) if has_started => Ok(shell_status(status)),
+        Ok(Ok(None)) if has_started => Err(ExecError::Failed(late.into())),
+        _ => Err(ExecError::NotRun(late.into())),
+    }
 }
 
 fn shell_status(status: ExitStatus) -> i32 {
@@ -141,17 +140,15 @@ mod tests {
 
         async fn signal(&mut self, _: Signal) {}
 
-        async fn kill(&mut self) -> bool {
-            self.is_running
+        async fn kill(&mut self) -> io::Result<Option<ExitStatus>> {
+            Ok((!self.is_running).then(|| ExitStatus::from_raw(3 << 8)))
         }
     }
 
     #[tokio::test]
     async fn a_late_check_fails_only_if_its_command_still_runs() {
-        for is_running in [true, false] {
-            let error =
-                run_to_end(Box::new(Silent { is_running }), Duration::from_millis(1)).await.unwrap_err();
-            assert_eq!(matches!(error, ExecError::Failed(_)), is_running);
-        }
+        let run = |is_running| run_to_end(Box::new(Silent { is_running }), Duration::from_millis(1));
+        assert!(matches!(run(true).await, Err(ExecError::Failed(_))));
+        assert_eq!(run(false).await.unwrap(), 3);
     }
 }

@@ -65,6 +65,10 @@ pub(super) async fn create(
     Ok(Box::new(DockerExec { docker, id, mode, output_ended: CancellationToken::new() }))
 }
 
+fn exit_status(code: i64) -> Option<ExitStatus> {
+    Some(ExitStatus::from_raw(i32::try_from(code).ok()? << 8))
+}
+
 fn failed(error: Error) -> io::Error {
     io::Error::other(describe(&error))
 }
@@ -100,8 +104,7 @@ impl Exec for DockerExec {
         loop {
             let found = self.docker.inspect_exec(&self.id).await.map_err(failed)?;
             if found.running != Some(true) {
-                let status = found.exit_code.and_then(|status| i32::try_from(status).ok());
-                let status = status.map(|status| ExitStatus::from_raw(status << 8));
+                let status = found.exit_code.and_then(exit_status);
                 return status.ok_or_else(|| io::Error::other("the exit status of the command is unknown"));
             }
             tokio::time::sleep(pause).await;
@@ -109,13 +112,15 @@ impl Exec for DockerExec {
         }
     }
 
-    async fn kill(&mut self) -> bool {
+    async fn kill(&mut self) -> io::Result<Option<ExitStatus>> {
         let mut pause = STATUS_PAUSE;
         loop {
             match self.docker.inspect_exec(&self.id).await {
                 // A command that has not started has no exit status.
-                Ok(found) if found.exit_code.is_some() => return found.exit_code == Some(STATUS_KILLED),
-                Err(error) if is_missing(&error) => return false,
+                Ok(found) if found.exit_code.is_some() => {
+                    return Ok(found.exit_code.filter(|code| *code != STATUS_KILLED).and_then(exit_status));
+                }
+                Err(error) if is_missing(&error) => return Err(failed(error)),
                 _ => self.signal(Signal::KILL).await,
             }
             tokio::time::sleep(pause).await;
