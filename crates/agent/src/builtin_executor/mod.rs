@@ -116,6 +116,8 @@ pub fn run_if_requested() -> Option<ExitCode> {
         name => ExecutorKind::of_subcommand(name)?,
     };
     let ended = prepare(kind).and_then(|(environment, config)| {
+        // A process that was started as `/proc/self/exe` has the name `exe`.
+        nix::sys::prctl::set_name(c"mesarch-exec")?;
         mesarch_telemetry::logs::init(None)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(runtime.block_on(run(environment, config)))
