@@ -79,6 +79,10 @@ impl LauncherExec {
     fn send(&self, signal: Signal) {
         let pid = self.launch.pid;
         signal_tree(self.launch.child.id().map(|_| pid), TaskProcesses::Group(pid), signal);
+        if signal == Signal::KILL {
+            // The search misses processes that start meanwhile.
+            signal_tree(None, TaskProcesses::Group(pid), signal);
+        }
     }
 }
 
