@@ -163,6 +163,8 @@ struct Story<'a> {
     /// True if the last ACCEPT launched nothing, because the masters knew a live task with this id, and no update came
     /// since.
     not_launched: bool,
+    /// Number of ACCEPTs that may have reached the masters, minus the number of refusals.
+    unrefused: usize,
     /// The uuids of the task's updates in order of arrival, without immediate repetitions.
     uuids: Vec<&'a str>,
     last: Option<TaskState>,
@@ -186,6 +188,7 @@ struct Story<'a> {
 
 impl<'a> Story<'a> {
     fn accept(&mut self, kind: Kind) {
+        self.unrefused += usize::from(matches!(kind, Kind::Ok | Kind::Unknown));
         match kind {
             Kind::Invoke => {
                 (self.refused, self.not_launched) = (false, false);
@@ -284,7 +287,9 @@ impl<'a> Story<'a> {
             return;
         }
         self.accepted = false;
-        self.refused = true;
+        // The refusal of an ACCEPT with an unknown outcome can arrive after the next ACCEPT.
+        self.unrefused = self.unrefused.saturating_sub(1);
+        self.refused = !self.open || self.unrefused == 0;
     }
 
     /// Handles the report that the masters gave up the launch and forgot the task.

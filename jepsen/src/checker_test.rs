@@ -275,3 +275,13 @@ fn only_after_a_restore_may_the_masters_take_an_earlier_task_for_a_new_one() {
     let running = life(&[accept(Invoke), accept(Ok), not_launched(), answer(TaskGone)]);
     assert_eq!(found(&[before, &running].concat()), Some(AcceptedIsKnown), "it had an update");
 }
+
+#[test]
+fn a_refusal_can_belong_to_an_earlier_accept_with_an_unknown_outcome() {
+    let tries = [Kind::Invoke, Kind::Unknown, Kind::Invoke, Kind::Ok].map(accept);
+    for (refusals, expect) in [(1, None), (2, Some(Promise::RefusedIsNot))] {
+        let history =
+            [&tries[..], &vec![refusal(TaskState::TaskDropped); refusals], &life(&[]).split_off(2)].concat();
+        assert_eq!(check(&history, &marks(1, 1)).first().map(|found| found.promise), expect);
+    }
+}
