@@ -83,7 +83,7 @@ runs! {
 /// Runs the chaos suite once. Fails unless the run is clean and writes a history with a diagram.
 #[expect(clippy::print_stdout, reason = "the test harness shows the report if the test fails")]
 fn run(workload: &str, nemesis: &str, seed: u32, seconds: u32) {
-    let folder = tempfile::tempdir().expect("a folder");
+    let mut folder = tempfile::tempdir().expect("a folder");
     let history = folder.path().join("history.edn");
     let output = Command::new(env!("CARGO_BIN_EXE_mesarch-jepsen"))
         .args(["--workload", workload, "--nemesis", nemesis])
@@ -96,6 +96,7 @@ fn run(workload: &str, nemesis: &str, seed: u32, seconds: u32) {
     if let (Some(PROVES_NOTHING), Some(why)) = (output.status.code(), unsupported) {
         return skip(why);
     }
+    folder.disable_cleanup(output.status.code() != Some(CLEAN));
     assert_eq!(output.status.code(), Some(CLEAN), "{text}{}", String::from_utf8_lossy(&output.stderr));
     println!("{text}");
     let page = std::fs::read_to_string(history.with_extension("html")).expect("a page beside the history");
