@@ -83,9 +83,11 @@ async fn a_leader_slows_down_for_slower_followers() {
     cluster.commit(0).await;
     let (leader, _) = cluster.leader().await;
     let followers = || cluster.nodes.iter().filter(|(id, _)| **id != leader).map(|(_, node)| node);
-    followers().for_each(|node| node.entry_ms.store(5, Ordering::Relaxed));
+    followers().for_each(|node| node.entry_ms.store(10, Ordering::Relaxed));
     let numbers: Vec<u64> = (0..600).collect();
     for number in &numbers[1..] {
+        // The leader reacts to a lag of 100 ms. On a fast machine, it would commit hundreds of entries before that.
+        tokio::time::sleep(Duration::from_millis(1)).await;
         cluster.commit(*number).await;
     }
     let nearest = followers().map(|node| node.history.lock().len()).max().unwrap();
