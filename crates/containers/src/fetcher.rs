@@ -73,9 +73,12 @@ impl Fetcher<'_> {
         let limit =
             |uri: &Uri, limit| setrlimit(Resource::Fsize, limit).map_err(|errno| failed(uri, errno.into()));
         limit(first, limited)?;
-        let fetched = uris
-            .iter()
-            .try_for_each(|uri| self.fetch_one(uri, sandbox).map_err(|source| failed(uri, source)));
+        let volumes = links_in(sandbox);
+        let fetched = uris.iter().try_for_each(|uri| {
+            self.fetch_one(uri, sandbox)
+                .and_then(|()| check_links(&volumes))
+                .map_err(|source| failed(uri, source))
+        });
         // The limit is not for the program of the task.
         limit(first, before)?;
         fetched
@@ -117,6 +120,20 @@ impl Fetcher<'_> {
     }
 }
 
+/// The links in a directory with their targets. In a new sandbox, these are the persistent volumes.
+fn links_in(sandbox: &Path) -> Vec<(PathBuf, PathBuf)> {
+    let entries = fs::read_dir(sandbox).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some((entry.path(), fs::read_link(entry.path()).ok()?))).collect()
+}
+
+/// Fails if a link was replaced. The task would write its data to the sandbox instead of the volume.
+fn check_links(links: &[(PathBuf, PathBuf)]) -> io::Result<()> {
+    match links.iter().find(|(link, target)| !fs::read_link(link).is_ok_and(|now| now == *target)) {
+        Some((link, _)) => Err(io::Error::other(format!("it replaces the volume at {}", link.display()))),
+        None => Ok(()),
+    }
+}
+
 /// Copies a regular file. Reading anything else could take forever, for example a pipe without a writer.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).map_err(io::Error::other)?;
@@ -137,6 +154,8 @@ fn unpack(archive: &Path, sandbox: &Path) -> io::Result<()> {
         let mut tar = program("tar");
         // Otherwise, root would get files of the users in the archive, and `.` in it would change the sandbox.
         tar.args(["--no-same-owner", "--no-same-permissions", "--no-overwrite-dir"]);
+        // Persistent volumes are links. As in Mesos, a directory of the same name is unpacked into the volume.
+        tar.arg("--keep-directory-symlink");
         tar.arg("--extract").arg("--directory").arg(sandbox).arg("--file").arg(archive);
         return run(&mut tar);
     }
@@ -289,6 +308,23 @@ mod tests {
             fetch(&[uri], sandbox.path()).unwrap();
             assert_eq!(fs::read_to_string(sandbox.path().join(inner)).unwrap(), "x\n", "{archive}");
         }
+    }
+
+    #[test]
+    fn archives_do_not_replace_persistent_volumes() {
+        let dir = tempfile::tempdir().unwrap();
+        sh(dir.path(), "mkdir volume sandbox data; ln -s $PWD/volume sandbox/data; touch data/seed");
+        sh(
+            dir.path(),
+            "tar cf a.tar ./data; python3 -m zipfile -c a.zip data; rm -r data; touch data; tar cf file.tar data",
+        );
+        let fetch =
+            |name| fetch(&[uri(dir.path().join(name).to_str().unwrap())], &dir.path().join("sandbox"));
+        for archive in ["a.tar", "a.zip"] {
+            fetch(archive).unwrap();
+            fs::remove_file(dir.path().join("volume/seed")).unwrap();
+        }
+        assert!(fetch("file.tar").unwrap_err().to_string().contains("it replaces the volume at"));
     }
 
     #[test]
