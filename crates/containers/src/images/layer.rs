@@ -26,20 +26,18 @@ const OPAQUE: &str = ".wh..wh..opq";
 /// Beginning of the names of files that an old storage driver of Docker has left in layers. They mean nothing.
 const LEFTOVER: &str = ".wh..wh.";
 
-/// Unpacks a layer into a directory, which must be empty.
-pub(super) async fn unpack(archive: &Path, directory: &Path) -> io::Result<()> {
+/// Extracts a layer into a directory, which must be empty. The layer is complete after [`convert_whiteouts`].
+pub(super) async fn extract(archive: &Path, directory: &Path) -> io::Result<()> {
     let mut tar = program("tar");
     tar.args(["--extract", "--numeric-owner", "--xattrs", "--xattrs-include=*"]);
     // These attributes would have a meaning for the kernel.
     tar.arg("--xattrs-exclude=trusted.overlay.*");
     tar.arg("--file").arg(archive).arg("--directory").arg(directory);
-    finish(tar).await?;
-    let directory = directory.to_owned();
-    tokio::task::spawn_blocking(move || convert_whiteouts(&directory)).await?
+    finish(tar).await
 }
 
 /// Translates the files that delete others into the format of the overlay file system. Blocking.
-fn convert_whiteouts(layer: &Path) -> io::Result<()> {
+pub(super) fn convert_whiteouts(layer: &Path) -> io::Result<()> {
     let mut find = Command::new("find");
     find.arg(layer).args(["-name", ".wh.*", "-prune", "-print0"]).env_clear().env("PATH", PATH);
     let output = find.stdin(Stdio::null()).output()?;
@@ -87,6 +85,11 @@ fn hide_content(directory: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    async fn unpack(archive: &Path, directory: &Path) -> io::Result<()> {
+        extract(archive, directory).await?;
+        convert_whiteouts(directory)
+    }
 
     /// Runs a shell script in a directory. Returns its output.
     fn sh(directory: &Path, script: &str) -> String {

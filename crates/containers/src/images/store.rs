@@ -129,7 +129,8 @@ impl ImageStore {
         let failure = with_suffix(&place, "failure");
         let earlier_failure = changed(&failure);
         // Another task may be copying the same image.
-        let _lock = locked(&place, FlockOperation::NonBlockingLockExclusive).await?;
+        let lock = locked(&place, FlockOperation::NonBlockingLockExclusive).await?;
+        let locks = Locks([in_use.clone(), Arc::new(lock)]);
         let archive = self.archive(name)?;
         let copied = changed(&place.join("index.json"));
         let is_old = archive.as_deref().and_then(changed) > copied;
@@ -139,7 +140,7 @@ impl ImageStore {
                 return Err(io::Error::other(fs::read_to_string(&failure)?));
             }
             // If the failure cannot be recorded, the next task tries itself.
-            self.copy(name, archive, &place)
+            self.copy(name, archive, &place, &locks)
                 .await
                 .inspect_err(|error| drop(fs::write(&failure, error.to_string())))?;
         }
@@ -149,7 +150,7 @@ impl ImageStore {
         let config: ConfigFile = read(&self.blob(&manifest.config)?)?;
         let mut layers = Vec::new();
         for layer in manifest.layers.iter().rev() {
-            let directory = self.unpack(layer).await?;
+            let directory = self.unpack(layer, &in_use).await?;
             // Empty layers are often repeated, which the kernel does not allow. Only the uppermost one has an effect.
             if !layers.contains(&directory) {
                 layers.push(directory);
@@ -174,7 +175,13 @@ impl ImageStore {
         }
     }
 
-    async fn copy(&self, name: &str, archive: Option<PathBuf>, place: &Path) -> io::Result<()> {
+    async fn copy(
+        &self,
+        name: &str,
+        archive: Option<PathBuf>,
+        place: &Path,
+        locks: &Locks,
+    ) -> io::Result<()> {
         // A layout that contains an image already would keep it.
         let fresh = with_suffix(place, "new");
         delete_tree(&fresh)?;
@@ -204,23 +211,48 @@ impl ImageStore {
         }
         delete_tree(place)?;
         let place = place.to_owned();
-        tokio::task::spawn_blocking(move || publish(&fresh, &place)).await?
+        locks.hold_during(move || publish(&fresh, &place)).await
     }
 
     /// Unpacks a layer, unless another image has unpacked it. Returns its directory.
-    async fn unpack(&self, layer: &Blob) -> io::Result<PathBuf> {
+    async fn unpack(&self, layer: &Blob, in_use: &Arc<File>) -> io::Result<PathBuf> {
         let place = self.directory.join("layers").join(layer.name()?);
-        let _lock = locked(&place, FlockOperation::NonBlockingLockExclusive).await?;
+        let lock = locked(&place, FlockOperation::NonBlockingLockExclusive).await?;
         if place.exists() {
             return Ok(place);
         }
         let fresh = with_suffix(&place, "new");
         delete_tree(&fresh)?;
         fs::create_dir(&fresh)?;
-        layer::unpack(&self.blob(layer)?, &fresh).await?;
-        let unpacked = place.clone();
-        tokio::task::spawn_blocking(move || publish(&fresh, &unpacked)).await??;
-        Ok(place)
+        let extracted = layer::extract(&self.blob(layer)?, &fresh).await;
+        let finish = move || {
+            let unpacked = extracted.and_then(|()| layer::convert_whiteouts(&fresh));
+            // A layer that has failed may have filled the disk. If it cannot be deleted, the agent tries again when it needs space.
+            unpacked
+                .and_then(|()| publish(&fresh, &place))
+                .map(|()| place)
+                .inspect_err(|_| drop(delete_tree(&fresh)))
+        };
+        Locks([in_use.clone(), Arc::new(lock)]).hold_during(finish).await
+    }
+}
+
+/// The shared lock of the store, and the exclusive lock of one image or layer.
+struct Locks([Arc<File>; 2]);
+
+impl Locks {
+    /// Runs blocking work, and keeps the locks until it ends. The work continues if the task is killed, and must not meet the
+    /// next task that pulls the same image.
+    async fn hold_during<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let locks = self.0.clone();
+        let work = move || {
+            let _locks = locks;
+            work()
+        };
+        tokio::task::spawn_blocking(work).await?
     }
 }
 
@@ -410,5 +442,34 @@ mod tests {
         let digest = "0123456789abcdef".repeat(4);
         assert_eq!(name(&format!("sha256:{digest}")), Some(digest));
         assert_eq!(name("sha256:../../etc/passwd"), None);
+    }
+
+    #[tokio::test]
+    async fn a_layer_that_cannot_be_unpacked_leaves_no_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ImageStore { directory: dir.path().into(), ..Default::default() };
+        fs::create_dir(dir.path().join("layers")).unwrap();
+        let (layer, in_use) =
+            (Blob { digest: format!("sha256:{}", "0".repeat(64)) }, tempfile::tempfile().unwrap());
+        assert!(store.unpack(&layer, &Arc::new(in_use)).await.is_err());
+        assert!(entries(&dir.path().join("layers")).all(|path| is_lock(&path)));
+    }
+
+    #[tokio::test]
+    async fn blocking_work_of_a_killed_task_keeps_its_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = dir.path().join("layer");
+        let lock = || locked(&place, FlockOperation::NonBlockingLockExclusive);
+        let (go_on, wait) = std::sync::mpsc::channel();
+        {
+            let held = Arc::new(lock().await.unwrap());
+            let locks = Locks([held.clone(), held]);
+            let work = locks.hold_during(move || wait.recv().map_err(io::Error::other));
+            assert!(futures::poll!(std::pin::pin!(work)).is_pending());
+        }
+        let mut next = std::pin::pin!(lock());
+        assert!(futures::poll!(&mut next).is_pending());
+        go_on.send(()).unwrap();
+        next.await.unwrap();
     }
 }
