@@ -2,7 +2,7 @@
 //!
 //! The rule is that of Mesos. The maximum age is `delay × (1 − headroom − used part of the disk)`. On an empty disk, a
 //! sandbox is therefore kept a little shorter than `delay`; on a disk that is full except for the headroom, all of them are
-//! deleted at once.
+//! deleted at once. If that does not free the headroom, cached files and unused images are deleted, too.
 
 use std::{
     fs, io,
@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use mesarch_containers::files::delete_tree;
+use mesarch_containers::{clear_fetch_caches, files::delete_tree, prune_images};
 use rustix::fs::{StatVfs, statvfs};
 use tokio::sync::mpsc;
 
@@ -45,7 +45,7 @@ pub(crate) async fn clean_up(
         let (work_dir, runs) = (work_dir.clone(), runs.clone());
         let cleaned = tokio::task::spawn_blocking(move || clean_once(&work_dir, &settings, &runs)).await;
         if let Err(error) = cleaned.map_err(io::Error::other).flatten() {
-            tracing::warn!(%error, "cannot delete old sandboxes");
+            tracing::warn!(%error, "cannot delete old sandboxes and caches");
         }
         // Fails only if the main loop has ended.
         let _ = requests.send(Request::SandboxesDeleted).await;
@@ -79,7 +79,24 @@ fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer)
         let percent = (used * 100.0).round();
         tracing::info!(deleted, disk_used_percent = percent, "deleted the sandboxes of ended executors");
     }
-    Ok(())
+    free_caches(work_dir, settings.headroom, runs)
+}
+
+/// Deletes what tasks can download again, as long as the headroom is not free. An agent with a full disk gets no tasks, so
+/// nothing else would replace these files.
+fn free_caches(work_dir: &Path, headroom: f64, runs: &Containerizer) -> io::Result<()> {
+    let is_full = || io::Result::Ok(used_part(&statvfs(work_dir)?, work_dir) >= 1.0 - headroom);
+    if is_full()? {
+        clear_fetch_caches(work_dir);
+    }
+    if !is_full()? {
+        return Ok(());
+    }
+    match prune_images(runs.settings(), &[]) {
+        // A container is being started. The next round tries again.
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(()),
+        pruned => pruned,
+    }
 }
 
 /// The used part of the blocks or of the inodes, whichever is larger. A disk on which no task can start counts as full.

@@ -12,13 +12,15 @@ use std::{
 
 use mesarch_proto::mesos::v1::CommandInfo;
 use nix::unistd::User;
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 use serde::{Deserialize, Serialize};
 
-use crate::users;
+use crate::{files::fetch_caches, users};
 
 /// Suffix of lock files.
 const LOCK: &str = "lock";
+/// Suffix of the file with the error of the last download.
+const FAILURE: &str = "failure";
 
 /// The cache of a user.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -69,38 +71,59 @@ impl FetchCache {
         let name = format!("{:016x}-{:08x}", hasher.finish(), crc32c::crc32c(uri.as_bytes()));
         let path = self.directory.join(name);
         let lock = File::create(path.with_extension(LOCK))?;
+        let failure = path.with_extension(FAILURE);
+        let failed_at = || failure.metadata().and_then(|facts| facts.modified()).ok();
+        let earlier_failure = failed_at();
         flock(&lock, FlockOperation::LockExclusive)?;
         if path.exists() {
             // The oldest files are deleted first.
             File::open(&path)?.set_modified(SystemTime::now())?;
+        } else if failed_at().is_some_and(|time| Some(time) != earlier_failure) {
+            // Otherwise, each waiting task would add its own timeout to the wait of the others.
+            return Err(io::Error::other(fs::read_to_string(&failure)?));
         } else {
             let fresh = path.with_extension("new");
-            fetch(&fresh).inspect_err(|_| drop(fs::remove_file(&fresh)))?;
-            self.make_room(fresh.metadata()?.len());
+            fetch(&fresh).inspect_err(|error| {
+                drop(fs::remove_file(&fresh));
+                // If the failure cannot be recorded, the next task tries itself.
+                drop(fs::write(&failure, error.to_string()));
+            })?;
+            shrink(&self.directory, self.bytes_max);
             fs::rename(fresh, &path)?;
         }
         Ok((path, lock))
     }
+}
 
-    /// Deletes files that nobody reads, the oldest first, until there is room for `bytes`.
-    fn make_room(&self, bytes: u64) {
-        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        let mut files: Vec<_> = entries
-            .map(|entry| entry.path())
-            .filter(|path| path.extension().is_none())
-            .filter_map(|path| path.metadata().ok().map(|facts| (facts.modified().ok(), facts.len(), path)))
-            .collect();
-        files.sort();
-        let mut total = files.iter().map(|(_, bytes, _)| bytes).sum::<u64>().saturating_add(bytes);
-        for (_, bytes, path) in files {
-            if total <= self.bytes_max {
-                return;
-            }
-            let Ok(lock) = File::open(path.with_extension(LOCK)) else { continue };
-            let is_unused = flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok();
-            if is_unused && fs::remove_file(&path).is_ok() {
-                total = total.saturating_sub(bytes);
-            }
+/// Deletes all files in the caches of an agent that nobody reads or writes. Blocking.
+pub fn clear_fetch_caches(work_dir: &Path) {
+    for cache in fs::read_dir(fetch_caches(work_dir)).into_iter().flatten().flatten() {
+        shrink(&cache.path(), 0);
+    }
+}
+
+/// Deletes files that nobody reads or writes, the oldest first, until the directory has at most `bytes_max` bytes. Unfinished
+/// downloads of killed tasks count, too.
+fn shrink(directory: &Path, bytes_max: u64) {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut files: Vec<_> = entries
+        .filter_map(|entry| {
+            entry.metadata().ok().map(|facts| (facts.modified().ok(), facts.len(), entry.path()))
+        })
+        .filter(|(.., path)| path.extension().is_none_or(|extension| extension != LOCK))
+        .collect();
+    files.sort();
+    let mut total = files.iter().map(|(_, bytes, _)| *bytes).fold(0, u64::saturating_add);
+    for (_, bytes, path) in files {
+        if total <= bytes_max {
+            return;
+        }
+        // The agent calls this as root, and the user of the directory can replace the lock file by a link or a pipe.
+        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let Ok(lock) = open(path.with_extension(LOCK), flags, Mode::empty()) else { continue };
+        let is_unused = flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok();
+        if is_unused && fs::remove_file(&path).is_ok() {
+            total = total.saturating_sub(bytes);
         }
     }
 }
@@ -134,5 +157,41 @@ mod tests {
         let cache = FetchCache::of_user(dir.path(), None, 10).unwrap();
         assert!(cache.get("a", |_| Err(io::Error::other("no such file"))).is_err());
         assert!(cache.get("a", |to| fs::write(to, "x")).is_ok());
+    }
+
+    #[test]
+    fn tasks_that_wait_for_a_download_fail_with_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = FetchCache::of_user(dir.path(), None, 10).unwrap();
+        std::thread::scope(|scope| {
+            let mut waiter = None;
+            let first = cache.get("a", |_| {
+                waiter = Some(scope.spawn(|| cache.get("a", |_| Err(io::Error::other("second attempt")))));
+                // The kernel lists a blocked request for the lock of this process with an arrow.
+                let pid = format!(" {} ", std::process::id());
+                let is_blocked = |line: &str| line.contains("->") && line.contains(&pid);
+                for _ in 0..2000 {
+                    if fs::read_to_string("/proc/locks").unwrap().lines().any(is_blocked) {
+                        break;
+                    }
+                    std::thread::sleep(std::time::Duration::from_millis(5));
+                }
+                Err(io::Error::other("no answer"))
+            });
+            assert!(first.is_err());
+            assert_eq!(waiter.unwrap().join().unwrap().unwrap_err().to_string(), "no answer");
+        });
+    }
+
+    #[test]
+    fn clearing_keeps_only_files_that_are_in_use() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = FetchCache::of_user(&fetch_caches(dir.path()), None, 10).unwrap();
+        let (unused, _) = cache.get("a", |to| fs::write(to, "x")).unwrap();
+        let unfinished = unused.with_extension("new");
+        fs::write(&unfinished, "x").unwrap();
+        let (used, _lock) = cache.get("b", |to| fs::write(to, "x")).unwrap();
+        clear_fetch_caches(dir.path());
+        assert_eq!([unused, unfinished, used].map(|path| path.exists()), [false, false, true]);
     }
 }

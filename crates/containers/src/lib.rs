@@ -42,6 +42,7 @@ pub mod users;
 pub use container::{Container, ContainerKind, Ending, Running, Signals, Started, task_directory};
 pub use exec::{Chunk, Exec, ExecError, ExecMode, ExecStreams, KILLED, OutputStream, Resize};
 pub use exit_status::{CommandExit, NotAnEnding};
+pub use fetch_cache::clear_fetch_caches;
 pub use fetcher::refusal as refusal_of_uris;
 pub use runtime::{Properties, Removal, RunContainers, RunEnd, properties, prune_images, resume_removals};
 pub use settings::Settings;
