@@ -230,18 +230,19 @@ pub(crate) fn place<'resource>(
     Ok(Some((inside, volume.ok_or_else(missing)?)))
 }
 
-/// Creates links to the volumes among `resources` in a sandbox, and gives the volumes to `owner`. Existing links to the
-/// same volumes stay. Blocking; [`VolumeAccess::open_all`](crate::volume_access::VolumeAccess::open_all) must have opened the volumes.
+/// Creates links to the volumes among `resources` in a sandbox, and gives the volumes to `owner`, except those whose
+/// directories are `in_use`. Existing links to the same volumes stay. Blocking; [`VolumeAccess::open_all`](crate::volume_access::VolumeAccess::open_all) must have opened the volumes.
 pub(crate) fn link(
     work_dir: &Path,
     sandbox: &Path,
     resources: &[v1::Resource],
     owner: Option<&User>,
+    in_use: &[PathBuf],
 ) -> io::Result<()> {
     if resources.iter().all(|resource| container_path(resource).is_none()) {
         return Ok(());
     }
-    without_files(|| link_all(work_dir, sandbox, resources, owner))
+    without_files(|| link_all(work_dir, sandbox, resources, owner, in_use))
 }
 
 fn link_all(
@@ -249,9 +250,11 @@ fn link_all(
     sandbox: &Path,
     resources: &[v1::Resource],
     owner: Option<&User>,
+    in_use: &[PathBuf],
 ) -> io::Result<()> {
     for resource in resources {
         let Some((inside, volume)) = place(work_dir, resource)? else { continue };
+        let owner = owner.filter(|_| !in_use.contains(&volume));
         // The link target must be absolute, because a relative work directory refers to the agent's current directory.
         let volume = fs::canonicalize(volume)?;
         if let Some(owner) = owner {
@@ -458,7 +461,7 @@ mod tests {
         };
         for inside in ["data", "data", "deep/er"] {
             assert_eq!(refusal(&asked(inside)), None);
-            link(dir.path(), &sandbox, &asked(inside), None).unwrap();
+            link(dir.path(), &sandbox, &asked(inside), None, &[]).unwrap();
             fs::write(sandbox.join(inside).join("file"), inside).unwrap();
         }
         let volume = dir.path().join("volumes/roles/eng/v1/file");
@@ -468,12 +471,15 @@ mod tests {
         }
         let mut newer = asked("data");
         newer[0].disk.as_mut().unwrap().persistence.as_mut().unwrap().id = "v2".into();
-        link(dir.path(), &sandbox, &newer, None).unwrap();
+        link(dir.path(), &sandbox, &newer, None, &[]).unwrap();
         assert!(!sandbox.join("data/file").exists(), "the newer task's volume is there");
         fs::write(sandbox.join("taken"), "").unwrap();
-        assert!(link(dir.path(), &sandbox, &asked("taken"), None).is_err());
+        assert!(link(dir.path(), &sandbox, &asked("taken"), None, &[]).is_err());
         std::os::unix::fs::symlink(dir.path(), sandbox.join("away")).unwrap();
-        assert!(link(dir.path(), &sandbox, &asked("away/data"), None).is_err(), "a task has made this link");
+        assert!(
+            link(dir.path(), &sandbox, &asked("away/data"), None, &[]).is_err(),
+            "a task has made this link"
+        );
         assert!(!dir.path().join("data").exists());
     }
 }

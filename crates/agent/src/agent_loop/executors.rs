@@ -1,6 +1,6 @@
 //! The main loop's handlers for executors: their calls and events.
 
-use std::{io, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
 use mesarch_agent_core::{ExecutorEvent, Input, Output, Resume, Run, RunPhase};
@@ -12,7 +12,7 @@ use mesarch_proto::mesos::v1::{
     executor::{Call, Event, call, event},
     executor_info,
 };
-use mesarch_types::UpdateUuid;
+use mesarch_types::{TaskState, UpdateUuid};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -21,6 +21,7 @@ use crate::{
     gpus::{self, GpuFile},
     requests::{CallRefusal, EventStream, Request, admit_message},
     sandbox::SandboxPaths,
+    volumes,
 };
 
 /// Maximum time to create the directories of a launch and to link its volumes. Some disks do not answer.
@@ -242,6 +243,8 @@ impl AgentLoop {
         let framework = framework.and_then(|facts| FrameworkInfo::decode(facts.spec.info.clone()).ok());
         let framework = framework.unwrap_or_default();
         let sandbox = SandboxPaths::new(&self.facts.work_dir, self.core.id()?, run).sandbox;
+        let shares = tasks.iter().flat_map(|task| &task.resources).any(|resource| resource.shared.is_some());
+        let in_use = if shares { self.volumes_in_use() } else { Vec::new() };
         let (containerizer, tasks) = (self.containerizer.clone(), tasks.to_vec());
         let prepare = async move {
             let gpus = gpus?;
@@ -256,7 +259,7 @@ impl AgentLoop {
                         directory = task_directory(&sandbox, &task.task_id.value);
                         std::fs::create_dir_all(&directory)?;
                     }
-                    containerizer.link_volumes(&directory, task, &framework)
+                    containerizer.link_volumes(&directory, task, &framework, &in_use)
                 })
             };
             let missing = |_| io::Error::new(io::ErrorKind::TimedOut, "a disk does not answer");
@@ -264,6 +267,18 @@ impl AgentLoop {
             linked.map_err(missing)?.map_err(io::Error::other).flatten()
         };
         Some(prepare.boxed())
+    }
+
+    /// Directories of the volumes of all started tasks. Another owner would lock these tasks out.
+    fn volumes_in_use(&self) -> Vec<PathBuf> {
+        let tasks = self.core.durable().tasks.values();
+        let started = tasks.filter(|task| task.state != TaskState::Staging && !task.state.is_terminal());
+        let resources = started
+            .filter_map(|task| TaskInfo::decode(task.info.clone()).ok())
+            .flat_map(|task| task.resources);
+        resources
+            .filter_map(|resource| Some(volumes::place(&self.facts.work_dir, &resource).ok()??.1))
+            .collect()
     }
 
     /// Sends a heartbeat, unless the executor has a newer stream.

@@ -134,12 +134,13 @@ impl Containerizer {
         }
     }
 
-    /// Links the volumes of a task into a sandbox. Blocking.
+    /// Links the volumes of a task into a sandbox. The volumes in the directories `in_use` keep their owner. Blocking.
     pub(crate) fn link_volumes(
         &self,
         sandbox: &Path,
         task: &TaskInfo,
         framework: &FrameworkInfo,
+        in_use: &[std::path::PathBuf],
     ) -> std::io::Result<()> {
         if task.resources.iter().all(|resource| resource.disk.is_none()) {
             return Ok(());
@@ -147,7 +148,7 @@ impl Containerizer {
         // This user was looked up when the executor started, so a directory service has it in its cache.
         let executor = task.executor.as_ref().and_then(|executor| executor.command.as_ref());
         let owner = self.0.user(&[task.command.as_ref(), executor], framework)?;
-        volumes::link(&self.0.work_dir, sandbox, &task.resources, owner.as_ref())
+        volumes::link(&self.0.work_dir, sandbox, &task.resources, owner.as_ref(), in_use)
     }
 
     pub(crate) fn settings(&self) -> &Arc<Settings> {

@@ -148,7 +148,7 @@ impl Inner {
         let paths = SandboxPaths::new(&self.work_dir, agent, &start.run);
         paths.create().map_err(StartError::Sandbox)?;
         let (stdout, stderr) = paths.outputs(owner.as_ref()).map_err(StartError::Sandbox)?;
-        volumes::link(&self.work_dir, &paths.sandbox, &info.resources, owner.as_ref())
+        volumes::link(&self.work_dir, &paths.sandbox, &info.resources, owner.as_ref(), &[])
             .map_err(StartError::Volumes)?;
         let given = match kind {
             // Each task gets its own directory below this one.

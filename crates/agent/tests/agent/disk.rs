@@ -25,7 +25,13 @@ use crate::{
 fn skip() {
     // `cargo xtask verify` reads such lines. They go past the capture of the test harness.
     let test = std::thread::current().name().unwrap_or_default().to_owned();
-    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: only root may mount a file system");
+    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: only root may mount a file system or switch users");
+}
+
+/// A disk of 9 MB with further fields in JSON.
+fn resource(more: &str) -> Resource {
+    let text = format!(r#"{{"name":"disk","type":"SCALAR","scalar":{{"value":9}}{more}}}"#);
+    json::decode(text.as_bytes()).unwrap()
 }
 
 /// A small file system in a temporary directory. Only root can mount one.
@@ -156,10 +162,6 @@ impl Drop for HungDisk {
 
 #[tokio::test]
 async fn a_volume_that_does_not_answer_delays_only_its_own_task() {
-    let resource = |more: &str| -> Resource {
-        let text = format!(r#"{{"name":"disk","type":"SCALAR","scalar":{{"value":9}}{more}}}"#);
-        json::decode(text.as_bytes()).unwrap()
-    };
     let volume = resource(
         r#","reservations":[{"type":"DYNAMIC","role":"eng","principal":"op"}],
             "disk":{"persistence":{"id":"v1"},"volume":{"container_path":"data","mode":"RW"}}"#,
@@ -183,4 +185,52 @@ async fn a_volume_that_does_not_answer_delays_only_its_own_task() {
     master.goes_through(&[TaskKilled]).await;
     // Otherwise, the agent would wait for its thread.
     drop(disk);
+}
+
+#[tokio::test]
+async fn an_agent_frees_a_disk_that_images_and_cached_files_have_filled() {
+    let Some(disk) = SmallDisk::mount("size=64m") else {
+        return skip();
+    };
+    let master = Master::start().await;
+    let agent =
+        Process::start_with(disk.path(), &[&master], |options| options.disk_watch_interval_ms = 10).await;
+    // The agent empties the cache of fetched files when it starts to run.
+    get_json(agent.address, "/version").await;
+    let files = ["fetch/nobody/file.lock", "fetch/nobody/file", "provisioner/layers/0123.new/file"];
+    let files = files.map(|file| disk.path().join(file));
+    let create = |file: &PathBuf| {
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        File::create(file).unwrap()
+    };
+    // The files stay open, so that the disk stays full until all of them are deleted.
+    let mut open = files.each_ref().map(create);
+    open[1].write_all(b"cached").unwrap();
+    open[2].write_all(&vec![0; 64 << 20]).unwrap_err();
+    until(|| (!files[1].exists() && !files[2].exists()).then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_shared_volume_keeps_its_owner_while_a_task_uses_it() {
+    if !mesarch_containers::users::can_switch() {
+        return skip();
+    }
+    let volume = resource(
+        r#","reservations":[{"type":"DYNAMIC","role":"eng","principal":"op"}],"shared":{},
+            "disk":{"persistence":{"id":"v1"},"volume":{"container_path":"data","mode":"RW"}}"#,
+    );
+    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let _agent = Process::start(dir.path(), &[&master]).await;
+    master.attach().await;
+    master.convert(&resource(""), &volume).await;
+    assert!(matches!(master.next().await, from_agent::Kind::ResourcesStored(_)));
+    let mut owners = Vec::new();
+    for (user, launch) in [("nobody", 1), ("root", 2)] {
+        let mut task = TaskInfo { resources: vec![volume.clone()], ..shell(user, "exec sleep 1000") };
+        task.command.as_mut().unwrap().user = Some(user.to_owned());
+        master.run(&task, launch).await;
+        master.goes_through(&[TaskStarting, TaskRunning]).await;
+        owners.push(dir.path().join("volumes/roles/eng/v1").metadata().unwrap().uid());
+    }
+    assert_eq!(owners, [mesarch_containers::users::find("nobody").unwrap().uid.as_raw(); 2]);
 }
