@@ -111,6 +111,8 @@ pub(crate) struct RunState {
     pub(crate) why: Option<(Reason, Arc<str>)>,
     /// Set when the executor has reported the state of a task. Its first launch may not have reached it.
     pub(crate) used: bool,
+    /// Set while an ending run waits for its executor to subscribe again and receive SHUTDOWN.
+    pub(crate) is_shutdown_pending: bool,
 }
 
 /// Phase of an executor run.

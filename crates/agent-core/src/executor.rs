@@ -19,6 +19,9 @@ pub(crate) const UNKNOWN_STATUS: i32 = -1;
 /// wait to be read, so the executor gets its time again.
 const STANDSTILL: Millis = Millis::from_secs(1);
 
+/// Time for a disconnected executor to subscribe again and receive SHUTDOWN. Executors pause for at most 15 s between attempts.
+const RESUBSCRIBE_WAIT: Millis = Millis::from_secs(20);
+
 const NOT_REGISTERED: (Reason, &str) =
     (Reason::ExecutorRegistrationTimeout, "The executor did not subscribe in time");
 const NOT_BACK: (Reason, &str) =
@@ -42,7 +45,8 @@ impl Agent {
 
     pub(crate) fn put_run(&mut self, run: &Run, phase: RunPhase) {
         let container = run.container.clone();
-        let state = RunState { container, phase, deadline: None, why: None, used: false };
+        let state =
+            RunState { container, phase, deadline: None, why: None, used: false, is_shutdown_pending: false };
         self.runs.insert(run.key(), state);
     }
 
@@ -65,7 +69,8 @@ impl Agent {
 
     pub(crate) fn subscribed(&mut self, out: &mut StepOutput, run: &Run, resume: Resume) {
         let Some(state) = self.present(run) else { return };
-        if state.phase == RunPhase::Ending {
+        let is_shutdown_pending = std::mem::take(&mut state.is_shutdown_pending);
+        if state.phase == RunPhase::Ending && !is_shutdown_pending {
             return out.executor(run, ExecutorEvent::Shutdown);
         }
         state.phase = RunPhase::Subscribed;
@@ -73,6 +78,9 @@ impl Agent {
         out.executor(run, ExecutorEvent::Subscribed);
         for update in resume.updates {
             self.executor_update(out, run, update);
+        }
+        if is_shutdown_pending {
+            return self.end_run(out, run);
         }
         self.repeat_lost_launches(out, run, &resume.tasks);
         if !self.end_if_unused(out, Some(run.clone())) {
@@ -188,19 +196,25 @@ impl Agent {
         }
     }
 
-    /// Sends SHUTDOWN and starts the grace period. Without an event stream, the run is killed at once.
+    /// Sends SHUTDOWN and starts the grace period. An executor that has lost its stream and still has tasks gets time to
+    /// subscribe again first. Other runs without a stream are killed at once.
     pub(crate) fn end_run(&mut self, out: &mut StepOutput, run: &Run) {
         let key = run.key();
         let grace = self.durable.runs.get(&key).map_or(Millis::ZERO, |facts| facts.spec.shutdown_grace);
+        let has_tasks = self.durable.tasks_of(run).any(|(_, task)| !task.state.is_terminal());
         let Some(state) = self.present(run) else { return };
         if state.phase == RunPhase::Ending {
             return;
         }
         let listens = state.phase == RunPhase::Subscribed;
+        state.is_shutdown_pending =
+            has_tasks && matches!(state.phase, RunPhase::Recovering | RunPhase::Disconnected);
         state.phase = RunPhase::Ending;
         if listens {
             out.executor(run, ExecutorEvent::Shutdown);
             self.set_deadline(&key, Some(out.now.mono.saturating_add(grace)));
+        } else if state.is_shutdown_pending {
+            self.set_deadline(&key, Some(out.now.mono.saturating_add(grace.max(RESUBSCRIBE_WAIT))));
         } else {
             self.set_deadline(&key, None);
             out.outputs.push(Output::KillExecutor(run.clone()));
@@ -226,6 +240,7 @@ impl Agent {
             RunPhase::Subscribed | RunPhase::Disconnected | RunPhase::Ending => {}
         }
         state.phase = RunPhase::Ending;
+        state.is_shutdown_pending = false;
         out.outputs.push(Output::KillExecutor(key.run(&state.container)));
     }
 

@@ -373,3 +373,19 @@ fn an_abandoned_launch_ends_only_its_own_tasks() {
     let outputs = driver.input(abandoned(&run, "a"));
     expect(&outputs, &["a 10 TASK_FAILED latest TASK_FAILED", "E<shutdown"]);
 }
+
+#[test]
+fn an_executor_that_is_not_back_after_a_restart_still_gets_its_shutdown() {
+    for returns in [true, false] {
+        let mut driver = Driver::attached();
+        let run = driver.running("t", 10);
+        driver.restart();
+        driver.attach(2);
+        expect(&driver.master_in(2, MasterMessage::ShutdownExecutor(run.key())), &[]);
+        if returns {
+            let outputs = driver.input(Input::ExecutorSubscribed { run, resume: Resume::default() });
+            expect(&outputs, &["t<subscribed", "t<shutdown"]);
+        }
+        assert!(seen(&driver.advance(Millis(20_000))).contains(&"kill -9 t".to_owned()));
+    }
+}
