@@ -266,9 +266,9 @@ impl Stat {
         }
     }
 
-    /// Returns false for zombies and dead processes.
+    /// Returns false for zombies and dead processes. The state is that of the main thread, which can end before the others.
     pub(crate) fn is_alive(&self) -> bool {
-        !matches!(self.state, 'Z' | 'X')
+        !matches!(self.state, 'Z' | 'X') || self.threads > 1
     }
 
     fn read(pid: i32) -> io::Result<Self> {
@@ -504,6 +504,12 @@ mod tests {
         nix::sys::prctl::set_name(c"\xd0").unwrap();
         let thread = nix::unistd::gettid().as_raw();
         assert!(Stat::read(thread).is_ok() && handles(thread, Signal::TERM).is_ok());
+    }
+
+    #[test]
+    fn a_process_lives_until_its_last_thread_has_ended() {
+        let zombie = |threads| Stat { state: 'Z', threads, ..Stat::made_up(1, 1) };
+        assert!(zombie(2).is_alive() && !zombie(1).is_alive());
     }
 
     #[test]

@@ -288,8 +288,9 @@ fn request(url: &str, longest: Duration) -> Result<u32, ExecError> {
     code.filter(|code| *code > 0).ok_or_else(failed)
 }
 
+/// Converts a time of a check. Frameworks use huge numbers for "never".
 fn seconds(seconds: f64) -> Duration {
-    Duration::try_from_secs_f64(seconds).unwrap_or_default()
+    Duration::try_from_secs_f64(seconds.clamp(0.0, UNLIMITED.as_secs_f64())).unwrap_or_default()
 }
 
 /// The timeout of a check. Zero means that there is none.
@@ -431,5 +432,13 @@ mod tests {
         assert_eq!(target.probe(&http, within).await.unwrap(), 404);
         let closed = Probe::Tcp(address(Protocol::IPv4, 0));
         assert!(target.probe(&closed, within).await.is_err());
+    }
+
+    #[test]
+    fn huge_times_mean_never() {
+        assert_eq!(
+            [f64::MAX, f64::INFINITY, -1.0, f64::NAN].map(seconds),
+            [UNLIMITED, UNLIMITED, Duration::ZERO, Duration::ZERO]
+        );
     }
 }

@@ -28,7 +28,7 @@ async fn check(command: CommandInfo) -> Result<i32, ExecError> {
         task: TaskInfo::default(),
         sandbox: sandbox.path().into(),
         persistent_volumes: Vec::new(),
-        default_user: None,
+        default_user: command.user.clone(),
         executor_variables: Default::default(),
         process: None,
     };
@@ -50,4 +50,12 @@ async fn a_check_fails_without_its_program_but_not_without_its_files() {
 async fn a_check_does_not_search_through_all_processes() {
     let command = CommandInfo { value: Some("sleep 1000 & exit 3".into()), ..Default::default() };
     assert_eq!((check(command).await.unwrap(), SEARCHES.get()), (3, 0));
+}
+
+#[tokio::test]
+async fn a_check_fails_if_its_user_does_not_exist() {
+    let command =
+        CommandInfo { value: Some("true".into()), user: Some("no-such-user".into()), ..Default::default() };
+    let result = check(command).await;
+    assert!(matches!(result, Err(ExecError::Failed(_))), "{result:?}");
 }

@@ -51,11 +51,13 @@ impl LauncherExec {
         if matches!(mode, ExecMode::Terminal(_)) {
             name_terminal(&mut command);
         }
-        let prepared = container.blocking(move |container| {
-            let owner = container.owner(Some(&command))?;
-            Ok((program(container, &command, owner.as_ref())?, owner))
+        let prepared = container.blocking(move |container| match container.owner(Some(&command)) {
+            // The command is wrong, and would never run.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Err(ExecError::Failed(error))),
+            Err(error) => Err(error),
+            Ok(owner) => Ok(Ok((program(container, &command, owner.as_ref())?, owner))),
         });
-        let (mut program, owner) = prepared.await?;
+        let (mut program, owner) = prepared.await??;
         let group = container.group().map(|group| match mode {
             ExecMode::Check => group.create_task(),
             _ if group.exists() => group.create_sessions(),
