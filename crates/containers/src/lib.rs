@@ -21,6 +21,7 @@ mod exit_status;
 mod fetch_cache;
 mod fetcher;
 mod images;
+mod init_shell;
 mod output;
 mod runtime;
 mod settings;

@@ -101,6 +101,14 @@ impl Sandbox<'_> {
         VolumePath::Sandbox { sandbox: directory.to_owned(), path: path.into(), owner }
     }
 
+    /// Creates a directory below the sandbox, unless it exists.
+    ///
+    /// # Errors
+    /// Returns an error if the path contains a link that the agent has not created.
+    pub(crate) fn create_directory(&self, path: &str) -> io::Result<()> {
+        self.volume_path(self.directory, path).open(FileType::Directory).map(drop)
+    }
+
     /// The content of a volume.
     ///
     /// # Errors
@@ -265,7 +273,7 @@ fn create(
         }
         return Ok(());
     }
-    // The launcher has only this thread.
+    // These calls affect only this thread.
     let (group, user) = (setfsgid(gid.into()), setfsuid(uid.into()));
     let created = create();
     setfsuid(user);

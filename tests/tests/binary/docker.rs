@@ -280,8 +280,10 @@ async fn containers_run_and_end() -> Result<()> {
     programs_below_a_shell_can_end_in_order(&mut test).await?;
     a_published_port_is_reachable(&mut test).await?;
     containers_outlive_the_agent_and_the_engine(&mut test).await?;
-    a_container_ends_with_its_executor(&mut test).await?;
+    a_container_ends_with_its_executor(&mut test, false).await?;
     late_checks_are_killed(&mut test).await?;
+    a_container_ends_with_its_executor(&mut test, true).await?;
+    an_archive_cannot_choose_what_is_mounted(&mut test).await?;
     a_container_can_be_killed_while_the_engine_hangs(&mut test).await?;
     a_framework_runs_its_containers(&test).await?;
     images_run_without_the_engine(&mut test).await?;
@@ -296,13 +298,13 @@ async fn containers_run_and_end() -> Result<()> {
 async fn programs_below_a_shell_can_end_in_order(test: &mut Test) -> Result<()> {
     let image = json!({ "type": "MESOS",
         "mesos": { "image": { "type": "DOCKER", "docker": { "name": "box" } } } });
-    let program = "trap 'echo saved; exit' TERM; echo ready; while :; do sleep 0.1; done";
+    let program = "trap 'sleep 0.5; echo saved; exit' TERM; echo ready; while :; do sleep 0.1; done";
     for (id, container) in [("database-in-docker", json!({})), ("database-in-image", image)] {
         test.launch(
             id,
             json!({}),
             container,
-            json!({ "value": format!("exec env -i /bin/sh -c '/bin/sh -c \"$0\"; true' \"{program}\"") }),
+            json!({ "value": format!("exec env -i /bin/sh -c '/bin/sh -c \"$0\" & sleep 1000; echo next command' \"{program}\"") }),
         )
         .await?;
         let status = test.update(|state| state == TaskState::TaskRunning).await?;
@@ -312,6 +314,17 @@ async fn programs_below_a_shell_can_end_in_order(test: &mut Test) -> Result<()> 
         let output = test.output(id)?;
         ensure!(output == "ready\nsaved\n", "{status:?}: {output}");
     }
+    Ok(())
+}
+
+async fn an_archive_cannot_choose_what_is_mounted(test: &mut Test) -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let pack = "chmod 755 .; ln -s /etc out; tar cf link.tar out; chmod 644 link.tar";
+    ensure!(Command::new("sh").args(["-ec", pack]).current_dir(folder.path()).status()?.success());
+    let volumes = json!({ "volumes": [{ "mode": "RO", "host_path": "out", "container_path": "/out" }] });
+    let command = json!({ "value": "ls /out", "user": "nobody", "uris": [{ "value": folder.path().join("link.tar") }] });
+    let (status, output) = test.run("link", json!({}), volumes, command).await?;
+    ensure!(status.message().contains("out is a link"), "{status:?}: {output}");
     Ok(())
 }
 
@@ -372,16 +385,23 @@ async fn containers_outlive_the_agent_and_the_engine(test: &mut Test) -> Result<
     Ok(())
 }
 
-async fn a_container_ends_with_its_executor(test: &mut Test) -> Result<()> {
-    test.launch("orphan", json!({}), json!({}), json!({ "value": "sleep 1000" })).await?;
+async fn a_container_ends_with_its_executor(test: &mut Test, is_engine_hung: bool) -> Result<()> {
+    test.launch(&format!("orphan-{is_engine_hung}"), json!({}), json!({}), json!({ "value": "sleep 1000" }))
+        .await?;
     let status = test.update(|state| state == TaskState::TaskRunning).await?;
     let pid = status
         .container_status
         .as_ref()
         .and_then(|container| container.executor_pid)
         .context("no process id")?;
+    let daemon = test.engine.daemon.as_ref().context("the engine runs")?.id();
+    if is_engine_hung {
+        super::command::send(daemon, rustix::process::Signal::STOP)?;
+    }
     super::command::send(pid, rustix::process::Signal::KILL)?;
-    let status = test.update(is_terminal).await?;
+    let ended = test.update(is_terminal).await;
+    super::command::send(daemon, rustix::process::Signal::CONT)?;
+    let status = ended?;
     ensure!(status.state() == TaskState::TaskFailed, "{status:?}");
     Ok(())
 }

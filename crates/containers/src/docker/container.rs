@@ -21,6 +21,7 @@ use super::{
 use crate::{
     Ending,
     cgroup::{Cgroup, DOCKER_SLICE},
+    init_shell::InitShell,
     output::OutputFile,
     process::{ProcessId, ProcessState, TaskProcesses, handles, send, signal_tree},
 };
@@ -137,7 +138,7 @@ impl DockerContainer {
 
     /// The first process of the container. `None` if it runs on another machine, or if the agent runs in a container itself and
     /// does not see it, or may not send it signals.
-    fn first_process(&self, found: &ContainerInspectResponse) -> Option<ProcessId> {
+    pub(super) fn first_process(&self, found: &ContainerInspectResponse) -> Option<ProcessId> {
         let pid = facts(found).pid?;
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
         let is_here = groups.contains(found.id.as_deref()?) && test_kill_process(Pid::from_raw(pid)?).is_ok();
@@ -168,6 +169,9 @@ impl DockerContainer {
             },
         };
         if let Some(signal) = signal {
+            if let Some(shell) = InitShell::find(&first, signal) {
+                return shell.terminate(signal).await;
+            }
             // Fails only if the thread panics.
             let _ = tokio::task::spawn_blocking(move || signal_processes(&first, signal, sent)).await;
         }
@@ -253,8 +257,8 @@ async fn process_ended(process: Option<&ProcessId>) {
 }
 
 /// Sends a signal to the processes of a container. `sent` means that the first one already got it. If that process does not
-/// handle the signal, the kernel does not deliver it, and all others get it. The first process is often a shell. Blocking.
-fn signal_processes(first: &ProcessId, signal: Signal, sent: bool) {
+/// handle the signal, the kernel does not deliver it, and all others get it. Blocking.
+pub(super) fn signal_processes(first: &ProcessId, signal: Signal, sent: bool) {
     if !first.fate().is_ok_and(|fate| fate == ProcessState::Runs) {
         return;
     }

@@ -36,7 +36,7 @@ use crate::{
     CommandExit, Container, Ending, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd,
     Running, Settings, Signals, Started, cgroup::Cgroup, container::unless_killed,
     environment::NVIDIA_DEVICES, output::OutputFile, runtime::Runtime, usage::Usage, users::create_private,
-    validation::ContainerUse,
+    validation::ContainerUse, volumes::Sandbox,
 };
 
 /// Maximum time for a request, in seconds. Pulling an image takes many short ones.
@@ -54,6 +54,8 @@ const PROGRESS_WITHIN: Duration = Duration::from_secs(15 * 60);
 const CONTAINER_NAME: &str = "MESOS_CONTAINER_NAME";
 /// File of a run with the process id of its container.
 const PID: &str = "container";
+/// File of a run with the identity of this process, if the agent can watch it and send it signals.
+const FIRST_PROCESS: &str = "container-process";
 /// File of a run that exists while its container may exist but has not started, or has ended.
 const UNUSED: &str = "unused-container";
 const MB: u64 = 1_048_576;
@@ -87,6 +89,7 @@ impl Runtime for DockerRuntime {
         let opened = container.blocking(|container| container.outputs(container.owner(None)?.as_ref()));
         let outputs = unless_killed(&mut signals, opened).await?;
         unless_killed(&mut signals, container.fetch()).await?;
+        unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
         let run = &container.run;
         let options = ContainerOptions {
             name: name(run),
@@ -95,6 +98,7 @@ impl Runtime for DockerRuntime {
             credentials: run.settings.docker_config.clone(),
             group: run.group.clone(),
             unused: run.meta().join(UNUSED),
+            first_process: run.meta().join(FIRST_PROCESS),
         };
         let started = start(&run.settings.docker_socket, &container.task, options, outputs, signals).await?;
         if let Some(Err(error)) =
@@ -147,6 +151,8 @@ struct ContainerOptions {
     group: Option<Cgroup>,
     /// Path of the file [`UNUSED`]. If it exists, the agent removes the container after the end of the executor.
     unused: PathBuf,
+    /// Path of the file [`FIRST_PROCESS`].
+    first_process: PathBuf,
 }
 
 impl ContainerOptions {
@@ -158,6 +164,23 @@ impl ContainerOptions {
         // If this fails, the agent removes the container after the end of the executor, which is always right.
         let _ = fs::remove_file(&self.unused);
     }
+}
+
+/// Creates the volumes whose `host_path` is in the sandbox. The daemon would create them for root, and follow the links of a
+/// fetched archive. Blocking.
+fn create_sandbox_volumes(container: &Container) -> io::Result<()> {
+    let Some(info) = &container.task.container else { return Ok(()) };
+    // With a volume driver, a relative path is the name of a volume.
+    if info.docker.as_ref().is_some_and(|docker| docker.volume_driver.is_some()) {
+        return Ok(());
+    }
+    let (directory, owner) = (container.directory(), container.owner(None)?);
+    let sandbox = Sandbox { directory: &directory, parent: None, owner: owner.as_ref() };
+    let paths = info.volumes.iter().filter_map(|volume| volume.host_path.as_deref());
+    paths.filter(|path| !path.starts_with('/')).try_for_each(|path| {
+        let failed = |error| io::Error::other(format!("cannot mount the volume {path:?}: {error}"));
+        sandbox.create_directory(path).map_err(failed)
+    })
 }
 
 /// Name of the container for a run.
@@ -202,6 +225,10 @@ async fn start(
             return Err(error);
         }
     };
+    if let Some(first) = container.first_process(&found) {
+        // Without the file, the agent needs the daemon to end the container of a lost executor.
+        let _ = fs::write(&options.first_process, first.to_string());
+    }
     options.forget_unused();
     let running = facts(&found);
     let wait = Box::pin(async move {

@@ -6,10 +6,14 @@ use std::{
     time::Duration,
 };
 
+use rustix::process::Signal;
 use tokio::time::Instant;
 
-use super::{DockerContainer, PAUSE, PAUSE_MAX, RemovalResult, UNUSED, connect, name};
-use crate::{Removal, RunContainers, RunEnd, Settings, users::create_private};
+use super::{
+    DockerContainer, FIRST_PROCESS, PAUSE, PAUSE_MAX, RemovalResult, UNUSED, connect,
+    container::signal_processes, name,
+};
+use crate::{Removal, RunContainers, RunEnd, Settings, process::ProcessId, users::create_private};
 
 /// Maximum time for the daemon to create a container although nobody waits for it any more.
 const CREATED_WITHIN: Duration = Duration::from_secs(10 * 60);
@@ -22,9 +26,24 @@ pub(super) async fn remove(run: &RunContainers, end: RunEnd) -> Option<Removal> 
         _ if end == RunEnd::Rebooted || run.meta().join(UNUSED).exists() => Some(record(run).await),
         RunEnd::Clean => None,
         _ => {
-            remove_once(&run.settings.docker_socket, &name(run)).await;
-            None
+            let name = name(run);
+            tokio::select! {
+                _ = remove_once(&run.settings.docker_socket, &name) => None,
+                () = kill_without_daemon(run) => Some(record(run).await),
+            }
         }
+    }
+}
+
+/// Kills the container of a run if the daemon has not removed it within a moment, and waits for its end. Never returns if this
+/// machine does not run the container.
+async fn kill_without_daemon(run: &RunContainers) {
+    tokio::time::sleep(PAUSE).await;
+    let file = run.meta().join(FIRST_PROCESS);
+    let kill = move || ProcessId::noted(&file).inspect(|first| signal_processes(first, Signal::KILL, false));
+    match tokio::task::spawn_blocking(kill).await {
+        Ok(Some(first)) => first.ended_at_last().await,
+        _ => std::future::pending().await,
     }
 }
 

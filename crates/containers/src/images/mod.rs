@@ -23,7 +23,7 @@ use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Image, TaskInfo, image};
 use rustix::process::Signal;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use self::{runc::RuncContainer, store::ImageStore};
 use crate::{
@@ -32,7 +32,9 @@ use crate::{
     container::unless_killed,
     files::delete_tree,
     gpu_count,
+    init_shell::InitShell,
     launcher::{exec::LauncherExec, task::TaskProcess},
+    process::ProcessId,
     process::{TaskProcesses, signal_tree},
     runtime::Runtime,
     validation::{ContainerUse, refusal_of_launcher},
@@ -97,7 +99,9 @@ impl Runtime for ImageRuntime {
         }
         let pid = runc.pid().ok_or_else(|| io::Error::other(runc.failure()));
         let wait = Box::pin(async move {
-            let ending = process.wait(&mut signals, |process, signal| deliver(&runc, process, signal)).await;
+            let mut terminating = JoinSet::new();
+            let deliver = |process: &TaskProcess, signal| deliver(&runc, process, signal, &mut terminating);
+            let ending = process.wait(&mut signals, deliver).await;
             remove_ended(runc).await;
             process.finish(&container).await;
             ending
@@ -161,9 +165,13 @@ async fn program_started(runc: &RuncContainer) {
     }
 }
 
-/// Sends a signal to all processes of a container. `runc` would pass it on only to the first process. That is often a shell, which
-/// does not get it.
-fn deliver(runc: &RuncContainer, process: &TaskProcess, signal: Signal) {
+/// Sends a signal to all processes of a container. `runc` would pass it on only to the first process. `terminating` gets
+/// the task that ends a shell after its programs.
+fn deliver(runc: &RuncContainer, process: &TaskProcess, signal: Signal, terminating: &mut JoinSet<()>) {
+    if let Some(shell) = runc.pid().and_then(|first| InitShell::find(&ProcessId::of(first).ok()?, signal)) {
+        terminating.spawn(shell.terminate(signal));
+        return;
+    }
     match runc.pid() {
         Some(first) if signal != Signal::KILL => {
             signal_tree(Some(first), TaskProcesses::Group(first), signal)
