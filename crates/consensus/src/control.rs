@@ -428,7 +428,7 @@ impl RaftControl {
     ///
     /// A member that joined after a node was lost has no record of this node. It would accept an empty disk under the
     /// lost node's id, while the other members refuse that disk forever.
-    async fn exchange_disks(&self) {
+    pub(crate) async fn exchange_disks(&self) {
         let (me, members) = (NodeId(self.metrics().id), self.members());
         let others = members.all().filter(|(node, _)| **node != me);
         let calls = others.map(|(node, info)| self.exchange_disks_with(*node, info));

@@ -31,6 +31,7 @@ mod blocking;
 mod compaction;
 mod control;
 mod crash_detector;
+mod disk_exchange;
 mod envelope;
 mod erased;
 mod first_start;

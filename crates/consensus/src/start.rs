@@ -19,6 +19,7 @@ use crate::blocking::run_blocking;
 use crate::compaction::compact;
 use crate::control::{RaftControl, abandoned_after};
 use crate::crash_detector::detect;
+use crate::disk_exchange::complete_disk_ids;
 use crate::envelope::Origin;
 use crate::erased::{DynMachine, DynProposals, Proposals, Replicated};
 use crate::first_start::{FirstStart, finish};
@@ -326,6 +327,7 @@ impl Node {
         running.spawn("address", checking);
         let watcher = self.removal_watcher(control.clone(), stored.dir.clone());
         running.spawn("standing", watcher.run(stop.clone()));
+        running.spawn("disk ids", complete_disk_ids(control.clone(), stored.dir.clone(), stop.clone()));
         let shared = self.shared(losses, members, full, control.clone(), stored.dir);
         let comparing = compare(self.taken, self.digests, control, self.dialer, stop);
         running.spawn("comparison", comparing);

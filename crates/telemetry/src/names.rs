@@ -293,7 +293,7 @@ pub const FURTHER: &[Metric] = &[
         "mesarch_raft_refused_peers_total",
         Kind::Counter,
         Unit::Count,
-        "Rejected requests from peers with another cluster, incarnation, node or disk ID.",
+        "Rejected requests from non-members, and from peers with a wrong cluster, incarnation, node ID, disk ID or term.",
     ),
     metric("mesarch_raft_snapshot_bytes", Kind::Gauge, Unit::Bytes, "Size of the newest snapshot file."),
     metric(

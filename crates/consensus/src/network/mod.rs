@@ -2,12 +2,13 @@
 //!
 //! [`client`] sends requests to the other masters, and [`server`] answers them. The messages are defined in
 //! `proto/mesarch/raft.proto`. Each request and each reply has a header that identifies the sender, and
-//! [`peer_verifier`] checks the header first.
+//! [`peer_verifier`] checks the header before the body is read.
 //!
 //! Every call has a timeout and every connection has keepalive pings, so a network partition never blocks a call or a
 //! stream forever. Large log entries do not delay heartbeats and votes: openraft uses a separate client, with its own
 //! connection, for each of them.
 
+mod admission;
 mod append_timeouts;
 pub(crate) mod client;
 mod connection;

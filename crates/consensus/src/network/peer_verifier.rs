@@ -3,19 +3,24 @@
 //! A message is refused before its body is read if it comes from another cluster or incarnation, or if it is meant for
 //! another node. A node is also refused if it returns with another disk than the one on which it was first seen. The
 //! votes and the log of such a node are lost, so counting it as the same voter could lose acknowledged data.
+//!
+//! Only members may send requests. A node that has missed changes of the membership does not know all members, so it also
+//! admits senders that name its disk id. Disk ids are random and go only to admitted nodes. A new member receives them before
+//! it is added.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesarch_proto::raft as pb;
+use mesarch_storage::restore::TERMS_SKIPPED;
 use mesarch_storage::{DataDir, DiskId};
 use mesarch_types::{ClusterId, NodeId};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
 use crate::blocking::run_blocking;
 use crate::metrics::REFUSED_PEERS;
@@ -35,6 +40,10 @@ pub(crate) enum Refusal {
     OtherIncarnation { theirs: u64, ours: u64 },
     #[error("the message is for node {meant}, this is node {this}")]
     OtherNode { meant: u64, this: u64 },
+    #[error("node {node} is not a member of this cluster")]
+    NotMember { node: u64 },
+    #[error("the term {theirs} is more than {TERMS_SKIPPED} above the term {ours} of this node")]
+    TermTooHigh { theirs: u64, ours: u64 },
     #[error("node {node} returned with another disk: it needs a new node id")]
     OtherDisk { node: u64 },
     #[error(
@@ -84,17 +93,17 @@ impl PeerVerifier {
         Ok(request)
     }
 
-    /// Creates a reply to the node `to`.
-    pub(crate) fn reply<T>(&self, to: u64, message: T) -> Response<T> {
-        let mut response = Response::new(message);
+    /// Creates the header of a reply to the node `to`.
+    pub(crate) fn reply_header(&self, to: u64) -> MetadataMap {
+        let mut metadata = MetadataMap::new();
         // A node without a cluster accepts no request, so writing the header of a reply cannot fail.
-        drop(self.write(to, response.metadata_mut()));
-        response
+        drop(self.write(to, &mut metadata));
+        metadata
     }
 
     /// Verifies the header of a request and returns the id of the sender. A node without a cluster joins the cluster
-    /// that the header names.
-    pub(crate) async fn admit(&self, metadata: &MetadataMap) -> Result<u64, Status> {
+    /// that the header names. `members` is empty if this node has not received a membership yet.
+    pub(crate) async fn admit(&self, metadata: &MetadataMap, members: Vec<u64>) -> Result<u64, Status> {
         let claim = read(metadata);
         let verifier = self.clone();
         let checked = run_blocking(move || {
@@ -102,15 +111,20 @@ impl PeerVerifier {
             verifier.check_target(&claim)?;
             let adopted = verifier.dir.adopt(claim.cluster, claim.incarnation);
             adopted.map_err(|error| Refusal::Disk(error.to_string()))?;
-            verifier.check_origin(&claim)?;
+            verifier.check_cluster(&claim)?;
+            check_member(&claim, &members)?;
+            verifier.check_disk(&claim)?;
             Ok(claim.from)
         });
         let checked: Result<u64, Refusal> =
             checked.await.map_err(|error| Status::internal(error.to_string()))?;
-        checked.map_err(|refusal| {
-            self.note(&refusal);
-            Status::failed_precondition(refusal.to_string())
-        })
+        checked.map_err(|refusal| self.refuse(&refusal))
+    }
+
+    /// Records a refusal, and returns the status for the sender.
+    pub(crate) fn refuse(&self, refusal: &Refusal) -> Status {
+        self.note(refusal);
+        Status::failed_precondition(refusal.to_string())
     }
 
     /// Verifies the header of a reply, which must come from the node `from`.
@@ -123,7 +137,8 @@ impl PeerVerifier {
                 return Err(Refusal::OtherNode { meant: from, this: claim.from });
             }
             verifier.check_target(&claim)?;
-            verifier.check_origin(&claim)
+            verifier.check_cluster(&claim)?;
+            verifier.check_disk(&claim)
         });
         let checked = checked.await.map_err(|error| Refusal::Disk(error.to_string()))?;
         checked.inspect_err(|refusal| self.note(refusal))
@@ -204,7 +219,7 @@ impl PeerVerifier {
         noted.insert(text, now);
     }
 
-    fn check_origin(&self, claim: &PeerHeader) -> Result<(), Refusal> {
+    fn check_cluster(&self, claim: &PeerHeader) -> Result<(), Refusal> {
         let identity = self.dir.identity();
         let ours = identity.cluster.ok_or(Refusal::NoCluster)?;
         if claim.cluster != ours {
@@ -213,10 +228,21 @@ impl PeerVerifier {
         if claim.incarnation != identity.incarnation {
             return Err(Refusal::OtherIncarnation { theirs: claim.incarnation, ours: identity.incarnation });
         }
+        Ok(())
+    }
+
+    fn check_disk(&self, claim: &PeerHeader) -> Result<(), Refusal> {
         let known = self.dir.know_peer(NodeId(claim.from), claim.disk);
         let known = known.map_err(|error| Refusal::Disk(error.to_string()))?;
         if known == claim.disk { Ok(()) } else { Err(Refusal::OtherDisk { node: claim.from }) }
     }
+}
+
+/// Checks that the sender is a member. [`PeerVerifier::check_target`] must have accepted the header.
+fn check_member(claim: &PeerHeader, members: &[u64]) -> Result<(), Refusal> {
+    let is_member = members.is_empty() || members.contains(&claim.from) || claim.to_disk.is_some();
+    // No disk id is stored for this node itself, so a stranger could use its node id with any disk.
+    if is_member && claim.from != claim.to { Ok(()) } else { Err(Refusal::NotMember { node: claim.from }) }
 }
 
 fn read(metadata: &MetadataMap) -> Result<PeerHeader, Refusal> {
@@ -254,7 +280,7 @@ mod tests {
     }
 
     async fn send(from: &Node, to: u64, at: &Node) -> Result<u64, Status> {
-        at.verifier.admit(from.verifier.request(to, ()).unwrap().metadata()).await
+        at.verifier.admit(from.verifier.request(to, ()).unwrap().metadata(), Vec::new()).await
     }
 
     #[tokio::test]
@@ -268,7 +294,7 @@ mod tests {
         let refused = send(&theirs, 2, &blank).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
         assert!(refused.message().contains("the sender belongs to cluster"));
-        let bare = blank.verifier.admit(&MetadataMap::new()).await.unwrap_err();
+        let bare = blank.verifier.admit(&MetadataMap::new(), Vec::new()).await.unwrap_err();
         assert_eq!(bare.code(), tonic::Code::FailedPrecondition);
     }
 
@@ -277,7 +303,7 @@ mod tests {
         let (leader, follower, replaced) = (bootstrapped(1), node(2), node(2));
         send(&leader, 2, &follower).await.unwrap();
         send(&leader, 2, &replaced).await.unwrap();
-        let reply = |from: &Node| from.verifier.reply(1, ()).metadata().clone();
+        let reply = |from: &Node| from.verifier.reply_header(1);
         assert_eq!(leader.verifier.check_reply(2, &reply(&follower)).await, Ok(()));
         assert_eq!(
             leader.verifier.check_reply(2, &reply(&replaced)).await,

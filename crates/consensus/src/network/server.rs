@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt, future, stream};
 use mesarch_proto::raft as pb;
-use mesarch_proto::raft::raft_server::{Raft as RaftService, RaftServer};
+use mesarch_proto::raft::raft_server::Raft as RaftService;
+use mesarch_storage::restore::TERMS_SKIPPED;
 use mesarch_storage::snapshot::IncomingSnapshot;
 use mesarch_storage::types::Vote;
 use mesarch_storage::{SnapshotFile, SnapshotStore, Types};
@@ -17,16 +18,17 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::admission::{Admission, Sender};
 use super::connection::Connection;
 use super::convert::{
     MessageError, append_of, digests_of, disks_of, to_append_reply, to_digests, to_disks, to_stream_reply,
     to_transfer_reply, to_vote, to_vote_reply, transfer_of, vote_of, vote_request_of,
 };
 use super::leader_lease::LeaseTime;
-use super::peer_verifier::PeerVerifier;
+use super::peer_verifier::{PeerVerifier, Refusal};
 use super::staleness::StalenessTracker;
 use super::tcp::AcceptedConnections;
-use super::{KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, SNAPSHOT_DEADLINE, WINDOW_BYTES};
+use super::{KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, SNAPSHOT_DEADLINE, WINDOW_BYTES};
 use crate::blocking::run_blocking;
 use crate::removal_watcher::{MembershipStatus, standing_of};
 use crate::resource_guard::ResourceExhausted;
@@ -45,9 +47,6 @@ pub(crate) async fn serve(
     service: Service,
     stop: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
-    let service = RaftServer::new(service)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let server = tonic::transport::Server::builder();
     #[cfg(feature = "turmoil")]
     let server = server.layer(super::tcp::timeless());
@@ -56,7 +55,7 @@ pub(crate) async fn serve(
         .http2_keepalive_timeout(Some(KEEPALIVE_DEADLINE))
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(2 * WINDOW_BYTES)
-        .add_service(service)
+        .add_service(Admission::new(service))
         .serve_with_incoming_shutdown(Box::pin(connections(accepting, stop.clone())), stop.cancelled_owned())
         .await
 }
@@ -108,16 +107,19 @@ impl RaftService for Service {
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Replies>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
+        let from = sender(&request)?;
         // Answers arrive in the order of the appends, so a queue matches them.
-        let (words, mut answered) = mpsc::channel(UNANSWERED_MAX);
+        let (notices, mut answered) = mpsc::channel(UNANSWERED_MAX);
+        let (raft, verifier) = (self.raft.clone(), self.verifier.clone());
         let appends = request.into_inner().scan((), move |(), message| {
             let append = message.and_then(|message| append_of(message).map_err(invalid));
+            let append =
+                append.and_then(|append| check_term(&raft, &verifier, &append.vote).map(|()| append));
             let append =
                 append.inspect_err(|status| tracing::debug!(from, %status, "an append stream ended")).ok();
             // End the stream if its answers are no longer read, or if there are more than `UNANSWERED_MAX` unanswered
             // appends.
-            future::ready(append.filter(|append| words.try_send(word(append)).is_ok()))
+            future::ready(append.filter(|append| notices.try_send(commit_notice(append)).is_ok()))
         });
         let staleness = self.staleness.clone();
         let replies =
@@ -128,87 +130,85 @@ impl RaftService for Service {
                 }
                 Ok(to_stream_reply(&result, staleness.behind()))
             });
-        Ok(self.verifier.reply(from, Box::pin(replies) as Replies))
+        Ok(Response::new(Box::pin(replies) as Replies))
     }
 
     async fn append(&self, request: Request<pb::AppendRequest>) -> Result<Response<pb::AppendReply>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
         let append = append_of(request.into_inner()).map_err(invalid)?;
-        let (committed, at) = word(&append);
+        self.check_term(&append.vote)?;
+        let (committed, at) = commit_notice(&append);
         let answer = within(self.raft.append_entries(append)).await?.map_err(unavailable)?;
         if matches!(answer, AppendEntriesResponse::Success) {
             self.staleness.note(committed, at);
         }
-        Ok(self.verifier.reply(from, to_append_reply(&answer)))
+        Ok(Response::new(to_append_reply(&answer)))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
         let vote = vote_request_of(request.into_inner()).map_err(invalid)?;
+        self.check_term(&vote.vote)?;
         let (term, last_log_id) = (vote.vote.leader_id.term, vote.last_log_id);
         let answer = within(self.raft.vote(vote)).await?.map_err(unavailable)?;
         if !answer.vote_granted && answer.last_log_id > last_log_id {
             self.outrun.send_if_modified(|newest| term > std::mem::replace(newest, term.max(*newest)));
         }
-        Ok(self.verifier.reply(from, to_vote_reply(&answer)))
+        Ok(Response::new(to_vote_reply(&answer)))
     }
 
     async fn pre_vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
         let vote = vote_request_of(request.into_inner()).map_err(invalid)?;
+        self.check_term(&vote.vote)?;
         let answer = within(self.raft.pre_vote(vote)).await?.map_err(unavailable)?;
-        Ok(self.verifier.reply(from, to_vote_reply(&answer)))
+        Ok(Response::new(to_vote_reply(&answer)))
     }
 
     async fn transfer(
         &self,
         request: Request<pb::TransferRequest>,
     ) -> Result<Response<pb::TransferReply>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
         let transfer = transfer_of(request.into_inner()).map_err(invalid)?;
+        self.check_term(transfer.from_leader())?;
         let answer = within(self.raft.handle_transfer_leader(transfer)).await?.map_err(unavailable)?;
-        Ok(self.verifier.reply(from, to_transfer_reply(&answer)))
+        Ok(Response::new(to_transfer_reply(&answer)))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<Streaming<pb::SnapshotPart>>,
     ) -> Result<Response<pb::SnapshotReply>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
         let (vote, file) = self.receive(request.into_inner()).await?;
         let snapshot = Snapshot { meta: file.meta().clone(), snapshot: file };
         // No timeout here: the duration of the installation depends on the size, and the sender has a timeout.
         let answer = self.raft.install_full_snapshot(vote, snapshot).await.map_err(unavailable)?;
-        Ok(self.verifier.reply(from, pb::SnapshotReply { vote: Some(to_vote(&answer.vote)) }))
+        Ok(Response::new(pb::SnapshotReply { vote: Some(to_vote(&answer.vote)) }))
     }
 
     async fn compare_digests(&self, request: Request<pb::Digests>) -> Result<Response<pb::Digests>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
+        let from = sender(&request)?;
         let theirs = digests_of(request.into_inner()).map_err(invalid)?;
         let ours = self.digests.exchange(NodeId(from), &theirs);
-        Ok(self.verifier.reply(from, to_digests(&ours)))
+        Ok(Response::new(to_digests(&ours)))
     }
 
     async fn known_level(
         &self,
-        request: Request<pb::KnownLevelRequest>,
+        _: Request<pb::KnownLevelRequest>,
     ) -> Result<Response<pb::KnownLevelReply>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
         let lacks_resources = self.full.borrow().is_some();
-        Ok(self.verifier.reply(from, pb::KnownLevelReply { level: self.level, lacks_resources }))
+        Ok(Response::new(pb::KnownLevelReply { level: self.level, lacks_resources }))
     }
 
     async fn standing(
         &self,
         request: Request<pb::StandingRequest>,
     ) -> Result<Response<pb::StandingReply>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
+        let from = sender(&request)?;
         let members = self.raft.metrics().borrow_watched().membership_config.clone();
         let decided = members.log_id().as_ref().map_or(0, |id| id.index);
         let is_member = |node: NodeId| members.get_node(&node.0).is_some();
         let MembershipStatus { member, decided } =
             standing_of(NodeId(from), is_member, decided, *self.applied.borrow());
-        Ok(self.verifier.reply(from, pb::StandingReply { member, decided }))
+        Ok(Response::new(pb::StandingReply { member, decided }))
     }
 
     async fn cluster(&self, _: Request<pb::ClusterRequest>) -> Result<Response<pb::ClusterReply>, Status> {
@@ -219,25 +219,50 @@ impl RaftService for Service {
         &self,
         request: Request<pb::NodeDisks>,
     ) -> Result<Response<pb::NodeDisks>, Status> {
-        let from = self.verifier.admit(request.metadata()).await?;
         let theirs = disks_of(request.into_inner()).map_err(invalid)?;
         self.verifier.learn_disks(theirs).await.map_err(unavailable)?;
-        Ok(self.verifier.reply(from, to_disks(&self.verifier.disks())))
+        Ok(Response::new(to_disks(&self.verifier.disks())))
     }
 }
 
 /// Returns the commit index of an append, and the current time as its arrival time.
-fn word(append: &AppendEntriesRequest<Types>) -> (u64, LeaseTime) {
+fn commit_notice(append: &AppendEntriesRequest<Types>) -> (u64, LeaseTime) {
     (append.leader_commit.map_or(0, |id| id.index), LeaseTime::now())
 }
 
+/// Returns the node id of the sender of an admitted request.
+fn sender<T>(request: &Request<T>) -> Result<u64, Status> {
+    let sender = request.extensions().get::<Sender>();
+    sender.map(|sender| sender.0).ok_or_else(|| Status::internal("the request has no sender"))
+}
+
+/// Rejects a term that neither elections nor a restore can have reached. Terms are stored and never fall, so the highest
+/// possible term would end all elections for good. A node without a log has no term to compare with.
+fn check_term(raft: &Raft, verifier: &PeerVerifier, vote: &Vote) -> Result<(), Status> {
+    let metrics = raft.metrics();
+    let (ours, has_log) = {
+        let metrics = metrics.borrow_watched();
+        (metrics.current_term, metrics.last_log_index.is_some())
+    };
+    let theirs = vote.leader_id.term;
+    if has_log && theirs.saturating_sub(ours) > TERMS_SKIPPED {
+        return Err(verifier.refuse(&Refusal::TermTooHigh { theirs, ours }));
+    }
+    Ok(())
+}
+
 impl Service {
+    fn check_term(&self, vote: &Vote) -> Result<(), Status> {
+        check_term(&self.raft, &self.verifier, vote)
+    }
+
     /// Receives a snapshot and stores it in a file.
     async fn receive(&self, mut parts: Streaming<pb::SnapshotPart>) -> Result<(Vote, SnapshotFile), Status> {
         let Some(pb::snapshot_part::Part::Begin(begin)) = next_part(&mut parts).await? else {
             return Err(Status::invalid_argument("the first part of a snapshot must describe it"));
         };
         let vote = vote_of(begin.vote).map_err(invalid)?;
+        self.check_term(&vote)?;
         let store = self.snapshots.clone();
         let mut incoming = blocking(move || store.receive(begin.bytes)).await?;
         while let Some(part) = next_part(&mut parts).await? {

@@ -218,3 +218,26 @@ async fn the_same_initial_members_on_all_nodes_create_one_cluster() {
     cluster.settled(3, &[1, 2]).await;
     cluster.halt_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_returning_member_follows_a_leader_that_it_has_never_heard_of() {
+    let mut cluster = Cluster::start(3, plain).await;
+    cluster.commit(1).await;
+    cluster.all_settled(&[1]).await;
+    cluster.halt(3).await;
+    for id in [4, 5] {
+        add(&mut cluster, id).await.unwrap();
+        cluster.settled(id, &[1]).await;
+        let (leader, _) = cluster.leader().await;
+        cluster.handle(leader).promote(NodeId(id)).await.unwrap();
+    }
+    cluster.commit(2).await;
+    cluster.all_settled(&[1, 2]).await;
+    // Now the majority needs node 3, and none of the members that it knows runs.
+    cluster.halt(1).await;
+    cluster.halt(2).await;
+    cluster.start_node(3, None).await.unwrap();
+    cluster.commit(3).await;
+    cluster.all_settled(&[1, 2, 3]).await;
+    cluster.halt_all().await;
+}
