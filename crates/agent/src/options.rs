@@ -6,7 +6,11 @@ use std::{
 };
 
 use mesarch_http_server::{InvalidPort, PortOptions};
-use mesarch_types::{Attribute, FaultDomain, Resources, Role, parse_attributes};
+use mesarch_types::{
+    Attribute, FaultDomain, Resources, Role,
+    id::{TEXT_ID_BYTES_MAX, valid_host_name},
+    parse_attributes,
+};
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -168,6 +172,11 @@ pub enum InvalidOptions {
         /// The cause.
         why: String,
     },
+    /// The masters would refuse the host name.
+    #[error(
+        "hostname: {0:?} must have 1 to {TEXT_ID_BYTES_MAX} bytes, without white space, control characters and slashes"
+    )]
+    Hostname(String),
     /// The work directory is relative, so it would depend on the current directory.
     #[error("work-dir: {0} is not an absolute path")]
     RelativeWorkDir(PathBuf),
@@ -230,6 +239,9 @@ impl Options {
             return Err(InvalidOptions::Unspecified(self.listen));
         }
         self.advertise.as_deref().map(Advertised::parse).transpose()?;
+        if let Some(name) = self.hostname.as_ref().filter(|name| !valid_host_name(name)) {
+            return Err(InvalidOptions::Hostname(name.clone()));
+        }
         if !self.work_dir.is_absolute() {
             return Err(InvalidOptions::RelativeWorkDir(self.work_dir.clone()));
         }

@@ -109,7 +109,7 @@ impl BodyError {
         }
     }
 
-    fn why(&self) -> RejectReason {
+    fn reason(&self) -> RejectReason {
         match self {
             Self::TooLarge { .. } => RejectReason::BodyTooLarge,
             Self::TooSlow { .. } => RejectReason::BodyTooSlow,
@@ -184,7 +184,7 @@ impl BodyReader {
             false => self.collect(headers, &mut body, max).await,
         };
         if let Err(error) = &read {
-            metrics::refused(error.why());
+            metrics::refused(error.reason());
             // A client that waits for `100 Continue` has not sent the body, so there is nothing to discard.
             let waits = announced > max && headers.contains_key(header::EXPECT);
             if matches!(error, BodyError::TooLarge { .. }) && !waits {
@@ -192,6 +192,24 @@ impl BodyReader {
             }
         }
         read
+    }
+
+    /// Reads a message of a request stream that has announced the size `bytes`.
+    pub(crate) async fn read_message<B>(
+        &self,
+        mut message: B,
+        bytes: usize,
+    ) -> Result<BufferedBody, BodyError>
+    where
+        B: Body<Data = Bytes> + Unpin,
+    {
+        let max = self.limits.bytes_max;
+        let read = if bytes > max {
+            Err(BodyError::TooLarge { max })
+        } else {
+            self.receive(&mut message, max).await
+        };
+        read.inspect_err(|error| metrics::refused(error.reason()))
     }
 
     async fn collect<B>(
@@ -271,7 +289,7 @@ impl MemoryPermit {
         let more = bytes - self.bytes;
         let before = self.in_flight.fetch_add(more, Ordering::Relaxed);
         self.bytes = bytes;
-        metrics::body_bytes(before + more);
+        metrics::body_bytes().increment(more as f64);
         before + more <= max
     }
 }
@@ -279,8 +297,8 @@ impl MemoryPermit {
 impl Drop for MemoryPermit {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            let before = self.in_flight.fetch_sub(self.bytes, Ordering::Relaxed);
-            metrics::body_bytes(before - self.bytes);
+            self.in_flight.fetch_sub(self.bytes, Ordering::Relaxed);
+            metrics::body_bytes().decrement(self.bytes as f64);
         }
     }
 }

@@ -11,6 +11,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, future::BoxFuture};
 use http::{HeaderMap, HeaderName, Request, Response, StatusCode};
+use http_body_util::Limited;
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until};
 use tonic::{
@@ -21,7 +22,7 @@ use tonic::{
 };
 use tower::ServiceExt;
 
-use crate::{BodyError, BodyReader, BytesCodec, RequestContext, server::refusal};
+use crate::{BodyError, BodyReader, BytesCodec, RequestContext, RequestStream, server::refusal};
 
 /// The gRPC services of a server.
 pub type Services = Routes;
@@ -34,10 +35,12 @@ pub const LEADER: &str = "mesarch-leader";
 
 /// Path prefixes of all gRPC services.
 const PREFIXES: [&str; 3] = ["/mesarch.", "/grpc.health.", "/grpc.reflection."];
-/// Path prefixes of services with request streams. These services limit the size of each message themselves.
-const STREAMS_PREFIXES: [&str; 2] = ["/mesarch.link.", "/grpc.reflection."];
+/// Path of the only call with a [`RequestStream`].
+const LINK_PATH: &str = "/mesarch.link.AgentLink/Connect";
+/// Path prefix of the reflection service, which has a request stream and decodes it itself.
+const REFLECTION_PREFIX: &str = "/grpc.reflection.";
 /// Size of the gRPC header before each message, in bytes.
-const FRAME_BYTES: usize = 5;
+pub(crate) const FRAME_BYTES: usize = 5;
 
 /// Header with the timeout of a call.
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -97,11 +100,14 @@ pub(crate) async fn answer(
 }
 
 async fn call(services: Services, bodies: &BodyReader, request: Request<Incoming>) -> Response<Body> {
-    let streams = STREAMS_PREFIXES.iter().any(|prefix| request.uri().path().starts_with(prefix));
     // Keep the body's share of the memory limit until the call is answered.
-    let (request, _place) = match streams {
-        true => (request.map(Body::new), None),
-        false => {
+    let (request, _permit) = match request.uri().path() {
+        LINK_PATH => (request.map(Body::new), None),
+        // Requests for reflection only contain names, so a whole stream fits into a small body.
+        path if path.starts_with(REFLECTION_PREFIX) => {
+            (request.map(|body| Body::new(Limited::new(body, bodies.limits().small_bytes))), None)
+        }
+        _ => {
             let (parts, body) = request.into_parts();
             let max = bodies.limits().bytes_max + FRAME_BYTES;
             match bodies.read_up_to(&parts.headers, body, max).await {
@@ -123,7 +129,7 @@ fn expired() -> Status {
     Status::deadline_exceeded("the deadline of the call has passed")
 }
 
-fn of_body(error: BodyError) -> Status {
+pub(crate) fn of_body(error: BodyError) -> Status {
     let text = error.to_string();
     match error {
         BodyError::TooLarge { .. } => Status::out_of_range(text),
@@ -237,6 +243,8 @@ pub enum Method<S> {
     Unary(fn(S, tonic::Request<Bytes>) -> UnaryFuture),
     /// Returns a stream of messages.
     Streaming(fn(S, tonic::Request<Bytes>) -> StreamingFuture),
+    /// Reads a stream of messages and returns another one.
+    Bidirectional(fn(S, RequestStream) -> StreamingFuture),
 }
 
 /// A gRPC service whose requests and responses are encoded messages.
@@ -268,7 +276,7 @@ impl<S: BytesService> NamedService for Service<S> {
 
 impl<S: BytesService, B> tower::Service<Request<B>> for Service<S>
 where
-    B: http_body::Body + Send + 'static,
+    B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
 {
     type Response = Response<tonic::body::Body>;
@@ -289,6 +297,15 @@ where
             }
             Some(Method::Streaming(answer)) => {
                 async move { Ok(grpc.server_streaming(Streaming(methods, answer), request).await) }.boxed()
+            }
+            Some(Method::Bidirectional(answer)) => {
+                let (parts, body) = request.into_parts();
+                // tonic only writes the response.
+                let mut responses = Some(answer(methods, RequestStream::new(Body::new(body))));
+                let service =
+                    tower::service_fn(move |_| responses.take().expect("a request is answered once"));
+                async move { Ok(grpc.streaming(service, Request::from_parts(parts, Body::empty())).await) }
+                    .boxed()
             }
             None => async { Ok(Status::unimplemented("no such method").into_http()) }.boxed(),
         }

@@ -30,6 +30,7 @@ mod metrics;
 mod options;
 mod request_context;
 pub mod request_id;
+mod request_stream;
 mod server;
 #[cfg(test)]
 mod server_test;
@@ -44,5 +45,6 @@ pub use limits::{Limits, connection_places, raise_open_files};
 pub use metrics::{BODY_BYTES, CONNECTIONS, CONNECTIONS_REFUSED, REQUESTS_REFUSED};
 pub use options::{InvalidPort, PortOptions};
 pub use request_context::{Caller, Consistency, RequestContext};
+pub use request_stream::RequestStream;
 pub use server::{ClientKind, ConnectionService, refusal, serve};
 pub use subscriptions::SubscriptionId;

@@ -89,6 +89,6 @@ pub(crate) fn connection_refused() {
     metrics::counter!(CONNECTIONS_REFUSED).increment(1);
 }
 
-pub(crate) fn body_bytes(bytes: usize) {
-    metrics::gauge!(BODY_BYTES).set(bytes as f64);
+pub(crate) fn body_bytes() -> metrics::Gauge {
+    metrics::gauge!(BODY_BYTES)
 }

@@ -48,6 +48,7 @@ struct Session {
 /// The agent process at the other end of a link.
 #[derive(Clone, Debug)]
 struct Peer {
+    nonce: [u8; 16],
     /// `None` for agents of older versions.
     process: Option<Process>,
     /// Host name of the agent's API.
@@ -56,8 +57,10 @@ struct Peer {
 }
 
 impl Peer {
-    fn new(spec: &AgentSpec, process: Option<Process>) -> Self {
-        Self { process, host: spec.hostname.clone(), port: spec.port }
+    fn new(hello: &LinkHandshake) -> Self {
+        let (LinkHandshake::Register { nonce, spec, process }
+        | LinkHandshake::Attach(Attach { nonce, spec, process, .. })) = hello;
+        Self { nonce: *nonce, process: *process, host: spec.hostname.clone(), port: spec.port }
     }
 }
 
@@ -140,23 +143,29 @@ impl Links {
 
     /// Handles the first message of a new link.
     pub(crate) fn opened(&mut self, context: &mut StepContext<'_>, link: Link, hello: LinkHandshake) {
+        // This check comes first, so that a stranger cannot disturb the link of the real agent.
+        if let LinkHandshake::Attach(hello) = &hello
+            && let Err(rejection) = context.state.check_nonce(&hello.agent, &hello.nonce)
+        {
+            return context.dismiss(link, reason_of(rejection));
+        }
         if let Some(older) = self.rival(context.state, &hello) {
             return self.challenge(context, older, link, hello);
         }
+        let peer = Peer::new(&hello);
         match hello {
-            LinkHandshake::Register { nonce, spec, process } => {
-                let peer = Peer::new(&spec, process);
+            LinkHandshake::Register { nonce, spec, .. } => {
                 let stored = ResourceVersion::default();
                 let phase = Phase::Asking { how: AttachMethod::Registered, spec: spec.clone(), stored };
                 self.sessions.insert(link, Session { agent: None, peer, phase });
                 let command = RegisterAgent { nonce, spec, link };
                 context.proposals.propose(ProposalKind::Attach(link), Command::RegisterAgent(command));
             }
-            LinkHandshake::Attach(hello) => self.returned(context, link, hello),
+            LinkHandshake::Attach(hello) => self.returned(context, link, hello, peer),
         }
     }
 
-    fn returned(&mut self, context: &mut StepContext<'_>, link: Link, hello: Attach) {
+    fn returned(&mut self, context: &mut StepContext<'_>, link: Link, hello: Attach, peer: Peer) {
         let verdict = match decide_attach(context.state, &hello) {
             Ok(verdict) => verdict,
             Err(reason) => return context.dismiss(link, reason),
@@ -169,17 +178,17 @@ impl Links {
             Some(older) => self.close(context, older, CloseReason::Replaced),
             None => {}
         }
-        let peer = Peer::new(&hello.spec, hello.process);
         match verdict {
             AttachDecision::Agreed { spec } => {
-                let Attach { agent, stored, spec: full, .. } = hello;
+                let Attach { agent, stored, spec: full, nonce, .. } = hello;
+                let nonce = context.state.stores_nonces().then_some(nonce);
                 self.ask(
                     link,
                     agent.clone(),
                     peer,
                     Phase::Asking { how: AttachMethod::Digest, spec: full, stored },
                 );
-                let command = AttachAgent { agent, link, spec, inventory: None, stored };
+                let command = AttachAgent { agent, link, spec, inventory: None, stored, nonce };
                 context.proposals.propose(ProposalKind::Attach(link), Command::AttachAgent(command));
             }
             AttachDecision::InventoryNeeded(how) => {
@@ -217,6 +226,7 @@ impl Links {
         };
         let (agent, spec, stored, how) = (agent.clone(), spec.clone(), *stored, *how);
         let peer = session.peer.clone();
+        let nonce = context.state.stores_nonces().then_some(peer.nonce);
         self.ask(link, agent.clone(), peer, Phase::Asking { how, spec: spec.clone(), stored });
         for task in &mut inventory.tasks {
             if is_partition_unaware(context.state, &task.framework) {
@@ -224,7 +234,7 @@ impl Links {
             }
         }
         let (spec, inventory) = (Some(spec), Some(inventory));
-        let command = AttachAgent { agent, link, spec, inventory, stored };
+        let command = AttachAgent { agent, link, spec, inventory, stored, nonce };
         context.proposals.propose(ProposalKind::Attach(link), Command::AttachAgent(command));
     }
 
@@ -467,6 +477,7 @@ fn reason_of(refusal: CommandRejection) -> CloseReason {
     match refusal {
         CommandRejection::AgentGone => CloseReason::Gone,
         CommandRejection::MachineDown => CloseReason::MachineDown,
+        CommandRejection::WrongNonce => CloseReason::WrongNonce,
         refusal => CloseReason::Refused(refusal),
     }
 }

@@ -154,6 +154,8 @@ pub struct Process {
 pub struct Attach {
     /// Id of the agent.
     pub agent: AgentId,
+    /// The random number with which the agent has registered. It proves that the id belongs to this agent.
+    pub nonce: [u8; 16],
     /// Current description of the agent. Always sent, and compared with the stored description.
     pub spec: AgentSpec,
     /// Format of the digest. Only [`DIGEST_FORM`](mesarch_types::digest::DIGEST_FORM) can be compared.
@@ -210,6 +212,10 @@ pub enum FromAgent {
 
 /// An action that the master must carry out for the leader.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "proposals are frequent, and a box would add an allocation to each"
+)]
 pub enum Output {
     /// Propose a command for the log, and report the result with [`Input::Answered`] or [`Input::Lost`].
     Propose {
@@ -315,6 +321,8 @@ pub enum CloseReason {
     TooLarge,
     #[error("the agent belongs to another cluster")]
     ForeignCluster,
+    #[error("the agent id belongs to another work directory; start with an empty one to join as a new agent")]
+    WrongNonce,
     #[error("the agent already follows a newer leader")]
     StaleLeader,
     #[error("an operator marked the agent gone")]

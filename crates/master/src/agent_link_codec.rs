@@ -10,8 +10,8 @@ use mesarch_mesos_api::{
     ApiMessage,
     convert::resources_from_v1,
     link::{
-        InvalidField, decode_fence, decode_key, decode_launch, decode_uuid, decode_version, encode_key,
-        encode_launch, encode_resources, encode_uuid, encode_version,
+        InvalidField, decode_fence, decode_id, decode_key, decode_launch, decode_uuid, decode_version,
+        encode_key, encode_launch, encode_resources, encode_uuid, encode_version,
     },
 };
 use mesarch_proto::{link, mesos::v1, wire};
@@ -24,8 +24,8 @@ use mesarch_state::{
     model::{Agent, Operation, PROVIDERS_MAX, Task},
 };
 use mesarch_types::{
-    FrameworkId, LaunchId, Millis, OperationState, Reason, Resources, Role, Source, TaskId, TaskKey,
-    TaskState, digest::SetHash,
+    ExecutorId, FrameworkId, LaunchId, Millis, OperationState, Reason, Resources, Role, Source, TaskId,
+    TaskKey, TaskState, digest::SetHash,
 };
 use prost::Message;
 
@@ -254,18 +254,16 @@ fn nonce(bytes: &[u8]) -> Result<[u8; 16], InvalidMessage> {
 }
 
 fn attach_of(attach: link::Attach) -> Result<Attach, InvalidMessage> {
-    nonce(&attach.nonce)?;
+    let nonce = nonce(&attach.nonce)?;
     within("agent info", attach.info.len(), AGENT_BYTES_MAX)?;
-    if attach.agent.is_empty() {
-        return Err(InvalidMessage::Missing("agent"));
-    }
     if attach.listed.len() > LISTED_MAX {
         return Err(InvalidMessage::TooManyListed);
     }
     let digest = attach.digest.as_ref().try_into();
     let digest = digest.map_err(|_| InvalidMessage::Length { field: "digest", expect: 16 })?;
     Ok(Attach {
-        agent: attach.agent.as_str().into(),
+        agent: decode_id("agent", &attach.agent)?,
+        nonce,
         spec: spec_conversion::agent_spec(&attach.info, &attach.version, &attach.capabilities)?,
         digest_form: attach.digest_form,
         digest: SetHash(u128::from_le_bytes(digest)),
@@ -299,7 +297,7 @@ pub(crate) fn providers(report: link::Providers) -> Result<FromAgent, InvalidMes
 fn provider(provider: link::Provider) -> Result<ProviderReport, InvalidMessage> {
     let info = spec_conversion::decode::<v1::ResourceProviderInfo>(&provider.info, "resource provider info")?;
     Ok(ProviderReport {
-        id: provider.id.into(),
+        id: decode_id("provider", &provider.id)?,
         info: info.encode_to_vec().into(),
         connected: provider.connected,
         state: provider.state.map(provider_state).transpose()?,
@@ -328,7 +326,7 @@ fn operation_update(update: link::OperationUpdate) -> Result<OperationUpdate, In
     })?;
     let converted = resources_from_v1(&status.converted_resources).map_err(InvalidSpec::from)?;
     Ok(OperationUpdate {
-        provider: update.provider.into(),
+        provider: decode_id("provider", &update.provider)?,
         operation: decode_uuid(&update.operation)?,
         state,
         status: status.uuid.map(|status| decode_uuid(&status.value)).transpose()?,
@@ -405,7 +403,8 @@ pub(crate) fn forgot(forgot: link::Forgot) -> Result<FromAgent, InvalidMessage> 
             Ok((key.framework, key.task, key.launch, decode_uuid(&one.uuid)?))
         })
         .collect();
-    let frameworks = forgot.frameworks.into_iter().map(FrameworkId::from).collect();
+    let frameworks =
+        forgot.frameworks.iter().map(|id| decode_id("framework", id)).collect::<Result<_, _>>()?;
     Ok(FromAgent::Forgot { acknowledged: acknowledged?, frameworks })
 }
 
@@ -419,8 +418,8 @@ pub(crate) fn resources_stored(stored: link::ResourcesStored) -> Result<FromAgen
 pub(crate) fn executor_exited(exited: link::ExecutorExited) -> Result<FromAgent, InvalidMessage> {
     let newest = exited.newest.ok_or(InvalidMessage::Missing("newest"))?;
     Ok(FromAgent::ExecutorExited {
-        framework: exited.framework.into(),
-        executor: exited.executor.into(),
+        framework: decode_id("framework", &exited.framework)?,
+        executor: decode_id("executor", &exited.executor)?,
         newest: decode_launch(newest),
         status: exited.status,
     })
@@ -434,7 +433,9 @@ pub(crate) fn inventory(inventory: link::Inventory) -> Result<Inventory, Invalid
     let inventory = Inventory {
         tasks: inventory.tasks.into_iter().map(inventory_task).collect::<Result<_, _>>()?,
         executors: inventory.executors.into_iter().map(inventory_executor).collect::<Result<_, _>>()?,
-        frameworks: inventory.frameworks.into_iter().map(|one| (one.framework.into(), one.info)).collect(),
+        frameworks: (inventory.frameworks.into_iter())
+            .map(|one| Ok((decode_id("framework", &one.framework)?, one.info)))
+            .collect::<Result<_, InvalidField>>()?,
         newest: inventory.newest.map(decode_launch).unwrap_or_default(),
         resources: inventory.resources.map(stored_resources).transpose()?,
     };
@@ -445,6 +446,10 @@ pub(crate) fn inventory(inventory: link::Inventory) -> Result<Inventory, Invalid
 fn inventory_task(task: link::InventoryTask) -> Result<InventoryTask, InvalidMessage> {
     let key = decode_key(task.key)?;
     let info = decode_essentials::<v1::TaskInfo>(&task.info, "task info", &TASK_ESSENTIALS)?;
+    decode_id::<TaskId>("task_id", &info.task_id.value)?;
+    if let Some(executor) = &info.executor {
+        decode_id::<ExecutorId>("executor_id", &executor.executor_id.value)?;
+    }
     let role = role_of(&info.resources);
     let acknowledged =
         (!task.acknowledged.is_empty()).then(|| decode_uuid(&task.acknowledged)).transpose()?;
@@ -459,7 +464,8 @@ fn inventory_task(task: link::InventoryTask) -> Result<InventoryTask, InvalidMes
 
 fn inventory_executor(executor: link::InventoryExecutor) -> Result<InventoryExecutor, InvalidMessage> {
     let info = decode_essentials::<v1::ExecutorInfo>(&executor.info, "executor info", &EXECUTOR_ESSENTIALS)?;
-    let (framework, role) = (FrameworkId::from(executor.framework), role_of(&info.resources));
+    decode_id::<ExecutorId>("executor_id", &info.executor_id.value)?;
+    let (framework, role) = (decode_id("framework", &executor.framework)?, role_of(&info.resources));
     let spec = spec_conversion::executor_spec(info, &framework, &role)?;
     Ok(InventoryExecutor { framework, spec })
 }

@@ -30,3 +30,22 @@ fn invalid_content_of_an_executor_does_not_hide_the_state_of_tasks() {
     let decoded: Vec<_> = decoded.iter().map(|update| (update.uuid, update.state)).collect();
     assert_eq!(decoded, [(UpdateUuid([2; 16]), TaskState::Finished)]);
 }
+
+#[test]
+fn ids_and_host_names_of_agents_cannot_contain_paths_or_lines() {
+    let attach = |agent: &str, hostname: &str, version: &str| {
+        let info = v1::AgentInfo { hostname: hostname.into(), ..Default::default() }.encode_to_vec().into();
+        let (nonce, digest) = (vec![1; 16].into(), vec![0; 16].into());
+        let (agent, version) = (agent.into(), version.into());
+        let attach = link::Attach { agent, version, info, nonce, digest, ..Default::default() };
+        hello(link::from_agent::Kind::Attach(attach)).map(drop).map_err(|error| error.to_string())
+    };
+    assert_eq!(attach("S1", "node7.example.org", "1.0"), Ok(()));
+    for bad in ["", "../../etc", "a\nERROR forged", &"a".repeat(256)] {
+        assert!(attach(bad, "h", "1").unwrap_err().contains("`agent`"), "{bad:?}");
+        assert!(attach("S1", bad, "1").unwrap_err().contains("hostname"), "{bad:?}");
+        let frameworks = vec![link::InventoryFramework { framework: bad.into(), ..Default::default() }];
+        assert!(inventory(link::Inventory { frameworks, ..Default::default() }).is_err(), "{bad:?}");
+    }
+    assert!(attach("S1", "h", "1\n").unwrap_err().contains("version"));
+}

@@ -188,7 +188,7 @@ impl Links {
     /// must not reconnect unchanged.
     pub(crate) fn dismiss(&self, link: Link, reason: CloseReason) {
         let text = reason.to_string();
-        if matches!(reason, CloseReason::TooLarge) {
+        if matches!(reason, CloseReason::TooLarge | CloseReason::WrongNonce) {
             return self.refuse(link, &text);
         }
         self.end(

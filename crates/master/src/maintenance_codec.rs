@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use mesarch_proto::mesos::v1::{
     self,
-    maintenance::{Schedule, Window as WindowTold},
+    maintenance::{Schedule, Window as WindowInfo},
 };
 use mesarch_state::{
     command::{Machines, SetSchedule, Window},
@@ -29,7 +29,7 @@ pub(crate) fn schedule(schedule: &Schedule) -> Result<SetSchedule, Invalid> {
     Ok(SetSchedule { windows })
 }
 
-fn window(info: &WindowTold, named: &mut BTreeSet<MachineId>) -> Result<Window, Invalid> {
+fn window(info: &WindowInfo, named: &mut BTreeSet<MachineId>) -> Result<Window, Invalid> {
     if info.machine_ids.is_empty() {
         return Err(invalid("machine_ids: each window must contain at least one machine"));
     }
@@ -75,15 +75,15 @@ mod tests {
         v1::MachineId { hostname: non_empty(hostname), ip: non_empty(ip) }
     }
 
-    fn window_info(machine_ids: Vec<v1::MachineId>, duration: Option<i64>) -> WindowTold {
+    fn window_info(machine_ids: Vec<v1::MachineId>, duration: Option<i64>) -> WindowInfo {
         let duration = duration.map(|nanoseconds| v1::DurationInfo { nanoseconds });
         let unavailability = v1::Unavailability { start: v1::TimeInfo { nanoseconds: 1 }, duration };
-        WindowTold { machine_ids, unavailability }
+        WindowInfo { machine_ids, unavailability }
     }
 
     #[test]
     fn malformed_maintenance_schedules_are_rejected() {
-        let check = |windows: Vec<WindowTold>, expect: Result<(), &str>| {
+        let check = |windows: Vec<WindowInfo>, expect: Result<(), &str>| {
             let validated = schedule(&Schedule { windows }).map(drop).map_err(|error| error.to_string());
             match expect {
                 Ok(()) => assert_eq!(validated, Ok(())),

@@ -11,7 +11,9 @@ use mesarch_proto::mesos::v1;
 use mesarch_state::command::{AgentSpec, ExecutorSpec, FrameworkSpec, OfferRules, TaskSpec};
 use mesarch_types::{
     AgentCapabilities, AgentCapability, Attribute, FrameworkCapabilities, FrameworkCapability, FrameworkId,
-    Millis, Role, resource::Resources,
+    Millis, Role,
+    id::{TEXT_ID_BYTES_MAX, valid_host_name},
+    resource::Resources,
 };
 use prost::Message;
 
@@ -24,6 +26,12 @@ pub(crate) enum InvalidSpec {
     Resources(#[from] InvalidResource),
     #[error("the agent's port {0} is not between 0 and 65535")]
     Port(i32),
+    #[error(
+        "the agent's hostname must have 1 to {TEXT_ID_BYTES_MAX} bytes, without white space, control characters and slashes"
+    )]
+    Hostname,
+    #[error("the agent's version must have at most {TEXT_ID_BYTES_MAX} bytes, without control characters")]
+    Version,
 }
 
 /// Decodes a message that an agent sent as bytes. Checks the required fields.
@@ -46,6 +54,12 @@ fn base_capabilities() -> AgentCapabilities {
 /// Converts the description of an agent.
 pub(crate) fn agent_spec(info: &[u8], version: &str, capabilities: &[i32]) -> Result<AgentSpec, InvalidSpec> {
     let info = v1::AgentInfo { id: None, ..decode(info, "agent info")? };
+    if !valid_host_name(&info.hostname) {
+        return Err(InvalidSpec::Hostname);
+    }
+    if version.len() > TEXT_ID_BYTES_MAX || version.contains(char::is_control) {
+        return Err(InvalidSpec::Version);
+    }
     let port = info.port.unwrap_or(v1::AgentInfo::default().port());
     let listed = AgentCapabilities::from_numbers(capabilities.iter().copied());
     Ok(AgentSpec {

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use mesarch_proto::{link, mesos::v1};
 use mesarch_types::{
-    ClusterId, Epoch, FencingToken, LaunchId, ResourceVersion, Resources, TaskKey, UpdateUuid,
+    ClusterId, Epoch, FencingToken, LaunchId, ResourceVersion, Resources, TaskKey, UpdateUuid, valid_text_id,
 };
 use prost::Message;
 
@@ -39,6 +39,15 @@ pub fn decode_launch(launch: link::LaunchId) -> LaunchId {
     LaunchId { index: launch.index, position: launch.position }
 }
 
+/// Reads the id in the field with this name.
+///
+/// # Errors
+///
+/// Fails if the id is not a [valid text id](valid_text_id).
+pub fn decode_id<'a, Id: From<&'a str>>(field: &'static str, id: &'a str) -> Result<Id, InvalidField> {
+    valid_text_id(id).then(|| id.into()).ok_or(InvalidField(field))
+}
+
 /// Converts the key of a task.
 pub fn encode_key(key: &TaskKey) -> link::TaskKey {
     let launch = Some(encode_launch(key.launch));
@@ -49,17 +58,15 @@ pub fn encode_key(key: &TaskKey) -> link::TaskKey {
 ///
 /// # Errors
 ///
-/// Fails if the key or a part of it is missing.
+/// Fails if a part of the key is missing, or an id is invalid.
 pub fn decode_key(key: Option<link::TaskKey>) -> Result<TaskKey, InvalidField> {
     let key = key.ok_or(InvalidField("key"))?;
     let launch = decode_launch(key.launch.ok_or(InvalidField("key.launch"))?);
-    if key.framework.is_empty() {
-        return Err(InvalidField("key.framework"));
-    }
-    if key.task.is_empty() {
-        return Err(InvalidField("key.task"));
-    }
-    Ok(TaskKey { framework: key.framework.into(), task: key.task.into(), launch })
+    Ok(TaskKey {
+        framework: decode_id("key.framework", &key.framework)?,
+        task: decode_id("key.task", &key.task)?,
+        launch,
+    })
 }
 
 /// Converts a fencing token.

@@ -82,12 +82,13 @@ pub(crate) fn agent_spec(number: usize) -> AgentSpec {
 
 /// The first message of agent `number`.
 pub(crate) fn hello(number: usize, hello: agent::Hello) -> LinkHandshake {
-    let spec = agent_spec(number);
+    let (spec, nonce) = (agent_spec(number), [number as u8 + 1; 16]);
     let Some(agent) = hello.agent else {
-        return LinkHandshake::Register { nonce: [number as u8 + 1; 16], spec, process: None };
+        return LinkHandshake::Register { nonce, spec, process: None };
     };
     LinkHandshake::Attach(Attach {
         agent,
+        nonce,
         spec,
         digest_form: hello.digest_form,
         digest: hello.digest,

@@ -28,7 +28,7 @@ use crate::{
 ///
 /// Every change in how a command affects a state raises this level. Replicas of different versions therefore agree as
 /// long as the cluster stays at the lower level.
-pub const FEATURE_LEVEL_MAX: u32 = 9;
+pub const FEATURE_LEVEL_MAX: u32 = 10;
 
 /// The lowest feature level that this version supports. Logs and snapshots of clusters on a lower level are refused.
 pub const FEATURE_LEVEL_MIN: u32 = 7;
@@ -60,6 +60,12 @@ pub(crate) const LEVEL_WAITING_STATUSES: u32 = 9;
 
 /// Feature level from which the ended tasks of all frameworks have a limit together.
 pub(crate) const LEVEL_ENDED_TASKS: u32 = 9;
+
+/// Feature level from which an agent's attachment contains its nonce.
+pub(crate) const LEVEL_ATTACH_NONCE: u32 = 10;
+
+/// Feature level from which the error of a task says that it describes a volume differently than the offer.
+pub(crate) const LEVEL_CHANGED_VOLUME: u32 = 10;
 
 /// The replicated state of the cluster. [`State::apply`] is the only writer; readers use the other methods.
 ///

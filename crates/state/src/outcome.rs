@@ -188,6 +188,8 @@ pub enum CommandRejection {
     UnknownAgent,
     #[error("the agent has a newer link")]
     StaleLink,
+    #[error("the agent has registered with another nonce")]
+    WrongNonce,
     #[error("the agent must send its inventory")]
     InventoryNeeded,
     #[error(

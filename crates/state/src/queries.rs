@@ -12,6 +12,7 @@ use crate::{
     allocation_policy::{HoldingScope, POLICY_DEFAULT},
     command::{ExecutorKey, Window},
     filters::ReplicatedFilter,
+    machine::LEVEL_ATTACH_NONCE,
     machine::State,
     model::{
         Agent, Attachment, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer, Machine, MachineId,
@@ -138,6 +139,24 @@ impl State {
     /// All remembered unreachable agents, by id.
     pub fn unreachable_agents(&self) -> impl Iterator<Item = &UnreachableAgent> {
         self.unreachable.values().map(|away| &**away)
+    }
+
+    /// Checks the nonce of an agent that attaches. Every nonce is accepted if none is stored for the id.
+    ///
+    /// # Errors
+    /// Returns [`CommandRejection::WrongNonce`] if the agent has another nonce.
+    pub fn check_nonce(&self, id: &AgentId, nonce: &[u8; 16]) -> Result<(), CommandRejection> {
+        let agent = self.agent(id).or_else(|| Some(&*self.unreachable_agent(id)?.agent));
+        // The comparison of one integer takes the same time wherever the difference is.
+        match agent.and_then(|agent| agent.nonce).map(u128::from_le_bytes) {
+            Some(known) if known != u128::from_le_bytes(*nonce) => Err(CommandRejection::WrongNonce),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns true if the feature level allows nonces in attachments.
+    pub fn stores_nonces(&self) -> bool {
+        self.level() >= LEVEL_ATTACH_NONCE
     }
 
     /// The agent that registered with this nonce, if it is still remembered.

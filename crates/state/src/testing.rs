@@ -326,6 +326,7 @@ impl World {
             spec: None,
             inventory,
             stored: Default::default(),
+            nonce: None,
         }))
     }
 

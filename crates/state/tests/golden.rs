@@ -17,7 +17,7 @@ struct Recording {
 }
 
 /// One recording for each supported level.
-const RECORDINGS: [Recording; 3] = [
+const RECORDINGS: [Recording; 4] = [
     Recording {
         level: 7,
         log: include_bytes!("golden/level-7.log"),
@@ -35,6 +35,12 @@ const RECORDINGS: [Recording; 3] = [
         log: include_bytes!("golden/level-9.log"),
         digests: include_str!("golden/level-9.digests"),
         snapshot: include_bytes!("golden/level-9.snapshot"),
+    },
+    Recording {
+        level: 10,
+        log: include_bytes!("golden/level-10.log"),
+        digests: include_str!("golden/level-10.digests"),
+        snapshot: include_bytes!("golden/level-10.snapshot"),
     },
 ];
 

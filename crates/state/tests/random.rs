@@ -49,7 +49,7 @@ fn effects_of_a_new_leader(driver: &Driver) -> Vec<Effect> {
         driver.at.index += 1;
         let link = Link { term: driver.at.term, serial: 1 };
         let stored = driver.state.agent(&agent).expect("known").stored;
-        let attach = AttachAgent { agent, link, spec: None, inventory: None, stored };
+        let attach = AttachAgent { agent, link, spec: None, inventory: None, stored, nonce: None };
         effects.extend(driver.apply(Command::AttachAgent(attach)).effects);
     }
     for framework in connected {

@@ -31,6 +31,12 @@ pub fn valid_text_id(id: &str) -> bool {
         && !id.chars().any(|c| c.is_control() || c == '/' || c == '\\')
 }
 
+/// Returns true if `name` can be the host name of an agent: a valid text id without white space. Host names become parts
+/// of URLs and log lines.
+pub fn valid_host_name(name: &str) -> bool {
+    valid_text_id(name) && !name.contains(char::is_whitespace)
+}
+
 macro_rules! text_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*

@@ -5,16 +5,12 @@
 //! link. If the old process has ended or was cut off from the network, it does not answer, and the new process takes
 //! its place. If the old process answers, the new one is refused.
 
-use mesarch_state::{
-    State,
-    command::{AgentSpec, Link},
-    model::Attachment,
-};
+use mesarch_state::{State, command::Link, model::Attachment};
 use mesarch_types::{AgentId, Millis};
 
 use super::{Links, Peer, Phase, Session};
 use crate::{
-    message::{CloseReason, LinkHandshake, Process, ToAgent},
+    message::{CloseReason, LinkHandshake, ToAgent},
     step_context::StepContext,
     timers::Timer,
 };
@@ -33,7 +29,7 @@ impl Links {
     pub(super) fn rival(&self, state: &State, hello: &LinkHandshake) -> Option<Link> {
         let older = *self.by_agent.get(claimed(state, hello)?)?;
         let known = self.sessions.get(&older)?.peer.process?;
-        let process = hello.process()?;
+        let process = Peer::new(hello).process?;
         let is_next_link = process.id == known.id && process.link > known.link;
         (!is_next_link).then_some(older)
     }
@@ -47,7 +43,7 @@ impl Links {
         hello: LinkHandshake,
     ) {
         self.challenges.insert((older, link));
-        let peer = Peer::new(hello.spec(), hello.process());
+        let peer = Peer::new(&hello);
         self.sessions.insert(link, Session { agent: None, peer, phase: Phase::Challenging { older, hello } });
         context.proposals.send(older, ToAgent::Ping { number: CHALLENGE | link.serial });
         context.timers.at(context.after(ANSWER_MAX), Timer::Challenge(link));
@@ -114,21 +110,5 @@ pub(super) fn was_here_lately(context: &StepContext<'_>, id: &AgentId) -> bool {
     match context.state.attachment(agent) {
         Attachment::Attached { .. } | Attachment::Expected => true,
         Attachment::Detached { at, .. } => context.now < at.saturating_add(context.config.silence_max()),
-    }
-}
-
-impl LinkHandshake {
-    pub(super) fn process(&self) -> Option<Process> {
-        match self {
-            Self::Register { process, .. } => *process,
-            Self::Attach(attach) => attach.process,
-        }
-    }
-
-    pub(super) fn spec(&self) -> &AgentSpec {
-        match self {
-            Self::Register { spec, .. } => spec,
-            Self::Attach(attach) => &attach.spec,
-        }
     }
 }

@@ -79,6 +79,7 @@ impl Scene {
         digest.insert(task_hash(&self.framework, &self.task, self.launch, Some(self.acknowledged)));
         Attach {
             agent: self.agent.clone(),
+            nonce: [1; 16],
             spec: agent_spec("h1", "cpus:4;mem:4096"),
             digest_form: DIGEST_FORM,
             digest,
@@ -330,6 +331,27 @@ fn owed_launches_are_sent_in_launch_order_not_by_task_id() {
 }
 
 #[test]
+fn a_stranger_with_the_id_of_an_agent_does_not_disturb_its_link() {
+    let mut scene = Scene::new();
+    scene.cluster.take_outputs();
+    let (link, hello) = (scene.cluster.link(), Attach { nonce: [9; 16], ..scene.hello() });
+    scene.cluster.input(Input::LinkOpened { link, hello: LinkHandshake::Attach(hello) });
+    assert_eq!(scene.cluster.take_outputs(), [Output::CloseLink { link, reason: CloseReason::WrongNonce }]);
+}
+
+#[test]
+fn an_agent_that_is_missing_from_a_backup_keeps_the_nonce_of_its_first_attachment() {
+    let mut scene = Scene::new();
+    let agent = AgentId::from("registered-later");
+    let (link, hello) =
+        (scene.cluster.link(), Attach { agent: agent.clone(), nonce: [9; 16], ..scene.hello() });
+    scene.cluster.input(Input::LinkOpened { link, hello: LinkHandshake::Attach(hello) });
+    scene.cluster.input(Input::LinkInventory { link, inventory: Default::default() });
+    assert_eq!(scene.cluster.state.check_nonce(&agent, &[9; 16]), Ok(()));
+    assert!(scene.cluster.state.check_nonce(&agent, &[8; 16]).is_err());
+}
+
+#[test]
 fn a_newer_or_foreign_fencing_token_closes_the_link() {
     let fence = |cluster, incarnation, term| FencingToken { cluster, incarnation, term };
     for (highest, reason) in [
@@ -474,8 +496,9 @@ fn returning_agents_extend_the_timeout_for_the_others() {
     let is_there =
         |scene: &Scene, agent: &AgentId| scene.cluster.state.agent(agent).expect("known").is_present();
     scene.cluster.pass(4300);
-    for other in &others[..3] {
-        let hello = Attach { agent: other.clone(), digest: SetHash::default(), ..scene.hello() };
+    for (other, nonce) in others[..3].iter().zip(2..) {
+        let hello =
+            Attach { agent: other.clone(), nonce: [nonce; 16], digest: SetHash::default(), ..scene.hello() };
         scene.attach(hello);
         scene.cluster.pass(900);
         assert!(is_there(&scene, &scene.agent) && is_there(&scene, &others[3]));

@@ -47,6 +47,7 @@ impl Scene {
     /// Attaches `process`, and sends an empty inventory if requested.
     fn attach(&mut self, process: Process) -> Link {
         let link = self.open(LinkHandshake::Attach(Attach {
+            nonce: NONCE,
             agent: self.agent.clone(),
             spec: agent_spec(&format!("h{}", process.id[0]), "cpus:4"),
             digest_form: DIGEST_FORM,

@@ -90,6 +90,7 @@ impl Agent {
         let highest = Some(FencingToken { cluster: CLUSTER, incarnation: 1, term });
         let (spec, inventory_wanted) = (self.spec(), false);
         Attach {
+            nonce: [self.nonce; 16],
             agent,
             spec,
             digest_form: DIGEST_FORM,

@@ -104,7 +104,7 @@ fn a_reinstalled_agent_replaces_the_earlier_one_at_once() {
 #[test]
 fn an_agent_that_came_to_its_address_in_this_term_is_replaced_too() {
     let mut cluster = Cluster::new(Config::default());
-    let (old, link) = cluster.register_at("elsewhere", 1);
+    let (old, link) = cluster.register_at("elsewhere", 0);
     cluster.input(Input::LinkClosed { link });
     let link = cluster.link();
     cluster.input(Input::LinkOpened { link, hello: hello(old.clone(), false) });
@@ -265,6 +265,7 @@ fn pings_are_numbered_and_spread() {
 fn hello(agent: AgentId, inventory_wanted: bool) -> LinkHandshake {
     LinkHandshake::Attach(Attach {
         agent,
+        nonce: [0; 16],
         spec: agent_spec("h0", "cpus:4;mem:4096"),
         digest_form: DIGEST_FORM,
         digest: SetHash::default(),

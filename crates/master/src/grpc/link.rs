@@ -2,17 +2,22 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use futures::{StreamExt, stream};
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, stream};
 use mesarch_consensus::{Handle, Members};
+use mesarch_http_server::{
+    BodyLimits, BodyReader, BufferedBody, RequestStream,
+    grpc::{BytesService, Method},
+};
 use mesarch_leader_core::{Input, LinkHandshake};
 use mesarch_proto::link::{
-    ExecutorMessage, FromAgent, LeaderChange, ToAgent, WatchLeaderRequest, agent_link_server::AgentLink,
-    from_agent::Kind,
+    ExecutorMessage, FromAgent, LeaderChange, ToAgent, agent_link_server::SERVICE_NAME, from_agent::Kind,
 };
 use mesarch_state::command::Link;
-use mesarch_types::{AgentId, FrameworkId};
+use mesarch_types::{AgentId, FrameworkId, valid_text_id};
+use prost::Message;
 use tokio::sync::{mpsc, watch};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Response, Status};
 
 use super::Outgoing;
 use crate::{
@@ -27,38 +32,60 @@ use crate::{
 
 /// Maximum time until an agent must send its first message.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
+/// Maximum size of a message from an agent, in bytes. Inventories are the largest messages.
+const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Time for the rest of a message that has begun. Pings detect silent agents earlier; this limit frees the memory.
+const MESSAGE_WAIT: Duration = Duration::from_secs(300);
 
 /// The gRPC service for agents.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Service {
-    pub(super) server: Arc<ServerContext>,
+    server: Arc<ServerContext>,
+    /// Has its own memory limit, so that the requests of other clients cannot end links.
+    bodies: BodyReader,
 }
 
-#[tonic::async_trait]
-impl AgentLink for Service {
-    type ConnectStream = Outgoing<ToAgent>;
-    type WatchLeaderStream = Outgoing<LeaderChange>;
+impl BytesService for Service {
+    const NAME: &'static str = SERVICE_NAME;
+
+    fn method(name: &str) -> Option<Method<Self>> {
+        match name {
+            "Connect" => {
+                Some(Method::Bidirectional(|service, stream| async move { service.connect(stream) }.boxed()))
+            }
+            "WatchLeader" => {
+                Some(Method::Streaming(|service, _| async move { Ok(service.watch_leader()) }.boxed()))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Service {
+    pub(super) fn new(server: Arc<ServerContext>) -> Self {
+        let bodies = BodyReader::new(BodyLimits {
+            grace: MESSAGE_WAIT,
+            wait_max: MESSAGE_WAIT,
+            in_flight_max: server.bodies.limits().in_flight_max.max(MESSAGE_BYTES_MAX),
+            ..BodyLimits::of(MESSAGE_BYTES_MAX)
+        });
+        Self { server, bodies }
+    }
 
     /// Opens a link. Masters that do not lead reject agents at once, because agents learn from `watch_leader` when to
     /// connect.
-    async fn connect(
-        &self,
-        request: Request<Streaming<FromAgent>>,
-    ) -> Result<Response<Self::ConnectStream>, Status> {
+    fn connect(self, stream: RequestStream) -> Result<Response<Outgoing<Bytes>>, Status> {
         let Leadership::Leading(leader) = self.server.leadership.borrow().clone() else {
             return Err(Status::failed_precondition("this master does not lead"));
         };
         let link = self.server.links.name(leader.term);
         let queue = self.server.links.open(link);
         let reader = Reader { server: self.server.clone(), leader, link, agent: None };
-        tokio::spawn(reader.run(request.into_inner()));
-        Ok(Response::new(outgoing(queue).boxed()))
+        tokio::spawn(reader.run(Messages { stream, bodies: self.bodies, last: None }));
+        Ok(encoded(outgoing(queue)))
     }
 
-    async fn watch_leader(
-        &self,
-        _: Request<WatchLeaderRequest>,
-    ) -> Result<Response<Self::WatchLeaderStream>, Status> {
+    fn watch_leader(&self) -> Response<Outgoing<Bytes>> {
         let own: Arc<str> = Arc::from(self.server.identity.address());
         let consensus = self.server.consensus.clone();
         let watched = LeaderWatchSources {
@@ -68,8 +95,14 @@ impl AgentLink for Service {
         };
         let changes =
             stream::unfold((watched, None), move |(watched, last)| next_change(watched, last, own.clone()));
-        Ok(Response::new(changes.boxed()))
+        encoded(changes)
     }
+}
+
+fn encoded<M: Message>(
+    messages: impl futures::Stream<Item = Result<M, Status>> + Send + 'static,
+) -> Response<Outgoing<Bytes>> {
+    Response::new(messages.map(|message| Ok(message?.encode_to_vec().into())).boxed())
 }
 
 fn outgoing(
@@ -128,7 +161,7 @@ struct Reader {
 
 impl Reader {
     /// Reads messages until the stream, the link or the term ends.
-    async fn run(mut self, mut messages: Streaming<FromAgent>) {
+    async fn run(mut self, mut messages: Messages) {
         let ended = self.leader.clone();
         let end = tokio::select! {
             end = self.read(&mut messages) => {
@@ -153,11 +186,13 @@ impl Reader {
     }
 
     /// Reads messages until the link must end.
-    async fn read(&mut self, messages: &mut Streaming<FromAgent>) -> Result<Infallible, End> {
-        let hello = tokio::time::timeout(HELLO_WAIT, next(messages)).await.map_err(|_| {
+    async fn read(&mut self, messages: &mut Messages) -> Result<Infallible, End> {
+        let hello = tokio::time::timeout(HELLO_WAIT, messages.next()).await.map_err(|_| {
             End::Closed(format!("the agent did not register or attach within {HELLO_WAIT:?}"))
         })??;
-        if let Kind::Attach(attach) = &hello {
+        if let Kind::Attach(attach) = &hello
+            && valid_text_id(&attach.agent)
+        {
             self.server.links.identify(self.link, &attach.agent);
         }
         let hello = agent_link_codec::hello(hello)?;
@@ -170,7 +205,7 @@ impl Reader {
             return Err(End::not_leading());
         }
         loop {
-            let kind = next(messages).await?;
+            let kind = messages.next().await?;
             if let Some(input) = self.take(kind)?
                 && !self.send(input).await
             {
@@ -255,16 +290,26 @@ impl From<InvalidMessage> for End {
     }
 }
 
-/// Returns the next message, or the reason why there is none.
-async fn next(messages: &mut Streaming<FromAgent>) -> Result<Kind, End> {
-    match messages.message().await {
-        Ok(Some(FromAgent { kind: Some(kind) })) => Ok(kind),
-        Ok(Some(FromAgent { kind: None })) => {
-            Err(End::Refused("the agent sent a message of an unknown kind".to_owned()))
-        }
-        Ok(None) => Err(End::Closed("the agent closed its stream".to_owned())),
-        // The message exceeds the size limit.
-        Err(status) if status.code() == Code::OutOfRange => Err(End::Refused(status.message().to_owned())),
-        Err(status) => Err(End::Closed(format!("the agent's stream failed: {}", status.message()))),
+/// The messages of an agent.
+struct Messages {
+    stream: RequestStream,
+    bodies: BodyReader,
+    /// Counts against the memory limit until the leader has taken the message.
+    last: Option<BufferedBody>,
+}
+
+impl Messages {
+    /// Returns the next message, or the reason why there is none.
+    async fn next(&mut self) -> Result<Kind, End> {
+        self.last = None;
+        self.last = self.stream.next(&self.bodies).await.map_err(|status| match status.code() {
+            // The message exceeds the size limit or the memory limit.
+            Code::OutOfRange | Code::ResourceExhausted => End::Refused(status.message().to_owned()),
+            _ => End::Closed(format!("the agent's stream failed: {}", status.message())),
+        })?;
+        let last = self.last.as_ref().ok_or_else(|| End::Closed("the agent closed its stream".to_owned()))?;
+        let message = FromAgent::decode(last.bytes.clone())
+            .map_err(|error| End::Refused(format!("cannot decode a message of the agent: {error}")))?;
+        message.kind.ok_or_else(|| End::Refused("the agent sent a message of an unknown kind".to_owned()))
     }
 }

@@ -17,7 +17,7 @@ use mesarch_proto::{
     FILE_DESCRIPTOR_SET,
     admin::admin_server::{self, AdminServer},
     api::{operator_server, scheduler_server},
-    link::agent_link_server::{self, AgentLinkServer},
+    link::agent_link_server,
 };
 use tonic::{Request, Status};
 use tonic_health::pb::health_server::HealthServer;
@@ -31,8 +31,6 @@ use crate::{
 
 pub(crate) use mesarch_http_server::grpc::Outgoing;
 
-/// Maximum size of a message from an agent, in bytes. Inventories are the largest messages.
-const LINK_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum size of a call, in bytes.
 const CALL_BYTES_MAX: usize = RECORD_BYTES_MAX;
 
@@ -46,9 +44,7 @@ const SERVICES: [&str; 4] = [
 
 /// Creates all services of this master.
 pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
-    let link = AgentLinkServer::new(link::Service { server: server.clone() })
-        .max_decoding_message_size(LINK_MESSAGE_BYTES_MAX);
-    let services = Services::new(link)
+    let services = Services::new(Service::new(link::Service::new(server.clone()), CALL_BYTES_MAX))
         .add_service(Service::new(scheduler::Calls { server: server.clone() }, CALL_BYTES_MAX))
         .add_service(Service::new(operator::Calls { server: server.clone() }, CALL_BYTES_MAX))
         .add_service(AdminServer::new(admin::Service { server: server.clone() }))

@@ -267,11 +267,18 @@ mod tests {
 
     #[test]
     fn only_returning_clients_may_use_the_reserve_for_large_commands() {
-        let info = AgentInfo { hostname: "h".repeat(2 * RELIEF_BYTES_MAX), ..Default::default() };
-        let spec = agent_spec(&info.encode_to_vec(), "1", &[]).expect("valid");
+        let info = AgentInfo { hostname: "h".to_owned(), ..Default::default() };
+        let mut spec = agent_spec(&info.encode_to_vec(), "1", &[]).expect("valid");
+        spec.info = vec![0; 2 * RELIEF_BYTES_MAX].into();
         let (agent, link) = (AgentId::from("a"), Link { term: 1, serial: 1 });
-        let attach =
-            AttachAgent { agent, link, spec: Some(spec), inventory: None, stored: Default::default() };
+        let attach = AttachAgent {
+            agent,
+            link,
+            spec: Some(spec),
+            inventory: None,
+            stored: Default::default(),
+            nonce: None,
+        };
         assert_eq!(Encoded::from(&Command::AttachAgent(attach)).options.reserve, ReserveUse::All);
         let agent = AgentId::from("a".repeat(2 * RELIEF_BYTES_MAX));
         let updates = RecordUpdates { agent, updates: Vec::new() };

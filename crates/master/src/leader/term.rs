@@ -60,11 +60,12 @@ pub(super) struct Term {
 }
 
 /// Event that the loop handles next.
+#[expect(clippy::large_enum_variant, reason = "only one event exists at a time")]
 enum Event {
     Applied(AppliedEntry),
     Answered(ProposalId, Result<CommandResult, ProposalError>),
     Placed(ProposalId, Result<PendingProposal, EnqueueError>),
-    Told(LeaderInput),
+    Input(LeaderInput),
     Room,
 }
 
@@ -139,9 +140,9 @@ impl Term {
                 },
                 Some((id, answer)) = self.open.next() => Event::Answered(id, answer),
                 (id, placed) = ready(&mut self.placing) => Event::Placed(id, placed),
-                Some(message) = self.inbox.recv(), if has_room => Event::Told(message),
+                Some(message) = self.inbox.recv(), if has_room => Event::Input(message),
                 Ok(_) = self.outbound.reserve(), if !self.works.is_empty() => Event::Room,
-                () = tokio::time::sleep_until(wake.into()) => Event::Told(LeaderInput::Input(Input::Wake)),
+                () = tokio::time::sleep_until(wake.into()) => Event::Input(LeaderInput::Input(Input::Wake)),
             };
             self.handle(event);
         }
@@ -175,7 +176,7 @@ impl Term {
         if !self.has_room() {
             return None;
         }
-        self.inbox.try_recv().ok().map(Event::Told)
+        self.inbox.try_recv().ok().map(Event::Input)
     }
 
     fn has_room(&self) -> bool {
@@ -225,18 +226,18 @@ impl Term {
                 tracing::debug!(?id, %error, "the outcome of a proposal is unknown")
             }
             Event::Placed(id, placed) => self.placed(id, placed),
-            Event::Told(LeaderInput::Input(input)) => {
+            Event::Input(LeaderInput::Input(input)) => {
                 if input == Input::Wake {
                     self.publish_figures();
                 }
                 self.step(input, None);
             }
-            Event::Told(LeaderInput::Explain { framework, agent, answer }) => {
+            Event::Input(LeaderInput::Explain { framework, agent, answer }) => {
                 let why = self.core.explain(&framework, agent.as_ref(), self.clock.now());
                 // The receiver may be gone.
                 drop(answer.send(why));
             }
-            Event::Told(LeaderInput::Open { stream, subscribed }) => self.open_stream(stream, subscribed),
+            Event::Input(LeaderInput::Open { stream, subscribed }) => self.open_stream(stream, subscribed),
             Event::Room => self.send_works(),
         }
     }

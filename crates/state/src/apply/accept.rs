@@ -22,6 +22,7 @@ use crate::{
     change::Released,
     command::{AcceptOffers, ExecutorKey, ExecutorSpec, Launch, Operation, TaskSpec, ValidatedTask},
     effect::Effect,
+    machine::LEVEL_CHANGED_VOLUME,
     machine::LEVEL_ENDED_IDS,
     model::{Executor, Holder, Task, ledger::LedgerKind},
     outcome::{CommandRejection, LaunchRefusal, LaunchResult, Outcome},
@@ -242,7 +243,7 @@ impl ApplyContext<'_> {
             return Err(Rejection::new(LaunchRefusal::Invalid, message));
         };
         let runner = self.runner(offered, spec.executor.as_ref())?;
-        offered.left = rest(offered, [&spec], &runner)?;
+        offered.left = rest(offered, [&spec], &runner, self.state.level())?;
         let launch = self.at.launch(position);
         let holder = (offered.framework.clone(), offered.role.clone());
         self.engage(&offered.agent, &holder, runner, launch);
@@ -345,11 +346,21 @@ impl ApplyContext<'_> {
     }
 }
 
+/// Returns the id of a wanted volume that is offered only with another `DiskInfo`. Both would look equal in a message.
+fn changed_volume<'a>(wanted: &'a Resources, offered: &Resources) -> Option<&'a str> {
+    let offered: BTreeSet<_> = offered.iter().filter_map(|resource| resource.disk.as_ref()).collect();
+    let ids: BTreeSet<_> = offered.iter().filter_map(|disk| disk.persistence_id.as_deref()).collect();
+    let missing =
+        wanted.iter().filter_map(|resource| resource.disk.as_ref()).filter(|disk| !offered.contains(disk));
+    missing.filter_map(|disk| disk.persistence_id.as_deref()).find(|id| ids.contains(id))
+}
+
 /// Returns the resources that remain after the tasks and their new executor, or a rejection if there are too few.
 pub(super) fn rest<'a>(
     offered: &OfferedResources,
     tasks: impl IntoIterator<Item = &'a TaskSpec>,
     runner: &ExecutorChoice,
+    level: u32,
 ) -> Result<Resources, Rejection> {
     let tasks: Vec<Resources> = tasks.into_iter().map(|task| task.resources.without_allocation()).collect();
     let executor = match runner {
@@ -360,6 +371,12 @@ pub(super) fn rest<'a>(
     let rest = parts.try_fold(offered.left.clone(), |left, part| left.checked_take(part));
     rest.ok_or_else(|| {
         let wanted = tasks.iter().fold(executor.clone(), |sum, task| sum.saturating_add(task));
+        if let Some(id) = changed_volume(&wanted, &offered.left).filter(|_| level >= LEVEL_CHANGED_VOLUME) {
+            let message = format!(
+                "Persistent volume '{id}' differs from the offered one; use it with the container_path, mode and principal of the offer"
+            );
+            return Rejection::new(LaunchRefusal::Resources, message);
+        }
         Rejection::new(
             LaunchRefusal::Resources,
             format!(

@@ -36,12 +36,16 @@ impl ApplyContext<'_> {
         }
         let inventory = Some(Inventory::default());
         let stored = ResourceVersion::default();
-        let attach = AttachAgent { agent, link: c.link, spec: Some(c.spec), inventory, stored };
+        let attach = AttachAgent { agent, link: c.link, spec: Some(c.spec), inventory, stored, nonce: None };
         self.attach_agent(attach).unwrap_or_else(Outcome::Refused)
     }
 
     pub(crate) fn attach_agent(&mut self, c: AttachAgent) -> Result<Outcome, CommandRejection> {
+        c.nonce.map_or(Ok(()), |nonce| self.state.check_nonce(&c.agent, &nonce))?;
         let mut returned = self.admit(&c)?;
+        if let Some(nonce) = c.nonce {
+            self.store_nonce(&c.agent, nonce);
+        }
         let is_restored = self.state.agents.get(&c.agent).is_some_and(|known| self.state.is_unheard(known));
         self.link_up(&c);
         let reported = c.inventory.as_ref().and_then(|inventory| inventory.resources.as_ref());
@@ -61,6 +65,17 @@ impl ApplyContext<'_> {
         self.effects.retain(|effect| !listed.contains(effect));
         self.effects.extend(pending);
         Ok(Outcome::AgentAttached { agent: c.agent })
+    }
+
+    /// Stores the nonce of an agent that registered after the backup from which the state was restored. Does nothing if an
+    /// agent already has this nonce.
+    fn store_nonce(&mut self, id: &AgentId, nonce: [u8; 16]) {
+        if !self.state.nonces.contains_key(&nonce)
+            && let Some(agent) = self.agent_mut(id)
+        {
+            agent.nonce = Some(nonce);
+            self.state.nonces.insert(nonce, id.clone());
+        }
     }
 
     /// Checks whether the agent may attach, and adds it to the agent table if necessary. Changes nothing if the

@@ -92,6 +92,7 @@ fn attach_rejects_stale_links_and_unknown_agents() {
         spec: None,
         inventory: None,
         stored: Default::default(),
+        nonce: None,
     };
     let table = [
         (attach(&agent, 4), Some(CommandRejection::StaleLink)),
@@ -139,6 +140,7 @@ fn a_changed_agent_rescinds_its_offers() {
             spec: Some(spec),
             inventory: None,
             stored: Default::default(),
+            nonce: None,
         };
         world.apply(Command::AttachAgent(attach));
         assert_eq!(world.state.counts().offers, 0);
@@ -231,6 +233,7 @@ fn tasks_unknown_to_the_master_are_adopted() {
         spec,
         inventory: Some(inventory),
         stored: Default::default(),
+        nonce: None,
     };
     let applied = world.apply(Command::AttachAgent(attach));
     assert_eq!(applied.outcome, Outcome::AgentAttached { agent: agent.clone() });

@@ -30,6 +30,7 @@ fn attach_with(world: &mut World, agent: &AgentId, text: &str) {
         spec,
         inventory: None,
         stored: Default::default(),
+        nonce: None,
     }));
 }
 

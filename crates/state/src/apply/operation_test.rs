@@ -97,7 +97,14 @@ fn attach(
     let link = Link { term: world.term, serial: 1000 + world.index };
     let inventory = Some(Inventory { resources, ..Inventory::default() });
     let spec = Some(AgentSpec { total: crate::testing::resources(DISK), ..agent_spec() });
-    world.apply(Command::AttachAgent(AttachAgent { agent: agent.clone(), link, spec, inventory, stored }))
+    world.apply(Command::AttachAgent(AttachAgent {
+        agent: agent.clone(),
+        link,
+        spec,
+        inventory,
+        stored,
+        nonce: None,
+    }))
 }
 
 /// Applies one operation with the id `o`, which reserves the agent's disk. The agent has not stored the result yet.
@@ -388,7 +395,7 @@ fn an_agent_with_less_than_its_converted_resources_is_rejected() {
             ..agent_spec()
         });
         let (inventory, stored) = (Some(Inventory::default()), ResourceVersion::default());
-        let attach = AttachAgent { agent: agent.clone(), link, spec, inventory, stored };
+        let attach = AttachAgent { agent: agent.clone(), link, spec, inventory, stored, nonce: None };
         let outcome = world.apply(Command::AttachAgent(attach)).outcome;
         let expected = expect.map_or(Outcome::AgentAttached { agent: agent.clone() }, Outcome::Refused);
         assert_eq!(outcome, expected, "{offered}");
@@ -418,7 +425,29 @@ fn restored_masters_change_no_resources_before_they_know_those_of_the_agent() {
     });
     let inventory = Some(Inventory { resources: Some(newer), ..Inventory::default() });
     let link = Link { term: world.term, serial: 1 };
-    world.apply(Command::AttachAgent(AttachAgent { agent: agent.clone(), link, spec, inventory, stored }));
+    world.apply(Command::AttachAgent(AttachAgent {
+        agent: agent.clone(),
+        link,
+        spec,
+        inventory,
+        stored,
+        nonce: None,
+    }));
     world.apply(reserve);
     assert_eq!(total(&world, &agent), "disk:9;disk(eng,op):1;disk(ops,op):20");
+}
+
+#[test]
+fn the_error_for_a_volume_with_another_container_path_names_the_cause() {
+    let (mut world, agent, framework) = world();
+    let offer = world.offer(&framework, &agent, "cpus:2;disk:50");
+    let created = volume("v", "disk(eng,op):30");
+    let disk = Disk { persistence_id: Some("v".into()), info: "another path".into(), ..Disk::default() };
+    let changed = Resource { disk: Some(Arc::new(disk)), ..created.iter().next().expect("one").clone() };
+    let resources = Resources::new([changed]).expect("one").allocated_to(&role());
+    let operations =
+        vec![operation(0, "", reserve("disk(eng,op):30")), operation(0, "", Ok(Conversion::Create(created)))];
+    accept(&mut world, &framework, vec![offer], operations, &[TaskSpec { resources, ..task("t", "cpus:1") }]);
+    let outbox = format!("{:?}", world.state.framework(&framework).expect("known").outbox);
+    assert!(outbox.contains("Persistent volume 'v' differs from the offered one"), "{outbox}");
 }

@@ -170,7 +170,7 @@ fn a_subscribed_framework_receives_all_updates_of_an_agent_with_many_tasks() {
     });
     let inventory = Some(Inventory { tasks: tasks.collect(), ..Inventory::default() });
     let (link, stored) = (Link { term: 1, serial: 2 }, Default::default());
-    let attach = AttachAgent { agent: agent.clone(), link, spec: None, inventory, stored };
+    let attach = AttachAgent { agent: agent.clone(), link, spec: None, inventory, stored, nonce: None };
     for command in [Command::AttachAgent(attach), Command::MarkAgentGone(MarkAgentGone { agent })] {
         world.index += 1;
         world.state.apply(world.at(), command);

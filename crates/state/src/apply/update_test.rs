@@ -292,6 +292,7 @@ fn late_of_the_first_life(it: &Running, second: &Running) -> Vec<(&'static str, 
         spec: None,
         inventory: Some(both),
         stored: Default::default(),
+        nonce: None,
     };
     vec![
         ("running", update(TaskState::Running, TaskState::Running, 1)),

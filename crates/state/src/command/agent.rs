@@ -88,6 +88,11 @@ pub struct AttachAgent {
     /// none, or that its software version does not store them.
     #[n(4)]
     pub stored: ResourceVersion,
+    /// The agent's [nonce](RegisterAgent::nonce). The command is rejected if the state has another one, and an agent without
+    /// one gets this one. `None` unless [`State::stores_nonces`](crate::State::stores_nonces).
+    #[cbor(n(5), with = "cbor", skip_if = "cbor::is_default")]
+    #[serde(skip)]
+    pub nonce: Option<[u8; 16]>,
 }
 
 /// Everything that an agent runs, and ended tasks whose last update is not yet acknowledged.

@@ -27,7 +27,7 @@ pub struct Agent {
     #[n(0)]
     pub id: AgentId,
     /// Random bytes that the agent generated before it requested an id. `None` if the masters adopted the agent with
-    /// its existing id after a restore.
+    /// its existing id after a restore, and could not store its nonce.
     #[cbor(n(1), with = "cbor")]
     pub nonce: Option<[u8; 16]>,
     /// Description that the agent sent.

@@ -62,7 +62,9 @@ impl Driver {
             2 => known.1,
             _ => known.0,
         };
-        Command::AttachAgent(AttachAgent { agent, link, spec, inventory, stored })
+        let own = self.state.agent(&agent).and_then(|agent| agent.nonce).filter(|_| c % 16 != 3);
+        let nonce = self.state.stores_nonces().then(|| own.unwrap_or([a % 32; 16]));
+        Command::AttachAgent(AttachAgent { agent, link, spec, inventory, stored, nonce })
     }
 
     /// Inventory of the agent. Some tasks are missing and some have another state.

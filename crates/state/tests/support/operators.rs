@@ -36,7 +36,7 @@ impl Driver {
         let agent = pick(gone, choice).unwrap_or_else(|| self.agent(choice));
         let (link, spec) = (self.link(), Some(self.spec(choice)));
         let (inventory, stored) = (Some(Inventory::default()), ResourceVersion::default());
-        Command::AttachAgent(AttachAgent { agent, link, spec, inventory, stored })
+        Command::AttachAgent(AttachAgent { agent, link, spec, inventory, stored, nonce: None })
     }
 
     pub(super) fn machine(choice: u8) -> MachineId {
