@@ -87,7 +87,9 @@ fn all_calls_and_endpoints_are_documented() {
 }
 
 async fn everything_is_answered_as_listed() -> Result<()> {
-    let cluster = Cluster::start(3, 2, Settings::default()).await?;
+    let master_flags = vec!["--allow-jsonp".to_owned()];
+    let agent_flags = vec!["--allow-jsonp".to_owned(), "--executor-auth=optional".to_owned()];
+    let cluster = Cluster::start(3, 2, Settings { master_flags, agent_flags, ..Settings::default() }).await?;
     let long_task = LongRunningTask::start(cluster.addresses(), "surface", 60.0, cluster.dir()).await?;
     let agents: Vec<_> = cluster.agents.iter().map(|agent| agent.address.to_string()).collect();
     let mut command = Command::new("python3");

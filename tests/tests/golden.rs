@@ -111,7 +111,9 @@ fn report(results: &BTreeMap<String, Verdict>, skipped: &BTreeMap<&str, Listed<'
 
 async fn conformance() -> Result<()> {
     let resources = "--resources=cpus:4;mem:4096;disk:10000;ports:[31000-32000]";
-    let settings = Settings { agent_flags: vec![resources.to_owned()], ..Settings::default() };
+    let agent_flags = vec![resources.to_owned(), "--executor-auth=optional".to_owned()];
+    let settings =
+        Settings { master_flags: vec!["--allow-jsonp".to_owned()], agent_flags, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, settings).await?;
     let leader = cluster.wait_for_leader().await?;
     let address = |cluster: &Cluster, master: usize| cluster.masters[master].address.to_string();

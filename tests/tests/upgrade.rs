@@ -17,6 +17,8 @@ use crate::support::task_load::TaskLoad;
 
 /// Flag of masters that represent an old version.
 const OLDER: &str = "--feature-level-max=7";
+/// Flag of new agents that keeps the executors of an old version.
+const WITHOUT_TOKENS: &str = "--executor-auth=optional";
 /// Environment variable with the path of an old version's binary.
 const FROM: &str = "MESARCH_UPGRADE_FROM";
 
@@ -28,7 +30,13 @@ struct Versions {
 impl Versions {
     fn set(&self, node: &mut Node, newer: bool) -> Result<()> {
         match &self.older {
-            Some(older) => node.run_program(if newer { binary()? } else { older.clone() }),
+            Some(older) => {
+                node.run_program(if newer { binary()? } else { older.clone() });
+                node.forget_flag(WITHOUT_TOKENS);
+                if newer && node.name.starts_with("agent") {
+                    node.add_flag(WITHOUT_TOKENS);
+                }
+            }
             None => {
                 node.forget_flag(OLDER);
                 if !newer {

@@ -33,11 +33,12 @@ use crate::{
     environment::ExecutorEnvDefaults,
     executor_address,
     executor_call_counts::Calls,
+    executor_tokens::ExecutorTokens,
     gpus::Gpus,
     history::History,
     home::{self, Home},
     http::{
-        context::{HandlerContext, RenderMetrics},
+        context::{HandlerContext, PortSettings, RenderMetrics},
         server::serve,
     },
     launch_validation::LaunchValidator,
@@ -228,7 +229,8 @@ impl Agent {
         let progress = LoopProgress::default();
         let follower =
             LeaderConnector::new(&self.options.masters, sender.clone(), rules, &tasks, progress.clone());
-        let common = common(&self.options, &self.identity);
+        let tokens = ExecutorTokens::new(self.checkpoint.nonce(), self.options.executor_auth);
+        let common = common(&self.options, &self.identity, tokens.clone());
         let masters = self.options.masters.join(",");
         tracing::info!(address = %self.identity.address, work_dir = %work_dir.display(), %masters, "the agent is ready");
         let own = format!("{}, port {}", self.identity.info.hostname, self.identity.address.port());
@@ -258,15 +260,15 @@ impl Agent {
         let containerizer = Containerizer::new(common, settings, sender.clone(), tasks.clone());
         let context = {
             let sessions = Sessions::new(containerizer.clone(), tasks.clone());
-            let bodies = self.options.port.body_limits();
-            let progress = progress.clone();
+            let (bodies, progress) = (self.options.port.body_limits(), progress.clone());
+            let port = PortSettings { bodies, tokens };
             HandlerContext::new(
                 sender.clone(),
                 self.metrics,
                 facts.clone(),
                 tasks.clone(),
                 sessions,
-                bodies,
+                port,
                 progress,
             )
         };
@@ -324,7 +326,8 @@ impl Agent {
             ),
         );
         let stop = CancellationToken::new();
-        let serving = serve(listener, context, self.options.port.clone(), stop.clone());
+        let serving =
+            serve(listener, context, self.options.port.clone(), self.options.host_names(), stop.clone());
         tokio::pin!(serving);
         let ended = tokio::select! {
             ended = runner.run() => match ended {
@@ -450,11 +453,12 @@ fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-fn common(options: &Options, identity: &AgentIdentity) -> ExecutorEnvDefaults {
+fn common(options: &Options, identity: &AgentIdentity, tokens: ExecutorTokens) -> ExecutorEnvDefaults {
     ExecutorEnvDefaults {
         address: identity.address,
         pid: identity.pid(),
         recovery_timeout: Millis(options.recovery_timeout_ms),
         backoff_max: Millis(options.executor_reregistration_timeout_ms),
+        tokens,
     }
 }

@@ -202,12 +202,12 @@ impl AgentLoop {
                 self.encoder.process.link = link;
                 self.step(Input::LinkOpened { link });
             }
-            Request::Subscribe { call, content_type, reply } => {
-                let _ = reply.send(self.subscribe(*call, content_type));
+            Request::Subscribe { call, sender, content_type, reply } => {
+                let _ = reply.send(self.subscribe(*call, sender, content_type));
             }
-            Request::Call { call, reply } => {
+            Request::Call { call, sender, reply } => {
                 let is_message = call.message.is_some();
-                let taken = self.call(*call);
+                let taken = self.call(*call, sender);
                 self.calls.count(is_message, taken.is_ok());
                 let _ = reply.send(taken);
             }

@@ -74,6 +74,7 @@ impl Driven {
             pid: identity.pid(),
             recovery_timeout: Millis(1000),
             backoff_max: Millis(1000),
+            tokens: crate::executor_tokens::ExecutorTokens::new([1; 16], crate::ExecutorAuth::Required),
         };
         // The test plays the role of the executor, so no process is started.
         let tasks = Tasks::default();
@@ -211,7 +212,12 @@ impl Driven {
             subscribe: Some(Default::default()),
             ..Default::default()
         });
-        self.runner.take(Request::Subscribe { call, content_type: ContentType::Protobuf, reply });
+        self.runner.take(Request::Subscribe {
+            call,
+            sender: None,
+            content_type: ContentType::Protobuf,
+            reply,
+        });
         // Volumes are linked into the sandbox, which an executor always has.
         let (agent, run) = (self.runner.core.id().unwrap(), self.runner.core.runs().next().unwrap().run);
         std::fs::create_dir_all(SandboxPaths::new(self.dir.path(), agent, &run).sandbox).unwrap();
@@ -292,7 +298,7 @@ async fn a_container_that_an_executor_could_not_start_counts_as_a_launch_failure
             ..Default::default()
         });
         let (reply, mut answer) = oneshot::channel();
-        driven.runner.take(Request::Call { call, reply });
+        driven.runner.take(Request::Call { call, sender: None, reply });
         answer.try_recv().unwrap().unwrap();
     }
     driven.runner.flush().await.unwrap();
@@ -350,7 +356,7 @@ async fn messages_that_are_not_read_are_dropped_and_close_neither_stream_nor_lin
             message: Some(call::Message { data: data.clone() }),
             ..Default::default()
         };
-        driven.runner.call(call).unwrap();
+        driven.runner.call(call, None).unwrap();
         driven.runner.flush().await.unwrap();
     }
     let (to_executor, to_master) = (events(&mut executor).len(), messages(&mut link).len());

@@ -3,9 +3,11 @@
 use std::{ffi::OsString, net::SocketAddr, path::Path};
 
 use mesarch_agent_core::StartExecutor;
-use mesarch_containers::environment::{PATH, Variables};
+use mesarch_containers::environment::{EXECUTOR_TOKEN, PATH, Variables};
 use mesarch_proto::mesos::v1::{ExecutorInfo, Resource};
 use mesarch_types::{AgentId, Millis};
+
+use crate::executor_tokens::ExecutorTokens;
 
 /// Variable with the [`Settings`](mesarch_containers::Settings) of a built-in executor, as JSON.
 pub(crate) const SETTINGS: &str = "MESARCH_SETTINGS";
@@ -19,6 +21,7 @@ pub(crate) struct ExecutorEnvDefaults {
     pub(crate) pid: String,
     pub(crate) recovery_timeout: Millis,
     pub(crate) backoff_max: Millis,
+    pub(crate) tokens: ExecutorTokens,
 }
 
 /// Returns the agent's variables for one executor run.
@@ -35,6 +38,7 @@ pub(crate) fn variables(
     set("LIBPROCESS_PORT", "0".to_owned());
     set("MESOS_FRAMEWORK_ID", start.run.framework.to_string());
     set("MESOS_EXECUTOR_ID", start.run.executor.to_string());
+    set(EXECUTOR_TOKEN, common.tokens.issue(&start.run.container));
     set("MESOS_SLAVE_ID", agent.to_string());
     set("MESOS_SLAVE_PID", common.pid.clone());
     set("MESOS_CONTAINER_IP", common.address.ip().to_string());
@@ -83,6 +87,7 @@ mod tests {
             pid: "slave(1)@127.0.0.1:5051".to_owned(),
             recovery_timeout: Millis(900_000),
             backoff_max: Millis(2_000),
+            tokens: ExecutorTokens::new([1; 16], crate::ExecutorAuth::Required),
         };
         let run = Run { framework: "F".into(), executor: "e".into(), container: "c".into() };
         let executor = ExecutorSpec {

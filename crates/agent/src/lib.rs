@@ -13,7 +13,7 @@
 //!   outputs.
 //! - Every executor has its own session. Executors of checkpointing frameworks survive a restart of the agent: a new
 //!   agent process in the same work directory finds them again. Tasks continue while the link to the masters is down.
-//! - The API has no authentication. It listens on loopback unless [`Options::allow_remote`] is set.
+//! - Only the executor API has authentication. The agent listens on loopback unless [`Options::allow_remote`] is set.
 //! - This crate never decides the state of a task, never kills a process that it did not start, and never serves a file
 //!   outside a sandbox.
 //! - Every spawned task is registered in `background_tasks.rs`, has a name, and ends with the agent.
@@ -38,6 +38,7 @@ mod disk_thread;
 mod environment;
 mod executor_address;
 mod executor_call_counts;
+mod executor_tokens;
 mod gpus;
 mod history;
 mod home;
@@ -73,4 +74,4 @@ pub use checkpoint::CheckpointError;
 pub use http::context::RenderMetrics;
 pub use link_codec::add_message;
 pub use mesarch_http_server::PortOptions;
-pub use options::{InvalidOptions, Options};
+pub use options::{ExecutorAuth, InvalidOptions, Options};

@@ -33,7 +33,7 @@ pub struct Options {
     pub masters: Vec<String>,
     /// Listening address of the agent's HTTP API. With port 0, the kernel chooses a port.
     pub listen: SocketAddr,
-    /// Allows a listening address other than loopback. The API has no authentication.
+    /// Allows a listening address other than loopback. The operator API has no authentication.
     pub allow_remote: bool,
     /// Address of the API for executors, tools and masters: `host` or `host:port`. The default is the listening
     /// address. Required if the agent listens on all addresses of the machine.
@@ -77,6 +77,8 @@ pub struct Options {
     /// Absolute path of the program that runs built-in executors and the launcher: `mesarch` or the smaller `mesarch-executor`, of
     /// the same version. The default is this program.
     pub executor_program: Option<PathBuf>,
+    /// Decides about calls of executors without a token.
+    pub executor_auth: ExecutorAuth,
     /// Maximum time from the start of an executor, or from a restart of the agent, to the executor's SUBSCRIBE. Then the agent
     /// kills it.
     pub executor_registration_timeout_ms: u64,
@@ -103,6 +105,17 @@ pub struct Options {
     pub port: PortOptions,
 }
 
+/// Authentication of executors. Each executor gets a token in the variable `MESOS_EXECUTOR_AUTHENTICATION_TOKEN`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ExecutorAuth {
+    /// Every call needs the token of its executor.
+    Required,
+    /// Calls without a token are accepted, so every process that reaches the agent can act as any executor. Wrong tokens are
+    /// still rejected.
+    Optional,
+}
+
 impl Default for Options {
     fn default() -> Self {
         Self {
@@ -126,6 +139,7 @@ impl Default for Options {
             fetch_cache_mb: 2_048,
             fetcher_stall_timeout_ms: 60_000,
             executor_program: None,
+            executor_auth: ExecutorAuth::Required,
             executor_registration_timeout_ms: 60_000,
             executor_reregistration_timeout_ms: 2_000,
             executor_shutdown_grace_ms: 5_000,
@@ -273,6 +287,12 @@ impl Options {
         })
     }
 
+    /// The configured names of this machine.
+    pub(crate) fn host_names(&self) -> Vec<String> {
+        let advertised = self.advertise.as_deref().and_then(|text| Advertised::parse(text).ok());
+        advertised.map(|advertised| advertised.host).into_iter().chain(self.hostname.clone()).collect()
+    }
+
     /// The configured resources.
     pub(crate) fn parse_resources(&self) -> Result<Resources, InvalidOptions> {
         self.parse_in_default_role(self.resources.as_deref().unwrap_or_default())
@@ -311,6 +331,7 @@ impl Options {
             ("attributes", self.attributes.clone()),
             ("default_role", text(&self.default_role)),
             ("domain", self.domain.clone()),
+            ("authenticate_http_executors", Some((self.executor_auth == ExecutorAuth::Required).to_string())),
             ("switch_user", Some(self.switch_user.to_string())),
             ("limits", Some(self.limits.to_string())),
             ("enforce_container_disk_quota", Some(self.enforce_container_disk_quota.to_string())),

@@ -10,7 +10,7 @@ use mesarch_proto::{
     link::FromAgent,
     mesos::v1::{executor::Call, resource_provider::Call as ProviderCall},
 };
-use mesarch_types::{ProviderId, TaskKey, UpdateUuid};
+use mesarch_types::{ContainerId, ProviderId, TaskKey, UpdateUuid};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{metrics, snapshot::AgentSnapshot};
@@ -58,6 +58,8 @@ pub(crate) enum Request {
     Subscribe {
         /// A validated SUBSCRIBE call.
         call: Box<Call>,
+        /// The container in the token of the call; `None` if the call has no token.
+        sender: Option<ContainerId>,
         /// Encoding of the events.
         content_type: ContentType,
         /// Receives the encoded event stream.
@@ -67,6 +69,8 @@ pub(crate) enum Request {
     Call {
         /// An UPDATE or MESSAGE call.
         call: Box<Call>,
+        /// The container in the token of the call; `None` if the call has no token.
+        sender: Option<ContainerId>,
         /// Receives the result.
         reply: oneshot::Sender<Result<(), CallRefusal>>,
     },
@@ -178,6 +182,9 @@ pub(crate) enum CallRefusal {
     /// HTTP status 400.
     #[error("Executor cannot be found")]
     UnknownExecutor,
+    /// HTTP status 403.
+    #[error("the token belongs to another executor, or to an earlier run of this one")]
+    OtherExecutor,
     /// HTTP status 403.
     #[error("Executor is not subscribed")]
     NotSubscribed,

@@ -18,7 +18,7 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 use crate::{
     CommandExit, Exec, ExecError, ExecMode, RunContainers,
     cgroup::{Cgroup, TASKS},
-    environment::{PATH, PRIVATE, Variables, add_variables},
+    environment::{EXECUTOR_TOKEN, PATH, PRIVATE, Variables, add_variables},
     exec::run_to_end,
     launcher::{Program, exec::LauncherExec},
     output::OutputFile,
@@ -197,7 +197,8 @@ impl Container {
     pub(crate) fn variables(&self) -> Variables {
         let mut all = self.executor_variables.clone();
         all.retain(|name, _| match self.kind {
-            ContainerKind::Task | ContainerKind::Executor => !name.starts_with(PRIVATE),
+            ContainerKind::Executor => !name.starts_with(PRIVATE),
+            ContainerKind::Task => !name.starts_with(PRIVATE) && name != EXECUTOR_TOKEN,
             ContainerKind::GroupTask(_) => SHARED.contains(&name.as_str()),
         });
         all.entry("PATH".to_owned()).or_insert_with(|| PATH.into());

@@ -10,6 +10,8 @@ pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:
 pub const RUN_FILE: &str = "MESARCH_RUN_FILE";
 /// Text that the new process writes to this file after its identity. Missing if there is none.
 pub const RUN_STARTER: &str = "MESARCH_RUN_STARTER";
+/// The credential of an executor. Tasks do not inherit it.
+pub const EXECUTOR_TOKEN: &str = "MESOS_EXECUTOR_AUTHENTICATION_TOKEN";
 /// Beginning of the names of variables that programs of frameworks do not inherit.
 pub(crate) const PRIVATE: &str = "MESARCH_";
 /// Variables with the numbers of a task's GPUs: for the container runtime of NVIDIA, and for programs.

@@ -10,6 +10,7 @@
 //! - [`ConnectionTimeouts`]: idle and slow-client timeouts of a connection
 //! - [`BodyReader`]: reads request bodies within size, time and memory limits
 //! - [`ByteBudget`]: memory limit for the data in a queue
+//! - [`CrossOriginPolicy`]: protection against foreign web pages
 //! - [`RequestContext`]: facts about a request, such as its caller; created once
 //! - [`request_id`]: request ids
 //! - [`grpc`]: gRPC calls with deadlines, under the same limits
@@ -24,6 +25,7 @@ mod byte_budget;
 mod bytes_codec;
 mod connection_timeouts;
 mod content_encoding;
+mod cross_origin;
 pub mod grpc;
 mod limits;
 mod metrics;
@@ -41,6 +43,7 @@ pub use byte_budget::ByteBudget;
 pub use bytes_codec::BytesCodec;
 pub use connection_timeouts::{ConnectionTimeouts, RequestGuard};
 pub use content_encoding::ContentEncoding;
+pub use cross_origin::{CrossOriginPolicy, is_same_name};
 pub use limits::{Limits, connection_places, raise_open_files};
 pub use metrics::{BODY_BYTES, CONNECTIONS, CONNECTIONS_REFUSED, REQUESTS_REFUSED};
 pub use options::{InvalidPort, PortOptions};

@@ -6,7 +6,7 @@ use metrics::{Unit, describe_counter, describe_gauge};
 pub const CONNECTIONS: &str = "mesarch_http_connections";
 /// Counter: connections that were rejected because the connection limit was reached or no file descriptor was left.
 pub const CONNECTIONS_REFUSED: &str = "mesarch_http_connections_refused_total";
-/// Counter, by `why`: requests that were rejected before their handler ran.
+/// Counter, by `reason`: requests that were rejected before their handler ran.
 pub const REQUESTS_REFUSED: &str = "mesarch_http_requests_refused_total";
 /// Gauge: memory of large request bodies that are being received or processed, in bytes.
 pub const BODY_BYTES: &str = "mesarch_http_body_bytes";
@@ -17,6 +17,7 @@ pub(crate) enum RejectReason {
     Uri,
     Headers,
     Reserve,
+    CrossOrigin,
     BodyTooLarge,
     BodyTooSlow,
     BodyBroken,
@@ -24,10 +25,11 @@ pub(crate) enum RejectReason {
 }
 
 impl RejectReason {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Uri,
         Self::Headers,
         Self::Reserve,
+        Self::CrossOrigin,
         Self::BodyTooLarge,
         Self::BodyTooSlow,
         Self::BodyBroken,
@@ -39,6 +41,7 @@ impl RejectReason {
             Self::Uri => "uri",
             Self::Headers => "headers",
             Self::Reserve => "reserve",
+            Self::CrossOrigin => "cross origin",
             Self::BodyTooLarge => "body too large",
             Self::BodyTooSlow => "body too slow",
             Self::BodyBroken => "body broken",
@@ -68,13 +71,13 @@ pub(crate) fn begin() {
     metrics::gauge!(CONNECTIONS).set(0.0);
     metrics::gauge!(BODY_BYTES).set(0.0);
     metrics::counter!(CONNECTIONS_REFUSED).increment(0);
-    for why in RejectReason::ALL {
-        metrics::counter!(REQUESTS_REFUSED, "reason" => why.label()).increment(0);
+    for reason in RejectReason::ALL {
+        metrics::counter!(REQUESTS_REFUSED, "reason" => reason.label()).increment(0);
     }
 }
 
-pub(crate) fn refused(why: RejectReason) {
-    metrics::counter!(REQUESTS_REFUSED, "reason" => why.label()).increment(1);
+pub(crate) fn refused(reason: RejectReason) {
+    metrics::counter!(REQUESTS_REFUSED, "reason" => reason.label()).increment(1);
 }
 
 pub(crate) fn connection_opened() {

@@ -1,12 +1,12 @@
-//! Configurable limits of the HTTP server.
+//! Settings of the HTTP server.
 
 use std::{ops::RangeInclusive, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BodyLimits, Limits};
+use crate::{BodyLimits, CrossOriginPolicy, Limits};
 
-/// Limits that an operator can configure. Times are in milliseconds.
+/// Settings that an operator can configure. Times are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PortOptions {
@@ -23,6 +23,10 @@ pub struct PortOptions {
     pub body_bytes_max: u64,
     /// Maximum memory for all request bodies together, 8 MiB to 64 GiB. Small bodies do not count.
     pub bodies_bytes_max: u64,
+    /// See [`CrossOriginPolicy::allowed_hosts`].
+    pub allowed_hosts: Vec<String>,
+    /// See [`CrossOriginPolicy::allow_jsonp`].
+    pub allow_jsonp: bool,
 }
 
 /// Error for a setting that is out of range.
@@ -46,6 +50,8 @@ impl Default for PortOptions {
             headers_bytes_max: 64 << 10,
             body_bytes_max: 8 << 20,
             bodies_bytes_max: 256 << 20,
+            allowed_hosts: Vec::new(),
+            allow_jsonp: false,
         }
     }
 }
@@ -82,6 +88,11 @@ impl PortOptions {
             headers_bytes_max: size(self.headers_bytes_max),
             ..usual
         }
+    }
+
+    /// Returns the exceptions from the protection against foreign web pages.
+    pub fn cross_origin_policy(&self) -> CrossOriginPolicy {
+        CrossOriginPolicy { allowed_hosts: self.allowed_hosts.clone(), allow_jsonp: self.allow_jsonp }
     }
 
     /// Returns the limits for request bodies.
@@ -124,6 +135,7 @@ mod tests {
             headers_bytes_max: 5000,
             body_bytes_max: 70_000,
             bodies_bytes_max: 9 << 20,
+            ..PortOptions::default()
         };
         let limits = options.limits(1000);
         assert_eq!((limits.connections_max, limits.reserve), (80, 10));

@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::{
-    BodyReader, Limits, RequestContext,
+    BodyReader, CrossOriginPolicy, Limits, RequestContext,
     connection_timeouts::{ConnectionTimeouts, RequestGuard, TimeoutReason},
     grpc::{self, Services},
     metrics::{self, RejectReason},
@@ -86,6 +86,9 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
     /// Returns the kind of client that uses this path.
     fn audience(&self, path: &str) -> ClientKind;
 
+    /// Returns true if this server is advertised under the host name.
+    fn is_own_name(&self, name: &str) -> bool;
+
     /// Reader for request bodies, with its limits.
     fn bodies(&self) -> &BodyReader;
 
@@ -126,9 +129,11 @@ pub async fn serve<S: ConnectionService>(
     listener: TcpListener,
     service: S,
     limits: Limits,
+    cross_origin: CrossOriginPolicy,
     stop: CancellationToken,
 ) {
     metrics::begin();
+    let cross_origin = Arc::new(cross_origin);
     let places = ConnectionLimiter::new(&limits);
     let subscriptions = Arc::new(Subscriptions::default());
     let mut connections = JoinSet::new();
@@ -141,6 +146,7 @@ pub async fn serve<S: ConnectionService>(
                         let handler = ConnectionHandler {
                             service: service.clone(),
                             limits,
+                            cross_origin: cross_origin.clone(),
                             reserved: place.reserved,
                             host: peer.ip().to_canonical(),
                             subscriptions: subscriptions.clone(),
@@ -323,6 +329,7 @@ impl<S: ConnectionService, F: Future<Output = ()> + Send + 'static> Executor<F> 
 struct ConnectionHandler<S> {
     service: S,
     limits: Limits,
+    cross_origin: Arc<CrossOriginPolicy>,
     /// True if the connection uses a reserved permit, so that it must not serve frameworks.
     reserved: bool,
     /// The peer's address.
@@ -377,18 +384,20 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         }
     }
 
-    /// Checks the head of a request and returns an error response if a limit is exceeded. The response is boxed because
+    /// Checks the head of a request and returns an error response if it must not be handled. The response is boxed because
     /// most requests are accepted.
     fn refused(&self, request: &Request<Incoming>) -> Option<Box<Response<Body>>> {
         let Limits { uri_bytes_max, headers_bytes_max, .. } = self.limits;
         let uri = request.uri();
         let uri_bytes = uri.path().len() + uri.query().map_or(0, |query| query.len() + 1);
-        let (why, status, reason) = if uri_bytes > uri_bytes_max {
+        let (label, status, reason) = if uri_bytes > uri_bytes_max {
             let reason = format!("the URI is longer than {uri_bytes_max} bytes");
             (RejectReason::Uri, StatusCode::URI_TOO_LONG, reason)
         } else if headers_bytes(request.headers()) > headers_bytes_max {
             let reason = format!("the headers are longer than {headers_bytes_max} bytes");
             (RejectReason::Headers, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason)
+        } else if let Err(error) = self.cross_origin.check(request, |name| self.service.is_own_name(name)) {
+            (RejectReason::CrossOrigin, StatusCode::FORBIDDEN, error.to_string())
         } else if self.reserved && self.service.audience(uri.path()) == ClientKind::Frameworks {
             self.service.client_refused(Some(ClientKind::Frameworks));
             let reason = "connection limit for frameworks reached; nothing was done, try again";
@@ -396,7 +405,7 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         } else {
             return None;
         };
-        metrics::refused(why);
+        metrics::refused(label);
         let mut response = refusal(status, &reason);
         // The rest of an HTTP/1 connection is not read. An HTTP/2 connection stays open, because other requests share
         // it.

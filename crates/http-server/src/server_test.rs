@@ -63,6 +63,10 @@ impl ConnectionService for Echo {
         if path == "/framework" { ClientKind::Frameworks } else { ClientKind::Others }
     }
 
+    fn is_own_name(&self, _: &str) -> bool {
+        false
+    }
+
     fn bodies(&self) -> &BodyReader {
         &self.bodies
     }
@@ -118,7 +122,7 @@ impl Server {
         let go = Arc::new(Notify::new());
         let echo = Echo { bodies: BodyReader::new(BODIES), services: Services::default(), go: go.clone() };
         let stop = CancellationToken::new();
-        let ended = tokio::spawn(serve(listener, echo, limits, stop.clone()));
+        let ended = tokio::spawn(serve(listener, echo, limits, Default::default(), stop.clone()));
         Self { address, go, stop, ended }
     }
 

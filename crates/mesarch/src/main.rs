@@ -10,8 +10,8 @@ mod cluster;
 mod commands;
 mod duration;
 mod exit_status;
-mod http_limits;
 mod mesos_flags;
+mod port_flags;
 
 use std::process::ExitCode;
 

@@ -32,8 +32,13 @@ async fn is_gone(cluster: &Cluster) -> Result<()> {
     .await
 }
 
+/// The executor driver of pymesos does not send its token.
+fn without_tokens() -> Settings {
+    Settings { agent_flags: vec!["--executor-auth=optional".to_owned()], ..Settings::default() }
+}
+
 async fn through_a_follower() -> Result<()> {
-    let cluster = Cluster::start(3, 1, Settings::default()).await?;
+    let cluster = Cluster::start(3, 1, without_tokens()).await?;
     let follower = (cluster.wait_for_leader().await? + 1) % 3;
     let scenario = start_scheduler(&cluster.masters[follower].address.to_string(), &[]).await?;
     scenario.finish(&PHASES).await?;
@@ -51,7 +56,7 @@ enum Change {
 }
 
 async fn across_a_change_of_leader(change: Change) -> Result<()> {
-    let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
+    let mut cluster = Cluster::start(3, 1, without_tokens()).await?;
     let leader = cluster.wait_for_leader().await?;
     let address = cluster.masters[leader].address.to_string();
     let mut scenario = start_scheduler(&address, &["--wait-for-failover"]).await?;

@@ -31,9 +31,10 @@ impl AgentLoop {
     pub(super) fn subscribe(
         &mut self,
         call: Call,
+        sender: Option<mesarch_types::ContainerId>,
         content_type: ContentType,
     ) -> Result<EventStream, CallRefusal> {
-        let (run, _) = self.run_of(&call)?;
+        let (run, _) = self.run_of(&call, sender)?;
         let subscribe = call.subscribe.unwrap_or_default();
         let now = self.clock.now().wall;
         let pid = self.containerizer.pid(&run.container);
@@ -58,8 +59,12 @@ impl AgentLoop {
         Ok(stream)
     }
 
-    pub(super) fn call(&mut self, call: Call) -> Result<(), CallRefusal> {
-        let (run, phase) = self.run_of(&call)?;
+    pub(super) fn call(
+        &mut self,
+        call: Call,
+        sender: Option<mesarch_types::ContainerId>,
+    ) -> Result<(), CallRefusal> {
+        let (run, phase) = self.run_of(&call, sender)?;
         if matches!(phase, RunPhase::Starting | RunPhase::Recovering) {
             return Err(CallRefusal::NotSubscribed);
         }
@@ -80,13 +85,21 @@ impl AgentLoop {
         Ok(())
     }
 
-    fn run_of(&self, call: &Call) -> Result<(Run, RunPhase), CallRefusal> {
+    /// Returns the run that a call names. A `sender` with a token may name only its own run.
+    fn run_of(
+        &self,
+        call: &Call,
+        sender: Option<mesarch_types::ContainerId>,
+    ) -> Result<(Run, RunPhase), CallRefusal> {
         let framework = mesarch_types::FrameworkId::from(call.framework_id.value.as_str());
         let executor = mesarch_types::ExecutorId::from(call.executor_id.value.as_str());
         if !self.core.durable().frameworks.contains_key(&framework) {
             return Err(CallRefusal::UnknownFramework);
         }
         let view = self.core.run(&framework, &executor).ok_or(CallRefusal::UnknownExecutor)?;
+        if sender.is_some_and(|sender| sender != view.run.container) {
+            return Err(CallRefusal::OtherExecutor);
+        }
         Ok((view.run, view.phase))
     }
 

@@ -16,6 +16,7 @@ use tokio::{
 
 use crate::{
     background_tasks::Tasks,
+    executor_tokens::ExecutorTokens,
     loop_progress::LoopProgress,
     requests::Request,
     sessions::Sessions,
@@ -41,6 +42,7 @@ const DOWNLOADS_MAX: usize = 16;
 #[derive(Clone)]
 pub(crate) struct HandlerContext {
     pub(super) bodies: BodyReader,
+    pub(super) tokens: ExecutorTokens,
     pub(super) requests: mpsc::Sender<Request>,
     pub(super) metrics: Option<RenderMetrics>,
     pub(super) facts: Arc<StartupInfo>,
@@ -52,6 +54,12 @@ pub(crate) struct HandlerContext {
     file_reads: Arc<Semaphore>,
 }
 
+/// The checks that requests pass before they are handled.
+pub(crate) struct PortSettings {
+    pub(crate) bodies: BodyLimits,
+    pub(crate) tokens: ExecutorTokens,
+}
+
 impl HandlerContext {
     pub(crate) fn new(
         requests: mpsc::Sender<Request>,
@@ -59,12 +67,13 @@ impl HandlerContext {
         facts: Arc<StartupInfo>,
         tasks: Tasks,
         sessions: Sessions,
-        bodies: BodyLimits,
+        port: PortSettings,
         progress: LoopProgress,
     ) -> Self {
         let places = |count| Arc::new(Semaphore::new(count));
         Self {
-            bodies: BodyReader::new(bodies),
+            bodies: BodyReader::new(port.bodies),
+            tokens: port.tokens,
             requests,
             metrics,
             facts,

@@ -8,7 +8,7 @@ use std::{
 use axum::{
     body::Body,
     extract::Request as HttpRequest,
-    http::{HeaderMap, StatusCode, header},
+    http::{HeaderMap, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use mesarch_http_server::SubscriptionId;
 use mesarch_mesos_api::{ContentType, executor::validate};
 use mesarch_node_api::request_parsing::negotiate;
 use mesarch_proto::mesos::v1::executor::{Call, call::Type};
+use mesarch_types::ContainerId;
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -24,12 +25,20 @@ use super::{
     context::{HandlerContext, ending},
     request_parsing,
 };
-use crate::requests::{CallRefusal, EventStream, Request};
+use crate::{
+    executor_tokens::TokenError,
+    requests::{CallRefusal, EventStream, Request},
+};
 
 /// The body of SUBSCRIBE may be larger than that of other calls by this factor.
 const SUBSCRIBE_FACTOR: usize = 4;
 
 pub(super) async fn handle(context: &HandlerContext, request: HttpRequest) -> Response {
+    let authorization = request.headers().get(header::AUTHORIZATION);
+    let sender = match context.tokens.authenticate(authorization.map(HeaderValue::as_bytes)) {
+        Ok(sender) => sender,
+        Err(error) => return unauthorized(error),
+    };
     // SUBSCRIBE repeats all unacknowledged updates. Decoded calls can be many times larger than their bodies, so the
     // limit is not much higher than for other calls.
     let bytes_max = SUBSCRIBE_FACTOR * context.bodies.limits().bytes_max;
@@ -40,8 +49,8 @@ pub(super) async fn handle(context: &HandlerContext, request: HttpRequest) -> Re
     // Executors have no stream id, so framework and executor id identify the subscription.
     let client = format!("{}/{}", call.framework_id.value, call.executor_id.value);
     let mut response = match kind(&call) {
-        Ok(Type::Subscribe) => subscribe(context, call, &headers).await,
-        Ok(kind) => match submit(context, call, kind).await {
+        Ok(Type::Subscribe) => subscribe(context, call, sender, &headers).await,
+        Ok(kind) => match submit(context, call, sender, kind).await {
             Ok(()) => StatusCode::ACCEPTED.into_response(),
             Err(error) => refused(error),
         },
@@ -76,12 +85,17 @@ pub(super) fn kind(call: &Call) -> Result<Type, String> {
     validate(call).map_err(|error| format!("Failed to validate executor::Call: {error}"))
 }
 
-async fn subscribe(context: &HandlerContext, call: Box<Call>, headers: &HeaderMap) -> Response {
+async fn subscribe(
+    context: &HandlerContext,
+    call: Box<Call>,
+    sender: Option<ContainerId>,
+    headers: &HeaderMap,
+) -> Response {
     let content_type = match negotiate(headers) {
         Ok(content_type) => content_type,
         Err(refused) => return *refused,
     };
-    match open(context, call, content_type).await {
+    match open(context, call, sender, content_type).await {
         Ok(stream) => {
             let body = Body::new(Events(stream));
             ([(header::CONTENT_TYPE, content_type.as_str())], body).into_response()
@@ -94,6 +108,7 @@ async fn subscribe(context: &HandlerContext, call: Box<Call>, headers: &HeaderMa
 pub(super) async fn open(
     context: &HandlerContext,
     mut call: Box<Call>,
+    sender: Option<ContainerId>,
     content_type: ContentType,
 ) -> Result<EventStream, CallError> {
     let max = context.bodies.limits().bytes_max;
@@ -107,13 +122,18 @@ pub(super) async fn open(
         });
     });
     let (reply, answer) = oneshot::channel();
-    let asked = context.requests.send(Request::Subscribe { call, content_type, reply }).await;
+    let asked = context.requests.send(Request::Subscribe { call, sender, content_type, reply }).await;
     asked.map_err(|_| CallError::Ending)?;
     answer.await.map_err(|_| CallError::Ending)?.map_err(CallError::Refused)
 }
 
 /// Processes a valid call of any other type.
-pub(super) async fn submit(context: &HandlerContext, call: Box<Call>, kind: Type) -> Result<(), CallError> {
+pub(super) async fn submit(
+    context: &HandlerContext,
+    call: Box<Call>,
+    sender: Option<ContainerId>,
+    kind: Type,
+) -> Result<(), CallError> {
     let max = context.bodies.limits().bytes_max;
     if call.encoded_len() > max {
         return Err(CallError::TooLarge { max });
@@ -123,11 +143,20 @@ pub(super) async fn submit(context: &HandlerContext, call: Box<Call>, kind: Type
         Type::Unknown | Type::Subscribe => Err(CallError::Unknown),
         Type::Update | Type::Message => {
             let (reply, answer) = oneshot::channel();
-            let asked = context.requests.send(Request::Call { call, reply }).await;
+            let asked = context.requests.send(Request::Call { call, sender, reply }).await;
             asked.map_err(|_| CallError::Ending)?;
             answer.await.map_err(|_| CallError::Ending)?.map_err(CallError::Refused)
         }
     }
+}
+
+/// Returns the response 401 with the challenge of Mesos.
+fn unauthorized(error: TokenError) -> Response {
+    let challenge = match error {
+        TokenError::Missing => r#"Bearer realm="mesos-agent-executor""#,
+        TokenError::Invalid => r#"Bearer realm="mesos-agent-executor",error="invalid_token""#,
+    };
+    (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, challenge)], error.to_string()).into_response()
 }
 
 fn refused(error: CallError) -> Response {
@@ -135,7 +164,7 @@ fn refused(error: CallError) -> Response {
         CallError::Refused(CallRefusal::UnknownFramework | CallRefusal::UnknownExecutor) => {
             StatusCode::BAD_REQUEST
         }
-        CallError::Refused(CallRefusal::NotSubscribed) => StatusCode::FORBIDDEN,
+        CallError::Refused(CallRefusal::NotSubscribed | CallRefusal::OtherExecutor) => StatusCode::FORBIDDEN,
         CallError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
         CallError::Unknown => StatusCode::NOT_IMPLEMENTED,
         CallError::Ending => return ending(),

@@ -14,6 +14,7 @@ use mesarch_proto::{
         executor::{self, call::Type},
     },
 };
+use mesarch_types::ContainerId;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse,
@@ -92,11 +93,12 @@ async fn subscribe(
     context: HandlerContext,
     request: Request<Bytes>,
 ) -> Result<Response<Outgoing<Bytes>>, Status> {
+    let sender = authenticate(&context, &request)?;
     let call: Box<executor::Call> = parsed(request.get_ref())?;
     if kind(&call).map_err(Status::invalid_argument)? != Type::Subscribe {
         return Err(Status::invalid_argument("Subscribe takes calls of type SUBSCRIBE only"));
     }
-    let events = open(&context, call, ContentType::Protobuf).await.map_err(refused)?;
+    let events = open(&context, call, sender, ContentType::Protobuf).await.map_err(refused)?;
     let events = stream::unfold(events, |mut events| async move {
         let frame = events.frames.recv().await?;
         Some((Ok(grpc::message_of(&frame)), events))
@@ -106,13 +108,19 @@ async fn subscribe(
 
 /// Handles all calls except SUBSCRIBE. The empty response is an encoded `SubmitReply`.
 async fn submitted(context: HandlerContext, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+    let sender = authenticate(&context, &request)?;
     let call: Box<executor::Call> = parsed(request.get_ref())?;
     let kind = kind(&call).map_err(Status::invalid_argument)?;
     if kind == Type::Subscribe {
         return Err(Status::invalid_argument("Submit takes calls of every type but SUBSCRIBE"));
     }
-    submit(&context, call, kind).await.map_err(refused)?;
+    submit(&context, call, sender, kind).await.map_err(refused)?;
     Ok(Response::new(Bytes::new()))
+}
+
+fn authenticate(context: &HandlerContext, request: &Request<Bytes>) -> Result<Option<ContainerId>, Status> {
+    let authorization = request.metadata().get("authorization").map(|value| value.as_bytes());
+    context.tokens.authenticate(authorization).map_err(|error| Status::unauthenticated(error.to_string()))
 }
 
 fn refused(error: CallError) -> Status {
@@ -121,7 +129,9 @@ fn refused(error: CallError) -> Status {
         CallError::Refused(CallRefusal::UnknownFramework | CallRefusal::UnknownExecutor) => {
             Status::not_found(text)
         }
-        CallError::Refused(CallRefusal::NotSubscribed) => Status::permission_denied(text),
+        CallError::Refused(CallRefusal::NotSubscribed | CallRefusal::OtherExecutor) => {
+            Status::permission_denied(text)
+        }
         CallError::TooLarge { .. } => Status::out_of_range(text),
         CallError::Unknown => Status::unimplemented(text),
         CallError::Ending => Status::unavailable(text),

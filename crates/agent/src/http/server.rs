@@ -8,7 +8,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use mesarch_http_server::{
     BodyReader, ClientKind, ConnectionService, ConnectionTimeouts, Limits, PortOptions, RequestContext,
-    grpc::Services,
+    grpc::Services, is_same_name,
 };
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
@@ -20,7 +20,7 @@ use super::{context::HandlerContext, grpc, route};
 /// half.
 const DESCRIPTORS_KEPT: usize = 256;
 
-/// Serves requests until `stop` is cancelled. Open requests then get a moment to finish.
+/// Serves requests until `stop` is cancelled. Open requests then get a moment to finish. `names` are the host names of the agent.
 ///
 /// Idle connections are closed after a timeout, except those of subscribed executors. Each executor may keep two
 /// connections.
@@ -28,13 +28,15 @@ pub(crate) async fn serve(
     listener: TcpListener,
     context: HandlerContext,
     options: PortOptions,
+    names: Vec<String>,
     stop: CancellationToken,
 ) {
     let most = connections_max(getrlimit(Resource::Nofile).current);
     // The reserve is for frameworks, which do not connect to agents.
     let limits = Limits { reserve: 0, ..options.limits(most) };
     let services = grpc::services(&context);
-    mesarch_http_server::serve(listener, AgentPort { context, services }, limits, stop).await;
+    let port = AgentPort { context, services, names: names.into() };
+    mesarch_http_server::serve(listener, port, limits, options.cross_origin_policy(), stop).await;
 }
 
 /// Maximum number of connections for a limit on file descriptors.
@@ -48,11 +50,16 @@ fn connections_max(descriptors: Option<u64>) -> usize {
 struct AgentPort {
     context: HandlerContext,
     services: Services,
+    names: Arc<[String]>,
 }
 
 impl ConnectionService for AgentPort {
     fn audience(&self, _: &str) -> ClientKind {
         ClientKind::Others
+    }
+
+    fn is_own_name(&self, name: &str) -> bool {
+        self.names.iter().any(|own| is_same_name(own, name))
     }
 
     fn bodies(&self) -> &BodyReader {

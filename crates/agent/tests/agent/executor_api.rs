@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use mesarch_agent::ExecutorAuth;
 use mesarch_proto::{
     link::{ExecutorMessage, SchedulerMessage, ShutdownExecutor, from_agent, to_agent},
     mesos::v1::{CommandInfo, ExecutorId, ExecutorInfo, TaskInfo, TaskState::*},
@@ -377,4 +378,43 @@ async fn command_executors_end_when_their_agent_hangs() {
     let mut running = executor.stderr(std::process::Stdio::null()).spawn().unwrap();
     let status = timeout(DEADLINE, running.wait()).await.expect("it gives up").unwrap();
     assert_eq!(status.code(), Some(1));
+}
+
+/// Waits until a process has written its environment to `file`, and returns the value of a variable in it.
+async fn variable(file: &Path, name: &str) -> Option<String> {
+    let text = until(|| std::fs::read_to_string(file).ok().filter(|text| text.ends_with('\n'))).await;
+    text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+}
+
+#[tokio::test]
+async fn only_the_token_of_an_executor_allows_calls_in_its_name() {
+    const TOKEN: &str = "MESOS_EXECUTOR_AUTHENTICATION_TOKEN";
+    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let agent =
+        Process::start_with(dir.path(), &[&master], |options| options.executor_auth = ExecutorAuth::Required)
+            .await;
+    master.attach().await;
+    master.run(&shell("victim", "env > env; exec sleep 1000"), 1).await;
+    let victim =
+        environment_file(dir.path()).to_str().unwrap().replace("/executors/E/", "/executors/victim/");
+    assert_eq!(variable(victim.as_ref(), TOKEN).await, None, "tasks do not inherit the token");
+    master.run(&custom(), 2).await;
+    let token = variable(&environment_file(dir.path()), TOKEN).await.expect("executors get a token");
+
+    let own = format!("Authorization: Bearer {token}\r\n");
+    let forged = own.replace('.', "0.");
+    for mut call in [call("SUBSCRIBE", json!({ "subscribe": {} })), update("TASK_RUNNING")] {
+        call["executor_id"]["value"] = "victim".into();
+        for (authorization, expect) in [("", 401), (&forged, 401), (&own, 403)] {
+            let headers = format!("{JSON}{authorization}");
+            assert_eq!(
+                open(agent.address, "POST", PATH, &headers, &call.to_string()).await.0,
+                expect,
+                "{call}"
+            );
+        }
+    }
+    let agent = agent.restart().await;
+    let subscribe = call("SUBSCRIBE", json!({ "subscribe": {} })).to_string();
+    assert_eq!(open(agent.address, "POST", PATH, &format!("{JSON}{own}"), &subscribe).await.0, 200);
 }

@@ -1,6 +1,7 @@
 //! Tests of the agent's gRPC services: executor API, operator API and health checks.
 
 use bytes::Bytes;
+use mesarch_agent::{ExecutorAuth, Options};
 use mesarch_proto::{
     api::{agent_operator_client::AgentOperatorClient, executor_client::ExecutorClient},
     mesos::v1::{
@@ -134,4 +135,15 @@ async fn operators_can_use_grpc_and_health_checks() {
         let answer = health.check(HealthCheckRequest { service: service.into() }).await;
         assert_eq!(answer.ok().map(|answer| answer.into_inner().status()), expect, "{service}");
     }
+}
+
+#[tokio::test]
+async fn executors_need_their_token_with_grpc_too() {
+    let (dir, master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let required = |options: &mut Options| options.executor_auth = ExecutorAuth::Required;
+    let agent = Process::start_with(dir.path(), &[&master], required).await;
+    let mut client = ExecutorClient::new(channel(&agent).await);
+    let subscribe = Call { subscribe: Some(call::Subscribe::default()), ..of(call::Type::Subscribe) };
+    assert_eq!(client.subscribe(subscribe).await.unwrap_err().code(), Code::Unauthenticated);
+    assert_eq!(client.submit(update(TaskState::TaskFailed)).await.unwrap_err().code(), Code::Unauthenticated);
 }

@@ -276,7 +276,17 @@ async fn invalid_and_unsupported_calls_are_rejected() {
     assert_eq!(get(agent.address, "/logging/toggle?level=1").await.0, 400);
     assert_eq!(get(agent.address, "/logging/toggle").await, (200, "0\n".to_owned()));
     assert_eq!(get_json(agent.address, "/flags").await["flags"]["work_dir"], json!(dir.path()));
-    let (_, text) = get(agent.address, "/version?jsonp=f").await;
+}
+
+#[tokio::test]
+async fn foreign_web_pages_can_read_only_if_jsonp_is_allowed() {
+    let master = Master::leading(1).await;
+    let [closed, open] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let closed = Process::start(closed.path(), &[&master]).await;
+    assert_eq!(get(closed.address, "/files/read?path=/a&jsonp=f").await.0, 403);
+    assert_eq!(ask(closed.address, "POST /api/v1", "Origin: http://evil.example\r\n", b"").await.0, 403);
+    let open = Process::start_with(open.path(), &[&master], |options| options.port.allow_jsonp = true).await;
+    let (_, text) = get(open.address, "/version?jsonp=f").await;
     assert!(text.starts_with("f({") && text.ends_with("});"), "{text}");
 }
 

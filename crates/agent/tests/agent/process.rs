@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
-use mesarch_agent::{Agent, Options, RunError, StartError};
+use mesarch_agent::{Agent, ExecutorAuth, Options, RunError, StartError};
 use mesarch_proto::mesos::v1::{AgentId, CommandInfo, TaskId, TaskInfo, TaskStatus};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{runtime::Runtime, sync::oneshot, task::JoinHandle, time::Instant};
@@ -33,6 +33,8 @@ impl Process {
             work_dir: work_dir.to_owned(),
             executor_program: Some(env!("CARGO_BIN_EXE_mesarch-executor").into()),
             executor_reregistration_timeout_ms: 15_000,
+            // Many tests send the calls of an executor themselves.
+            executor_auth: ExecutorAuth::Optional,
             ..Options::default()
         };
         change(&mut options);

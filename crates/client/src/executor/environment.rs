@@ -37,6 +37,8 @@ pub struct Environment {
     pub framework: FrameworkId,
     /// The executor's id.
     pub executor: ExecutorId,
+    /// The credential with which the agent recognizes this executor. Do not pass it on to tasks.
+    pub token: Option<Token>,
     /// Path of the sandbox.
     pub sandbox: Option<PathBuf>,
     /// The executor continues to run when the agent restarts.
@@ -47,6 +49,16 @@ pub struct Environment {
     pub backoff_max: Duration,
     /// Time from SHUTDOWN until the agent kills the executor.
     pub shutdown_grace: Duration,
+}
+
+/// A bearer token. Its `Debug` output does not contain it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token(pub String);
+
+impl std::fmt::Debug for Token {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Token(..)")
+    }
 }
 
 impl Environment {
@@ -68,6 +80,7 @@ impl Environment {
             agent: required("MESOS_AGENT_ENDPOINT")?,
             framework: FrameworkId { value: required("MESOS_FRAMEWORK_ID")? },
             executor: ExecutorId { value: required("MESOS_EXECUTOR_ID")? },
+            token: required("MESOS_EXECUTOR_AUTHENTICATION_TOKEN").ok().map(Token),
             sandbox: get("MESOS_SANDBOX").or_else(|| get("MESOS_DIRECTORY")).map(PathBuf::from),
             checkpoint: get("MESOS_CHECKPOINT").is_some_and(|value| value == "1"),
             recovery_max: duration("MESOS_RECOVERY_TIMEOUT", RECOVERY_DEFAULT)?,

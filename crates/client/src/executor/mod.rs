@@ -22,7 +22,7 @@ use crate::v1::{
     task_status,
 };
 
-pub use environment::{Environment, EnvironmentError};
+pub use environment::{Environment, EnvironmentError, Token};
 use session::Session;
 
 /// Maximum number of queued updates and messages. If the queue is full, [`Calls::update`] waits.

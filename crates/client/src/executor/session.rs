@@ -173,8 +173,11 @@ impl Session {
         match response.status() {
             StatusCode::OK => Ok((connection, response)),
             // The agent answers only after it has recovered its state. If it does not know the executor then, the
-            // executor has no tasks there any more, and nobody would receive its updates.
-            StatusCode::BAD_REQUEST => Err(StreamError::Over(Ended::Refused(read_reason(response).await))),
+            // executor has no tasks there any more, and nobody would receive its updates. A rejected token means that the agent
+            // has another work directory now, or has started the executor again.
+            StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                Err(StreamError::Over(Ended::Refused(read_reason(response).await)))
+            }
             status => {
                 Err(StreamError::Lost(format!("{} ({})", read_reason(response).await, status.as_u16())))
             }
@@ -315,7 +318,7 @@ impl Session {
         }
         let reason = read_reason(response).await;
         *calls = None;
-        if status.is_server_error() || status == StatusCode::FORBIDDEN {
+        if status.is_server_error() || matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             return Err(StreamError::Lost(format!("{reason} ({})", status.as_u16())));
         }
         tracing::error!(%reason, status = status.as_u16(), "the agent rejected a call; not retrying");
@@ -331,7 +334,9 @@ impl Session {
         call: &Call,
     ) -> Result<Response<Incoming>, TransportError> {
         let media = self.content_type.as_str();
-        let headers = [("content-type", media), ("accept", media)];
+        let authorization = self.environment.token.as_ref().map(|token| format!("Bearer {}", token.0));
+        let mut headers = vec![("content-type", media), ("accept", media)];
+        headers.extend(authorization.as_deref().map(|value| ("authorization", value)));
         let body = mesarch_mesos_api::encode(self.content_type, call);
         let request = request(Method::POST, &self.environment.agent, PATH, &headers, body)?;
         connection.send(request, ANSWER_WITHIN).await

@@ -8,7 +8,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use mesarch_http_server::{
     BodyReader, ClientKind, ConnectionService, ConnectionTimeouts, RequestContext, connection_places,
-    grpc::Services,
+    grpc::Services, is_same_name,
 };
 use mesarch_proto::api::scheduler_server;
 use tokio::net::TcpListener;
@@ -35,8 +35,9 @@ pub(crate) async fn serve(
         stop.cancelled().await;
         server.subscribers.close_all();
     };
+    let cross_origin = server.options.port.cross_origin_policy();
     let port = ClientPort { server: server.clone(), services };
-    tokio::join!(mesarch_http_server::serve(listener, port, limits, stop.clone()), ending);
+    tokio::join!(mesarch_http_server::serve(listener, port, limits, cross_origin, stop.clone()), ending);
 }
 
 /// The request handler of the client port.
@@ -51,6 +52,16 @@ impl ConnectionService for ClientPort {
         let grpc = path.strip_prefix('/').and_then(|path| path.strip_prefix(scheduler_server::SERVICE_NAME));
         let http = || routes::resolve(path).is_some_and(|route| route.endpoint == Endpoint::Scheduler);
         if grpc.is_some() || http() { ClientKind::Frameworks } else { ClientKind::Others }
+    }
+
+    /// The names of all members count. Other masters redirect to the name in the membership, which can differ from the
+    /// advertised one.
+    fn is_own_name(&self, name: &str) -> bool {
+        let has_name =
+            |address: &str| address.rsplit_once(':').is_some_and(|(host, _)| is_same_name(host, name));
+        has_name(self.server.identity.address())
+            || self.server.options.initial_masters.values().any(|master| has_name(&master.client))
+            || self.server.consensus.memberships().borrow().all().any(|(_, member)| has_name(&member.client))
     }
 
     fn bodies(&self) -> &BodyReader {

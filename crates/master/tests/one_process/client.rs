@@ -53,8 +53,10 @@ impl Connection {
         body: &[u8],
     ) -> std::io::Result<Self> {
         let mut stream = TcpStream::connect(address).await?;
-        let mut head =
-            format!("{method} {path} HTTP/1.1\r\nHost: test\r\nContent-Length: {}\r\n", body.len());
+        let mut head = format!("{method} {path} HTTP/1.1\r\nContent-Length: {}\r\n", body.len());
+        if !headers.iter().any(|(name, _)| *name == "Host") {
+            head += "Host: test\r\n";
+        }
         for (name, value) in headers {
             head += &format!("{name}: {value}\r\n");
         }

@@ -126,7 +126,7 @@ fn the_documentation_matches_the_available_endpoints() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_only_endpoints_accept_any_method_and_jsonp() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_with(1, |options| options.port.allow_jsonp = true).await;
     let address = cluster.address(cluster.leader().await);
     let reads =
         ["/state", "/state-summary", "/frameworks", "/slaves", "/tasks", "/roles", "/flags", "/version"];
@@ -206,4 +206,26 @@ async fn the_summary_counts_tasks_by_state_agent_and_framework() {
     assert_eq!(framework["slave_ids"], json!([agent.id]));
     assert_eq!(framework["used_resources"]["cpus"], 1.0);
     assert!(framework.get("tasks").is_none() && slave["resources"]["cpus"] == 4.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_web_pages_can_neither_read_nor_change_the_cluster() {
+    let cluster =
+        Cluster::start_with(1, |options| options.port.allowed_hosts = vec!["leader.mesos".into()]).await;
+    let address = cluster.address(cluster.leader().await);
+    let scheduler = Scheduler::subscribe(address, framework_info("victim"), &[]).await;
+    let form = format!("frameworkId={}", scheduler.framework);
+    for header in
+        [("Origin", "http://evil.example"), ("Sec-Fetch-Site", "cross-site"), ("Host", "evil.example:5050")]
+    {
+        assert_eq!(
+            request(address, "POST", "/teardown", &[header], form.as_bytes()).await.status,
+            403,
+            "{header:?}"
+        );
+    }
+    let jsonp = get(address, "/state?jsonp=f").await;
+    assert!(jsonp.status == 403 && jsonp.text().contains("--allow-jsonp"), "{}", jsonp.text());
+    let own = [("Host", "leader.mesos:5050"), ("Origin", "http://leader.mesos:5050")];
+    assert_eq!(request(address, "POST", "/teardown", &own, form.as_bytes()).await.status, 200);
 }

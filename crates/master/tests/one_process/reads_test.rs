@@ -75,7 +75,7 @@ async fn state_shows_agents_frameworks_tasks_and_offers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_v0_endpoints_agree_with_the_state() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_with(1, |options| options.port.allow_jsonp = true).await;
     let address = cluster.address(cluster.leader().await);
     let mut agent = FakeAgent::register(address).await;
     let mut scheduler = Scheduler::subscribe(address, framework_info("shown"), &[]).await;

@@ -71,7 +71,7 @@ async fn shared_and_compressed_responses_have_the_same_content() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn short_responses_have_a_length_and_head_has_no_body() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_with(1, |options| options.port.allow_jsonp = true).await;
     let address = cluster.address(cluster.leader().await);
     let reply = request(address, "GET", "/quota", &[("Accept-Encoding", "gzip")], b"").await;
     assert_eq!((reply.text().as_str(), reply.header("content-length")), ("{}", Some("2")));

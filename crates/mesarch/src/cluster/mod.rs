@@ -97,6 +97,8 @@ impl Cluster {
             format!("--master={}", self.master_addresses().join(",")),
             format!("--listen={address}"),
             format!("--work-dir={}", self.dir().join(&name).display()),
+            // Every Mesos client must work at once with a local cluster.
+            "--executor-auth=optional".to_owned(),
         ];
         arguments.extend_from_slice(flags);
         let node = self.start_node(name, address, arguments)?;

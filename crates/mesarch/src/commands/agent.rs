@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use mesarch_agent::{Agent, Options};
+use mesarch_agent::{Agent, ExecutorAuth, Options};
 use mesarch_client::orphans;
 use tokio::sync::oneshot;
 
@@ -14,8 +14,8 @@ use crate::arguments::named_as_flags;
 use crate::commands::{StopSignals, exit_with_parent, is_parent, masters, service_logs, service_runtime};
 use crate::duration::Span;
 use crate::exit_status::usage;
-use crate::http_limits::Port;
 use crate::mesos_flags;
+use crate::port_flags::Port;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -63,6 +63,10 @@ pub(crate) struct Arguments {
     /// [default: this program]
     #[arg(long, value_name = "FILE")]
     executor_program: Option<PathBuf>,
+    /// `optional` admits custom executors that do not send their token. Every process that reaches this agent can then send
+    /// status updates for any task
+    #[arg(long, default_value = "required", value_parser = executor_auth, value_name = "required|optional")]
+    executor_auth: ExecutorAuth,
     /// Run all tasks as the user of the agent, and not as the users that their frameworks request. Only an agent that runs as
     /// root can switch users
     #[arg(long)]
@@ -180,6 +184,14 @@ async fn serve(options: Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+fn executor_auth(text: &str) -> Result<ExecutorAuth, &'static str> {
+    match text {
+        "required" => Ok(ExecutorAuth::Required),
+        "optional" => Ok(ExecutorAuth::Optional),
+        _ => Err("expected required or optional"),
+    }
+}
+
 fn options(arguments: Arguments) -> Result<Options> {
     let work_dir =
         std::path::absolute(&arguments.work_dir).map_err(|error| usage(format!("--work-dir: {error}")))?;
@@ -204,6 +216,7 @@ fn options(arguments: Arguments) -> Result<Options> {
         fetch_cache_mb: arguments.fetcher_cache_size,
         output_mb_max: arguments.max_output_size,
         executor_program: arguments.executor_program,
+        executor_auth: arguments.executor_auth,
         executor_registration_timeout_ms: timing.executor_registration_timeout.as_ms(),
         executor_reregistration_timeout_ms: timing.executor_reregistration_timeout.as_ms(),
         executor_shutdown_grace_ms: timing.executor_shutdown_grace_period.as_ms(),

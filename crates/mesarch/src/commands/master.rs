@@ -13,7 +13,7 @@ use crate::arguments::named_as_flags;
 use crate::commands::{StopSignals, exit_with_parent, service_logs, service_runtime};
 use crate::duration::Span;
 use crate::exit_status::usage;
-use crate::http_limits::Port;
+use crate::port_flags::Port;
 
 const EXAMPLES: &str = "\
 Examples:

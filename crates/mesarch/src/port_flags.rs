@@ -1,10 +1,10 @@
-//! Flags for HTTP and gRPC connection limits, shared by masters and agents.
+//! Flags of the HTTP and gRPC server, shared by masters and agents.
 
 use mesarch_master::PortOptions;
 
 use crate::duration::Span;
 
-/// Connection limits. The service's defaults apply to limits that are not given.
+/// Settings of the server. The service's defaults apply to those that are not given.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Connection limits")]
 pub(crate) struct Port {
@@ -26,10 +26,27 @@ pub(crate) struct Port {
     /// Maximum memory for the bodies of all concurrent requests, 8388608 to 68719476736 [default: 268435456]
     #[arg(long, value_name = "BYTES")]
     bodies_bytes_max: Option<u64>,
+    /// Further DNS names that clients use for this machine, such as that of a load balancer, separated by commas. IP addresses,
+    /// names without a dot and advertised names always work; other names could belong to a hostile web page
+    #[arg(long, value_delimiter = ',', value_parser = host_name, value_name = "NAMES", help_heading = WEB_PAGES)]
+    allowed_host: Vec<String>,
+    /// Serve JSONP, which some dashboards need. Every web page that an operator opens can then read the state and the sandboxes
+    #[arg(long, help_heading = WEB_PAGES)]
+    allow_jsonp: bool,
+}
+
+const WEB_PAGES: &str = "Protection against foreign web pages";
+
+fn host_name(text: &str) -> Result<String, &'static str> {
+    let is_name =
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    is_name
+        .then(|| text.to_owned())
+        .ok_or("expected a host name without scheme, port or wildcard, such as leader.mesos")
 }
 
 impl Port {
-    /// Returns the given limits, with `defaults` for those that are not given.
+    /// Returns the given settings, with `defaults` for those that are not given.
     pub(crate) fn or(self, defaults: &PortOptions) -> PortOptions {
         let ms = |given: Option<Span>, default: u64| given.map_or(default, Span::as_ms);
         PortOptions {
@@ -39,6 +56,8 @@ impl Port {
             headers_bytes_max: self.headers_bytes_max.unwrap_or(defaults.headers_bytes_max),
             body_bytes_max: self.body_bytes_max.unwrap_or(defaults.body_bytes_max),
             bodies_bytes_max: self.bodies_bytes_max.unwrap_or(defaults.bodies_bytes_max),
+            allowed_hosts: self.allowed_host,
+            allow_jsonp: self.allow_jsonp,
         }
     }
 }
