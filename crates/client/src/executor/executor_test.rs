@@ -3,7 +3,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::session::Session;
-use super::{Environment, Event, Executor, status};
+use super::{Environment, Event, Executor, Queued, status};
 use crate::ContentType;
 use crate::scheduler::fake_master::{FakeMaster, FakeRequest};
 use crate::v1;
@@ -101,7 +101,7 @@ async fn a_subscription_without_subscribed_event_is_retried() {
     let (_calls, call_queue) = mpsc::channel(1);
     let environment = environment(&agent.address, "1");
     let session = Session::new(environment, ContentType::Protobuf, event_sender, call_queue);
-    let running = tokio::spawn(session.subscribed_within(Duration::from_millis(20)).run());
+    let running = tokio::spawn(session.answer_within(Duration::from_millis(500)).run());
     let mute = agent.request().await;
     mute.stream("").await;
     let again = agent.request().await;
@@ -157,4 +157,26 @@ async fn updates_that_do_not_fit_into_one_call_follow_the_subscription() {
         request.answer("202 Accepted", "", "").await;
     }
     assert_eq!(told, uuids, "all of them, in their order");
+}
+
+#[tokio::test]
+async fn a_late_answer_to_an_update_does_not_end_the_executor() {
+    const TIMEOUT: Duration = Duration::from_millis(500);
+    let mut agent = FakeMaster::start().await;
+    let (event_sender, mut events) = mpsc::channel(8);
+    let (calls, call_queue) = mpsc::channel(1);
+    let session =
+        Session::new(environment(&agent.address, "0"), ContentType::Protobuf, event_sender, call_queue);
+    let running = tokio::spawn(session.answer_within(TIMEOUT).run());
+    let stream = agent.request().await;
+    subscribe(&stream).await;
+    assert!(matches!(events.recv().await, Some((Event::Subscribed(_), _))));
+    let update = status(&v1::TaskId { value: "t".into() }, v1::TaskState::TaskFinished);
+    calls.send(Queued::Update(Box::new(update))).await.unwrap();
+    let sent = agent.request().await;
+    tokio::time::sleep(2 * TIMEOUT).await;
+    sent.answer("202 Accepted", "", "").await;
+    launch(&stream, "next").await;
+    assert!(matches!(events.recv().await, Some((Event::Launch(_), _))));
+    running.abort();
 }

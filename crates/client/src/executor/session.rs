@@ -21,7 +21,7 @@ use crate::v1::executor::{Call, Event as Wire, call, event};
 use crate::v1::{TaskId, TaskInfo, TaskStatus};
 
 const PATH: &str = "/api/v1/executor";
-/// Timeout for the agent's response to a call.
+/// Timeout for the agent's response to SUBSCRIBE, and for the event SUBSCRIBED.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of the updates in a SUBSCRIBE, in bytes. The others are sent one by one. Agents accept up to 8 MiB per
@@ -37,8 +37,8 @@ pub(super) struct Session {
     held: Unacknowledged,
     /// Unacknowledged updates that did not fit into the last SUBSCRIBE, in order.
     not_repeated: VecDeque<TaskStatus>,
-    /// Maximum time from the agent's response to the event SUBSCRIBED.
-    subscribed_within: Duration,
+    /// See [`ANSWER_WITHIN`].
+    answer_within: Duration,
 }
 
 /// The state that a restarted agent must receive again.
@@ -107,14 +107,14 @@ impl Session {
         queue: mpsc::Receiver<Queued>,
     ) -> Self {
         let (held, not_repeated) = (Unacknowledged::default(), VecDeque::new());
-        let (subscribed_within, budget) = (ANSWER_WITHIN, EventBudget::new());
-        Self { environment, content_type, events, budget, queue, held, not_repeated, subscribed_within }
+        let (answer_within, budget) = (ANSWER_WITHIN, EventBudget::new());
+        Self { environment, content_type, events, budget, queue, held, not_repeated, answer_within }
     }
 
-    /// Sets a shorter timeout for SUBSCRIBED.
+    /// Sets a shorter timeout for subscriptions.
     #[cfg(test)]
-    pub(super) fn subscribed_within(mut self, limit: Duration) -> Self {
-        self.subscribed_within = limit;
+    pub(super) fn answer_within(mut self, limit: Duration) -> Self {
+        self.answer_within = limit;
         self
     }
 
@@ -169,7 +169,7 @@ impl Session {
         let (subscribe, others) = self.held.subscribe();
         self.not_repeated = others;
         let call = Call { subscribe: Some(subscribe), ..self.call(call::Type::Subscribe) };
-        let response = self.post(&mut connection, &call).await?;
+        let response = self.post(&mut connection, &call, self.answer_within).await?;
         match response.status() {
             StatusCode::OK => Ok((connection, response)),
             // The agent answers only after it has recovered its state. If it does not know the executor then, the
@@ -187,13 +187,13 @@ impl Session {
     async fn serve(&mut self, mut response: Response<Incoming>, up: &mut bool) -> StreamError {
         let mut decoder = recordio::Decoder::new(recordio::EVENT_BYTES_MAX);
         let mut calls = None;
-        let greeted_by = Instant::now() + self.subscribed_within;
+        let greeted_by = Instant::now() + self.answer_within;
         loop {
             tokio::select! {
                 // There is no timeout after SUBSCRIBED. An idle agent may send nothing for half an hour. A dead agent
                 // closes its connections, because it runs on the same machine.
                 () = sleep_until(greeted_by), if !*up => {
-                    let waited = self.subscribed_within.as_millis();
+                    let waited = self.answer_within.as_millis();
                     return StreamError::Lost(format!("the agent did not say SUBSCRIBED within {waited} ms"));
                 }
                 frame = response.body_mut().frame() => {
@@ -310,10 +310,13 @@ impl Session {
             Some(connection) => calls.insert(connection),
             None => calls.insert(Connection::open(&self.environment.agent).await?),
         };
-        let response = self.post(connection, &call).await?;
+        // The agent may be paused or wait for its disk. A dead agent closes its connections, and giving up ends all tasks of a
+        // framework without checkpointing.
+        let within = self.environment.recovery_max.max(self.answer_within);
+        let response = self.post(connection, &call, within).await?;
         let status = response.status();
         if status.is_success() {
-            read_body(response, ANSWER_BYTES_MAX, ANSWER_WITHIN).await?;
+            read_body(response, ANSWER_BYTES_MAX, within).await?;
             return Ok(());
         }
         let reason = read_reason(response).await;
@@ -332,6 +335,7 @@ impl Session {
         &self,
         connection: &mut Connection,
         call: &Call,
+        within: Duration,
     ) -> Result<Response<Incoming>, TransportError> {
         let media = self.content_type.as_str();
         let authorization = self.environment.token.as_ref().map(|token| format!("Bearer {}", token.0));
@@ -339,7 +343,7 @@ impl Session {
         headers.extend(authorization.as_deref().map(|value| ("authorization", value)));
         let body = mesarch_mesos_api::encode(self.content_type, call);
         let request = request(Method::POST, &self.environment.agent, PATH, &headers, body)?;
-        connection.send(request, ANSWER_WITHIN).await
+        connection.send(request, within).await
     }
 
     fn call(&self, kind: call::Type) -> Call {
