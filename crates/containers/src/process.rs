@@ -442,6 +442,11 @@ fn ended_child() -> Option<i32> {
     waitid(Id::All, flags).ok()?.pid().map(nix::unistd::Pid::as_raw)
 }
 
+/// Returns true if this process [adopts orphans](adopt_orphans).
+pub(crate) fn adopts_orphans() -> bool {
+    rustix::process::child_subreaper().is_ok_and(|reaper| reaper.is_some())
+}
+
 /// Kills all descendants of this process. Blocking.
 pub fn kill_descendants() {
     let own = rustix::process::getpid().as_raw_nonzero().get();

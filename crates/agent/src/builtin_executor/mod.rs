@@ -34,7 +34,10 @@ use mesarch_containers::{
     environment, launcher,
     process::{ProcessId, adopt_orphans, kill_descendants},
 };
-use tokio::sync::mpsc;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::mpsc,
+};
 
 use self::{executor::Executor, task::Task};
 use crate::{
@@ -137,7 +140,13 @@ async fn run(environment: Environment, config: ExecutorConfig) -> ExitCode {
     }
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (updates, outgoing) = mpsc::channel(UPDATES_MAX);
-    tasks.spawn("connection to the agent", exchange(environment, sender, outgoing));
+    tasks.spawn("connection to the agent", async {
+        tokio::select! {
+            () = exchange(environment, sender, outgoing) => {}
+            // A machine that shuts down signals all processes. The tasks need this one for their output until they have ended.
+            Some(()) = terminated() => tracing::warn!("received SIGTERM; leaving the agent and ending all tasks"),
+        }
+    });
     let has_groups = config.run.group.is_some();
     let status = Executor::new(config, updates).run(events).await;
     if !has_groups {
@@ -145,6 +154,11 @@ async fn run(environment: Environment, config: ExecutorConfig) -> ExitCode {
     }
     tasks.end().await;
     status
+}
+
+/// Waits for SIGTERM. Returns `None` if the signal cannot be handled.
+async fn terminated() -> Option<()> {
+    signal(SignalKind::terminate()).ok()?.recv().await
 }
 
 /// Reads the settings from the environment and creates the executor's session.

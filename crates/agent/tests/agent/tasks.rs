@@ -251,3 +251,34 @@ async fn unsupported_tasks_fail_with_a_message() {
     let last = master.goes_through(&[TaskFailed]).await;
     assert!(last.message.unwrap().starts_with("not implemented: environment variables of type SECRET"));
 }
+
+#[tokio::test]
+async fn a_daemon_does_not_delay_the_end_of_its_task_without_control_groups() {
+    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let _agent = Process::start_with(dir.path(), &[&master], |options| options.limits = false).await;
+    master.attach().await;
+    let line =
+        "(setsid sh -c 'touch detached; exec sleep 1000' &); until [ -e detached ]; do sleep 0.01; done";
+    master.run(&shell("t", line), 1).await;
+    master.goes_through(&[TaskStarting, TaskRunning]).await;
+    // The executor would wait 10 s for the output.
+    let finished =
+        tokio::time::timeout(std::time::Duration::from_secs(8), master.goes_through(&[TaskFinished]));
+    finished.await.expect("the daemon is killed");
+}
+
+#[tokio::test]
+async fn an_executor_that_gets_sigterm_lets_its_task_end_in_order() {
+    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let _agent = Process::start(dir.path(), &[&master]).await;
+    master.attach().await;
+    let (ready, saved) = (dir.path().join("ready"), dir.path().join("saved"));
+    let on_signal = format!("echo saving && touch {}; exit", saved.display());
+    let line = format!("trap '{on_signal}' TERM; touch {}; while :; do sleep 0.05; done", ready.display());
+    master.run(&shell("t", &line), 1).await;
+    let running = master.goes_through(&[TaskStarting, TaskRunning]).await;
+    until(|| ready.exists().then_some(())).await;
+    rustix::process::kill_process(executor_of(dir.path(), &running), rustix::process::Signal::TERM).unwrap();
+    master.goes_through(&[TaskFailed]).await;
+    assert!(saved.exists());
+}

@@ -2,17 +2,18 @@
 
 use std::{io, os::fd::OwnedFd, process::Stdio, sync::Arc};
 
+use futures::future::join_all;
 use mesarch_proto::mesos::v1::TaskInfo;
 use nix::unistd::User;
 use rustix::process::Signal;
 
 use super::{Launch, Program, ProgramInput, SUBCOMMAND};
 use crate::{
-    CommandExit, Container, Ending, Signals,
+    CommandExit, Container, ContainerKind, Ending, Signals,
     cgroup::{Cgroup, Limits, MemoryWatch, memory_exceeded},
     container::unless_killed,
     output::OutputPipe,
-    process::{ProcessId, TaskProcesses, signal_tree, tree},
+    process::{ProcessId, TaskProcesses, adopts_orphans, kill_descendants, signal_tree, tree},
     terminal::Terminal,
 };
 
@@ -139,9 +140,11 @@ impl TaskProcess {
     /// Waits until no process of the ended task is left and its output is complete.
     pub(crate) async fn finish(self, container: &Container) {
         container.remove_group().await;
-        for output in self.outputs {
-            output.finish().await;
+        // Without a control group, a daemon of the task is a child of the executor, and keeps the output open.
+        if container.kind == ContainerKind::Task && adopts_orphans() {
+            kill_descendants();
         }
+        join_all(self.outputs.into_iter().map(OutputPipe::finish)).await;
     }
 }
 
