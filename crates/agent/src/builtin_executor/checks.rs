@@ -23,7 +23,7 @@ use nix::sched::{CloneFlags, setns};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 /// Timeout of a check without a timeout.
@@ -70,7 +70,9 @@ pub(super) fn start(
 ) -> JoinSet<()> {
     let mut checks = JoinSet::new();
     let process = pid.and_then(|pid| ProcessId::of(pid).ok());
-    let reports = Reports { task: task.task_id.value.clone(), process, sender: reports.clone() };
+    // The process may have ended already, or run where this executor cannot see it.
+    let held_until = (pid.is_some() && process.is_none()).then(|| Instant::now() + ENDS_WITHIN);
+    let reports = Reports { task: task.task_id.value.clone(), process, held_until, sender: reports.clone() };
     let target = CheckTarget { pid, runner };
     if let Some(check) = task.health_check.clone() {
         checks.spawn(watch_health(check, target.clone(), reports.clone()));
@@ -91,11 +93,16 @@ struct Reports {
     task: String,
     /// The first process of the task.
     process: Option<ProcessId>,
+    /// No failure of a health check is reported before this time.
+    held_until: Option<Instant>,
     sender: mpsc::Sender<(String, CheckReport)>,
 }
 
 impl Reports {
     async fn send(&self, report: CheckReport) {
+        if let (Some(until), CheckReport::Health { failure: Some(_), .. }) = (self.held_until, &report) {
+            sleep_until(until).await;
+        }
         // A check also fails if its task finishes meanwhile.
         if self.process.as_ref().is_some_and(ProcessId::is_ending) {
             sleep(ENDS_WITHIN).await;
@@ -388,9 +395,11 @@ mod tests {
         let mut child = Command::new("true").spawn().unwrap();
         let (pid, (sender, mut reports)) = (child.id().cast_signed(), mpsc::channel(8));
         ProcessId::of(pid).unwrap().ended().await.unwrap();
-        let _checks = start(&health(0.0), Some(pid), Answers(Arc::new(Mutex::new([137].into()))), &sender);
-        assert!(timeout(Duration::from_millis(100), reports.recv()).await.is_err());
+        let start = || start(&health(0.0), Some(pid), Answers(Arc::new(Mutex::new([137].into()))), &sender);
+        let _of_zombie = start();
         child.wait().unwrap();
+        let _of_missing_process = start();
+        assert!(timeout(Duration::from_millis(100), reports.recv()).await.is_err());
     }
 
     #[tokio::test]
