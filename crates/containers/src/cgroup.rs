@@ -55,6 +55,8 @@ const WEIGHT_PER_CPU: f64 = 100.0;
 /// Period of the CPU quota, in microseconds. The quota is the CPU time per period.
 const PERIOD_US: f64 = 100_000.0;
 const QUOTA_MIN_US: f64 = 1_000.0;
+/// The time of a million CPUs. The kernel rejects much higher values.
+const QUOTA_MAX_US: f64 = 1e6 * PERIOD_US;
 /// Minimum memory limit, in megabytes, as in Mesos.
 const MEMORY_MIN_MB: f64 = 32.0;
 const MB: f64 = 1_048_576.0;
@@ -145,7 +147,8 @@ impl Limits {
 
     /// The CPU time per period, and the period, in microseconds.
     pub(crate) fn cpu_quota_us(&self) -> Option<(i64, i64)> {
-        let quota = self.cpus_max.map(|cpus| (cpus * PERIOD_US).max(QUOTA_MIN_US).round() as i64);
+        let quota =
+            self.cpus_max.map(|cpus| (cpus * PERIOD_US).clamp(QUOTA_MIN_US, QUOTA_MAX_US).round() as i64);
         quota.map(|quota| (quota, PERIOD_US as i64))
     }
 
@@ -480,6 +483,10 @@ mod tests {
         assert_eq!(of(&task), Limits::default());
         task.resources = vec![resource("cpus", 0.5), resource("mem", 64.0), resource("mem", 32.0)];
         let requested = Limits { cpus: Some(0.5), cpus_max: None, memory_mb: Some(96.0) };
+        assert_eq!(
+            Limits { cpus_max: Some(1e9), ..requested }.cpu_quota_us(),
+            Some((100_000_000_000, 100_000))
+        );
         assert_eq!(of(&task), requested);
         let other = task.clone();
         task.limits.insert("cpus".into(), Scalar { value: 2.0 });

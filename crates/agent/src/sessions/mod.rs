@@ -87,6 +87,12 @@ struct Session {
     meta: Option<PathBuf>,
 }
 
+impl Session {
+    fn is_running(&self) -> bool {
+        self.status.borrow().is_none()
+    }
+}
+
 /// Readers of a session's output, besides the client that has started the session.
 type Readers = Arc<Mutex<Vec<mpsc::Sender<Chunk>>>>;
 
@@ -123,6 +129,10 @@ impl Sessions {
     ) -> Result<bool, SessionError> {
         if self.exists(&id) {
             return Ok(false);
+        }
+        // The program would run although it is refused.
+        if self.0.known.lock().iter().filter(|session| session.is_running()).count() >= SESSIONS_MAX {
+            return Err(SessionError::TooMany);
         }
         let started =
             async { nested::launch(&parent.container(&self.0.containerizer).await?, id, command).await };
@@ -213,13 +223,12 @@ impl Sessions {
         if known.iter().any(|other| other.id == session.id) {
             return Err(SessionError::Exists(name(&session.id)));
         }
-        let is_running = |session: &Session| session.status.borrow().is_none();
-        let running = known.iter().filter(|session| is_running(session)).count();
+        let running = known.iter().filter(|session| session.is_running()).count();
         if running >= SESSIONS_MAX {
             return Err(SessionError::TooMany);
         }
         if known.len() - running >= ENDED_MAX
-            && let Some(oldest) = known.iter().position(|session| !is_running(session))
+            && let Some(oldest) = known.iter().position(|session| !session.is_running())
         {
             known.remove(oldest);
         }
