@@ -388,10 +388,19 @@ pub(crate) fn tree(root: Option<i32>, scope: TaskProcesses<'_>) -> Vec<i32> {
 
 /// Returns true if a process has a handler for a signal, or waits for it.
 pub(crate) fn handles(pid: i32, signal: Signal) -> io::Result<bool> {
+    is_in_signal_sets(pid, signal, &["SigBlk", "SigCgt"])
+}
+
+/// Returns true if a process has chosen to ignore a signal.
+pub(crate) fn ignores(pid: i32, signal: Signal) -> io::Result<bool> {
+    is_in_signal_sets(pid, signal, &["SigIgn"])
+}
+
+fn is_in_signal_sets(pid: i32, signal: Signal, names: &[&str]) -> io::Result<bool> {
     let status = read_text(pid, "status")?;
     let sets = status.lines().filter_map(|line| {
         let (name, set) = line.split_once(':')?;
-        ["SigBlk", "SigCgt"].contains(&name).then(|| u64::from_str_radix(set.trim(), 16).ok())?
+        names.contains(&name).then(|| u64::from_str_radix(set.trim(), 16).ok())?
     });
     Ok(sets.fold(0, |all, set| all | set) >> (signal.as_raw() - 1) & 1 == 1)
 }
