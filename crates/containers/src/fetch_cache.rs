@@ -22,6 +22,17 @@ const LOCK: &str = "lock";
 /// Suffix of the file with the error of the last download.
 const FAILURE: &str = "failure";
 
+/// Reason why a file is not in the cache.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CacheError {
+    /// The download of this task, or of the one for which it has waited, has failed.
+    #[error(transparent)]
+    Download(io::Error),
+    /// The cache cannot be used, for example because a restarted agent has deleted it.
+    #[error(transparent)]
+    Unusable(#[from] io::Error),
+}
+
 /// The cache of a user.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct FetchCache {
@@ -64,7 +75,7 @@ impl FetchCache {
         &self,
         uri: &str,
         fetch: impl FnOnce(&Path) -> io::Result<()>,
-    ) -> io::Result<(PathBuf, File)> {
+    ) -> Result<(PathBuf, File), CacheError> {
         // Both hashes together make collisions unlikely, and a server cannot choose the name of a file.
         let mut hasher = DefaultHasher::new();
         uri.hash(&mut hasher);
@@ -74,19 +85,20 @@ impl FetchCache {
         let failure = path.with_extension(FAILURE);
         let failed_at = || failure.metadata().and_then(|facts| facts.modified()).ok();
         let earlier_failure = failed_at();
-        flock(&lock, FlockOperation::LockExclusive)?;
+        flock(&lock, FlockOperation::LockExclusive).map_err(io::Error::from)?;
         if path.exists() {
             // The oldest files are deleted first.
             File::open(&path)?.set_modified(SystemTime::now())?;
         } else if failed_at().is_some_and(|time| Some(time) != earlier_failure) {
             // Otherwise, each waiting task would add its own timeout to the wait of the others.
-            return Err(io::Error::other(fs::read_to_string(&failure)?));
+            return Err(CacheError::Download(io::Error::other(fs::read_to_string(&failure)?)));
         } else {
             let fresh = path.with_extension("new");
-            fetch(&fresh).inspect_err(|error| {
+            fetch(&fresh).map_err(|error| {
                 drop(fs::remove_file(&fresh));
                 // If the failure cannot be recorded, the next task tries itself.
                 drop(fs::write(&failure, error.to_string()));
+                CacheError::Download(error)
             })?;
             shrink(&self.directory, self.bytes_max);
             fs::rename(fresh, &path)?;
@@ -179,7 +191,11 @@ mod tests {
                 Err(io::Error::other("no answer"))
             });
             assert!(first.is_err());
-            assert_eq!(waiter.unwrap().join().unwrap().unwrap_err().to_string(), "no answer");
+            let error = waiter.unwrap().join().unwrap().unwrap_err();
+            assert!(
+                matches!(&error, CacheError::Download(cause) if cause.to_string() == "no answer"),
+                "{error:?}"
+            );
         });
     }
 

@@ -18,7 +18,11 @@ use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 
-use crate::{downloads::DownloadSettings, environment::PATH, fetch_cache::FetchCache};
+use crate::{
+    downloads::DownloadSettings,
+    environment::PATH,
+    fetch_cache::{CacheError, FetchCache},
+};
 
 /// Schemes that `curl` fetches.
 const REMOTE: [&str; 4] = ["http://", "https://", "ftp://", "ftps://"];
@@ -92,16 +96,11 @@ impl Fetcher<'_> {
         }
         match (local_path(&uri.value), self.cache.filter(|_| uri.cache())) {
             (Some(from), _) => copy(from, &to)?,
-            (None, Some(cache)) => {
-                let mut has_failed = false;
-                let fetch = |to: &Path| self.download(&uri.value, to).inspect_err(|_| has_failed = true);
-                let cached = cache.get(&uri.value, fetch).and_then(|(cached, _lock)| copy(&cached, &to));
-                match cached {
-                    // The cache has a problem, for example because a restarted agent has deleted it.
-                    Err(_) if !has_failed => self.download(&uri.value, &to)?,
-                    copied => copied?,
-                }
-            }
+            (None, Some(cache)) => match cache.get(&uri.value, |to| self.download(&uri.value, to)) {
+                Ok((cached, _lock)) if copy(&cached, &to).is_ok() => {}
+                Err(CacheError::Download(error)) => return Err(error),
+                Ok(_) | Err(CacheError::Unusable(_)) => self.download(&uri.value, &to)?,
+            },
             (None, None) => self.download(&uri.value, &to)?,
         }
         if uri.executable() {
