@@ -141,7 +141,12 @@ impl Container {
     /// Returns an error if the user does not exist or a volume is invalid.
     pub fn main_program(&self, command: &CommandInfo) -> io::Result<Program> {
         let (directory, owner) = (self.directory(), self.owner(None)?);
-        let sandbox = Sandbox { directory: &directory, parent: self.parent_sandbox(), owner: owner.as_ref() };
+        let sandbox = Sandbox {
+            directory: &directory,
+            parent: self.parent_sandbox(),
+            owner: owner.as_ref(),
+            link_targets: None,
+        };
         let program = self.program(command).with_cache(&self.run.settings, command, owner.as_ref());
         program.in_container(self.task.container.as_ref(), &sandbox)
     }

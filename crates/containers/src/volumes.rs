@@ -5,8 +5,9 @@
 //! everything is opened before the first mount, and new entries in the directories of a user are created as this user.
 
 use std::{
-    ffi::OsStr,
+    ffi::{OsStr, OsString},
     fs, io,
+    os::unix::ffi::OsStringExt,
     os::{
         fd::{AsRawFd, OwnedFd},
         unix::fs::MetadataExt,
@@ -26,8 +27,8 @@ use nix::{
 };
 use rustix::{
     fs::{
-        FileType, Gid, Mode, OFlags, PROC_SUPER_MAGIC, Uid, fchown, fstat, fstatfs, mkdirat, open, openat,
-        readlinkat,
+        FileType, Gid, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Uid, fchown, fstat, fstatfs, mkdirat,
+        open, openat, openat2, readlinkat,
     },
     io::Errno,
     mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree},
@@ -77,12 +78,14 @@ pub(crate) enum VolumePath {
     Machine(PathBuf),
     /// A new path in a directory that only the agent's user can change.
     New(PathBuf),
-    /// A path in a sandbox, created if it does not exist. The task can create links there, so none of its links is followed.
+    /// A path in a sandbox, created if it does not exist. The task can create links there, so its links are followed only if they stay in their directory.
     Sandbox {
         sandbox: PathBuf,
         path: PathBuf,
         /// User and group of what is created.
         owner: Option<(u32, u32)>,
+        /// See [`Sandbox::link_targets`].
+        link_targets: Option<Vec<PathBuf>>,
     },
 }
 
@@ -93,18 +96,22 @@ pub(crate) struct Sandbox<'container> {
     /// The sandbox of the executor, if the container is nested in the one of the executor.
     pub(crate) parent: Option<&'container Path>,
     pub(crate) owner: Option<&'container User>,
+    /// The only directories outside of this sandbox to which its links may lead. A container with an image needs this list, because
+    /// the links in an archive that root has fetched look like those of the agent.
+    pub(crate) link_targets: Option<&'container [PathBuf]>,
 }
 
 impl Sandbox<'_> {
     fn volume_path(&self, directory: &Path, path: &str) -> VolumePath {
         let owner = self.owner.map(|owner| (owner.uid.as_raw(), owner.gid.as_raw()));
-        VolumePath::Sandbox { sandbox: directory.to_owned(), path: path.into(), owner }
+        let link_targets = self.link_targets.filter(|_| directory == self.directory).map(<[_]>::to_vec);
+        VolumePath::Sandbox { sandbox: directory.to_owned(), path: path.into(), owner, link_targets }
     }
 
     /// Creates a directory below the sandbox, unless it exists.
     ///
     /// # Errors
-    /// Returns an error if the path contains a link that the agent has not created.
+    /// Returns an error if the path contains a link that leads out of the sandbox, and not to a persistent volume.
     pub(crate) fn create_directory(&self, path: &str) -> io::Result<()> {
         self.volume_path(self.directory, path).open(FileType::Directory).map(drop)
     }
@@ -173,7 +180,8 @@ impl Sandbox<'_> {
 /// of an executor.
 pub(crate) fn refusal(container: &ContainerInfo, in_group: bool) -> Option<String> {
     let nowhere = Path::new("");
-    let sandbox = Sandbox { directory: nowhere, parent: in_group.then_some(nowhere), owner: None };
+    let sandbox =
+        Sandbox { directory: nowhere, parent: in_group.then_some(nowhere), owner: None, link_targets: None };
     if let Some(why) = container.volumes.iter().find_map(|volume| sandbox.source(volume).err()) {
         return Some(why);
     }
@@ -195,13 +203,14 @@ impl VolumePath {
                 _ => drop(fs::File::create_new(path)?),
             },
             Self::Machine(_) => {}
-            Self::Sandbox { sandbox, path, owner } => {
+            Self::Sandbox { sandbox, path, owner, link_targets } => {
                 let mut opened = open(sandbox, flags | OFlags::DIRECTORY, Mode::empty())?;
                 let mut parts =
                     path.components().filter(|part| matches!(part, Component::Normal(_))).peekable();
                 while let Some(part) = parts.next() {
                     let kind = if parts.peek().is_some() { FileType::Directory } else { kind };
-                    opened = open_or_create(&opened, part.as_os_str(), *owner, kind)?;
+                    opened =
+                        open_or_create(&opened, part.as_os_str(), *owner, kind, link_targets.as_deref())?;
                 }
                 return Ok(opened);
             }
@@ -218,6 +227,7 @@ fn open_or_create(
     name: &OsStr,
     owner: Option<(u32, u32)>,
     kind: FileType,
+    link_targets: Option<&[PathBuf]>,
 ) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let agent = geteuid().as_raw();
@@ -234,11 +244,18 @@ fn open_or_create(
     if FileType::from_raw_mode(facts.st_mode) != FileType::Symlink {
         return Ok(found);
     }
+    if let Ok(inside) = openat2(directory, name, flags, Mode::empty(), ResolveFlags::BENEATH) {
+        return Ok(inside);
+    }
+    let target = PathBuf::from(OsString::from_vec(readlinkat(&found, "", Vec::new())?.into_bytes()));
     // The agent links persistent volumes into sandboxes. Tasks can move these links, but not create others.
-    if facts.st_uid != agent || facts.st_nlink != 1 {
+    if facts.st_uid != agent
+        || facts.st_nlink != 1
+        || link_targets.is_some_and(|known| !known.contains(&target))
+    {
         return Err(io::Error::other(format!("{} is a link", name.display())));
     }
-    Ok(open(readlinkat(&found, "", Vec::new())?, flags, Mode::empty())?)
+    Ok(open(target, flags, Mode::empty())?)
 }
 
 fn create(
@@ -440,6 +457,7 @@ mod tests {
                 sandbox: sandbox.path().into(),
                 path: path.into(),
                 owner: Some((1, 1)),
+                link_targets: None,
             };
             place.open(FileType::Directory).and_then(|place| Ok(fstat(place)?))
         };
@@ -454,5 +472,16 @@ mod tests {
         assert_eq!(fs::read_dir(other.path()).unwrap().count(), 0);
         assert_eq!(open("new/directory").unwrap().st_uid, 1);
         assert_eq!(open("/new/directory").unwrap().st_uid, 1, "it stays in the sandbox");
+        std::os::unix::fs::symlink("new", sandbox.path().join("current")).unwrap();
+        assert_eq!(open("current").unwrap().st_ino, open("new").unwrap().st_ino);
+        for (targets, is_followed) in [(vec![other.path().to_owned()], true), (Vec::new(), false)] {
+            let of_image = Sandbox {
+                directory: sandbox.path(),
+                parent: None,
+                owner: None,
+                link_targets: Some(&targets),
+            };
+            assert_eq!(of_image.create_directory("volume").is_ok(), is_followed);
+        }
     }
 }

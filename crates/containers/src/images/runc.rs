@@ -61,7 +61,13 @@ impl RuncContainer {
         owner: Option<&User>,
     ) -> io::Result<Program> {
         let (task, directory) = (&container.task, container.directory());
-        let sandbox = Sandbox { directory: &directory, parent: container.parent_sandbox(), owner };
+        let persistent = container.resolve_volumes()?;
+        let sandbox = Sandbox {
+            directory: &directory,
+            parent: container.parent_sandbox(),
+            owner,
+            link_targets: Some(&persistent),
+        };
         for name in ["root", "upper", "work", STATE] {
             fs::create_dir_all(self.directory.join(name))?;
         }
@@ -86,7 +92,6 @@ impl RuncContainer {
             };
             volumes.push(bundle::volume(volume, &source));
         }
-        let persistent = container.resolve_volumes()?;
         let open_files = self.settings.open_files.map(inherited::open_files_range);
         let settings = bundle::settings(&image.config, task, &sandbox, &persistent, volumes, open_files);
         let settings = serde_json::to_vec(&settings.map_err(io::Error::other)?)?;
