@@ -11,7 +11,10 @@ use std::{
     io::{self, ErrorKind},
     os::{
         fd::OwnedFd,
-        unix::{ffi::OsStrExt, fs::chown},
+        unix::{
+            ffi::OsStrExt,
+            fs::{MetadataExt, chown},
+        },
     },
     path::{Component, Path, PathBuf},
 };
@@ -254,7 +257,9 @@ fn link_all(
 ) -> io::Result<()> {
     for resource in resources {
         let Some((inside, volume)) = place(work_dir, resource)? else { continue };
-        let owner = owner.filter(|_| !in_use.contains(&volume));
+        // A new volume belongs to root, and the tasks of root need no owner.
+        let keeps_owner = in_use.contains(&volume) && volume.metadata()?.uid() != 0;
+        let owner = owner.filter(|_| !keeps_owner);
         // The link target must be absolute, because a relative work directory refers to the agent's current directory.
         let volume = fs::canonicalize(volume)?;
         if let Some(owner) = owner {

@@ -12,7 +12,7 @@ use mesarch_proto::mesos::v1::{
     executor::{Call, Event, call, event},
     executor_info,
 };
-use mesarch_types::{TaskState, UpdateUuid};
+use mesarch_types::{TaskKey, TaskState, UpdateUuid};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -257,7 +257,7 @@ impl AgentLoop {
         let framework = framework.unwrap_or_default();
         let sandbox = SandboxPaths::new(&self.facts.work_dir, self.core.id()?, run).sandbox;
         let shares = tasks.iter().flat_map(|task| &task.resources).any(|resource| resource.shared.is_some());
-        let in_use = if shares { self.volumes_in_use() } else { Vec::new() };
+        let in_use = if shares { self.volumes_in_use(run, tasks) } else { Vec::new() };
         let (containerizer, tasks) = (self.containerizer.clone(), tasks.to_vec());
         let prepare = async move {
             let gpus = gpus?;
@@ -282,13 +282,17 @@ impl AgentLoop {
         Some(prepare.boxed())
     }
 
-    /// Directories of the volumes of all started tasks. Another owner would lock these tasks out.
-    fn volumes_in_use(&self) -> Vec<PathBuf> {
-        let tasks = self.core.durable().tasks.values();
-        let started = tasks.filter(|task| task.state != TaskState::Staging && !task.state.is_terminal());
-        let resources = started
-            .filter_map(|task| TaskInfo::decode(task.info.clone()).ok())
-            .flat_map(|task| task.resources);
+    /// Directories of the volumes of all live tasks that were launched before these, or have started. Another owner would lock
+    /// them out.
+    fn volumes_in_use(&self, run: &Run, tasks: &[TaskInfo]) -> Vec<PathBuf> {
+        let durable = self.core.durable();
+        let is_new = |key: &&TaskKey| tasks.iter().any(|task| task.task_id.value == key.task.as_str());
+        let first = durable.tasks_of(run).map(|(key, _)| key).filter(is_new).map(|key| key.launch).min();
+        let earlier = durable.tasks.iter().filter(|(key, task)| {
+            !task.state.is_terminal() && (task.state != TaskState::Staging || Some(key.launch) < first)
+        });
+        let infos = earlier.filter_map(|(_, task)| TaskInfo::decode(task.info.clone()).ok());
+        let resources = infos.flat_map(|task| task.resources);
         resources
             .filter_map(|resource| Some(volumes::place(&self.facts.work_dir, &resource).ok()??.1))
             .collect()
