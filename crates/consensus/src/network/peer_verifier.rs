@@ -109,11 +109,17 @@ impl PeerVerifier {
         let checked = run_blocking(move || {
             let claim = claim?;
             verifier.check_target(&claim)?;
-            let adopted = verifier.dir.adopt(claim.cluster, claim.incarnation);
-            adopted.map_err(|error| Refusal::Disk(error.to_string()))?;
+            if verifier.dir.identity().cluster.is_none() {
+                verifier.check_own_disk(&claim)?;
+                let adopted = verifier.dir.adopt(claim.cluster, claim.incarnation);
+                adopted.map_err(|error| Refusal::Disk(error.to_string()))?;
+                *verifier.obstacle.lock() = None;
+            }
             verifier.check_cluster(&claim)?;
-            check_member(&claim, &members)?;
+            verifier.check_member(&claim, &members)?;
             verifier.check_disk(&claim)?;
+            // This check comes last, because its failure tells the operator to replace this master.
+            verifier.check_own_disk(&claim)?;
             Ok(claim.from)
         });
         let checked: Result<u64, Refusal> =
@@ -138,7 +144,8 @@ impl PeerVerifier {
             }
             verifier.check_target(&claim)?;
             verifier.check_cluster(&claim)?;
-            verifier.check_disk(&claim)
+            verifier.check_disk(&claim)?;
+            verifier.check_own_disk(&claim)
         });
         let checked = checked.await.map_err(|error| Refusal::Disk(error.to_string()))?;
         checked.inspect_err(|refusal| self.note(refusal))
@@ -189,14 +196,25 @@ impl PeerVerifier {
     }
 
     fn check_target(&self, claim: &PeerHeader) -> Result<(), Refusal> {
-        let identity = self.dir.identity();
-        let this = identity.node.0;
-        if claim.to != this {
-            return Err(Refusal::OtherNode { meant: claim.to, this });
-        }
+        let this = self.dir.identity().node.0;
+        if claim.to == this { Ok(()) } else { Err(Refusal::OtherNode { meant: claim.to, this }) }
+    }
+
+    fn check_own_disk(&self, claim: &PeerHeader) -> Result<(), Refusal> {
         match claim.to_disk {
-            Some(disk) if disk != identity.disk => Err(Refusal::NewDisk { node: this }),
+            Some(disk) if disk != self.dir.identity().disk => Err(Refusal::NewDisk { node: claim.to }),
             _ => Ok(()),
+        }
+    }
+
+    fn check_member(&self, claim: &PeerHeader, members: &[u64]) -> Result<(), Refusal> {
+        let knows_disk = claim.to_disk == Some(self.dir.identity().disk);
+        let is_member = members.is_empty() || members.contains(&claim.from) || knows_disk;
+        // No disk id is stored for this node itself, so a stranger could use its node id with any disk.
+        if is_member && claim.from != claim.to {
+            Ok(())
+        } else {
+            Err(Refusal::NotMember { node: claim.from })
         }
     }
 
@@ -236,13 +254,6 @@ impl PeerVerifier {
         let known = known.map_err(|error| Refusal::Disk(error.to_string()))?;
         if known == claim.disk { Ok(()) } else { Err(Refusal::OtherDisk { node: claim.from }) }
     }
-}
-
-/// Checks that the sender is a member. [`PeerVerifier::check_target`] must have accepted the header.
-fn check_member(claim: &PeerHeader, members: &[u64]) -> Result<(), Refusal> {
-    let is_member = members.is_empty() || members.contains(&claim.from) || claim.to_disk.is_some();
-    // No disk id is stored for this node itself, so a stranger could use its node id with any disk.
-    if is_member && claim.from != claim.to { Ok(()) } else { Err(Refusal::NotMember { node: claim.from }) }
 }
 
 fn read(metadata: &MetadataMap) -> Result<PeerHeader, Refusal> {

@@ -99,9 +99,10 @@ async fn strangers_cannot_vote_under_any_node_id() {
     for (to, from) in (1..=3).flat_map(|to| [1, 2, 3, 99].map(|from| (to, from))) {
         let vote = pb::BallotVote { term: leader.1 + 1000, node: from, committed: false };
         let ask = pb::VoteRequest { vote: Some(vote), last: None, leadership_transfer: true };
-        let header = pb::Header { from, ..stranger(&cluster, to) };
+        let header = pb::Header { from, to_disk: vec![8; 16].into(), ..stranger(&cluster, to) };
         let refused = client(&cluster, to).await.vote(request(&header, ask)).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition, "{from} to {to}: {refused}");
+        assert_eq!(cluster.handle(to).status().obstacle, None);
     }
     cluster.commit(2).await;
     assert!(cluster.leader().await.1 < leader.1 + 1000);

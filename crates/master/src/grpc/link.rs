@@ -13,6 +13,7 @@ use mesarch_leader_core::{Input, LinkHandshake};
 use mesarch_proto::link::{
     ExecutorMessage, FromAgent, LeaderChange, ToAgent, agent_link_server::SERVICE_NAME, from_agent::Kind,
 };
+use mesarch_proto::wire::Records;
 use mesarch_state::command::Link;
 use mesarch_types::{AgentId, FrameworkId, valid_text_id};
 use prost::Message;
@@ -34,6 +35,8 @@ use crate::{
 const HELLO_WAIT: Duration = Duration::from_secs(10);
 /// Maximum size of a message from an agent, in bytes. Inventories are the largest messages.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of items in the lists of a message, such as tasks. An empty item has 2 bytes, and over 100 when it is decoded.
+const MESSAGE_ITEMS_MAX: usize = 250_000;
 /// Time for the rest of a message that has begun. Pings detect silent agents earlier; this limit frees the memory.
 const MESSAGE_WAIT: Duration = Duration::from_secs(300);
 
@@ -308,8 +311,32 @@ impl Messages {
             _ => End::Closed(format!("the agent's stream failed: {}", status.message())),
         })?;
         let last = self.last.as_ref().ok_or_else(|| End::Closed("the agent closed its stream".to_owned()))?;
-        let message = FromAgent::decode(last.bytes.clone())
-            .map_err(|error| End::Refused(format!("cannot decode a message of the agent: {error}")))?;
-        message.kind.ok_or_else(|| End::Refused("the agent sent a message of an unknown kind".to_owned()))
+        decode(last.bytes.clone()).map_err(End::Refused)
+    }
+}
+
+fn decode(bytes: Bytes) -> Result<Kind, String> {
+    let kinds = Records::of(&bytes).filter_map(|(_, kind)| kind.bytes());
+    if kinds.flat_map(Records::of).nth(MESSAGE_ITEMS_MAX).is_some() {
+        return Err(format!("a message of the agent has more than {MESSAGE_ITEMS_MAX} items"));
+    }
+    let message =
+        FromAgent::decode(bytes).map_err(|error| format!("cannot decode a message of the agent: {error}"))?;
+    message.kind.ok_or_else(|| "the agent sent a message of an unknown kind".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lists_of_empty_items_are_not_decoded() {
+        let inventory = |tasks: usize| {
+            let mut message = Vec::new();
+            prost::encoding::bytes::encode(3, &[0x0a_u8, 0].repeat(tasks), &mut message);
+            decode(message.into())
+        };
+        assert!(matches!(inventory(3), Ok(Kind::Inventory(inventory)) if inventory.tasks.len() == 3));
+        assert!(inventory(MESSAGE_ITEMS_MAX + 1).is_err_and(|error| error.contains("250000 items")));
     }
 }
