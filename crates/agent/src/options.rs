@@ -77,7 +77,7 @@ pub struct Options {
     /// Absolute path of the program that runs built-in executors and the launcher: `mesarch` or the smaller `mesarch-executor`, of
     /// the same version. The default is this program.
     pub executor_program: Option<PathBuf>,
-    /// Decides about calls of executors without a token.
+    /// Policy for calls of executors without a token.
     pub executor_auth: ExecutorAuth,
     /// Maximum time from the start of an executor, or from a restart of the agent, to the executor's SUBSCRIBE. Then the agent
     /// kills it.

@@ -257,7 +257,7 @@ fn link_all(
 ) -> io::Result<()> {
     for resource in resources {
         let Some((inside, volume)) = place(work_dir, resource)? else { continue };
-        // A new volume belongs to root, and the tasks of root need no owner.
+        // A volume of root may change its owner: it is new, or its tasks keep their access anyway.
         let keeps_owner = in_use.contains(&volume) && volume.metadata()?.uid() != 0;
         let owner = owner.filter(|_| !keeps_owner);
         // The link target must be absolute, because a relative work directory refers to the agent's current directory.

@@ -78,7 +78,8 @@ pub(crate) enum VolumePath {
     Machine(PathBuf),
     /// A new path in a directory that only the agent's user can change.
     New(PathBuf),
-    /// A path in a sandbox, created if it does not exist. The task can create links there, so its links are followed only if they stay in their directory.
+    /// A path in a sandbox, created if it does not exist. The task can create links there, so its links are followed only if
+    /// they stay in their directory.
     Sandbox {
         sandbox: PathBuf,
         path: PathBuf,

@@ -143,7 +143,7 @@ async fn run(environment: Environment, config: ExecutorConfig) -> ExitCode {
     tasks.spawn("connection to the agent", async {
         tokio::select! {
             () = exchange(environment, sender, outgoing) => {}
-            // A machine that shuts down signals all processes. The tasks need this one for their output until they have ended.
+            // A machine that shuts down signals all processes. The tasks need the executor for their output until they have ended.
             Some(()) = terminated() => tracing::warn!("received SIGTERM; leaving the agent and ending all tasks"),
         }
     });

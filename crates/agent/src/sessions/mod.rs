@@ -130,7 +130,7 @@ impl Sessions {
         if self.exists(&id) {
             return Ok(false);
         }
-        // The program would run although it is refused.
+        // Check the limit before the start, because a refused container would continue to run.
         if self.0.known.lock().iter().filter(|session| session.is_running()).count() >= SESSIONS_MAX {
             return Err(SessionError::TooMany);
         }

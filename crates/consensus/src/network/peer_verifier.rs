@@ -4,9 +4,9 @@
 //! another node. A node is also refused if it returns with another disk than the one on which it was first seen. The
 //! votes and the log of such a node are lost, so counting it as the same voter could lose acknowledged data.
 //!
-//! Only members may send requests. A node that has missed changes of the membership does not know all members, so it also
-//! admits senders that name its disk id. Disk ids are random and go only to admitted nodes. A new member receives them before
-//! it is added.
+//! Only members may send requests. A node that has missed changes of the membership does not know all members. Every node
+//! therefore also admits senders that name its disk id. Disk ids are random, and a new member receives them before it is added.
+//! A node without a membership admits every sender, and reveals its disk id in the reply.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

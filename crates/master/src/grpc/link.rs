@@ -35,7 +35,8 @@ use crate::{
 const HELLO_WAIT: Duration = Duration::from_secs(10);
 /// Maximum size of a message from an agent, in bytes. Inventories are the largest messages.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of items in the lists of a message, such as tasks. An empty item has 2 bytes, and over 100 when it is decoded.
+/// Maximum number of items in the lists of a message, such as tasks. An empty item has 2 bytes, and needs over 100 bytes
+/// when it is decoded.
 const MESSAGE_ITEMS_MAX: usize = 250_000;
 /// Time for the rest of a message that has begun. Pings detect silent agents earlier; this limit frees the memory.
 const MESSAGE_WAIT: Duration = Duration::from_secs(300);
