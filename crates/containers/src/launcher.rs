@@ -192,17 +192,18 @@ fn limits_of(container: &ContainerInfo) -> Vec<u8> {
     container.rlimit_info.as_ref().map(RLimitInfo::encode_to_vec).unwrap_or_default()
 }
 
-/// A started launcher that has not received its program yet.
+/// A started launcher or built-in executor that has not received its program or task yet.
 #[derive(Debug)]
 pub struct Launch {
     /// The process, which keeps its id when it becomes the program.
     pub child: Child,
     pid: i32,
-    socket: tokio::net::UnixStream,
+    /// The other end is the standard input of the process.
+    pub socket: tokio::net::UnixStream,
 }
 
 impl Launch {
-    /// Starts the launcher. `command` is the subcommand [`SUBCOMMAND`] of this program.
+    /// Starts the process. `command` is the subcommand [`SUBCOMMAND`] of this program, or that of a built-in executor.
     pub fn spawn(mut command: tokio::process::Command) -> io::Result<Self> {
         let (socket, input) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
@@ -223,6 +224,14 @@ impl Launch {
         self.socket.read_to_string(&mut error).await?;
         if error.is_empty() { Ok(()) } else { Err(io::Error::other(error)) }
     }
+}
+
+/// Takes the socket of [`Launch::spawn`] from the standard input, so that no child inherits it. Returns `None` if this process
+/// was started in another way.
+pub fn take_socket() -> io::Result<Option<UnixStream>> {
+    let socket = UnixStream::from(rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3)?);
+    rustix::stdio::dup2_stdin(fs::File::open("/dev/null")?)?;
+    Ok(socket.local_addr().is_ok().then_some(socket))
 }
 
 /// Runs the launcher: replaces this process with the program that it receives. Returns only after an error, which the

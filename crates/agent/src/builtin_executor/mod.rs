@@ -4,7 +4,8 @@
 //! The command executor runs one task. The default executor runs task groups; each of their tasks has its own directory.
 //! The tasks of a group start together. If one of them fails or is killed, the executor kills the others.
 //!
-//! Both use the v1 executor API through the SDK, like any other executor. They keep each update until the agent has
+//! Both use the v1 executor API through the SDK: on the socket with which the agent has started them, and over HTTP after a
+//! restart of the agent. They keep each update until the agent has
 //! acknowledged it, and repeat unacknowledged updates in order after a reconnection. They end when no task is running and
 //! the agent has acknowledged all updates.
 //!
@@ -123,7 +124,12 @@ pub fn run_if_requested() -> Option<ExitCode> {
         nix::sys::prctl::set_name(c"mesarch-exec")?;
         mesarch_telemetry::logs::init(None)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(runtime.block_on(run(environment, config)))
+        let _runtime = runtime.enter();
+        let subscription = match launcher::take_socket()? {
+            Some(socket) => Subscription::start_on(socket, environment)?,
+            None => Subscription::start(environment, ContentType::Protobuf),
+        };
+        Ok(runtime.block_on(run(subscription, config)))
     });
     Some(ended.unwrap_or_else(|error| {
         // Standard error is a file in the sandbox. There is no other place to report an error.
@@ -133,7 +139,7 @@ pub fn run_if_requested() -> Option<ExitCode> {
 }
 
 /// Runs until no task is running and all updates are acknowledged, or until the agent is gone for good.
-async fn run(environment: Environment, config: ExecutorConfig) -> ExitCode {
+async fn run(subscription: Subscription, config: ExecutorConfig) -> ExitCode {
     let tasks = Tasks::default();
     if config.run.group.is_none() {
         tasks.spawn("adopted processes", adopt_orphans());
@@ -142,7 +148,7 @@ async fn run(environment: Environment, config: ExecutorConfig) -> ExitCode {
     let (updates, outgoing) = mpsc::channel(UPDATES_MAX);
     tasks.spawn("connection to the agent", async {
         tokio::select! {
-            () = exchange(environment, sender, outgoing) => {}
+            () = exchange(subscription, sender, outgoing) => {}
             // A machine that shuts down signals all processes. The tasks need the executor for their output until they have ended.
             Some(()) = terminated() => tracing::warn!("received SIGTERM; leaving the agent and ending all tasks"),
         }
@@ -189,11 +195,10 @@ fn prepare(kind: ExecutorKind) -> Result<(Environment, ExecutorConfig), Box<dyn 
 
 /// Passes events and updates between agent and executor, until the agent is gone for good.
 async fn exchange(
-    environment: Environment,
+    mut subscription: Subscription,
     events: mpsc::Sender<AgentEvent>,
     mut outgoing: mpsc::Receiver<TaskStatus>,
 ) {
-    let mut subscription = Subscription::start(environment, ContentType::Protobuf);
     let calls = subscription.calls();
     loop {
         let event = tokio::select! {

@@ -5,6 +5,7 @@
 
 mod adopt;
 mod end;
+mod socket;
 mod start;
 
 #[cfg(test)]

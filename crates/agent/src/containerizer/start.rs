@@ -1,6 +1,6 @@
 //! Starts executors.
 
-use std::{os::unix::process::ExitStatusExt, process::Stdio, sync::Arc};
+use std::{os::unix::process::ExitStatusExt, sync::Arc};
 
 use mesarch_agent_core::{Input, Run, StartExecutor};
 use mesarch_containers::{
@@ -18,7 +18,7 @@ use prost::Message;
 use tokio::process::{Child, Command};
 use tokio_util::sync::CancellationToken;
 
-use super::{Inner, UNKNOWN_STATUS, builtin, end::must_end};
+use super::{Inner, UNKNOWN_STATUS, builtin, end::must_end, socket};
 use crate::{
     builtin_executor::ExecutorKind,
     environment::{self, SETTINGS, TASK_USER},
@@ -108,20 +108,24 @@ impl Inner {
         memory: Option<&MemoryWatch>,
         killed: &CancellationToken,
     ) -> Result<i32, StartError> {
-        let PreparedExecutor { mut command, custom } = prepared;
-        let Some(program) = custom else {
-            let child = command.stdin(Stdio::null()).spawn().map_err(StartError::Spawn)?;
-            // It holds the files for the output.
-            drop(command);
-            self.note_pid(run, &child);
-            let (session, group) = (pid_of(&child), self.group(run));
-            let status = watch_child(child, killed.cancelled()).await;
+        let mut launch = Launch::spawn(prepared.command).map_err(StartError::Spawn)?;
+        self.note_pid(run, &launch.child);
+        let Some(program) = prepared.custom else {
+            let (session, group) = (pid_of(&launch.child), self.group(run));
+            let serve = async {
+                if let Err(error) = socket::serve(launch.socket, run, &self.requests).await {
+                    tracing::debug!(executor = %run.executor, %error, "closing the socket of an executor");
+                }
+                std::future::pending().await
+            };
+            let status = tokio::select! {
+                status = watch_child(launch.child, killed.cancelled()) => status,
+                never = serve => never,
+            };
             // The search for a session reads all processes of the machine. A successful executor has ended its tasks itself.
             end_run(session.filter(|_| status != 0 || group.is_none()), group).await;
             return Ok(status);
         };
-        let mut launch = Launch::spawn(command).map_err(StartError::Spawn)?;
-        self.note_pid(run, &launch.child);
         let started = tokio::select! {
             started = launch.run(&program) => started,
             // The launcher is killed below.

@@ -12,6 +12,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use rand::Rng;
+use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -109,10 +110,26 @@ impl Executor {
     /// Starts to subscribe in the background. The first event is [`Event::Subscribed`]. Must be called within a tokio
     /// runtime.
     pub fn start(environment: Environment, content_type: ContentType) -> Self {
+        Self::spawn(environment, content_type, None)
+    }
+
+    /// Like [`Executor::start`], but the first subscription uses a socket of the agent. Only built-in executors get one.
+    ///
+    /// # Errors
+    /// Returns an error if the socket cannot be registered with the runtime.
+    pub fn start_on(
+        socket: std::os::unix::net::UnixStream,
+        environment: Environment,
+    ) -> std::io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        Ok(Self::spawn(environment, ContentType::Protobuf, Some(UnixStream::from_std(socket)?)))
+    }
+
+    fn spawn(environment: Environment, content_type: ContentType, socket: Option<UnixStream>) -> Self {
         let (event_sender, events) = mpsc::channel(EVENTS_QUEUED_MAX);
         let (call_sender, call_queue) = mpsc::channel(CALLS_QUEUED_MAX);
         let session = Session::new(environment, content_type, event_sender, call_queue);
-        let session = Some(tokio::spawn(session.run()));
+        let session = Some(tokio::spawn(session.run(socket)));
         Self { events, calls: Calls { queue: call_sender }, session }
     }
 

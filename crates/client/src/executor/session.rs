@@ -9,6 +9,8 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use mesarch_mesos_api::recordio;
 use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -24,6 +26,8 @@ const PATH: &str = "/api/v1/executor";
 /// Timeout for the agent's response to SUBSCRIBE, and for the event SUBSCRIBED.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
+/// Size of the buffer for reading events from a socket, in bytes.
+const READ_BYTES: usize = 8 * 1024;
 /// Maximum size of the updates in a SUBSCRIBE, in bytes. The others are sent one by one. Agents accept up to 8 MiB per
 /// call.
 const SUBSCRIBE_UPDATES_BYTES_MAX: usize = 4 << 20;
@@ -99,6 +103,40 @@ impl From<TransportError> for StreamError {
     }
 }
 
+impl From<std::io::Error> for StreamError {
+    fn from(error: std::io::Error) -> Self {
+        StreamError::Lost(error.to_string())
+    }
+}
+
+/// Carries the events and calls of one subscription.
+enum Transport {
+    Http {
+        _stream: Connection,
+        events: Incoming,
+        /// Opened when it is needed.
+        calls: Option<Connection>,
+    },
+    /// RecordIO in both directions.
+    Socket(UnixStream),
+}
+
+impl Transport {
+    /// Returns the next bytes of the event stream, or `None` at its end. Cancel-safe.
+    async fn read(&mut self) -> Result<Option<Bytes>, StreamError> {
+        match self {
+            Self::Http { events, .. } => match events.frame().await.transpose() {
+                Ok(frame) => Ok(frame.map(|frame| frame.into_data().unwrap_or_default())),
+                Err(error) => Err(StreamError::Lost(error.to_string())),
+            },
+            Self::Socket(socket) => {
+                let mut data = Vec::with_capacity(READ_BYTES);
+                Ok((socket.read_buf(&mut data).await? > 0).then(|| data.into()))
+            }
+        }
+    }
+}
+
 impl Session {
     pub(super) fn new(
         environment: Environment,
@@ -118,14 +156,14 @@ impl Session {
         self
     }
 
-    /// Runs until the agent is lost or ends the executor.
-    pub(super) async fn run(mut self) -> Ended {
+    /// Runs until the agent is lost or ends the executor. The first subscription uses `socket`, if there is one.
+    pub(super) async fn run(mut self, mut socket: Option<UnixStream>) -> Ended {
         let mut lost_at = Instant::now();
         let mut ever = false;
         let mut backoff = Backoff::up_to(self.environment.backoff_max);
         loop {
             let opened = Instant::now();
-            let (reason, was_up) = match self.one_stream().await {
+            let (reason, was_up) = match self.one_stream(socket.take()).await {
                 (StreamError::Over(ended), _) => return ended,
                 (StreamError::Lost(reason), was_up) => (reason, was_up),
             };
@@ -153,25 +191,28 @@ impl Session {
     }
 
     /// Subscribes and processes one event stream. Also returns whether SUBSCRIBED was received.
-    async fn one_stream(&mut self) -> (StreamError, bool) {
-        let (connection, response) = match self.subscribe().await {
-            Ok(stream) => stream,
-            Err(broke) => return (broke, false),
-        };
+    async fn one_stream(&mut self, socket: Option<UnixStream>) -> (StreamError, bool) {
         let mut up = false;
-        let broke = self.serve(response, &mut up).await;
-        drop(connection);
+        let broke = match self.subscribe(socket).await {
+            Ok(transport) => self.serve(transport, &mut up).await,
+            Err(broke) => broke,
+        };
         (broke, up)
     }
 
-    async fn subscribe(&mut self) -> Result<(Connection, Response<Incoming>), StreamError> {
-        let mut connection = Connection::open(&self.environment.agent).await?;
+    async fn subscribe(&mut self, socket: Option<UnixStream>) -> Result<Transport, StreamError> {
         let (subscribe, others) = self.held.subscribe();
         self.not_repeated = others;
         let call = Call { subscribe: Some(subscribe), ..self.call(call::Type::Subscribe) };
+        if let Some(mut transport) = socket.map(Transport::Socket) {
+            return self.send(call, &mut transport).await.map(|()| transport);
+        }
+        let mut connection = Connection::open(&self.environment.agent).await?;
         let response = self.post(&mut connection, &call, self.answer_within).await?;
         match response.status() {
-            StatusCode::OK => Ok((connection, response)),
+            StatusCode::OK => {
+                Ok(Transport::Http { _stream: connection, events: response.into_body(), calls: None })
+            }
             // The agent answers only after it has recovered its state. If it does not know the executor then, the
             // executor has no tasks there any more, and nobody would receive its updates. A rejected token means that the agent
             // has another work directory now, or has started the executor again.
@@ -184,9 +225,8 @@ impl Session {
         }
     }
 
-    async fn serve(&mut self, mut response: Response<Incoming>, up: &mut bool) -> StreamError {
+    async fn serve(&mut self, mut transport: Transport, up: &mut bool) -> StreamError {
         let mut decoder = recordio::Decoder::new(recordio::EVENT_BYTES_MAX);
-        let mut calls = None;
         let greeted_by = Instant::now() + self.answer_within;
         loop {
             tokio::select! {
@@ -196,11 +236,11 @@ impl Session {
                     let waited = self.answer_within.as_millis();
                     return StreamError::Lost(format!("the agent did not say SUBSCRIBED within {waited} ms"));
                 }
-                frame = response.body_mut().frame() => {
-                    let data = match frame {
-                        None => return StreamError::Lost("the agent closed the stream".to_owned()),
-                        Some(Err(error)) => return StreamError::Lost(error.to_string()),
-                        Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
+                data = transport.read() => {
+                    let data = match data {
+                        Ok(Some(data)) => data,
+                        Ok(None) => return StreamError::Lost("the agent closed the stream".to_owned()),
+                        Err(broke) => return broke,
                     };
                     if let Err(broke) = self.take_records(&mut decoder, &data, up).await {
                         return broke;
@@ -208,13 +248,13 @@ impl Session {
                 }
                 () = std::future::ready(()), if *up && !self.not_repeated.is_empty() => {
                     if let Some(status) = self.not_repeated.pop_front()
-                        && let Err(broke) = self.send(self.update(status), &mut calls).await
+                        && let Err(broke) = self.send(self.update(status), &mut transport).await
                     {
                         return broke;
                     }
                 }
                 Some(queued) = self.queue.recv(), if *up && self.not_repeated.is_empty() => {
-                    if let Err(broke) = self.send_queued(queued, &mut calls).await {
+                    if let Err(broke) = self.send_queued(queued, &mut transport).await {
                         return broke;
                     }
                 }
@@ -286,11 +326,7 @@ impl Session {
         Call { update: Some(call::Update { status }), ..self.call(call::Type::Update) }
     }
 
-    async fn send_queued(
-        &mut self,
-        queued: Queued,
-        calls: &mut Option<Connection>,
-    ) -> Result<(), StreamError> {
+    async fn send_queued(&mut self, queued: Queued, transport: &mut Transport) -> Result<(), StreamError> {
         let call = match queued {
             Queued::Update(status) => {
                 // Store the update first, so that the next SUBSCRIBE repeats it if the connection breaks now.
@@ -301,18 +337,25 @@ impl Session {
                 Call { message: Some(call::Message { data }), ..self.call(call::Type::Message) }
             }
         };
-        self.send(call, calls).await
+        self.send(call, transport).await
     }
 
-    /// Sends one call. The connection for calls is opened when it is needed.
-    async fn send(&mut self, call: Call, calls: &mut Option<Connection>) -> Result<(), StreamError> {
+    async fn send(&mut self, call: Call, transport: &mut Transport) -> Result<(), StreamError> {
+        // The agent may be paused or wait for its disk. A dead agent closes its connections, and giving up ends all tasks of a
+        // framework without checkpointing.
+        let within = self.environment.recovery_max.max(self.answer_within);
+        let calls = match transport {
+            Transport::Http { calls, .. } => calls,
+            Transport::Socket(socket) => {
+                let record = recordio::encode_message(self.content_type, &call);
+                let written = tokio::time::timeout(within, socket.write_all(&record)).await;
+                return Ok(written.map_err(std::io::Error::from)??);
+            }
+        };
         let connection = match calls.take().filter(Connection::is_ready) {
             Some(connection) => calls.insert(connection),
             None => calls.insert(Connection::open(&self.environment.agent).await?),
         };
-        // The agent may be paused or wait for its disk. A dead agent closes its connections, and giving up ends all tasks of a
-        // framework without checkpointing.
-        let within = self.environment.recovery_max.max(self.answer_within);
         let response = self.post(connection, &call, within).await?;
         let status = response.status();
         if status.is_success() {
