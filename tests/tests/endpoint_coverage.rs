@@ -45,7 +45,7 @@ fn calls() -> BTreeMap<String, BTreeSet<String>> {
 }
 
 /// Rows of a table as maps from column to cell.
-fn rows(table: &str) -> Vec<BTreeMap<String, String>> {
+pub(crate) fn rows(table: &str) -> Vec<BTreeMap<String, String>> {
     let text = std::fs::read_to_string(folder().join(table)).expect("the tables lie beside the tests");
     let mut lines = text.lines().map(|line| line.split('\t').map(str::to_owned));
     let columns: Vec<String> = lines.next().into_iter().flatten().collect();

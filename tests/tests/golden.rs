@@ -15,6 +15,8 @@ use mesarch_testkit::{Cluster, RawHttp, Settings, wait_for};
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use crate::security::{administer_with, secure};
+
 /// Maximum time for one run of the player. A complete run takes about a minute, mostly in waits for heartbeats.
 const RUN_WITHIN: Duration = Duration::from_secs(300);
 /// Prefixes of the cases that are sent to a master without a quorum.
@@ -109,17 +111,32 @@ fn report(results: &BTreeMap<String, Verdict>, skipped: &BTreeMap<&str, Listed<'
     Ok(std::io::stderr().write_all(text.as_bytes())?)
 }
 
+/// Plays the cases about authentication, with the credentials and ACLs that `golden/README.md` names.
+async fn authentication() -> Result<BTreeMap<String, Verdict>> {
+    let cluster =
+        Cluster::start(1, 0, Settings { master_flags: vec!["--plain-http".to_owned()], ..secure() }).await?;
+    let readme = std::fs::read_to_string(folder().join("README.md"))?;
+    let acls =
+        readme.split("```json").nth(1).and_then(|rest| rest.split("```").next()).context("the ACLs")?;
+    administer_with(&cluster, &["acl", "set"], acls).await?;
+    administer_with(&cluster, &["user", "import"], "alice s1\nbob s2\n").await?;
+    let master = &cluster.addresses()[0];
+    play(&[master, master, "--auth", master, "--only", "auth-*"]).await
+}
+
 async fn conformance() -> Result<()> {
     let resources = "--resources=cpus:4;mem:4096;disk:10000;ports:[31000-32000]";
     let agent_flags = vec![resources.to_owned(), "--executor-auth=optional".to_owned()];
     let settings =
         Settings { master_flags: vec!["--allow-jsonp".to_owned()], agent_flags, ..Settings::default() };
+    let with_credentials = authentication().await?;
     let mut cluster = Cluster::start(3, 1, settings).await?;
     let leader = cluster.wait_for_leader().await?;
     let address = |cluster: &Cluster, master: usize| cluster.masters[master].address.to_string();
     let (master, follower) = (address(&cluster, leader), address(&cluster, (leader + 1) % 3));
     let agent = cluster.agents[0].address.to_string();
     let mut results = play(&[&master, &agent, "--follower", &follower]).await?;
+    results.extend(with_credentials);
 
     // The last master has no quorum, so it knows no leader and does not finish its recovery.
     for gone in [leader, (leader + 1) % 3] {

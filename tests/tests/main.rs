@@ -23,6 +23,7 @@ mod operations;
 mod protocol;
 mod providers;
 mod repeated_leader_kill;
+mod security;
 mod silent_leader;
 mod slow_disk_clock_skew;
 mod snapshot;

@@ -211,6 +211,11 @@ impl Agent {
         &self.durable
     }
 
+    /// The stored state of a copy of the agent, for removing what a reader may not see. The copy must not take steps.
+    pub fn durable_for_readers(&mut self) -> &mut DurableState {
+        &mut self.durable
+    }
+
     /// Returns records that rebuild the durable state, for a compacted checkpoint.
     pub fn snapshot(&self) -> Vec<Record> {
         self.durable.snapshot()

@@ -4,12 +4,12 @@
 //! survives a crash: if the agent creates an update, crashes before the update is stored, and creates it again, the
 //! uuid is the same.
 
-use mesarch_types::{ContainerId, LaunchId, TaskId, TaskKey, TaskState, UpdateUuid, digest::task_hash};
+use blake2::{Blake2b, Digest, digest::consts::U16};
+use mesarch_types::{ContainerId, LaunchId, TaskKey, TaskState, UpdateUuid, digest::task_hash};
 
 use crate::ExecutorKey;
 
 const UPDATE_DOMAIN: &[u8; 12] = b"agent-update";
-const CONTAINER_DOMAIN: &[u8; 12] = b"agent-runner";
 
 /// Derives the uuid of an update that the agent itself creates. The agent creates at most one per launch and state.
 pub(crate) fn update_uuid(key: &TaskKey, state: TaskState) -> UpdateUuid {
@@ -19,17 +19,27 @@ pub(crate) fn update_uuid(key: &TaskKey, state: TaskState) -> UpdateUuid {
 
 /// Derives the container id of the executor run that the launch `first` starts.
 pub(crate) fn container(executor: &ExecutorKey, first: LaunchId) -> ContainerId {
-    let name = TaskId::from(executor.executor.as_str());
-    let hash = task_hash(&executor.framework, &name, first, Some(salt(CONTAINER_DOMAIN, 0)));
-    ContainerId::from(uuid(hash).to_string())
+    container_of(&[
+        executor.framework.as_str(),
+        executor.executor.as_str(),
+        &format!("{}.{}", first.index, first.position),
+    ])
 }
 
 /// Derives the container id of the run that replaces one whose process was never started.
 pub(crate) fn next_container(executor: &ExecutorKey, never_started: &ContainerId) -> ContainerId {
-    let name = TaskId::from(never_started.as_str());
-    let salt = salt(CONTAINER_DOMAIN, 1);
-    let hash = task_hash(&executor.framework, &name, LaunchId::default(), Some(salt));
-    ContainerId::from(uuid(hash).to_string())
+    container_of(&[executor.framework.as_str(), never_started.as_str()])
+}
+
+/// The hash is cryptographic, because a framework chooses the parts. With the id of another container, its executor would get
+/// that container's token.
+fn container_of(parts: &[&str]) -> ContainerId {
+    let mut hasher = Blake2b::<U16>::new();
+    for part in parts {
+        hasher.update((part.len() as u64).to_le_bytes());
+        hasher.update(part);
+    }
+    ContainerId::from(uuid(u128::from_be_bytes(hasher.finalize().into())).to_string())
 }
 
 fn salt(domain: &[u8; 12], number: i32) -> UpdateUuid {

@@ -224,7 +224,11 @@ fn a_launch_that_was_lost_and_then_killed_is_not_repeated() {
     let outputs =
         driver.input(Input::ExecutorSubscribed { run: driver.run_of("E"), resume: Resume::default() });
     let killed = |task, launch| format!("{task} {launch} TASK_KILLED latest TASK_KILLED");
-    assert_eq!(seen(&outputs), ["E<subscribed".to_owned(), killed("a", 10), killed("b", 11)]);
+    // The executor would otherwise wait for its first task forever.
+    assert_eq!(
+        seen(&outputs),
+        ["E<subscribed".to_owned(), killed("a", 10), killed("b", 11), "E<shutdown".to_owned()]
+    );
 }
 
 #[test]

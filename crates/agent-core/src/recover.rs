@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mesarch_types::{FrameworkId, Millis, Reason, TaskKey};
+use mesarch_types::{FrameworkId, Millis, Reason, TaskKey, TaskState};
 
 use crate::{
     Agent, Config, ExecutorKey, Now, Output, Record, Run, RunPhase, TaskFacts,
@@ -55,8 +55,10 @@ impl Agent {
             let survives = self.survives(&run);
             let grace =
                 self.durable.runs.get(&run.key()).map_or(Millis::ZERO, |facts| facts.spec.shutdown_grace);
+            // An executor that still waits for its first task must be ended if that task is killed.
+            let states: Vec<TaskState> = self.durable.tasks_of(&run).map(|(_, task)| task.state).collect();
             let Some(state) = self.present(&run) else { continue };
-            state.used = true;
+            state.used = states.is_empty() || states.iter().any(|state| *state != TaskState::Staging);
             if !survives {
                 // The executor ends by itself, because it has lost its agent or has been told to shut down. Its tasks need time
                 // for that.

@@ -10,6 +10,7 @@ use std::{
 
 use futures::future::{BoxFuture, FutureExt};
 use mesarch_agent_core::{self as core, Config, Record};
+use mesarch_client::join::JoinRefused;
 use mesarch_containers::{
     Settings,
     cgroup::RunGroups,
@@ -17,7 +18,9 @@ use mesarch_containers::{
     files::{delete_tree, fetch_caches},
     inherited, users,
 };
+use mesarch_http_server::Admission;
 use mesarch_mesos_api::convert::resources_from_v1;
+use mesarch_security::{FileError, Identity, MachineRole, SecurityMode};
 use mesarch_types::{AgentCapability, Millis, Resources};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -28,8 +31,9 @@ use crate::{
     background_tasks::Tasks,
     checkpoint::{Checkpoint, CheckpointError},
     clock::Clock,
-    containerizer::{Containerizer, TaskSettings},
+    containerizer::{Containerizer, TaskSettings, socket},
     disk_thread::without_files,
+    enrollment::Enrollment,
     environment::ExecutorEnvDefaults,
     executor_address,
     executor_call_counts::Calls,
@@ -38,6 +42,7 @@ use crate::{
     history::History,
     home::{self, Home},
     http::{
+        authenticator::Authenticator,
         context::{HandlerContext, PortSettings, RenderMetrics},
         server::serve,
     },
@@ -50,6 +55,7 @@ use crate::{
     requests::REQUESTS_MAX,
     resource_use::DiskUse,
     sandbox_cleanup::{CleanupSettings, clean_up},
+    secrets::TaskSecrets,
     sessions::Sessions,
     snapshot::StartupInfo,
     streams::Streams,
@@ -64,6 +70,12 @@ pub struct Agent {
     settings: Settings,
     listener: TcpListener,
     identity: AgentIdentity,
+    /// `None` if security is off.
+    enrollment: Option<Enrollment>,
+    admission: Admission,
+    tokens: ExecutorTokens,
+    /// `None` if the agent has never run with security.
+    executor_socket: Option<std::os::unix::net::UnixListener>,
     checkpoint: Checkpoint,
     records: Vec<Record>,
     metrics: Option<RenderMetrics>,
@@ -78,6 +90,15 @@ pub enum StartError {
     /// The work directory cannot be used.
     #[error(transparent)]
     WorkDir(#[from] CheckpointError),
+    /// A key or certificate cannot be used.
+    #[error(transparent)]
+    Keys(#[from] FileError),
+    /// The agent has no certificate and no way to get one.
+    #[error(
+        "this agent has not joined a cluster yet: start it with --join and a token from `mesarch token create agent`, or with \
+         --insecure if the masters run without security"
+    )]
+    NoToken,
     /// The address cannot be bound.
     #[error("cannot listen on {address}")]
     Listen {
@@ -147,8 +168,14 @@ pub enum RunError {
         /// The leader's description of the other process.
         leader: String,
     },
+    /// The masters do not admit this agent.
+    #[error(transparent)]
+    NotAdmitted(JoinRefused),
     /// The masters have shut this agent down, and all its executors have ended.
-    #[error("the masters shut this agent down: {0}")]
+    #[error(
+        "the masters shut this agent down: {0}. If it is gone and shall join as a new agent, empty its work directory and give it a \
+         new token"
+    )]
     ShutDown(Arc<str>),
     /// The HTTP server failed.
     #[error("the HTTP server failed")]
@@ -185,7 +212,29 @@ impl Agent {
             return Err(StartError::Moved { earlier: *earlier, address, executors: lost.len() });
         }
         check_total(&identity, &records)?;
-        Ok(Self { options, program, settings, listener, identity, checkpoint, records, metrics: None })
+        let enrollment = enrollment(&options, &identity, checkpoint.nonce())?;
+        let tokens =
+            ExecutorTokens::new(checkpoint.nonce(), options.executor_auth).with_own_key(&options.work_dir)?;
+        let executor_socket = tokens.has_own_key().then(|| socket::listen(&options.work_dir)).transpose()?;
+        let admission = Admission::new(
+            options.security,
+            enrollment.as_ref().map(|it| it.identity.clone()),
+            &options.port,
+        )?;
+        Ok(Self {
+            options,
+            program,
+            settings,
+            listener,
+            identity,
+            enrollment,
+            admission,
+            tokens,
+            executor_socket,
+            checkpoint,
+            records,
+            metrics: None,
+        })
     }
 
     /// Serves the text that `render` returns at `/metrics`.
@@ -224,12 +273,31 @@ impl Agent {
         let tasks = Tasks::default();
         let clock = Clock::start();
         let (work_dir, flags) = (self.options.work_dir.clone(), self.options.flags());
-        let facts = Arc::new(StartupInfo::new(work_dir.clone(), flags, clock.now().wall));
-        let rules = rules(&self.options, &self.program);
+        let secrets = TaskSecrets::new(self.checkpoint.nonce());
+        let facts = Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
+        let rules = rules(&self.options, &self.program, secrets);
         let progress = LoopProgress::default();
-        let follower =
-            LeaderConnector::new(&self.options.masters, sender.clone(), rules, &tasks, progress.clone());
-        let tokens = ExecutorTokens::new(self.checkpoint.nonce(), self.options.executor_auth);
+        let own_keys = self.enrollment.as_ref().map(|enrollment| enrollment.identity.clone());
+        let follower = LeaderConnector::new(
+            &self.options.masters,
+            self.enrollment,
+            sender.clone(),
+            rules,
+            &tasks,
+            progress.clone(),
+        );
+        let tokens = self.tokens;
+        if let Some(listener) = self.executor_socket {
+            let listener = tokio::net::UnixListener::from_std(listener).map_err(RunError::Http)?;
+            tasks.spawn("socket for executors", socket::accept(listener, tokens.clone(), sender.clone()));
+        }
+        let authenticator = Authenticator::new(
+            self.options.security,
+            own_keys,
+            tokens.clone(),
+            follower.watched(),
+            tasks.clone(),
+        );
         let common = common(&self.options, &self.identity, tokens.clone());
         let masters = self.options.masters.join(",");
         tracing::info!(address = %self.identity.address, work_dir = %work_dir.display(), %masters, "the agent is ready");
@@ -238,6 +306,7 @@ impl Agent {
             let work_dir = work_dir.clone();
             |refusal| match refusal {
                 Refusal::OtherCluster => RunError::OtherCluster { work_dir, masters },
+                Refusal::NotAdmitted(refused) => RunError::NotAdmitted(refused),
                 Refusal::Copied(leader) => RunError::Copied { work_dir, own, leader },
             }
         };
@@ -261,7 +330,7 @@ impl Agent {
         let context = {
             let sessions = Sessions::new(containerizer.clone(), tasks.clone());
             let (bodies, progress) = (self.options.port.body_limits(), progress.clone());
-            let port = PortSettings { bodies, tokens };
+            let port = PortSettings { bodies, tokens, authenticator };
             HandlerContext::new(
                 sender.clone(),
                 self.metrics,
@@ -326,8 +395,14 @@ impl Agent {
             ),
         );
         let stop = CancellationToken::new();
-        let serving =
-            serve(listener, context, self.options.port.clone(), self.options.host_names(), stop.clone());
+        let serving = serve(
+            listener,
+            context,
+            self.options.port.clone(),
+            self.admission,
+            self.options.host_names(),
+            stop.clone(),
+        );
         tokio::pin!(serving);
         let ended = tokio::select! {
             ended = runner.run() => match ended {
@@ -410,10 +485,32 @@ fn cleanup(options: &Options) -> CleanupSettings {
     }
 }
 
-fn rules(options: &Options, program: &Path) -> LaunchValidator {
+fn rules(options: &Options, program: &Path, secrets: TaskSecrets) -> LaunchValidator {
     let shutdown_grace = Millis(options.executor_shutdown_grace_ms);
     let (program, work_dir) = (program.display().to_string(), options.work_dir.clone());
-    LaunchValidator { shutdown_grace, program, work_dir }
+    LaunchValidator { shutdown_grace, program, work_dir, secrets }
+}
+
+/// Reads or creates the agent's key. Returns `None` if security is off.
+fn enrollment(
+    options: &Options,
+    agent: &AgentIdentity,
+    nonce: [u8; 16],
+) -> Result<Option<Enrollment>, StartError> {
+    let (mode, dir) = (options.security, options.work_dir.join(crate::SECURITY_FOLDER));
+    if mode == SecurityMode::Off {
+        return Ok(None);
+    }
+    if mode == SecurityMode::Required && options.join.is_none() && !Identity::exists(&dir) {
+        return Err(StartError::NoToken);
+    }
+    let mut names = vec![agent.info.hostname.clone(), agent.address.ip().to_string()];
+    names.extend(options.host_names().into_iter().chain(options.port.allowed_hosts.iter().cloned()));
+    let mut seen = std::collections::BTreeSet::new();
+    names.retain(|name| seen.insert(name.clone()));
+    let identity = Identity::open(&dir, MachineRole::Agent)?;
+    let (work_dir, token) = (options.work_dir.clone(), options.join.clone());
+    Ok(Some(Enrollment { identity, mode, work_dir, token, nonce, names }))
 }
 
 /// Returns the control groups for runs, or `None` if this process cannot create groups.

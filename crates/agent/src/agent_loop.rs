@@ -290,7 +290,8 @@ impl AgentLoop {
             match output {
                 Output::Persist(_) => {}
                 Output::Volumes { made, gone } => self.align_volumes(&made, &gone),
-                Output::StartExecutor(start) => {
+                Output::StartExecutor(mut start) => {
+                    self.reveal_secrets(&mut start);
                     ::metrics::counter!(metrics::LAUNCHES).increment(1);
                     if let Some(agent) = self.core.id() {
                         let limits = self.limits(&start.run).unwrap_or_default();
@@ -339,6 +340,7 @@ impl AgentLoop {
 
     fn snapshot(&self) -> AgentSnapshot {
         AgentSnapshot {
+            shows_flags: true,
             core: self.core.clone(),
             history: self.history.clone(),
             identity: self.encoder.identity.clone(),

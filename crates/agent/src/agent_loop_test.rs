@@ -86,7 +86,12 @@ impl Driven {
         let settings = TaskSettings { groups: None, switch_user: false, containers: Arc::new(containers) };
         let containerizer = Containerizer::new(common, settings, sender.clone(), tasks.clone());
         let renderer = StatusBuilder { agent: None, ip: identity.address.ip() };
-        let facts = StartupInfo::new(dir.path().into(), Map::new(), clock.now().wall);
+        let facts = StartupInfo::new(
+            dir.path().into(),
+            Map::new(),
+            crate::secrets::TaskSecrets::new([1; 16]),
+            clock.now().wall,
+        );
         let providers = Providers::new(core.durable(), sender.clone(), tasks.clone());
         let runner = AgentLoop {
             core,

@@ -1,16 +1,25 @@
 //! Bearer tokens that authenticate executors to their agent.
 //!
-//! A token contains the container id of one run and its HMAC. The key is the agent's nonce, which is in the checkpoint. Tokens
-//! therefore need no storage, stay valid when the agent restarts, and are useless after their run has ended.
+//! A token contains the container id of one run and its HMAC. Tokens therefore need no storage, stay valid when the
+//! agent restarts, and are useless after their run has ended. Without security, the key is the agent's nonce. Backups of the
+//! masters contain the nonce, so an agent with security has a key that only it knows.
 
-use std::sync::Once;
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::Path,
+    sync::{Arc, Once},
+};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use hmac::{Hmac, Mac};
+use mesarch_containers::files::runs_meta;
+use mesarch_security::{FileError, is_equal, mac, random_bytes, write_private};
 use mesarch_types::ContainerId;
-use sha2::Sha256;
 
-use crate::options::ExecutorAuth;
+use crate::{SECURITY_FOLDER, options::ExecutorAuth};
+
+/// File with the agent's own key, followed by the containers that are older than the key. Each is one line.
+const KEY_FILE: &str = "executors.key";
 
 /// Reason why the sender of a call is not authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,22 +34,59 @@ pub(crate) enum TokenError {
 }
 
 /// Issues and verifies tokens.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct ExecutorTokens {
-    /// Its `Debug` output does not contain the key.
-    mac: Hmac<Sha256>,
+    nonce: [u8; 16],
+    own: Option<Arc<OwnKey>>,
     mode: ExecutorAuth,
 }
 
+struct OwnKey {
+    key: String,
+    /// Containers whose executors got their tokens while the agent ran without security.
+    older: BTreeSet<String>,
+}
+
 impl ExecutorTokens {
-    pub(crate) fn new(key: [u8; 16], mode: ExecutorAuth) -> Self {
-        Self { mac: Hmac::new_from_slice(&key).expect("HMAC takes keys of every length"), mode }
+    pub(crate) fn new(nonce: [u8; 16], mode: ExecutorAuth) -> Self {
+        Self { nonce, own: None, mode }
+    }
+
+    /// Uses the agent's own key if the agent has ever run with security. Creates the key at the first such start.
+    pub(crate) fn with_own_key(self, work_dir: &Path) -> Result<Self, FileError> {
+        let path = work_dir.join(SECURITY_FOLDER).join(KEY_FILE);
+        let text = match fs::read_to_string(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(FileError::at(&path)(error)),
+            Err(_) if !work_dir.join(SECURITY_FOLDER).exists() => return Ok(self),
+            Err(_) => {
+                let runs = fs::read_dir(runs_meta(work_dir)).into_iter().flatten().flatten();
+                let older: String = runs.map(|run| format!("\n{}", run.file_name().display())).collect();
+                let text = URL_SAFE_NO_PAD.encode(random_bytes::<32>()) + &older;
+                write_private(&path, &text).map(|()| text)?
+            }
+        };
+        let mut lines = text.lines().map(str::to_owned);
+        let key = lines
+            .next()
+            .filter(|key| !key.is_empty())
+            .ok_or_else(|| FileError::at(&path)("the file has no key"))?;
+        Ok(Self { own: Some(Arc::new(OwnKey { key, older: lines.collect() })), ..self })
+    }
+
+    /// Returns true if the agent has ever run with security.
+    pub(crate) fn has_own_key(&self) -> bool {
+        self.own.is_some()
+    }
+
+    fn tag(&self, container: &str) -> [u8; 32] {
+        let own = self.own.as_ref().filter(|own| !own.older.contains(container));
+        mac(own.map_or(&self.nonce, |own| own.key.as_bytes()), &[container.as_bytes()])
     }
 
     /// Returns the token for the executor in this container.
     pub(crate) fn issue(&self, container: &ContainerId) -> String {
-        let tag = self.mac.clone().chain_update(container.as_str()).finalize().into_bytes();
-        format!("{container}.{}", URL_SAFE_NO_PAD.encode(tag))
+        format!("{container}.{}", URL_SAFE_NO_PAD.encode(self.tag(container.as_str())))
     }
 
     /// Returns the container of the executor that has sent this value of the header `Authorization`. Returns `None` if there is
@@ -65,12 +111,24 @@ impl ExecutorTokens {
         }
     }
 
-    fn verify(&self, authorization: &[u8]) -> Option<ContainerId> {
+    /// Returns true if [`Self::authenticate`] would succeed.
+    pub(crate) fn admits(&self, authorization: Option<&[u8]>) -> bool {
+        authorization.map_or(self.mode == ExecutorAuth::Optional, |header| self.verify(header).is_some())
+    }
+
+    /// Returns the container whose token is in this value of the header `Authorization`.
+    pub(crate) fn verify(&self, authorization: &[u8]) -> Option<ContainerId> {
         let (scheme, token) = str::from_utf8(authorization).ok()?.split_once(' ')?;
         let (container, tag) = token.trim().rsplit_once('.')?;
         let tag = URL_SAFE_NO_PAD.decode(tag).ok()?;
-        self.mac.clone().chain_update(container).verify_slice(&tag).ok()?;
-        scheme.eq_ignore_ascii_case("bearer").then(|| container.into())
+        let is_valid = is_equal(&tag, &self.tag(container));
+        (is_valid && scheme.eq_ignore_ascii_case("bearer")).then(|| container.into())
+    }
+}
+
+impl std::fmt::Debug for ExecutorTokens {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ExecutorTokens({:?})", self.mode)
     }
 }
 
@@ -96,5 +154,21 @@ mod tests {
                 assert_eq!(authenticate(&wrong), Err(TokenError::Invalid), "{wrong}");
             }
         }
+    }
+
+    #[test]
+    fn with_security_the_nonce_makes_tokens_only_for_older_runs() {
+        let dir = tempfile::tempdir().unwrap();
+        let of_nonce = ExecutorTokens::new([1; 16], ExecutorAuth::Required);
+        let open = || of_nonce.clone().with_own_key(dir.path()).unwrap();
+        assert!(!open().has_own_key());
+        fs::create_dir_all(runs_meta(dir.path()).join("old")).unwrap();
+        fs::create_dir(dir.path().join(SECURITY_FOLDER)).unwrap();
+        let first = open();
+        fs::create_dir_all(runs_meta(dir.path()).join("new")).unwrap();
+        let accepts = |issuer: &ExecutorTokens, container: &str| {
+            open().verify(format!("Bearer {}", issuer.issue(&container.into())).as_bytes()).is_some()
+        };
+        assert!(accepts(&of_nonce, "old") && accepts(&first, "new") && !accepts(&of_nonce, "new"));
     }
 }

@@ -82,6 +82,28 @@ impl History {
     }
 
     /// Applies one record.
+    /// All running executors, and the ended ones that are remembered.
+    pub(crate) fn all_runs(&self) -> impl Iterator<Item = &CompletedExecutor> {
+        self.runs.values().chain(&self.ended)
+    }
+
+    /// Removes the executors and tasks that a reader may not see. Only for a copy, because the sizes are not updated.
+    pub(crate) fn retain(
+        &mut self,
+        keeps_executor: impl Fn(&FrameworkSpec, &ExecutorSpec) -> bool,
+        keeps_task: impl Fn(&FrameworkSpec, &Bytes) -> bool,
+    ) {
+        let of_runs = self.all_runs().map(|known| (known.run.framework.clone(), known.framework.clone()));
+        let frameworks: BTreeMap<_, _> = of_runs.chain(self.frameworks.clone()).collect();
+        let keeps = |key: &TaskKey, task: &TaskHistoryEntry| {
+            frameworks.get(&key.framework).is_some_and(|it| keeps_task(it, &task.info))
+        };
+        self.live.retain(|key, task| keeps(key, task));
+        self.completed.retain(|(key, task)| keeps(key, task));
+        self.runs.retain(|_, known| keeps_executor(&known.framework, &known.spec));
+        self.ended.retain(|known| keeps_executor(&known.framework, &known.spec));
+    }
+
     pub(crate) fn apply(&mut self, record: &Record) {
         match record {
             Record::Framework(spec) => {

@@ -16,8 +16,8 @@ use mesarch_mesos_api::{
 use mesarch_proto::{
     link,
     mesos::v1::{
-        self, CommandInfo, DurationInfo, ExecutorInfo, FrameworkInfo, KillPolicy, TaskInfo, environment,
-        executor_info, framework_info, value,
+        self, CommandInfo, DurationInfo, ExecutorInfo, FrameworkInfo, KillPolicy, TaskInfo, executor_info,
+        framework_info, value,
     },
 };
 use mesarch_types::{FrameworkId, Millis, ReservationKind, Resource, Resources};
@@ -25,7 +25,7 @@ use prost::Message;
 use rustix::fs::{StatVfs, statvfs};
 use tokio::time::timeout;
 
-use crate::volumes;
+use crate::{secrets::TaskSecrets, volumes};
 
 /// Default time between SIGTERM and SIGKILL, in milliseconds.
 pub(crate) const KILL_GRACE_MS: u64 = 3_000;
@@ -53,6 +53,7 @@ pub(crate) struct LaunchValidator {
     /// Path of the program that contains the built-in executor, shown in the executor's description.
     pub(crate) program: String,
     pub(crate) work_dir: PathBuf,
+    pub(crate) secrets: TaskSecrets,
 }
 
 impl LaunchValidator {
@@ -74,13 +75,17 @@ impl LaunchValidator {
             Some(own) => self.own(own),
             None => self.command_executor(&task, &key.framework),
         };
+        let (info, refused) = match self.secrets.attach(&launch.info, &task, &launch.secrets) {
+            Ok(info) => (info, refusal(&task)),
+            Err(reason) => (launch.info, Some(reason)),
+        };
         Ok(RunTask {
             converted: converted(&task)?,
             framework: framework.ok_or(InvalidField("framework_info"))?,
-            refused: refusal(&task).map(Arc::from),
+            refused: refused.map(Arc::from),
             unavailable: unavailable.cloned(),
             key,
-            info: launch.info,
+            info,
             executor,
         })
     }
@@ -261,10 +266,6 @@ fn refusal_of_features(task: &TaskInfo) -> Option<String> {
     if let Some(what) = [&task.resources[..], own].into_iter().find_map(volumes::refusal) {
         return Some(what);
     }
-    let commands = [task.command.as_ref(), executor.and_then(|executor| executor.command.as_ref())];
-    if commands.into_iter().flatten().any(has_secret) {
-        return Some("not implemented: environment variables of type SECRET".to_owned());
-    }
     let default = executor.is_some_and(|executor| executor.r#type() == executor_info::Type::Default);
     // The directories of the tasks are there.
     let hides_tasks = |path: &str| Path::new(path).starts_with("tasks");
@@ -277,15 +278,6 @@ fn refusal_of_features(task: &TaskInfo) -> Option<String> {
         return Some("neither the task nor its executor has a command".to_owned());
     };
     refusal_of_uris(&command.uris)
-}
-
-/// Returns true if a variable is a secret. Secrets would need a secret store, and must not appear in logs.
-fn has_secret(command: &CommandInfo) -> bool {
-    let variables = command.environment.iter().flat_map(|environment| &environment.variables);
-    let is_secret = |variable: &environment::Variable| {
-        variable.secret.is_some() || variable.r#type() == environment::variable::Type::Secret
-    };
-    variables.into_iter().any(is_secret)
 }
 
 #[cfg(test)]

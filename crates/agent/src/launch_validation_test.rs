@@ -1,8 +1,7 @@
 //! Tests for the choice of the executor and for the rejection of unsupported features.
 
 use mesarch_proto::mesos::v1::{
-    ContainerInfo, Environment, ExecutorId, LinuxInfo, NetworkInfo, TaskId, command_info::Uri,
-    container_info, environment::Variable, linux_info,
+    ContainerInfo, ExecutorId, LinuxInfo, NetworkInfo, TaskId, command_info::Uri, container_info, linux_info,
 };
 
 use super::*;
@@ -21,6 +20,7 @@ fn validator() -> LaunchValidator {
         shutdown_grace: Millis(5_000),
         program: "/bin/mesarch".to_owned(),
         work_dir: std::env::temp_dir(),
+        secrets: TaskSecrets::new([1; 16]),
     }
 }
 
@@ -28,7 +28,7 @@ fn launch_of(framework: &str, task: &TaskInfo, info: Option<&FrameworkInfo>) -> 
     let launch = Some(link::LaunchId { index: 1, position: 0 });
     let key = link::TaskKey { framework: framework.into(), task: "t".into(), launch };
     let framework_info = info.map(|info| info.encode_to_vec().into());
-    link::RunTask { key: Some(key), info: task.encode_to_vec().into(), framework_info }
+    link::RunTask { key: Some(key), info: task.encode_to_vec().into(), framework_info, secrets: Vec::new() }
 }
 
 fn prepared(task: &TaskInfo, framework: &FrameworkInfo) -> RunTask {
@@ -130,15 +130,6 @@ fn unsupported_features_are_rejected_with_a_message() {
         let executor =
             ExecutorInfo { container: Some(container), r#type: default, command: None, ..own_executor() };
         check(TaskInfo { executor: Some(executor), ..task() }, "_info");
-    }
-    let secret = Variable { name: "S".into(), secret: Some(Default::default()), ..Default::default() };
-    let kind = Some(environment::variable::Type::Secret as i32);
-    for variable in [secret, Variable { name: "S".into(), r#type: kind, ..Default::default() }] {
-        let environment = Some(Environment { variables: vec![variable] });
-        let command = Some(CommandInfo { environment, ..task().command.unwrap_or_default() });
-        check(TaskInfo { command: command.clone(), ..task() }, "SECRET");
-        let executor = ExecutorInfo { command, ..own_executor() };
-        check(TaskInfo { command: None, executor: Some(executor), ..task() }, "SECRET");
     }
     check(TaskInfo { command: None, ..task() }, "command");
     let uris = vec![Uri { value: "hdfs://example.org/x".into(), ..Default::default() }];

@@ -11,7 +11,10 @@ use std::{
 };
 
 use mesarch_agent_core::{FrameworkSpec, Input};
-use mesarch_client::backoff::{self, Backoff};
+use mesarch_client::{
+    backoff::{self, Backoff},
+    join::JoinRefused,
+};
 use mesarch_http_server::ByteBudget;
 use mesarch_proto::link::{
     Attached, FromAgent, Pong, ToAgent, agent_link_client::AgentLinkClient, from_agent, to_agent,
@@ -26,6 +29,8 @@ use tonic::{Code, Streaming, transport::Channel};
 use crate::{
     background_tasks::Tasks,
     clock::wall_now,
+    enrollment::{Enrollment, stored_masters},
+    http::authenticator::WatchedMasters,
     launch_validation::LaunchValidator,
     link_codec,
     loop_progress::LoopProgress,
@@ -59,11 +64,20 @@ const COMPLAIN_EVERY: Duration = Duration::from_secs(60);
 /// than an election of its own masters takes.
 const LOST_FOR: Duration = Duration::from_secs(5);
 
+/// First and longest pause before a renewal of the certificate. It is random, because all agents renew at the same time.
+const RENEW_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
 /// Connects to the current leader, and to each new leader, until it is dropped.
 pub(crate) struct LeaderConnector {
     standings: Vec<watch::Receiver<MasterStatus>>,
+    /// A copy of `standings` for the checks of credentials.
+    watched: watch::Sender<Vec<watch::Receiver<MasterStatus>>>,
+    /// `None` if security is off.
+    enrollment: Option<Enrollment>,
     /// Masters from the configuration.
     given: Arc<[String]>,
+    /// The newest members that a master has reported.
+    members: watch::Sender<Arc<[String]>>,
     tasks: Tasks,
     /// Set when a leader has accepted this agent for the first time since its start.
     attached: Arc<AtomicBool>,
@@ -124,6 +138,8 @@ impl Leader {
 pub(crate) enum Refusal {
     /// The agent belongs to another cluster than the masters at the configured addresses.
     OtherCluster,
+    /// The masters reject the agent's token or key.
+    NotAdmitted(JoinRefused),
     /// Another process runs as this agent. The text is the leader's description of that process.
     Copied(String),
 }
@@ -154,7 +170,9 @@ impl LinkEnd {
     fn is_refusal(&self) -> bool {
         match self {
             Self::Unreadable(_) => true,
-            Self::Refused(status) => matches!(status.code(), Code::InvalidArgument | Code::OutOfRange),
+            Self::Refused(status) => {
+                matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::Unauthenticated)
+            }
             _ => false,
         }
     }
@@ -173,15 +191,19 @@ impl From<tonic::Status> for LinkEnd {
 impl LeaderConnector {
     pub(crate) fn new(
         masters: &[String],
+        enrollment: Option<Enrollment>,
         requests: mpsc::Sender<Request>,
         rules: LaunchValidator,
         tasks: &Tasks,
         progress: LoopProgress,
     ) -> Self {
         let (attached, last_end) = (Arc::default(), Default::default());
-        let mut follower = Self {
+        Self {
             standings: Vec::new(),
+            watched: watch::Sender::default(),
+            enrollment,
             given: masters.into(),
+            members: watch::Sender::default(),
             tasks: tasks.clone(),
             attached,
             foreign: Foreign::new(),
@@ -192,9 +214,12 @@ impl LeaderConnector {
             progress,
             links: 0,
             first_word_max: FIRST_WORD_TIMEOUT,
-        };
-        follower.watch_also(masters);
-        follower
+        }
+    }
+
+    /// Returns the watched masters, now and later.
+    pub(crate) fn watched(&self) -> WatchedMasters {
+        self.watched.subscribe()
     }
 
     /// Starts a watch for each master that is not watched yet.
@@ -204,7 +229,8 @@ impl LeaderConnector {
                 continue;
             }
             let (sender, receiver) = watch::channel(MasterStatus::unknown(master));
-            self.tasks.spawn("watch on a master", master_watch::follow(master.clone(), None, sender));
+            let connector = self.enrollment.as_ref().map(Enrollment::connector).unwrap_or_default();
+            self.tasks.spawn("watch on a master", master_watch::follow(master.clone(), connector, sender));
             self.standings.push(receiver);
         }
     }
@@ -217,11 +243,13 @@ impl LeaderConnector {
         let all: Vec<_> = self.standings.iter().map(|standing| standing.borrow().clone()).collect();
         let Some(members) = newest_members(&all, &self.foreign) else { return };
         self.watch_also(&members);
+        self.members.send_if_modified(|known| std::mem::replace(known, members.clone()) != members);
         let given = self.given.clone();
         self.standings.retain(|standing| {
             let master = standing.borrow().master().clone();
             given.iter().chain(members.iter()).any(|wanted| **wanted == *master)
         });
+        self.watched.send_replace(self.standings.clone());
     }
 
     /// Opens links, one after the other, to the leader with the highest term.
@@ -230,9 +258,25 @@ impl LeaderConnector {
     /// answer, and for some time only masters of another cluster have led. The delay is needed because an address may
     /// temporarily point to a wrong master, and the agent's own masters may come back.
     pub(crate) async fn run(mut self) -> Refusal {
+        let enrollment = self.enrollment.clone();
+        // The names in the certificate may have changed since the last start.
+        let mut is_fresh = match &enrollment {
+            Some(enrollment) => match enrollment.join(&self.given).await {
+                Ok(has_joined) => has_joined,
+                Err(refused) => return Refusal::NotAdmitted(refused),
+            },
+            None => false,
+        };
+        let enrollment = enrollment.filter(|enrollment| enrollment.identity.generation() > 0);
+        self.watch_also(&self.given.clone());
+        if let Some(enrollment) = enrollment.clone() {
+            self.watch_also(&stored_masters(&enrollment.work_dir));
+            self.tasks.spawn("storing the masters", keep_masters(enrollment, self.members.subscribe()));
+        }
         let mut backoff = Backoff::new();
         loop {
             let leader = self.leader_above(None).await;
+            let (channel, standing) = (leader.channel.clone(), leader.standing.clone());
             let (term, master) = (leader.term, leader.master.clone());
             let cluster = leader.standing.borrow().cluster.clone();
             self.links += 1;
@@ -242,6 +286,7 @@ impl LeaderConnector {
             let end = tokio::select! {
                 end = session.run(leader) => Some(end),
                 _ = self.leader_above(Some(term)) => None,
+                never = keep_certificate(enrollment.as_ref(), &channel, standing, &mut is_fresh) => match never {},
             };
             self.submit(Request::Input(Input::LinkClosed { link })).await;
             self.first_word_max = first_word_max(self.first_word_max, end.as_ref());
@@ -258,7 +303,16 @@ impl LeaderConnector {
                     }
                 }
                 Some(LinkEnd::Copied(leader)) => return Refusal::Copied(leader),
-                Some(end) => self.log_end(link, term, &end),
+                Some(end) => {
+                    self.log_end(link, term, &end);
+                    if let (LinkEnd::Refused(status), Some(enrollment)) = (&end, &enrollment)
+                        && status.code() == Code::Unauthenticated
+                        && let Err(status) = enrollment.renew(channel).await
+                        && status.code() == Code::PermissionDenied
+                    {
+                        return Refusal::NotAdmitted(JoinRefused(status.message().to_owned()));
+                    }
+                }
                 None => tracing::info!(link, term, "connecting to a leader with a newer term"),
             }
             // Connect to a leader with a newer term at once. Wait before connecting to the same leader again.
@@ -359,6 +413,37 @@ impl LeaderConnector {
     }
 }
 
+/// Stores the members after each change.
+async fn keep_masters(enrollment: Enrollment, mut members: watch::Receiver<Arc<[String]>>) {
+    while members.changed().await.is_ok() {
+        let newest = members.borrow_and_update().clone();
+        enrollment.store_masters(&newest).await;
+    }
+}
+
+/// Renews the certificate unless it `is_fresh`, and whenever the leader reports a newer CA.
+async fn keep_certificate(
+    enrollment: Option<&Enrollment>,
+    leader: &Channel,
+    mut standing: watch::Receiver<MasterStatus>,
+    is_fresh: &mut bool,
+) -> std::convert::Infallible {
+    if let Some(enrollment) = enrollment {
+        let mut backoff = Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1);
+        let is_due = |now: &MasterStatus, is_fresh: bool| {
+            now.ca_generation > if is_fresh { enrollment.identity.generation() } else { 0 }
+        };
+        while standing.wait_for(|now| is_due(now, *is_fresh)).await.is_ok() {
+            sleep(backoff.next()).await;
+            match enrollment.renew(leader.clone()).await {
+                Ok(()) => (*is_fresh, backoff) = (true, Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1)),
+                Err(status) => tracing::debug!(%status, "cannot renew the certificate; trying again"),
+            }
+        }
+    }
+    std::future::pending().await
+}
+
 /// The members reported by the master with the highest term.
 ///
 /// Masters of clusters that refused this agent are ignored, because terms of different clusters cannot be compared.
@@ -367,8 +452,11 @@ fn newest_members(all: &[MasterStatus], foreign: &Foreign) -> Option<Arc<[String
     let refused: BTreeSet<_> =
         refused.map(|standing| &standing.cluster).filter(|it| !it.is_empty()).collect();
     let own = all.iter().filter(|standing| !refused.contains(&standing.cluster));
-    let named = own.map(|standing| &standing.told).filter(|(_, members)| !members.is_empty());
-    named.max_by_key(|(term, _)| *term).map(|(_, members)| members.clone())
+    let named = own.filter(|standing| !standing.told.1.is_empty());
+    // A follower knows the term before it has the whole log. A new one does not even list itself.
+    let newest =
+        named.max_by_key(|standing| (standing.told.0, standing.leads.is_some(), standing.told.1.len()));
+    newest.map(|standing| standing.told.1.clone())
 }
 
 /// Timeout for the first message of the next link. `last` is the previous timeout, and `end` is the reason why the link
@@ -554,9 +642,15 @@ mod tests {
     async fn pings_are_answered_only_while_the_main_loop_makes_progress() {
         let (requests, _queue) = mpsc::channel(1);
         let work_dir = std::env::temp_dir();
-        let rules = LaunchValidator { shutdown_grace: Default::default(), program: String::new(), work_dir };
+        let rules = LaunchValidator {
+            shutdown_grace: Default::default(),
+            program: String::new(),
+            work_dir,
+            secrets: crate::secrets::TaskSecrets::new([1; 16]),
+        };
         let (tasks, progress) = (Tasks::default(), LoopProgress::default());
-        let mut session = LeaderConnector::new(&[], requests, rules, &tasks, progress.clone()).session(1);
+        let mut session =
+            LeaderConnector::new(&[], None, requests, rules, &tasks, progress.clone()).session(1);
         let (sender, mut sent) = mpsc::channel(1);
         let pongs = sender.downgrade();
         let ping = |number| {

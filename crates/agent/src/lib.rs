@@ -13,7 +13,8 @@
 //!   outputs.
 //! - Every executor has its own session. Executors of checkpointing frameworks survive a restart of the agent: a new
 //!   agent process in the same work directory finds them again. Tasks continue while the link to the masters is down.
-//! - Only the executor API has authentication. The agent listens on loopback unless [`Options::allow_remote`] is set.
+//! - The agent stores no credentials of users; `http/authenticator.rs` asks a master. The values of secrets are sealed
+//!   everywhere except on their way to an executor.
 //! - This crate never decides the state of a task, never kills a process that it did not start, and never serves a file
 //!   outside a sandbox.
 //! - Every spawned task is registered in `background_tasks.rs`, has a name, and ends with the agent.
@@ -21,7 +22,7 @@
 //! # Limitations
 //!
 //! The agent rejects tasks that need one of the following features; it never ignores them: custom executors in containers
-//! with images; variables of type SECRET; and, except in Docker containers, networks, capabilities, seccomp profiles,
+//! with images; and, except in Docker containers, networks, capabilities, seccomp profiles,
 //! resource limits (`rlimit_info`) and terminals. The operator call LAUNCH_CONTAINER returns 501.
 //!
 //! The kernel enforces the limits of tasks only if the agent can create control groups, and tasks run as the users of their
@@ -35,6 +36,7 @@ mod checkpoint;
 mod clock;
 mod containerizer;
 mod disk_thread;
+mod enrollment;
 mod environment;
 mod executor_address;
 mod executor_call_counts;
@@ -55,6 +57,7 @@ mod resource_use;
 mod run_record;
 mod sandbox;
 mod sandbox_cleanup;
+mod secrets;
 mod sessions;
 mod shorten;
 mod snapshot;
@@ -71,6 +74,7 @@ pub mod options;
 
 pub use agent::{Agent, RunError, StartError};
 pub use checkpoint::CheckpointError;
+pub use enrollment::{SECURITY_FOLDER, stored_masters};
 pub use http::context::RenderMetrics;
 pub use link_codec::add_message;
 pub use mesarch_http_server::PortOptions;

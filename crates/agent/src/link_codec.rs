@@ -179,7 +179,7 @@ fn inventory_to(inventory: Inventory) -> link::Inventory {
     let inventory = shorten::inventory(inventory);
     let tasks = inventory.tasks.into_iter().map(|task| link::InventoryTask {
         key: Some(encode_key(&task.key)),
-        info: task.info,
+        info: crate::secrets::without_values(task.info),
         state: task.state as i32,
         acknowledged: task.acknowledged.map(encode_uuid).unwrap_or_default(),
     });

@@ -13,7 +13,6 @@ use std::{
     error::Error,
     fmt,
     future::pending,
-    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -22,8 +21,9 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use mesarch_client::backoff::Backoff;
+use mesarch_client::{backoff::Backoff, with_causes};
 use mesarch_proto::link::{LeaderChange, WatchLeaderRequest, agent_link_client::AgentLinkClient};
+use mesarch_security::Connector;
 use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
@@ -33,7 +33,6 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// First and longest pause between attempts to reach a master that is down.
 ///
 /// The pauses are long because tens of thousands of agents may try at once, and the other masters suffice meanwhile.
@@ -64,6 +63,10 @@ pub struct MasterStatus {
     master: Arc<str>,
     /// The term and the connection, if this master leads. A link may be opened on the connection.
     pub leads: Option<(u64, Channel)>,
+    /// The connection, while the master answers.
+    pub(crate) channel: Option<Channel>,
+    /// The generation of the CA according to this master.
+    pub(crate) ca_generation: u64,
     /// The newest term that this master knows, and the members' addresses in that term.
     pub told: (u64, Arc<[String]>),
     /// The leader of that term according to this master; empty if unknown.
@@ -114,6 +117,8 @@ impl MasterStatus {
         Self {
             master: master.into(),
             leads: None,
+            channel: None,
+            ca_generation: 0,
             told: (0, Arc::default()),
             names: Arc::default(),
             cluster: Arc::default(),
@@ -184,12 +189,11 @@ fn missed(mut all: Vec<MasterStatus>, term: u64, leader: &Arc<str>) -> Vec<Maste
     all
 }
 
-/// Watches one master until all receivers of `standing` are dropped. Connections use the local address `from`, or one
-/// that the system chooses.
-pub async fn follow(master: String, from: Option<IpAddr>, standing: watch::Sender<MasterStatus>) {
+/// Watches one master until all receivers of `standing` are dropped.
+pub async fn follow(master: String, connector: Connector, standing: watch::Sender<MasterStatus>) {
     let blank = standing.borrow().clone();
     tokio::select! {
-        () = follow_for_ever(&master, from, blank, &standing) => {}
+        () = follow_for_ever(&master, connector, blank, &standing) => {}
         () = standing.closed() => {}
     }
 }
@@ -197,7 +201,7 @@ pub async fn follow(master: String, from: Option<IpAddr>, standing: watch::Sende
 /// Watches a master in an endless loop. `blank` is its initial status.
 async fn follow_for_ever(
     master: &str,
-    from: Option<IpAddr>,
+    connector: Connector,
     mut blank: MasterStatus,
     standing: &watch::Sender<MasterStatus>,
 ) {
@@ -205,7 +209,7 @@ async fn follow_for_ever(
     let mut backoff = Backoff::up_to(AWAY_PAUSES.1);
     loop {
         let watched = async {
-            let channel = endpoint(master)?.local_address(from).connect().await?;
+            let channel = endpoint(master)?.connect_with_connector(connector.clone()).await?;
             watch_once(channel, &blank, standing).await
         };
         let Err(ended) = watched.await;
@@ -239,13 +243,22 @@ async fn watch_once(
     loop {
         // Discard probe requests from before this answer.
         let _ = blank.doubted.notified().now_or_never();
-        let LeaderChange { term, leader, here, masters, cluster } = now;
+        let LeaderChange { term, leader, here, masters, cluster, ca_generation } = now;
         tracing::debug!(master = %blank.master, term, %leader, here, "received a leader report");
         let leads = here.then(|| (term, channel.clone()));
         let (told, names) = ((term, masters.into()), leader.into());
         blank.handled_term.fetch_max(term, Relaxed);
         let cluster = cluster.into();
-        standing.send_replace(MasterStatus { leads, told, names, cluster, trouble: None, ..blank.clone() });
+        standing.send_replace(MasterStatus {
+            leads,
+            channel: Some(channel.clone()),
+            ca_generation,
+            told,
+            names,
+            cluster,
+            trouble: None,
+            ..blank.clone()
+        });
         let again = async {
             blank.doubted.notified().await;
             timeout(DOUBT_MAX, ask(&mut client)).await.map_err(|_| "no response")?
@@ -268,21 +281,8 @@ async fn ask(
     Ok((changes, now))
 }
 
-/// Formats an error with all its causes, because the outermost error alone says little.
-pub(crate) fn with_causes(error: &dyn Error) -> String {
-    let (mut texts, mut next) = (Vec::new(), Some(error));
-    while let Some(cause) = next {
-        texts.push(cause.to_string());
-        next = cause.source();
-    }
-    texts.dedup();
-    texts.join(": ")
-}
-
 fn endpoint(master: &str) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(format!("http://{master}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true))
@@ -302,7 +302,7 @@ mod tests {
         let master = closed.local_addr().unwrap().to_string();
         let (sender, mut standing) = watch::channel(MasterStatus::unknown(&master));
         assert_eq!(standing.borrow().to_string(), format!("{master}: not contacted yet"));
-        let watching = tokio::spawn(follow(master.clone(), None, sender));
+        let watching = tokio::spawn(follow(master.clone(), Connector::default(), sender));
         timeout(SOON, standing.changed()).await.unwrap().unwrap();
         watching.abort();
         let told = standing.borrow().to_string();
@@ -314,7 +314,7 @@ mod tests {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let master = silent.local_addr().unwrap().to_string();
         let (sender, mut standing) = watch::channel(MasterStatus::unknown(&master));
-        let watching = tokio::spawn(follow(master.clone(), None, sender));
+        let watching = tokio::spawn(follow(master.clone(), Connector::default(), sender));
         timeout(SOON, standing.changed()).await.unwrap().unwrap();
         watching.abort();
         let told = standing.borrow().clone();

@@ -1,6 +1,6 @@
 //! Names of the agent's metrics.
 
-/// Counter: accepted launches.
+/// Counter: executors that were started.
 pub const LAUNCHES: &str = "mesarch_agent_launches_total";
 /// Counter: tasks whose container could not be started.
 pub const LAUNCH_FAILURES: &str = "mesarch_agent_launch_failures_total";

@@ -5,7 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use mesarch_client::with_causes;
 use mesarch_http_server::{InvalidPort, PortOptions};
+use mesarch_security::{JoinToken, MachineRole, SecurityMode};
 use mesarch_types::{
     Attribute, FaultDomain, Resources, Role,
     id::{TEXT_ID_BYTES_MAX, valid_host_name},
@@ -15,7 +17,7 @@ use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::{master_watch::with_causes, resource_flag};
+use crate::resource_flag;
 
 /// Maximum time without a complete request on a connection, in ms. It is shorter than the time after which clients
 /// assume that the server is dead.
@@ -33,8 +35,11 @@ pub struct Options {
     pub masters: Vec<String>,
     /// Listening address of the agent's HTTP API. With port 0, the kernel chooses a port.
     pub listen: SocketAddr,
-    /// Allows a listening address other than loopback. The operator API has no authentication.
-    pub allow_remote: bool,
+    /// Treatment of masters and clients without TLS and credentials.
+    pub security: SecurityMode,
+    /// Token with which the agent joins its cluster. Ignored while the masters know its key.
+    #[serde(skip_serializing)]
+    pub join: Option<JoinToken>,
     /// Address of the API for executors, tools and masters: `host` or `host:port`. The default is the listening
     /// address. Required if the agent listens on all addresses of the machine.
     pub advertise: Option<String>,
@@ -121,7 +126,8 @@ impl Default for Options {
         Self {
             masters: vec!["127.0.0.1:5050".to_owned()],
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 5051)),
-            allow_remote: false,
+            security: SecurityMode::Required,
+            join: None,
             advertise: None,
             hostname: None,
             work_dir: PathBuf::from("/var/lib/mesarch/agent"),
@@ -168,11 +174,9 @@ pub enum InvalidOptions {
     /// An entry in `masters` is not `host:port`.
     #[error("masters: {0:?} is not host:port")]
     BadMaster(String),
-    /// The API would be reachable from other machines, and `allow_remote` is not set.
-    #[error(
-        "listen: other machines can reach {0}, and the API has no authentication; set --allow-remote to accept that"
-    )]
-    Remote(SocketAddr),
+    /// The join token cannot be used.
+    #[error("join: {0}")]
+    Join(&'static str),
     /// The agent listens on all addresses, and `advertise` is not set.
     #[error(
         "listen: {0} means all addresses of this machine; set --advertise to the one that other machines can reach"
@@ -246,8 +250,13 @@ impl Options {
         if let Some(bad) = self.masters.iter().find(|master| !is_address(master)) {
             return Err(InvalidOptions::BadMaster(bad.clone()));
         }
-        if !self.listen.ip().is_loopback() && !self.allow_remote {
-            return Err(InvalidOptions::Remote(self.listen));
+        if self.join.as_ref().is_some_and(|token| token.role != MachineRole::Agent) {
+            return Err(InvalidOptions::Join(
+                "this token is for masters; `mesarch token create agent` prints one for agents",
+            ));
+        }
+        if self.join.is_some() && self.security == SecurityMode::Off {
+            return Err(InvalidOptions::Join("an agent with --insecure needs no token"));
         }
         if self.listen.ip().is_unspecified() && self.advertise.is_none() {
             return Err(InvalidOptions::Unspecified(self.listen));
@@ -453,8 +462,7 @@ mod tests {
 
     #[test]
     fn listening_on_all_addresses_requires_advertise() {
-        let remote =
-            |it: &mut Options| (it.listen, it.allow_remote) = ("0.0.0.0:5051".parse().unwrap(), true);
+        let remote = |it: &mut Options| it.listen = "0.0.0.0:5051".parse().unwrap();
         assert!(refusal(remote).is_some_and(|text| text.contains("advertise")));
         let named = |it: &mut Options| {
             remote(it);

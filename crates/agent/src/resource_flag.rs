@@ -1,11 +1,10 @@
 //! Parses the resources that an operator declares: `name(role):value;…`, or a JSON list as in Mesos. Only JSON can describe disks.
 
+use mesarch_client::with_causes;
 use mesarch_mesos_api::{convert::resources_from_v1, json};
 use mesarch_proto::mesos::v1::{Resource, resource::disk_info::source::Type};
 use mesarch_types::{Resources, Role, parse_resources};
 use serde_json::Value;
-
-use crate::master_watch::with_causes;
 
 /// Parses resources. Those without a role belong to `default_role`.
 pub(crate) fn parse(text: &str, default_role: &Role) -> Result<Resources, String> {

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     agent_info::AgentIdentity, containerizer::Containerizer, executor_call_counts::Calls, history::History,
-    resource_use::DiskUse, task_status::StatusBuilder,
+    resource_use::DiskUse, secrets::TaskSecrets, task_status::StatusBuilder,
 };
 
 /// A snapshot of the agent's state, which is rendered outside the main loop. Descriptions and statuses are the largest
@@ -38,6 +38,8 @@ pub(crate) struct AgentSnapshot {
     pub(crate) calls: Calls,
     /// Address of the leader, `host:port`, if the agent has a link.
     pub(crate) master: Option<Arc<str>>,
+    /// False if the reader may not see the flags.
+    pub(crate) shows_flags: bool,
 }
 
 /// Information about the agent process, set at start.
@@ -45,6 +47,7 @@ pub(crate) struct AgentSnapshot {
 pub(crate) struct StartupInfo {
     pub(crate) work_dir: PathBuf,
     pub(crate) flags: Map<String, Value>,
+    pub(crate) secrets: TaskSecrets,
     pub(crate) started: WallMillis,
     pub(crate) since: Instant,
     /// The agent's id, as soon as the cluster has assigned one.
@@ -52,8 +55,13 @@ pub(crate) struct StartupInfo {
 }
 
 impl StartupInfo {
-    pub(crate) fn new(work_dir: PathBuf, flags: Map<String, Value>, started: WallMillis) -> Self {
-        Self { work_dir, flags, started, since: Instant::now(), id: Mutex::default() }
+    pub(crate) fn new(
+        work_dir: PathBuf,
+        flags: Map<String, Value>,
+        secrets: TaskSecrets,
+        started: WallMillis,
+    ) -> Self {
+        Self { work_dir, flags, secrets, started, since: Instant::now(), id: Mutex::default() }
     }
 
     /// The agent's id, if the cluster has assigned one.

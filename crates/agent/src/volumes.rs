@@ -262,6 +262,13 @@ fn link_all(
         let owner = owner.filter(|_| !keeps_owner);
         // The link target must be absolute, because a relative work directory refers to the agent's current directory.
         let volume = fs::canonicalize(volume)?;
+        // Other users could otherwise read it. Once it has content, its tasks decide on the permissions.
+        if resource.shared.is_none() && fs::read_dir(&volume)?.next().is_none() {
+            fs::set_permissions(
+                &volume,
+                std::os::unix::fs::PermissionsExt::from_mode(volume.metadata()?.mode() & !0o007),
+            )?;
+        }
         if let Some(owner) = owner {
             chown(&volume, Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
         }

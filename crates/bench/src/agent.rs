@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use mesarch_client::{
     builders::{TaskBuilder, carve, framework, is_terminal},
-    scheduler::{Event, Options, Scheduler},
+    scheduler::{Event, Scheduler},
     v1::{Offer, TaskState},
 };
-use mesarch_testkit::{Cluster, Settings, wait_for};
+use mesarch_testkit::{Settings, wait_for};
 use tokio::{process::Command, time::timeout};
 
 use crate::{
@@ -64,9 +64,11 @@ fn program(id: &str) -> TaskBuilder {
 async fn burst(args: &Args, logs: &Logs, report: &mut Report) -> anyhow::Result<()> {
     let (count, mut agent_flags) = (args.burst, args.flags.clone());
     agent_flags.push(format!("--resources=cpus:{count};mem:{}", u64::from(count) * 32));
-    let cluster = Cluster::start(1, 1, Settings { agent_flags, ..logs.settings() }).await?;
+    let cluster = crate::security::start_cluster(1, 1, Settings { agent_flags, ..logs.settings() }).await?;
     let agent = cluster.agents.first().and_then(|agent| agent.pid()).context("the agent has ended")?;
-    let mut scheduler = Scheduler::connect(Options::new(cluster.addresses(), framework("bench"))).await?;
+    let mut scheduler =
+        Scheduler::connect(crate::security::scheduler_options(cluster.addresses(), framework("bench")))
+            .await?;
     let offer =
         timeout(TASK_MAX, next_offer(&mut scheduler, &mut Vec::new())).await.context("no offer")??;
     let resources = carve(&offer.resources, 0.1, 32.0).context("the agent is too small")?;
@@ -109,8 +111,10 @@ async fn start_times(
     task: impl Fn(&str) -> TaskBuilder,
 ) -> anyhow::Result<Vec<f64>> {
     let agent_flags = flags.iter().map(|&flag| flag.to_owned()).chain(args.flags.clone()).collect();
-    let cluster = Cluster::start(1, 1, Settings { agent_flags, ..logs.settings() }).await?;
-    let mut scheduler = Scheduler::connect(Options::new(cluster.addresses(), framework("bench"))).await?;
+    let cluster = crate::security::start_cluster(1, 1, Settings { agent_flags, ..logs.settings() }).await?;
+    let mut scheduler =
+        Scheduler::connect(crate::security::scheduler_options(cluster.addresses(), framework("bench")))
+            .await?;
     let (mut times, mut offers) = (Vec::new(), Vec::new());
     for number in 0..args.tasks {
         let task = task(&format!("task-{number}"));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use mesarch_client::{
     builders::{self, TaskBuilder},
-    scheduler::{Event, Options, Scheduler},
+    scheduler::{Event, Scheduler},
     v1::{FrameworkId, Offer, TaskInfo, offer, scheduler::Call, scheduler::call},
 };
 use mesarch_proto::json::Json;
@@ -131,7 +131,8 @@ impl Suppressors {
         let (mut schedulers, mut requests) = (Vec::new(), Vec::new());
         for number in 0..count {
             let info = builders::framework(&format!("suppresses {number}"));
-            let scheduler = Scheduler::connect(Options::new(cluster.masters.clone(), info)).await?;
+            let scheduler =
+                Scheduler::connect(crate::security::scheduler_options(cluster.masters.clone(), info)).await?;
             let subscription = scheduler.subscription().context("not subscribed")?;
             let call = Call { r#type: Some(call::Type::Suppress as i32), ..Call::default() };
             requests.push(request(&cluster.leader, args.protobuf, &subscription, call));
@@ -172,7 +173,8 @@ fn figures(calls: f64, took: Duration, cpu: Duration) -> Run {
 
 /// Subscribes a framework, accepts one offer per agent with one call each, and ends the framework.
 async fn accept_all(cluster: &Cluster, args: &Args, tasks: usize) -> anyhow::Result<Run> {
-    let mut options = Options::new(cluster.masters.clone(), builders::framework("accepts"));
+    let mut options =
+        crate::security::scheduler_options(cluster.masters.clone(), builders::framework("accepts"));
     // Acknowledgements would be additional calls.
     options.acknowledge = false;
     let mut scheduler = Scheduler::connect(options).await?;

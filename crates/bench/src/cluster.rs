@@ -52,7 +52,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts the masters, each with its own log on this machine's disk.
     pub(crate) async fn start(masters: usize, logs: &Logs) -> anyhow::Result<Self> {
-        let nodes = mesarch_testkit::Cluster::start(masters, 0, logs.settings()).await?;
+        let nodes = crate::security::start_cluster(masters, 0, logs.settings()).await?;
         let leading = nodes.leader().await.context("the cluster has no leader")?;
         let masters = nodes.addresses();
         Ok(Self { leader: masters[leading].clone(), nodes, leading, masters })

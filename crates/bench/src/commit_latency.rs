@@ -3,10 +3,7 @@
 use std::{cell::Cell, time::Duration};
 
 use anyhow::{Context, ensure};
-use mesarch_client::{
-    builders,
-    scheduler::{Options, Scheduler},
-};
+use mesarch_client::{builders, scheduler::Scheduler};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::http1::{Connection, post};
@@ -25,7 +22,7 @@ pub(crate) struct Commits {
 
 impl Commits {
     pub(crate) async fn subscribe(masters: &[String], leader: &str) -> anyhow::Result<Self> {
-        let mut options = Options::new(masters.to_vec(), builders::framework("probe"));
+        let mut options = crate::security::scheduler_options(masters.to_vec(), builders::framework("probe"));
         options.suppressed_roles = options.framework.roles.clone();
         let scheduler = Scheduler::connect(options).await?;
         let (framework, stream) = scheduler.subscription().context("not subscribed")?;

@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context;
 use mesarch_client::{
     builders,
-    scheduler::{Event, Options, Scheduler},
+    scheduler::{Event, Scheduler},
 };
 
 use tokio::task::JoinSet;
@@ -88,7 +88,8 @@ impl IdleFrameworks {
         }
         for number in 0..frameworks {
             let info = builders::framework(&format!("declines {number}"));
-            let scheduler = Scheduler::connect(Options::new(cluster.masters.clone(), info)).await?;
+            let scheduler =
+                Scheduler::connect(crate::security::scheduler_options(cluster.masters.clone(), info)).await?;
             clients.spawn(decline_everything(scheduler, refuse, declined.clone()));
         }
         Ok(Self { agents: hosts, frameworks: clients, declined })

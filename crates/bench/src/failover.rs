@@ -129,7 +129,8 @@ pub(crate) async fn run(bench: &'static str, args: Args, logs: &Logs) -> anyhow:
     );
     let mut fleet = Fleet::new(connections(args.agents, args.per_connection), args.masters)?;
     let hosts = if args.fault == Fault::Cut { network::hosts(args.masters) } else { Vec::new() };
-    let cluster = Cluster::start(args.masters, 0, Settings { hosts, ..logs.settings() }).await?;
+    let cluster =
+        crate::security::start_cluster(args.masters, 0, Settings { hosts, ..logs.settings() }).await?;
     let masters = cluster.addresses();
     eprintln!("{} agents register", args.agents);
     let hosts: Vec<Spec> = (0..args.agents).map(populate::host).collect();
@@ -207,7 +208,7 @@ impl Scene {
         let (term, inventories) = (self.fleet.term(), self.fleet.inventories());
         let mut left = self.cluster.addresses();
         let leader = left.remove(lost);
-        let others = Operator::new(left.clone());
+        let others = Operator::new(left.clone()).with_access(crate::security::access());
         let cpu = self.cpu_of_others(lost)?;
         let ended = self.watcher.streams_ended();
         let probes = probe::start(left, fault.is_planned().then_some(leader));

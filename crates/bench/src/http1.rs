@@ -8,10 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Maximum size of a response head.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
@@ -25,7 +22,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(crate) struct Connection {
-    stream: TcpStream,
+    stream: mesarch_security::Stream,
     buffer: Vec<u8>,
     /// Range of the buffer that was read but not parsed.
     unseen: Range<usize>,
@@ -48,9 +45,9 @@ enum Length {
 impl Connection {
     /// Connects to `host:port`.
     pub(crate) async fn open(address: &str) -> anyhow::Result<Self> {
-        let stream =
-            TcpStream::connect(address).await.with_context(|| format!("no connection to {address}"))?;
-        stream.set_nodelay(true)?;
+        let connector = crate::security::access().connector(mesarch_client::MachineRole::Master);
+        let (stream, _) =
+            connector.connect(address).await.with_context(|| format!("no connection to {address}"))?;
         Ok(Self { stream, buffer: vec![0; SHORT_BYTES], unseen: 0..0 })
     }
 
@@ -60,6 +57,7 @@ impl Connection {
     /// If the connection ends early, or if the response uses an unsupported feature.
     pub(crate) async fn ask(&mut self, request: &[u8]) -> anyhow::Result<Answer> {
         self.stream.write_all(request).await?;
+        self.stream.flush().await?;
         let head_end = self.head().await?;
         let (status, length) = read_head(&self.unseen()[..head_end])?;
         self.unseen.start += head_end;
@@ -165,13 +163,16 @@ fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
 
 /// Builds a GET request. `headers` contains additional header lines, each with its line ending.
 pub(crate) fn get(host: &str, path: &str, headers: &str) -> Vec<u8> {
-    format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n").into_bytes()
+    let credential = crate::security::header_line();
+    format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{credential}{headers}\r\n").into_bytes()
 }
 
 /// Builds a POST request. `headers` has the same format as for [`get`].
 pub(crate) fn post(host: &str, path: &str, headers: &str, body: &[u8]) -> Vec<u8> {
-    let length = body.len();
-    let head = format!("POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\n{headers}\r\n");
+    let (length, credential) = (body.len(), crate::security::header_line());
+    let head = format!(
+        "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\n{credential}{headers}\r\n"
+    );
     [head.as_bytes(), body].concat()
 }
 

@@ -10,7 +10,7 @@ use anyhow::bail;
 use mesarch_client::{
     CallError,
     builders::{self, TaskBuilder},
-    scheduler::{Calls, Event, Options, Scheduler},
+    scheduler::{Calls, Event, Scheduler},
     v1::{Offer, TaskState},
 };
 use tokio::{sync::Semaphore, task::JoinSet};
@@ -124,7 +124,8 @@ impl CpuUsed {
 
 async fn one_run(cluster: &Cluster, args: &Args, number: usize) -> anyhow::Result<Run> {
     let info = builders::framework(&format!("bench launch {number}"));
-    let mut scheduler = Scheduler::connect(Options::new(cluster.masters.clone(), info)).await?;
+    let mut scheduler =
+        Scheduler::connect(crate::security::scheduler_options(cluster.masters.clone(), info)).await?;
     let calls = scheduler.calls();
     let before = CpuUsed::now(cluster)?;
     let mut launcher = Launcher {

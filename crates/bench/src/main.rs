@@ -31,6 +31,7 @@ mod populate;
 mod read;
 mod report;
 mod scale;
+mod security;
 mod sim_agent;
 
 use std::process::ExitCode;
@@ -55,6 +56,9 @@ struct Cli {
     /// Print one JSON object instead of a table.
     #[arg(long, global = true)]
     json: bool,
+    /// Run the cluster with TLS and credentials. Each simulated agent then has its own connections.
+    #[arg(long, global = true)]
+    secure: bool,
     /// Log filter for simulated agents and clients, on standard error: a level or target=level,…
     #[arg(long, global = true, value_name = "FILTER", default_value = "error")]
     log: String,
@@ -105,6 +109,9 @@ fn main() -> anyhow::Result<ExitCode> {
 #[tokio::main]
 async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     mesarch_telemetry::logs::init(Some(&cli.log))?;
+    if cli.secure {
+        security::enable();
+    }
     match cli.bench {
         Bench::Allocate(args) if args.is_table() && !cli.json => allocate::print_table(&args),
         bench => measure(bench).await?.print(cli.json),

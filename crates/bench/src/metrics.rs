@@ -1,11 +1,11 @@
 //! Reads a metric from a master's Prometheus page.
 
 use anyhow::Context;
-use mesarch_client::operator;
+use mesarch_client::MachineRole;
 
 /// Returns the sum over all labels of a metric. `master` is an address as `host:port`.
 pub(crate) async fn read(master: &str, name: &str) -> anyhow::Result<f64> {
-    let page = operator::get(master, "/metrics").await?;
+    let page = crate::security::access().get(MachineRole::Master, master, "/metrics").await?;
     sum(&String::from_utf8_lossy(&page.body), name).with_context(|| format!("{master} has no metric {name}"))
 }
 

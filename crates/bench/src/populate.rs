@@ -14,7 +14,7 @@ use anyhow::{Context, bail};
 use mesarch_client::{
     CallError,
     builders::{self, TaskBuilder},
-    scheduler::{Calls, Event, Options, Scheduler},
+    scheduler::{Calls, Event, Scheduler},
     v1::{Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason},
 };
 use parking_lot::Mutex;
@@ -259,7 +259,8 @@ async fn subscribe(
     let mut frameworks = JoinSet::new();
     for (number, share) in shares.enumerate() {
         let info = builders::framework(&format!("bench {number}"));
-        let scheduler = Scheduler::connect(Options::new(masters.to_vec(), info)).await?;
+        let scheduler =
+            Scheduler::connect(crate::security::scheduler_options(masters.to_vec(), info)).await?;
         frameworks.spawn(share.keep(scheduler, progress.clone()));
     }
     Ok(frameworks)

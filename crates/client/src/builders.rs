@@ -227,6 +227,21 @@ impl TaskBuilder {
         self
     }
 
+    /// Sets an environment variable of the command to the value of a stored secret. Has no effect on tasks without a command.
+    pub fn secret(mut self, name: &str, secret: &str) -> Self {
+        if let Some(command) = &mut self.task.command {
+            let reference = Some(crate::v1::secret::Reference { name: secret.to_owned(), key: None });
+            let kind = Some(crate::v1::secret::Type::Reference as i32);
+            command.environment.get_or_insert_default().variables.push(environment::Variable {
+                name: name.to_owned(),
+                r#type: Some(environment::variable::Type::Secret as i32),
+                value: None,
+                secret: Some(crate::v1::Secret { r#type: kind, reference, value: None }),
+            });
+        }
+        self
+    }
+
     /// Completes the message for the agent of an offer.
     pub fn on(mut self, agent: &AgentId) -> TaskInfo {
         self.task.agent_id = agent.clone();

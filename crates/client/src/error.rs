@@ -5,6 +5,17 @@ use std::time::Duration;
 
 use crate::master_discovery::Masters;
 
+/// Formats an error with all its causes, because the outermost error alone says little.
+pub fn with_causes(error: &dyn std::error::Error) -> String {
+    let (mut texts, mut next) = (Vec::new(), Some(error));
+    while let Some(cause) = next {
+        texts.push(cause.to_string());
+        next = cause.source();
+    }
+    texts.dedup();
+    texts.join(": ")
+}
+
 /// Says whether a retry of a failed request can succeed, and at which node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
@@ -149,7 +160,7 @@ impl OperatorError {
     pub fn retry(&self) -> Retry {
         match self {
             OperatorError::NoLeader { .. } | OperatorError::Transport { .. } => Retry::FindLeader,
-            OperatorError::Status { status, .. } if *status == 503 => Retry::SameNode,
+            OperatorError::Status { status: 429 | 503, .. } => Retry::SameNode,
             OperatorError::Status { .. } | OperatorError::Malformed { .. } => Retry::Never,
         }
     }
@@ -174,6 +185,16 @@ pub enum ResolveError {
         /// Description of the error.
         reason: String,
     },
+    /// A secret is configured, but no CA.
+    #[error(
+        "a secret is only sent over TLS; name the cluster's CA with MESARCH_CA_FILE or with `ca` in the configuration"
+    )]
+    NoCa,
+    /// The secret is a password, and its user is not configured.
+    #[error(
+        "the secret is not a token from `mesarch user add`; for a password, set MESARCH_USER or `user` in the configuration"
+    )]
+    NoUser,
     /// Several development clusters run on this machine, so the cluster must be named.
     #[error(
         "several `mesarch dev` clusters are running; choose one with --master or MESARCH_MASTER: {}",

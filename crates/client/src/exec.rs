@@ -13,10 +13,10 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use mesarch_mesos_api::{ContentType, content_type::RECORDIO, encode, recordio};
 use prost::Message;
-use tokio::{net::TcpStream, sync::mpsc, time::timeout};
+use tokio::{sync::mpsc, time::timeout};
 
 use crate::error::OperatorError;
-use crate::http::{CONNECT_MAX, Connection, TransportError, read_body, read_reason, request};
+use crate::http::{Connection, TransportError, connect, read_body, read_reason, request};
 use crate::v1::{
     CommandInfo, ContainerId, ContainerInfo, TtyInfo,
     agent::{
@@ -29,6 +29,7 @@ use crate::v1::{
     container_info,
     tty_info::WindowSize,
 };
+use crate::{Access, MachineRole};
 
 const PATH: &str = "/api/v1";
 /// Timeout for the start of the command, and for the response to other calls.
@@ -62,6 +63,7 @@ pub enum Input {
 /// A command that runs in the container of a task. The agent kills it when this value is dropped.
 #[derive(Debug)]
 pub struct Session {
+    access: Access,
     agent: String,
     id: ContainerId,
     _connection: Connection,
@@ -76,6 +78,7 @@ impl Session {
     /// # Errors
     /// Fails if the agent cannot be reached or cannot start the command.
     pub async fn start(
+        access: &Access,
         agent: &str,
         container: ContainerId,
         command: CommandInfo,
@@ -96,9 +99,16 @@ impl Session {
             launch_nested_container_session: Some(launch),
             ..of(call::Type::LaunchNestedContainerSession)
         };
-        let (connection, response) = post(agent, &call).await?;
+        let (connection, response) = post(access, agent, &call).await?;
         let decoder = recordio::Decoder::new(recordio::EVENT_BYTES_MAX);
-        Ok(Self { agent: agent.to_owned(), id, _connection: connection, response, decoder })
+        Ok(Self {
+            access: access.clone(),
+            agent: agent.to_owned(),
+            id,
+            _connection: connection,
+            response,
+            decoder,
+        })
     }
 
     /// Returns the next piece of output, or `None` after the last one. Cancel-safe.
@@ -133,9 +143,8 @@ impl Session {
     /// Fails if the agent cannot be reached.
     pub async fn attach_input(&self) -> Result<mpsc::Sender<Input>, OperatorError> {
         let failed = |error| transport(&self.agent, error);
-        let stream = timeout(CONNECT_MAX, TcpStream::connect(&self.agent)).await;
-        let stream = stream.map_err(|_| failed(TransportError::ConnectTimeout))?;
-        let stream = stream.map_err(|error| failed(TransportError::Connect(error)))?;
+        let (stream, authorization) =
+            connect(&self.access, MachineRole::Agent, &self.agent).await.map_err(failed)?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| failed(TransportError::Broken(error)))?;
@@ -154,7 +163,7 @@ impl Session {
             let record = recordio::encode_message(ContentType::Protobuf, &call);
             Ok::<_, std::convert::Infallible>(Frame::data(record))
         });
-        let request = Request::builder()
+        let mut request = Request::builder()
             .method(Method::POST)
             .uri(PATH)
             .header(header::HOST, &self.agent)
@@ -162,6 +171,7 @@ impl Session {
             .header("message-content-type", ContentType::Protobuf.as_str())
             .body(StreamBody::new(Box::pin(records)))
             .map_err(|_| failed(TransportError::Address(self.agent.clone())))?;
+        request.headers_mut().extend(authorization.map(|value| (header::AUTHORIZATION, value)));
         tokio::spawn(async move {
             // The response arrives when the command has ended. Errors only mean that it reads no more input.
             let (_, _) = tokio::join!(connection, sender.send_request(request));
@@ -176,7 +186,7 @@ impl Session {
     pub async fn wait(self) -> Result<i32, OperatorError> {
         let wait = WaitContainer { container_id: self.id.clone() };
         let call = Call { wait_container: Some(wait), ..of(call::Type::WaitContainer) };
-        let (_connection, response) = post(&self.agent, &call).await?;
+        let (_connection, response) = post(&self.access, &self.agent, &call).await?;
         let body = read_body(response, ANSWER_BYTES_MAX, ANSWER_WITHIN).await;
         let body = body.map_err(|error| transport(&self.agent, error))?;
         let answer = Answer::decode(body);
@@ -222,9 +232,13 @@ fn record(input: Input) -> AttachContainerInput {
 }
 
 /// Sends a call to the agent. Every status except 200 is an error.
-async fn post(agent: &str, call: &Call) -> Result<(Connection, Response<Incoming>), OperatorError> {
+async fn post(
+    access: &Access,
+    agent: &str,
+    call: &Call,
+) -> Result<(Connection, Response<Incoming>), OperatorError> {
     let failed = |error| transport(agent, error);
-    let mut connection = Connection::open(agent).await.map_err(failed)?;
+    let mut connection = Connection::open(access, MachineRole::Agent, agent).await.map_err(failed)?;
     let media = ContentType::Protobuf.as_str();
     let headers = [("content-type", media), ("accept", media)];
     let body = encode(ContentType::Protobuf, call);

@@ -6,17 +6,21 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
+use mesarch_security::{MachineRole, Stream, is_untrusted};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::Access;
+
 /// Timeout for a TCP connection. It is short, so that an unreachable host does not delay the search for the leader.
 pub(crate) const CONNECT_MAX: Duration = Duration::from_secs(1);
+/// Timeout for a TLS handshake.
+pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// Maximum size of an error text that is read from a response, in bytes.
 pub(crate) const REASON_BYTES_MAX: usize = 4096;
 
@@ -26,10 +30,7 @@ pub enum TransportError {
     /// The address is invalid.
     #[error("{0:?} is not an address")]
     Address(String),
-    /// The connection was not established in time.
-    #[error("no connection within {} ms", CONNECT_MAX.as_millis())]
-    ConnectTimeout,
-    /// The connection was refused or failed.
+    /// The connection was refused, was not established in time, or the server is not trusted.
     #[error("no connection: {0}")]
     Connect(#[source] std::io::Error),
     /// The connection closed before the request was sent.
@@ -47,10 +48,15 @@ pub enum TransportError {
 }
 
 impl TransportError {
+    /// Returns true if the server has not proved that it belongs to the cluster.
+    pub(crate) fn is_untrusted(&self) -> bool {
+        matches!(self, Self::Connect(error) if is_untrusted(error))
+    }
+
     /// Returns true if the node may have received the request.
     pub(crate) fn may_have_arrived(&self) -> bool {
         match self {
-            Self::Address(_) | Self::ConnectTimeout | Self::Connect(_) | Self::NotSent => false,
+            Self::Address(_) | Self::Connect(_) | Self::NotSent => false,
             Self::Broken(_) | Self::Silent(_) | Self::Body(_) => true,
         }
     }
@@ -60,6 +66,7 @@ impl TransportError {
 #[derive(Debug)]
 pub(crate) struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
+    authorization: Option<HeaderValue>,
     driver: JoinHandle<()>,
 }
 
@@ -69,14 +76,25 @@ impl Drop for Connection {
     }
 }
 
+/// Connects to the node with this role at `host:port`. Also returns the header `Authorization` for that node.
+pub(crate) async fn connect(
+    access: &Access,
+    role: MachineRole,
+    address: &str,
+) -> Result<(Stream, Option<HeaderValue>), TransportError> {
+    let (stream, peer) = access.connector(role).connect(address).await.map_err(TransportError::Connect)?;
+    let agent = peer.fingerprint().filter(|_| role == MachineRole::Agent);
+    Ok((stream, access.credential().map(|credential| credential.header(agent))))
+}
+
 impl Connection {
-    /// Connects to `host:port`.
-    pub(crate) async fn open(address: &str) -> Result<Self, TransportError> {
-        let stream = timeout(CONNECT_MAX, TcpStream::connect(address))
-            .await
-            .map_err(|_| TransportError::ConnectTimeout)?
-            .map_err(TransportError::Connect)?;
-        stream.set_nodelay(true).map_err(TransportError::Connect)?;
+    /// Connects to the node with this role at `host:port`.
+    pub(crate) async fn open(
+        access: &Access,
+        role: MachineRole,
+        address: &str,
+    ) -> Result<Self, TransportError> {
+        let (stream, authorization) = connect(access, role, address).await?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|_| TransportError::NotSent)?;
         let driver = tokio::spawn(async move {
@@ -84,7 +102,7 @@ impl Connection {
                 tracing::debug!(%error, "a connection ended");
             }
         });
-        Ok(Self { sender, driver })
+        Ok(Self { sender, authorization, driver })
     }
 
     /// Returns true if the connection can take a request immediately.
@@ -95,9 +113,10 @@ impl Connection {
     /// Sends a request and waits for the head of the response.
     pub(crate) async fn send(
         &mut self,
-        request: Request<Full<Bytes>>,
+        mut request: Request<Full<Bytes>>,
         within: Duration,
     ) -> Result<Response<Incoming>, TransportError> {
+        request.headers_mut().extend(self.authorization.clone().map(|value| (header::AUTHORIZATION, value)));
         timeout(within, async {
             self.sender.ready().await.map_err(|_| TransportError::NotSent)?;
             self.sender.try_send_request(request).await.map_err(|mut error| match error.take_message() {
@@ -193,7 +212,7 @@ mod tests {
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = closed.local_addr().unwrap().to_string();
-        let error = Connection::open(&address).await.unwrap_err();
+        let error = Connection::open(&Access::default(), MachineRole::Master, &address).await.unwrap_err();
         assert!(!error.may_have_arrived(), "{error}");
     }
 }

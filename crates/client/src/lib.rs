@@ -7,7 +7,7 @@
 //! | [`executor::Executor`] | executor: subscribes to its agent and repeats unacknowledged updates |
 //! | [`operator::Operator`] | tool: reads the state of masters and agents |
 //! | [`exec::Session`] | tool: runs a command in the container of a running task |
-//! | [`master_discovery::resolve`] | determines the masters' addresses, in the same way for every tool |
+//! | [`master_discovery::resolve`] | determines the masters' addresses and the [`Access`] (TLS and credential), in the same way for every tool |
 //!
 //! # Guarantees
 //!
@@ -25,19 +25,24 @@
 #![doc = include_str!("../examples/hello.rs")]
 //! ```
 
+mod access;
 pub mod backoff;
 pub mod builders;
+pub mod config;
 mod error;
 mod event_budget;
 pub mod exec;
 pub mod executor;
 mod http;
+pub mod join;
 pub mod master_discovery;
 pub mod operator;
 pub mod orphans;
 pub mod readiness;
 pub mod scheduler;
 
-pub use error::{CallError, Ended, OperatorError, ResolveError, Retry};
+pub use access::{Access, AddCredential, GrpcChannel};
+pub use error::{CallError, Ended, OperatorError, ResolveError, Retry, with_causes};
 pub use mesarch_mesos_api::ContentType;
 pub use mesarch_proto::mesos::v1;
+pub use mesarch_security::{Credential, MachineRole, Trust};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::error::ResolveError;
+use crate::{Access, config::Config, error::ResolveError, operator::Operator};
 
 /// Environment variable with the masters' addresses.
 pub const MASTERS_VARIABLE: &str = "MESARCH_MASTER";
@@ -22,12 +22,14 @@ pub const DEV_FILE: &str = "dev.json";
 const ALIVE_WITHIN: Duration = Duration::from_millis(200);
 
 /// The masters of a cluster, and the source of their addresses.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Masters {
     /// Addresses as `host:port`.
     pub addresses: Vec<String>,
     /// Source of the addresses.
     pub source: Source,
+    /// TLS and the credential for these masters.
+    pub access: Access,
 }
 
 /// Source of the masters' addresses.
@@ -37,7 +39,7 @@ pub enum Source {
     Flag,
     /// The environment variable [`MASTERS_VARIABLE`].
     Variable,
-    /// The user's configuration file, see [`config_file`].
+    /// The user's configuration file, see [`Config::of_user`].
     ConfigFile(PathBuf),
     /// The only running development cluster on this machine. Contains its data directory.
     DevCluster(PathBuf),
@@ -59,55 +61,55 @@ impl fmt::Display for Masters {
     }
 }
 
-/// The user's configuration file.
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Config {
-    /// Same as `--master`.
-    master: Option<String>,
+impl Masters {
+    /// Returns a client for these masters.
+    pub fn operator(&self) -> Operator {
+        Operator::new(self.addresses.clone()).with_access(self.access.clone())
+    }
 }
 
-/// Determines the masters' addresses.
+/// Determines the masters' addresses, and the access that [`config`](crate::config) describes.
 ///
-/// The first of these sources counts: the flag, [`MASTERS_VARIABLE`], the configuration file ([`config_file`]), the only
+/// The first of these sources counts: the flag, [`MASTERS_VARIABLE`], the configuration file ([`Config::of_user`]), the only
 /// running development cluster on this machine, [`ADDRESS_DEFAULT`].
 ///
 /// # Errors
 /// Returns an error if several development clusters run, so that no command reaches a cluster by accident.
 pub fn resolve(flag: Option<&str>) -> Result<Masters, ResolveError> {
+    let config = Config::of_user()?;
+    let (addresses, source) = addresses(flag, &config)?;
+    // A development cluster has its own CA, or none.
+    let is_named = |dev: &Dev| dev.masters.iter().any(|master| addresses.contains(master));
+    let is_open = matches!(source, Source::DevCluster(_)) || config.ca.is_none();
+    let dev = if is_open {
+        registered(&runtime_dir()).unwrap_or_default().into_iter().find(is_named)
+    } else {
+        None
+    };
+    let config = match dev.map(|dev| dev.config.filter(|path| path.exists())) {
+        Some(Some(path)) => Config::read(&path)?,
+        Some(None) => Config::default(),
+        None => config,
+    };
+    Ok(Masters { addresses, source, access: config.with_environment().access()? })
+}
+
+fn addresses(flag: Option<&str>, config: &Config) -> Result<(Vec<String>, Source), ResolveError> {
     if let Some(text) = flag {
-        return Ok(Masters { addresses: parse(text, "--master")?, source: Source::Flag });
+        return Ok((parse(text, "--master")?, Source::Flag));
     }
     if let Some(text) = std::env::var(MASTERS_VARIABLE).ok().filter(|text| !text.trim().is_empty()) {
-        return Ok(Masters { addresses: parse(&text, MASTERS_VARIABLE)?, source: Source::Variable });
+        return Ok((parse(&text, MASTERS_VARIABLE)?, Source::Variable));
     }
-    if let Some(configured) = config_file().map(|path| read_config(&path)).transpose()?.flatten() {
-        return Ok(configured);
+    if let Some(text) = &config.master {
+        let wrong = |error: ResolveError| ResolveError::Config {
+            path: config.path.clone(),
+            reason: error.to_string(),
+        };
+        return Ok((parse(text, "master").map_err(wrong)?, Source::ConfigFile(config.path.clone())));
     }
-    let dev = only_dev(&runtime_dir())?;
-    Ok(dev
-        .unwrap_or_else(|| Masters { addresses: vec![ADDRESS_DEFAULT.to_owned()], source: Source::Default }))
-}
-
-/// Path of the user's configuration file: `mesarch/config.toml` in `$XDG_CONFIG_HOME` or `~/.config`. The file may
-/// contain a line such as `master = "m1,m2,m3"`. Returns `None` if the user has no home directory.
-pub fn config_file() -> Option<PathBuf> {
-    let set = |name: &str| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let dir = set("XDG_CONFIG_HOME").or_else(|| Some(set("HOME")?.join(".config")))?;
-    Some(dir.join("mesarch").join("config.toml"))
-}
-
-fn read_config(path: &Path) -> Result<Option<Masters>, ResolveError> {
-    let wrong = |reason: String| ResolveError::Config { path: path.to_owned(), reason };
-    let text = match std::fs::read_to_string(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(wrong(error.to_string())),
-    };
-    let config: Config = toml::from_str(&text).map_err(|error| wrong(error.message().to_owned()))?;
-    let Some(master) = config.master else { return Ok(None) };
-    let addresses = parse(&master, "master").map_err(|error| wrong(error.to_string()))?;
-    Ok(Some(Masters { addresses, source: Source::ConfigFile(path.to_owned()) }))
+    let dev = only_dev(&runtime_dir())?.map(|dev| (dev.addresses, dev.source));
+    Ok(dev.unwrap_or_else(|| (vec![ADDRESS_DEFAULT.to_owned()], Source::Default)))
 }
 
 /// Parses addresses separated by commas, and adds missing ports. Errors name `origin`, the flag or variable.
@@ -117,7 +119,11 @@ pub fn parse(text: &str, origin: &'static str) -> Result<Vec<String>, ResolveErr
 
 fn parse_one(piece: &str, origin: &'static str) -> Result<String, ResolveError> {
     let wrong = || ResolveError::Address { text: piece.to_owned(), origin };
-    let address = piece.strip_prefix("http://").unwrap_or(piece).trim_end_matches('/');
+    let address = piece
+        .strip_prefix("http://")
+        .or(piece.strip_prefix("https://"))
+        .unwrap_or(piece)
+        .trim_end_matches('/');
     let odd = |c: char| c.is_whitespace() || c == '/' || c == '@';
     if address.is_empty() || address.contains(odd) {
         return Err(wrong());
@@ -147,17 +153,13 @@ pub fn runtime_dir() -> PathBuf {
 
 /// Returns the registered development cluster that answers, if there is exactly one.
 fn only_dev(dir: &Path) -> Result<Option<Masters>, ResolveError> {
-    let failed = |source| ResolveError::Folder { path: dir.to_owned(), source };
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(error)),
+    let running = registered(dir)?.into_iter().filter(|dev| dev.masters.iter().any(|master| answers(master)));
+    let masters = |dev: Dev| Masters {
+        addresses: dev.masters,
+        source: Source::DevCluster(dev.dir),
+        access: Access::default(),
     };
-    let mut clusters = Vec::new();
-    for entry in entries {
-        let path = entry.map_err(failed)?.path().join(DEV_FILE);
-        clusters.extend(read_dev(&path).filter(|dev| dev.addresses.iter().any(|master| answers(master))));
-    }
+    let mut clusters: Vec<Masters> = running.map(masters).collect();
     clusters.sort_by(|one, other| one.addresses.cmp(&other.addresses));
     match clusters.len() {
         0 | 1 => Ok(clusters.pop()),
@@ -165,18 +167,27 @@ fn only_dev(dir: &Path) -> Result<Option<Masters>, ResolveError> {
     }
 }
 
-/// Reads a registered cluster. Returns `None` for files of other users and for incomplete files.
-fn read_dev(path: &Path) -> Option<Masters> {
-    #[derive(Deserialize)]
-    struct Dev {
-        masters: Vec<String>,
-        dir: PathBuf,
-    }
-    if std::fs::metadata(path).ok()?.uid() != rustix::process::getuid().as_raw() {
-        return None;
-    }
-    let dev: Dev = serde_json::from_slice(&std::fs::read(path).ok()?).ok()?;
-    Some(Masters { addresses: dev.masters, source: Source::DevCluster(dev.dir) })
+/// The entry of a development cluster.
+#[derive(Deserialize)]
+struct Dev {
+    masters: Vec<String>,
+    dir: PathBuf,
+    /// The administrator's configuration, if the cluster has security.
+    config: Option<PathBuf>,
+}
+
+/// Reads the registered clusters. Ignores files of other users and incomplete files.
+fn registered(dir: &Path) -> Result<Vec<Dev>, ResolveError> {
+    let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(source) => return Err(ResolveError::Folder { path: dir.to_owned(), source }),
+    };
+    let read = |path: PathBuf| {
+        let is_own = std::fs::metadata(&path).ok()?.uid() == rustix::process::getuid().as_raw();
+        serde_json::from_slice(&std::fs::read(path).ok()?).ok().filter(|_| is_own)
+    };
+    Ok(entries.filter_map(|entry| read(entry.ok()?.path().join(DEV_FILE))).collect())
 }
 
 fn answers(address: &str) -> bool {
@@ -220,11 +231,9 @@ mod tests {
         let path = dir.path().join("config.toml");
         let read = |text: &str| {
             std::fs::write(&path, text).unwrap();
-            let masters = read_config(&path).map_err(|error| error.to_string())?;
-            Ok::<_, String>(masters.map(|masters| masters.addresses))
+            let found = Config::read(&path).and_then(|config| addresses(None, &config));
+            found.map(|(addresses, _)| Some(addresses)).map_err(|error| error.to_string())
         };
-        assert_eq!(read_config(&path).unwrap(), None);
-        assert_eq!(read(""), Ok(None));
         assert_eq!(read("master = \"m1,m2:7\""), Ok(Some(vec!["m1:5050".to_owned(), "m2:7".to_owned()])));
         for (text, part) in [("masters = 1", "masters"), ("master = \"a:x\"", "a:x"), ("master", "expected")]
         {
@@ -248,10 +257,10 @@ mod tests {
         let (alive, dead) = (alive.local_addr().unwrap().to_string(), dead.local_addr().unwrap().to_string());
         let dev =
             |masters: &[&str], dir: &str| serde_json::json!({"masters": masters, "dir": dir}).to_string();
-        assert_eq!(only_dev(&dir.path().join("absent")).unwrap(), None);
+        assert!(only_dev(&dir.path().join("absent")).unwrap().is_none());
         list(dir.path(), "broken", "{");
         list(dir.path(), "dead", &dev(&[&dead], "/dead"));
-        assert_eq!(only_dev(dir.path()).unwrap(), None);
+        assert!(only_dev(dir.path()).unwrap().is_none());
         list(dir.path(), "first", &dev(&[&dead, &alive], "/first"));
         let found = only_dev(dir.path()).unwrap().unwrap();
         assert_eq!(found.to_string(), format!("{dead},{alive} (`mesarch dev` in /first)"));

@@ -15,6 +15,7 @@ use crate::error::OperatorError;
 use crate::http::{
     Connection, REASON_BYTES_MAX, TransportError, not_a_master, read_body, redirect_target, request,
 };
+use crate::{Access, MachineRole};
 
 /// Maximum size of a response in bytes, sufficient for `/state` of a very large cluster.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
@@ -41,6 +42,7 @@ pub struct Reply {
 #[derive(Clone, Debug)]
 pub struct Operator {
     masters: Vec<String>,
+    access: Access,
     patience: Duration,
 }
 
@@ -48,7 +50,17 @@ impl Operator {
     /// Creates a client for these masters (`host:port`). By default, it asks each master once; see
     /// [`Operator::patient`].
     pub fn new(masters: Vec<String>) -> Self {
-        Self { masters, patience: Duration::ZERO }
+        Self { masters, access: Access::default(), patience: Duration::ZERO }
+    }
+
+    /// Sets TLS and the credential. By default, the client has neither.
+    pub fn with_access(self, access: Access) -> Self {
+        Self { access, ..self }
+    }
+
+    /// TLS and the credential of this client.
+    pub fn access(&self) -> &Access {
+        &self.access
     }
 
     /// Sets how long the client retries while no master leads.
@@ -64,7 +76,7 @@ impl Operator {
         let mut backoff = Backoff::new();
         loop {
             let mut answers: FuturesUnordered<_> =
-                self.masters.iter().map(|master| named_by(master)).collect();
+                self.masters.iter().map(|master| named_by(&self.access, master)).collect();
             let mut reasons = Vec::new();
             while let Some(answer) = answers.next().await {
                 match answer {
@@ -87,7 +99,7 @@ impl Operator {
         let mut leader = self.leader().await?;
         let reply = loop {
             tokio::select! {
-                reply = get(&leader, path) => break reply?,
+                reply = self.access.get(MachineRole::Master, &leader, path) => break reply?,
                 next = self.next_leader(&leader) => leader = next,
             }
         };
@@ -128,7 +140,11 @@ impl Operator {
     /// Address of each master, and whether its `/health` returns 200.
     pub async fn health(&self) -> Vec<(String, bool)> {
         let checks = self.masters.iter().map(async |master| {
-            let good = get(master, "/health").await.is_ok_and(|reply| reply.status == 200);
+            let good = self
+                .access
+                .get(MachineRole::Master, master, "/health")
+                .await
+                .is_ok_and(|reply| reply.status == 200);
             (master.clone(), good)
         });
         futures::future::join_all(checks).await
@@ -136,8 +152,9 @@ impl Operator {
 }
 
 /// Asks one master for the leader's address. Returns the reason if it names none.
-async fn named_by(master: &str) -> Result<String, String> {
-    let reply = match timeout(LEADER_NAMED_WITHIN, get(master, "/redirect")).await {
+async fn named_by(access: &Access, master: &str) -> Result<String, String> {
+    let reply = match timeout(LEADER_NAMED_WITHIN, access.get(MachineRole::Master, master, "/redirect")).await
+    {
         Ok(Ok(reply)) => reply,
         Ok(Err(error)) => return Err(describe(&error)),
         Err(_) => return Err(format!("{master}: no answer within {} s", LEADER_NAMED_WITHIN.as_secs())),
@@ -155,33 +172,52 @@ fn describe(error: &OperatorError) -> String {
     }
 }
 
-/// Sends one GET request to one node. Redirects are not followed.
-pub async fn get(address: &str, path: &str) -> Result<Reply, OperatorError> {
-    boxed(Method::GET, address, path, Bytes::new())
-        .await
-        .map_err(|source| OperatorError::Transport { address: address.to_owned(), source })
+impl Access {
+    /// Sends one GET request to one node. Redirects are not followed.
+    pub async fn get(&self, role: MachineRole, address: &str, path: &str) -> Result<Reply, OperatorError> {
+        boxed((self, role), Method::GET, address, path, Bytes::new())
+            .await
+            .map_err(|source| OperatorError::Transport { address: address.to_owned(), source })
+    }
+
+    /// Sends one call of the operator API to one node, as JSON. Redirects are not followed.
+    pub async fn call(&self, role: MachineRole, address: &str, call: &Value) -> Result<Reply, OperatorError> {
+        boxed((self, role), Method::POST, address, "/api/v1", call.to_string().into())
+            .await
+            .map_err(|source| OperatorError::Transport { address: address.to_owned(), source })
+    }
 }
 
-/// Sends one call of the operator API to one node, as JSON. Redirects are not followed.
+/// [`Access::get`] for a master or agent without security.
+pub async fn get(address: &str, path: &str) -> Result<Reply, OperatorError> {
+    Access::default().get(MachineRole::Master, address, path).await
+}
+
+/// [`Access::call`] for a master or agent without security.
 pub async fn call(address: &str, call: &Value) -> Result<Reply, OperatorError> {
-    boxed(Method::POST, address, "/api/v1", call.to_string().into())
-        .await
-        .map_err(|source| OperatorError::Transport { address: address.to_owned(), source })
+    Access::default().call(MachineRole::Master, address, call).await
 }
 
 /// Separate function so that the HTTP client is compiled in this crate, and not again in every program that uses it.
 #[inline(never)]
 fn boxed<'a>(
+    server: (&'a Access, MachineRole),
     method: Method,
     address: &'a str,
     path: &'a str,
     body: Bytes,
 ) -> BoxFuture<'a, Result<Reply, TransportError>> {
-    exchange(method, address, path, body).boxed()
+    exchange(server, method, address, path, body).boxed()
 }
 
-async fn exchange(method: Method, address: &str, path: &str, body: Bytes) -> Result<Reply, TransportError> {
-    let mut connection = Connection::open(address).await?;
+async fn exchange(
+    (access, role): (&Access, MachineRole),
+    method: Method,
+    address: &str,
+    path: &str,
+    body: Bytes,
+) -> Result<Reply, TransportError> {
+    let mut connection = Connection::open(access, role, address).await?;
     let headers =
         [("accept", "application/json"), ("content-type", "application/json"), ("connection", "close")];
     let response = connection.send(request(method, address, path, &headers, body)?, ANSWER_WITHIN).await?;

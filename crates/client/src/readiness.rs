@@ -3,7 +3,8 @@
 use serde_json::Value;
 
 use crate::error::OperatorError;
-use crate::operator::{Reply, get};
+use crate::operator::Reply;
+use crate::{Access, MachineRole};
 
 /// Reason why a cluster is not ready.
 #[derive(Debug, thiserror::Error)]
@@ -54,14 +55,14 @@ pub fn active_agents(state: &Value) -> usize {
 ///
 /// The cluster is ready if all `masters` name the same leader, the leader serves requests, and each of `agents` is
 /// attached and active.
-pub async fn check(masters: &[String], agents: &[String]) -> Result<String, NotReady> {
-    let leader = agreed_leader(masters).await?;
-    let state = json(&get(&leader, "/state").await?);
+pub async fn check(access: &Access, masters: &[String], agents: &[String]) -> Result<String, NotReady> {
+    let leader = agreed_leader(access, masters).await?;
+    let state = json(&access.get(MachineRole::Master, &leader, "/state").await?);
     let Some(state) = state else {
         return Err(NotReady::NotServing { leader });
     };
     for agent in agents {
-        let told = json(&get(agent, "/state").await?);
+        let told = json(&access.get(MachineRole::Agent, agent, "/state").await?);
         if !told.is_some_and(|told| is_attached(&told, &state)) {
             return Err(NotReady::NotAttached { agent: agent.clone() });
         }
@@ -69,10 +70,10 @@ pub async fn check(masters: &[String], agents: &[String]) -> Result<String, NotR
     Ok(leader)
 }
 
-async fn agreed_leader(masters: &[String]) -> Result<String, NotReady> {
+async fn agreed_leader(access: &Access, masters: &[String]) -> Result<String, NotReady> {
     let mut agreed: Option<String> = None;
     for master in masters {
-        let named = get(master, "/redirect").await?.redirect;
+        let named = access.get(MachineRole::Master, master, "/redirect").await?.redirect;
         let leader = named.ok_or_else(|| NotReady::NoLeader { master: master.clone() })?;
         match agreed {
             Some(other) if other != leader => {
@@ -119,8 +120,8 @@ mod tests {
 
     #[tokio::test]
     async fn missing_masters_are_not_ready() {
-        assert!(matches!(check(&[], &[]).await, Err(NotReady::NoMasters)));
+        assert!(matches!(check(&Access::default(), &[], &[]).await, Err(NotReady::NoMasters)));
         let nobody = ["127.0.0.1:9".to_owned()];
-        assert!(matches!(check(&nobody, &[]).await, Err(NotReady::Silent(_))));
+        assert!(matches!(check(&Access::default(), &nobody, &[]).await, Err(NotReady::Silent(_))));
     }
 }

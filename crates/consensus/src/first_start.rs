@@ -47,10 +47,6 @@ impl FirstStart {
     /// Waits until this node belongs to a cluster, and creates the cluster if that is up to this node.
     pub(crate) async fn run(self) -> Result<(), StartError> {
         let Some(members) = &self.members else {
-            tracing::warn!(
-                "this master belongs to no cluster, and waits until `mesarch members add` adds it; to create a cluster, \
-                 start all its masters with the same --initial-masters, or a single one with --bootstrap"
-            );
             return Ok(());
         };
         let first = members.keys().next();

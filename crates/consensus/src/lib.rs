@@ -61,8 +61,11 @@ pub use handle::{Handle, ProposalError, ProposeError, ProposeOptions, Ticket};
 pub use leadership::RaftLeadership;
 pub use machine::{Corrupt, EntryContext, LogPosition, Machine, Stamp};
 pub use membership_health::{Health, LAG_ENTRIES_MAX, MembershipRefusal};
-pub use mesarch_storage::{DataDirError, DiskError, NodeInfo, SnapshotFile};
+pub use mesarch_storage::{
+    DataDirError, DiskError, NodeInfo, SECURITY_FOLDER, SnapshotFile, belongs_to_cluster,
+};
 pub use mesarch_types::{ClusterId, NodeId};
+pub use network::transport::Transport;
 pub use node::{RunningNode, StopError};
 pub use options::{Compaction, Options, OptionsError, Reserve, Timing};
 pub use proposer::{COMMAND_BYTES_MAX, PACKED_BYTES_MAX};

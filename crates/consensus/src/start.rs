@@ -32,6 +32,7 @@ use crate::network::peer_verifier::PeerVerifier;
 use crate::network::server::{Service, serve};
 use crate::network::staleness::StalenessTracker;
 use crate::network::tcp::{AcceptedConnections, TcpListener, accept};
+use crate::network::transport::Transport;
 use crate::network::voter_log_ends::VoterLogEnds;
 use crate::node::RunningNode;
 use crate::options::{Options, OptionsError};
@@ -58,12 +59,14 @@ pub struct Deps {
     pub route: Option<Route>,
     /// Opens the log instead of [`SledLog`], for example to inject faults and delays.
     pub disk: Option<Disk>,
+    /// TLS between the masters.
+    pub transport: Transport,
 }
 
 impl Deps {
     /// Creates dependencies with the given clock and default values for everything else.
     pub fn new(clock: Clock) -> Self {
-        Self { clock, listener: None, route: None, disk: None }
+        Self { clock, listener: None, route: None, disk: None, transport: Transport::default() }
     }
 }
 
@@ -201,7 +204,7 @@ fn start(
         let stored = open(&options, deps.disk, fatal.clone()).await?;
         let door = listen(&options, deps.listener).await?;
         let route = deps.route.unwrap_or_else(|| Arc::new(|info: &NodeInfo| info.raft.clone()));
-        let node = Node::build(&options, machine, &stored, route, fatal).await?;
+        let node = Node::build(&options, machine, &stored, route, deps.transport, fatal).await?;
         if let Err(error) = finish(&node.raft, &stored.dir).await {
             drop(node.raft.shutdown().await);
             return Err(error);
@@ -236,6 +239,7 @@ impl Node {
         machine: Box<dyn DynMachine>,
         stored: &OpenStorage,
         route: Route,
+        transport: Transport,
         fatal: Fatal,
     ) -> Result<Self, StartError> {
         let node = options.node_id.0;
@@ -245,7 +249,8 @@ impl Node {
         let applier = Applier::new(machine, stored.snapshots.clone(), applied_sender, fatal.clone());
         let applier = applier.comparing(checkpoints);
         let verifier = PeerVerifier::new(stored.dir.clone());
-        let dialer = Dialer::new(verifier.clone(), route.clone(), VoterLogEnds::new(stored.log.clone()));
+        let dialer =
+            Dialer::new(verifier.clone(), route.clone(), transport, VoterLogEnds::new(stored.log.clone()));
         let config = Arc::new(config(options)?);
         let raft = Raft::new(node, config, dialer.clone(), stored.log.clone(), applier).await;
         let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
@@ -357,7 +362,8 @@ impl Node {
             level: self.level,
             client: self.client.clone(),
         };
-        let server = tokio::spawn(serve(door.accepting, service, stop_serving.clone()));
+        let server =
+            tokio::spawn(serve(door.accepting, self.dialer.transport.clone(), service, stop_serving.clone()));
         let disk = (stored.log.clone(), stored.dir.clone());
         let fatal = self.fatal.clone();
         let mut running = RunningNode::new(server, stop_serving, stop, control, proposals, disk, fatal);

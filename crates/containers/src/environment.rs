@@ -30,7 +30,9 @@ pub fn collect(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Var
 pub fn add_variables(all: &mut Variables, command: Option<&CommandInfo>) {
     let environment = command.and_then(|command| command.environment.as_ref());
     for variable in environment.into_iter().flat_map(|environment| &environment.variables) {
-        // Tasks with variables of type SECRET have been rejected before.
-        all.insert(variable.name.clone(), variable.value.clone().unwrap_or_default().into());
+        // The agent gives variables of type SECRET a value before it starts their program.
+        if variable.secret.is_none() {
+            all.insert(variable.name.clone(), variable.value.clone().unwrap_or_default().into());
+        }
     }
 }

@@ -291,6 +291,8 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     let user = program.user.as_deref().map(UserIds::find).transpose()?;
     let mut command = Command::new(&program.path);
     set_input(&mut command, &program.input)?;
+    // This writes files as root. After the mounts, the task could decide where their paths lead.
+    let own_group = (!program.uris.is_empty()).then(begin_fetching).transpose()?;
     if program.layers > 0 || !program.mounts.is_empty() {
         own_mounts().map_err(|error| {
             about(&"cannot mount anything for the container; this needs an agent that runs as root", &error)
@@ -307,9 +309,12 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     }
     program.open_files.into_iter().for_each(inherited::limit_open_files);
     set_limits(&RLimitInfo::decode(program.limits.as_slice())?)?;
-    let own_group = (!program.uris.is_empty()).then(begin_fetching).transpose()?;
     if let Some(user) = user {
         user.assume()?;
+        // A task can replace a part of the path by a link, which root has followed to places that the user cannot reach.
+        if enter().is_err() && env::current_dir().ok().as_ref() != Some(&program.directory) {
+            env::set_current_dir("/")?;
+        }
         // A volume could cover the files that decide who may become root.
         let has_volumes = !program.mounts.is_empty() || program.beside.is_some();
         if has_volumes && !Uid::effective().is_root() {
@@ -387,11 +392,12 @@ fn join_mounts(process: &str) -> io::Result<()> {
     Ok(setns(namespace, CloneFlags::CLONE_NEWNS)?)
 }
 
-/// Mounts the file system of a container.
+/// Mounts the file system of a container. Devices in an image must not work: other processes of the same user reach them
+/// through `/proc`, without the limits of the container.
 fn mount_layers(count: usize) -> io::Result<()> {
     let layers: Vec<String> = (0..count).map(|number| number.to_string()).collect();
     let options = format!("lowerdir={},upperdir=upper,workdir=work", layers.join(":"));
-    Ok(mount(Some("overlay"), "root", Some("overlay"), MsFlags::empty(), Some(options.as_str()))?)
+    Ok(mount(Some("overlay"), "root", Some("overlay"), MsFlags::MS_NODEV, Some(options.as_str()))?)
 }
 
 /// Opens the input of the program, with the privileges of this process.

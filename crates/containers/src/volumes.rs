@@ -252,11 +252,13 @@ fn open_or_create(
     // The agent links persistent volumes into sandboxes. Tasks can move these links, but not create others.
     if facts.st_uid != agent
         || facts.st_nlink != 1
+        || !target.is_absolute()
         || link_targets.is_some_and(|known| !known.contains(&target))
     {
         return Err(io::Error::other(format!("{} is a link", name.display())));
     }
-    Ok(open(target, flags, Mode::empty())?)
+    // A task can also make `runc` create the links of `/dev` in its sandbox. None of them is the real path of a directory.
+    Ok(openat2(directory, target, flags | OFlags::DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
 
 fn create(
@@ -470,6 +472,10 @@ mod tests {
         std::os::unix::fs::lchown(sandbox.path().join("link"), Some(1), Some(1)).unwrap();
         assert!(open("link").is_err());
         assert!(open("link/new").is_err());
+        for (name, target) in [("fd", "/proc/self/fd"), ("relative", "../..")] {
+            std::os::unix::fs::symlink(target, sandbox.path().join(name)).unwrap();
+            assert!(open(name).is_err(), "the agent makes no link to {target}");
+        }
         assert_eq!(fs::read_dir(other.path()).unwrap().count(), 0);
         assert_eq!(open("new/directory").unwrap().st_uid, 1);
         assert_eq!(open("/new/directory").unwrap().st_uid, 1, "it stays in the sandbox");

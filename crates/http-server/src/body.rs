@@ -95,6 +95,12 @@ pub enum BodyError {
         /// The limit for all bodies together, in bytes.
         max: usize,
     },
+    /// The principal has reached its share of the memory limit (status 429). The request was not processed.
+    #[error("the request bodies of this principal exceed the limit of {max} bytes of memory; try again")]
+    ShareFull {
+        /// The limit for the bodies of one principal, in bytes.
+        max: usize,
+    },
 }
 
 impl BodyError {
@@ -106,6 +112,7 @@ impl BodyError {
             Self::Broken | Self::Corrupt => StatusCode::BAD_REQUEST,
             Self::UnknownEncoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::Full { .. } => StatusCode::SERVICE_UNAVAILABLE,
+            Self::ShareFull { .. } => StatusCode::TOO_MANY_REQUESTS,
         }
     }
 
@@ -115,6 +122,7 @@ impl BodyError {
             Self::TooSlow { .. } => RejectReason::BodyTooSlow,
             Self::Broken | Self::Corrupt | Self::UnknownEncoding => RejectReason::BodyBroken,
             Self::Full { .. } => RejectReason::Memory,
+            Self::ShareFull { .. } => RejectReason::Principal,
         }
     }
 }
@@ -124,6 +132,8 @@ impl BodyError {
 pub struct BodyReader {
     limits: Arc<BodyLimits>,
     in_flight: Arc<AtomicUsize>,
+    /// Memory of the bodies of one principal.
+    share: Option<Arc<AtomicUsize>>,
 }
 
 /// A complete body. Its memory counts against the limit until this value is dropped, so keep it as long as the bytes
@@ -138,14 +148,24 @@ pub struct BufferedBody {
 /// The share of one body in the memory limit.
 #[derive(Debug)]
 struct MemoryPermit {
-    in_flight: Arc<AtomicUsize>,
+    reader: BodyReader,
     bytes: usize,
 }
 
 impl BodyReader {
     /// Creates a reader with its own memory limit.
     pub fn new(limits: BodyLimits) -> Self {
-        Self { limits: Arc::new(limits), in_flight: Arc::default() }
+        Self { limits: Arc::new(limits), in_flight: Arc::default(), share: None }
+    }
+
+    /// Returns a reader for one principal, which may use a quarter of the memory limit.
+    pub(crate) fn with_share(&self) -> Self {
+        Self { share: Some(Arc::default()), ..self.clone() }
+    }
+
+    /// Returns a reader that accepts only bodies which do not count against the memory limit.
+    pub(crate) fn only_small(&self) -> Self {
+        Self::new(BodyLimits { bytes_max: self.limits.small_bytes, ..*self.limits })
     }
 
     /// The limits of this reader.
@@ -230,10 +250,7 @@ impl BodyReader {
                 if bytes > max {
                     return Err(BodyError::TooLarge { max });
                 }
-                if both > limits.small_bytes && !whole.permit.grow(both, limits.in_flight_max) {
-                    return Err(BodyError::Full { max: limits.in_flight_max });
-                }
-                Ok(())
+                if both > limits.small_bytes { whole.permit.grow(both) } else { Ok(()) }
             };
             whole.bytes = gunzip(&whole.bytes, reserve).await?;
         }
@@ -246,7 +263,7 @@ impl BodyReader {
     {
         let limits = &self.limits;
         let began = Instant::now();
-        let mut permit = MemoryPermit { in_flight: self.in_flight.clone(), bytes: 0 };
+        let mut permit = MemoryPermit { reader: self.clone(), bytes: 0 };
         // Most bodies arrive in one piece, which is used without a copy.
         let (mut first, mut rest) = (Bytes::new(), BytesMut::new());
         loop {
@@ -261,8 +278,8 @@ impl BodyReader {
             if bytes > max {
                 return Err(BodyError::TooLarge { max });
             }
-            if bytes > limits.small_bytes && !permit.grow(bytes, limits.in_flight_max) {
-                return Err(BodyError::Full { max: limits.in_flight_max });
+            if bytes > limits.small_bytes {
+                permit.grow(bytes)?;
             }
             if so_far == 0 {
                 first = data;
@@ -284,20 +301,29 @@ impl BufferedBody {
 }
 
 impl MemoryPermit {
-    /// Increases the share of this body to `bytes`. Returns false if the total then exceeds `max`.
-    fn grow(&mut self, bytes: usize, max: usize) -> bool {
-        let more = bytes - self.bytes;
-        let before = self.in_flight.fetch_add(more, Ordering::Relaxed);
+    /// Increases the memory of this body to `bytes`. Fails if a total then exceeds its limit.
+    fn grow(&mut self, bytes: usize) -> Result<(), BodyError> {
+        let (more, BodyReader { limits, in_flight, share }) = (bytes - self.bytes, &self.reader);
         self.bytes = bytes;
         metrics::body_bytes().increment(more as f64);
-        before + more <= max
+        let add = |counter: &AtomicUsize| counter.fetch_add(more, Ordering::Relaxed) + more;
+        let (total, own) = (add(in_flight), share.as_deref().map_or(0, add));
+        // A body of the maximum size must fit, together with its compressed form.
+        let share_max = (limits.in_flight_max / 4).max(2 * limits.bytes_max);
+        match (own > share_max, total > limits.in_flight_max) {
+            (true, _) => Err(BodyError::ShareFull { max: share_max }),
+            (_, true) => Err(BodyError::Full { max: limits.in_flight_max }),
+            _ => Ok(()),
+        }
     }
 }
 
 impl Drop for MemoryPermit {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            self.in_flight.fetch_sub(self.bytes, Ordering::Relaxed);
+            for counter in self.reader.share.iter().chain([&self.reader.in_flight]) {
+                counter.fetch_sub(self.bytes, Ordering::Relaxed);
+            }
             metrics::body_bytes().decrement(self.bytes as f64);
         }
     }

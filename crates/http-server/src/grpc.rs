@@ -79,13 +79,12 @@ pub fn is_call(path: &str) -> bool {
 /// The handler finds `context` in the extensions of its request.
 pub(crate) async fn answer(
     services: &Services,
-    bodies: &BodyReader,
     mut request: Request<Incoming>,
     context: RequestContext,
 ) -> Response<Body> {
-    let deadline = context.deadline;
+    let (deadline, bodies) = (context.deadline, context.bodies.clone());
     request.extensions_mut().insert(context);
-    let work = call(services.clone(), bodies, request);
+    let work = call(services.clone(), &bodies, request);
     let Some(deadline) = deadline else { return work.await };
     // Check first: a timer can fire up to one millisecond late, and the call could already have started by then.
     if deadline <= Instant::now() {
@@ -137,7 +136,7 @@ pub(crate) fn of_body(error: BodyError) -> Status {
         BodyError::Broken => Status::cancelled(text),
         BodyError::Corrupt => Status::invalid_argument(text),
         BodyError::UnknownEncoding => Status::unimplemented(text),
-        BodyError::Full { .. } => Status::resource_exhausted(text),
+        BodyError::Full { .. } | BodyError::ShareFull { .. } => Status::resource_exhausted(text),
     }
 }
 
@@ -182,6 +181,7 @@ pub fn code_of(status: StatusCode) -> Code {
         StatusCode::REQUEST_TIMEOUT => Code::DeadlineExceeded,
         StatusCode::CONFLICT | StatusCode::TEMPORARY_REDIRECT => Code::FailedPrecondition,
         StatusCode::PAYLOAD_TOO_LARGE => Code::OutOfRange,
+        StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
         StatusCode::NOT_IMPLEMENTED => Code::Unimplemented,
         StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
         StatusCode::INTERNAL_SERVER_ERROR => Code::Internal,
@@ -220,6 +220,22 @@ pub fn copy(headers: &HeaderMap, names: &[&'static str], metadata: &mut Metadata
     }
 }
 
+/// Returns the context of a call.
+///
+/// # Errors
+/// Fails only for calls that have not passed [`serve`](crate::serve).
+pub fn context<T>(request: &tonic::Request<T>) -> Result<RequestContext, Status> {
+    let context = request.extensions().get::<RequestContext>().cloned();
+    context.ok_or_else(|| Status::internal("the request has no context"))
+}
+
+/// Returns true if `path` is a method of the service with this full name.
+pub fn is_method_of(service: &str, path: &str) -> bool {
+    path.strip_prefix('/')
+        .and_then(|path| path.strip_prefix(service))
+        .is_some_and(|rest| rest.starts_with('/'))
+}
+
 /// Returns the text of a metadata entry.
 pub fn text<'a>(metadata: &'a MetadataMap, name: &str) -> Option<&'a str> {
     metadata.get(name).and_then(|value| value.to_str().ok())
@@ -244,7 +260,7 @@ pub enum Method<S> {
     /// Returns a stream of messages.
     Streaming(fn(S, tonic::Request<Bytes>) -> StreamingFuture),
     /// Reads a stream of messages and returns another one.
-    Bidirectional(fn(S, RequestStream) -> StreamingFuture),
+    Bidirectional(fn(S, tonic::Request<RequestStream>) -> StreamingFuture),
 }
 
 /// A gRPC service whose requests and responses are encoded messages.
@@ -299,9 +315,11 @@ where
                 async move { Ok(grpc.server_streaming(Streaming(methods, answer), request).await) }.boxed()
             }
             Some(Method::Bidirectional(answer)) => {
-                let (parts, body) = request.into_parts();
+                let (mut parts, body) = request.into_parts();
+                let mut messages = tonic::Request::new(RequestStream::new(Body::new(body)));
+                *messages.extensions_mut() = std::mem::take(&mut parts.extensions);
                 // tonic only writes the response.
-                let mut responses = Some(answer(methods, RequestStream::new(Body::new(body))));
+                let mut responses = Some(answer(methods, messages));
                 let service =
                     tower::service_fn(move |_| responses.take().expect("a request is answered once"));
                 async move { Ok(grpc.streaming(service, Request::from_parts(parts, Body::empty())).await) }

@@ -8,6 +8,8 @@ pub const CONNECTIONS: &str = "mesarch_http_connections";
 pub const CONNECTIONS_REFUSED: &str = "mesarch_http_connections_refused_total";
 /// Counter, by `reason`: requests that were rejected before their handler ran.
 pub const REQUESTS_REFUSED: &str = "mesarch_http_requests_refused_total";
+/// Counter: requests without credentials that were accepted because security is optional.
+pub const ANONYMOUS_REQUESTS: &str = "mesarch_http_anonymous_requests_total";
 /// Gauge: memory of large request bodies that are being received or processed, in bytes.
 pub const BODY_BYTES: &str = "mesarch_http_body_bytes";
 
@@ -22,10 +24,14 @@ pub(crate) enum RejectReason {
     BodyTooSlow,
     BodyBroken,
     Memory,
+    NoTls,
+    Unauthenticated,
+    Unverified,
+    Principal,
 }
 
 impl RejectReason {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 12] = [
         Self::Uri,
         Self::Headers,
         Self::Reserve,
@@ -34,6 +40,10 @@ impl RejectReason {
         Self::BodyTooSlow,
         Self::BodyBroken,
         Self::Memory,
+        Self::NoTls,
+        Self::Unauthenticated,
+        Self::Unverified,
+        Self::Principal,
     ];
 
     const fn label(self) -> &'static str {
@@ -46,6 +56,10 @@ impl RejectReason {
             Self::BodyTooSlow => "body too slow",
             Self::BodyBroken => "body broken",
             Self::Memory => "memory",
+            Self::NoTls => "no TLS",
+            Self::Unauthenticated => "unauthenticated",
+            Self::Unverified => "credential not checked",
+            Self::Principal => "limit of principal",
         }
     }
 }
@@ -68,6 +82,12 @@ pub(crate) fn begin() {
         Unit::Count,
         "Requests rejected before their handler ran, by reason."
     );
+    describe_counter!(
+        ANONYMOUS_REQUESTS,
+        Unit::Count,
+        "Requests without credentials, accepted because of --accept-insecure."
+    );
+    metrics::counter!(ANONYMOUS_REQUESTS).increment(0);
     metrics::gauge!(CONNECTIONS).set(0.0);
     metrics::gauge!(BODY_BYTES).set(0.0);
     metrics::counter!(CONNECTIONS_REFUSED).increment(0);
@@ -78,6 +98,10 @@ pub(crate) fn begin() {
 
 pub(crate) fn refused(reason: RejectReason) {
     metrics::counter!(REQUESTS_REFUSED, "reason" => reason.label()).increment(1);
+}
+
+pub(crate) fn anonymous_request() {
+    metrics::counter!(ANONYMOUS_REQUESTS).increment(1);
 }
 
 pub(crate) fn connection_opened() {

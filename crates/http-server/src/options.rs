@@ -2,6 +2,7 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
+use mesarch_security::HttpsCertificate;
 use serde::{Deserialize, Serialize};
 
 use crate::{BodyLimits, CrossOriginPolicy, Limits};
@@ -27,6 +28,14 @@ pub struct PortOptions {
     pub allowed_hosts: Vec<String>,
     /// See [`CrossOriginPolicy::allow_jsonp`].
     pub allow_jsonp: bool,
+    /// Accepts requests without TLS. They still need credentials.
+    pub plain_http: bool,
+    /// Certificate for HTTPS clients other than machines and the SDK. The default is one of the cluster's CA.
+    pub https_certificate: Option<HttpsCertificate>,
+    /// Maximum number of requests per second of one principal, 1 to 10,000,000.
+    pub requests_per_second_max: u64,
+    /// Maximum number of requests of one principal that wait for their responses, 1 to 1,000,000.
+    pub concurrent_requests_max: u64,
 }
 
 /// Error for a setting that is out of range.
@@ -52,6 +61,10 @@ impl Default for PortOptions {
             bodies_bytes_max: 256 << 20,
             allowed_hosts: Vec::new(),
             allow_jsonp: false,
+            plain_http: false,
+            https_certificate: None,
+            requests_per_second_max: 50_000,
+            concurrent_requests_max: 4096,
         }
     }
 }
@@ -62,13 +75,15 @@ impl PortOptions {
     /// # Errors
     /// Returns the first setting that is out of range.
     pub fn validate(&self) -> Result<(), InvalidPort> {
-        let table: [(&'static str, u64, RangeInclusive<u64>); 6] = [
+        let table: [(&'static str, u64, RangeInclusive<u64>); 8] = [
             ("connections_max", self.connections_max, 16..=1_000_000),
             ("first_request_timeout_ms", self.first_request_timeout_ms, 1000..=3_600_000),
             ("idle_timeout_ms", self.idle_timeout_ms, 1000..=86_400_000),
             ("headers_bytes_max", self.headers_bytes_max, 4 << 10..=1 << 20),
             ("body_bytes_max", self.body_bytes_max, 64 << 10..=8 << 20),
             ("bodies_bytes_max", self.bodies_bytes_max, 8 << 20..=64 << 30),
+            ("requests_per_second_max", self.requests_per_second_max, 1..=10_000_000),
+            ("concurrent_requests_max", self.concurrent_requests_max, 1..=1_000_000),
         ];
         let wrong = table.into_iter().find(|(_, value, bounds)| !bounds.contains(value));
         wrong.map_or(Ok(()), |(setting, _, bounds)| {

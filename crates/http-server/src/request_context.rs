@@ -1,10 +1,12 @@
 //! Facts about a request that are known when it arrives.
 
+use std::sync::Arc;
+
 use http::{HeaderMap, HeaderName, Request};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::{grpc, request_id::RequestId};
+use crate::{BodyReader, Caller, Client, grpc, request_id::RequestId};
 
 /// Header of gRPC calls with the consistency level of a read. HTTP requests have a query parameter instead.
 const CONSISTENCY: HeaderName = HeaderName::from_static("mesarch-consistency");
@@ -17,18 +19,15 @@ pub struct RequestContext {
     /// Id of the request, also in the response and in the log.
     pub id: RequestId,
     /// The caller.
-    pub caller: Caller,
+    pub caller: Arc<Caller>,
+    /// The other side of the connection.
+    pub client: Arc<Client>,
+    /// Reads the body within the limits of the caller.
+    pub bodies: BodyReader,
     /// Time after which the client no longer waits for the response, if it said so.
     pub deadline: Option<Instant>,
     /// Consistency level of a read. `None` if the client named an unknown level.
     pub consistency: Option<Consistency>,
-}
-
-/// The sender of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Caller {
-    /// The sender has not proved an identity.
-    Anonymous,
 }
 
 /// Consistency level of a read.
@@ -47,7 +46,13 @@ impl RequestContext {
     ///
     /// # Errors
     /// Returns an error if a gRPC call has an invalid timeout.
-    pub(crate) fn of<B>(request: &Request<B>) -> Result<Self, Status> {
+    pub(crate) fn of<B>(
+        request: &Request<B>,
+        id: RequestId,
+        client: Arc<Client>,
+        caller: Arc<Caller>,
+        bodies: BodyReader,
+    ) -> Result<Self, Status> {
         let headers = request.headers();
         let is_call = grpc::is_call(request.uri().path());
         let after = if is_call { grpc::timeout_of(headers)? } else { None };
@@ -56,8 +61,10 @@ impl RequestContext {
             false => Consistency::of_query(request.uri().query()),
         };
         Ok(Self {
-            id: RequestId::of(headers),
-            caller: Caller::Anonymous,
+            id,
+            caller,
+            client,
+            bodies,
             deadline: after.map(|after| Instant::now() + after),
             consistency,
         })
@@ -96,7 +103,10 @@ mod tests {
             let request = Request::builder().uri(uri);
             let request =
                 header.into_iter().fold(request, |request, level| request.header(CONSISTENCY, level));
-            RequestContext::of(&request.body(()).unwrap()).unwrap().consistency
+            let request = request.body(()).unwrap();
+            let client = Arc::new(Client { address: [127, 0, 0, 1].into(), peer: Default::default() });
+            let (id, bodies) = (RequestId::of(request.headers()), BodyReader::new(crate::BodyLimits::of(1)));
+            RequestContext::of(&request, id, client, Caller::unrestricted(), bodies).unwrap().consistency
         };
         for (uri, expect) in [
             ("/state", Some(Consistency::Lease)),

@@ -20,26 +20,32 @@ use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto::Builder,
 };
+use mesarch_security::{Peer, SecurityMode, Stream};
 use rustix::net::sockopt;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 use tracing::Instrument;
 
 use crate::{
-    BodyReader, CrossOriginPolicy, Limits, RequestContext,
+    Admission, AuthenticationError, BodyReader, Caller, Client, CrossOriginPolicy, EndpointAccess, Limits,
+    RequestContext,
+    admission::Admitted,
     connection_timeouts::{ConnectionTimeouts, RequestGuard, TimeoutReason},
     grpc::{self, Services},
     metrics::{self, RejectReason},
     request_id::{REQUEST_ID, RequestId},
+    strangers::{Stranger, Strangers},
     subscriptions::{OpenStream, SubscriptionId, Subscriptions},
 };
 
 /// Maximum number of concurrent streams on an HTTP/2 connection. Many agents may share one connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = 100_000;
+/// The same limit if security is required. Each agent has its own connection then.
+const SECURE_STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 /// Flow-control window of an HTTP/2 stream: the number of bytes that a client may send before the handler reads them.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// Flow-control window of an HTTP/2 connection, for all its streams together, in bytes.
@@ -86,6 +92,23 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
     /// Returns the kind of client that uses this path.
     fn audience(&self, path: &str) -> ClientKind;
 
+    /// Returns the authentication that a request for this path needs.
+    fn access(&self, path: &str) -> EndpointAccess;
+
+    /// Identifies the sender of a request by the header `Authorization` or by its certificate. Not called while security
+    /// is off.
+    fn authenticate(
+        &self,
+        client: &Client,
+        authorization: Option<&[u8]>,
+    ) -> impl Future<Output = Result<Arc<Caller>, AuthenticationError>> + Send;
+
+    /// Returns true if the sender of a request for an [open](EndpointAccess::Open) endpoint is an agent or executor of this
+    /// cluster. The limits for strangers do not apply to it.
+    fn is_member(&self, _client: &Client, _authorization: Option<&[u8]>) -> bool {
+        false
+    }
+
     /// Returns true if this server is advertised under the host name.
     fn is_own_name(&self, name: &str) -> bool;
 
@@ -103,7 +126,7 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
         context: RequestContext,
     ) -> impl Future<Output = Response<Body>> + Send;
 
-    /// Called when a client was refused because a connection limit was reached or no file descriptor was left. `client` is
+    /// Called when a client was refused because a limit was reached or no file descriptor was left. `client` is
     /// `None` if the connection was refused before its first request.
     fn client_refused(&self, _client: Option<ClientKind>) {}
 
@@ -111,13 +134,13 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
     fn spawn(&self, stream: BoxFuture<'static, ()>);
 }
 
-/// Builds an error response with a plain-text reason. Status 503 also gets a `Retry-After` header.
+/// Builds an error response with a plain-text reason. The statuses 429 and 503 also get a `Retry-After` header.
 pub fn refusal(status: StatusCode, reason: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(reason.to_owned()));
     *response.status_mut() = status;
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
-    if status == StatusCode::SERVICE_UNAVAILABLE {
+    if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     }
     response
@@ -130,12 +153,15 @@ pub async fn serve<S: ConnectionService>(
     service: S,
     limits: Limits,
     cross_origin: CrossOriginPolicy,
+    admission: Admission,
     stop: CancellationToken,
 ) {
     metrics::begin();
-    let cross_origin = Arc::new(cross_origin);
+    let port = Arc::new(Port { limits, cross_origin, admission, subscriptions: Arc::default() });
+    let mut reloading = std::pin::pin!(port.admission.reload_certificate());
     let places = ConnectionLimiter::new(&limits);
-    let subscriptions = Arc::new(Subscriptions::default());
+    let strangers =
+        (port.admission.mode == SecurityMode::Required).then(|| Strangers::new(limits.connections_max));
     let mut connections = JoinSet::new();
     let mut warnings = Warnings::default();
     loop {
@@ -143,15 +169,9 @@ pub async fn serve<S: ConnectionService>(
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => match places.take() {
                     Some(place) => {
-                        let handler = ConnectionHandler {
-                            service: service.clone(),
-                            limits,
-                            cross_origin: cross_origin.clone(),
-                            reserved: place.reserved,
-                            host: peer.ip().to_canonical(),
-                            subscriptions: subscriptions.clone(),
-                        };
-                        let work = connection(stream, handler, stop.clone());
+                        let stranger = strangers.as_ref().map(|all| Arc::new(all.enter()));
+                        let origin = Origin { address: peer.ip().to_canonical(), reserved: place.reserved, stranger };
+                        let work = connection(stream, origin, service.clone(), port.clone(), stop.clone());
                         connections.spawn(async move {
                             work.await;
                             drop(place);
@@ -173,6 +193,7 @@ pub async fn serve<S: ConnectionService>(
                 }
             },
             Some(_) = connections.join_next() => {}
+            () = &mut reloading => {}
             () = stop.cancelled() => break,
         }
     }
@@ -234,28 +255,79 @@ impl Warnings {
     }
 }
 
+/// Everything that the connections of a port share.
+struct Port {
+    limits: Limits,
+    cross_origin: CrossOriginPolicy,
+    admission: Admission,
+    subscriptions: Arc<Subscriptions>,
+}
+
+/// An accepted connection; the fields are those of [`ConnectionHandler`].
+struct Origin {
+    address: IpAddr,
+    reserved: bool,
+    stranger: Option<Arc<Stranger>>,
+}
+
 async fn connection<S: ConnectionService>(
     stream: TcpStream,
-    handler: ConnectionHandler<S>,
+    Origin { address, reserved, stranger }: Origin,
+    service: S,
+    port: Arc<Port>,
     stop: CancellationToken,
 ) {
     metrics::connection_opened();
     if let Err(error) = prepare(&stream) {
         tracing::debug!(%error, "failed to set the socket options of a connection");
     }
-    let limits = &handler.limits;
-    let first_wait = if handler.reserved { limits.reserve_first_wait } else { limits.first_wait };
+    let limits = &port.limits;
+    let first_wait = if reserved { limits.reserve_first_wait } else { limits.first_wait };
     let timeouts = ConnectionTimeouts::new(first_wait, limits.idle_wait);
-    let (request_timeouts, subscriptions) = (timeouts.clone(), handler.subscriptions.clone());
-    let (reserved, host) = (handler.reserved, handler.host);
-    let must_close = async {
+    let mut must_close = std::pin::pin!(async {
         match reserved {
             // Unused connections must not occupy the reserve.
             true => timeouts.timed_out().await,
-            false => subscriptions.timed_out(&timeouts, host).await,
+            false => port.subscriptions.timed_out(&timeouts, address).await,
         }
+    });
+    let evicted = stranger.as_ref().map(|stranger| stranger.evicted.clone()).unwrap_or_default();
+    let accepted = tokio::select! {
+        biased;
+        // Boxed, so that the connection does not keep the memory of the handshake.
+        accepted = Box::pin(accept(stream, &port.admission)) => accepted,
+        _ = &mut must_close => Err(io::ErrorKind::TimedOut.into()),
+        () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
+        () = evicted.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
-    let builder = builder(limits, Spawner(handler.service.clone()));
+    match accepted {
+        Ok((stream, peer)) => {
+            let client = Arc::new(Client { address, peer });
+            let handler = ConnectionHandler { service, port: port.clone(), reserved, client, stranger };
+            evicted
+                .run_until_cancelled(serve_requests(stream, handler, timeouts.clone(), must_close, &stop))
+                .await;
+        }
+        Err(error) => tracing::debug!(%error, %address, "a connection ended before its first request"),
+    }
+    metrics::connection_closed();
+}
+
+async fn accept(stream: TcpStream, admission: &Admission) -> io::Result<(Stream, Peer)> {
+    match &admission.identity {
+        Some(identity) => identity.accept(stream).await,
+        None => Ok((Box::new(stream), Peer::default())),
+    }
+}
+
+async fn serve_requests<S: ConnectionService>(
+    stream: Stream,
+    handler: ConnectionHandler<S>,
+    request_timeouts: Arc<ConnectionTimeouts>,
+    must_close: impl Future<Output = TimeoutReason>,
+    stop: &CancellationToken,
+) {
+    let builder = builder(&handler.port, Spawner(handler.service.clone()));
     // Box the future, so that a connection with a long event stream does not keep the memory that the handler needed to
     // build the response.
     let service = service_fn(move |request| handler.clone().pass(request, request_timeouts.clone()).boxed());
@@ -279,7 +351,6 @@ async fn connection<S: ConnectionService>(
     if let Err(error) = finished {
         tracing::debug!(error = %error, "a connection failed");
     }
-    metrics::connection_closed();
 }
 
 fn prepare(stream: &TcpStream) -> io::Result<()> {
@@ -292,8 +363,12 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     Ok(sockopt::set_tcp_user_timeout(stream, wait_ms)?)
 }
 
-fn builder<S: ConnectionService>(limits: &Limits, spawner: Spawner<S>) -> Builder<Spawner<S>> {
-    let mut builder = Builder::new(spawner);
+fn builder<S: ConnectionService>(port: &Port, spawner: Spawner<S>) -> Builder<Spawner<S>> {
+    let (mut builder, limits) = (Builder::new(spawner), &port.limits);
+    let streams_max = match port.admission.mode {
+        SecurityMode::Required => SECURE_STREAMS_PER_CONNECTION_MAX,
+        SecurityMode::Optional | SecurityMode::Off => STREAMS_PER_CONNECTION_MAX,
+    };
     // Some clients compare header names case-sensitively, in the form that Mesos sends.
     builder
         .http1()
@@ -305,7 +380,7 @@ fn builder<S: ConnectionService>(limits: &Limits, spawner: Spawner<S>) -> Builde
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        .max_concurrent_streams(streams_max)
         .max_header_list_size(u32::try_from(limits.headers_bytes_max).unwrap_or(u32::MAX))
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
@@ -328,13 +403,39 @@ impl<S: ConnectionService, F: Future<Output = ()> + Send + 'static> Executor<F> 
 #[derive(Clone)]
 struct ConnectionHandler<S> {
     service: S,
-    limits: Limits,
-    cross_origin: Arc<CrossOriginPolicy>,
+    port: Arc<Port>,
     /// True if the connection uses a reserved permit, so that it must not serve frameworks.
     reserved: bool,
-    /// The peer's address.
-    host: IpAddr,
-    subscriptions: Arc<Subscriptions>,
+    client: Arc<Client>,
+    /// `None` unless security is required.
+    stranger: Option<Arc<Stranger>>,
+}
+
+/// The sender of a request, and its permit. Both are kept until the response is sent.
+struct Sender {
+    caller: Option<Arc<Caller>>,
+    _permit: Option<OwnedSemaphorePermit>,
+    sent: Option<DropGuard>,
+}
+
+impl Sender {
+    fn new(caller: Option<Arc<Caller>>, permit: Option<OwnedSemaphorePermit>) -> Self {
+        Self { caller, _permit: permit, sent: None }
+    }
+}
+
+/// Closes the connection of a subscription that outlasts its credential. [`TrackedBody`] ends it only if the client reads.
+async fn close_if_revoked(
+    revoked: CancellationToken,
+    sent: CancellationToken,
+    connection: CancellationToken,
+) {
+    let close = async {
+        revoked.cancelled().await;
+        tokio::time::sleep(GOODBYE_WAIT).await;
+        connection.cancel();
+    };
+    sent.run_until_cancelled(close).await;
 }
 
 impl<S: ConnectionService> ConnectionHandler<S> {
@@ -344,13 +445,13 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         connection: Arc<ConnectionTimeouts>,
     ) -> Result<Response<Body>, Infallible> {
         let busy = connection.busy();
-        let context = RequestContext::of(&request);
-        let id =
-            context.as_ref().map_or_else(|_| RequestId::of(request.headers()), |context| context.id.clone());
+        let id = RequestId::of(request.headers());
         let span = tracing::info_span!("request", %id);
         let called = SubscriptionId::of(request.headers());
-        let (subscriptions, host) = (self.subscriptions.clone(), self.host);
-        let mut response = self.answer(request, connection.clone(), context).instrument(span).await;
+        let (subscriptions, host) = (self.port.subscriptions.clone(), self.client.address);
+        let (service, stranger) = (self.service.clone(), self.stranger.clone());
+        let (mut response, mut sender) =
+            self.answer(request, connection.clone(), id.clone()).instrument(span).await;
         let client = response.extensions_mut().remove().or_else(|| SubscriptionId::of(response.headers()));
         let stream = client.or(called).and_then(|client| {
             if response.body().size_hint().exact().is_none() {
@@ -359,35 +460,62 @@ impl<S: ConnectionService> ConnectionHandler<S> {
             subscriptions.called(&client, &connection);
             None
         });
+        if let (Some(_), Some(caller), Some(stranger)) = (&stream, &sender.caller, stranger) {
+            let sent = CancellationToken::new();
+            service.spawn(
+                close_if_revoked(caller.revoked.clone(), sent.clone(), stranger.evicted.clone()).boxed(),
+            );
+            sender.sent = Some(sent.drop_guard());
+        }
         response.headers_mut().insert(REQUEST_ID, id.into_header());
-        Ok(response.map(|body| held(body, busy, stream)))
+        Ok(response.map(|body| held(body, busy, stream, sender)))
     }
 
     async fn answer(
         self,
         request: Request<Incoming>,
         connection: Arc<ConnectionTimeouts>,
-        context: Result<RequestContext, tonic::Status>,
-    ) -> Response<Body> {
+        id: RequestId,
+    ) -> (Response<Body>, Sender) {
+        let count_stranger = || self.stranger.as_ref().and_then(|stranger| stranger.count_request());
         if let Some(refused) = self.refused(&request) {
-            return *refused;
+            return (*refused, Sender::new(None, count_stranger()));
         }
-        let context = match context {
-            Ok(context) => context,
-            Err(status) => return status.into_http(),
+        let (path, authorization) = (request.uri().path(), request.headers().get(header::AUTHORIZATION));
+        let is_call = grpc::is_call(path);
+        let access = match self.port.admission.mode {
+            SecurityMode::Off => EndpointAccess::Open,
+            SecurityMode::Optional | SecurityMode::Required => self.service.access(path),
         };
-        match grpc::is_call(request.uri().path()) {
-            true => {
-                Box::pin(grpc::answer(self.service.services(), self.service.bodies(), request, context)).await
+        let admitted = self.port.admission.admit(&self.service, access, &self.client, authorization).await;
+        let Admitted { caller, bodies, mut permit, is_stranger } = match admitted {
+            Ok(admitted) => admitted,
+            Err(rejection) => {
+                tracing::debug!(%rejection, address = %self.client.address, "rejected a request");
+                if rejection.is_temporary() && self.service.audience(path) == ClientKind::Frameworks {
+                    self.service.client_refused(Some(ClientKind::Frameworks));
+                }
+                let permit = rejection.is_of_stranger().then(count_stranger).flatten();
+                return (rejection.into_response(is_call), Sender::new(None, permit));
             }
-            false => self.service.answer(request, connection, context).await,
+        };
+        match &self.stranger {
+            Some(_) if is_stranger => permit = count_stranger(),
+            Some(stranger) => stranger.leave(),
+            None => {}
         }
+        let response = match RequestContext::of(&request, id, self.client, caller.clone(), bodies) {
+            Ok(context) if is_call => Box::pin(grpc::answer(self.service.services(), request, context)).await,
+            Ok(context) => self.service.answer(request, connection, context).await,
+            Err(status) => status.into_http(),
+        };
+        (response, Sender::new(Some(caller), permit))
     }
 
     /// Checks the head of a request and returns an error response if it must not be handled. The response is boxed because
     /// most requests are accepted.
     fn refused(&self, request: &Request<Incoming>) -> Option<Box<Response<Body>>> {
-        let Limits { uri_bytes_max, headers_bytes_max, .. } = self.limits;
+        let Limits { uri_bytes_max, headers_bytes_max, .. } = self.port.limits;
         let uri = request.uri();
         let uri_bytes = uri.path().len() + uri.query().map_or(0, |query| query.len() + 1);
         let (label, status, reason) = if uri_bytes > uri_bytes_max {
@@ -396,7 +524,7 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         } else if headers_bytes(request.headers()) > headers_bytes_max {
             let reason = format!("the headers are longer than {headers_bytes_max} bytes");
             (RejectReason::Headers, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason)
-        } else if let Err(error) = self.cross_origin.check(request, |name| self.service.is_own_name(name)) {
+        } else if let Err(error) = self.port.cross_origin.check(request, |name| self.is_allowed_name(name)) {
             (RejectReason::CrossOrigin, StatusCode::FORBIDDEN, error.to_string())
         } else if self.reserved && self.service.audience(uri.path()) == ClientKind::Frameworks {
             self.service.client_refused(Some(ClientKind::Frameworks));
@@ -414,6 +542,11 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         }
         Some(Box::new(response))
     }
+
+    /// A page that reaches this server under its own name has no credentials, so every name is safe if they are required.
+    fn is_allowed_name(&self, name: &str) -> bool {
+        self.port.admission.mode == SecurityMode::Required || self.service.is_own_name(name)
+    }
 }
 
 fn headers_bytes(headers: &HeaderMap) -> usize {
@@ -425,14 +558,21 @@ struct TrackedBody {
     body: Body,
     _busy: RequestGuard,
     _stream: Option<OpenStream>,
+    _sender: Sender,
+    /// Completes when the credential of the reader is revoked.
+    revoked: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 /// Wraps `body` in [`TrackedBody`]. Short bodies are not wrapped, because they are sent at once.
-fn held(body: Body, busy: RequestGuard, stream: Option<OpenStream>) -> Body {
+fn held(body: Body, busy: RequestGuard, stream: Option<OpenStream>, sender: Sender) -> Body {
     const SHORT_BYTES: u64 = 16 * 1024;
     match body.size_hint().exact() {
         Some(bytes) if bytes <= SHORT_BYTES => body,
-        _ => Body::new(TrackedBody { body, _busy: busy, _stream: stream }),
+        _ => {
+            let user = sender.caller.as_ref().filter(|caller| caller.principal().is_some());
+            let revoked = user.map(|user| Box::pin(user.revoked.clone().cancelled_owned()));
+            Body::new(TrackedBody { body, _busy: busy, _stream: stream, _sender: sender, revoked })
+        }
     }
 }
 
@@ -444,7 +584,16 @@ impl http_body::Body for TrackedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context)
+        // A finished response is sent, because it may contain the caller's new token.
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        if frame.is_pending()
+            && self.revoked.as_mut().is_some_and(|revoked| revoked.as_mut().poll(context).is_ready())
+        {
+            self.revoked = None;
+            self.body = Body::empty();
+            return Poll::Ready(Some(Err(axum::Error::new("the credential was revoked"))));
+        }
+        frame
     }
 
     fn is_end_stream(&self) -> bool {

@@ -59,6 +59,18 @@ struct Echo {
 }
 
 impl ConnectionService for Echo {
+    fn access(&self, _: &str) -> crate::EndpointAccess {
+        crate::EndpointAccess::Open
+    }
+
+    async fn authenticate(
+        &self,
+        _: &crate::Client,
+        _: Option<&[u8]>,
+    ) -> Result<Arc<crate::Caller>, crate::AuthenticationError> {
+        Err(crate::AuthenticationError::Missing)
+    }
+
     fn audience(&self, path: &str) -> ClientKind {
         if path == "/framework" { ClientKind::Frameworks } else { ClientKind::Others }
     }
@@ -122,7 +134,8 @@ impl Server {
         let go = Arc::new(Notify::new());
         let echo = Echo { bodies: BodyReader::new(BODIES), services: Services::default(), go: go.clone() };
         let stop = CancellationToken::new();
-        let ended = tokio::spawn(serve(listener, echo, limits, Default::default(), stop.clone()));
+        let ended =
+            tokio::spawn(serve(listener, echo, limits, Default::default(), Default::default(), stop.clone()));
         Self { address, go, stop, ended }
     }
 

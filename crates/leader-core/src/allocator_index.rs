@@ -143,6 +143,7 @@ impl AllocatorIndex {
                 }
             }
             Change::TermBegan
+            | Change::Audited(_)
             | Change::OfferAdded(_)
             | Change::OfferRemoved { .. }
             | Change::TaskUpdated { .. }

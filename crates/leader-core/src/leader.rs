@@ -295,6 +295,7 @@ impl Components {
             | Change::TaskRemoved(..)
             | Change::ExecutorAdded(_)
             | Change::ExecutorRemoved(_)
+            | Change::Audited(_)
             | Change::Policy => {}
         }
     }

@@ -202,6 +202,8 @@ fn run_task(state: &State, task: &Task) -> Option<link::RunTask> {
         key: Some(key(&task.framework, &task.spec.id, task.launch)),
         info: task.spec.info.clone(),
         framework_info: Some(framework.spec.info.clone()),
+        // See `security::secrets::add_values`.
+        secrets: Vec::new(),
     })
 }
 

@@ -23,10 +23,12 @@ use crate::{
     Options,
     agent_links::Links,
     blocking_pool::BlockingPool,
+    clock::Clock,
     leadership::{Leadership, settled},
     operator_streams::Subscribers,
     queue_memory::QueueMemory,
     scheduler_streams::SchedulerStreams,
+    security::{Authenticator, MasterKeys},
     state_machine::{CommandResult, StateHandles},
 };
 
@@ -48,6 +50,11 @@ pub(crate) struct ServerContext {
     pub(crate) options: Options,
     /// Identity of this master, without the cluster id.
     pub(crate) identity: MasterIdentity,
+    /// The address at which other masters reach this one, as `host:port`.
+    pub(crate) raft_address: String,
+    pub(crate) keys: MasterKeys,
+    pub(crate) authenticator: Authenticator,
+    pub(crate) clock: Arc<Clock>,
     pub(crate) handles: StateHandles,
     pub(crate) streams: Arc<SchedulerStreams>,
     /// Memory of the queued events of all schedulers.
@@ -64,7 +71,7 @@ pub(crate) struct ServerContext {
     pub(crate) held: Semaphore,
     /// Limits the concurrent copies of the whole state that are written for gRPC and for state subscribers.
     pub(crate) reads: Arc<Semaphore>,
-    /// Reads request bodies.
+    /// The limits for request bodies. Handlers read with `RequestContext::bodies`.
     pub(crate) bodies: BodyReader,
     /// Renders all other reads of the state.
     pub(crate) renderer: RenderPool,

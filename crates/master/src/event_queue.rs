@@ -276,7 +276,15 @@ mod tests {
 
     fn handles(state: State) -> StateHandles {
         let published = watch::channel(Arc::new(Published { state, index: 0 })).1;
-        StateHandles { published, feed: Arc::default(), events: Default::default(), counts: Arc::default() }
+        let (security, ca_generation) = (watch::channel(Arc::default()).1, watch::channel(0).1);
+        StateHandles {
+            published,
+            security,
+            ca_generation,
+            feed: Arc::default(),
+            events: Default::default(),
+            counts: Arc::default(),
+        }
     }
 
     /// Creates a queue with room for this number of heartbeats.

@@ -11,6 +11,7 @@
 //! - `calls`: the scheduler API, independent of the protocol
 //! - `api`: the operations of operators, independent of the protocol
 //! - `http` and `grpc`: translate requests and responses; `operator_calls` is the part that both share
+//! - `security`: the identity of this master, and the checks of callers
 //! - `effect_executor`: sends events to frameworks and messages to agents
 //!
 //! # Invariants
@@ -56,6 +57,7 @@ mod queue_memory;
 mod raft_runtime;
 mod requirements;
 mod scheduler_streams;
+mod security;
 mod spec_conversion;
 mod start;
 mod state_events;
@@ -66,4 +68,5 @@ pub use mesarch_allocator::{Contender, Policies, Policy, Rank, Ranking, Registry
 pub use mesarch_http_server::PortOptions;
 pub use mesarch_render::v0::past;
 pub use options::{Domain, MasterAddress, Options, OptionsError, SNAPSHOT_ENTRIES, STATE_DIGEST_INTERVAL_MS};
+pub use security::{ADMIN_CONFIG_FILE, CLUSTER_KEY_FILE, SecurityError};
 pub use start::{Deps, Master, Running, StartError, StopError};

@@ -27,6 +27,8 @@ pub const TOO_LARGE: &str = "mesarch_leader_proposals_too_large_total";
 pub const BUSY: &str = "mesarch_scheduler_calls_busy_total";
 /// Gauge: agents with an open link to this master.
 pub const LINKS: &str = "mesarch_agent_links";
+/// Gauge: links that only `--accept-insecure` admits.
+pub const KEYLESS_LINKS: &str = "mesarch_agent_links_without_key";
 /// Counter: agent links that were closed because the agent read too slowly.
 pub const LINK_OVERFLOWS: &str = "mesarch_agent_link_overflows_total";
 /// Counter by `how`: agents that attached.
@@ -185,6 +187,22 @@ pub(crate) fn busy() {
 
 pub(crate) fn links_open(count: usize) {
     metrics::gauge!(LINKS).set(count as f64);
+}
+
+/// Counts in [`KEYLESS_LINKS`] until it is dropped.
+pub(crate) struct KeylessLink(());
+
+impl KeylessLink {
+    pub(crate) fn count() -> Self {
+        metrics::gauge!(KEYLESS_LINKS).increment(1);
+        Self(())
+    }
+}
+
+impl Drop for KeylessLink {
+    fn drop(&mut self) {
+        metrics::gauge!(KEYLESS_LINKS).decrement(1);
+    }
 }
 
 pub(crate) fn link_overflowed() {

@@ -15,11 +15,14 @@ use mesarch_proto::mesos::v1::{
 use mesarch_state::command::Operation;
 use mesarch_types::{
     Conversion, Disk, DiskSource, FrameworkCapabilities, FrameworkCapability, OperationId, Resource,
-    Resources, Role, Scalar, UpdateUuid, valid_text_id,
+    Resources, Role, Scalar, UpdateUuid, acl::Permissions, valid_text_id,
 };
 use prost::Message;
 
-use crate::agent_resource_limits::ResourcesSize;
+use crate::{
+    agent_resource_limits::ResourcesSize,
+    security::authorization::{check_conversion, check_disk},
+};
 
 /// Maximum size of a new reservation or volume with its labels, in bytes of protobuf. Every offer of the agent repeats it.
 const NEW_RESOURCE_BYTES_MAX: usize = 16 << 10;
@@ -31,6 +34,8 @@ pub(crate) struct RequesterInfo {
     pub(crate) role: Role,
     /// Principal of the framework. Its reservations and volumes must have the same principal.
     pub(crate) principal: Option<Arc<str>>,
+    /// Permissions of the caller.
+    pub(crate) permissions: Arc<Permissions>,
     /// Capabilities of the framework.
     pub(crate) capabilities: FrameworkCapabilities,
     /// Size of the agent's resources, with those that earlier operations of the call may have added.
@@ -90,6 +95,19 @@ fn convert(operation: &offer::Operation, requester: &mut RequesterInfo) -> Resul
         }
     };
     conversion.provider().map_err(|error| error.to_string())?;
+    let allowed = match &conversion {
+        Conversion::ChangeDisk(disk) => {
+            let is_block = |create: &offer::operation::CreateDisk| create.target_type() == SourceType::Block;
+            let created = operation.create_disk.as_ref().filter(|_| kind == Type::CreateDisk).map(is_block);
+            check_disk(
+                &requester.permissions,
+                disk,
+                created.map(|is_block| if is_block { DiskSource::Block } else { DiskSource::Mount }),
+            )
+        }
+        other => check_conversion(&requester.permissions, other),
+    };
+    allowed.map_err(|denied| denied.to_string())?;
     requester.agent_resources.count_operation()?;
     if let Conversion::Reserve(made) | Conversion::Create(made) = &conversion {
         requester.agent_resources.add(made)?;
@@ -241,7 +259,13 @@ mod tests {
     fn requester() -> RequesterInfo {
         let capabilities = FrameworkCapabilities::NONE;
         let agent_resources = ResourcesSize::default();
-        RequesterInfo { role: "ra".into(), principal: Some("pp".into()), capabilities, agent_resources }
+        RequesterInfo {
+            role: "ra".into(),
+            principal: Some("pp".into()),
+            permissions: Permissions::all(),
+            capabilities,
+            agent_resources,
+        }
     }
 
     fn check(text: &str, expect: Result<&str, &str>) {

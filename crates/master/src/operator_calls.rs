@@ -18,7 +18,7 @@ use mesarch_proto::mesos::v1::{
 };
 use mesarch_render::{status::seconds, v1::Read};
 use mesarch_state::command::DrainAgent;
-use mesarch_types::{AgentId, Conversion, Quota, Resource, Resources, Role, Scalar, Weight};
+use mesarch_types::{AgentId, Conversion, Quota, Resource, Resources, Role, Scalar, Weight, acl::Action};
 
 use crate::{
     api::{
@@ -58,6 +58,13 @@ pub(crate) async fn execute(
     call: Box<Call>,
     kind: Type,
 ) -> Result<Reply, ApiError> {
+    let permissions = &context.caller.permissions;
+    match kind {
+        Type::GetFlags => permissions.check(Action::ViewFlags, None)?,
+        Type::GetMetrics => permissions.check(Action::GetEndpoint, Some("/metrics/snapshot"))?,
+        Type::SetLoggingLevel => permissions.check(Action::SetLogLevel, None)?,
+        _ => {}
+    }
     if let Some(read) = read_of(kind) {
         return Ok(Reply::State(read));
     }

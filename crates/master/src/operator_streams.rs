@@ -1,7 +1,7 @@
 //! Operators that are subscribed to state changes. Their number is limited, and each subscriber has a bounded queue.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     future::poll_fn,
     sync::{
         Arc,
@@ -10,7 +10,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use mesarch_http_server::Caller;
 use mesarch_mesos_api::ContentType;
+use mesarch_state::Viewer;
 use parking_lot::Mutex;
 use tokio::{
     sync::{
@@ -53,6 +55,8 @@ pub(crate) enum CloseReason {
     NotLeader,
     /// A snapshot of another master replaced the state, so the individual changes are unknown.
     Snapshot,
+    /// The ACLs of the client have changed, so it may know too much or too little.
+    Permissions,
     /// This master is shutting down.
     Stopping,
 }
@@ -66,6 +70,7 @@ impl CloseReason {
             Self::Replaced => "replaced by a new subscriber",
             Self::NotLeader => "this master does not lead any more",
             Self::Snapshot => "the state was replaced by a snapshot",
+            Self::Permissions => "the permissions have changed",
             Self::Stopping => "this master stops",
         }
     }
@@ -79,7 +84,8 @@ pub(crate) struct Subscribers {
 
 #[derive(Debug, Default)]
 struct Open {
-    places: VecDeque<(u64, oneshot::Sender<CloseReason>)>,
+    /// Number, principal and sender of each subscriber.
+    places: VecDeque<(u64, String, oneshot::Sender<CloseReason>)>,
     next: u64,
 }
 
@@ -98,17 +104,21 @@ impl Subscribers {
         self.open.lock().places.len()
     }
 
-    /// Adds a subscriber. At the limit, the oldest subscriber is removed.
-    pub(crate) fn enter(&self) -> SubscriberSlot {
+    /// Adds a subscriber. At the limit, the principal with the most subscribers loses its oldest one.
+    pub(crate) fn enter(&self, principal: &str) -> SubscriberSlot {
         let mut open = self.open.lock();
         if open.places.len() >= SUBSCRIBERS_MAX {
-            let oldest = open.places.pop_front();
+            let mut counts = HashMap::<&str, usize>::new();
+            open.places.iter().for_each(|(_, owner, _)| *counts.entry(owner).or_default() += 1);
+            let most = counts.values().max();
+            let index = open.places.iter().position(|(_, owner, _)| counts.get(owner.as_str()) == most);
+            let oldest = index.and_then(|index| open.places.remove(index));
             // The stream may already have ended.
-            let _ = oldest.map(|(_, place)| place.send(CloseReason::Replaced));
+            let _ = oldest.map(|(.., place)| place.send(CloseReason::Replaced));
         }
         let (number, (place, taken)) = (open.next, oneshot::channel());
         open.next += 1;
-        open.places.push_back((number, place));
+        open.places.push_back((number, principal.to_owned(), place));
         metrics::subscribers_open(open.places.len());
         drop(open);
         SubscriberSlot { open: self.open.clone(), number, taken }
@@ -116,7 +126,7 @@ impl Subscribers {
 
     /// Ends all streams. The clients then connect to another master.
     pub(crate) fn close_all(&self) {
-        for (_, place) in std::mem::take(&mut self.open.lock().places) {
+        for (.., place) in std::mem::take(&mut self.open.lock().places) {
             let _ = place.send(CloseReason::Stopping);
         }
     }
@@ -125,7 +135,7 @@ impl Subscribers {
 impl Drop for SubscriberSlot {
     fn drop(&mut self) {
         let mut open = self.open.lock();
-        open.places.retain(|(number, _)| *number != self.number);
+        open.places.retain(|(number, ..)| *number != self.number);
         metrics::subscribers_open(open.places.len());
     }
 }
@@ -226,12 +236,13 @@ pub(crate) struct Subscription {
     /// Log index of that state.
     pub(crate) from: u64,
     pub(crate) content_type: ContentType,
+    pub(crate) caller: Arc<Caller>,
     /// The term in which this master must keep leading. `None` for stale reads.
     pub(crate) leader: Option<(u64, tokio::sync::watch::Receiver<Leadership>)>,
     pub(crate) queue: Queue,
     pub(crate) heartbeat: Bytes,
     /// Encodes a state change as records.
-    pub(crate) write: fn(&StateDelta, ContentType) -> Vec<Bytes>,
+    pub(crate) write: fn(&StateDelta, Viewer<'_>, ContentType) -> Vec<Bytes>,
 }
 
 impl Subscription {
@@ -245,6 +256,7 @@ impl Subscription {
                 // Check the reasons for the end first, so that no more events are sent after one of them.
                 biased;
                 () = &mut deposed => Err(CloseReason::NotLeader),
+                () = self.caller.outdated.cancelled() => Err(CloseReason::Permissions),
                 taken = &mut self.place.taken => Err(taken.unwrap_or(CloseReason::Replaced)),
                 () = self.queue.records.closed() => Err(CloseReason::Gone),
                 () = self.queue.state_copy.evicted() => Err(CloseReason::TooSlow),
@@ -260,8 +272,11 @@ impl Subscription {
     fn take(&self, moment: Result<StateEvent, RecvError>) -> Result<(), CloseReason> {
         match moment {
             Ok(StateEvent::Applied(step)) if step.after.index > self.from => {
+                let viewer = Viewer(&self.caller.permissions);
+                let write = || (self.write)(&step, viewer, self.content_type);
                 let place = usize::from(self.content_type == ContentType::Protobuf);
-                let records = step.written[place].get_or_init(|| (self.write)(&step, self.content_type));
+                let records =
+                    if viewer.sees_all() { step.written[place].get_or_init(write) } else { &write() };
                 records.iter().try_for_each(|record| self.queue.push(record))
             }
             // The first record already contains this change.
@@ -300,7 +315,7 @@ mod tests {
         events.applied(&at(index - 1), &at(index), &[Change::Policy]);
     }
 
-    fn write(step: &StateDelta, _: ContentType) -> Vec<Bytes> {
+    fn write(step: &StateDelta, _: Viewer<'_>, _: ContentType) -> Vec<Bytes> {
         vec![Bytes::from(step.after.index.to_string())]
     }
 
@@ -311,10 +326,11 @@ mod tests {
     ) -> (Subscription, Records) {
         let (queue, records) = queue([Bytes::from_static(b"state")], &QueueMemory::new(usize::MAX));
         let subscription = Subscription {
-            place: subscribers.enter(),
+            place: subscribers.enter(""),
             events: events.follow(),
             from,
             content_type: ContentType::Json,
+            caller: Caller::unrestricted(),
             leader: None,
             queue,
             heartbeat: Bytes::from_static(b"beat"),
@@ -397,8 +413,8 @@ mod tests {
         let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
         let (oldest, _first) = subscription(&subscribers, &events, 0);
         let (younger, _second) = subscription(&subscribers, &events, 0);
-        let others: Vec<SubscriberSlot> = (2..SUBSCRIBERS_MAX).map(|_| subscribers.enter()).collect();
-        let newest = subscribers.enter();
+        let others: Vec<SubscriberSlot> = (2..SUBSCRIBERS_MAX).map(|_| subscribers.enter("")).collect();
+        let newest = subscribers.enter("");
         assert_eq!(oldest.run().await, CloseReason::Replaced);
         drop((others, newest));
         let running = timeout(Duration::from_millis(20), younger.run());

@@ -13,7 +13,8 @@ use mesarch_consensus::{Compaction, Timing};
 use mesarch_http_server::{InvalidPort, PortOptions};
 use mesarch_leader_core::Config;
 use mesarch_mesos_api::{MasterIdentity, url::authority};
-use mesarch_state::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, POLICY_DEFAULT};
+use mesarch_security::{JoinToken, MachineRole, SecurityMode};
+use mesarch_state::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, LEVEL_SECURITY, POLICY_DEFAULT};
 use mesarch_types::{Millis, Quantities, ResourceTextError};
 use serde::{Deserialize, Serialize};
 
@@ -125,9 +126,13 @@ pub struct Options {
     pub domain: Option<Domain>,
     /// Limits of the client port.
     pub port: PortOptions,
-    /// Allows listen addresses that other machines can reach. There is no authentication yet: anyone who can reach the
-    /// port can run commands on every agent.
-    pub allow_remote: bool,
+    /// Treatment of clients, agents and masters without TLS and credentials.
+    pub security: SecurityMode,
+    /// File with the key that seals the CA and secrets. The default is `security/cluster.key` in the data directory.
+    pub cluster_key: Option<PathBuf>,
+    /// Token with which a new master joins a running cluster. Ignored once it has joined.
+    #[serde(skip_serializing)]
+    pub join: Option<JoinToken>,
 }
 
 impl Default for Options {
@@ -165,7 +170,9 @@ impl Default for Options {
             filter_gpu_resources: leader.filter_gpus,
             domain: None,
             port: PortOptions::default(),
-            allow_remote: false,
+            security: SecurityMode::Required,
+            cluster_key: None,
+            join: None,
         }
     }
 }
@@ -176,10 +183,12 @@ impl Default for Options {
 pub enum OptionsError {
     #[error("node_id must be above zero")]
     NodeId,
+    #[error("join: {0}")]
+    Join(&'static str),
     #[error(
-        "{setting} is {address}, which other machines reach, and there is no authentication: set allow_remote to accept that"
+        "feature_level_max must be at least {LEVEL_SECURITY} unless the master runs with --insecure or --accept-insecure"
     )]
-    Remote { setting: &'static str, address: IpAddr },
+    SecurityLevel,
     #[error(
         "{setting} is the unspecified address {address}: set advertise to the name or address that other machines use"
     )]
@@ -225,9 +234,42 @@ impl Options {
         }
         self.check_replication()?;
         self.check_initial_masters()?;
+        self.check_security()?;
         self.port.validate()?;
         self.leader_config()?;
         Ok(())
+    }
+
+    fn check_security(&self) -> Result<(), OptionsError> {
+        if self.security == SecurityMode::Required && self.feature_level_max < LEVEL_SECURITY {
+            return Err(OptionsError::SecurityLevel);
+        }
+        let Some(token) = &self.join else { return Ok(()) };
+        Err(OptionsError::Join(match () {
+            () if token.role != MachineRole::Master => {
+                "this token is for agents; `mesarch token create master` prints one for masters"
+            }
+            () if self.security == SecurityMode::Off => {
+                "a master with --insecure joins with `mesarch members add`"
+            }
+            () if self.bootstrap || !self.initial_masters.is_empty() => {
+                "cannot be used with --bootstrap or --initial-masters"
+            }
+            () => return Ok(()),
+        }))
+    }
+
+    /// Returns true if this master creates a cluster of itself alone, unless it belongs to one.
+    pub(crate) fn creates_cluster_alone(&self) -> bool {
+        match self.initial_masters.is_empty() {
+            true => self.bootstrap,
+            false => self.initial_masters.keys().eq([&self.node_id]),
+        }
+    }
+
+    /// Returns true if a new master neither creates a cluster nor joins one by itself.
+    pub(crate) fn waits_to_be_added(&self) -> bool {
+        !self.bootstrap && self.initial_masters.is_empty() && self.join.is_none()
     }
 
     fn check_replication(&self) -> Result<(), OptionsError> {
@@ -249,9 +291,6 @@ impl Options {
             return Err(OptionsError::Advertise);
         }
         for (setting, address) in [("listen", self.listen.ip()), ("raft_listen", self.raft_listen.ip())] {
-            if !address.is_loopback() && !self.allow_remote {
-                return Err(OptionsError::Remote { setting, address });
-            }
             if address.is_unspecified() && self.advertise.is_none() {
                 return Err(OptionsError::Unspecified { setting, address });
             }
@@ -307,15 +346,16 @@ impl Options {
             0 => format!("{}secs", ms / 1000),
             _ => format!("{ms}ms"),
         };
+        let authenticates = (self.security == SecurityMode::Required).to_string();
         let mut flags = BTreeMap::from([
             ("agent_ping_timeout", duration(self.agent_ping_timeout_ms)),
             ("agent_reregister_timeout", duration(self.agent_reregister_timeout_ms)),
             ("allocation_interval", duration(self.allocation_interval_ms)),
-            ("authenticate_agents", "false".to_owned()),
-            ("authenticate_frameworks", "false".to_owned()),
-            ("authenticate_http_frameworks", "false".to_owned()),
-            ("authenticate_http_readonly", "false".to_owned()),
-            ("authenticate_http_readwrite", "false".to_owned()),
+            ("authenticate_agents", authenticates.clone()),
+            ("authenticate_frameworks", authenticates.clone()),
+            ("authenticate_http_frameworks", authenticates.clone()),
+            ("authenticate_http_readonly", authenticates.clone()),
+            ("authenticate_http_readwrite", authenticates.clone()),
             ("filter_gpu_resources", self.filter_gpu_resources.to_string()),
             ("hostname", identity.host().to_owned()),
             ("max_agent_ping_timeouts", self.max_agent_ping_timeouts.to_string()),
@@ -375,11 +415,10 @@ mod tests {
         let any = SocketAddr::from(([0, 0, 0, 0], 5050));
         check(|_| {}, Ok(()));
         check(|o| o.node_id = 0, Err("node_id"));
-        check(|o| o.listen = remote, Err("listen is 10.0.0.1"));
-        check(|o| o.raft_listen = remote, Err("raft_listen"));
-        check(|o| (o.listen, o.allow_remote) = (remote, true), Ok(()));
-        check(|o| (o.listen, o.allow_remote) = (any, true), Err("set advertise"));
-        check(|o| (o.listen, o.allow_remote, o.advertise) = (any, true, Some("m1".into())), Ok(()));
+        check(|o| o.listen = remote, Ok(()));
+        check(|o| o.listen = any, Err("set advertise"));
+        check(|o| (o.listen, o.advertise) = (any, Some("m1".into())), Ok(()));
+        check(|o| o.feature_level_max = LEVEL_SECURITY - 1, Err("--insecure"));
         check(|o| o.advertise = Some("m1:5050".into()), Err("without port"));
         check(|o| o.advertise = Some("::1".into()), Ok(()));
         check(|o| o.election_min_ms = 50, Err("election_min_ms"));
@@ -391,7 +430,7 @@ mod tests {
         check(|o| o.state_digest_interval_ms = 86_400_001, Err("to 86400000"));
         check(|o| o.feature_level_max = FEATURE_LEVEL_MIN - 1, Err("feature_level_max must be from"));
         check(|o| o.feature_level_max = FEATURE_LEVEL_MAX + 1, Err("feature_level_max"));
-        check(|o| o.feature_level_max = FEATURE_LEVEL_MIN, Ok(()));
+        check(|o| (o.feature_level_max, o.security) = (FEATURE_LEVEL_MIN, SecurityMode::Off), Ok(()));
         check(|o| o.allocation_interval_ms = 0, Err("allocation_interval"));
         check(
             |o| o.min_allocatable_resources = "cpus:1|mem".into(),

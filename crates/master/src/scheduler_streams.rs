@@ -33,7 +33,7 @@ const END_WAIT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Reader {
     /// The caller that subscribed.
-    pub(crate) caller: Caller,
+    pub(crate) caller: Arc<Caller>,
     /// Encoding of the events.
     pub(crate) form: EventEncoding,
     /// The connection, if it serves only this stream. The master may then close it when the scheduler reads too slowly.

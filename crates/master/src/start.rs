@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
     io,
     net::SocketAddr,
     sync::{Arc, atomic::AtomicU64},
@@ -10,8 +11,11 @@ use std::{
 
 use futures::future::{BoxFuture, FutureExt};
 use mesarch_allocator::Registry;
-use mesarch_consensus::{Compaction, Consensus, Handle, NodeInfo, Stamp, Timing, lower_thread_priority};
-use mesarch_http_server::BodyReader;
+use mesarch_consensus::{
+    Compaction, Consensus, Handle, NodeInfo, Stamp, Timing, Transport, belongs_to_cluster,
+    lower_thread_priority,
+};
+use mesarch_http_server::{Admission, BodyReader};
 use mesarch_leader_core::Config;
 use mesarch_mesos_api::MasterIdentity;
 use mesarch_render::{MasterView, RenderPool};
@@ -22,7 +26,10 @@ use tokio::{
     sync::watch,
     task::JoinHandle,
 };
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::AbortOnDropHandle,
+};
 
 use crate::{
     Options, OptionsError,
@@ -39,6 +46,7 @@ use crate::{
     queue_memory::QueueMemory,
     raft_runtime::RaftRuntime,
     scheduler_streams::SchedulerStreams,
+    security::{Authenticator, MasterKeys, SecurityError, keeper},
     state_machine::{CommandResult, MasterStateMachine},
 };
 
@@ -107,6 +115,9 @@ pub enum StartError {
         #[source]
         source: io::Error,
     },
+    /// The keys or certificates cannot be used, or the cluster has not admitted this master.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     /// Starting the Raft threads or the render threads failed.
     #[error("cannot start the Raft threads or the render threads")]
     Threads(#[source] io::Error),
@@ -121,6 +132,9 @@ pub enum StopError {
     /// The data is corrupt, or a disk failed.
     #[error("this master failed: {0}")]
     Failed(Arc<str>),
+    /// This master has the wrong cluster key, or cannot store its keys.
+    #[error(transparent)]
+    Security(SecurityError),
     /// A task ended that should run as long as the master.
     #[error("the {0} task ended")]
     Task(&'static str),
@@ -140,6 +154,7 @@ pub struct Running {
     stop_serving: DropGuard,
     leader: JoinHandle<()>,
     server: JoinHandle<()>,
+    keeper: AbortOnDropHandle<Result<Infallible, SecurityError>>,
     /// Runtime for the background tasks of Raft. Dropped last.
     raft_threads: RaftRuntime,
 }
@@ -163,15 +178,24 @@ impl Master {
         let client = ReservedPort::take("listen", options.listen, deps.client_listener)?;
         let raft = ReservedPort::take("raft_listen", options.raft_listen, deps.raft_listener)?;
         let (client_address, raft_address) = (client.address(), raft.address());
-        let raft = raft.open()?;
         let advertise =
             NodeInfo { raft: options.advertised(raft_address), client: options.advertised(client_address) };
         let identity = MasterIdentity::new(NodeId(options.node_id), &advertise.client);
+        let keys = MasterKeys::open(&options, &advertise.client).await?;
+        if options.waits_to_be_added() && matches!(belongs_to_cluster(&options.data_dir), Ok(false)) {
+            tracing::warn!(
+                "this master belongs to no cluster, and waits until `mesarch members add` adds it; to create a cluster, \
+                 start all its masters with the same --initial-masters, or a single one with --bootstrap"
+            );
+        }
+        let admission =
+            Admission::new(keys.mode, keys.identity.clone(), &options.port).map_err(SecurityError::from)?;
+        let raft = raft.open()?;
         let clock = Arc::new(Clock::new());
         let (replica, handles) = MasterStateMachine::new(Millis(options.state_digest_interval_ms));
         let raft_threads = RaftRuntime::new().map_err(StartError::Threads)?;
-        let raft_options = consensus_options(&options, advertise);
-        let started = start_consensus(raft_options, replica, raft, stamps(clock.clone()));
+        let raft_options = consensus_options(&options, advertise.clone());
+        let started = start_consensus(raft_options, replica, raft, keys.transport(), stamps(clock.clone()));
         let (handle, consensus) =
             raft_threads.run(started).await.map_err(StartError::Threads)?.map_err(StartError::Consensus)?;
         let client = client.open()?;
@@ -181,13 +205,14 @@ impl Master {
             streams: streams.clone(),
             links: links.clone(),
             silence_max: options.agent_silence_max(),
+            cluster_key: keys.cluster_key.clone(),
         };
         let (stop, stop_serving) = (CancellationToken::new(), CancellationToken::new());
         let (leadership_sender, leadership) = watch::channel(Leadership::Electing { term: 0 });
         let leader = LeaderDeps {
             consensus: handle.clone(),
             handles: handles.clone(),
-            clock,
+            clock: clock.clone(),
             config: Config { policies: deps.policies.clone(), ..options.leader_config()? },
             initial_policy: options.allocator.as_str().into(),
             feature_level: options.feature_level_max,
@@ -208,6 +233,10 @@ impl Master {
         let server = Arc::new(ServerContext {
             options,
             identity,
+            raft_address: advertise.raft,
+            authenticator: Authenticator::new(keys.clone(), handles.security.clone()),
+            keys,
+            clock,
             handles,
             streams,
             stream_memory: QueueMemory::new(ALL_STREAMS_BYTES_MAX),
@@ -234,7 +263,8 @@ impl Master {
             raft: raft_address,
             consensus,
             leader: tokio::spawn(leader::run(leader, leadership_sender, stop.clone())),
-            server: tokio::spawn(http::serve(client, server, services, stop_serving.clone())),
+            keeper: AbortOnDropHandle::new(tokio::spawn(keeper::run(server.clone()))),
+            server: tokio::spawn(http::serve(client, server, services, admission, stop_serving.clone())),
             stop: stop.drop_guard(),
             stop_serving: stop_serving.drop_guard(),
             raft_threads,
@@ -247,13 +277,18 @@ async fn start_consensus(
     options: mesarch_consensus::Options,
     replica: MasterStateMachine,
     listener: TcpListener,
+    transport: Transport,
     clock: mesarch_consensus::Clock,
 ) -> Result<(Handle<CommandResult>, mesarch_consensus::RunningNode), mesarch_consensus::StartError> {
     let address = options.raft_listen;
     // Register the listener with this runtime. Otherwise a busy client runtime would delay new Raft connections.
     let moved = listener.into_std().and_then(TcpListener::from_std);
     let listener = moved.map_err(|source| mesarch_consensus::StartError::Listen { address, source })?;
-    let deps = mesarch_consensus::Deps { listener: Some(listener), ..mesarch_consensus::Deps::new(clock) };
+    let deps = mesarch_consensus::Deps {
+        listener: Some(listener),
+        transport,
+        ..mesarch_consensus::Deps::new(clock)
+    };
     Consensus::start(options, replica, deps).await
 }
 
@@ -373,6 +408,7 @@ impl Running {
             why = self.consensus.failed() => Err(StopError::Failed(why)),
             _ = &mut self.leader => Err(StopError::Task("leader")),
             _ = &mut self.server => Err(StopError::Task("server")),
+            ended = &mut self.keeper => Err(ended.map_or(StopError::Task("keeper"), |Err(error)| StopError::Security(error))),
         }
     }
 

@@ -27,7 +27,8 @@ pub(crate) struct StateDelta {
     pub(crate) after: Arc<Published>,
     /// Changes made by all commands of the entry, in order.
     pub(crate) changes: Vec<Change>,
-    /// The entry as encoded operator events, as JSON and as protobuf. Encoded once for all subscribers.
+    /// The entry as encoded operator events, as JSON and as protobuf. Encoded once for all subscribers that see
+    /// everything.
     pub(crate) written: [OnceLock<Vec<Bytes>>; 2],
 }
 

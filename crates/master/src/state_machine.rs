@@ -13,7 +13,10 @@ use bytes::Bytes;
 use mesarch_consensus::{Corrupt, EntryContext, LogPosition, Machine};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
-    Change, Command, Effect, Outcome, Published, State, digest_comparison::is_checkpoint, snapshot,
+    Change, Command, Effect, Outcome, Published, State,
+    digest_comparison::is_checkpoint,
+    model::{AuditRecord, Security},
+    snapshot,
 };
 use mesarch_types::Millis;
 use tokio::sync::{mpsc, watch};
@@ -58,6 +61,10 @@ pub(crate) struct LeaderFeed {
 pub(crate) struct StateHandles {
     /// The latest state.
     pub(crate) published: watch::Receiver<Arc<Published>>,
+    /// The security settings of the latest state. Changes rarely.
+    pub(crate) security: watch::Receiver<Arc<Security>>,
+    /// The generation of the CA alone, because every agent watches it.
+    pub(crate) ca_generation: watch::Receiver<u64>,
     /// Channel to the leader task. Set by the leader task for its term.
     pub(crate) feed: Arc<ArcSwapOption<LeaderFeed>>,
     /// Broadcasts the changes of every applied entry.
@@ -78,6 +85,8 @@ impl StateHandles {
 pub(crate) struct MasterStateMachine {
     state: State,
     publish: watch::Sender<Arc<Published>>,
+    publish_security: watch::Sender<Arc<Security>>,
+    publish_generation: watch::Sender<u64>,
     feed: Arc<ArcSwapOption<LeaderFeed>>,
     events: StateEventBroker,
     /// Interval between two comparisons of the masters' states, in cluster time.
@@ -94,11 +103,32 @@ impl MasterStateMachine {
         let state = State::new();
         let first = Arc::new(Published { state: state.clone(), index: 0 });
         let (publish, published) = watch::channel(first);
+        let (publish_security, security) = watch::channel(state.security().clone());
+        let (publish_generation, ca_generation) = watch::channel(0);
         let feed = Arc::new(ArcSwapOption::empty());
         let events = StateEventBroker::default();
         let counts = Arc::default();
-        let handles = StateHandles { published, feed: feed.clone(), events: events.clone(), counts };
-        (Self { state, publish, feed, events, compare_every, checkpoint: false }, handles)
+        let handles = StateHandles {
+            published,
+            security,
+            ca_generation,
+            feed: feed.clone(),
+            events: events.clone(),
+            counts,
+        };
+        (
+            Self {
+                state,
+                publish,
+                publish_security,
+                publish_generation,
+                feed,
+                events,
+                compare_every,
+                checkpoint: false,
+            },
+            handles,
+        )
     }
 
     fn publish(&self, index: u64) -> Arc<Published> {
@@ -107,6 +137,13 @@ impl MasterStateMachine {
         }
         let published = Arc::new(Published { state: self.state.clone(), index });
         self.publish.send_replace(published.clone());
+        if !Arc::ptr_eq(&self.publish_security.borrow(), self.state.security()) {
+            self.publish_security.send_replace(self.state.security().clone());
+            let generation =
+                self.state.security().authority.as_ref().map_or(0, |authority| authority.generation);
+            self.publish_generation
+                .send_if_modified(|last| std::mem::replace(last, generation) != generation);
+        }
         published
     }
 
@@ -116,10 +153,22 @@ impl MasterStateMachine {
         let Some(feed) = self.feed.load_full().filter(|feed| feed.term == term) else {
             return;
         };
+        for change in &entry.changes {
+            if let Change::Audited(record) = change {
+                log_audit(record);
+            }
+        }
         if feed.entries.send(entry).await.is_err() {
             tracing::debug!(term, "the leader task of this term has ended");
         }
     }
+}
+
+/// Writes one line. The texts are quoted, so they cannot forge other lines.
+fn log_audit(record: &AuditRecord) {
+    let AuditRecord { origin, action, object, before, after, .. } = record;
+    let (principal, address, request) = (&origin.principal, &origin.address, &origin.request);
+    tracing::info!(?principal, %address, %request, %action, ?object, ?before, ?after, "audit");
 }
 
 impl Machine for MasterStateMachine {

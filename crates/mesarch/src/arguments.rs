@@ -20,7 +20,9 @@ Examples:
   mesarch allocator explain --framework ID     explain why a framework gets no offers
 
 Commands look for the masters in this order: --master a,b,c, $MESARCH_MASTER, master = \"a,b,c\" in
-~/.config/mesarch/config.toml, the only running `mesarch dev`, 127.0.0.1:5050.";
+$MESARCH_CONFIG or ~/.config/mesarch/config.toml, the only running `mesarch dev`, 127.0.0.1:5050.
+That file also has the cluster's CA and your token. The first master writes it as security/admin.toml in its data directory.
+$MESARCH_CA_FILE and $MESARCH_SECRET override it.";
 
 /// Replaces underscores in the flag names of masters and agents by dashes, because Mesos writes `--work_dir`.
 pub(crate) fn normalized(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {

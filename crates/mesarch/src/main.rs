@@ -12,6 +12,7 @@ mod duration;
 mod exit_status;
 mod mesos_flags;
 mod port_flags;
+mod security_flags;
 
 use std::process::ExitCode;
 
@@ -59,6 +60,12 @@ enum Command {
     /// Removes the reservation of an agent's resources
     Unreserve(commands::reserve::Arguments),
     Allocator(commands::allocator::Arguments),
+    Token(commands::token::Arguments),
+    User(commands::user::Arguments),
+    Acl(commands::acl::Arguments),
+    Secret(commands::secret::Arguments),
+    Ca(commands::ca::Arguments),
+    Audit(commands::audit::Arguments),
     Debug(commands::debug::Arguments),
     Snapshot(commands::snapshot::Arguments),
     Recover(commands::recover::Arguments),
@@ -103,6 +110,12 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Reserve(arguments) => commands::reserve::run(&arguments, Direction::Reserve, log),
         Command::Unreserve(arguments) => commands::reserve::run(&arguments, Direction::Unreserve, log),
         Command::Allocator(arguments) => commands::allocator::run(arguments, log),
+        Command::Token(arguments) => commands::token::run(arguments, log),
+        Command::User(arguments) => commands::user::run(arguments, log),
+        Command::Acl(arguments) => commands::acl::run(arguments, log),
+        Command::Secret(arguments) => commands::secret::run(arguments, log),
+        Command::Ca(arguments) => commands::ca::run(arguments, log),
+        Command::Audit(arguments) => commands::audit::run(arguments, log),
         Command::Debug(arguments) => commands::debug::run(arguments, log),
         Command::Snapshot(arguments) => commands::snapshot::run(arguments, log),
         Command::Recover(arguments) => commands::recover::run(arguments, log),

@@ -26,8 +26,14 @@ pub(crate) struct Port {
     /// Maximum memory for the bodies of all concurrent requests, 8388608 to 68719476736 [default: 268435456]
     #[arg(long, value_name = "BYTES")]
     bodies_bytes_max: Option<u64>,
-    /// Further DNS names that clients use for this machine, such as that of a load balancer, separated by commas. IP addresses,
-    /// names without a dot and advertised names always work; other names could belong to a hostile web page
+    /// Maximum number of requests per second of one user, 1 to 10000000 [default: 50000]
+    #[arg(long, value_name = "N")]
+    requests_per_second_max: Option<u64>,
+    /// Maximum number of requests of one user that wait for their responses, 1 to 1000000 [default: 4096]
+    #[arg(long, value_name = "N")]
+    concurrent_requests_max: Option<u64>,
+    /// Further DNS names that clients use for this machine, such as that of a load balancer, separated by commas. They are added
+    /// to its certificate. Without security, requests for other names with a dot are refused: they could come from a web page
     #[arg(long, value_delimiter = ',', value_parser = host_name, value_name = "NAMES", help_heading = WEB_PAGES)]
     allowed_host: Vec<String>,
     /// Serve JSONP, which some dashboards need. Every web page that an operator opens can then read the state and the sandboxes
@@ -58,6 +64,9 @@ impl Port {
             bodies_bytes_max: self.bodies_bytes_max.unwrap_or(defaults.bodies_bytes_max),
             allowed_hosts: self.allowed_host,
             allow_jsonp: self.allow_jsonp,
+            requests_per_second_max: self.requests_per_second_max.unwrap_or(defaults.requests_per_second_max),
+            concurrent_requests_max: self.concurrent_requests_max.unwrap_or(defaults.concurrent_requests_max),
+            ..defaults.clone()
         }
     }
 }

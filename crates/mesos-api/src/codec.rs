@@ -27,15 +27,24 @@ pub enum DecodeError {
     Protobuf(String),
 }
 
-/// Decodes a message. The caller must limit the size of `bytes`.
+/// Maximum memory for the lists in a call, in bytes.
+const CALL_MEMORY_MAX: usize = 512 << 20;
+/// Maximum memory for the lists in a call, per encoded byte. The smallest valid launch needs less than half of it.
+const CALL_MEMORY_PER_BYTE: usize = 768;
+
+/// Decodes a message. The caller must limit the size of `bytes`. Calls come from clients, so their lists have a memory limit.
 pub fn decode<T: ApiMessage>(content_type: ContentType, bytes: &[u8]) -> Result<T, DecodeError> {
-    match content_type {
+    let bytes_max = match T::ROOT {
+        "call" => bytes.len().max(1024).saturating_mul(CALL_MEMORY_PER_BYTE).min(CALL_MEMORY_MAX),
+        _ => usize::MAX,
+    };
+    mesarch_proto::budget::within(bytes_max, || match content_type {
         ContentType::Json => json::decode(bytes),
         ContentType::Protobuf => {
             required::check::<T>(bytes)?;
             T::decode(bytes).map_err(|error| DecodeError::Protobuf(error.to_string()))
         }
-    }
+    })
 }
 
 /// Encodes a message. JSON is written as a single line of ASCII characters.

@@ -123,3 +123,17 @@ fn too_deep_nesting_is_rejected() {
     let json = json::encode(&id);
     assert!(json::decode::<mesarch_proto::mesos::v1::ContainerId>(&json).is_err());
 }
+
+#[test]
+fn long_lists_of_empty_items_are_not_decoded() {
+    let with = |operations| {
+        let accept =
+            Some(call::Accept { operations: vec![Default::default(); operations], ..Default::default() });
+        Call { accept, ..Call::default() }
+    };
+    for content_type in [ContentType::Json, ContentType::Protobuf] {
+        let decoded = |operations| decode::<Call>(content_type, &encode(content_type, &with(operations)));
+        assert_eq!(decoded(10), Ok(with(10)));
+        assert!(decoded(1000).unwrap_err().to_string().contains("bytes of memory"));
+    }
+}

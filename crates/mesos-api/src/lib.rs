@@ -18,6 +18,7 @@
 //!   the default limit for request bodies.
 //! - No input causes a panic.
 
+pub mod acl;
 pub mod agent;
 pub mod codec;
 pub mod content_type;
@@ -35,6 +36,7 @@ pub mod recordio;
 pub mod required;
 pub mod resource_provider;
 pub mod scheduler;
+pub mod secrets;
 pub mod streaming_encoder;
 pub mod url;
 pub mod v0;

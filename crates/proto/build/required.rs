@@ -1,5 +1,5 @@
-//! Generates a `Table` for each message. It lists the required fields, and the fields whose messages have required
-//! fields.
+//! Generates a `Table` for each message. It lists the required fields, the lists of messages, and the fields whose
+//! messages have any of these.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -9,26 +9,32 @@ use crate::schema::{Field, Kind, Label, Message, Schema};
 
 /// Returns the source code of all tables and of `impl Required` for each message.
 pub(crate) fn generate(schema: &Schema) -> String {
-    let demanding = demanding(schema);
+    let demanding = containing(schema, |field| matches!(field.label, Label::Required));
+    let listing = containing(schema, is_list);
     let leading = leading_to_maps(schema, &demanding);
     let ids: BTreeMap<&str, usize> =
         schema.messages.iter().enumerate().map(|(id, message)| (message.name.as_str(), id)).collect();
     let mut out = String::new();
     for (id, message) in schema.messages.iter().enumerate() {
         let leads = leading.contains(message.name.as_str());
-        table(id, message, leads, &demanding, &ids, &mut out).expect("writing to a String cannot fail");
+        table(id, message, leads, [&demanding, &listing], &ids, &mut out)
+            .expect("writing to a String cannot fail");
     }
     out
 }
 
-/// Returns the names of all messages that have required fields, at any depth.
-fn demanding(schema: &Schema) -> BTreeSet<&str> {
+fn is_list(field: &Field) -> bool {
+    matches!((&field.label, &field.kind), (Label::Repeated, Kind::Message(_)))
+}
+
+/// Returns the names of all messages that have such a field, at any depth.
+fn containing(schema: &Schema, is_wanted: fn(&Field) -> bool) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     loop {
         let before = found.len();
         for message in &schema.messages {
             let demands = |field: &Field| {
-                matches!(field.label, Label::Required)
+                is_wanted(field)
                     || matches!(&field.kind, Kind::Message(name) if found.contains(name.as_str()))
             };
             if message.fields.iter().any(demands) {
@@ -66,7 +72,7 @@ fn table(
     id: usize,
     message: &Message,
     leads_to_maps: bool,
-    demanding: &BTreeSet<&str>,
+    sets: [&BTreeSet<&str>; 2],
     ids: &BTreeMap<&str, usize>,
     out: &mut String,
 ) -> std::fmt::Result {
@@ -77,7 +83,7 @@ fn table(
     )?;
     for field in &message.fields {
         let required = matches!(field.label, Label::Required);
-        let check = check(field, demanding, ids);
+        let check = check(field, sets, ids);
         if required || check != "Check::Nothing" {
             let (name, number) = (&field.name, field.number);
             writeln!(
@@ -92,10 +98,16 @@ fn table(
 }
 
 /// Returns the check for the field's value.
-fn check(field: &Field, demanding: &BTreeSet<&str>, ids: &BTreeMap<&str, usize>) -> String {
+fn check(field: &Field, [demanding, listing]: [&BTreeSet<&str>; 2], ids: &BTreeMap<&str, usize>) -> String {
     match (&field.kind, &field.label) {
         (Kind::Enum(name), Label::Required) => format!("Check::Enum({}::is_valid)", names::type_path(name)),
-        (Kind::Message(name), label) if demanding.contains(name.as_str()) => {
+        (Kind::Message(name), Label::Repeated) => {
+            format!("Check::List(&T{}, size_of::<{}>())", ids[name.as_str()], names::type_path(name))
+        }
+        (Kind::Message(name), label)
+            if demanding.contains(name.as_str())
+                || (listing.contains(name.as_str()) && !matches!(label, Label::Map)) =>
+        {
             let (id, path) = (ids[name.as_str()], names::type_path(name));
             match label {
                 Label::Map => {

@@ -16,6 +16,7 @@
 
 pub use generated::*;
 
+pub mod budget;
 pub mod codec;
 pub mod json;
 pub mod required;

@@ -2,13 +2,15 @@
 //!
 //! prost accepts messages without their required fields, and a missing string then looks like an empty one. Therefore
 //! [`check`] examines the bytes before they are decoded, with tables from the build script. It skips messages that have
-//! no required fields at any depth.
+//! neither required fields nor lists of messages at any depth. Lists count against the [`budget`].
 //!
 //! When prost encodes a map, it omits values that equal the default of their type, including the required fields in
 //! them. [`complete`] adds these values again, so that clients that check required fields accept our messages.
 //!
 //! If a singular message field occurs twice, each occurrence must be complete by itself. Protobuf would merge them, but
 //! no encoder writes such messages. As in Mesos, an unknown number in a required enum field counts as missing.
+
+use crate::budget;
 
 /// Maximum nesting depth of messages. Equal to the limit of prost.
 pub const DEPTH_MAX: usize = 100;
@@ -35,6 +37,8 @@ enum Check {
     Nothing,
     Enum(fn(i32) -> bool),
     Message(&'static Table),
+    /// Table of the items, and the size of a decoded item in bytes.
+    List(&'static Table, usize),
     /// Table of the map's values, and a function that encodes an empty value.
     MapValue(&'static Table, fn() -> Vec<u8>),
 }
@@ -57,6 +61,9 @@ pub enum RequiredError {
     /// The messages are nested more than [`DEPTH_MAX`] levels deep.
     #[error("protobuf message is nested too deeply")]
     TooDeep,
+    /// The decoded message would be too large.
+    #[error(transparent)]
+    TooLarge(budget::Exceeded),
 }
 
 /// Checks that all required fields are present, at any depth.
@@ -73,6 +80,7 @@ enum Fault {
     Missing(Vec<&'static str>),
     Malformed,
     TooDeep,
+    TooLarge(budget::Exceeded),
 }
 
 impl Fault {
@@ -91,6 +99,7 @@ impl Fault {
             }
             Self::Malformed => RequiredError::Malformed,
             Self::TooDeep => RequiredError::TooDeep,
+            Self::TooLarge(exceeded) => RequiredError::TooLarge(exceeded),
         }
     }
 }
@@ -126,6 +135,10 @@ fn check_value(field: &Field, value: Value<'_>, depth: usize) -> Result<bool, Fa
     match (&field.check, value) {
         (Check::Enum(is_valid), Value::Varint(number)) => Ok(is_valid(number as i32)),
         (Check::Message(table), Value::Bytes(inner)) => walk(table, inner, depth).map(|()| true),
+        (Check::List(table, bytes), Value::Bytes(inner)) => {
+            budget::spend(*bytes).map_err(Fault::TooLarge)?;
+            walk(table, inner, depth).map(|()| true)
+        }
         (Check::MapValue(table, _), Value::Bytes(entry)) => walk_entry(table, entry, depth).map(|()| true),
         _ => Ok(true),
     }
@@ -187,7 +200,7 @@ fn complete_message(table: &Table, bytes: &[u8], depth: usize) -> Result<Option<
 
 fn complete_field(field: &Field, inner: &[u8], depth: usize) -> Result<Option<Vec<u8>>, Fault> {
     let (table, empty) = match field.check {
-        Check::Message(table) => return complete_message(table, inner, depth),
+        Check::Message(table) | Check::List(table, _) => return complete_message(table, inner, depth),
         Check::MapValue(table, empty) => (table, empty),
         Check::Nothing | Check::Enum(_) => return Ok(None),
     };

@@ -28,5 +28,5 @@ pub mod v1;
 
 pub use pool::{
     CacheKey, LeaderInfo, MasterView, RenderError, RenderPool, Rendered, ResponseKind, StateSource,
-    StateVersion, Visibility,
+    StateVersion,
 };

@@ -16,8 +16,11 @@ use std::{
 use bytes::Bytes;
 use futures::{Stream, stream};
 use mesarch_mesos_api::{ContentType, MasterIdentity, Query};
-use mesarch_state::{Published, State};
-use mesarch_types::WallMillis;
+use mesarch_state::{Published, State, Viewer};
+use mesarch_types::{
+    WallMillis,
+    acl::{Action, Permissions},
+};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
@@ -87,8 +90,8 @@ pub struct CacheKey {
     pub gzip: bool,
     /// The term in which this master responds as leader. `None` for reads that accept stale data.
     pub term: Option<u64>,
-    /// The objects that the client may see.
-    pub visibility: Visibility,
+    /// Decides which objects the client sees.
+    pub permissions: Arc<Permissions>,
 }
 
 /// The requested content.
@@ -98,14 +101,6 @@ pub enum ResponseKind {
     V0(v0::Read, Query),
     /// A read of the v1 operator API in this encoding.
     V1(v1::Read, ContentType),
-}
-
-/// The objects that a client may see. Responses and fragments are shared only between clients that see the same.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Visibility {
-    /// All objects. There is no authorization yet.
-    #[default]
-    Everything,
 }
 
 /// Reason why a response could not be written.
@@ -367,14 +362,16 @@ impl Worker {
             }
         };
         let is_compressed = rendering.is_compressed.clone();
-        let mut writer = ResponseWriter::new(
-            writer,
-            key.gzip,
-            is_compressed,
-            Box::new(before_chunk),
-            self.fragments.clone(),
-        );
-        write_response(&key.kind, &self.master, leader, &published.state, &mut writer)?;
+        let viewer = Viewer(&key.permissions);
+        let restricted = (!viewer.sees_all()).then(|| viewer.restrict(&published.state));
+        // The fragments of a restricted copy are of no use to anyone else.
+        let fragments = if restricted.is_some() { Arc::default() } else { self.fragments.clone() };
+        let mut writer =
+            ResponseWriter::new(writer, key.gzip, is_compressed, Box::new(before_chunk), fragments);
+        let mut master = MasterView::clone(&self.master);
+        master.flags.retain(|_, _| key.permissions.allows(Action::ViewFlags, None));
+        let state = restricted.as_ref().unwrap_or(&published.state);
+        write_response(&key.kind, &master, leader, state, viewer, &mut writer)?;
         writer.end()
     }
 
@@ -393,10 +390,11 @@ fn write_response(
     master: &MasterView,
     leader: Option<LeaderInfo>,
     state: &State,
+    viewer: Viewer<'_>,
     out: &mut ResponseWriter,
 ) -> io::Result<()> {
     match kind {
-        ResponseKind::V0(read, query) => v0::write(*read, query, (master, leader), state, out),
-        ResponseKind::V1(read, content_type) => v1::write(*read, *content_type, state, out),
+        ResponseKind::V0(read, query) => v0::write(*read, query, (master, leader), state, viewer, out),
+        ResponseKind::V1(read, content_type) => v1::write(*read, *content_type, state, viewer, out),
     }
 }

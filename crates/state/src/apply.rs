@@ -4,6 +4,7 @@ mod accept;
 mod agent;
 mod agent_admin;
 mod attach;
+mod audit;
 mod convert;
 mod framework;
 mod framework_info;
@@ -18,6 +19,7 @@ mod policy;
 mod provider;
 mod quota;
 mod restore;
+mod security;
 mod task_lifecycle;
 mod term;
 mod termination;
@@ -50,6 +52,8 @@ mod operation_test;
 mod provider_test;
 #[cfg(test)]
 mod quota_test;
+#[cfg(test)]
+mod security_test;
 #[cfg(test)]
 mod shared_volume_test;
 #[cfg(test)]

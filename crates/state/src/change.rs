@@ -1,11 +1,13 @@
 //! Changes of the state, in order. Every replica updates its indexes, event streams and metrics from them. Each of
 //! these can also be rebuilt from a state.
 
+use std::sync::Arc;
+
 use mesarch_types::{
     AgentId, FrameworkId, Millis, OfferId, Reason, Role, Source, TaskId, TaskState, resource::Resources,
 };
 
-use crate::command::ExecutorKey;
+use crate::{command::ExecutorKey, model::AuditRecord};
 
 /// One change. A change names the entity and does not copy it. Readers look up the entity in the state after the
 /// change, unless the entity has been removed.
@@ -99,6 +101,8 @@ pub enum Change {
     ExecutorRemoved(ExecutorKey),
     /// Weights, quotas, priorities, the whitelist or the policy changed.
     Policy,
+    /// A record was added to the audit trail.
+    Audited(Arc<AuditRecord>),
 }
 
 /// Resources of one agent that a framework holds for one of its roles.

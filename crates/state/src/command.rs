@@ -13,6 +13,7 @@ mod json;
 mod offer;
 mod operation;
 mod provider;
+mod security;
 mod status_update;
 mod task;
 
@@ -44,6 +45,7 @@ pub use framework::{
 pub use offer::{AcceptOffers, DeclineOffers, IssueOffers, OfferItem, Refuse, RescindOffers};
 pub use operation::{AcknowledgeOperation, Operation, ResourcesStored, StoredResources};
 pub use provider::{OperationUpdate, ProviderReport, ProviderState, RecordOperations, UpdateProviders};
+pub use security::{AuditSubject, Audited, SecurityChange};
 pub use status_update::{AcknowledgeUpdates, Acknowledgement, AgentForgot, RecordUpdates, StatusUpdate};
 pub use task::{ExecutorExited, ExecutorKey, ExecutorSpec, Launch, RequestKill, TaskSpec, ValidatedTask};
 
@@ -180,6 +182,12 @@ pub enum Command {
     /// Records the results of operations from resource providers.
     #[n(42)]
     RecordOperations(#[n(0)] RecordOperations),
+    /// Changes the CA, users, ACLs, join tokens or secrets.
+    #[n(43)]
+    Secure(#[n(0)] SecurityChange),
+    /// Applies the command of an operator and records it in the audit trail.
+    #[n(44)]
+    Audited(#[n(0)] Audited),
 }
 
 impl Command {

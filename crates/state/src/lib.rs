@@ -1,6 +1,6 @@
 //! The replicated state machine of the masters. Every master applies the same committed [`Command`]s in the same order
 //! to its own [`State`]. The state holds everything that must survive a failover: agents, frameworks, tasks, offers,
-//! quotas and the maintenance schedule.
+//! quotas, the maintenance schedule, users, ACLs and the audit trail.
 //!
 //! Start reading at [`command`], then [`State::apply`] and the file for the command in `apply/`.
 //!
@@ -32,6 +32,7 @@ mod pending_deliveries;
 mod pending_effects;
 mod published;
 mod queries;
+mod visibility;
 
 pub mod change;
 pub mod command;
@@ -51,10 +52,11 @@ pub use command::Command;
 pub use effect::Effect;
 pub use filters::ReplicatedFilter;
 pub use invariants::{Violation, check};
-pub use machine::{Applied, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, State, UnsupportedLevel};
+pub use machine::{Applied, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, LEVEL_SECURITY, State, UnsupportedLevel};
 pub use mesarch_types::cbor::DecodeError;
 pub use outcome::Outcome;
 pub use pending_effects::{open_work, open_work_of_agent, open_work_of_framework};
 pub use published::Published;
 pub use queries::Counts;
 pub use snapshot::RestoreError;
+pub use visibility::Viewer;

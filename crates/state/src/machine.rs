@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::{OrdMap, OrdSet, Vector};
 use mesarch_types::{
     AgentId, ClusterId, CommandStamp, Epoch, FrameworkId, LaunchId, Millis, OfferId, WallMillis,
 };
@@ -17,8 +17,8 @@ use crate::{
     ended_tasks::EndedTasks,
     filters::Filters,
     model::{
-        Agent, Executor, Framework, GoneAgent, Maintenance, Offer, Operation, OperationKey, RemovedFramework,
-        Task, TaskGroup, TaskKey, UnreachableAgent,
+        Agent, AuditRecord, Executor, Framework, GoneAgent, Maintenance, Offer, Operation, OperationKey,
+        RemovedFramework, Security, Task, TaskGroup, TaskKey, UnreachableAgent,
     },
     outcome::{CommandRejection, Outcome},
     pending_deliveries::PendingDeliveries,
@@ -28,7 +28,7 @@ use crate::{
 ///
 /// Every change in how a command affects a state raises this level. Replicas of different versions therefore agree as
 /// long as the cluster stays at the lower level.
-pub const FEATURE_LEVEL_MAX: u32 = 10;
+pub const FEATURE_LEVEL_MAX: u32 = 11;
 
 /// The lowest feature level that this version supports. Logs and snapshots of clusters on a lower level are refused.
 pub const FEATURE_LEVEL_MIN: u32 = 7;
@@ -66,6 +66,9 @@ pub(crate) const LEVEL_ATTACH_NONCE: u32 = 10;
 
 /// Feature level from which the error of a task says that it describes a volume differently than the offer.
 pub(crate) const LEVEL_CHANGED_VOLUME: u32 = 10;
+
+/// Feature level from which the state has a CA, users, ACLs, secrets and an audit trail.
+pub const LEVEL_SECURITY: u32 = 11;
 
 /// The replicated state of the cluster. [`State::apply`] is the only writer; readers use the other methods.
 ///
@@ -108,6 +111,10 @@ pub struct State {
     pub(crate) sharing: AllocationPolicy,
     /// The maintenance schedule and the inverse offers for it.
     pub(crate) maintenance: Maintenance,
+    /// A change replaces the `Arc`, so readers notice it by comparing pointers.
+    pub(crate) security: Arc<Security>,
+    /// The audit trail, oldest first.
+    pub(crate) audit: Vector<Arc<AuditRecord>>,
 }
 
 /// Single values of the state: cluster identity, term, clock and id counters.
@@ -203,7 +210,7 @@ impl State {
 }
 
 impl ApplyContext<'_> {
-    fn dispatch(&mut self, command: Command) -> Result<Outcome, CommandRejection> {
+    pub(crate) fn dispatch(&mut self, command: Command) -> Result<Outcome, CommandRejection> {
         match command {
             Command::BeginTerm(c) => self.begin_term(c),
             Command::SetLevel(c) => self.set_level(c),
@@ -248,6 +255,8 @@ impl ApplyContext<'_> {
             Command::AcknowledgeOperation(c) => self.acknowledge_operation(c),
             Command::UpdateProviders(c) => self.update_providers(c),
             Command::RecordOperations(c) => self.record_operations(c),
+            Command::Secure(c) => Ok(self.secure(c)),
+            Command::Audited(c) => self.audited(c),
         }
     }
 }

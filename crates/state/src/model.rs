@@ -4,11 +4,13 @@
 //! therefore cheap, and a change copies only the entities that it touches.
 
 mod agent;
+mod audit;
 mod framework;
 pub(crate) mod ledger;
 mod maintenance;
 mod operation;
 mod provider;
+mod security;
 mod task;
 mod task_history;
 
@@ -16,6 +18,7 @@ pub use agent::{
     Administration, Agent, Attachment, Converted, Drain, DrainState, ForgettingKey, GoneAgent,
     UnreachableAgent,
 };
+pub use audit::{AUDIT_RECORDS_MAX, AuditRecord, Origin};
 pub use framework::{
     COMPLETED_TASKS_MAX, Connection, Framework, OUTBOX_ACTIVE_MAX, OUTBOX_MAX, OperationNotification,
     OutboxItem, RemovedFramework, TaskNotification,
@@ -26,6 +29,10 @@ pub(crate) use maintenance::{InverseOfferKey, Maintenance};
 pub(crate) use operation::unnamed;
 pub use operation::{OPERATIONS_MAX, Operation};
 pub use provider::{PROVIDERS_MAX, Provider, ProviderOperation, ReportSequence};
+pub use security::{
+    AGENT_KEYS_MAX, AgentKey, JOIN_TOKENS_MAX, KeyFingerprint, Revocation, SECRETS_MAX, Security,
+    StoredAuthority, StoredJoinToken, StoredSecret, USERS_MAX, User, Verifier,
+};
 pub(crate) use task::Undelivered;
 pub use task::{Executor, Kill, Offer, Report, STATUSES_PER_TASK_MAX, Task, TaskGroup};
 

@@ -76,6 +76,37 @@ pub enum OperatorError {
     NotScheduled(MachineId),
     #[error("machine: {0} is not down")]
     NotDown(MachineId),
+    #[error(transparent)]
+    Security(#[from] SecurityError),
+}
+
+/// Reason why a change of the CA, users, join tokens or secrets is not possible.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text says it")]
+pub enum SecurityError {
+    #[error("the cluster has no CA, because its leader runs with --insecure")]
+    NoAuthority,
+    #[error("another request has changed the CA meanwhile")]
+    AuthorityChanged,
+    #[error("there is no {0} {1:?}")]
+    Unknown(&'static str, String),
+    #[error("the user {0:?} exists already; `mesarch user reset` gives it a new token")]
+    UserExists(String),
+    #[error("the last administrator cannot be removed; add another one first")]
+    LastAdmin,
+    #[error("at most {max} {what} can exist; remove others first")]
+    Full { what: &'static str, max: usize },
+    #[error("the join token is wrong, was removed or has expired; `mesarch token create` prints a new one")]
+    InvalidToken,
+    #[error("the join token has expired; `mesarch token create` prints a new one")]
+    TokenExpired,
+    #[error("other machines have used up the join token; `mesarch token create` prints a new one")]
+    TokenUsed,
+    #[error(
+        "the masters do not know the key of this agent, or have revoked it; start it with --join and a token from `mesarch \
+         token create agent`"
+    )]
+    TokenNeeded,
 }
 
 /// Result of launching one task of an ACCEPT.
@@ -96,6 +127,8 @@ pub enum LaunchResult {
 pub enum LaunchRefusal {
     #[error("the task's description is invalid")]
     Invalid,
+    #[error("the ACLs do not allow the task or its group")]
+    Unauthorized,
     #[error("the framework has not acknowledged the end of the earlier task with this id")]
     DuplicateId,
     #[error("the task group is invalid")]

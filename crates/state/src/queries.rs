@@ -9,6 +9,7 @@ use mesarch_types::{
 };
 
 use crate::{
+    LEVEL_SECURITY,
     allocation_policy::{HoldingScope, POLICY_DEFAULT},
     command::{ExecutorKey, Window},
     filters::ReplicatedFilter,
@@ -82,6 +83,16 @@ impl State {
         self.meta.term_began
     }
 
+    /// The CA, users, ACLs, join tokens, secrets and keys of agents. Each change replaces the `Arc`.
+    pub fn security(&self) -> &Arc<crate::model::Security> {
+        &self.security
+    }
+
+    /// The audit trail, oldest first.
+    pub fn audit(&self) -> impl DoubleEndedIterator<Item = &Arc<crate::model::AuditRecord>> {
+        self.audit.iter()
+    }
+
     /// Log position of the last change of weights, quotas, priorities, whitelist or allocation policy.
     pub fn policy_version(&self) -> Epoch {
         self.meta.policy_version
@@ -141,17 +152,26 @@ impl State {
         self.unreachable.values().map(|away| &**away)
     }
 
-    /// Checks the nonce of an agent that attaches. Every nonce is accepted if none is stored for the id.
+    /// Checks the nonce of an agent that attaches. If none is stored for the id, every nonce is accepted that no other
+    /// agent has. After a restore, the other agent may be the same machine under an earlier id.
     ///
     /// # Errors
     /// Returns [`CommandRejection::WrongNonce`] if the agent has another nonce.
     pub fn check_nonce(&self, id: &AgentId, nonce: &[u8; 16]) -> Result<(), CommandRejection> {
-        let agent = self.agent(id).or_else(|| Some(&*self.unreachable_agent(id)?.agent));
+        let holder = self.nonces.get(nonce).and_then(|holder| self.remembered_agent(holder));
+        let is_taken =
+            self.level() >= LEVEL_SECURITY && holder.is_some_and(|holder| !self.is_unheard(holder));
         // The comparison of one integer takes the same time wherever the difference is.
-        match agent.and_then(|agent| agent.nonce).map(u128::from_le_bytes) {
+        match self.remembered_agent(id).and_then(|agent| agent.nonce).map(u128::from_le_bytes) {
             Some(known) if known != u128::from_le_bytes(*nonce) => Err(CommandRejection::WrongNonce),
+            None if is_taken => Err(CommandRejection::WrongNonce),
             _ => Ok(()),
         }
+    }
+
+    /// The agent with this id, also if it is unreachable.
+    pub(crate) fn remembered_agent(&self, id: &AgentId) -> Option<&Agent> {
+        self.agent(id).or_else(|| Some(&*self.unreachable_agent(id)?.agent))
     }
 
     /// Returns true if the feature level allows nonces in attachments.

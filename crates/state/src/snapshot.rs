@@ -24,8 +24,9 @@ use crate::{
     filters::{FilterKey, Filters},
     machine::{Meta, State, UnsupportedLevel},
     model::{
-        Agent, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer, InverseOfferKey, Maintenance,
-        Offer, Operation, RemovedFramework, Task, TaskGroup, UnreachableAgent,
+        Agent, AgentKey, AuditRecord, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer,
+        InverseOfferKey, KeyFingerprint, Maintenance, Offer, Operation, RemovedFramework, Security, Task,
+        TaskGroup, UnreachableAgent,
     },
 };
 
@@ -119,6 +120,13 @@ enum Record {
     /// A launch of a backup with whose state an ACCEPT was answered.
     #[n(19)]
     AnsweredFromBackup(#[n(0)] LaunchId),
+    /// Omitted while it is empty, as below its feature level.
+    #[n(20)]
+    Security(#[cbor(n(0), with = "cbor")] Arc<Security>),
+    #[n(21)]
+    AgentKey(#[cbor(n(0), with = "cbor")] KeyFingerprint, #[n(1)] AgentKey),
+    #[n(22)]
+    Audit(#[cbor(n(0), with = "cbor")] Arc<AuditRecord>),
 }
 
 /// Writes a state, one record at a time.
@@ -215,6 +223,9 @@ impl State {
             )
             .chain(inverse_offers.map(|(key, offer)| Record::InverseOffer(key.clone(), offer.clone())))
             .chain(answers.map(|(key, answer)| Record::InverseAnswer(key.clone(), *answer)))
+            .chain((*self.security != Security::default()).then(|| Record::Security(self.security.clone())))
+            .chain(self.security.agent_keys.iter().map(|(key, agent)| Record::AgentKey(*key, agent.clone())))
+            .chain(self.audit.iter().cloned().map(Record::Audit))
     }
 
     /// Returns the agent with its current attachment. The stored one may date from an earlier term, and replicas compare
@@ -251,6 +262,9 @@ impl State {
             Record::Filter(key, filter) => drop(self.filters.entries.insert(key, filter)),
             Record::InverseOffer(key, offer) => drop(self.maintenance.inverse_offers.insert(key, offer)),
             Record::InverseAnswer(key, answer) => drop(self.maintenance.answers.insert(key, answer)),
+            Record::Security(security) => self.security = security,
+            Record::AgentKey(key, agent) => Arc::make_mut(&mut self.security).put_agent_key(key, agent),
+            Record::Audit(record) => self.audit.push_back(record),
         }
     }
 }

@@ -17,7 +17,7 @@ struct Recording {
 }
 
 /// One recording for each supported level.
-const RECORDINGS: [Recording; 4] = [
+const RECORDINGS: [Recording; 5] = [
     Recording {
         level: 7,
         log: include_bytes!("golden/level-7.log"),
@@ -41,6 +41,12 @@ const RECORDINGS: [Recording; 4] = [
         log: include_bytes!("golden/level-10.log"),
         digests: include_str!("golden/level-10.digests"),
         snapshot: include_bytes!("golden/level-10.snapshot"),
+    },
+    Recording {
+        level: 11,
+        log: include_bytes!("golden/level-11.log"),
+        digests: include_str!("golden/level-11.digests"),
+        snapshot: include_bytes!("golden/level-11.snapshot"),
     },
 ];
 

@@ -138,6 +138,7 @@ impl Fold {
             | Change::TaskOutcome { .. }
             | Change::TermBegan
             | Change::Revived { .. }
+            | Change::Audited(_)
             | Change::Policy => {}
         }
     }
@@ -225,10 +226,12 @@ fn kind(command: &Command) -> &'static str {
         Command::AcknowledgeOperation(_) => "AcknowledgeOperation",
         Command::UpdateProviders(_) => "UpdateProviders",
         Command::RecordOperations(_) => "RecordOperations",
+        Command::Secure(_) => "Secure",
+        Command::Audited(_) => "Audited",
     }
 }
 
-const KINDS: [&str; 44] = [
+const KINDS: [&str; 46] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -236,6 +239,7 @@ const KINDS: [&str; 44] = [
     "AnswerInverseOffers",
     "AttachAgent",
     "AttachAgent with an inventory",
+    "Audited",
     "BeginTerm",
     "ConvertResources",
     "DeactivateAgent",
@@ -259,6 +263,7 @@ const KINDS: [&str; 44] = [
     "RescindOffers",
     "ResourcesStored",
     "Revive",
+    "Secure",
     "SetLevel",
     "SetPolicy",
     "SetPriorities",
@@ -394,7 +399,7 @@ const TURNS: [&str; 30] = [
 fn random_commands_cover_all_kinds_and_branches() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let (mut kinds, mut seen) = (BTreeSet::new(), BTreeSet::new());
-    for run in 0..160 {
+    for run in 0..240 {
         let choices = choices(300).new_tree(&mut runner).expect("no filters").current();
         let mut driver = if run % 2 == 0 { Driver::new() } else { Driver::of_level(FEATURE_LEVEL_MIN) };
         for choice in choices {

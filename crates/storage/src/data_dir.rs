@@ -223,7 +223,7 @@ fn refuse_foreign(path: &Path) -> Result<(), DataDirError> {
     for entry in fs::read_dir(path).map_err(cannot("list", path))? {
         let entry = entry.map_err(cannot("list", path))?;
         let name = entry.file_name();
-        let file = name == "lock" || name == "identity.tmp";
+        let file = name == "lock" || name == "identity.tmp" || name == SECURITY_FOLDER;
         // Our folders are empty as long as there is no identity.
         let folder = || FOLDERS.iter().any(|folder| name == **folder) && is_empty_folder(&entry.path());
         if !file && !folder() {
@@ -231,6 +231,18 @@ fn refuse_foreign(path: &Path) -> Result<(), DataDirError> {
         }
     }
     Ok(())
+}
+
+/// Returns true if the directory exists and belongs to a cluster. Changes nothing.
+///
+/// # Errors
+/// Fails if the directory is not a data directory, or cannot be read.
+pub fn belongs_to_cluster(path: &Path) -> Result<bool, DataDirError> {
+    if !path.try_exists().map_err(cannot("inspect", path))? {
+        return Ok(false);
+    }
+    refuse_foreign(path)?;
+    Ok(read_identity(path)?.is_some_and(|identity| identity.cluster.is_some()))
 }
 
 fn is_empty_folder(path: &Path) -> bool {
@@ -253,6 +265,9 @@ fn remove_unfinished(path: &Path) -> Result<(), DataDirError> {
     }
     Ok(())
 }
+
+/// Folder for the keys and certificates of the master. It may exist before the rest of the data directory.
+pub const SECURITY_FOLDER: &str = "security";
 
 pub(crate) const FOLDERS: [&str; 2] = ["log", "snapshots"];
 

@@ -45,7 +45,7 @@ mod log_thread;
 mod removal_marker;
 
 pub use backend::LogBackend;
-pub use data_dir::{DataDir, DataDirError};
+pub use data_dir::{DataDir, DataDirError, SECURITY_FOLDER, belongs_to_cluster};
 pub use disk::DiskError;
 pub use divergence_marker::DivergenceMarker;
 pub use fatal::Fatal;

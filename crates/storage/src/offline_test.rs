@@ -102,7 +102,10 @@ fn offline_reads_and_a_running_node_exclude_each_other() {
 fn damaged_entries_are_reported_between_the_intact_ones() {
     let dir = written();
     let log = dir.path().join("log");
-    let db = sled::open(&log).unwrap();
+    // The threads of sled release the lock of a closed database late.
+    let open =
+        |_| sled::open(&log).inspect_err(|_| std::thread::sleep(std::time::Duration::from_millis(10))).ok();
+    let db = (0..1000).find_map(open).unwrap();
     let tree = db.open_tree("log").unwrap();
     let key = [&20u64.to_be_bytes()[..], &[0; 4]].concat();
     let mut value = tree.get(&key).unwrap().unwrap().to_vec();

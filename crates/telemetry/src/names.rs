@@ -178,6 +178,12 @@ pub const METRICS: &[Metric] = &[
     ),
     metric("mesarch_agent_links", Kind::Gauge, Unit::Count, "Agents connected to this leader."),
     metric(
+        "mesarch_agent_links_without_key",
+        Kind::Gauge,
+        Unit::Count,
+        "Agents that only --accept-insecure admits.",
+    ),
+    metric(
         "mesarch_agent_attach_total",
         Kind::Counter,
         Unit::Count,

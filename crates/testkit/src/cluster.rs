@@ -5,18 +5,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
-use mesarch_client::operator::{self, Operator};
-use mesarch_client::{orphans, readiness};
+use mesarch_client::operator::Operator;
+use mesarch_client::{Access, MachineRole, orphans, readiness};
 use tempfile::TempDir;
 
 use crate::cluster_permits::{ClusterPermit, slot};
 use crate::node::Node;
 use crate::ports::free_addresses;
+use crate::secure;
 use crate::wait::wait_for;
 
 /// Options of a test cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
+    /// Runs the cluster with TLS and credentials, and not with `--insecure`.
+    pub secure: bool,
     /// Additional flags for all masters.
     pub master_flags: Vec<String>,
     /// Additional flags for all agents, such as `--resources=cpus:2;mem:512`.
@@ -63,6 +66,7 @@ pub struct Cluster {
     /// Configuration of each master in `masters`.
     seats: Vec<MasterConfig>,
     settings: Settings,
+    access: Access,
     dir: TempDir,
     program: PathBuf,
     _slot: ClusterPermit,
@@ -90,8 +94,12 @@ impl Cluster {
     /// [`slot`] first.
     pub async fn start(masters: usize, agents: usize, settings: Settings) -> Result<Self> {
         let mut cluster = Self::prepare(masters, agents, &settings, slot().await)?;
-        for node in cluster.masters.iter_mut().chain(&mut cluster.agents) {
-            node.start()?;
+        if settings.secure {
+            let config = cluster.admin_config();
+            cluster.access =
+                secure::start(&cluster.program, &mut cluster.masters, &mut cluster.agents, &config).await?;
+        } else {
+            cluster.masters.iter_mut().chain(&mut cluster.agents).try_for_each(Node::start)?;
         }
         cluster.wait_until_complete().await?;
         Ok(cluster)
@@ -103,7 +111,12 @@ impl Cluster {
         let addresses = free_addresses(2)?;
         let seat = self.next_seat(addresses[0], addresses[1]);
         let log_dir = self.settings.log_dir.clone();
-        let settings = Settings { master_flags: flags.to_vec(), log_dir, ..Settings::default() };
+        let settings = Settings {
+            secure: self.settings.secure,
+            master_flags: flags.to_vec(),
+            log_dir,
+            ..Settings::default()
+        };
         let kit = NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &settings };
         let mut node = kit.master(&seat, None);
         node.start()?;
@@ -232,7 +245,7 @@ impl Cluster {
         let kit = NodeTemplate { program: &program, dir: dir.path(), settings };
         let mut masters: Vec<Node> =
             seats.iter().enumerate().map(|(index, seat)| kit.master(seat, hosts.get(index))).collect();
-        for master in &mut masters {
+        for master in masters.iter_mut().filter(|_| !settings.secure) {
             master.add_flag(&format!("--initial-masters={members}"));
         }
         let clients = addresses_of(&masters).join(",");
@@ -242,7 +255,17 @@ impl Cluster {
             kit.agent((name, &work_dir), *address, &clients, hosts.get(seats.len() + number - 1))
         });
         let (agents, settings) = (agents.collect(), settings.clone());
-        Ok(Self { masters, agents, replaced: Vec::new(), seats, settings, dir, program, _slot: slot })
+        Ok(Self {
+            masters,
+            agents,
+            replaced: Vec::new(),
+            seats,
+            settings,
+            access: Access::default(),
+            dir,
+            program,
+            _slot: slot,
+        })
     }
 
     /// Folder with all data and logs.
@@ -278,7 +301,18 @@ impl Cluster {
 
     /// Returns a client for reads from the leader.
     pub fn operator(&self) -> Operator {
-        Operator::new(self.addresses())
+        Operator::new(self.addresses()).with_access(self.access.clone())
+    }
+
+    /// TLS and the credential of the administrator, if the cluster is secure.
+    pub fn access(&self) -> &Access {
+        &self.access
+    }
+
+    /// The client configuration of the administrator of a secure cluster.
+    pub fn admin_config(&self) -> PathBuf {
+        let first = self.settings.master_dirs.first().cloned();
+        secure::admin_config(&first.unwrap_or_else(|| self.dir().join(master_name(1))))
     }
 
     /// Returns the index of the current leader as reported by the masters. After a crash, the masters may still report
@@ -300,9 +334,11 @@ impl Cluster {
     /// Waits until all masters report the same leader and all agents are attached to it.
     pub async fn wait_until_complete(&self) -> Result<()> {
         let (masters, agents) = (self.addresses(), addresses_of(&self.agents));
-        wait_for("all masters and agents", async || readiness::check(&masters, &agents).await.ok())
-            .await
-            .map(drop)
+        wait_for("all masters and agents", async || {
+            readiness::check(&self.access, &masters, &agents).await.ok()
+        })
+        .await
+        .map(drop)
     }
 
     /// Waits until the number of active agents equals the number of running agent processes.
@@ -319,7 +355,7 @@ impl Cluster {
     pub async fn wait_until_joined(&self, index: usize) -> Result<()> {
         let address = self.masters[index].address.to_string();
         wait_for(&format!("{} to join", self.masters[index].name), async || {
-            operator::get(&address, "/redirect").await.ok()?.redirect
+            self.access.get(MachineRole::Master, &address, "/redirect").await.ok()?.redirect
         })
         .await
         .map(drop)
@@ -479,12 +515,15 @@ impl NodeTemplate<'_> {
     ) -> Node {
         let flags = self.settings.node_flags.iter().filter(|(of, _)| *of == name);
         arguments.extend(flags.map(|(_, flag)| flag.clone()));
-        arguments.extend(host.map(|_| "--allow-remote".to_owned()));
         let environment = self.settings.node_environment.iter().filter(|(of, _)| *of == name);
         let environment: Vec<_> = environment.map(|(_, variable)| variable.clone()).collect();
         let log = self.settings.log_dir.as_deref().unwrap_or(self.dir).join(format!("{name}.log"));
         let mut node = Node::new(name, address, self.program.to_owned(), arguments, log);
         node.add_environment(environment);
+        // Older versions ignore the variable, but would refuse the flag.
+        node.add_environment(
+            (!self.settings.secure).then(|| ("MESARCH_INSECURE".to_owned(), "true".to_owned())),
+        );
         match host {
             Some(host) => node.inside(host.enter.clone()),
             None => node,

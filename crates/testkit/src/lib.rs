@@ -19,6 +19,7 @@ pub mod faulty_host;
 pub mod node;
 mod ports;
 pub mod raw_http;
+pub mod secure;
 mod skip;
 mod wait;
 

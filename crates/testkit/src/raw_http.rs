@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mesarch_security::{Connector, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Timeout for connecting and for each read.
@@ -13,7 +13,7 @@ const WITHIN: Duration = Duration::from_secs(30);
 /// An HTTP connection on which the test can send any bytes.
 #[derive(Debug)]
 pub struct RawHttp {
-    stream: TcpStream,
+    stream: Stream,
     buffer: Vec<u8>,
 }
 
@@ -36,14 +36,20 @@ impl Head {
 impl RawHttp {
     /// Connects to `host:port`.
     pub async fn connect(address: &str) -> Result<Self> {
-        let stream =
-            timeout(WITHIN, TcpStream::connect(address)).await.context("no connection in time")??;
+        Self::connect_with(&Connector::default().connect_timeout(WITHIN), address).await
+    }
+
+    /// Connects to `host:port`, with TLS if the connector uses it.
+    pub async fn connect_with(connector: &Connector, address: &str) -> Result<Self> {
+        let (stream, _) =
+            timeout(WITHIN, connector.connect(address)).await.context("no connection in time")??;
         Ok(Self { stream, buffer: Vec::new() })
     }
 
     /// Sends bytes unchanged.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        self.stream.write_all(bytes).await.context("cannot write")
+        self.stream.write_all(bytes).await.context("cannot write")?;
+        self.stream.flush().await.context("cannot write")
     }
 
     /// Sends a complete request and reads the head of the response. `headers` are header lines without line ends.

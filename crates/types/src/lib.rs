@@ -1,5 +1,5 @@
-//! Data types that all crates of the cluster share: ids, times, resources, roles, quotas, task states and offer
-//! constraints. Start reading at [`id`] for identifiers and at [`resource`] for resources and their arithmetic.
+//! Data types that all crates of the cluster share: ids, times, resources, roles, quotas, task states, offer
+//! constraints and ACLs. Start reading at [`id`] for identifiers and at [`resource`] for resources and their arithmetic.
 //! [`cbor`] is the format in which the masters store them.
 //!
 //! # Invariants
@@ -11,6 +11,7 @@
 
 #![deny(clippy::float_arithmetic)]
 
+pub mod acl;
 pub mod attribute;
 pub mod capability;
 pub mod cbor;

@@ -23,7 +23,7 @@ async fn refused(node: u64, path: &str, why: &str) -> Result<()> {
     let listen =
         [format!("--raft-listen=127.0.0.1:{}", ports[0]), format!("--listen=127.0.0.1:{}", ports[1])];
     let (node, dir) = (format!("--node-id={node}"), format!("--data-dir={path}"));
-    let ended = run("", &["master", &node, &dir, &listen[0], &listen[1], &member]).await?;
+    let ended = run("", &["master", "--insecure", &node, &dir, &listen[0], &listen[1], &member]).await?;
     ensure!(ended.status == 1, "{path} is refused: {ended:?}");
     let last = ended.err.lines().last().unwrap_or_default();
     ensure!(
@@ -91,7 +91,8 @@ async fn no_changes() -> Result<()> {
     };
     let dir = mounted.0.path().join("of-anybody").display().to_string();
     refused(1, &dir, "read-only").await?;
-    let agent = ["agent", "--listen", "127.0.0.1:0", "--master", "127.0.0.1:9", "--work-dir", &dir];
+    let agent =
+        ["agent", "--insecure", "--listen", "127.0.0.1:0", "--master", "127.0.0.1:9", "--work-dir", &dir];
     let ended = run("", &agent).await?;
     let last = ended.err.lines().last().unwrap_or_default();
     ensure!(ended.status == 1 && last.contains(&dir) && last.contains("read-only"), "{ended:?}");
@@ -112,13 +113,16 @@ async fn not_allowed() -> Result<()> {
     } else {
         std::fs::set_permissions(&dir, Permissions::from_mode(0o000))?;
     }
-    command.arg("master").arg(format!("--data-dir={path}"));
+    command.args(["master", "--insecure"]).arg(format!("--data-dir={path}"));
     for flag in ["--listen", "--raft-listen"] {
         command.arg(format!("{flag}=127.0.0.1:{}", free_port()?));
     }
     let ended = finish(command).await?;
     let last = ended.err.lines().last().unwrap_or_default();
-    ensure!(ended.status == 1 && last.contains(&path) && last.contains("permission denied"), "{ended:?}");
+    ensure!(
+        ended.status == 1 && last.contains(&path) && last.to_lowercase().contains("permission denied"),
+        "{ended:?}"
+    );
     Ok(())
 }
 

@@ -340,7 +340,11 @@ async fn get_tells_the_truth() -> Result<()> {
         started(dev.beside(&["run", "--name", "sleeper", "--", "sleep", "600"])?, "TASK_RUNNING").await?;
     let json = async |what: &str| {
         let ended = dev.run(&["get", what, "-o", "json"]).await?;
-        ensure!(ended.status == 0 && ended.err.is_empty(), "{what}: {ended:?}");
+        let warnings: Vec<bool> = ended.err.lines().map(|line| line.contains("security is off")).collect();
+        ensure!(
+            ended.status == 0 && warnings == [true].repeat(usize::from(what == "masters")),
+            "{what}: {ended:?}"
+        );
         let rows: Vec<Value> = serde_json::from_str(&ended.out)?;
         Ok(rows)
     };

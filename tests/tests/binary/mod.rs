@@ -2,7 +2,7 @@
 
 mod agent_settings;
 mod cgroup2;
-mod command;
+pub(crate) mod command;
 mod data_dir;
 mod demo;
 mod dev;

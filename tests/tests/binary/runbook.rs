@@ -1,17 +1,20 @@
 //! A cluster is started with the commands of the runbook and of the shipped systemd units. Every command of the runbook
-//! must be run by some test. Another cluster is started with the commands of the page about operating a cluster.
+//! must be run by some test. Another cluster is started with the commands of the page about its setup.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_testkit::{Node, RawHttp, cluster::binary, slot, wait_for};
+use mesarch_client::{MachineRole, config::Config};
+use mesarch_testkit::{Node, cluster::binary, secure::admin_config, slot, wait_for};
+use tokio::process::Command;
 
-use super::command::{Ended, run};
+use super::command::{Ended, finish, mesarch};
 
 const RUNBOOK: &str = include_str!("../../../ops/RUNBOOK.md");
-const OPERATING: &str = include_str!("../../../ops/docs/operating.md");
+const SETUP: &str = include_str!("../../../ops/docs/setup.md");
 const MASTER: &str = include_str!("../../../ops/systemd/mesarch-master.service");
 const AGENT: &str = include_str!("../../../ops/systemd/mesarch-agent.service");
 
@@ -25,8 +28,8 @@ const FOLLOWED: [&str; 6] = [
     "When a majority of the masters is lost for good",
 ];
 
-/// Commands that this test runs. Names of masters follow them in the first section only.
-const HERE: [&str; 2] = ["get masters", "get agents"];
+/// Commands that this test runs.
+const HERE: [&str; 4] = ["get masters", "get agents", "token create", "ca update"];
 
 /// Commands that are only mentioned in the text. The sections above run them with arguments.
 const NAMED: [&str; 1] = ["members add"];
@@ -67,89 +70,124 @@ fn node(name: &str, host: usize, port: u16, words: Vec<String>, folder: &Path) -
 }
 
 /// Repeats a command until it succeeds and its output satisfies `holds`. Returns the output.
-async fn told(command: &str, masters: &str, holds: impl Fn(&str) -> bool) -> Result<String> {
+async fn output(command: &str, config: &Path, holds: impl Fn(&str) -> bool) -> Result<String> {
     let words: Vec<&str> = command.split_whitespace().collect();
     wait_for(command, async || {
-        let Ended { status, out, .. } = run(masters, &words).await.ok()?;
-        (status == 0 && holds(&out)).then_some(out)
+        let mut command = mesarch("", &words).ok()?;
+        command.env("MESARCH_CONFIG", config);
+        let Ended { status, out, .. } = finish(command).await.ok()?;
+        (status == 0 && holds(&out)).then(|| out.trim().to_owned())
     })
     .await
 }
 
-async fn serves(node: &Node, path: &str) -> Result<()> {
-    let mut connection = RawHttp::connect(&node.address.to_string()).await?;
-    let answer = connection.request("GET", path, &[], b"").await?;
-    ensure!(answer.status == 200, "{}{path}: {}", node.name, answer.status);
-    Ok(())
+/// Waits until there are three voters and this number of agents.
+async fn is_complete(config: &Path, agents: usize) -> Result<()> {
+    output("get masters", config, |out| out.matches("follower").count() == 2).await?;
+    output("get agents", config, |out| out.matches("active").count() == agents).await.map(drop)
 }
 
-async fn start_by_the_words() -> Result<()> {
+async fn start_by_the_runbook() -> Result<()> {
     let _slot = slot().await;
     let place = tempfile::tempdir()?;
     let section = between(RUNBOOK, "## Start a cluster\n", "\n## ")?;
-    let flags = between(section, "MESARCH_MASTER_FLAGS=", "\n")?;
-    let mut masters = Vec::new();
-    for number in 1..=3 {
-        let folder = place.path().join(format!("machine-{number}"));
-        let own = flags.replace("=N", &format!("={number}")).replace("IP", &format!("10.0.0.{number}"));
-        let mut master = node("master", number, 5050, words(MASTER, &own, &folder)?, &folder)?;
-        master.start()?;
-        masters.push(master);
+    let mut flags = section.lines().filter_map(|line| line.trim().strip_prefix("MESARCH_MASTER_FLAGS="));
+    let (first, others) =
+        flags.next().zip(flags.next()).context("flags for the first master and the others")?;
+    let start = |unit, flags: &str, (host, port), token: Option<&String>| {
+        let folder = place.path().join(format!("machine-{host}"));
+        let flags = flags.replace("=N", &format!("={host}")).replace("IP", &format!("10.0.0.{host}"));
+        let mut node = node("machine", host, port, words(unit, &flags, &folder)?, &folder)?;
+        node.add_environment(token.map(|token| ("MESARCH_JOIN".to_owned(), token.clone())));
+        node.start().map(|()| node)
+    };
+    let mut masters = vec![start(MASTER, first, (1, 5050), None)?];
+    let (config, mut tokens) = (admin_config(&place.path().join("machine-1/mesarch/master")), Vec::new());
+    for command in commands(section).into_iter().filter(|command| command.starts_with("token create")) {
+        tokens.push(output(command, &config, |_| true).await?);
     }
-    let ask =
-        section.split('`').find_map(|words| words.strip_prefix("mesarch get masters ")).context("asks")?;
-    let ask = format!("get masters {}", ask.replace("10.0.0.", &network()));
-    let three = |out: &str| (1..=3).all(|host| out.contains(&format!("{}{host}:", network())));
-    told(&ask, "", |out| three(out) && out.matches("follower").count() == 2).await?;
+    for host in [2, 3] {
+        masters.push(start(MASTER, others, (host, 5050), tokens.first())?);
+    }
+    let agent = start(AGENT, between(AGENT, "MESARCH_AGENT_FLAGS=", "\n")?, (7, 5051), tokens.get(1))?;
+    is_complete(&config, 1).await?;
+    output("ca update", &config, |_| true).await?;
 
-    // A restarted master must join again with the same flags.
-    ensure!(masters[0].terminate().await?.success(), "SIGTERM is a good end");
-    masters[0].start()?;
-    told(&ask, "", |out| three(out) && out.matches("follower").count() == 2).await?;
-
-    let folder = place.path().join("machine-7");
-    let flags = between(AGENT, "MESARCH_AGENT_FLAGS=", "\n")?;
-    let mut agent = node("agent", 7, 5051, words(AGENT, flags, &folder)?, &folder)?;
-    agent.start()?;
-    let named: Vec<String> = (1..=3).map(|host| format!("{}{host}", network())).collect();
-    told("get agents", &named.join(","), |out| out.contains(&format!("{}7", network()))).await?;
-    for node in masters.iter().chain([&agent]) {
-        serves(node, "/health").await?;
-        serves(node, "/metrics").await?;
+    // Restarted masters must come back with the same flags.
+    for master in &mut masters[..2] {
+        ensure!(master.terminate().await?.success(), "SIGTERM is a good end");
+        output("get agents", &config, |_| true).await?;
+        master.start()?;
+        is_complete(&config, 1).await?;
+    }
+    let access = Config::read(&config)?.access()?;
+    let masters = masters.iter().map(|master| (MachineRole::Master, master));
+    for (role, node) in masters.chain([(MachineRole::Agent, &agent)]) {
+        for path in ["/health", "/metrics"] {
+            let reply = access.get(role, &node.address.to_string(), path).await?;
+            ensure!(reply.status == 200, "{}{path}: {reply:?}", node.address);
+        }
     }
     Ok(())
 }
 
-/// Starts three masters and an agent with the commands of the page, each with its own address and directory.
+/// Runs the blocks of the page. Each master and agent has its own address and directory.
 async fn start_by_the_page() -> Result<()> {
     let _slot = slot().await;
     let place = tempfile::tempdir()?;
-    let commands = between(OPERATING, "```sh\n", "```")?.replace("\\\n", " ");
-    // The other test uses the host numbers below 10.
-    let network = format!("{}1", network());
-    let mut nodes = Vec::new();
-    for (number, command) in (1..).zip(commands.lines()) {
-        let folder = place.path().join(format!("machine-{number}"));
-        let command = command.replace("10.0.0.", &network).replace("/var/lib", &folder.display().to_string());
-        let words = command.strip_prefix("mesarch ").context("a command of mesarch")?;
-        let words = words.split_whitespace().map(str::to_owned).collect();
-        let mut node = node(&format!("machine {number}"), 10 + number, 5050, words, &folder)?;
-        node.start()?;
-        nodes.push(node);
+    // A task of the user `nobody` must reach its sandbox.
+    std::fs::set_permissions(&place, std::fs::Permissions::from_mode(0o755))?;
+    let root = |machine: usize| place.path().join(format!("machine-{machine}"));
+    let (config, mut nodes) = (admin_config(&root(1).join("mesarch/master")), Vec::new());
+    let path = format!("{}:{}", binary()?.parent().context("a folder")?.display(), std::env::var("PATH")?);
+    for block in SETUP.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()) {
+        // The other test uses the host numbers below 10.
+        let block = block.replace("\\\n", " ").replace("10.0.0.", &format!("{}1", network()));
+        let block = block.replace("/etc/", &format!("{}/", place.path().display()));
+        if !block.contains("--listen") {
+            let mut shell = Command::new("bash");
+            shell.args(["-exc", &block.replace("/var/lib", &root(1).display().to_string())]);
+            shell
+                .current_dir(&place)
+                .env("PATH", &path)
+                .env("MESARCH_CONFIG", &config)
+                .env_remove("MESARCH_MASTER");
+            let ended = finish(shell).await?;
+            ensure!(ended.status == 0, "{ended:?}");
+            continue;
+        }
+        for command in block.lines() {
+            let machine = nodes.len() + 1;
+            let command = command.replace("/var/lib", &root(machine).display().to_string());
+            let words = command.split_whitespace().skip(1).map(str::to_owned).collect();
+            nodes.push(node("machine", 10 + machine, 5050, words, &root(machine))?);
+            nodes[machine - 1].start()?;
+        }
+        match nodes.len() {
+            1 => output("get masters", &config, |out| out.contains("leader")).await.map(drop)?,
+            _ => is_complete(&config, 2).await?,
+        }
     }
-    ensure!(nodes.len() == 4, "{commands}");
-    told("get agents", &format!("{network}1,{network}2"), |out| out.contains(&format!("{network}4"))).await?;
-    Ok(())
+    output("audit shop", &config, |out| out.contains("add_user")).await?;
+
+    // An agent must come back without its token, and without the only master that the token names.
+    std::fs::remove_dir_all(place.path().join("mesarch"))?;
+    for lost in [0, 3] {
+        nodes[lost].kill()?;
+    }
+    output("get agents", &config, |out| out.matches("active").count() == 1).await?;
+    nodes[3].start()?;
+    output("get agents", &config, |out| out.matches("active").count() == 2).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_starts_by_the_commands_of_the_page_about_operating() {
+async fn a_cluster_starts_by_the_commands_of_the_page_about_its_setup() {
     start_by_the_page().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_runbook_and_the_systemd_units_start_a_cluster() {
-    start_by_the_words().await.unwrap();
+    start_by_the_runbook().await.unwrap();
 }
 
 #[test]
@@ -179,7 +217,7 @@ fn the_docs_use_the_directories_of_the_units_and_create_their_user() {
         let values = |text: &'static str| {
             text.split_whitespace().filter_map(|word| word.strip_prefix(flag)).collect::<BTreeSet<_>>()
         };
-        assert_eq!((values(OPERATING), values(unit).len()), (values(unit), 1));
+        assert_eq!((values(SETUP), values(unit).len()), (values(unit), 1));
     }
     let user = MASTER.lines().find_map(|line| line.strip_prefix("User=")).unwrap();
     assert!(RUNBOOK.split('`').any(|command| command.starts_with("useradd ") && command.ends_with(user)));

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use mesarch_client::builders::{TaskBuilder, carve, framework, is_terminal};
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{FrameworkInfo, Offer, TaskState};
-use mesarch_testkit::{wait_for, wait_for_within};
+use mesarch_testkit::{Cluster, wait_for, wait_for_within};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -43,7 +43,19 @@ impl LongRunningTask {
         folder: &Path,
     ) -> Result<Self> {
         let info = FrameworkInfo { failover_timeout: Some(failover_timeout), ..framework(name) };
-        let scheduler = Scheduler::connect(Options::new(masters, info)).await?;
+        Self::start_with(Options::new(masters, info), folder).await
+    }
+
+    /// Same as [`Self::start`], with the credential of the cluster's administrator.
+    pub(crate) async fn start_in(cluster: &Cluster, name: &str, failover_timeout: f64) -> Result<Self> {
+        let info = FrameworkInfo { failover_timeout: Some(failover_timeout), ..framework(name) };
+        let options = Options { access: cluster.access().clone(), ..Options::new(cluster.addresses(), info) };
+        Self::start_with(options, cluster.dir()).await
+    }
+
+    async fn start_with(options: Options, folder: &Path) -> Result<Self> {
+        let name = options.framework.name.clone();
+        let scheduler = Scheduler::connect(options).await?;
         let (id, _) = scheduler.subscription().context("just subscribed")?;
         let (beat, pid) = (folder.join(format!("{name}.beat")), folder.join(format!("{name}.pid")));
         let command = format!(

@@ -144,6 +144,16 @@ impl AgentLoop {
         (!tasks.is_empty()).then(|| Limits::new(&own, &tasks))
     }
 
+    /// Replaces the secrets in the variables of an executor by their values, which the agent has stored with its tasks.
+    pub(super) fn reveal_secrets(&self, start: &mut mesarch_agent_core::StartExecutor) {
+        let first = self.core.durable().tasks_of(&start.run).next().filter(|_| !start.executor.command);
+        if let Some(executor) =
+            first.and_then(|(_, task)| self.facts.secrets.reveal(&task.info).ok()?.executor)
+        {
+            start.executor.info = executor.encode_to_vec().into();
+        }
+    }
+
     /// Sends an event to an executor. If it is a launch, its tasks get their GPUs, and their directories are prepared first.
     pub(super) fn prepare(&mut self, run: &Run, stream: u64, mut event: Event) {
         let gpus = self.gpus.assign(&run.container, launched_mut(&mut event), self.core.durable());
@@ -188,11 +198,12 @@ impl AgentLoop {
                 Event { subscribed, ..of(event::Type::Subscribed) }
             }
             ExecutorEvent::Launch(info) => {
-                let launch = Some(event::Launch { task: TaskInfo::decode(info)? });
+                let launch = Some(event::Launch { task: self.facts.secrets.reveal(&info)? });
                 Event { launch, ..of(event::Type::Launch) }
             }
             ExecutorEvent::LaunchGroup(infos) => {
-                let tasks = infos.into_iter().map(TaskInfo::decode).collect::<Result<_, _>>()?;
+                let tasks =
+                    infos.iter().map(|info| self.facts.secrets.reveal(info)).collect::<Result<_, _>>()?;
                 let launch_group = Some(event::LaunchGroup { task_group: TaskGroupInfo { tasks } });
                 Event { launch_group, ..of(event::Type::LaunchGroup) }
             }

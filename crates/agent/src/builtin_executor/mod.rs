@@ -126,7 +126,10 @@ pub fn run_if_requested() -> Option<ExitCode> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let _runtime = runtime.enter();
         let subscription = match launcher::take_socket()? {
-            Some(socket) => Subscription::start_on(socket, environment)?,
+            Some(first) => {
+                let later = Some(crate::containerizer::socket::path(&config.run.settings.work_dir));
+                Subscription::start_on(first, later.filter(|path| path.exists()), environment)?
+            }
             None => Subscription::start(environment, ContentType::Protobuf),
         };
         Ok(runtime.block_on(run(subscription, config)))

@@ -5,7 +5,7 @@
 
 mod adopt;
 mod end;
-mod socket;
+pub(crate) mod socket;
 mod start;
 
 #[cfg(test)]

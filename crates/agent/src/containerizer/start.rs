@@ -113,7 +113,7 @@ impl Inner {
         let Some(program) = prepared.custom else {
             let (session, group) = (pid_of(&launch.child), self.group(run));
             let serve = async {
-                if let Err(error) = socket::serve(launch.socket, run, &self.requests).await {
+                if let Err(error) = socket::serve(launch.socket, &run.container, &self.requests).await {
                     tracing::debug!(executor = %run.executor, %error, "closing the socket of an executor");
                 }
                 std::future::pending().await

@@ -6,7 +6,7 @@ use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
-use mesarch_http_server::{BodyLimits, BodyReader};
+use mesarch_http_server::{BodyLimits, BodyReader, Caller, RequestContext};
 use mesarch_mesos_api::Query;
 use serde_json::Value;
 use tokio::{
@@ -14,6 +14,7 @@ use tokio::{
     time::timeout,
 };
 
+use super::{authenticator::Authenticator, authorization::View};
 use crate::{
     background_tasks::Tasks,
     executor_tokens::ExecutorTokens,
@@ -38,9 +39,11 @@ const FILE_READS_MAX: usize = 8;
 /// Maximum number of concurrent downloads.
 const DOWNLOADS_MAX: usize = 16;
 
-/// Shared context for all request handlers.
+/// Context of a request handler. All fields except `caller` and `bodies` are the same for all requests.
 #[derive(Clone)]
 pub(crate) struct HandlerContext {
+    pub(super) caller: Arc<Caller>,
+    pub(super) authenticator: Arc<Authenticator>,
     pub(super) bodies: BodyReader,
     pub(super) tokens: ExecutorTokens,
     pub(super) requests: mpsc::Sender<Request>,
@@ -58,6 +61,7 @@ pub(crate) struct HandlerContext {
 pub(crate) struct PortSettings {
     pub(crate) bodies: BodyLimits,
     pub(crate) tokens: ExecutorTokens,
+    pub(crate) authenticator: Arc<Authenticator>,
 }
 
 impl HandlerContext {
@@ -72,6 +76,8 @@ impl HandlerContext {
     ) -> Self {
         let places = |count| Arc::new(Semaphore::new(count));
         Self {
+            caller: Caller::unknown(),
+            authenticator: port.authenticator,
             bodies: BodyReader::new(port.bodies),
             tokens: port.tokens,
             requests,
@@ -86,15 +92,26 @@ impl HandlerContext {
         }
     }
 
-    /// Renders a response from a snapshot of the agent. The main loop only takes the snapshot, and a separate thread
+    /// Returns the context for one request.
+    pub(super) fn of(&self, request: RequestContext) -> Self {
+        Self { caller: request.caller, bodies: request.bodies, ..self.clone() }
+    }
+
+    /// Renders a response from the part of a snapshot that the caller may see. The main loop only takes the snapshot, and a separate thread
     /// renders it, so readers do not delay tasks.
     pub(super) async fn rendered(
         &self,
+        view: View,
         render: impl FnOnce(&AgentSnapshot) -> Response + Send + 'static,
     ) -> Response {
         let Some(turn) = turn(&self.reads).await else { return busy() };
-        let Some(snapshot) = self.snapshot().await else { return self.no_snapshot() };
-        in_turn(turn, move || render(&snapshot)).await
+        let Some(mut snapshot) = self.snapshot().await else { return self.no_snapshot() };
+        let permissions = self.caller.permissions.clone();
+        let render = move || {
+            snapshot.restrict(&permissions, view);
+            render(&snapshot)
+        };
+        in_turn(turn, render).await
     }
 
     /// Takes a snapshot of the agent. Returns `None` if the agent is shutting down, or if its main loop does not answer in time.

@@ -68,6 +68,7 @@ impl BytesService for Operator {
 }
 
 async fn operate(context: HandlerContext, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+    let context = context.of(grpc::context(&request)?);
     let call: Box<agent::Call> = parsed(request.get_ref())?;
     let kind = operator::kind(&call).map_err(Status::invalid_argument)?;
     grpc::of_http(operator::carry_out(&context, call, kind, ContentType::Protobuf).await, &[]).await

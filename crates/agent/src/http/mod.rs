@@ -1,5 +1,7 @@
 //! HTTP API of the agent.
 
+pub(crate) mod authenticator;
+mod authorization;
 mod containers;
 pub(crate) mod context;
 mod executor;
@@ -15,14 +17,17 @@ mod state;
 
 use std::borrow::Cow;
 
+use authorization::{Authorized, View};
 use axum::{
     extract::Request as HttpRequest,
     http::StatusCode,
     response::{IntoResponse, Response},
 };
 use context::{HandlerContext, answer, not_implemented};
+use mesarch_http_server::EndpointAccess;
 use mesarch_mesos_api::{Query, url::normal_path};
 use mesarch_node_api::endpoints as node;
+use mesarch_types::acl::Action;
 use serde_json::json;
 
 use crate::metrics::STUCK;
@@ -32,7 +37,13 @@ use crate::metrics::STUCK;
 async fn route(context: &HandlerContext, request: HttpRequest) -> Response {
     let query = Query::parse(request.uri().query());
     let path = normal_path(request.uri().path()).map(Cow::into_owned);
-    match path.as_deref().and_then(endpoint) {
+    let endpoint = path.as_deref().and_then(endpoint);
+    if let Some(endpoint) = endpoint
+        && let Err(refused) = authorize(context, endpoint, &query).await
+    {
+        return *refused;
+    }
+    match endpoint {
         Some(Endpoint::Executor) => executor::handle(context, request).await,
         Some(Endpoint::ResourceProvider) => resource_provider::handle(context, request).await,
         Some(Endpoint::Operator) => operator::handle(context, request).await,
@@ -44,19 +55,29 @@ async fn route(context: &HandlerContext, request: HttpRequest) -> Response {
             node::prometheus(context.metrics.as_ref().map(|render| || render()))
         }
         Some(Endpoint::MetricsSnapshot) => snapshot(context, query).await,
-        Some(Endpoint::State) => context.rendered(move |snapshot| answer(&snapshot.render(), &query)).await,
+        Some(Endpoint::State) => {
+            context.rendered(View::State, move |snapshot| answer(&snapshot.render(), &query)).await
+        }
         Some(Endpoint::Flags) => node::flags(&context.facts.flags, &query),
         Some(Endpoint::Containers) => {
-            context.rendered(move |snapshot| answer(&containers::list(snapshot, &query), &query)).await
+            context
+                .rendered(View::Containers, move |snapshot| {
+                    answer(&containers::list(snapshot, &query), &query)
+                })
+                .await
         }
         Some(Endpoint::Statistics) => {
-            context.rendered(move |snapshot| answer(&containers::monitor(snapshot), &query)).await
+            context
+                .rendered(View::Containers, move |snapshot| answer(&containers::monitor(snapshot), &query))
+                .await
         }
         Some(Endpoint::Browse) => files::browse(context, query).await,
         Some(Endpoint::Read) => files::read_part(context, query).await,
         Some(Endpoint::Download) => files::download(context, query).await,
         Some(Endpoint::FileNames) => {
-            context.rendered(move |snapshot| answer(&json!(files::names(snapshot)), &query)).await
+            context
+                .rendered(View::Sandboxes, move |snapshot| answer(&json!(files::names(snapshot)), &query))
+                .await
         }
         Some(Endpoint::Logging) => node::logging(&query),
         Some(Endpoint::System) => node::system(&query),
@@ -68,6 +89,55 @@ async fn route(context: &HandlerContext, request: HttpRequest) -> Response {
             (StatusCode::NOT_FOUND, "this is an agent; schedulers subscribe to masters\n").into_response()
         }
         None => (StatusCode::NOT_FOUND, "no such endpoint\n").into_response(),
+    }
+}
+
+/// Returns the authentication that a path needs, with the realms of Mesos.
+fn access(path: &str) -> EndpointAccess {
+    match normal_path(path).as_deref().and_then(endpoint) {
+        Some(
+            Endpoint::Health | Endpoint::Version | Endpoint::Help | Endpoint::System | Endpoint::OfMasters,
+        )
+        | None => EndpointAccess::Open,
+        Some(Endpoint::Executor) => EndpointAccess::Open,
+        Some(Endpoint::ResourceProvider) => EndpointAccess::Realm("mesos-agent-resource-provider"),
+        Some(Endpoint::Operator) => EndpointAccess::Realm(READ_WRITE_REALM),
+        Some(_) => EndpointAccess::Realm("mesos-agent-readonly"),
+    }
+}
+
+const READ_WRITE_REALM: &str = "mesos-agent-readwrite";
+
+async fn authorize(context: &HandlerContext, endpoint: Endpoint, query: &Query) -> Authorized {
+    if endpoint != Endpoint::Operator {
+        context.check_not_executor()?;
+    }
+    match endpoint {
+        Endpoint::ResourceProvider => context.check(Action::ModifyProvider, None),
+        Endpoint::Flags => context.check(Action::ViewFlags, None),
+        Endpoint::Browse | Endpoint::Read | Endpoint::Download => {
+            context.check_sandbox(query.get("path").unwrap_or_default()).await
+        }
+        Endpoint::Metrics
+        | Endpoint::MetricsSnapshot
+        | Endpoint::Containers
+        | Endpoint::Statistics
+        | Endpoint::FileNames
+        | Endpoint::Logging
+        | Endpoint::Pending => context.check(
+            Action::GetEndpoint,
+            ENDPOINTS.iter().find(|(_, known, _)| *known == endpoint).map(|(path, ..)| *path),
+        ),
+        // These are open, are filtered, or check each call.
+        Endpoint::Executor
+        | Endpoint::Operator
+        | Endpoint::Health
+        | Endpoint::Version
+        | Endpoint::State
+        | Endpoint::System
+        | Endpoint::Help
+        | Endpoint::Unimplemented(_)
+        | Endpoint::OfMasters => Ok(()),
     }
 }
 
@@ -143,7 +213,11 @@ fn endpoint(path: &str) -> Option<Endpoint> {
 /// Handles `/metrics/snapshot`.
 async fn snapshot(context: &HandlerContext, query: Query) -> Response {
     match node::check_timeout(&query) {
-        Ok(()) => context.rendered(move |snapshot| answer(&json!(metrics::gather(snapshot)), &query)).await,
+        Ok(()) => {
+            context
+                .rendered(View::Metrics, move |snapshot| answer(&json!(metrics::gather(snapshot)), &query))
+                .await
+        }
         Err(refused) => *refused,
     }
 }

@@ -29,6 +29,7 @@ use mesarch_proto::mesos::v1::{
 use tokio::sync::oneshot;
 
 use super::{
+    authorization::View,
     containers,
     context::{HandlerContext, ending, not_implemented},
     files, metrics, request_parsing, sessions,
@@ -101,6 +102,9 @@ pub(super) async fn carry_out(
     kind: Type,
     content_type: ContentType,
 ) -> Response {
+    if let Err(refused) = context.check_call(&call, kind).await {
+        return *refused;
+    }
     match kind {
         Type::GetHealth => {
             with(content_type, encode(content_type, &node::health(!context.progress.is_stuck())))
@@ -115,7 +119,7 @@ pub(super) async fn carry_out(
             let write = move |snapshot: &AgentSnapshot| {
                 with(content_type, encode(content_type, &node::metrics(metrics::gather(snapshot))))
             };
-            context.rendered(write).await
+            context.rendered(View::Metrics, write).await
         }
         Type::GetLoggingLevel => with(content_type, encode(content_type, &node::logging_level())),
         Type::SetLoggingLevel => {
@@ -218,7 +222,8 @@ async fn long(context: &HandlerContext, content_type: ContentType, long: &'stati
         });
         with(content_type, answer.into())
     };
-    context.rendered(write).await
+    let view = if long.kind == AnswerType::GetContainers { View::Containers } else { View::State };
+    context.rendered(view, write).await
 }
 
 fn write_containers(snapshot: &AgentSnapshot, out: &mut MessageWriter<'_>) {
@@ -237,7 +242,7 @@ async fn short(
     content_type: ContentType,
     answer: fn(&AgentSnapshot) -> Answer,
 ) -> Response {
-    context.rendered(move |snapshot| small(content_type, &answer(snapshot))).await
+    context.rendered(View::State, move |snapshot| small(content_type, &answer(snapshot))).await
 }
 
 fn small(content_type: ContentType, answer: &Answer) -> Response {

@@ -7,14 +7,18 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use mesarch_http_server::{
-    BodyReader, ClientKind, ConnectionService, ConnectionTimeouts, Limits, PortOptions, RequestContext,
-    grpc::Services, is_same_name,
+    Admission, AuthenticationError, BodyReader, Caller, Client, ClientKind, ConnectionService,
+    ConnectionTimeouts, EndpointAccess, Limits, PortOptions, RequestContext,
+    grpc::{HEALTH, Services, is_call, is_method_of},
+    is_same_name,
 };
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::{context::HandlerContext, grpc, route};
+use mesarch_proto::api::executor_server;
+
+use super::{READ_WRITE_REALM, access, context::HandlerContext, grpc, route};
 
 /// File descriptors reserved for links, checkpoints and executor output. Processes with less than twice as many reserve
 /// half.
@@ -28,6 +32,7 @@ pub(crate) async fn serve(
     listener: TcpListener,
     context: HandlerContext,
     options: PortOptions,
+    admission: Admission,
     names: Vec<String>,
     stop: CancellationToken,
 ) {
@@ -36,7 +41,7 @@ pub(crate) async fn serve(
     let limits = Limits { reserve: 0, ..options.limits(most) };
     let services = grpc::services(&context);
     let port = AgentPort { context, services, names: names.into() };
-    mesarch_http_server::serve(listener, port, limits, options.cross_origin_policy(), stop).await;
+    mesarch_http_server::serve(listener, port, limits, options.cross_origin_policy(), admission, stop).await;
 }
 
 /// Maximum number of connections for a limit on file descriptors.
@@ -58,6 +63,27 @@ impl ConnectionService for AgentPort {
         ClientKind::Others
     }
 
+    fn access(&self, path: &str) -> EndpointAccess {
+        match is_call(path) {
+            true if is_method_of(HEALTH, path) => EndpointAccess::Open,
+            true if is_method_of(executor_server::SERVICE_NAME, path) => EndpointAccess::Open,
+            true => EndpointAccess::Realm(READ_WRITE_REALM),
+            false => access(path),
+        }
+    }
+
+    async fn authenticate(
+        &self,
+        client: &Client,
+        authorization: Option<&[u8]>,
+    ) -> Result<Arc<Caller>, AuthenticationError> {
+        self.context.authenticator.authenticate(client, authorization).await
+    }
+
+    fn is_member(&self, _: &Client, authorization: Option<&[u8]>) -> bool {
+        self.context.authenticator.admits_executor(authorization)
+    }
+
     fn is_own_name(&self, name: &str) -> bool {
         self.names.iter().any(|own| is_same_name(own, name))
     }
@@ -74,9 +100,14 @@ impl ConnectionService for AgentPort {
         &self,
         request: Request<Incoming>,
         _: Arc<ConnectionTimeouts>,
-        _: RequestContext,
+        context: RequestContext,
     ) -> Response<Body> {
-        route(&self.context, request.map(Body::new)).await
+        // The input of a session is one long request.
+        let (revoked, context) = (context.caller.revoked.clone(), self.context.of(context));
+        let response = revoked.run_until_cancelled(route(&context, request.map(Body::new))).await;
+        response.unwrap_or_else(|| {
+            mesarch_http_server::refusal(axum::http::StatusCode::FORBIDDEN, "the credential was revoked")
+        })
     }
 
     fn spawn(&self, stream: BoxFuture<'static, ()>) {

@@ -28,6 +28,7 @@ use mesarch_proto::mesos::v1::{
         process_io,
     },
 };
+use mesarch_types::acl::Action;
 use rustix::process::Signal;
 use tokio::{sync::mpsc, time::timeout};
 
@@ -119,14 +120,18 @@ struct Launch {
     terminal: Option<TtyInfo>,
 }
 
-/// Checks a call that starts a container. `name` is the field with the call.
+/// Checks a call that starts a container. `name` is the field with the call, and `actions` are its ACLs.
 async fn check(
     context: &HandlerContext,
     name: &str,
+    actions: [Action; 2],
     call: LaunchNestedContainerSession,
 ) -> Result<Launch, ErrorResponse> {
     let bad = |reason: &str| Err(refuse(StatusCode::BAD_REQUEST, &format!("{name}.{reason}")));
     let Some(command) = call.command else { return bad("command is missing") };
+    if command.environment.iter().flat_map(|all| &all.variables).any(|variable| variable.secret.is_some()) {
+        return bad("command: only tasks and executors can have variables of type SECRET");
+    }
     let terminal = call.container.as_ref().and_then(|container| container.tty_info);
     let plain = ContainerInfo {
         r#type: call.container.as_ref().map_or(0, |container| container.r#type),
@@ -151,6 +156,7 @@ async fn check(
             parent.value
         ));
     };
+    context.check_launch(actions, &parent, &command)?;
     Ok(Launch { id, parent, command, terminal })
 }
 
@@ -164,11 +170,17 @@ pub(super) async fn launch_session(
         Ok(stream_type) => stream_type,
         Err(refused) => return *refused,
     };
-    let Launch { id, parent, command, terminal } =
-        match check(context, "launch_nested_container_session", call).await {
-            Ok(launch) => launch,
-            Err(refused) => return *refused,
-        };
+    let Launch { id, parent, command, terminal } = match check(
+        context,
+        "launch_nested_container_session",
+        [Action::LaunchSessionUnderParent, Action::LaunchSessionAsUser],
+        call,
+    )
+    .await
+    {
+        Ok(launch) => launch,
+        Err(refused) => return *refused,
+    };
     match context.sessions.start(id, parent, command, terminal).await {
         Ok(output) => stream_type.response(output),
         Err(error) => failed(&error),
@@ -185,6 +197,9 @@ pub(super) async fn attach_output(
         Ok(stream_type) => stream_type,
         Err(refused) => return *refused,
     };
+    if let Err(refused) = context.check_container(Action::AttachOutput, id).await {
+        return *refused;
+    }
     match context.sessions.attach(id) {
         Ok(output) => stream_type.response(output),
         // Tools know this text.
@@ -200,7 +215,13 @@ pub(super) async fn attach_output(
 pub(super) async fn launch_nested(context: &HandlerContext, call: LaunchNestedContainer) -> Response {
     let LaunchNestedContainer { container_id, command, container, .. } = call;
     let call = LaunchNestedContainerSession { container_id, command, container };
-    let Launch { id, parent, command, terminal } = match check(context, "launch_nested_container", call).await
+    let Launch { id, parent, command, terminal } = match check(
+        context,
+        "launch_nested_container",
+        [Action::LaunchNestedUnderParent, Action::LaunchNestedAsUser],
+        call,
+    )
+    .await
     {
         Ok(launch) => launch,
         Err(refused) => return *refused,
@@ -306,6 +327,7 @@ async fn pass(
             .container_id
             .filter(|_| input.r#type == Some(attach_container_input::Type::ContainerId as i32));
         let id = id.ok_or_else(|| bad("Expecting the first record to be of type CONTAINER_ID"))?;
+        context.check_container(Action::AttachInput, &id).await?;
         if !context.sessions.exists(&id) {
             return Err(Box::new(failed(&SessionError::Unknown(crate::sessions::name(&id)))));
         }

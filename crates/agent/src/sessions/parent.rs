@@ -8,7 +8,7 @@ use mesarch_containers::{
     process::{ProcessId, environment_of},
     properties,
 };
-use mesarch_proto::mesos::v1::{ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo};
+use mesarch_proto::mesos::v1::{CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo};
 use prost::Message;
 
 use super::gone_error;
@@ -83,7 +83,7 @@ impl Parent {
             (None, Some(ExecutorKind::Command)) => (Some(tasks.first()?.1), None),
             (None, _) => (None, None),
         };
-        let mut task = task.map(|task| TaskInfo::decode(task.info.clone())).transpose().ok()?;
+        let mut task = task.map(|task| snapshot.facts.secrets.reveal(&task.info)).transpose().ok()?;
         if let Some(task) = &mut task {
             gpus::describe_recorded(&snapshot.facts.work_dir, &run.container, task);
         }
@@ -122,6 +122,15 @@ impl Parent {
     /// Returns true if `id` is the container itself, and not a session in it.
     pub(crate) fn has_id(&self, id: &ContainerId) -> bool {
         id.parent.is_none() || self.nested.as_ref() == Some(&id.value)
+    }
+
+    /// The user of the executor, and the user of the container. Both are empty if nothing names one.
+    pub(crate) fn users(&self) -> (&str, &str) {
+        fn named(command: Option<&CommandInfo>) -> Option<&str> {
+            command?.user.as_deref().filter(|user| !user.is_empty())
+        }
+        let executor = named(self.executor.command.as_ref()).unwrap_or(&self.framework.user);
+        (executor, named(self.task.as_ref().and_then(|task| task.command.as_ref())).unwrap_or(executor))
     }
 
     /// Returns true if the container has its own file system.

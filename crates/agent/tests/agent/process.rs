@@ -28,6 +28,7 @@ impl Process {
 
     pub(crate) async fn start_with(work_dir: &Path, masters: &[&Master], change: fn(&mut Options)) -> Self {
         let mut options = Options {
+            security: mesarch_security::SecurityMode::Off,
             masters: masters.iter().map(|master| master.address.to_string()).collect(),
             listen: "127.0.0.1:0".parse().unwrap(),
             work_dir: work_dir.to_owned(),

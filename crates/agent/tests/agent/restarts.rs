@@ -85,8 +85,12 @@ async fn an_agent_does_not_change_its_address_while_executors_know_only_the_old_
     master.run(&shell("t", "exec sleep 1000"), 1).await;
     master.goes_through(&[TaskStarting, TaskRunning]).await;
     agent.die();
-    let elsewhere =
-        Options { listen: "127.0.0.1:0".parse().unwrap(), work_dir: dir.path().into(), ..Options::default() };
+    let elsewhere = Options {
+        listen: "127.0.0.1:0".parse().unwrap(),
+        work_dir: dir.path().into(),
+        security: mesarch_security::SecurityMode::Off,
+        ..Options::default()
+    };
     let refused = Agent::new(elsewhere).err().unwrap().to_string();
     let expect = format!("the address of this agent cannot change from {} to 127.0.0.1:", agent.address);
     assert!(refused.starts_with(&expect), "{refused}");

@@ -42,7 +42,9 @@ impl Test {
     async fn session(&self, line: &str, terminal: Option<WindowSize>) -> Session {
         let command = CommandInfo { value: Some(line.to_owned()), ..Default::default() };
         let address = self.agent.address.to_string();
-        Session::start(&address, self.container.clone(), command, terminal).await.unwrap()
+        Session::start(&Default::default(), &address, self.container.clone(), command, terminal)
+            .await
+            .unwrap()
     }
 }
 
@@ -149,7 +151,7 @@ async fn commands_that_cannot_run_are_rejected_with_the_reason() {
     let address = test.agent.address.to_string();
     let start = async |container: ContainerId, program: &str| {
         let command = CommandInfo { shell: Some(false), value: Some(program.into()), ..Default::default() };
-        Session::start(&address, container, command, None).await.unwrap_err().to_string()
+        Session::start(&Default::default(), &address, container, command, None).await.unwrap_err().to_string()
     };
     let error = start(ContainerId { value: "x".into(), parent: None }, "true").await;
     assert!(error.contains("the container x does not run on this agent"), "{error}");

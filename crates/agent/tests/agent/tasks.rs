@@ -236,20 +236,21 @@ async fn each_task_has_gpus_of_its_own() {
 }
 
 #[tokio::test]
-async fn unsupported_tasks_fail_with_a_message() {
+async fn a_task_fails_if_the_leader_sends_no_value_for_its_secret() {
     let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let variable = environment::Variable {
         name: "S".into(),
         r#type: Some(environment::variable::Type::Secret as i32),
+        secret: Some(Default::default()),
         ..Default::default()
     };
     let mut task = shell("u", "true");
     task.command.as_mut().unwrap().environment = Some(Environment { variables: vec![variable] });
     master.run(&task, 2).await;
     let last = master.goes_through(&[TaskFailed]).await;
-    assert!(last.message.unwrap().starts_with("not implemented: environment variables of type SECRET"));
+    assert!(last.message.unwrap().contains("SECRET"));
 }
 
 #[tokio::test]

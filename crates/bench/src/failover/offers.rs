@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use mesarch_client::{
     builders,
-    scheduler::{Calls, Event, Options, Scheduler},
+    scheduler::{Calls, Event, Scheduler},
     v1::{FrameworkInfo, Offer},
 };
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
@@ -36,7 +36,8 @@ impl Watcher {
     /// Subscribes the framework and waits for the first offer.
     pub(super) async fn start(masters: &[String]) -> anyhow::Result<Self> {
         let info = FrameworkInfo { roles: vec![ROLE.to_owned()], ..builders::framework("bench watcher") };
-        let scheduler = Scheduler::connect(Options::new(masters.to_vec(), info)).await?;
+        let scheduler =
+            Scheduler::connect(crate::security::scheduler_options(masters.to_vec(), info)).await?;
         let (sender, seen) = watch::channel(Seen::default());
         let watcher = Self { seen, task: tokio::spawn(watch_offers(scheduler, sender)) };
         watcher.offer_on(0, super::DEADLINE).await?;

@@ -16,6 +16,7 @@ use std::{
 use anyhow::{Context, bail};
 use mesarch_agent::master_watch::{self, MasterStatus};
 use mesarch_client::backoff::Backoff;
+use mesarch_security::{Connector, JoinToken};
 use parking_lot::Mutex;
 use tokio::{
     runtime::{self, Handle, Runtime},
@@ -26,6 +27,7 @@ use tokio::{
 use tonic::transport::Channel;
 
 use super::{Spec, Tasks, isolated_fd_thread::IsolatedFdThread, serve};
+use crate::security;
 
 /// Delay between the starts of two agents, which avoids a load peak.
 const BEGIN_APART: Duration = Duration::from_micros(200);
@@ -236,7 +238,10 @@ pub(super) struct AgentGroup {
 impl AgentGroup {
     /// Starts the agents on these threads.
     pub(super) async fn begin(self, running: &mut JoinSet<()>, threads: &Handle) {
-        let leaders = watch_masters(&self.masters, self.address, running, threads);
+        if let Some(token) = security::agent_token() {
+            return self.begin_with_keys(&token, running, threads);
+        }
+        let leaders = watch_masters(&self.masters, (&Connector::default(), self.address), running, threads);
         for spec in self.specs {
             let tasks = Tasks::new(spec, self.roll.inventories.clone());
             let agent = SimAgent { tasks, leaders: leaders.clone(), roll: self.roll.clone() };
@@ -244,12 +249,29 @@ impl AgentGroup {
             sleep(BEGIN_APART).await;
         }
     }
+
+    /// Starts agents with TLS. They cannot share connections, because a connection proves the key of one agent.
+    fn begin_with_keys(self, token: &JoinToken, running: &mut JoinSet<()>, threads: &Handle) {
+        for spec in self.specs {
+            let tasks = Tasks::new(spec, self.roll.inventories.clone());
+            let (token, masters, roll) = (token.clone(), self.masters.clone(), self.roll.clone());
+            let run = async move {
+                let connector =
+                    security::join_agent(&token, tasks.nonce.clone()).await.expect("the token is valid");
+                let mut watches = JoinSet::new();
+                let leaders =
+                    watch_masters(&masters, (&connector, self.address), &mut watches, &Handle::current());
+                SimAgent { tasks, leaders, roll }.run().await;
+            };
+            running.spawn_on(run, threads);
+        }
+    }
 }
 
 /// Watches every master, as a real agent does.
 fn watch_masters(
     masters: &[String],
-    from: IpAddr,
+    (connector, from): (&Connector, IpAddr),
     running: &mut JoinSet<()>,
     threads: &Handle,
 ) -> watch::Receiver<Leaders> {
@@ -259,7 +281,14 @@ fn watch_masters(
         let (sender, standing) = watch::channel(MasterStatus::unknown(master));
         // Such a source address is only valid for masters on this machine.
         let is_local = master.parse().is_ok_and(|master: SocketAddr| master.ip().is_loopback());
-        running.spawn_on(master_watch::follow(master.clone(), is_local.then_some(from), sender), threads);
+        running.spawn_on(
+            master_watch::follow(
+                master.clone(),
+                connector.clone().from_address(is_local.then_some(from)),
+                sender,
+            ),
+            threads,
+        );
         standings.push(standing);
     }
     let run = async move {

@@ -29,7 +29,7 @@ const LISTED_MAX: usize = 256;
 
 /// State of an agent that survives a lost link.
 pub(super) struct Tasks {
-    nonce: Bytes,
+    pub(super) nonce: Bytes,
     /// Serialized `mesos.v1.AgentInfo`.
     info: Bytes,
     finish: Finish,

@@ -101,7 +101,7 @@ async fn a_subscription_without_subscribed_event_is_retried() {
     let (_calls, call_queue) = mpsc::channel(1);
     let environment = environment(&agent.address, "1");
     let session = Session::new(environment, ContentType::Protobuf, event_sender, call_queue);
-    let running = tokio::spawn(session.answer_within(Duration::from_millis(500)).run(None));
+    let running = tokio::spawn(session.answer_within(Duration::from_millis(500)).run(Default::default()));
     let mute = agent.request().await;
     mute.stream("").await;
     let again = agent.request().await;
@@ -167,7 +167,7 @@ async fn a_late_answer_to_an_update_does_not_end_the_executor() {
     let (calls, call_queue) = mpsc::channel(1);
     let session =
         Session::new(environment(&agent.address, "0"), ContentType::Protobuf, event_sender, call_queue);
-    let running = tokio::spawn(session.answer_within(TIMEOUT).run(None));
+    let running = tokio::spawn(session.answer_within(TIMEOUT).run(Default::default()));
     let stream = agent.request().await;
     subscribe(&stream).await;
     assert!(matches!(events.recv().await, Some((Event::Subscribed(_), _))));

@@ -24,7 +24,7 @@ use crate::v1::{
 };
 
 pub use environment::{Environment, EnvironmentError, Token};
-use session::Session;
+use session::{Session, Sockets};
 
 /// Maximum number of queued updates and messages. If the queue is full, [`Calls::update`] waits.
 pub const CALLS_QUEUED_MAX: usize = 1024;
@@ -110,26 +110,32 @@ impl Executor {
     /// Starts to subscribe in the background. The first event is [`Event::Subscribed`]. Must be called within a tokio
     /// runtime.
     pub fn start(environment: Environment, content_type: ContentType) -> Self {
-        Self::spawn(environment, content_type, None)
+        Self::spawn(environment, content_type, Sockets::default())
     }
 
     /// Like [`Executor::start`], but the first subscription uses a socket of the agent. Only built-in executors get one.
+    /// Further subscriptions use the socket at the path `later`, or else HTTP.
     ///
     /// # Errors
     /// Returns an error if the socket cannot be registered with the runtime.
     pub fn start_on(
         socket: std::os::unix::net::UnixStream,
+        later: Option<std::path::PathBuf>,
         environment: Environment,
     ) -> std::io::Result<Self> {
         socket.set_nonblocking(true)?;
-        Ok(Self::spawn(environment, ContentType::Protobuf, Some(UnixStream::from_std(socket)?)))
+        Ok(Self::spawn(
+            environment,
+            ContentType::Protobuf,
+            Sockets { first: Some(UnixStream::from_std(socket)?), later },
+        ))
     }
 
-    fn spawn(environment: Environment, content_type: ContentType, socket: Option<UnixStream>) -> Self {
+    fn spawn(environment: Environment, content_type: ContentType, sockets: Sockets) -> Self {
         let (event_sender, events) = mpsc::channel(EVENTS_QUEUED_MAX);
         let (call_sender, call_queue) = mpsc::channel(CALLS_QUEUED_MAX);
         let session = Session::new(environment, content_type, event_sender, call_queue);
-        let session = Some(tokio::spawn(session.run(socket)));
+        let session = Some(tokio::spawn(session.run(sockets)));
         Self { events, calls: Calls { queue: call_sender }, session }
     }
 

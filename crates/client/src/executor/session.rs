@@ -1,6 +1,8 @@
 //! Background task that keeps an executor's subscription and its unacknowledged updates.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::os::fd::AsRawFd;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,12 +11,13 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use mesarch_mesos_api::recordio;
 use prost::Message;
+use rustix::fs::{Mode, OFlags};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Ended, Environment, Event, Queued, Subscribed};
+use super::{Ended, Environment, Event, Queued, Subscribed, Token};
 use crate::ContentType;
 use crate::backoff::{self, Backoff};
 use crate::event_budget::{EventBudget, QueuedEvent};
@@ -109,6 +112,30 @@ impl From<std::io::Error> for StreamError {
     }
 }
 
+/// The Unix sockets of a built-in executor.
+#[derive(Default)]
+pub(super) struct Sockets {
+    /// The connection with which the executor was started.
+    pub(super) first: Option<UnixStream>,
+    /// Replaces HTTP for all further subscriptions.
+    pub(super) later: Option<PathBuf>,
+}
+
+impl Sockets {
+    /// Returns the connection for the next subscription, or `None` for HTTP.
+    async fn next(&mut self, token: Option<&Token>) -> std::io::Result<Option<UnixStream>> {
+        let Some(path) = self.later.as_ref().filter(|_| self.first.is_none()) else {
+            return Ok(self.first.take());
+        };
+        // The address of a socket has at most 107 bytes.
+        let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let mut socket = UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd())).await?;
+        let authorization = format!("Bearer {}", token.map_or("", |token| &token.0));
+        socket.write_all(&recordio::encode(authorization.as_bytes())).await?;
+        Ok(Some(socket))
+    }
+}
+
 /// Carries the events and calls of one subscription.
 enum Transport {
     Http {
@@ -156,14 +183,14 @@ impl Session {
         self
     }
 
-    /// Runs until the agent is lost or ends the executor. The first subscription uses `socket`, if there is one.
-    pub(super) async fn run(mut self, mut socket: Option<UnixStream>) -> Ended {
+    /// Runs until the agent is lost or ends the executor.
+    pub(super) async fn run(mut self, mut sockets: Sockets) -> Ended {
         let mut lost_at = Instant::now();
         let mut ever = false;
         let mut backoff = Backoff::up_to(self.environment.backoff_max);
         loop {
             let opened = Instant::now();
-            let (reason, was_up) = match self.one_stream(socket.take()).await {
+            let (reason, was_up) = match self.one_stream(&mut sockets).await {
                 (StreamError::Over(ended), _) => return ended,
                 (StreamError::Lost(reason), was_up) => (reason, was_up),
             };
@@ -191,23 +218,27 @@ impl Session {
     }
 
     /// Subscribes and processes one event stream. Also returns whether SUBSCRIBED was received.
-    async fn one_stream(&mut self, socket: Option<UnixStream>) -> (StreamError, bool) {
+    async fn one_stream(&mut self, sockets: &mut Sockets) -> (StreamError, bool) {
         let mut up = false;
-        let broke = match self.subscribe(socket).await {
+        let broke = match self.subscribe(sockets).await {
             Ok(transport) => self.serve(transport, &mut up).await,
             Err(broke) => broke,
         };
         (broke, up)
     }
 
-    async fn subscribe(&mut self, socket: Option<UnixStream>) -> Result<Transport, StreamError> {
+    async fn subscribe(&mut self, sockets: &mut Sockets) -> Result<Transport, StreamError> {
         let (subscribe, others) = self.held.subscribe();
         self.not_repeated = others;
         let call = Call { subscribe: Some(subscribe), ..self.call(call::Type::Subscribe) };
-        if let Some(mut transport) = socket.map(Transport::Socket) {
+        if let Some(mut transport) =
+            sockets.next(self.environment.token.as_ref()).await?.map(Transport::Socket)
+        {
             return self.send(call, &mut transport).await.map(|()| transport);
         }
-        let mut connection = Connection::open(&self.environment.agent).await?;
+        let mut connection =
+            Connection::open(&crate::Access::default(), crate::MachineRole::Agent, &self.environment.agent)
+                .await?;
         let response = self.post(&mut connection, &call, self.answer_within).await?;
         match response.status() {
             StatusCode::OK => {
@@ -354,7 +385,14 @@ impl Session {
         };
         let connection = match calls.take().filter(Connection::is_ready) {
             Some(connection) => calls.insert(connection),
-            None => calls.insert(Connection::open(&self.environment.agent).await?),
+            None => calls.insert(
+                Connection::open(
+                    &crate::Access::default(),
+                    crate::MachineRole::Agent,
+                    &self.environment.agent,
+                )
+                .await?,
+            ),
         };
         let response = self.post(connection, &call, within).await?;
         let status = response.status();

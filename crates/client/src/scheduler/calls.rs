@@ -58,6 +58,7 @@ pub struct Calls {
 struct Shared {
     phase: watch::Receiver<Phase>,
     terms: SubscriptionState,
+    access: crate::Access,
     content_type: ContentType,
     call_max: Duration,
     /// Idle connections to the leader of the subscription with this serial number.
@@ -84,7 +85,16 @@ enum AttemptResult {
 impl Calls {
     pub(super) fn new(phase: watch::Receiver<Phase>, terms: SubscriptionState, options: &Options) -> Self {
         let (content_type, call_max) = (options.content_type, options.call_max);
-        Self { shared: Arc::new(Shared { phase, terms, content_type, call_max, idle: Mutex::default() }) }
+        Self {
+            shared: Arc::new(Shared {
+                phase,
+                terms,
+                access: options.access.clone(),
+                content_type,
+                call_max,
+                idle: Mutex::default(),
+            }),
+        }
     }
 
     /// Launches tasks on offers of one agent. Unused resources are declined without a filter.
@@ -426,6 +436,10 @@ impl Calls {
         let (pause, out_of) = (retry_after(&response), out_of(&response));
         let reason = read_reason(response).await;
         match status {
+            // Mesos uses the same status for a framework that is not subscribed, which a retry can change.
+            StatusCode::FORBIDDEN if reason.starts_with("Not authorized") => {
+                AttemptResult::Refused { status: status.as_u16(), reason }
+            }
             StatusCode::TEMPORARY_REDIRECT | StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => {
                 AttemptResult::NotDone { why: reason, pause, out_of }
             }
@@ -444,7 +458,7 @@ impl Calls {
         if let Some(connection) = self.take_idle(up) {
             return Ok(connection);
         }
-        Connection::open(&up.leader).await
+        Connection::open(&self.shared.access, crate::MachineRole::Master, &up.leader).await
     }
 
     fn take_idle(&self, up: &ActiveSubscription) -> Option<Connection> {

@@ -11,8 +11,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
+use crate::Access;
 use crate::backoff::Backoff;
-use crate::http::CONNECT_MAX;
 
 /// Interval and timeout of HTTP/2 keep-alive pings to the watched master.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
@@ -82,9 +82,9 @@ impl Drop for LeaderWatch {
 impl LeaderWatch {
     /// Watches one of these masters, and changes to another one if the watch breaks or the master becomes the leader. A
     /// single master is not watched.
-    pub(super) fn start(masters: Vec<String>, cluster: OwnCluster) -> Self {
+    pub(super) fn start(access: Access, masters: Vec<String>, cluster: OwnCluster) -> Self {
         let (sender, reports) = watch::channel(Report::default());
-        Self { reports, cluster: cluster.clone(), task: tokio::spawn(run(masters, cluster, sender)) }
+        Self { reports, cluster: cluster.clone(), task: tokio::spawn(run(access, masters, cluster, sender)) }
     }
 
     /// The newest report from the framework's own cluster.
@@ -94,7 +94,7 @@ impl LeaderWatch {
     }
 }
 
-async fn run(masters: Vec<String>, cluster: OwnCluster, reports: watch::Sender<Report>) {
+async fn run(access: Access, masters: Vec<String>, cluster: OwnCluster, reports: watch::Sender<Report>) {
     let mut backoff = Backoff::up_to(PAUSE_MAX);
     // Start at a random master, to distribute frameworks over all masters.
     let mut turn: usize = rand::random_range(0..masters.len().max(1));
@@ -105,7 +105,7 @@ async fn run(masters: Vec<String>, cluster: OwnCluster, reports: watch::Sender<R
         }
         turn = (turn + 1) % known.len();
         let master = &known[turn];
-        match follow(master, &cluster, &reports, &mut backoff).await {
+        match follow(&access, master, &cluster, &reports, &mut backoff).await {
             Ok(()) => {}
             // Masters of Apache Mesos do not have this service and do not name their cluster. Heartbeats must suffice then. If
             // the cluster is known, only this address serves something else.
@@ -126,6 +126,7 @@ pub(super) fn known(given: &[String], report: &Report) -> Vec<String> {
 
 /// Forwards the reports of `master` until the watch breaks or the master leads itself.
 async fn follow(
+    access: &Access,
     master: &str,
     cluster: &OwnCluster,
     reports: &watch::Sender<Report>,
@@ -133,12 +134,11 @@ async fn follow(
 ) -> Result<(), tonic::Status> {
     let endpoint = Endpoint::from_shared(format!("http://{master}"))
         .map_err(|error| tonic::Status::internal(error.to_string()))?
-        .connect_timeout(CONNECT_MAX)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
-        .keep_alive_while_idle(true)
-        .tcp_nodelay(true);
-    let channel = endpoint.connect().await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
+        .keep_alive_while_idle(true);
+    let channel =
+        access.channel(&endpoint).await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
     let late = |_| tonic::Status::deadline_exceeded("it reports no leader");
     let mut client = AgentLinkClient::new(channel);
     let asked = timeout(ANSWER_WITHIN, client.watch_leader(WatchLeaderRequest {}));

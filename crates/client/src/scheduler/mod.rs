@@ -27,7 +27,7 @@ use crate::error::Ended;
 use crate::event_budget::QueuedEvent;
 use crate::v1::scheduler::OfferConstraints;
 use crate::v1::{FrameworkInfo, TaskStatus};
-use crate::{ContentType, v1};
+use crate::{Access, ContentType, v1};
 
 pub use calls::Calls;
 pub use event::Event;
@@ -45,6 +45,8 @@ const ACKNOWLEDGEMENTS_QUEUED_MAX: usize = 4096;
 pub struct Options {
     /// Client addresses of the masters, `host:port`. Any member is sufficient.
     pub masters: Vec<String>,
+    /// TLS and the credential. The default has neither.
+    pub access: Access,
     /// The framework. With an id, this instance replaces another instance of the same framework.
     pub framework: FrameworkInfo,
     /// Roles that receive no offers initially.
@@ -69,6 +71,7 @@ impl Options {
     pub fn new(masters: Vec<String>, framework: FrameworkInfo) -> Self {
         Self {
             masters,
+            access: Access::default(),
             framework,
             suppressed_roles: Vec::new(),
             offer_constraints: None,

@@ -132,7 +132,7 @@ impl Session {
         phase: watch::Sender<Phase>,
     ) -> Self {
         let cluster = OwnCluster::default();
-        let watch = LeaderWatch::start(options.masters.clone(), cluster.clone());
+        let watch = LeaderWatch::start(options.access.clone(), options.masters.clone(), cluster.clone());
         Self {
             options,
             terms,
@@ -280,11 +280,12 @@ impl Session {
         headers.extend(self.last_stream.iter().map(|stream| (RESUME, stream.to_string())));
         headers.extend(self.cluster.get().map(|cluster| (CLUSTER, cluster.clone())));
         let body = mesarch_mesos_api::encode(self.options.content_type, &self.subscribe_call());
-        let answer_max = self.answer_max;
+        let (answer_max, access) = (self.answer_max, self.options.access.clone());
         async move {
-            let result = match subscribe_at(&master, &headers, body, answer_max).await {
+            let result = match subscribe_at(&access, &master, &headers, body, answer_max).await {
                 Ok(result) => result,
                 Err(error @ TransportError::Silent(_)) => AttemptResult::Silent(format!("{master}: {error}")),
+                Err(error) if error.is_untrusted() => AttemptResult::Refused(format!("{master}: {error}")),
                 Err(error) => AttemptResult::Elsewhere(format!("{master}: {error}")),
             };
             (master, result)
@@ -432,7 +433,11 @@ impl Session {
         let cluster = subscribed.master_info.as_ref().and_then(|master| cluster_of(&master.id));
         if cluster.is_some_and(|cluster| self.cluster.set(cluster.to_owned()).is_ok()) {
             // The previous watch may follow a master of another cluster.
-            self.watch = LeaderWatch::start(self.options.masters.clone(), self.cluster.clone());
+            self.watch = LeaderWatch::start(
+                self.options.access.clone(),
+                self.options.masters.clone(),
+                self.cluster.clone(),
+            );
         }
         // Check the reports that arrived during the search for the leader.
         self.watch.reports.mark_changed();
@@ -451,12 +456,13 @@ impl Session {
 }
 
 async fn subscribe_at(
+    access: &crate::Access,
     master: &str,
     headers: &[(&'static str, String)],
     body: Bytes,
     answer_max: Duration,
 ) -> Result<AttemptResult, TransportError> {
-    let mut connection = Connection::open(master).await?;
+    let mut connection = Connection::open(access, crate::MachineRole::Master, master).await?;
     let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let request = request(Method::POST, master, PATH, &headers, body)?;
     let response = connection.send(request, answer_max).await?;
@@ -479,7 +485,7 @@ async fn subscribe_at(
         return Ok(AttemptResult::Refused(not_a_master(master)));
     }
     let reason = format!("{master}: {} ({})", read_reason(response).await, status.as_u16());
-    Ok(if status.is_client_error() {
+    Ok(if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS {
         AttemptResult::Refused(reason)
     } else {
         AttemptResult::Elsewhere(reason)

@@ -34,10 +34,11 @@ use super::leader_lease::QuorumLease;
 use super::peer_verifier::{PeerVerifier, Refusal};
 use super::snapshot_transfers::{SnapshotTransfers, next_part};
 use super::tcp::lazily;
+use super::transport::Transport;
 use super::voter_log_ends::VoterLogEnds;
 use super::{
-    APPEND_DEADLINE, CONNECT_DEADLINE, KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX,
-    SNAPSHOT_DEADLINE, SNAPSHOT_RATE, WINDOW_BYTES,
+    APPEND_DEADLINE, KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, SNAPSHOT_DEADLINE,
+    SNAPSHOT_RATE, WINDOW_BYTES,
 };
 use crate::backpressure::ApplyLagThrottle;
 use crate::removal_watcher::MembershipStatus;
@@ -83,6 +84,7 @@ impl From<CallError> for RPCError<Types> {
 pub(crate) struct Dialer {
     verifier: PeerVerifier,
     route: Route,
+    pub(crate) transport: Transport,
     append_deadline: Duration,
     pub(crate) lease: QuorumLease,
     voters: VoterLogEnds,
@@ -91,13 +93,33 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    pub(crate) fn new(verifier: PeerVerifier, route: Route, voters: VoterLogEnds) -> Self {
+    pub(crate) fn new(
+        verifier: PeerVerifier,
+        route: Route,
+        transport: Transport,
+        voters: VoterLogEnds,
+    ) -> Self {
         let (lease, transfers, throttle) = Default::default();
-        Self { verifier, route, append_deadline: APPEND_DEADLINE, lease, voters, transfers, throttle }
+        Self {
+            verifier,
+            route,
+            transport,
+            append_deadline: APPEND_DEADLINE,
+            lease,
+            voters,
+            transfers,
+            throttle,
+        }
     }
 
     fn dial(&self, node: u64, info: &NodeInfo) -> Peer {
-        let peer = Peer::new(node, &(self.route)(info), self.verifier.clone(), self.append_deadline);
+        let peer = Peer::new(
+            node,
+            &(self.route)(info),
+            &self.transport,
+            self.verifier.clone(),
+            self.append_deadline,
+        );
         let (lease, voters, transfers) = (self.lease.clone(), self.voters.clone(), self.transfers.clone());
         Peer { lease, voters, transfers, throttle: self.throttle.clone(), ..peer }
     }
@@ -130,8 +152,14 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    fn new(id: u64, address: &str, verifier: PeerVerifier, append_deadline: Duration) -> Self {
-        let channel = channel(address).map_err(|_| address.to_owned());
+    fn new(
+        id: u64,
+        address: &str,
+        transport: &Transport,
+        verifier: PeerVerifier,
+        append_deadline: Duration,
+    ) -> Self {
+        let channel = channel(address, transport).map_err(|_| address.to_owned());
         let (lease, voters, transfers, throttle) = Default::default();
         Self { id, verifier, channel, append_deadline, lease, voters, transfers, throttle }
     }
@@ -430,17 +458,15 @@ impl RaftNetworkV2<Types> for Peer {
 }
 
 /// Creates a channel that connects when it is first used.
-fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
+fn channel(address: &str, transport: &Transport) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let endpoint = endpoint
-        .tcp_nodelay(true)
-        .connect_timeout(CONNECT_DEADLINE)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_DEADLINE)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(2 * WINDOW_BYTES);
-    Ok(lazily(&endpoint))
+    Ok(lazily(endpoint, transport))
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ async fn a_refused_connection_is_retried_after_a_pause() {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap().to_string();
     let (_folder, verifier) = verifier();
-    let mut peer = Peer::new(2, &address, verifier, SHORT);
+    let mut peer = Peer::new(2, &address, &Transport::default(), verifier, SHORT);
     let started = Instant::now();
     for _ in 0..3 {
         assert!(peer.stream_append(stream::pending(), option()).await.is_err());
@@ -49,7 +49,7 @@ async fn calls_to_an_unresponsive_peer_time_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (_folder, verifier) = verifier();
-    let mut peer = Peer::new(2, &address, verifier, SHORT);
+    let mut peer = Peer::new(2, &address, &Transport::default(), verifier, SHORT);
     let calls = async {
         assert!(peer.append_entries(append(), option()).await.is_err());
         assert!(peer.vote(VoteRequest::new(vote(2, 1, false), None), option()).await.is_err());
@@ -87,7 +87,7 @@ async fn append_timeouts_grow_with_the_bytes_in_flight() {
 #[tokio::test]
 async fn an_invalid_address_is_reported_as_unreachable() {
     let (_folder, verifier) = verifier();
-    let mut peer = Peer::new(2, "not an address", verifier, SHORT);
+    let mut peer = Peer::new(2, "not an address", &Transport::default(), verifier, SHORT);
     assert!(matches!(peer.append_entries(append(), option()).await, Err(RPCError::Unreachable(_))));
 }
 
@@ -100,7 +100,7 @@ async fn a_stream_is_not_polled_after_its_end() {
     writing.append([entry], IOFlushed::noop()).await.unwrap();
     let voters = VoterLogEnds::new(log);
     voters.note(2, 2, Some(log_id(1, 0)));
-    let peer = Peer { voters, ..Peer::new(2, "127.0.0.1:1", verifier, SHORT) };
+    let peer = Peer { voters, ..Peer::new(2, "127.0.0.1:1", &Transport::default(), verifier, SHORT) };
     // Like the streams of openraft, this stream panics if it is polled after its end.
     let ended = Box::pin(stream::unfold((), async |()| None));
     let (answer, mut rest) = peer.first_of(ended).await;

@@ -10,25 +10,25 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use mesarch_security::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
-
-use super::tcp::TcpStream;
 
 /// Time for sending the last answers after the shutdown signal. Raft has already stopped then.
 const DRAIN: Duration = Duration::from_millis(20);
 
 /// A connection that another master has opened.
 pub(super) struct Connection {
-    stream: TcpStream,
+    stream: Stream,
     ended: BoxFuture<'static, ()>,
 }
 
 impl Connection {
-    pub(super) fn new(stream: TcpStream, stop: CancellationToken) -> Self {
+    /// The connection also breaks when `distrusted` completes.
+    pub(super) fn new(stream: Stream, distrusted: BoxFuture<'static, ()>, stop: CancellationToken) -> Self {
         let ended = Box::pin(async move {
-            stop.cancelled().await;
+            stop.run_until_cancelled(distrusted).await;
             tokio::time::sleep(DRAIN).await;
         });
         Self { stream, ended }
@@ -90,7 +90,7 @@ impl AsyncWrite for Connection {
 #[cfg(all(test, not(feature = "turmoil")))]
 mod tests {
     use tokio::io::AsyncReadExt;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -99,7 +99,11 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut idle = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stop = CancellationToken::new();
-        let mut accepted = Connection::new(listener.accept().await.unwrap().0, stop.clone());
+        let mut accepted = Connection::new(
+            Box::new(listener.accept().await.unwrap().0),
+            Box::pin(std::future::pending()),
+            stop.clone(),
+        );
         let reading = tokio::spawn(async move { accepted.read(&mut [0; 8]).await });
         stop.cancel();
         assert_eq!(reading.await.unwrap().unwrap_err().kind(), io::ErrorKind::ConnectionAborted);

@@ -4,6 +4,8 @@
 //! `proto/mesarch/raft.proto`. Each request and each reply has a header that identifies the sender, and
 //! [`peer_verifier`] checks the header before the body is read.
 //!
+//! [`transport`] admits only peers with the certificate of a master.
+//!
 //! Every call has a timeout and every connection has keepalive pings, so a network partition never blocks a call or a
 //! stream forever. Large log entries do not delay heartbeats and votes: openraft uses a separate client, with its own
 //! connection, for each of them.
@@ -13,6 +15,7 @@ mod append_timeouts;
 pub(crate) mod client;
 mod connection;
 pub(crate) mod convert;
+mod handshakes;
 pub(crate) mod leader_lease;
 #[cfg(not(feature = "turmoil"))]
 mod listener;
@@ -21,6 +24,7 @@ pub(crate) mod server;
 mod snapshot_transfers;
 pub(crate) mod staleness;
 pub(crate) mod tcp;
+pub(crate) mod transport;
 pub(crate) mod voter_log_ends;
 
 use std::time::Duration;

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, future, stream};
@@ -24,10 +25,12 @@ use super::convert::{
     MessageError, append_of, digests_of, disks_of, to_append_reply, to_digests, to_disks, to_stream_reply,
     to_transfer_reply, to_vote, to_vote_reply, transfer_of, vote_of, vote_request_of,
 };
+use super::handshakes::{HANDSHAKES_MAX, Handshakes};
 use super::leader_lease::LeaseTime;
 use super::peer_verifier::{PeerVerifier, Refusal};
 use super::staleness::StalenessTracker;
-use super::tcp::AcceptedConnections;
+use super::tcp::{AcceptedConnections, TcpStream};
+use super::transport::Transport;
 use super::{KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, SNAPSHOT_DEADLINE, WINDOW_BYTES};
 use crate::blocking::run_blocking;
 use crate::removal_watcher::{MembershipStatus, standing_of};
@@ -44,6 +47,7 @@ const UNANSWERED_MAX: usize = 4096;
 /// Answers requests until `stop`. Returns earlier only if the listener fails.
 pub(crate) async fn serve(
     accepting: AcceptedConnections,
+    transport: Transport,
     service: Service,
     stop: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
@@ -56,7 +60,10 @@ pub(crate) async fn serve(
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(2 * WINDOW_BYTES)
         .add_service(Admission::new(service))
-        .serve_with_incoming_shutdown(Box::pin(connections(accepting, stop.clone())), stop.cancelled_owned())
+        .serve_with_incoming_shutdown(
+            Box::pin(connections(accepting, transport, stop.clone())),
+            stop.cancelled_owned(),
+        )
         .await
 }
 
@@ -66,16 +73,37 @@ pub(crate) async fn serve(
 /// get a refused connection, which proves that this process is gone.
 fn connections(
     accepting: AcceptedConnections,
+    transport: Transport,
     stop: CancellationToken,
 ) -> impl Stream<Item = io::Result<Connection>> {
-    stream::unfold((accepting, stop), async |(mut accepting, stop)| {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => return None,
-            accepted = accepting.next() => accepted?,
-        };
-        let connection = accepted.map(|stream| Connection::new(stream, stop.clone()));
-        Some((connection, (accepting, stop)))
-    })
+    let accepted = stream::unfold((accepting, stop.clone()), async |(mut accepting, stop)| {
+        Some((stop.run_until_cancelled(accepting.next()).await??, (accepting, stop)))
+    });
+    let mut handshakes = Handshakes::default();
+    let authenticate = move |accepted: io::Result<TcpStream>| {
+        let (transport, stop) = (transport.clone(), stop.clone());
+        let address = accepted.as_ref().ok().and_then(|stream| stream.peer_addr().ok()).map(|peer| peer.ip());
+        let aborted = handshakes.begin(address, stop.child_token());
+        async move {
+            let _finished = aborted.clone().drop_guard();
+            let admitted = match accepted {
+                Ok(stream) => aborted.run_until_cancelled(transport.accept(stream)).await?,
+                Err(error) => return Some(Err(error)),
+            };
+            let (stream, distrusted) = admitted.inspect_err(log_rejection).ok()?;
+            Some(Ok(Connection::new(stream, distrusted, stop)))
+        }
+    };
+    accepted.map(authenticate).buffer_unordered(2 * HANDSHAKES_MAX).filter_map(future::ready)
+}
+
+/// Warns about the 1st, 2nd, 4th, 8th rejection and so on, because strangers can cause any number.
+fn log_rejection(error: &io::Error) {
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    let count = COUNT.fetch_add(1, Ordering::Relaxed) + 1;
+    if count.is_power_of_two() {
+        tracing::warn!(%error, count, "rejected a connection on the Raft port");
+    }
 }
 
 /// Shared context of all request handlers on the Raft port.

@@ -13,10 +13,11 @@ mod kernel {
     use tonic::transport::{Channel, Endpoint};
 
     pub(crate) use crate::network::listener::AcceptedConnections;
+    use crate::network::transport::Transport;
 
     /// Creates a channel that connects when it is first used.
-    pub(crate) fn lazily(endpoint: &Endpoint) -> Channel {
-        endpoint.connect_lazy()
+    pub(crate) fn lazily(endpoint: Endpoint, transport: &Transport) -> Channel {
+        endpoint.connect_with_connector_lazy(transport.connector())
     }
 
     /// Starts to accept connections.
@@ -38,11 +39,15 @@ mod simulated {
     use tower::util::MapResponseLayer;
     pub(crate) use turmoil::net::{TcpListener, TcpStream};
 
-    pub(crate) fn lazily(endpoint: &Endpoint) -> Channel {
-        endpoint.connect_with_connector_lazy(tower::service_fn(async |uri: Uri| {
-            let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-            TcpStream::connect(address).await.map(TokioIo::new)
-        }))
+    use crate::network::{CONNECT_DEADLINE, transport::Transport};
+
+    pub(crate) fn lazily(endpoint: Endpoint, _: &Transport) -> Channel {
+        endpoint.connect_timeout(CONNECT_DEADLINE).connect_with_connector_lazy(tower::service_fn(
+            async |uri: Uri| {
+                let address = uri.authority().map(ToString::to_string).unwrap_or_default();
+                TcpStream::connect(address).await.map(TokioIo::new)
+            },
+        ))
     }
 
     /// Replaces the `Date` header of every response with a constant. The original header contains the time of the real

@@ -335,6 +335,9 @@ fn facts(found: &ContainerInspectResponse) -> Running {
     let addresses =
         addresses.flat_map(|network| [network.ip_address.clone(), network.global_ipv6_address.clone()]);
     let addresses = addresses.flatten().filter_map(|address| address.parse().ok()).collect();
+    // The details reach the log and the framework, and variables may contain secrets.
+    let mut found = found.clone();
+    found.config.iter_mut().for_each(|config| config.env = None);
     let details = serde_json::to_vec(&[found]).ok().map(Into::into);
     Running { pid, addresses, details }
 }

@@ -98,6 +98,31 @@ pub(super) fn words(command: &CommandInfo, image: Option<&ImageConfig>) -> Vec<S
     }
 }
 
+/// The settings of another process in the container that has these settings.
+pub(super) fn other_process(
+    mut settings: Value,
+    command: &CommandInfo,
+    owner: Option<&User>,
+    terminal: bool,
+) -> Value {
+    let mut process = settings["process"].take();
+    let variables = command.environment.iter().flat_map(|environment| &environment.variables);
+    let variables = variables.map(|variable| format!("{}={}", variable.name, variable.value()).into());
+    if let Some(all) = process["env"].as_array_mut() {
+        all.extend(variables);
+    }
+    if let Some(owner) = owner {
+        process["user"] = json!({ "uid": owner.uid.as_raw(), "gid": owner.gid.as_raw(), "additionalGids": groups_of(owner) });
+    }
+    if process["user"]["uid"] != 0 {
+        (process["capabilities"], process["noNewPrivileges"]) =
+            (json!({ "bounding": CAPABILITIES }), true.into());
+    }
+    (process["args"], process["terminal"], process["consoleSize"]) =
+        (words(command, None).into(), terminal.into(), Value::Null);
+    process
+}
+
 /// The variables of a container. Later ones override earlier ones.
 fn variables(image: &ImageConfig, task: &TaskInfo) -> Vec<String> {
     let command = task.command.iter().filter_map(|command| command.environment.as_ref());

@@ -120,7 +120,7 @@ impl Runtime for ImageRuntime {
     ) -> Result<Box<dyn Exec>, ExecError> {
         let has_terminal = matches!(mode, ExecMode::Terminal(_));
         let exec = LauncherExec::prepare(&container, command, mode, move |container, command, owner| {
-            Ok(find(container).exec(command, owner, has_terminal))
+            find(container).exec(command, owner, has_terminal)
         });
         exec.await
     }

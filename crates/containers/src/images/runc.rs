@@ -3,10 +3,12 @@
 use std::{
     collections::BTreeMap,
     ffi::OsString,
-    fs, io,
+    fs,
+    hash::{BuildHasher, RandomState},
+    io::{self, Write},
     path::PathBuf,
     process::{Command, Stdio},
-    sync::Arc,
+    sync::{Arc, LazyLock},
 };
 
 use mesarch_proto::mesos::v1::CommandInfo;
@@ -30,6 +32,11 @@ const STATE: &str = "state";
 const PID: &str = "pid";
 /// File with the messages of `runc`.
 const LOG: &str = "log";
+/// File with the settings of the container.
+const CONFIG: &str = "config.json";
+
+/// Names files by their content. The hash has a random key, so that nobody can choose two commands with the same name.
+static NAMES: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// Directory with the containers of a run.
 pub(super) fn containers(run: &RunContainers) -> PathBuf {
@@ -95,7 +102,7 @@ impl RuncContainer {
         let open_files = self.settings.open_files.map(inherited::open_files_range);
         let settings = bundle::settings(&image.config, task, &sandbox, &persistent, volumes, open_files);
         let settings = serde_json::to_vec(&settings.map_err(io::Error::other)?)?;
-        fs::write(self.directory.join("config.json"), settings)?;
+        fs::write(self.directory.join(CONFIG), settings)?;
         Ok(program)
     }
 
@@ -114,20 +121,23 @@ impl RuncContainer {
         fs::read_to_string(self.directory.join(PID)).ok()?.parse().ok()
     }
 
-    /// The program that runs another command in the container.
-    pub(super) fn exec(&self, command: &CommandInfo, owner: Option<&User>, terminal: bool) -> Program {
-        let environment = command.environment.iter().flat_map(|environment| &environment.variables);
-        let variables: Vec<_> =
-            environment.map(|one| format!("--env={}={}", one.name, one.value())).collect();
-        let user = owner.map(|owner| format!("--user={}:{}", owner.uid, owner.gid));
-        let words = bundle::words(command, None);
-        let mut arguments = vec!["exec"];
-        arguments.extend(terminal.then_some("--tty"));
-        arguments.extend(user.as_deref());
-        arguments.extend(variables.iter().map(String::as_str));
-        arguments.push(&self.name);
-        arguments.extend(words.iter().map(String::as_str));
-        self.program(&arguments)
+    /// The program that runs another command in the container. Blocking.
+    ///
+    /// The command is in a file, because every user of the machine can read arguments, and variables may contain secrets.
+    pub(super) fn exec(
+        &self,
+        command: &CommandInfo,
+        owner: Option<&User>,
+        terminal: bool,
+    ) -> io::Result<Program> {
+        let settings = serde_json::from_slice(&fs::read(self.directory.join(CONFIG))?)?;
+        let process = serde_json::to_vec(&bundle::other_process(settings, command, owner, terminal))?;
+        // Checks repeat their command, and so use the same file.
+        let name = format!("process-{:x}.json", NAMES.hash_one(&process));
+        let mut file = tempfile::NamedTempFile::new_in(&self.directory)?;
+        file.write_all(&process)?;
+        file.persist(self.directory.join(&name))?;
+        Ok(self.program(&["exec", "--process", &name, &self.name]))
     }
 
     fn program(&self, arguments: &[&str]) -> Program {

@@ -230,7 +230,11 @@ fn a_returning_agent_attaches_by_digest() {
         ),
         ("it has too much to list", |_, hello| hello.inventory_wanted = true, AttachMethod::Wanted),
         ("it sums in another way", |_, hello| hello.digest_form = DIGEST_FORM + 1, AttachMethod::Wanted),
-        ("it is a stranger", |_, hello| hello.agent = AgentId::from("stranger"), AttachMethod::Unknown),
+        (
+            "it is a stranger",
+            |_, hello| (hello.agent, hello.nonce) = (AgentId::from("stranger"), [7; 16]),
+            AttachMethod::Unknown,
+        ),
     ];
     for (what, edit, how) in table {
         for failover in [false, true] {

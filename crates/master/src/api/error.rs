@@ -3,10 +3,13 @@
 use std::sync::Arc;
 
 use mesarch_mesos_api::convert::InvalidResource;
-use mesarch_state::outcome::{CommandRejection, OperatorError};
-use mesarch_types::ConversionError;
+use mesarch_state::outcome::{CommandRejection, OperatorError, SecurityError};
+use mesarch_types::{ConversionError, acl::Denied};
 
-use crate::calls::CallError;
+use crate::{
+    calls::CallError,
+    security::{self, authorization::Forbidden},
+};
 
 /// Reason why a request is malformed. Contains the field and the limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,6 +34,12 @@ pub(crate) enum ApiError {
     /// The command was rejected for a general reason that does not only concern operators.
     #[error("{0}")]
     Rejected(CommandRejection),
+    /// The caller may not do this.
+    #[error("{0}")]
+    Forbidden(#[from] Forbidden),
+    /// The machine may not join the cluster.
+    #[error("{0}")]
+    NotAdmitted(SecurityError),
     /// The object does not exist.
     #[error("{0}")]
     NotFound(String),
@@ -66,6 +75,18 @@ pub(crate) enum ApiError {
     Call(#[from] CallError),
 }
 
+impl From<Denied> for ApiError {
+    fn from(denied: Denied) -> Self {
+        Self::Forbidden(denied.into())
+    }
+}
+
+impl From<security::SecurityError> for ApiError {
+    fn from(error: security::SecurityError) -> Self {
+        Self::Internal(error.to_string())
+    }
+}
+
 /// Kinds of errors. Each protocol has one code for each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorKind {
@@ -96,6 +117,7 @@ impl ApiError {
                 ErrorKind::Denied
             }
             Self::Rejected(_) | Self::Conflict(_) => ErrorKind::Conflict,
+            Self::Forbidden(_) | Self::NotAdmitted(_) => ErrorKind::Forbidden,
             Self::NotFound(_) => ErrorKind::NotFound,
             Self::Elsewhere(_) => ErrorKind::Elsewhere,
             Self::NoLeader | Self::TooManyReads | Self::Unavailable(_) => ErrorKind::Unavailable,

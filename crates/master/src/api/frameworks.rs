@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use mesarch_leader_core::Why;
-use mesarch_state::{Command, command::Teardown};
+use mesarch_state::{Command, Viewer, command::Teardown};
 use mesarch_types::{AgentId, FrameworkId};
 use tokio::sync::oneshot;
 
 use super::{ApiError, Operator};
-use crate::leader::LeaderInput;
+use crate::{leader::LeaderInput, security::authorization::require_admin};
 
 /// Maximum time that a request waits for the leader's explanation.
 const EXPLANATION_WAIT: Duration = Duration::from_secs(10);
@@ -25,6 +25,10 @@ impl Operator<'_> {
         framework: FrameworkId,
         agent: Option<AgentId>,
     ) -> Result<Vec<Why>, ApiError> {
+        // The reasons name other roles and their quotas.
+        if !Viewer(&self.context.caller.permissions).sees_all() {
+            require_admin(&self.context.caller)?;
+        }
         let _place = self.server.reads.try_acquire().map_err(|_| ApiError::TooManyReads)?;
         if self.server.newest().state.framework(&framework).is_none() {
             return Err(ApiError::NotFound(format!("framework: there is no {framework}")));

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use mesarch_consensus::{MembershipError, MembershipRefusal, NodeInfo};
+use mesarch_http_server::RequestContext;
 use mesarch_types::NodeId;
 
-use super::{ApiError, leader};
-use crate::{context::ServerContext, leadership::settled};
+use super::{ApiError, Operator, leader};
+use crate::{context::ServerContext, leadership::settled, security::authorization::require_admin};
 
 /// Maximum time to wait for a new leader, so that the client can be redirected to it.
 const NEXT_LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -23,12 +24,38 @@ pub(crate) enum MemberChange {
 }
 
 impl MemberChange {
+    /// Executes the change for an administrator.
+    pub(crate) async fn apply(
+        self,
+        server: &ServerContext,
+        context: &RequestContext,
+    ) -> Result<(), ApiError> {
+        require_admin(&context.caller)?;
+        let (action, node) = match &self {
+            Self::Add(node, _) => ("add_member", node),
+            Self::Promote(node) => ("promote_member", node),
+            Self::Remove(node) => ("remove_member", node),
+        };
+        let before = member_role(server, *node);
+        let operator = Operator::at_leader(server, context).await?;
+        if matches!(self, Self::Remove(_)) && node.0 == server.options.node_id {
+            // The next leader completes the removal, and records it when the client repeats the request there.
+            return self.apply_with_retries(server).await;
+        }
+        self.apply_with_retries(server).await?;
+        let after = member_role(server, *node);
+        if before != after {
+            operator.note(action, format!("master {node}"), (before, after)).await;
+        }
+        Ok(())
+    }
+
     /// Executes the change, with retries.
     ///
     /// The change itself can interrupt the leadership for a moment, because a slow voter may now be needed for the
     /// majority. After that, this method retries if this master leads again. Otherwise it redirects the client to the
     /// new leader.
-    pub(crate) async fn apply(self, server: &ServerContext) -> Result<(), ApiError> {
+    async fn apply_with_retries(&self, server: &ServerContext) -> Result<(), ApiError> {
         let members = server.consensus.membership();
         for _ in 0..TRIES_MAX {
             leader(server).await?;
@@ -66,6 +93,13 @@ impl MemberChange {
     }
 }
 
+fn member_role(server: &ServerContext, node: NodeId) -> String {
+    let members = server.consensus.status().members;
+    let voter = members.voters.get(&node).map(|member| format!("voter at {}", member.client));
+    let learner = || members.learners.get(&node).map(|member| format!("learner at {}", member.client));
+    voter.or_else(learner).unwrap_or_else(|| "none".to_owned())
+}
+
 impl From<MembershipError> for ApiError {
     fn from(error: MembershipError) -> Self {
         let text = error.to_string();
@@ -78,7 +112,20 @@ impl From<MembershipError> for ApiError {
 }
 
 /// Transfers the leadership to another master, or to one that the leader chooses.
-pub(crate) async fn transfer_leader(server: &ServerContext, to: Option<NodeId>) -> Result<(), ApiError> {
-    leader(server).await?;
+pub(crate) async fn transfer_leader(
+    server: &ServerContext,
+    context: &RequestContext,
+    to: Option<NodeId>,
+) -> Result<(), ApiError> {
+    require_admin(&context.caller)?;
+    // Afterwards this master cannot commit the note any more.
+    let values = (
+        format!("master {}", server.options.node_id),
+        to.map_or("another master".to_owned(), |to| format!("master {to}")),
+    );
+    Operator::at_leader(server, context)
+        .await?
+        .note("request_transfer", "leadership".to_owned(), values)
+        .await;
     server.consensus.transfer(to).await.map_err(|error| ApiError::Conflict(error.to_string()))
 }

@@ -1,13 +1,16 @@
 //! Operations of operators, independent of the protocol.
 //!
 //! There is one file per kind of object, and one function per operation. Nothing here knows HTTP, gRPC or status codes.
-//! All changes go through [`Operator::commit`], which checks what the command requires; see `requirements.rs` beside this
-//! directory. Reads are in `reads.rs`.
+//! All changes go through [`Operator::commit`], which authorizes them and records them in the audit trail.
+//! Reads are in `reads.rs`.
 
 mod agents;
 mod allocation;
+mod audit;
+mod authority;
 mod error;
 mod frameworks;
+mod machines;
 mod maintenance;
 mod members;
 pub(crate) mod reads;
@@ -15,14 +18,19 @@ mod resources;
 mod roles;
 mod snapshots;
 mod state_subscription;
+mod users;
 pub(crate) mod validation;
 
 use std::sync::Arc;
 
 use mesarch_http_server::RequestContext;
-use mesarch_state::{Command, Outcome};
+use mesarch_state::{
+    Command, LEVEL_SECURITY, Outcome, Viewer, command::AuditSubject, outcome::OperatorError,
+};
+use mesarch_types::ConversionError;
 
 pub(crate) use error::{ApiError, ErrorKind, Invalid};
+pub(crate) use machines::{JoinRequest, Machine};
 pub(crate) use members::{MemberChange, transfer_leader};
 pub(crate) use snapshots::backup;
 pub(crate) use state_subscription::{StateSubscription, subscribe};
@@ -32,6 +40,7 @@ use crate::{
     context::ServerContext,
     leader::{Encoded, LeaderHandle},
     leadership::Leadership,
+    security::authorization::check_command,
 };
 
 /// A request of an operator that this master handles as the leader.
@@ -50,13 +59,31 @@ impl<'a> Operator<'a> {
         Ok(Self { server, context, leader: leader(server).await? })
     }
 
-    /// Commits a command. Returns the number of offers that were rescinded for it.
+    /// Commits a command if the caller may do so. Returns the number of offers that were rescinded for it.
     async fn commit(&self, command: Command) -> Result<u32, ApiError> {
-        let placed = self.leader.place_for(self.context.caller, Encoded::from(&command)).await;
+        let (caller, published) = (&self.context.caller, self.server.newest());
+        check_command(caller, &published.state, &command).inspect_err(|denied| {
+            tracing::info!(principal = caller.name(), address = %self.context.client.address, %denied, "rejected a change");
+        })?;
+        match published.state.level() >= LEVEL_SECURITY {
+            true => self.record(AuditSubject::Command(Box::new(command))).await,
+            false => self.propose(&command).await,
+        }
+    }
+
+    async fn propose(&self, command: &Command) -> Result<u32, ApiError> {
+        let placed = self.leader.place_for(Encoded::from(command)).await;
         let placed = placed.map_err(CallError::from)?;
         match calls::decided(placed.resolved()).await?.outcome {
             Outcome::Changed { rescinded } => Ok(rescinded),
-            Outcome::Denied(denial) => Err(ApiError::Denied(denial)),
+            Outcome::Denied(mut denial) => {
+                if let OperatorError::Conversion(ConversionError::NotThere { available, .. }) = &mut denial {
+                    let viewer = Viewer(&self.context.caller.permissions);
+                    *available =
+                        available.filter(|it| it.reserved_role().is_none_or(|role| viewer.sees_role(role)));
+                }
+                Err(ApiError::Denied(denial))
+            }
             Outcome::Refused(rejection) => Err(ApiError::Rejected(rejection)),
             _ => Ok(0),
         }

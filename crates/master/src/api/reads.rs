@@ -4,9 +4,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mesarch_http_server::{Consistency, RequestContext};
-use mesarch_render::{CacheKey, LeaderInfo, RenderError, Rendered, ResponseKind, StateVersion, Visibility};
+use mesarch_http_server::{Caller, Consistency, RequestContext};
+use mesarch_render::{CacheKey, LeaderInfo, RenderError, Rendered, ResponseKind, StateVersion, v0, v1};
 use mesarch_state::Published;
+use mesarch_types::acl::Action;
 
 use super::{ApiError, leader, validation::invalid};
 use crate::{context::ServerContext, leader::LeaderHandle};
@@ -55,13 +56,25 @@ impl ReadSource {
     }
 }
 
-/// Renders a response from the newest state. Identical concurrent reads share one response.
+/// Renders the part of the newest state that the caller may see. Identical concurrent reads share one response.
 pub(crate) async fn render(
     server: &ServerContext,
+    caller: &Caller,
     source: &ReadSource,
     kind: ResponseKind,
     gzip: bool,
 ) -> Result<Rendered, ApiError> {
+    match kind {
+        ResponseKind::V0(v0::Read::MaintenanceSchedule, _)
+        | ResponseKind::V1(v1::Read::MaintenanceSchedule, _) => {
+            caller.permissions.check(Action::GetSchedule, None)?;
+        }
+        ResponseKind::V0(v0::Read::MaintenanceStatus, _)
+        | ResponseKind::V1(v1::Read::MaintenanceStatus, _) => {
+            caller.permissions.check(Action::GetMaintenanceStatus, None)?;
+        }
+        _ => {}
+    }
     source.confirm(server).await?;
     let (term, leader) = match source.leader() {
         Some(leader) => {
@@ -70,7 +83,7 @@ pub(crate) async fn render(
         }
         None => (None, server.last_leader()),
     };
-    let key = CacheKey { kind, gzip, term, visibility: Visibility::Everything };
+    let key = CacheKey { kind, gzip, term, permissions: caller.permissions.clone() };
     server.renderer.rendered(key, leader).await.map_err(|error| match error {
         RenderError::Busy => ApiError::TooManyReads,
         RenderError::Failed => ApiError::Internal(error.to_string()),

@@ -18,7 +18,7 @@ use crate::{
     blocking_pool::LARGE_BYTES,
     leader::Encoded,
     operation_validation::{self, RequesterInfo},
-    task_validation::{Context, can_limit, group, invalid, validate_launch},
+    task_validation::{Context, TaskSecurity, can_limit, group, invalid, validate_launch},
 };
 
 /// Maximum number of tasks in one ACCEPT.
@@ -68,7 +68,16 @@ impl CallContext<'_> {
         let shares = |key: ExecutorKey| Some((key.executor.clone(), group::shares_of_executor(state, &key)?));
         let shares_cgroups = grouped().filter_map(key).filter_map(shares).collect();
         let agent = agent.map(|agent| (agent.id.clone(), can_limit(agent)));
-        Context { framework, role, agent, executors, shares_cgroups }
+        let security = TaskSecurity {
+            permissions: self.caller.permissions.clone(),
+            framework_user: state
+                .framework(&framework)
+                .map(|framework| framework.spec.user.clone())
+                .unwrap_or_default(),
+            stored: state.security().clone(),
+            cluster_key: self.server.keys.cluster_key.clone(),
+        };
+        Context { framework, role, agent, executors, shares_cgroups, security }
     }
 
     /// Collects the data for validating all operations that are not launches.
@@ -78,6 +87,7 @@ impl CallContext<'_> {
         let spec = published.state.framework(&self.framework()).map(|framework| framework.spec.clone());
         RequesterInfo {
             role: context.role.clone(),
+            permissions: self.caller.permissions.clone(),
             agent_resources: agent.map(|agent| ResourcesSize::of(&agent.total())).unwrap_or_default(),
             principal: spec.as_ref().and_then(|spec| spec.principal.clone()),
             capabilities: spec.map(|spec| spec.capabilities).unwrap_or_default(),
@@ -185,6 +195,7 @@ mod tests {
         ];
         let context = Context::of("f", "*");
         let mut requester = RequesterInfo {
+            permissions: mesarch_types::acl::Permissions::all(),
             role: Role::any(),
             principal: None,
             capabilities: Default::default(),

@@ -20,7 +20,10 @@ use mesarch_http_server::Caller;
 use mesarch_mesos_api::scheduler::InvalidCall;
 use mesarch_proto::{
     link,
-    mesos::v1::scheduler::{Call, call, call::Type},
+    mesos::v1::{
+        FrameworkInfo,
+        scheduler::{Call, call, call::Type},
+    },
 };
 use mesarch_state::{
     Command, Outcome,
@@ -41,8 +44,9 @@ use crate::{
     context::ServerContext,
     leader::{Encoded, EnqueueError, LeaderHandle},
     metrics,
-    requirements::Unmet,
+    requirements::LevelTooLow,
     scheduler_streams::{LastCall, Stream, Suppressed},
+    security::authorization::Forbidden,
     spec_conversion,
     state_machine::CommandResult,
 };
@@ -132,9 +136,12 @@ pub(crate) enum CallError {
     /// See [`EnqueueError::Unreadable`].
     #[error("{}; nothing was done", EnqueueError::Unreadable)]
     Unreadable,
-    /// The caller or the cluster does not meet the requirements of the call.
+    /// Not all masters support the call.
     #[error(transparent)]
-    Unmet(Unmet),
+    Level(LevelTooLow),
+    /// The caller may not do this.
+    #[error(transparent)]
+    Forbidden(#[from] Forbidden),
     /// The call could not be queued in time.
     #[error("the leader is overloaded; nothing was done, try again")]
     Busy,
@@ -162,8 +169,8 @@ impl CallError {
             | Self::NoStreamId
             | Self::WrongStreamId => ErrorKind::Invalid,
             Self::UnknownFramework => ErrorKind::UnknownFramework,
-            Self::NotSubscribed | Self::Unmet(Unmet::Permission(_)) => ErrorKind::Forbidden,
-            Self::Unmet(Unmet::Level { .. }) => ErrorKind::Denied,
+            Self::NotSubscribed | Self::Forbidden(_) => ErrorKind::Forbidden,
+            Self::Level(_) => ErrorKind::Denied,
             Self::TooManyTasks { .. } | Self::TooManyOperations { .. } | Self::TooLarge { .. } => {
                 ErrorKind::TooLarge
             }
@@ -182,7 +189,7 @@ impl From<EnqueueError> for CallError {
             EnqueueError::Busy => Self::Busy,
             EnqueueError::TooLarge { bytes, max } => Self::TooLarge { bytes, max },
             EnqueueError::Unreadable => Self::Unreadable,
-            EnqueueError::Unmet(unmet) => Self::Unmet(unmet),
+            EnqueueError::Level(level) => Self::Level(level),
         }
     }
 }
@@ -226,7 +233,7 @@ fn in_time<T>(
 struct CallContext<'a> {
     server: &'a ServerContext,
     leader: &'a LeaderHandle,
-    caller: Caller,
+    caller: &'a Caller,
     stream: Arc<Stream>,
 }
 
@@ -241,12 +248,12 @@ struct CallContext<'a> {
 pub(crate) async fn submit(
     server: &ServerContext,
     leader: &LeaderHandle,
-    caller: Caller,
+    caller: &Caller,
     call: Box<Call>,
     kind: Type,
     stream_id: Option<&str>,
 ) -> Result<(), CallError> {
-    let stream = admit(server, &call, stream_id)?;
+    let stream = admit(server, caller, &call, stream_id)?;
     metrics::called(kind);
     let context = CallContext { server, leader, caller, stream };
     match kind {
@@ -296,12 +303,12 @@ pub(crate) async fn submit(
 pub(crate) async fn acknowledge_together(
     server: &ServerContext,
     leader: &LeaderHandle,
-    caller: Caller,
+    caller: &Caller,
     calls: Vec<Call>,
     stream_id: Option<&str>,
 ) -> Result<(), CallError> {
     let Some(first) = calls.first() else { return Ok(()) };
-    let stream = admit(server, first, stream_id)?;
+    let stream = admit(server, caller, first, stream_id)?;
     let framework = first.framework_id.clone();
     let is_other = |call: &Call| call.r#type() != Type::Acknowledge || call.framework_id != framework;
     if let Some(position) = calls.iter().position(is_other) {
@@ -313,16 +320,34 @@ pub(crate) async fn acknowledge_together(
         .await
 }
 
+/// Gives a framework without a principal that of its caller.
+fn fill_principal(info: &mut FrameworkInfo, caller: &Caller) {
+    if info.principal.is_none() {
+        info.principal = caller.principal().map(ToString::to_string);
+    }
+}
+
 fn present<T>(message: Option<T>, name: &'static str) -> Result<T, CallError> {
     message.ok_or(CallError::Invalid(InvalidCall::Missing(name)))
 }
 
-/// Checks the framework id and the stream id of a call, and returns the framework's stream.
-fn admit(server: &ServerContext, call: &Call, stream_id: Option<&str>) -> Result<Arc<Stream>, CallError> {
+/// Checks the framework id, the principal and the stream id of a call, and returns the framework's stream.
+fn admit(
+    server: &ServerContext,
+    caller: &Caller,
+    call: &Call,
+    stream_id: Option<&str>,
+) -> Result<Arc<Stream>, CallError> {
     let id = call.framework_id.as_ref().ok_or(CallError::Invalid(InvalidCall::Missing("framework_id")))?;
     let id = FrameworkId::from(id.value.as_str());
     let published = server.newest();
     let framework = published.state.framework(&id).ok_or(CallError::UnknownFramework)?;
+    if let (Some(authenticated), Some(claimed)) = (caller.principal(), &framework.spec.principal)
+        && authenticated != claimed
+    {
+        let (authenticated, claimed) = (authenticated.to_string(), claimed.to_string());
+        return Err(InvalidCall::PrincipalMismatch { authenticated, claimed }.into());
+    }
     let (current, epoch) =
         framework.stream().filter(|_| framework.is_connected()).ok_or(CallError::NotSubscribed)?;
     let given = stream_id.ok_or(CallError::NoStreamId)?;
@@ -349,7 +374,7 @@ impl CallContext<'_> {
         );
         in_time(async move {
             let mut calls = self.stream.calls.lock().await;
-            calls.last = LastCall::Placed(self.leader.place_for(self.caller, encoded).await?);
+            calls.last = LastCall::Placed(self.leader.place_for(encoded).await?);
             if !leaves_suppression {
                 calls.suppressed = None;
             }
@@ -367,7 +392,7 @@ impl CallContext<'_> {
     async fn commit_encoded(&self, encoded: Encoded) -> Result<Outcome, CallError> {
         let placing = async {
             let mut calls = self.stream.calls.lock().await;
-            let placed = self.leader.place_for(self.caller, encoded).await?.watched();
+            let placed = self.leader.place_for(encoded).await?.watched();
             calls.last = LastCall::Watched(placed.clone());
             calls.suppressed = None;
             Ok(placed)
@@ -385,6 +410,7 @@ impl CallContext<'_> {
     }
 
     async fn teardown(&self) -> Result<(), CallError> {
+        tracing::info!(framework = %self.stream.framework, principal = self.caller.name(), "a framework tears itself down");
         self.commit(Command::Teardown(Teardown { framework: self.framework() })).await.map(drop)
     }
 
@@ -433,7 +459,7 @@ impl CallContext<'_> {
                 return Ok(());
             }
             let encoded = Encoded::from(&Command::Suppress(command));
-            calls.last = LastCall::Placed(self.leader.place_for(self.caller, encoded).await?);
+            calls.last = LastCall::Placed(self.leader.place_for(encoded).await?);
             calls.suppressed = Some(requested);
             Ok(())
         };

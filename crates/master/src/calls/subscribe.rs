@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use mesarch_http_server::{Caller, ClientKind};
+use mesarch_http_server::ClientKind;
 use mesarch_proto::mesos::v1::scheduler::call;
-use mesarch_state::{Command, Outcome, command, outcome::CommandRejection};
+use mesarch_state::{Outcome, command, outcome::CommandRejection};
 use mesarch_types::{ClusterId, FrameworkId, StreamId};
 use tracing::Instrument;
 
-use super::{CallError, decided, explained};
+use super::{CallError, decided, explained, fill_principal};
 use crate::{
     context::ServerContext,
     event_queue::queue,
@@ -17,8 +17,12 @@ use crate::{
     leader::{Encoded, EnqueueError, LeaderHandle, LeaderInput},
     metrics,
     scheduler_streams::{EventReceiver, Reader, Stream},
+    security::authorization::{Forbidden, check_framework},
     spec_conversion,
 };
+
+/// Maximum number of frameworks of a user who is not an administrator.
+const FRAMEWORKS_PER_USER_MAX: usize = 1000;
 
 /// Result of a well-formed SUBSCRIBE. The client gets a stream in both cases.
 #[derive(Debug)]
@@ -97,21 +101,41 @@ pub(crate) async fn subscribe(
     let is_named = requested.wish.is_some();
     let id = requested.wish.unwrap_or_else(|| uuid::Uuid::new_v4().to_string().into());
     let constraints = subscribe.offer_constraints.as_ref();
-    let info = subscribe.framework_info;
+    let mut info = subscribe.framework_info;
     let framework = info.id.as_ref().filter(|id| !id.value.is_empty());
     let framework: Option<FrameworkId> = framework.map(|id| id.value.as_str().into());
     let newest = server.newest();
     let stored = framework.as_ref().and_then(|id| newest.state.framework(id)).map(|known| &*known.spec);
+    fill_principal(&mut info, &reader.caller);
     let options = match validate(stored, &info, &subscribe.suppressed_roles, constraints) {
         Ok(options) => options,
         Err(error) => {
             return Ok(Subscription::Rejected { id, error: error.to_string() });
         }
     };
+    let spec = spec_conversion::framework_spec(info, options.rules);
+    // Every user could take over a framework without a principal, so its present roles count too.
+    let unowned = stored.filter(|stored| stored.principal.is_none());
+    if let Err(denied) = unowned
+        .into_iter()
+        .chain([&spec])
+        .try_for_each(|spec| check_framework(&reader.caller.permissions, spec))
+    {
+        tracing::info!(principal = reader.caller.name(), %denied, "rejected a subscription");
+        return Ok(Subscription::Rejected { id, error: denied.to_string() });
+    }
+    let is_own = |known: &&mesarch_state::model::Framework| known.spec.principal == spec.principal;
+    let is_limited = stored.is_none() && !reader.caller.is_admin && reader.caller.principal().is_some();
+    if is_limited && newest.state.frameworks().filter(is_own).count() >= FRAMEWORKS_PER_USER_MAX {
+        let error = format!(
+            "This principal has {FRAMEWORKS_PER_USER_MAX} frameworks, which is the limit; tear one down first"
+        );
+        return Ok(Subscription::Rejected { id, error });
+    }
     drop(newest);
     let command = command::Subscribe {
         framework,
-        spec: spec_conversion::framework_spec(info, options.rules),
+        spec,
         suppressed: options.suppressed,
         stream: id,
         resume: requested.resume,
@@ -124,11 +148,11 @@ pub(crate) async fn subscribe(
 async fn propose(
     server: &ServerContext,
     leader: &LeaderHandle,
-    caller: Caller,
     command: command::Subscribe,
 ) -> Result<Outcome, CallError> {
     let returns = command.framework.is_some();
-    let placed = leader.place_for(caller, Encoded::from(&Command::Subscribe(command))).await;
+    let encoded = Encoded::of_subscription(command, &server.newest().state);
+    let placed = leader.place_for(encoded).await;
     if returns && matches!(placed, Err(EnqueueError::Busy)) {
         leader.refused_clients.record(Some(ClientKind::Frameworks));
     }
@@ -144,16 +168,18 @@ async fn commit(
     reader: Reader,
 ) -> Result<Subscription, CallError> {
     let stream_id = command.stream.clone();
-    let mut outcome = propose(&server, &leader, reader.caller, command.clone()).await?;
+    if reader.caller.revoked.is_cancelled() {
+        return Ok(Subscription::Rejected { id: stream_id, error: Forbidden::Revoked.to_string() });
+    }
+    let mut outcome = propose(&server, &leader, command.clone()).await?;
     if outcome == Outcome::Refused(CommandRejection::FailedOver) && !is_named {
         // The newer stream may belong to this client, if the client never received the response. Older SDKs do not send
         // the id of the new stream, so subscribe again without resuming.
-        outcome =
-            propose(&server, &leader, reader.caller, command::Subscribe { resume: None, ..command }).await?;
+        outcome = propose(&server, &leader, command::Subscribe { resume: None, ..command }).await?;
     }
     match outcome {
         Outcome::Subscribed { framework, stream: epoch, id, resumed } => {
-            tracing::info!(%framework, resumed, "a framework subscribed");
+            tracing::info!(%framework, resumed, principal = reader.caller.name(), "a framework subscribed");
             let subscribed = Box::new(events::subscribed(&framework, &server.identity()));
             let queue = queue(reader.form, server.handles.clone(), &server.stream_memory);
             let (stream, events) =

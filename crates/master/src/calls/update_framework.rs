@@ -3,15 +3,20 @@
 use mesarch_proto::mesos::v1::scheduler::call;
 use mesarch_state::{Command, Outcome, command};
 
-use super::{CallContext, CallError};
-use crate::{framework_validation::validate, spec_conversion};
+use super::{CallContext, CallError, fill_principal};
+use crate::{
+    framework_validation::validate,
+    security::authorization::{Forbidden, check_framework},
+    spec_conversion,
+};
 
 impl CallContext<'_> {
     /// Returns after the commit. `apply` checks that immutable fields are unchanged, against the FrameworkInfo at that
     /// time.
-    pub(super) async fn update_framework(&self, update: call::UpdateFramework) -> Result<(), CallError> {
+    pub(super) async fn update_framework(&self, mut update: call::UpdateFramework) -> Result<(), CallError> {
         let constraints = update.offer_constraints.as_ref();
         let stored = self.server.newest().state.framework(&self.framework()).map(|known| known.spec.clone());
+        fill_principal(&mut update.framework_info, self.caller);
         let options =
             validate(stored.as_deref(), &update.framework_info, &update.suppressed_roles, constraints)
                 .map_err(|error| {
@@ -22,6 +27,7 @@ impl CallContext<'_> {
             spec: spec_conversion::framework_spec(update.framework_info, options.rules),
             suppressed: options.suppressed,
         };
+        check_framework(&self.caller.permissions, &command.spec).map_err(Forbidden::from)?;
         match self.commit(Command::UpdateFramework(command)).await? {
             Outcome::Refused(refusal) => {
                 Err(CallError::Framework(format!("Supplied FrameworkInfo is not valid: {refusal}")))

@@ -14,13 +14,18 @@ use mesarch_proto::link::{
     ExecutorMessage, FromAgent, LeaderChange, ToAgent, agent_link_server::SERVICE_NAME, from_agent::Kind,
 };
 use mesarch_proto::wire::Records;
-use mesarch_state::command::Link;
-use mesarch_types::{AgentId, FrameworkId, valid_text_id};
+use mesarch_security::{Fingerprint, SecurityMode};
+use mesarch_state::{
+    command::{ExecutorKey, Link},
+    model::{Agent, AgentKey, Revocation},
+    outcome::SecurityError,
+};
+use mesarch_types::{AgentId, valid_text_id};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
-use super::Outgoing;
+use super::{Outgoing, context};
 use crate::{
     agent_link_codec::{self, InvalidMessage},
     agent_links,
@@ -28,6 +33,7 @@ use crate::{
     events,
     leader::{LeaderHandle, LeaderInput},
     leadership::Leadership,
+    metrics::KeylessLink,
     state_machine::CommandResult,
 };
 
@@ -78,13 +84,25 @@ impl Service {
 
     /// Opens a link. Masters that do not lead reject agents at once, because agents learn from `watch_leader` when to
     /// connect.
-    fn connect(self, stream: RequestStream) -> Result<Response<Outgoing<Bytes>>, Status> {
+    fn connect(self, request: Request<RequestStream>) -> Result<Response<Outgoing<Bytes>>, Status> {
         let Leadership::Leading(leader) = self.server.leadership.borrow().clone() else {
             return Err(Status::failed_precondition("this master does not lead"));
         };
+        let client = context(&request)?.client;
+        let key = client.peer.fingerprint().filter(|key| stored_key(&self.server, *key).is_some());
+        let keyless = match (self.server.keys.mode, key) {
+            (SecurityMode::Required, None) => return Err(unknown_key(client.peer.is_encrypted)),
+            (SecurityMode::Optional, None) => {
+                tracing::info!(address = %client.address, "an agent connects without a key");
+                Some(KeylessLink::count())
+            }
+            _ => None,
+        };
+        let stream = request.into_inner();
         let link = self.server.links.name(leader.term);
         let queue = self.server.links.open(link);
-        let reader = Reader { server: self.server.clone(), leader, link, agent: None };
+        let reader =
+            Reader { server: self.server.clone(), leader, link, key, agent: None, _keyless: keyless };
         tokio::spawn(reader.run(Messages { stream, bodies: self.bodies, last: None }));
         Ok(encoded(outgoing(queue)))
     }
@@ -95,12 +113,26 @@ impl Service {
         let watched = LeaderWatchSources {
             leadership: self.server.leadership.clone(),
             members: consensus.memberships(),
+            ca_generation: self.server.handles.ca_generation.clone(),
             consensus,
         };
         let changes =
             stream::unfold((watched, None), move |(watched, last)| next_change(watched, last, own.clone()));
         encoded(changes)
     }
+}
+
+fn stored_key(server: &ServerContext, key: Fingerprint) -> Option<AgentKey> {
+    server.handles.security.borrow().agent_keys.get(&key.0).cloned()
+}
+
+fn unknown_key(is_encrypted: bool) -> Status {
+    Status::unauthenticated(match is_encrypted {
+        true => SecurityError::TokenNeeded.to_string(),
+        false => "the masters require TLS; start the agent without --insecure, and with --join and a token from `mesarch token \
+                  create agent`"
+            .to_owned(),
+    })
 }
 
 fn encoded<M: Message>(
@@ -119,6 +151,7 @@ fn outgoing(
 struct LeaderWatchSources {
     leadership: watch::Receiver<Leadership>,
     members: watch::Receiver<Members>,
+    ca_generation: watch::Receiver<u64>,
     consensus: Handle<CommandResult>,
 }
 
@@ -133,13 +166,19 @@ async fn next_change(
     loop {
         let now = change(&watched.leadership.borrow_and_update(), &watched.members.borrow_and_update(), &own);
         let (cluster, _) = watched.consensus.identity();
-        let now = LeaderChange { cluster: cluster.map(|id| id.to_string()).unwrap_or_default(), ..now };
+        let ca_generation = *watched.ca_generation.borrow_and_update();
+        let now = LeaderChange {
+            ca_generation,
+            cluster: cluster.map(|id| id.to_string()).unwrap_or_default(),
+            ..now
+        };
         if last.as_ref() != Some(&now) {
             return Some((Ok(now.clone()), (watched, Some(now))));
         }
         tokio::select! {
             changed = watched.leadership.changed() => changed.ok()?,
             changed = watched.members.changed() => changed.ok()?,
+            changed = watched.ca_generation.changed() => changed.ok()?,
         }
     }
 }
@@ -159,7 +198,10 @@ struct Reader {
     server: Arc<ServerContext>,
     leader: Arc<LeaderHandle>,
     link: Link,
-    /// The agent's id. If the agent registered on this link, the id is looked up when it is first needed.
+    /// The key that the agent has proved; `None` if it needs none.
+    key: Option<Fingerprint>,
+    _keyless: Option<KeylessLink>,
+    /// The id that the agent claims. If the agent registered on this link, the id is looked up when it is first needed.
     agent: Option<AgentId>,
 }
 
@@ -181,6 +223,7 @@ impl Reader {
                 self.server.links.close(self.link, &reason);
             }
             End::Refused(reason) => self.server.links.refuse(self.link, &reason),
+            End::WrongKey => self.server.links.end(self.link, unknown_key(true)),
         }
         self.send(Input::LinkClosed { link: self.link }).await;
     }
@@ -200,6 +243,7 @@ impl Reader {
             self.server.links.identify(self.link, &attach.agent);
         }
         let hello = agent_link_codec::hello(hello)?;
+        self.check_key(&hello)?;
         if let LinkHandshake::Attach(attach) = &hello {
             self.agent = Some(attach.agent.clone());
         } else if let Some(shortage) = self.server.consensus.shortage() {
@@ -210,12 +254,33 @@ impl Reader {
         }
         loop {
             let kind = messages.next().await?;
+            // An inventory completes an attachment, which the agent may have delayed until after its revocation.
+            let is_revoked = |key| stored_key(&self.server, key).is_none_or(|key| key.revocation.is_some());
+            if matches!(kind, Kind::Inventory(_)) && self.key.is_some_and(is_revoked) {
+                return Err(End::WrongKey);
+            }
             if let Some(input) = self.take(kind)?
                 && !self.send(input).await
             {
                 return Err(End::not_leading());
             }
         }
+    }
+
+    /// Checks that the key belongs to the agent that the first message names.
+    fn check_key(&self, hello: &LinkHandshake) -> Result<(), End> {
+        let Some(key) = self.key else { return Ok(()) };
+        let key = stored_key(&self.server, key).ok_or(End::WrongKey)?;
+        let is_valid = match (hello, &key.revocation) {
+            (LinkHandshake::Register { nonce, .. }, None) => *nonce == key.nonce,
+            (LinkHandshake::Attach(attach), None) => attach.nonce == key.nonce,
+            // The leader only tells this agent to end its tasks.
+            (LinkHandshake::Attach(attach), Some(Revocation::Gone(id))) => {
+                attach.agent == *id && self.server.newest().state.gone_agent(id).is_some()
+            }
+            (_, Some(_)) => false,
+        };
+        if is_valid { Ok(()) } else { Err(End::WrongKey) }
     }
 
     /// Converts a message into an input for the leader task, if it needs one.
@@ -254,23 +319,29 @@ impl Reader {
     }
 
     /// Forwards a message from an executor to its scheduler. The message may be lost, because it is never stored in the
-    /// log.
+    /// log. An agent can send messages only to frameworks that run something on it.
     fn forward(&mut self, message: ExecutorMessage) {
         let Some(agent) = self.agent_id() else { return };
-        let framework = FrameworkId::from(message.framework);
-        if let Some(stream) = self.server.streams.get(&framework) {
-            stream.push_message(&events::message(&agent, &message.executor.into(), message.data));
+        let key =
+            ExecutorKey { framework: message.framework.into(), agent, executor: message.executor.into() };
+        let state = &self.server.newest().state;
+        let has_task = |agent: &Agent| agent.tasks.iter().any(|(framework, _)| *framework == key.framework);
+        if (state.executor(&key).is_some() || state.agent(&key.agent).is_some_and(has_task))
+            && let Some(stream) = self.server.streams.get(&key.framework)
+        {
+            stream.push_message(&events::message(&key.agent, &key.executor, message.data));
         }
     }
 
-    /// Returns the agent's id. An agent that registered on this link received its id after the link was opened.
+    /// Returns the agent's id, if the agent is attached with this link. An agent that registered on this link received
+    /// its id after the link was opened.
     fn agent_id(&mut self) -> Option<AgentId> {
+        let published = self.server.newest();
         if self.agent.is_none() {
-            let published = self.server.newest();
             let found = published.state.agents().find(|agent| agent.link == self.link);
             self.agent = found.map(|agent| agent.id.clone());
         }
-        self.agent.clone()
+        self.agent.clone().filter(|id| published.state.agent(id).is_some_and(|agent| agent.link == self.link))
     }
 }
 
@@ -280,6 +351,8 @@ enum End {
     Closed(String),
     /// The masters cannot accept a message of the agent.
     Refused(String),
+    /// The key is revoked, or belongs to another agent.
+    WrongKey,
 }
 
 impl End {

@@ -5,21 +5,23 @@ mod health;
 mod link;
 mod operator;
 mod scheduler;
+mod security;
 
 use std::sync::Arc;
 
-use mesarch_http_server::{
-    RequestContext,
-    grpc::{self, LEADER, Service, Services},
-};
+use mesarch_http_server::grpc::{self, LEADER, Service, Services, context};
 use mesarch_mesos_api::recordio::RECORD_BYTES_MAX;
 use mesarch_proto::{
     FILE_DESCRIPTOR_SET,
     admin::admin_server::{self, AdminServer},
     api::{operator_server, scheduler_server},
     link::agent_link_server,
+    security::{
+        machines_server::{self, MachinesServer},
+        security_server::{self, SecurityServer},
+    },
 };
-use tonic::{Request, Status};
+use tonic::Status;
 use tonic_health::pb::health_server::HealthServer;
 
 use crate::{
@@ -35,11 +37,13 @@ pub(crate) use mesarch_http_server::grpc::Outgoing;
 const CALL_BYTES_MAX: usize = RECORD_BYTES_MAX;
 
 /// Names of the services, without health and reflection.
-const SERVICES: [&str; 4] = [
+const SERVICES: [&str; 6] = [
     scheduler_server::SERVICE_NAME,
     operator_server::SERVICE_NAME,
     admin_server::SERVICE_NAME,
     agent_link_server::SERVICE_NAME,
+    security_server::SERVICE_NAME,
+    machines_server::SERVICE_NAME,
 ];
 
 /// Creates all services of this master.
@@ -48,6 +52,8 @@ pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
         .add_service(Service::new(scheduler::Calls { server: server.clone() }, CALL_BYTES_MAX))
         .add_service(Service::new(operator::Calls { server: server.clone() }, CALL_BYTES_MAX))
         .add_service(AdminServer::new(admin::Service { server: server.clone() }))
+        .add_service(SecurityServer::new(security::Service { server: server.clone() }))
+        .add_service(MachinesServer::new(security::Service { server: server.clone() }))
         .add_service(HealthServer::new(health::Service { leadership: server.leadership.clone() }));
     // The descriptors are compiled in, so this does not fail. Without them only reflection would be missing.
     grpc::reflected(services.clone(), &SERVICES, FILE_DESCRIPTOR_SET).unwrap_or_else(|error| {
@@ -75,10 +81,4 @@ fn status(error: &ApiError) -> Status {
         status.metadata_mut().insert(LEADER, leader);
     }
     status
-}
-
-/// Returns the context of a request, which the server creates for every request.
-fn context<T>(request: &Request<T>) -> Result<RequestContext, Status> {
-    let context = request.extensions().get::<RequestContext>().cloned();
-    context.ok_or_else(|| Status::internal("the request has no context"))
 }

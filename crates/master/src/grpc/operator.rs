@@ -72,7 +72,7 @@ async fn answer(
         Reply::State(read) => read,
     };
     let kind = ResponseKind::V1(read, ContentType::Protobuf);
-    let rendered = reads::render(server, source, kind, false).await?;
+    let rendered = reads::render(server, &context.caller, source, kind, false).await?;
     let (version, mut bytes) = (rendered.version, BytesMut::from(rendered.first.clone()));
     if let Some(rest) = rendered.rest() {
         let rest: Result<Vec<Bytes>, _> = rest.try_collect().await;
@@ -97,12 +97,13 @@ async fn subscribe(
     Calls { server }: Calls,
     request: Request<Bytes>,
 ) -> Result<Response<Outgoing<Bytes>>, Status> {
-    let source = ReadSource::of(&server, &context(&request)?).await.map_err(|error| status(&error))?;
+    let context = context(&request)?;
+    let source = ReadSource::of(&server, &context).await.map_err(|error| status(&error))?;
     let (_, kind) = parse(&server, request.into_inner()).await?;
     if kind != Type::Subscribe {
         return Err(Status::invalid_argument("Subscribe accepts only SUBSCRIBE calls; use Submit"));
     }
-    let subscription = api::subscribe(&server, &source, ContentType::Protobuf).await;
+    let subscription = api::subscribe(&server, context.caller, &source, ContentType::Protobuf).await;
     let StateSubscription { records, version, end } = subscription.map_err(|error| status(&error))?;
     let mut response = Response::new(outgoing(records, end));
     add_freshness_metadata(&source, version, response.metadata_mut());
@@ -148,7 +149,7 @@ fn of_end(end: CloseReason) -> Status {
     match end {
         CloseReason::TooSlow => Status::resource_exhausted(text),
         CloseReason::NotLeader => Status::failed_precondition(text),
-        CloseReason::Replaced | CloseReason::Snapshot => Status::aborted(text),
+        CloseReason::Replaced | CloseReason::Snapshot | CloseReason::Permissions => Status::aborted(text),
         CloseReason::Stopping | CloseReason::Gone => Status::unavailable(text),
     }
 }

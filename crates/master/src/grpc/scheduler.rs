@@ -7,7 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
-use mesarch_http_server::grpc::{BytesService, Method, Outgoing, text};
+use mesarch_http_server::{
+    Caller,
+    grpc::{BytesService, Method, Outgoing, text},
+};
 use mesarch_mesos_api::{ContentType, scheduler::validate};
 use mesarch_proto::{
     api::scheduler_server::SERVICE_NAME,
@@ -54,7 +57,7 @@ async fn subscribe(
     let caller = context(&request)?.caller;
     let leader = api::leader(&server).await.map_err(|error| status(&error))?;
     let (metadata, _, bytes) = request.into_parts();
-    let (call, kind) = parse(&server, bytes).await?;
+    let (call, kind) = parse(&server, &caller, bytes).await?;
     if kind != Type::Subscribe {
         return Err(Status::invalid_argument("Subscribe accepts only SUBSCRIBE calls; use Submit"));
     }
@@ -92,22 +95,23 @@ async fn submit(Calls { server }: Calls, request: Request<Bytes>) -> Result<Resp
     let caller = context(&request)?.caller;
     let leader = api::leader(&server).await.map_err(|error| status(&error))?;
     let (metadata, _, bytes) = request.into_parts();
-    let (call, kind) = parse(&server, bytes).await?;
+    let (call, kind) = parse(&server, &caller, bytes).await?;
     if kind == Type::Subscribe {
         return Err(Status::invalid_argument("Submit does not accept SUBSCRIBE calls; use Subscribe"));
     }
-    match calls::submit(&server, &leader, caller, call, kind, text(&metadata, STREAM_ID)).await {
+    match calls::submit(&server, &leader, &caller, call, kind, text(&metadata, STREAM_ID)).await {
         Ok(()) => Ok(Response::new(Bytes::new())),
         Err(error) => Err(failure(&server, &error.into()).await),
     }
 }
 
 /// Decodes and validates a call.
-async fn parse(server: &ServerContext, bytes: Bytes) -> Result<(Box<Call>, Type), Status> {
+async fn parse(server: &ServerContext, caller: &Caller, bytes: Bytes) -> Result<(Box<Call>, Type), Status> {
     let decoded =
         server.large.decode(ContentType::Protobuf, bytes).await.map_err(|error| status(&error.into()))?;
     let call =
         decoded.map_err(|error| Status::invalid_argument(format!("Failed to parse the call: {error}")))?;
-    let kind = validate(&call, None).map_err(|error| status(&CallError::Invalid(error).into()))?;
+    let kind = validate(&call, caller.principal().map(|name| &**name))
+        .map_err(|error| status(&CallError::Invalid(error).into()))?;
     Ok((call, kind))
 }

@@ -36,13 +36,11 @@ pub(crate) async fn handle(
     };
     let target = Target { path: long_path, query: request.uri().query().map(str::to_owned) };
     match endpoint {
-        Endpoint::Scheduler => {
-            Box::pin(scheduler::call(server, request, target, connection, context.caller)).await
-        }
+        Endpoint::Scheduler => Box::pin(scheduler::call(server, request, target, connection, context)).await,
         Endpoint::Operator => Box::pin(operator::call(server, request, target, connection, context)).await,
         Endpoint::Local(local) => Box::pin(v0::answer_locally(&server, local, &target, &context)).await,
         Endpoint::UnimplementedHere(name) => error_response::of(&ApiError::NotImplemented(name.to_owned())),
-        Endpoint::Read(_) | Endpoint::Change(_) | Endpoint::Unimplemented(_) => {
+        Endpoint::Read(_) | Endpoint::Change(_) | Endpoint::Audit | Endpoint::Unimplemented(_) => {
             Box::pin(v0::answer_at_leader(&server, endpoint, request, target, context)).await
         }
     }

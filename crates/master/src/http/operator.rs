@@ -58,7 +58,7 @@ pub(super) async fn call(
         Ok(source) => source,
         Err(error) => return target.failure(&server, &error).await,
     };
-    let parsed = match parse(&server, request).await {
+    let parsed = match parse(&server, &context, request).await {
         Ok(parsed) => parsed,
         Err(refused) => return *refused,
     };
@@ -68,8 +68,12 @@ pub(super) async fn call(
     }
 }
 
-async fn parse(server: &ServerContext, request: Request<Incoming>) -> Result<ParsedCall, ErrorResponse> {
-    let (parts, call): (_, Box<Call>) = request_parsing::call(server, request).await?;
+async fn parse(
+    server: &ServerContext,
+    context: &RequestContext,
+    request: Request<Incoming>,
+) -> Result<ParsedCall, ErrorResponse> {
+    let (parts, call): (_, Box<Call>) = request_parsing::call(server, &context.bodies, request).await?;
     let kind = call_type(&call).map_err(|error| Box::new(error_response::of(&error.into())))?;
     let content_type = negotiate(&parts.headers)?;
     Ok(ParsedCall { call, kind, content_type, gzip: accepts_gzip(&parts.headers) })
@@ -85,7 +89,7 @@ async fn answer(
     let ParsedCall { call, kind, content_type, gzip } = parsed;
     if kind == Type::Subscribe {
         return match connection {
-            Some(connection) => stream_events(server, source, content_type, connection).await,
+            Some(connection) => stream_events(server, context, source, content_type, connection).await,
             // On a shared HTTP/2 connection, a slow client cannot be cut off without affecting its other requests.
             None => Ok(refusal(
                 StatusCode::HTTP_VERSION_NOT_SUPPORTED,
@@ -99,7 +103,7 @@ async fn answer(
         Reply::Message(message) => with(content_type.as_str(), encode(content_type, &*message)),
         Reply::State(read) => {
             let kind = ResponseKind::V1(read, content_type);
-            let rendered = reads::render(server, source, kind, gzip).await?;
+            let rendered = reads::render(server, &context.caller, source, kind, gzip).await?;
             state_response(source, rendered, content_type.as_str())
         }
     })
@@ -144,11 +148,13 @@ fn with(media_type: &'static str, body: impl Into<Body>) -> Response<Body> {
 /// Responds with an event stream. `connection` must serve only this stream.
 async fn stream_events(
     server: &ServerContext,
+    context: &RequestContext,
     source: &ReadSource,
     content_type: ContentType,
     connection: Arc<ConnectionTimeouts>,
 ) -> Result<Response<Body>, ApiError> {
-    let StateSubscription { records, version, end } = subscribe(server, source, content_type).await?;
+    let StateSubscription { records, version, end } =
+        subscribe(server, context.caller.clone(), source, content_type).await?;
     let watched = connection.clone();
     tokio::spawn(async move {
         if let Ok(end) = end.await {
@@ -172,9 +178,11 @@ fn limit_rest(end: CloseReason, connection: &ConnectionTimeouts) {
     match end {
         CloseReason::Gone => {}
         CloseReason::TooSlow => connection.cut_within(TOO_SLOW_WAIT),
-        CloseReason::Replaced | CloseReason::NotLeader | CloseReason::Snapshot | CloseReason::Stopping => {
-            connection.cut_within(END_WAIT)
-        }
+        CloseReason::Replaced
+        | CloseReason::NotLeader
+        | CloseReason::Snapshot
+        | CloseReason::Permissions
+        | CloseReason::Stopping => connection.cut_within(END_WAIT),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, HeaderName, Request, StatusCode, header, request::Parts};
 use hyper::body::Incoming;
-use mesarch_http_server::BufferedBody;
+use mesarch_http_server::{BodyReader, BufferedBody};
 use mesarch_mesos_api::{ApiMessage, ContentType, content_type, recordio};
 use mesarch_node_api::request_parsing::{ErrorResponse, MESSAGE_CONTENT_TYPE, read_call, refuse};
 
@@ -16,23 +16,24 @@ pub(super) fn holds_records(headers: &HeaderMap) -> bool {
 }
 
 async fn body(
-    server: &ServerContext,
+    bodies: &BodyReader,
     parts: &Parts,
     encoding: &HeaderName,
     body: Incoming,
 ) -> Result<(ContentType, BufferedBody), ErrorResponse> {
-    let bytes_max = server.bodies.limits().bytes_max;
-    read_call(&server.bodies, (&parts.method, &parts.headers), encoding, body, bytes_max).await
+    let bytes_max = bodies.limits().bytes_max;
+    read_call(bodies, (&parts.method, &parts.headers), encoding, body, bytes_max).await
 }
 
 /// Decodes a POST request that contains one call. Also returns the head of the request. The call is boxed, because it
 /// is large and moved several times.
 pub(super) async fn call<M: ApiMessage + Send + 'static>(
     server: &ServerContext,
+    bodies: &BodyReader,
     request: Request<Incoming>,
 ) -> Result<(Parts, Box<M>), ErrorResponse> {
     let (parts, incoming) = request.into_parts();
-    let (content_type, whole) = body(server, &parts, &header::CONTENT_TYPE, incoming).await?;
+    let (content_type, whole) = body(bodies, &parts, &header::CONTENT_TYPE, incoming).await?;
     let decoded = server.large.decode(content_type, whole.bytes.clone()).await;
     drop(whole);
     let call = decoded
@@ -44,11 +45,12 @@ pub(super) async fn call<M: ApiMessage + Send + 'static>(
 /// Decodes a POST request that contains at most `max` calls as RecordIO. Also returns the head of the request.
 pub(super) async fn calls<M: ApiMessage + Send + 'static>(
     server: &ServerContext,
+    bodies: &BodyReader,
     request: Request<Incoming>,
     max: usize,
 ) -> Result<(Parts, Vec<M>), ErrorResponse> {
     let (parts, incoming) = request.into_parts();
-    let (content_type, whole) = body(server, &parts, &MESSAGE_CONTENT_TYPE, incoming).await?;
+    let (content_type, whole) = body(bodies, &parts, &MESSAGE_CONTENT_TYPE, incoming).await?;
     let calls = server.large.read(whole.bytes.clone(), move |body| records(content_type, body, max)).await;
     drop(whole);
     let calls = calls.map_err(|error| Box::new(error_response::of(&error.into())))?;

@@ -4,6 +4,7 @@
 //! same as `/master/state`. For unknown nested paths, the longest known prefix is used. Paths are decoded and normalised
 //! before the lookup.
 
+use mesarch_http_server::EndpointAccess;
 use mesarch_mesos_api::url::normal_path;
 use mesarch_render::v0::Read;
 
@@ -18,6 +19,8 @@ pub(super) enum Endpoint {
     Read(Read),
     /// A change of the state. Only the leader serves it.
     Change(Change),
+    /// The audit trail. Only the leader serves it.
+    Audit,
     /// Information about the master that receives the request.
     Local(Local),
     /// An endpoint of Mesos that is not implemented. Followers redirect the request to the leader.
@@ -25,6 +28,30 @@ pub(super) enum Endpoint {
     /// An endpoint of Mesos that is not implemented. Every master responds itself.
     UnimplementedHere(&'static str),
 }
+
+impl Endpoint {
+    /// Returns the authentication that the endpoint needs, with the realms of Mesos.
+    pub(super) fn access(self) -> EndpointAccess {
+        match self {
+            Self::Local(Local::Health | Local::Version | Local::Redirect | Local::Help | Local::System) => {
+                EndpointAccess::Open
+            }
+            Self::Scheduler => EndpointAccess::Realm(SCHEDULER_REALM),
+            // These paths accept changes too.
+            Self::Read(Read::Quota | Read::Weights | Read::MaintenanceSchedule)
+            | Self::Operator
+            | Self::Change(_) => EndpointAccess::Realm(READ_WRITE_REALM),
+            Self::Read(_)
+            | Self::Audit
+            | Self::Local(_)
+            | Self::Unimplemented(_)
+            | Self::UnimplementedHere(_) => EndpointAccess::Realm("mesos-master-readonly"),
+        }
+    }
+}
+
+const SCHEDULER_REALM: &str = "mesos-master-scheduler";
+pub(super) const READ_WRITE_REALM: &str = "mesos-master-readwrite";
 
 /// Changes of the v0 API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,6 +138,7 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
         Endpoint::Local(Local::Members),
         "members with role and health; consistency=stale",
     ),
+    ("/master/v1/audit", Endpoint::Audit, "the newest changes of operators; search, limit"),
     ("/master/flags", Endpoint::Local(Local::Flags), "settings of this master"),
     (
         "/registrar(1)/registry",

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
-use mesarch_http_server::{Caller, ConnectionTimeouts};
+use mesarch_http_server::{Caller, ConnectionTimeouts, RequestContext};
 use mesarch_mesos_api::scheduler::validate;
 use mesarch_node_api::{
     endpoints::empty,
@@ -49,7 +49,7 @@ pub(super) async fn call(
     request: Request<Incoming>,
     target: Target,
     connection: Arc<ConnectionTimeouts>,
-    caller: Caller,
+    context: RequestContext,
 ) -> Response<Body> {
     // On HTTP/2, other requests share the connection, so it must not be closed for a single stream.
     let connection = (request.version() < Version::HTTP_2).then_some(connection);
@@ -58,16 +58,16 @@ pub(super) async fn call(
         Err(error) => return Box::pin(target.failure(&server, &error)).await,
     };
     if request_parsing::holds_records(request.headers()) {
-        return match acknowledge_together(&server, &leader, caller, request).await {
+        return match acknowledge_together(&server, &leader, &context, request).await {
             Ok(()) => empty(StatusCode::ACCEPTED),
             Err(refusal) => *refusal,
         };
     }
-    let answer = match parse(&server, request).await {
+    let answer = match parse(&server, &context, request).await {
         Ok(parsed) if parsed.kind == Type::Subscribe => {
-            Box::pin(subscribe(server.clone(), leader, parsed, connection, caller)).await
+            Box::pin(subscribe(server.clone(), leader, parsed, connection, context.caller)).await
         }
-        Ok(parsed) => submit(&server, &leader, caller, parsed).await,
+        Ok(parsed) => submit(&server, &leader, &context.caller, parsed).await,
         Err(refusal) => return *refusal,
     };
     match answer {
@@ -77,9 +77,13 @@ pub(super) async fn call(
 }
 
 /// Checks the method, the content type, the body and the form of the call.
-async fn parse(server: &ServerContext, request: Request<Incoming>) -> Result<ParsedCall, ErrorResponse> {
-    let (parts, call): (_, Box<Call>) = request_parsing::call(server, request).await?;
-    let kind = validate(&call, None)
+async fn parse(
+    server: &ServerContext,
+    context: &RequestContext,
+    request: Request<Incoming>,
+) -> Result<ParsedCall, ErrorResponse> {
+    let (parts, call): (_, Box<Call>) = request_parsing::call(server, &context.bodies, request).await?;
+    let kind = validate(&call, context.caller.principal().map(|name| &**name))
         .map_err(|error| Box::new(error_response::of(&CallError::Invalid(error).into())))?;
     Ok(ParsedCall { call, kind, headers: parts.headers })
 }
@@ -91,16 +95,17 @@ async fn parse(server: &ServerContext, request: Request<Incoming>) -> Result<Par
 async fn acknowledge_together(
     server: &ServerContext,
     leader: &LeaderHandle,
-    caller: Caller,
+    context: &RequestContext,
     request: Request<Incoming>,
 ) -> Result<(), ErrorResponse> {
     let refused = |error: CallError| Box::new(error_response::of(&error.into()));
-    let (parts, calls): (_, Vec<Call>) = request_parsing::calls(server, request, TOGETHER_MAX).await?;
+    let (parts, calls): (_, Vec<Call>) =
+        request_parsing::calls(server, &context.bodies, request, TOGETHER_MAX).await?;
     for call in &calls {
         validate(call, None).map_err(|error| refused(CallError::Invalid(error)))?;
     }
     let stream_id = text(&parts.headers, &STREAM_ID);
-    calls::acknowledge_together(server, leader, caller, calls, stream_id).await.map_err(refused)
+    calls::acknowledge_together(server, leader, &context.caller, calls, stream_id).await.map_err(refused)
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
@@ -110,7 +115,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
 async fn submit(
     server: &ServerContext,
     leader: &LeaderHandle,
-    caller: Caller,
+    caller: &Caller,
     parsed: ParsedCall,
 ) -> Result<Response<Body>, CallError> {
     let ParsedCall { call, kind, headers } = parsed;
@@ -129,7 +134,7 @@ async fn subscribe(
     leader: Arc<LeaderHandle>,
     parsed: ParsedCall,
     connection: Option<Arc<ConnectionTimeouts>>,
-    caller: Caller,
+    caller: Arc<Caller>,
 ) -> Result<Response<Body>, CallError> {
     let ParsedCall { call, headers, .. } = parsed;
     let content_type = match negotiate(&headers) {

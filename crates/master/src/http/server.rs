@@ -7,14 +7,17 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use mesarch_http_server::{
-    BodyReader, ClientKind, ConnectionService, ConnectionTimeouts, RequestContext, connection_places,
-    grpc::Services, is_same_name,
+    Admission, AuthenticationError, BodyReader, Caller, Client, ClientKind, ConnectionService,
+    ConnectionTimeouts, EndpointAccess, RequestContext, connection_places,
+    grpc::{self, Services, is_method_of},
+    is_same_name,
 };
-use mesarch_proto::api::scheduler_server;
+use mesarch_proto::{admin::admin_server, security::security_server};
+use mesarch_proto::{api::scheduler_server, link::agent_link_server, security::machines_server};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::routes::{self, Endpoint};
+use super::routes::{self, Endpoint, READ_WRITE_REALM};
 use crate::{context::ServerContext, leadership::Leadership};
 
 /// Number of file descriptors that client connections cannot use.
@@ -28,6 +31,7 @@ pub(crate) async fn serve(
     listener: TcpListener,
     server: Arc<ServerContext>,
     services: Services,
+    admission: Admission,
     stop: CancellationToken,
 ) {
     let limits = server.options.port.limits(connection_places(FILES_RESERVE));
@@ -37,7 +41,10 @@ pub(crate) async fn serve(
     };
     let cross_origin = server.options.port.cross_origin_policy();
     let port = ClientPort { server: server.clone(), services };
-    tokio::join!(mesarch_http_server::serve(listener, port, limits, cross_origin, stop.clone()), ending);
+    tokio::join!(
+        mesarch_http_server::serve(listener, port, limits, cross_origin, admission, stop.clone()),
+        ending
+    );
 }
 
 /// The request handler of the client port.
@@ -49,9 +56,43 @@ struct ClientPort {
 
 impl ConnectionService for ClientPort {
     fn audience(&self, path: &str) -> ClientKind {
-        let grpc = path.strip_prefix('/').and_then(|path| path.strip_prefix(scheduler_server::SERVICE_NAME));
         let http = || routes::resolve(path).is_some_and(|route| route.endpoint == Endpoint::Scheduler);
-        if grpc.is_some() || http() { ClientKind::Frameworks } else { ClientKind::Others }
+        if is_method_of(scheduler_server::SERVICE_NAME, path) || http() {
+            ClientKind::Frameworks
+        } else {
+            ClientKind::Others
+        }
+    }
+
+    fn access(&self, path: &str) -> EndpointAccess {
+        // Anyone may ask for the leader. The other calls of machines check the key that TLS has proved.
+        let is_of = |service| is_method_of(service, path);
+        match grpc::is_call(path) {
+            true if [grpc::HEALTH, agent_link_server::SERVICE_NAME, machines_server::SERVICE_NAME]
+                .into_iter()
+                .any(is_of) =>
+            {
+                EndpointAccess::Open
+            }
+            // The decoders of these services have no memory limit.
+            true if [admin_server::SERVICE_NAME, security_server::SERVICE_NAME].into_iter().any(is_of) => {
+                EndpointAccess::Administration(READ_WRITE_REALM)
+            }
+            true => EndpointAccess::Realm(READ_WRITE_REALM),
+            false => routes::resolve(path).map_or(EndpointAccess::Open, |route| route.endpoint.access()),
+        }
+    }
+
+    async fn authenticate(
+        &self,
+        client: &Client,
+        authorization: Option<&[u8]>,
+    ) -> Result<Arc<Caller>, AuthenticationError> {
+        self.server.authenticator.authenticate(client, authorization).await
+    }
+
+    fn is_member(&self, client: &Client, _: Option<&[u8]>) -> bool {
+        self.server.authenticator.is_agent(&client.peer)
     }
 
     /// The names of all members count. Other masters redirect to the name in the membership, which can differ from the

@@ -1,5 +1,7 @@
 //! The unversioned (v0) endpoints of Mesos, which many tools rely on. Changes are translated to calls of the v1 API.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -20,6 +22,8 @@ use mesarch_render::{
     ResponseKind,
     v0::{PARAMETERS, Read},
 };
+use mesarch_state::model::AuditRecord;
+use mesarch_types::acl::{Action, Denied, Permissions};
 use serde_json::value::RawValue;
 
 use super::{
@@ -28,7 +32,7 @@ use super::{
     routes::{self, Change, Endpoint, Local},
 };
 use crate::{
-    api::{ApiError, Invalid, reads, reads::ReadSource, validation::invalid},
+    api::{ApiError, Invalid, Operator, reads, reads::ReadSource, validation::invalid},
     context::ServerContext,
     membership::MembershipReport,
     metrics, metrics_snapshot,
@@ -44,6 +48,9 @@ pub(super) async fn answer_locally(
     context: &RequestContext,
 ) -> Response<Body> {
     let query = &Query::parse(target.query.as_deref());
+    if let Err(denied) = authorize(local, &context.caller.permissions) {
+        return error_response::of(&denied.into());
+    }
     match local {
         Local::Redirect => redirect_to_leader(server).await,
         Local::Health => empty(StatusCode::OK),
@@ -79,6 +86,24 @@ pub(super) async fn answer_locally(
     }
 }
 
+fn authorize(local: Local, permissions: &Permissions) -> Result<(), Denied> {
+    let path = match local {
+        Local::Flags => return permissions.check(Action::ViewFlags, None),
+        Local::Metrics => "/metrics",
+        Local::MetricsSnapshot => "/metrics/snapshot",
+        Local::Logging => "/logging/toggle",
+        Local::FileNames => "/files/debug",
+        Local::Redirect
+        | Local::Health
+        | Local::Version
+        | Local::Members
+        | Local::Help
+        | Local::System
+        | Local::Files => return Ok(()),
+    };
+    permissions.check(Action::GetEndpoint, Some(path))
+}
+
 /// Serves `/redirect`: redirects to the address of the leader, without a path. The leader redirects to itself.
 async fn redirect_to_leader(server: &ServerContext) -> Response<Body> {
     match crate::api::leader(server).await {
@@ -101,8 +126,9 @@ pub(super) async fn answer_at_leader(
         Err(error) => return target.failure(server, &error).await,
     };
     let answered = match endpoint_of(endpoint, request.method()) {
-        Endpoint::Read(read) => answer_read(server, &source, read, &request).await,
+        Endpoint::Read(read) => answer_read(server, &context, &source, read, &request).await,
         Endpoint::Change(change) => answer_change(server, &context, &source, change, request, &target).await,
+        Endpoint::Audit => audit_trail(server, &context, &Query::parse(target.query.as_deref())).await,
         Endpoint::Unimplemented(name) => Err(ApiError::NotImplemented(name.to_owned())),
         Endpoint::Scheduler | Endpoint::Operator | Endpoint::Local(_) | Endpoint::UnimplementedHere(_) => {
             Ok(refusal(StatusCode::NOT_FOUND, "Not Found"))
@@ -112,6 +138,28 @@ pub(super) async fn answer_at_leader(
         Ok(response) => response,
         Err(error) => target.failure(server, &error).await,
     }
+}
+
+async fn audit_trail(
+    server: &ServerContext,
+    context: &RequestContext,
+    query: &Query,
+) -> Result<Response<Body>, ApiError> {
+    let limit = query
+        .get("limit")
+        .map_or(Ok(usize::MAX), str::parse)
+        .map_err(|_| invalid("limit: must be a number"))?;
+    let records = Operator::at_leader(server, context)
+        .await?
+        .audit_trail(query.get("search").unwrap_or_default(), limit)?;
+    let shown = |record: &Arc<AuditRecord>| {
+        let AuditRecord { epoch: _, at, origin, action, object, before, after } = &**record;
+        serde_json::json!({
+            "time_ms": at, "principal": origin.principal, "address": origin.address, "request_id": origin.request,
+            "action": action, "object": object, "before": before, "after": after,
+        })
+    };
+    Ok(node::json(&serde_json::json!({ "records": records.iter().map(shown).collect::<Vec<_>>() }), query))
 }
 
 /// Selects the endpoint by method, for paths that support reads and writes. Read-only endpoints accept any method.
@@ -129,6 +177,7 @@ fn endpoint_of(endpoint: Endpoint, method: &Method) -> Endpoint {
 
 async fn answer_read(
     server: &ServerContext,
+    context: &RequestContext,
     source: &ReadSource,
     read: Read,
     request: &Request<Incoming>,
@@ -145,7 +194,8 @@ async fn answer_read(
         return Ok(response);
     }
     let gzip = accepts_gzip(request.headers());
-    let rendered = reads::render(server, source, ResponseKind::V0(read, query), gzip).await?;
+    let rendered =
+        reads::render(server, &context.caller, source, ResponseKind::V0(read, query), gzip).await?;
     Ok(state_response(source, rendered, media_type))
 }
 
@@ -158,7 +208,7 @@ async fn answer_change(
     target: &Target,
 ) -> Result<Response<Body>, ApiError> {
     let (parts, body) = request.into_parts();
-    let whole = match server.bodies.read(&parts.headers, body).await {
+    let whole = match context.bodies.read(&parts.headers, body).await {
         Ok(whole) => whole,
         Err(error) => return Ok(refusal(error.status(), &error.to_string())),
     };

@@ -197,7 +197,7 @@ async fn begin(
                 EnqueueError::Busy
                 | EnqueueError::TooLarge { .. }
                 | EnqueueError::Unreadable
-                | EnqueueError::Unmet(_),
+                | EnqueueError::Level(_),
             ) => tokio::time::sleep(RETRY_PAUSE).await,
         }
     };

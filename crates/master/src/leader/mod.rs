@@ -13,7 +13,6 @@ use std::{fmt, sync::Arc};
 use bytes::Bytes;
 use futures::{FutureExt, future::Shared};
 use mesarch_consensus::{Handle, ProposalError, ProposeError, ProposeOptions, ReserveUse, Ticket};
-use mesarch_http_server::Caller;
 use mesarch_leader_core::{Input, Why};
 use mesarch_proto::mesos::v1::scheduler::Event;
 use mesarch_state::Command;
@@ -26,7 +25,7 @@ use refused_clients::RefusedClients;
 use crate::{
     clock::wall_now,
     metrics,
-    requirements::{Requirements, Unmet, requirements},
+    requirements::{LevelTooLow, Requirements, requirements},
     scheduler_streams::Stream,
     state_machine::{CommandResult, StateHandles},
 };
@@ -91,9 +90,9 @@ pub(crate) struct SharedProposal(Shared<Ticket<CommandResult>>);
 /// Reason why a command was not proposed. The command had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EnqueueError {
-    /// The caller or the cluster does not meet the requirements of the command.
+    /// Not all masters support the command.
     #[error(transparent)]
-    Unmet(#[from] Unmet),
+    Level(#[from] LevelTooLow),
     /// This master no longer leads in the term of the handle.
     #[error("this master does not lead any more")]
     NotLeader,
@@ -151,14 +150,9 @@ impl LeaderHandle {
         self.consensus.flush_batch();
     }
 
-    /// Adds the command of a caller to the proposal queue. All requests that change the state pass this check of what the
-    /// command requires.
-    pub(crate) async fn place_for(
-        &self,
-        caller: Caller,
-        command: Encoded,
-    ) -> Result<PendingProposal, EnqueueError> {
-        command.requirements.check(caller, || self.handles.newest().state.level())?;
+    /// Adds the command of a caller to the proposal queue. Checks the feature level that the command needs.
+    pub(crate) async fn place_for(&self, command: Encoded) -> Result<PendingProposal, EnqueueError> {
+        command.requirements.check(|| self.handles.newest().state.level())?;
         self.enqueue(command).await
     }
 
@@ -179,6 +173,26 @@ pub(crate) struct Encoded {
     bytes: Bytes,
     options: ProposeOptions,
     requirements: Requirements,
+}
+
+impl Encoded {
+    /// Encodes a subscription. Its framework may name any id, so only a small one of a known framework may use the whole
+    /// reserve of disk space and memory. Frameworks could otherwise use it up, and the masters would end.
+    pub(crate) fn of_subscription(
+        subscribe: mesarch_state::command::Subscribe,
+        state: &mesarch_state::State,
+    ) -> Self {
+        let known = subscribe.framework.as_ref().and_then(|id| state.framework(id));
+        let grows =
+            known.is_none_or(|known| subscribe.spec.info.len() > known.spec.info.len() + RELIEF_BYTES_MAX);
+        let mut encoded = Self::from(&Command::Subscribe(subscribe));
+        if grows {
+            encoded.options.reserve = ReserveUse::None;
+        } else if encoded.bytes.len() > RELIEF_BYTES_MAX {
+            encoded.options.reserve = ReserveUse::Most;
+        }
+        encoded
+    }
 }
 
 impl From<&Command> for Encoded {

@@ -1,8 +1,6 @@
 //! Validates a LAUNCH_GROUP operation. If one task of the group is invalid, all its tasks are rejected with the same
 //! message.
 
-use std::sync::Arc;
-
 use mesarch_proto::mesos::v1::{self, container_info, executor_info, health_check, offer};
 use mesarch_state::{
     State,
@@ -40,16 +38,18 @@ pub(crate) fn validate_group(operation: offer::Operation, first: usize, context:
     all_or_none(launches).into_iter().map(|launch| Launch { group, ..launch }).collect()
 }
 
-/// If one task is invalid, marks all tasks of the group as invalid.
+/// If one task is invalid or not authorized, rejects all tasks of the group for the same reason.
 fn all_or_none(mut launches: Vec<Launch>) -> Vec<Launch> {
-    let broken = launches.iter().find_map(|launch| match &launch.task {
-        ValidatedTask::Invalid { message, .. } => Some(Arc::clone(message)),
-        ValidatedTask::Valid(_) => None,
-    });
-    if let Some(message) = broken {
-        for launch in &mut launches {
-            launch.task =
-                ValidatedTask::Invalid { task: launch.task_id().clone(), message: Arc::clone(&message) };
+    let rejected =
+        launches.iter().map(|launch| &launch.task).find(|task| !matches!(task, ValidatedTask::Valid(_)));
+    let Some(rejected) = rejected.cloned() else { return launches };
+    for launch in &mut launches {
+        let id = launch.task_id().clone();
+        launch.task = rejected.clone();
+        if let ValidatedTask::Invalid { task, .. } | ValidatedTask::Unauthorized { task, .. } =
+            &mut launch.task
+        {
+            *task = id;
         }
     }
     launches

@@ -51,7 +51,9 @@ fn validated(operation: offer::Operation, context: &Context) -> Result<(), Strin
     let wrong: Vec<&str> = launches
         .iter()
         .filter_map(|launch| match &launch.task {
-            ValidatedTask::Invalid { message, .. } => Some(&**message),
+            ValidatedTask::Invalid { message, .. } | ValidatedTask::Unauthorized { message, .. } => {
+                Some(&**message)
+            }
             ValidatedTask::Valid(spec) => {
                 assert!(spec.executor.is_some(), "the group's executor is filled in");
                 None

@@ -18,11 +18,20 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use mesarch_mesos_api::essentials::executor_essentials;
 use mesarch_proto::mesos::v1::{self, executor_info};
-use mesarch_state::command::{ExecutorSpec, Launch, ValidatedTask};
-use mesarch_types::{AgentCapability, AgentId, ExecutorId, FrameworkId, Role, TaskId, valid_text_id};
+use mesarch_security::SealingKey;
+use mesarch_state::{
+    command::{ExecutorSpec, Launch, ValidatedTask},
+    model::Security,
+};
+use mesarch_types::{
+    AgentCapability, AgentId, ExecutorId, FrameworkId, Role, TaskId, acl::Permissions, valid_text_id,
+};
 use prost::Message;
 
-use crate::spec_conversion;
+use crate::{
+    security::{authorization::check_task, secrets},
+    spec_conversion,
+};
 
 /// Maximum size of a TaskInfo, in bytes of protobuf.
 pub(crate) const TASK_BYTES_MAX: usize = 1024 * 1024;
@@ -42,6 +51,17 @@ pub(crate) struct Context {
     /// Executors of the launched groups that already have tasks on the agent. The value is true if these tasks share
     /// the executor's cgroups.
     pub(crate) shares_cgroups: BTreeMap<ExecutorId, bool>,
+    pub(crate) security: TaskSecurity,
+}
+
+/// Data for the authorization of a task, and for its secrets.
+#[derive(Clone, Debug)]
+pub(crate) struct TaskSecurity {
+    /// Permissions of the caller.
+    pub(crate) permissions: Arc<Permissions>,
+    pub(crate) framework_user: Arc<str>,
+    pub(crate) stored: Arc<Security>,
+    pub(crate) cluster_key: SealingKey,
 }
 
 const EXECUTOR_SHARES: &str = "The 'share_cgroups' of an executor's container must not be true";
@@ -56,6 +76,12 @@ impl Context {
             agent: None,
             executors: BTreeMap::new(),
             shares_cgroups: BTreeMap::new(),
+            security: TaskSecurity {
+                permissions: Permissions::all(),
+                framework_user: "root".into(),
+                stored: Arc::default(),
+                cluster_key: SealingKey::PUBLIC,
+            },
         }
     }
 }
@@ -71,9 +97,22 @@ pub(crate) fn validate_launch(info: v1::TaskInfo, context: &Context) -> Launch {
     described(info, context)
 }
 
-/// Converts a valid task to its stored form.
-fn described(info: v1::TaskInfo, context: &Context) -> Launch {
+/// Authorizes a valid task, and converts it to its stored form.
+fn described(mut info: v1::TaskInfo, context: &Context) -> Launch {
     let (agent, id) = (named_agent(&info), TaskId::from(info.task_id.value.as_str()));
+    let TaskSecurity { permissions, framework_user, stored, cluster_key } = &context.security;
+    if let Err(denied) = check_task(permissions, framework_user, &info) {
+        return Launch {
+            agent,
+            group: None,
+            task: ValidatedTask::Unauthorized { task: id, message: denied.to_string().into() },
+        };
+    }
+    // After the authorization, so that the error does not reveal which secrets exist.
+    if let Err(message) = secrets::validate(&info, stored) {
+        return invalid(&info, message);
+    }
+    secrets::seal(&mut info, context.framework.as_str(), cluster_key);
     let task = match spec_conversion::task_spec(info, &context.framework, &context.role) {
         Ok(mut spec) => {
             spec.executor.iter_mut().for_each(|executor| adopt_shortened(executor, &context.executors));

@@ -162,7 +162,8 @@ fn commands_and_containers_are_validated() {
         Err("not have a secret"),
     );
     check(|t| t.command = Some(variable(2, None, None)), Err("must have a secret"));
-    check(|t| t.command = Some(variable(2, None, Some(secret(1, true, b"")))), Ok(()));
+    check(|t| t.command = Some(variable(2, None, Some(secret(1, true, b"")))), Err("There is no secret"));
+    check(|t| t.command = Some(variable(2, None, Some(secret(2, false, b"value")))), Ok(()));
     check(|t| t.command = Some(variable(2, None, Some(secret(2, true, b"")))), Err("'value' only"));
     check(|t| t.command = Some(variable(2, None, Some(secret(2, false, b"a\0b")))), Err("NUL"));
     check(|t| t.command = Some(variable(0, None, None)), Err("known type"));

@@ -60,6 +60,7 @@ impl Cluster {
         let (mut nodes, mut all) = (Vec::new(), Vec::new());
         for (node, (client, raft)) in (1..).zip(listeners) {
             let mut options = Options {
+                security: mesarch_security::SecurityMode::Off,
                 node_id: node,
                 listen: address(&client),
                 raft_listen: address(&raft),

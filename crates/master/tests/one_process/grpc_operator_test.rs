@@ -304,6 +304,8 @@ async fn reflection_lists_exactly_the_served_services() {
         "mesarch.api.Operator",
         "mesarch.api.Scheduler",
         "mesarch.link.AgentLink",
+        "mesarch.security.Machines",
+        "mesarch.security.Security",
     ];
     assert_eq!(names, expect.map(str::to_owned).into());
     for name in names {

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     fn plan(dir: &Path, masters: Option<u16>, agents: Option<u16>, base_port: Option<u16>) -> Plan {
-        Plan { masters, agents, dir: dir.to_path_buf(), base_port }
+        Plan { masters, agents, dir: dir.to_path_buf(), base_port, secure: false }
     }
 
     #[test]

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mesarch_client::{orphans, readiness};
-use mesarch_testkit::{Node, free_address};
+use mesarch_client::{Access, operator::Operator, orphans, readiness};
+use mesarch_testkit::{Node, free_address, secure};
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -38,6 +38,8 @@ pub(crate) struct Plan {
     pub(crate) dir: PathBuf,
     /// The first port, see [`ports`]. Default: free ports.
     pub(crate) base_port: Option<u16>,
+    /// Uses TLS and credentials. An existing cluster stays as it was created.
+    pub(crate) secure: bool,
 }
 
 /// A running cluster. Dropping it kills its processes and tasks; [`Cluster::stop`] ends them in order.
@@ -47,6 +49,9 @@ pub(crate) struct Cluster {
     pub(crate) agents: Vec<Node>,
     home: cluster_dir::ClusterDir,
     program: PathBuf,
+    /// The client configuration of the administrator; `None` without security.
+    config: Option<PathBuf>,
+    access: Access,
 }
 
 /// Description of a running cluster, printed as JSON for tools.
@@ -58,59 +63,89 @@ pub(crate) struct Ready {
     pub(crate) leader: String,
     dir: PathBuf,
     pids: BTreeMap<String, u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    config: Option<PathBuf>,
 }
 
 impl Cluster {
     /// Starts all processes of a new cluster, or of the existing cluster in the directory.
-    pub(crate) fn spawn(plan: &Plan) -> Result<Self> {
+    pub(crate) async fn spawn(plan: &Plan) -> Result<Self> {
         let (home, ports) = cluster_dir::ClusterDir::open(plan)?;
         let program = std::env::current_exe().context("cannot determine the path of this program")?;
-        let mut cluster = Self { masters: Vec::new(), agents: Vec::new(), home, program };
+        let first = home.dir.join("master-1");
+        let config = Some(secure::admin_config(&first)).filter(|config| config.exists() || plan.secure);
+        if plan.secure && first.exists() && !config.as_ref().is_some_and(|config| config.exists()) {
+            bail!(
+                "the cluster in {} was created without --secure; use another directory",
+                home.dir.display()
+            );
+        }
+        let mut cluster = Self {
+            masters: Vec::new(),
+            agents: Vec::new(),
+            home,
+            program,
+            config,
+            access: Access::default(),
+        };
         let members = ports.initial_masters();
         for (master, number) in ports.masters.iter().zip(1..) {
             let name = format!("master-{number}");
-            let arguments = vec![
+            let mut arguments = vec![
                 "master".to_owned(),
                 format!("--node-id={number}"),
                 format!("--listen={}", master.client),
                 format!("--raft-listen={}", master.raft),
                 format!("--data-dir={}", cluster.dir().join(&name).display()),
                 "--cluster=dev".to_owned(),
-                format!("--initial-masters={members}"),
             ];
-            let node = cluster.start_node(name, master.client, arguments)?;
-            cluster.masters.push(node);
+            arguments.extend(cluster.config.is_none().then(|| format!("--initial-masters={members}")));
+            cluster.masters.push(cluster.node(name, master.client, arguments));
         }
-        ports.agents.iter().try_for_each(|address| cluster.start_agent(*address, &[]))?;
+        for address in &ports.agents {
+            cluster.agents.push(cluster.agent(*address, &[]));
+        }
+        match &cluster.config {
+            Some(config) => {
+                cluster.access =
+                    secure::start(&cluster.program, &mut cluster.masters, &mut cluster.agents, config).await?
+            }
+            None => cluster.masters.iter_mut().chain(&mut cluster.agents).try_for_each(Node::start)?,
+        }
         Ok(cluster)
     }
 
-    /// Starts an additional agent with `flags` on a free port.
+    /// Starts an additional agent with `flags` on a free port. Only for a cluster without security.
     pub(crate) fn add_agent(&mut self, flags: &[String]) -> Result<()> {
-        self.start_agent(free_address()?, flags)
+        let mut agent = self.agent(free_address()?, flags);
+        agent.start()?;
+        self.agents.push(agent);
+        Ok(())
     }
 
-    fn start_agent(&mut self, address: SocketAddr, flags: &[String]) -> Result<()> {
+    fn agent(&self, address: SocketAddr, flags: &[String]) -> Node {
         let name = format!("agent-{}", self.agents.len() + 1);
         let mut arguments = vec![
             "agent".to_owned(),
             format!("--master={}", self.master_addresses().join(",")),
             format!("--listen={address}"),
             format!("--work-dir={}", self.dir().join(&name).display()),
-            // Every Mesos client must work at once with a local cluster.
-            "--executor-auth=optional".to_owned(),
         ];
+        // Every Mesos client must work at once with a local cluster.
+        arguments.extend(self.config.is_none().then(|| "--executor-auth=optional".to_owned()));
         arguments.extend_from_slice(flags);
-        let node = self.start_node(name, address, arguments)?;
-        self.agents.push(node);
-        Ok(())
+        self.node(name, address, arguments)
     }
 
-    fn start_node(&self, name: String, address: SocketAddr, arguments: Vec<String>) -> Result<Node> {
+    fn node(&self, name: String, address: SocketAddr, mut arguments: Vec<String>) -> Node {
         let log = self.dir().join(format!("{name}.log"));
-        let mut node = Node::new(name, address, self.program.clone(), arguments, log);
-        node.start()?;
-        Ok(node)
+        arguments.extend(self.config.is_none().then(|| "--insecure".to_owned()));
+        Node::new(name, address, self.program.clone(), arguments, log)
+    }
+
+    /// Returns a client that may do everything.
+    pub(crate) fn operator(&self) -> Operator {
+        Operator::new(self.master_addresses()).with_access(self.access.clone())
     }
 
     /// Waits until every master names the same leader and every agent is attached to that leader. Fails if a process
@@ -120,7 +155,15 @@ impl Cluster {
         let leader = self.leader(&agents).await?;
         let nodes = self.masters.iter().chain(&self.agents);
         let pids = nodes.filter_map(|node| Some((node.address.to_string(), node.pid()?))).collect();
-        Ok(Ready { ready: true, masters, agents, leader, dir: self.dir().to_path_buf(), pids })
+        Ok(Ready {
+            ready: true,
+            masters,
+            agents,
+            leader,
+            dir: self.dir().to_path_buf(),
+            pids,
+            config: self.config.clone(),
+        })
     }
 
     /// Waits until all running masters name the same leader and `agents` are attached to that leader. Returns the
@@ -130,7 +173,7 @@ impl Cluster {
         let running: Vec<String> = running.map(|master| master.address.to_string()).collect();
         let deadline = Instant::now() + READY_WITHIN;
         loop {
-            let missing = match readiness::check(&running, agents).await {
+            let missing = match readiness::check(&self.access, &running, agents).await {
                 Ok(leader) => return Ok(leader),
                 Err(missing) => missing,
             };

@@ -1,16 +1,20 @@
 //! Shared code of the commands that change a cluster: they find the leader, send one request and print the response.
 
+use std::io::IsTerminal;
+use std::path::Path;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_client::master_discovery::Masters;
-use mesarch_client::operator::Operator;
+use mesarch_client::{Access, GrpcChannel};
 use mesarch_proto::admin::{Quantity, admin_client::AdminClient};
+use mesarch_proto::security::security_client::SecurityClient;
 use mesarch_types::{Quantities, Scalar};
-use tonic::transport::{Channel, Endpoint};
+use serde_json::Value;
+use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
 
 use crate::commands::{eprint, masters};
@@ -18,12 +22,14 @@ use crate::exit_status::usage;
 
 /// Maximum time to search for a leader, unless the command sets another one.
 const LEADER_WITHIN: Duration = Duration::from_secs(10);
-/// Timeout for connecting to a master.
+/// Timeout for a question to one master.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
 /// Timeout for the leader's response. The leader answers a change after it is committed.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(75);
 /// Maximum number of redirects from former leaders.
 const REDIRECTS_MAX: usize = 5;
+/// Pause after a failed connection to the leader.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// gRPC metadata in which a master that does not lead names the leader.
 const LEADER_METADATA: &str = "mesarch-leader";
 
@@ -60,7 +66,7 @@ impl Target {
 /// Sends a request that changes the cluster to the leader, like [`ask`]. Prints first which cluster is changed.
 pub(super) async fn change<T>(
     target: &Target,
-    call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
+    call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     eprint(&format!("changing the cluster at {}", target.masters()?));
     ask(target, call).await
@@ -72,7 +78,7 @@ pub(super) async fn change<T>(
 /// any other response or error there is no retry, because a change must be sent only once.
 pub(super) async fn ask<T>(
     target: &Target,
-    call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
+    call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     ask_within(target, LEADER_WITHIN, call).await
 }
@@ -81,12 +87,48 @@ pub(super) async fn ask<T>(
 pub(super) async fn ask_within<T>(
     target: &Target,
     leader_within: Duration,
-    call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
+    call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    let mut leader = Operator::new(target.masters()?.addresses).patient(leader_within).leader().await?;
+    ask_leader(target, leader_within, async |channel| call(AdminClient::new(channel)).await).await
+}
+
+/// Like [`change`], for users, ACLs, secrets and the CA.
+pub(super) async fn change_security<T>(
+    target: &Target,
+    call: impl AsyncFn(SecurityClient<GrpcChannel>) -> Result<Response<T>, Status>,
+) -> Result<T> {
+    eprint(&format!("changing the cluster at {}", target.masters()?));
+    ask_security(target, call).await
+}
+
+/// Like [`ask`], for users, ACLs, secrets and the CA.
+pub(super) async fn ask_security<T>(
+    target: &Target,
+    call: impl AsyncFn(SecurityClient<GrpcChannel>) -> Result<Response<T>, Status>,
+) -> Result<T> {
+    // The whole audit trail is larger than the default limit.
+    let client = |channel| SecurityClient::new(channel).max_decoding_message_size(64 << 20);
+    ask_leader(target, LEADER_WITHIN, async |channel| call(client(channel)).await).await
+}
+
+async fn ask_leader<T>(
+    target: &Target,
+    leader_within: Duration,
+    call: impl AsyncFn(GrpcChannel) -> Result<Response<T>, Status>,
+) -> Result<T> {
+    let masters = target.masters()?;
+    let (operator, deadline) = (masters.operator().patient(leader_within), Instant::now() + leader_within);
+    let mut leader = operator.leader().await?;
     for _ in 0..REDIRECTS_MAX {
-        let client = AdminClient::new(connect(&leader).await?);
-        let answer = tokio::time::timeout(ANSWERED_WITHIN, call(client)).await;
+        // Until they have elected another one, the masters name a leader that has just died. Nothing was sent to it.
+        let channel = loop {
+            match connect(&masters.access, &leader).await {
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(RECONNECT_PAUSE).await,
+                connected => break connected?,
+            }
+            leader = operator.leader().await?;
+        };
+        let answer = tokio::time::timeout(ANSWERED_WITHIN, call(channel)).await;
         let status = match answer {
             Ok(Ok(reply)) => return Ok(reply.into_inner()),
             Ok(Err(status)) => status,
@@ -103,11 +145,11 @@ pub(super) async fn ask_within<T>(
 /// Sends a request to all masters at once and returns the first successful response.
 pub(super) async fn ask_any_master<T>(
     target: &Target,
-    call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
+    call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    let masters = target.masters()?.addresses;
-    let asked = masters.iter().map(async |master| {
-        let client = AdminClient::new(connect(master).await?);
+    let masters = target.masters()?;
+    let asked = masters.addresses.iter().map(async |master| {
+        let client = AdminClient::new(connect(&masters.access, master).await?);
         let answer = tokio::time::timeout(ANSWERED_WITHIN, call(client)).await;
         let answer = answer.map_err(|_| anyhow!("the master {master} did not answer in time"))?;
         anyhow::Ok(answer.map_err(|status| failure(master, &status))?.into_inner())
@@ -125,10 +167,11 @@ pub(super) async fn ask_any_master<T>(
 
 /// Sends a request to one master, which need not lead. Returns `None` if it does not answer soon.
 pub(super) async fn ask_master<T>(
+    access: &Access,
     address: &str,
-    call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
+    call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Option<T> {
-    let asked = async { call(AdminClient::new(connect(address).await.ok()?)).await.ok() };
+    let asked = async { call(AdminClient::new(connect(access, address).await.ok()?)).await.ok() };
     let answer = tokio::time::timeout(CONNECTED_WITHIN, asked).await.ok()??;
     Some(answer.into_inner())
 }
@@ -146,11 +189,10 @@ fn failure(leader: &str, status: &Status) -> anyhow::Error {
     }
 }
 
-async fn connect(address: &str) -> Result<Channel> {
+async fn connect(access: &Access, address: &str) -> Result<GrpcChannel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .with_context(|| format!("invalid address {address}"))?
-        .connect_timeout(CONNECTED_WITHIN);
-    endpoint.connect().await.with_context(|| format!("cannot connect to the leader {address}"))
+        .with_context(|| format!("invalid address {address}"))?;
+    access.channel(&endpoint).await.with_context(|| format!("cannot connect to the leader {address}"))
 }
 
 /// Parses amounts such as `cpus:4;mem:1024`. `field` is the flag's name for errors.
@@ -202,7 +244,12 @@ pub(super) fn table(titles: &[&str], numbers: &[usize], rows: &[Vec<String>]) ->
     for row in rows {
         table.add_row(row.iter().enumerate().map(|(column, text)| {
             let right = numbers.contains(&column);
-            Cell::new(text).set_alignment(if right { CellAlignment::Right } else { CellAlignment::Left })
+            // Others have chosen some of the texts, so they must not control the terminal.
+            Cell::new(text.replace(char::is_control, "?")).set_alignment(if right {
+                CellAlignment::Right
+            } else {
+                CellAlignment::Left
+            })
         }));
     }
     for column in table.column_iter_mut() {
@@ -210,6 +257,34 @@ pub(super) fn table(titles: &[&str], numbers: &[usize], rows: &[Vec<String>]) ->
     }
     let lines: Vec<String> = table.lines().map(|line| line.trim_end().to_owned()).collect();
     lines.join("\n") + "\n"
+}
+
+/// Formats JSON objects as a list, or as a table with these fields.
+pub(super) fn listing(output: Output, fields: &[&str], rows: impl Iterator<Item = Value>) -> Result<String> {
+    let rows: Vec<Value> = rows.collect();
+    if matches!(output, Output::Json) {
+        return Ok(format!("{}\n", serde_json::to_string_pretty(&rows)?));
+    }
+    let cell = |value: &Value| match value.as_str() {
+        Some("") => "-".to_owned(),
+        Some(text) => text.to_owned(),
+        None => value.to_string(),
+    };
+    let titles: Vec<String> = fields.iter().map(|field| field.replace('_', " ").to_uppercase()).collect();
+    let cells: Vec<Vec<String>> =
+        rows.iter().map(|row| fields.iter().map(|field| cell(&row[field])).collect()).collect();
+    Ok(table(&titles.iter().map(String::as_str).collect::<Vec<_>>(), &[], &cells))
+}
+
+/// Reads a text file, or standard input if the path is `-`.
+pub(super) fn read_input(path: &Path) -> Result<String> {
+    if path != Path::new("-") {
+        return std::fs::read_to_string(path).map_err(|error| usage(format!("{}: {error}", path.display())));
+    }
+    if std::io::stdin().is_terminal() {
+        eprint("reading from the terminal; end with Ctrl-D");
+    }
+    std::io::read_to_string(std::io::stdin()).map_err(|error| usage(format!("standard input: {error}")))
 }
 
 /// Formats the number of rescinded offers.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use mesarch_agent::{Agent, ExecutorAuth, Options};
-use mesarch_client::orphans;
+use mesarch_client::{master_discovery, orphans};
 use tokio::sync::oneshot;
 
 use crate::arguments::named_as_flags;
@@ -16,20 +16,22 @@ use crate::duration::Span;
 use crate::exit_status::usage;
 use crate::mesos_flags;
 use crate::port_flags::Port;
+use crate::security_flags::{self, Security};
 
 const EXAMPLES: &str = "\
 Examples:
-  mesarch agent --master m1,m2,m3 --work-dir /var/lib/mesarch/agent --listen 10.0.0.7:5051 --allow-remote
-  mesarch agent --master m1,m2,m3 --listen 0.0.0.0:5051 --advertise node7.example.org --allow-remote
-  mesarch agent --resources 'cpus:4;mem:8192;ports:[31000-32000]' --attributes 'rack:b2;ssd:1'
+  mesarch agent --join TOKEN --work-dir /var/lib/mesarch/agent --listen 10.0.0.7:5051
+  mesarch agent --join file:///etc/mesarch/token --master m1,m2,m3 --listen 0.0.0.0:5051 --advertise node7.example.org
+  mesarch agent --insecure --resources 'cpus:4;mem:8192;ports:[31000-32000]' --attributes 'rack:b2;ssd:1'
 
-Tasks continue to run while the agent restarts. Restart it with the same --work-dir.";
+`mesarch token create agent` prints a token. Tasks continue to run while the agent restarts. Restart it with the same --work-dir.";
 
 /// Runs an agent, which offers this machine's resources and runs tasks
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
-    /// Addresses of the masters, separated by commas; the default port is 5050
+    /// Addresses of the masters, separated by commas; the default port is 5050 [default: those in the token of --join, and
+    /// those that the agent has known before]
     #[arg(long, value_parser = mesos_flags::text, value_name = "ADDRESSES")]
     master: Option<String>,
     /// Address to listen on, for executors and tools
@@ -104,10 +106,8 @@ pub(crate) struct Arguments {
     timing: Timing,
     #[command(flatten)]
     port: Port,
-    /// Allow listening on addresses that other machines can reach. There is no authentication: anyone who can connect
-    /// controls this machine
-    #[arg(long)]
-    allow_remote: bool,
+    #[command(flatten)]
+    security: Security,
     #[arg(long, hide = true, value_name = "PID")]
     exit_with_parent: Option<i32>,
 }
@@ -151,6 +151,9 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
     exit_with_parent(parent)?;
     let options = options(arguments)?;
     options.validate().map_err(|error| usage(named_as_flags::<Arguments>(&error.to_string())))?;
+    if let Some(warning) = security_flags::warning(options.security.name()) {
+        tracing::warn!("{warning}");
+    }
     let work_dir = options.work_dir.clone();
     let runtime = service_runtime()?;
     let ended = runtime.block_on(serve(options));
@@ -196,10 +199,22 @@ fn options(arguments: Arguments) -> Result<Options> {
     let work_dir =
         std::path::absolute(&arguments.work_dir).map_err(|error| usage(format!("--work-dir: {error}")))?;
     let timing = arguments.timing;
+    let join = arguments.security.token(&work_dir.join(mesarch_agent::SECURITY_FOLDER))?;
+    let stored = mesarch_agent::stored_masters(&work_dir);
+    let has_variable = std::env::var_os(master_discovery::MASTERS_VARIABLE).is_some();
+    let masters = match (&arguments.master, &join) {
+        (Some(flag), _) => {
+            master_discovery::parse(flag, "--master").map_err(|error| usage(error.to_string()))?
+        }
+        (None, Some(token)) if !has_variable => token.masters.clone(),
+        (None, None) if !has_variable && !stored.is_empty() => stored,
+        (None, _) => masters(None)?.addresses,
+    };
     Ok(Options {
-        masters: masters(arguments.master.as_deref())?.addresses,
+        masters,
         listen: arguments.listen,
-        allow_remote: arguments.allow_remote,
+        security: arguments.security.mode(),
+        join,
         advertise: arguments.advertise,
         hostname: arguments.hostname,
         work_dir,
@@ -228,6 +243,6 @@ fn options(arguments: Arguments) -> Result<Options> {
         disk_watch_interval_ms: timing.disk_watch_interval.as_ms(),
         enforce_container_disk_quota: arguments.enforce_container_disk_quota,
         container_disk_watch_interval_ms: timing.container_disk_watch_interval.as_ms(),
-        port: arguments.port.or(&Options::default().port),
+        port: arguments.security.apply_to(arguments.port.or(&Options::default().port)),
     })
 }

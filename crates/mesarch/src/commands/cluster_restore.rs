@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use mesarch_master::CLUSTER_KEY_FILE;
 use mesarch_state::{DroppedRequests, State, command::Window, model::MachineId, snapshot};
 use mesarch_storage::restore::{RestoreImage, SeedError, write};
 use mesarch_storage::types::LogId;
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::commands::{eprint, members, print};
 use crate::exit_status::usage;
-use mesarch_storage::NodeInfo;
+use mesarch_storage::{NodeInfo, SECURITY_FOLDER};
 
 const NS_PER_SECOND: u64 = 1_000_000_000;
 
@@ -66,11 +67,23 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
         counts.frameworks,
         counts.tasks
     ))?;
-    print_dropped(&dropped, &member.client);
+    let is_secure = state.security().authority.is_some();
+    print_dropped(&dropped, &member.client, is_secure);
+    let (key, others) = match is_secure {
+        true => {
+            eprint(
+                "users, ACLs, secrets and the CA are as they were at that entry: remove users again that were removed later. If the \
+                 CA was replaced later, see \"Restore a backup\" in the runbook",
+            );
+            let key = target.data_dir.join(SECURITY_FOLDER).join(CLUSTER_KEY_FILE);
+            (format!("copy the cluster key to {}; ", key.display()), "--join")
+        }
+        false => (String::new(), "`mesarch members add`"),
+    };
     let (listen, raft) = (&member.client, &member.raft);
     eprint(&format!(
-        "next steps: make sure that no old master starts again; start this master with --node-id={} --data-dir={} \
-         --listen={listen} --raft-listen={raft}; add other masters with `mesarch members add`",
+        "next steps: make sure that no old master starts again; {key}start this master with --node-id={} --data-dir={} \
+         --listen={listen} --raft-listen={raft}; add other masters with {others}",
         member.node,
         target.data_dir.display()
     ));
@@ -78,14 +91,15 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
 }
 
 /// Lists the operator requests that the new cluster drops, each with the command that repeats it.
-fn print_dropped(dropped: &DroppedRequests, master: &str) {
+fn print_dropped(dropped: &DroppedRequests, master: &str, is_secure: bool) {
     let commands = repeat_commands(dropped);
     if commands.is_empty() {
         return;
     }
     let header = "Content-Type: application/json";
+    let target = if is_secure { "--cacert CA_FILE --user NAME:TOKEN https" } else { "http" };
     let lines = commands.iter().map(|(what, call)| {
-        format!("\n  # {what}:\n  curl --location-trusted --header '{header}' --data '{call}' http://{master}/api/v1")
+        format!("\n  # {what}:\n  curl --location-trusted --header '{header}' --data '{call}' {target}://{master}/api/v1")
     });
     eprint(&format!(
         "a restore drops drains, deactivations and maintenance. After the new master has started, repeat the requests that you still need:{}",

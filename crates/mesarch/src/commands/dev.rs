@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mesarch_client::master_discovery::{DEV_FILE, runtime_dir};
-use mesarch_client::operator::Operator;
 use mesarch_client::readiness::active_agents;
 use serde_json::Value;
 use tokio::time::interval;
@@ -49,6 +48,9 @@ pub(crate) struct Arguments {
     /// First port P: master i uses P+10i and P+10i+2, agent j uses P+1000+j [default: free ports]
     #[arg(long, value_name = "P")]
     base_port: Option<u16>,
+    /// Use TLS, credentials and ACLs, as in production. Commands on this machine find the credentials by themselves
+    #[arg(long)]
+    secure: bool,
 }
 
 /// Runs the cluster until Ctrl-C.
@@ -67,9 +69,9 @@ async fn serve(arguments: Arguments) -> Result<ExitCode> {
         }
     };
     let (masters, agents) = (arguments.masters, arguments.agents);
-    let plan = Plan { masters, agents, dir, base_port: arguments.base_port };
+    let plan = Plan { masters, agents, dir, base_port: arguments.base_port, secure: arguments.secure };
     let mut signals = StopSignals::new()?;
-    let mut cluster = Cluster::spawn(&plan)?;
+    let mut cluster = Cluster::spawn(&plan).await?;
     let outcome = tokio::select! {
         _ = signals.next() => Ok(()),
         ended = run_until_failure(&mut cluster) => ended,
@@ -92,7 +94,7 @@ async fn run_until_failure(cluster: &mut Cluster) -> Result<()> {
 
 /// Reports events of the cluster until an error occurs.
 async fn watch(cluster: &mut Cluster, ready: &Ready) -> Result<()> {
-    let operator = Operator::new(cluster.master_addresses());
+    let operator = cluster.operator();
     let mut leader = Some(ready.leader.clone());
     let mut attached = cluster.agents.len();
     let mut looks = interval(LOOK_EVERY);

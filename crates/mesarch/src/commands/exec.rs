@@ -10,7 +10,6 @@ use anyhow::{Context, Result, anyhow, bail};
 use mesarch_client::{
     OperatorError,
     exec::{Input, Output, Session},
-    operator::Operator,
     v1::{CommandInfo, ContainerId, Environment, environment::Variable, tty_info::WindowSize},
 };
 use mesarch_containers::CommandExit;
@@ -76,7 +75,7 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
 }
 
 async fn execute(arguments: &Arguments) -> Result<ExitCode> {
-    let operator = Operator::new(arguments.target.masters()?.addresses);
+    let operator = arguments.target.masters()?.operator();
     let state = operator.state().await?;
     if let [first, second, ..] = task_location::live(&state, &arguments.task).as_slice() {
         bail!(
@@ -89,7 +88,9 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
     let has_terminal =
         !arguments.no_tty && !arguments.no_stdin && io::stdin().is_terminal() && io::stdout().is_terminal();
     let size = has_terminal.then(terminal_size).transpose()?;
-    let started = Session::start(&found.agent, container, command(arguments, has_terminal), size).await;
+    let started =
+        Session::start(operator.access(), &found.agent, container, command(arguments, has_terminal), size)
+            .await;
     let mut session = started.map_err(|error| match error {
         OperatorError::Status { reason, .. } => anyhow!(reason),
         other => other.into(),

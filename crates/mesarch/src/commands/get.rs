@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use futures::StreamExt;
-use mesarch_client::operator::{self, Operator};
+use mesarch_client::{Access, MachineRole};
 use mesarch_proto::admin::{Member, MemberHealth, StatusReply, StatusRequest, admin_client::AdminClient};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -73,12 +73,15 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
     print(&shown(arguments.kind, arguments.output, &rows)?)?;
     if matches!(arguments.kind, Kind::Agents) {
         // Without the metrics, the list is still useful.
-        let operator = Operator::new(arguments.target.masters()?.addresses);
+        let operator = arguments.target.masters()?.operator();
         let metrics = runtime.block_on(operator.get("/metrics")).unwrap_or_default();
         held_removals(&String::from_utf8_lossy(&metrics)).iter().for_each(|note| eprint(note));
     }
     if matches!(arguments.kind, Kind::Masters) {
         rows.iter().flat_map(troubles).for_each(|trouble| eprint(&trouble));
+        rows.iter()
+            .find_map(|master| crate::security_flags::warning(master["security"].as_str()?))
+            .inspect(|warning| eprint(warning));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -92,7 +95,7 @@ pub(super) fn shown(kind: Kind, output: Output, rows: &[Value]) -> Result<String
 }
 
 async fn fetch(kind: Kind, target: &Target) -> Result<Vec<Value>> {
-    let operator = Operator::new(target.masters()?.addresses);
+    let operator = target.masters()?.operator();
     match kind {
         Kind::Masters => fetch_masters(target).await,
         Kind::Roles => rows_of(kind, &mut operator.get_json("/roles").await?),
@@ -100,7 +103,7 @@ async fn fetch(kind: Kind, target: &Target) -> Result<Vec<Value>> {
             let mut state = operator.state().await?;
             let agents = agent_addresses(&state);
             let mut tasks = rows_of(kind, &mut state)?;
-            add_usage(&mut tasks, &agents).await;
+            add_usage(operator.access(), &mut tasks, &agents).await;
             Ok(tasks)
         }
         Kind::Agents => {
@@ -171,10 +174,10 @@ fn agent_addresses(state: &Value) -> BTreeMap<String, String> {
 
 /// Asks the agents of these tasks for the use of CPU time and memory, and adds it to each task as `statistics`. Tasks on
 /// agents that do not answer in time get none.
-async fn add_usage(tasks: &mut [Value], agents: &BTreeMap<String, String>) {
+async fn add_usage(access: &Access, tasks: &mut [Value], agents: &BTreeMap<String, String>) {
     let wanted: BTreeSet<&str> = tasks.iter().filter_map(|task| task["slave_id"].as_str()).collect();
     let asked = wanted.into_iter().filter_map(|id| agents.get(id)).map(async |address| {
-        let reply = operator::get(address, "/containers").await.ok()?;
+        let reply = access.get(MachineRole::Agent, address, "/containers").await.ok()?;
         serde_json::from_slice::<Vec<Value>>(&reply.body).ok()
     });
     let answers = futures::stream::iter(asked.collect::<Vec<_>>()).buffer_unordered(AGENTS_AT_ONCE);
@@ -272,16 +275,16 @@ fn count_tasks(agent: &mut Value, frameworks: &[Value]) {
 
 /// Lists the members of the cluster. Works without a leader, but fails if no master answers.
 async fn fetch_masters(target: &Target) -> Result<Vec<Value>> {
-    let reply = members_of_any_master(target).await?;
+    let (reply, access) = (members_of_any_master(target).await?, target.masters()?.access);
     let rows = reply.members.iter().filter_map(|it| Some((it, it.member.as_ref()?)));
     let rows = rows.map(async |(health, member)| {
         let status = async |mut client: AdminClient<_>| client.status(StatusRequest {}).await;
         let (version, status) = tokio::join!(
-            timeout(MASTER_WITHIN, operator::get(&member.client, "/version")),
-            ask_master(&member.client, status)
+            timeout(MASTER_WITHIN, access.get(MachineRole::Master, &member.client, "/version")),
+            ask_master(&access, &member.client, status)
         );
         let version = version.ok().and_then(Result::ok);
-        let StatusReply { obstacle, wall_ms, .. } = status.unwrap_or_default();
+        let StatusReply { obstacle, wall_ms, security, .. } = status.unwrap_or_default();
         let role = match obstacle.is_empty() {
             true => role(reply.leader, health, member, version.is_some()),
             false => "refused",
@@ -290,6 +293,7 @@ async fn fetch_masters(target: &Target) -> Result<Vec<Value>> {
             "address": member.client,
             "role": role,
             "version": version.and_then(|reply| serde_json::from_slice::<Value>(&reply.body).ok()),
+            "security": (!security.is_empty()).then_some(security),
             "obstacle": (!obstacle.is_empty()).then_some(obstacle),
             "clock_ahead_seconds": (wall_ms > 0).then(|| seconds_ahead(wall_ms)),
         })

@@ -9,8 +9,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mesarch_client::OperatorError;
 use mesarch_client::builders::is_terminal;
-use mesarch_client::operator::{self, Operator};
 use mesarch_client::v1::TaskState;
+use mesarch_client::{Access, MachineRole};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -71,13 +71,13 @@ fn is_closed(error: &io::Error) -> bool {
 }
 
 async fn copy(arguments: &Arguments) -> Result<()> {
-    let operator = Operator::new(arguments.target.masters()?.addresses);
+    let operator = arguments.target.masters()?.operator();
     let name = if arguments.stderr { "stderr" } else { "stdout" };
     let mut offset = None;
     loop {
         let file = find(&operator.state().await?, &arguments.task, name)?;
         let waits = arguments.follow && !file.is_complete;
-        match copy_new(&file, &mut offset).await {
+        match copy_new(operator.access(), &file, &mut offset).await {
             Err(error) if waits && error.is::<OperatorError>() => {
                 eprint(&format!("{error}; the agent may be restarting, trying again"));
             }
@@ -92,29 +92,29 @@ async fn copy(arguments: &Arguments) -> Result<()> {
 }
 
 /// Prints everything after `offset`, or all output if nothing was printed yet.
-async fn copy_new(file: &OutputFile, offset: &mut Option<u64>) -> Result<()> {
+async fn copy_new(access: &Access, file: &OutputFile, offset: &mut Option<u64>) -> Result<()> {
     // The agent renames a full file. Without one, there is nothing older.
     let older = OutputFile { path: format!("{}.1", file.path), ..file.clone() };
     let mut position = match *offset {
         Some(position) => position,
         None => {
-            let _ = copy_from(&older, 0).await;
+            let _ = copy_from(access, &older, 0).await;
             0
         }
     };
-    let (_, size) = read(file, position).await?;
+    let (_, size) = read(access, file, position).await?;
     if size < position {
-        let _ = copy_from(&older, position).await;
+        let _ = copy_from(access, &older, position).await;
         position = 0;
     }
-    *offset = Some(copy_from(file, position).await?);
+    *offset = Some(copy_from(access, file, position).await?);
     Ok(())
 }
 
 /// Prints a file from `offset` to its end. Returns the new offset.
-async fn copy_from(file: &OutputFile, mut offset: u64) -> Result<u64> {
+async fn copy_from(access: &Access, file: &OutputFile, mut offset: u64) -> Result<u64> {
     loop {
-        let (data, _) = read(file, offset).await?;
+        let (data, _) = read(access, file, offset).await?;
         if data.is_empty() {
             return Ok(offset);
         }
@@ -126,10 +126,12 @@ async fn copy_from(file: &OutputFile, mut offset: u64) -> Result<u64> {
 }
 
 /// Reads the next part of a file, and its size. The part is empty at the end of the file.
-async fn read(file: &OutputFile, offset: u64) -> Result<(Vec<u8>, u64)> {
+async fn read(access: &Access, file: &OutputFile, offset: u64) -> Result<(Vec<u8>, u64)> {
     let OutputFile { agent, path, .. } = file;
     let arguments = json!({ "path": path, "offset": offset, "length": CHUNK_BYTES });
-    let reply = operator::call(agent, &json!({ "type": "READ_FILE", "read_file": arguments })).await?;
+    let reply = access
+        .call(MachineRole::Agent, agent, &json!({ "type": "READ_FILE", "read_file": arguments }))
+        .await?;
     if reply.status != 200 {
         bail!("the agent {agent} cannot read the output: {}", String::from_utf8_lossy(&reply.body).trim());
     }

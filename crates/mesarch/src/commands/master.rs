@@ -14,18 +14,18 @@ use crate::commands::{StopSignals, exit_with_parent, service_logs, service_runti
 use crate::duration::Span;
 use crate::exit_status::usage;
 use crate::port_flags::Port;
+use crate::security_flags::{self, Security};
 
 const EXAMPLES: &str = "\
 Examples:
-  A cluster of one master, for trying things out:
-    mesarch master --data-dir /var/lib/mesarch --bootstrap
-  One of three; the others start with their own --node-id and addresses, and the same --initial-masters:
-    mesarch master --node-id 1 --data-dir /var/lib/mesarch --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 \\
-      --allow-remote --initial-masters '1=10.0.0.1:5052/5050,2=10.0.0.2:5052/5050,3=10.0.0.3:5052/5050'
-  All flags can stay for later starts. The cluster begins when all initial masters run and answer at these addresses.
-  Until then, a wrong address can be corrected with a restart.
-  An additional master, or a replacement, needs a number that was never used and an empty data directory. It waits until
-  `mesarch members add` adds it.";
+  The first master creates the cluster, its CA, and /var/lib/mesarch/security/admin.toml for MESARCH_CONFIG:
+    mesarch master --data-dir /var/lib/mesarch --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 --bootstrap
+  Each further master needs a number that was never used, and a token from `mesarch token create master`:
+    mesarch master --node-id 2 --data-dir /var/lib/mesarch --listen 10.0.0.2:5050 --raft-listen 10.0.0.2:5052 --join TOKEN
+  Remove --bootstrap after the first start: with a lost disk, it would create a second cluster.
+  Without security, masters can also start together, each with its own --node-id and addresses:
+    mesarch master --insecure --node-id 1 --data-dir /var/lib/mesarch --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 \\
+      --initial-masters '1=10.0.0.1:5052/5050,2=10.0.0.2:5052/5050,3=10.0.0.3:5052/5050'";
 
 /// Runs a master, which serves agents, frameworks and operators while it leads, and otherwise redirects them to the
 /// leader
@@ -51,7 +51,7 @@ pub(crate) struct Arguments {
     #[arg(long, default_value = "", value_name = "NAME")]
     cluster: String,
     /// The first members, as number=host:raftport/clientport separated by commas; the same on all of them, and ignored
-    /// once this master belongs to a cluster
+    /// once this master belongs to a cluster. Several first members need --insecure or --accept-insecure
     #[arg(long, default_value = "", value_name = "LIST")]
     initial_masters: String,
     /// Create a cluster of this master alone, unless it already belongs to a cluster or --initial-masters is given
@@ -79,10 +79,12 @@ pub(crate) struct Arguments {
     /// process has ended
     #[arg(long)]
     no_crash_detector: bool,
-    /// Allow listening on addresses that other machines can reach. There is no authentication: anyone who can connect
-    /// controls the cluster
-    #[arg(long)]
-    allow_remote: bool,
+    /// File with the key that encrypts the CA and secrets; the same on all masters, and needed for a restore [default:
+    /// security/cluster.key in the data directory]
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    cluster_key: Option<PathBuf>,
+    #[command(flatten)]
+    security: Security,
     #[arg(long, hide = true, value_name = "PID")]
     exit_with_parent: Option<i32>,
 }
@@ -164,6 +166,9 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> anyhow::Result<Exi
     if let Some(warning) = warning_of_even(options.initial_masters.len()) {
         tracing::warn!("{warning}");
     }
+    if let Some(warning) = security_flags::warning(options.security.name()) {
+        tracing::warn!("{warning}");
+    }
     service_runtime()?.block_on(serve(options))
 }
 
@@ -191,6 +196,7 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
 }
 
 fn options(arguments: Arguments) -> anyhow::Result<Options> {
+    let join = arguments.security.token(&arguments.data_dir.join(mesarch_storage::SECURITY_FOLDER))?;
     let (timing, sharing, advanced) = (arguments.timing, arguments.sharing, arguments.advanced);
     Registry::builtin().make(&sharing.allocator).map_err(|error| usage(format!("--allocator: {error}")))?;
     Ok(Options {
@@ -226,8 +232,10 @@ fn options(arguments: Arguments) -> anyhow::Result<Options> {
             .collect(),
         filter_gpu_resources: sharing.filter_gpu_resources,
         domain: sharing.domain.as_deref().map(parse_domain).transpose()?,
-        port: arguments.port.or(&Options::default().port),
-        allow_remote: arguments.allow_remote,
+        port: arguments.security.apply_to(arguments.port.or(&Options::default().port)),
+        security: arguments.security.mode(),
+        cluster_key: arguments.cluster_key,
+        join,
     })
 }
 
@@ -288,9 +296,6 @@ mod tests {
             elections.starts_with("--heartbeat, --election-min and --election-max must be"),
             "{elections}"
         );
-        let remote = told(|it| it.raft_listen = ([10, 0, 0, 1], 1).into());
-        assert!(remote.starts_with("--raft-listen is 10.0.0.1, which other machines reach"), "{remote}");
-        assert!(remote.ends_with("set --allow-remote to accept that"), "{remote}");
     }
 
     #[test]

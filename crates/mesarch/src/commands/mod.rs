@@ -1,8 +1,11 @@
 //! The subcommands, one file each, and their shared functions.
 
+pub(crate) mod acl;
 mod admin_request;
 pub(crate) mod agent;
 pub(crate) mod allocator;
+pub(crate) mod audit;
+pub(crate) mod ca;
 mod cluster_restore;
 pub(crate) mod debug;
 pub(crate) mod demo;
@@ -18,8 +21,11 @@ pub(crate) mod quota;
 pub(crate) mod recover;
 pub(crate) mod reserve;
 pub(crate) mod run;
+pub(crate) mod secret;
 pub(crate) mod snapshot;
 mod task_location;
+pub(crate) mod token;
+pub(crate) mod user;
 pub(crate) mod weights;
 pub(crate) mod whitelist;
 

@@ -108,7 +108,10 @@ impl<'de, K: Kind> Visitor<'de> for List<K> {
         let mut values = Vec::new();
         for index in 0_usize.. {
             match seq.next_element_seed(Value::<K>::new()) {
-                Ok(Some(value)) => values.extend(value),
+                Ok(Some(value)) => {
+                    crate::budget::spend(size_of_val(&value)).map_err(A::Error::custom)?;
+                    values.extend(value);
+                }
                 Ok(None) => break,
                 Err(error) => return Err(at(format_args!("[{index}]"), &error)),
             }

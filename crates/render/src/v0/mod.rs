@@ -17,7 +17,8 @@ mod v0_test;
 use std::io::{self, Write};
 
 use mesarch_mesos_api::Query;
-use mesarch_state::State;
+use mesarch_state::{State, Viewer};
+use mesarch_types::acl::Permissions;
 use serde::Serialize;
 
 pub(crate) use roles::{RoleHoldings, role_holdings};
@@ -57,11 +58,12 @@ pub(crate) fn write(
     query: &Query,
     views: (&MasterView, Option<LeaderInfo>),
     state: &State,
+    viewer: Viewer<'_>,
     out: &mut ResponseWriter,
 ) -> io::Result<()> {
-    let Some(function) = query.jsonp() else { return write_json(read, query, views, state, out) };
+    let Some(function) = query.jsonp() else { return write_json(read, query, views, state, viewer, out) };
     write!(out, "{function}(")?;
-    write_json(read, query, views, state, out)?;
+    write_json(read, query, views, state, viewer, out)?;
     out.write_all(b");")
 }
 
@@ -70,6 +72,7 @@ fn write_json(
     query: &Query,
     (master, leader): (&MasterView, Option<LeaderInfo>),
     state: &State,
+    viewer: Viewer<'_>,
     out: &mut ResponseWriter,
 ) -> io::Result<()> {
     match read {
@@ -81,7 +84,7 @@ fn write_json(
         }
         Read::Slaves => JsonWriter::pieces(out, |out| state::slaves(state, query.get("slave_id"), out)),
         Read::Tasks => JsonWriter::pieces(out, |out| tasks::list(state, query, out)),
-        Read::Roles => write_value(&roles::list(state), out),
+        Read::Roles => write_value(&roles::list(state, viewer), out),
         Read::Quota => write_value(&state::raw(&v1::quota_status(state)), out),
         Read::Weights => write_value(&quota_and_weights::weights(state), out),
         Read::Registry => write_value(&quota_and_weights::registry(master, state), out),
@@ -101,7 +104,7 @@ pub fn past(state: &State) -> serde_json::Result<serde_json::Value> {
     for part in [
         parsed(JsonWriter::whole(|out| frameworks::frameworks(state, None, out)))?,
         parsed(JsonWriter::whole(|out| state::slaves(state, None, out)))?,
-        serde_json::to_value(roles::list(state))?,
+        serde_json::to_value(roles::list(state, Viewer(&Permissions::all())))?,
     ] {
         if let serde_json::Value::Object(part) = part {
             all.extend(part);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_state::State;
+use mesarch_state::{State, Viewer};
 use mesarch_types::{
     FrameworkId, Role,
     resource::{Resources, Value},
@@ -48,13 +48,13 @@ pub(crate) struct RoleHoldings<'a> {
     reserved: Vec<Resources>,
 }
 
-pub(super) fn list(state: &State) -> RolesView<'_> {
-    let holdings = role_holdings(state);
+pub(super) fn list<'a>(state: &'a State, viewer: Viewer<'_>) -> RolesView<'a> {
+    let holdings = role_holdings(state, viewer);
     RolesView { roles: holdings.iter().map(|(role, held)| view(state, role, held)).collect() }
 }
 
-/// Returns all roles that have frameworks, resources, reservations, a weight or a quota, and their parent roles.
-pub(crate) fn role_holdings(state: &State) -> BTreeMap<Role, RoleHoldings<'_>> {
+/// Returns all visible roles that have frameworks, resources, reservations, a weight or a quota, and their parent roles.
+pub(crate) fn role_holdings<'a>(state: &'a State, viewer: Viewer<'_>) -> BTreeMap<Role, RoleHoldings<'a>> {
     let mut all = holdings(state);
     let mut names: BTreeSet<Role> = all.keys().cloned().collect();
     names.extend(state.weights().map(|(role, _)| role.clone()));
@@ -64,6 +64,7 @@ pub(crate) fn role_holdings(state: &State) -> BTreeMap<Role, RoleHoldings<'_>> {
     for role in names {
         all.entry(role).or_default();
     }
+    all.retain(|role, _| viewer.sees_role(role));
     all
 }
 

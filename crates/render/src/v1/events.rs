@@ -11,7 +11,7 @@ use mesarch_proto::mesos::v1::{
     },
 };
 use mesarch_state::{
-    Change, State,
+    Change, State, Viewer,
     model::{Framework, Report, Task},
 };
 use mesarch_types::{AgentId, FrameworkId, Reason, TaskId, TaskState, WallMillis};
@@ -25,11 +25,11 @@ pub fn heartbeat() -> Event {
     of(Type::Heartbeat)
 }
 
-/// Returns the events for the changes of one log entry. Objects that were both added and removed by the entry are
-/// omitted.
-pub fn fold(before: &State, after: &State, changes: &[Change]) -> Vec<Event> {
+/// Returns the events for the changes of one log entry. Hidden objects, and those that the entry has both added and
+/// removed, are omitted.
+pub fn fold(before: &State, after: &State, changes: &[Change], viewer: Viewer<'_>) -> Vec<Event> {
     let (agents, frameworks) = (BTreeMap::new(), BTreeMap::new());
-    let mut events = EventBuilder { before, after, agents, frameworks, events: Vec::new() };
+    let mut events = EventBuilder { before, after, viewer, agents, frameworks, events: Vec::new() };
     changes.iter().for_each(|change| events.take(change));
     events.events
 }
@@ -37,6 +37,7 @@ pub fn fold(before: &State, after: &State, changes: &[Change]) -> Vec<Event> {
 struct EventBuilder<'a> {
     before: &'a State,
     after: &'a State,
+    viewer: Viewer<'a>,
     /// Agents that the entry has changed. The value is true if the subscriber knows the agent after the events so far.
     agents: BTreeMap<&'a AgentId, bool>,
     frameworks: BTreeMap<&'a FrameworkId, bool>,
@@ -66,6 +67,7 @@ impl<'a> EventBuilder<'a> {
             | Change::Converted { .. }
             | Change::ExecutorAdded(_)
             | Change::ExecutorRemoved(_)
+            | Change::Audited(_)
             | Change::Policy => None,
         };
         self.events.extend(event);
@@ -75,7 +77,7 @@ impl<'a> EventBuilder<'a> {
         let is_known = *self.agents.entry(id).or_insert_with(|| self.before.agent(id).is_some());
         let agent = self.after.agent(id).filter(|_| !is_known)?;
         self.agents.insert(id, true);
-        let added = event::AgentAdded { agent: agents::shown(agent) };
+        let added = event::AgentAdded { agent: agents::shown(&self.viewer.agent(agent)) };
         Some(Event { agent_added: Some(added), ..of(Type::AgentAdded) })
     }
 
@@ -87,7 +89,7 @@ impl<'a> EventBuilder<'a> {
 
     fn framework(&mut self, id: &'a FrameworkId) -> Option<Event> {
         let is_known = *self.frameworks.entry(id).or_insert_with(|| self.before.framework(id).is_some());
-        let framework = self.after.framework(id)?;
+        let framework = self.after.framework(id).filter(|framework| self.viewer.sees_framework(framework))?;
         self.frameworks.insert(id, true);
         let shown = || frameworks::registered(self.after, framework);
         if !is_known {
@@ -104,7 +106,8 @@ impl<'a> EventBuilder<'a> {
         let before = self.before.framework(id);
         let was_known = self.frameworks.insert(id, false).unwrap_or(before.is_some());
         let record = self.after.removed_framework(id).and_then(|removed| removed.record.as_deref());
-        let framework = before.or(record).filter(|_| was_known)?;
+        let framework =
+            before.or(record).filter(|framework| was_known && self.viewer.sees_framework(framework))?;
         let removed = event::FrameworkRemoved { framework_info: info(framework) };
         Some(Event { framework_removed: Some(removed), ..of(Type::FrameworkRemoved) })
     }
@@ -130,14 +133,18 @@ impl<'a> EventBuilder<'a> {
         Some(Event { task_updated: Some(updated), ..of(Type::TaskUpdated) })
     }
 
-    /// Finds a task after the entry: among the active, unreachable and completed tasks.
+    /// Finds a visible task after the entry: among the active, unreachable and completed tasks.
     fn find(&self, framework: &FrameworkId, id: &TaskId) -> Option<&'a Task> {
         let live = self.after.task(framework, id);
         let away = || self.after.unreachable_task(&(framework.clone(), id.clone()));
         let record = || self.after.removed_framework(framework)?.record.as_deref();
         let owner = || self.after.framework(framework).or_else(record);
         let over = || owner()?.completed.iter().rev().map(|task| &**task).find(|task| task.spec.id == *id);
-        live.or_else(away).or_else(over).or_else(|| self.before.task(framework, id))
+        let task = live.or_else(away).or_else(over).or_else(|| self.before.task(framework, id))?;
+        let owner = owner().or_else(|| self.before.framework(framework));
+        owner
+            .map_or_else(|| self.viewer.sees_all(), |owner| self.viewer.sees_task(owner, task))
+            .then_some(task)
     }
 }
 

@@ -21,7 +21,7 @@ use mesarch_proto::mesos::v1::{
         response::{self, Type},
     },
 };
-use mesarch_state::State;
+use mesarch_state::{State, Viewer};
 use prost::Message;
 
 use crate::{maintenance, response_writer::ResponseWriter, status};
@@ -52,6 +52,7 @@ pub(crate) fn write(
     read: Read,
     content_type: ContentType,
     state: &State,
+    viewer: Viewer<'_>,
     out: &mut ResponseWriter,
 ) -> io::Result<()> {
     let (kind, field, lists): (Type, Field, fn(&State, &mut MessageWriter<'_>)) = match read {
@@ -61,7 +62,7 @@ pub(crate) fn write(
         Read::Executors => (Type::GetExecutors, Field("get_executors", 12), tasks::write_executors),
         Read::Tasks => (Type::GetTasks, Field("get_tasks", 13), tasks::write),
         Read::Operations => return write_short(&operations(state), content_type, out),
-        Read::Roles => return write_short(&roles(state), content_type, out),
+        Read::Roles => return write_short(&roles(state, viewer), content_type, out),
         Read::Weights => return write_short(&weights(state), content_type, out),
         Read::Quota => return write_short(&quota(state), content_type, out),
         Read::MaintenanceStatus => return write_short(&maintenance_status(state), content_type, out),
@@ -79,8 +80,15 @@ fn write_short(response: &Response, content_type: ContentType, out: &mut Respons
     out.write_all(&mesarch_mesos_api::encode(content_type, response))
 }
 
-/// Encodes the SUBSCRIBED event of an operator's event stream, which contains the whole state.
-pub fn subscribed(state: &State, content_type: ContentType, heartbeat_seconds: f64) -> Vec<u8> {
+/// Encodes the SUBSCRIBED event of an operator's event stream, which contains the whole visible state.
+pub fn subscribed(
+    state: &State,
+    viewer: Viewer<'_>,
+    content_type: ContentType,
+    heartbeat_seconds: f64,
+) -> Vec<u8> {
+    let restricted = (!viewer.sees_all()).then(|| viewer.restrict(state));
+    let state = restricted.as_ref().unwrap_or(state);
     message(content_type, |event| {
         event.symbol(Field("type", 1), EventType::Subscribed.as_str_name(), EventType::Subscribed as i32);
         event.message(Field("subscribed", 2), |subscribed| {
@@ -122,8 +130,8 @@ fn operations(state: &State) -> Response {
     Response { get_operations: Some(get_operations), ..of(Type::GetOperations) }
 }
 
-fn roles(state: &State) -> Response {
-    let get_roles = response::GetRoles { roles: roles::list(state) };
+fn roles(state: &State, viewer: Viewer<'_>) -> Response {
+    let get_roles = response::GetRoles { roles: roles::list(state, viewer) };
     Response { get_roles: Some(get_roles), ..of(Type::GetRoles) }
 }
 

@@ -6,15 +6,15 @@ use mesarch_proto::mesos::v1::{
     quota::{QuotaConfig, QuotaInfo, QuotaStatus},
     value,
 };
-use mesarch_state::State;
+use mesarch_state::{State, Viewer};
 use mesarch_types::{Quantities, Quota, Role};
 
 use crate::v0::{RoleHoldings, role_holdings};
 
 /// Lists all roles that have frameworks, resources, reservations, a weight or a quota, and their parent roles, sorted
 /// by name.
-pub(super) fn list(state: &State) -> Vec<Shown> {
-    let holdings = role_holdings(state);
+pub(super) fn list(state: &State, viewer: Viewer<'_>) -> Vec<Shown> {
+    let holdings = role_holdings(state, viewer);
     holdings.iter().map(|(role, held)| shown(state, role, held)).collect()
 }
 

@@ -212,6 +212,7 @@ impl ApplyContext<'_> {
             Err(rejection) => {
                 let (state, reason) = match rejection.refusal {
                     LaunchRefusal::ExecutorEnding => (TaskState::Dropped, Reason::ExecutorTerminated),
+                    LaunchRefusal::Unauthorized => (TaskState::Error, Reason::TaskUnauthorized),
                     _ => (TaskState::Error, Reason::TaskInvalid),
                 };
                 let conclusion = GeneratedStatus::new(state, reason, &rejection.message);
@@ -231,6 +232,9 @@ impl ApplyContext<'_> {
             ValidatedTask::Valid(spec) => spec,
             ValidatedTask::Invalid { message, .. } => {
                 return Err(Rejection::new(LaunchRefusal::Invalid, &*message));
+            }
+            ValidatedTask::Unauthorized { message, .. } => {
+                return Err(Rejection::new(LaunchRefusal::Unauthorized, &*message));
             }
         };
         if self.state.task(&offered.framework, &spec.id).is_some() {

@@ -264,7 +264,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes an agent that has no tasks, together with its offers, executors and nonce. Frameworks are notified about
+    /// Removes an agent that has no tasks, together with its offers, executors, nonce and key. Frameworks are notified about
     /// pending operations.
     fn take_out(&mut self, id: &AgentId) {
         self.notify_operations_on(id, OperationState::GoneByOperator, GONE);
@@ -281,6 +281,7 @@ impl ApplyContext<'_> {
         self.count_agent(id, Direction::Out);
         if let Some(nonce) = self.state.agents.remove(id).and_then(|agent| agent.nonce) {
             self.state.nonces.remove(&nonce);
+            self.revoke_key(id, nonce);
         }
     }
 

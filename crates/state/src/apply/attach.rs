@@ -14,6 +14,7 @@ use crate::{
     change::Change,
     command::{AgentSpec, AttachAgent, Inventory, Link, RegisterAgent},
     effect::Effect,
+    machine::LEVEL_SECURITY,
     model::{Administration, Agent, Attachment, Ledger, ReportSequence, Task, TaskKey},
     outcome::{CommandRejection, Outcome},
     pending_effects::open_work_of_agent,
@@ -42,6 +43,8 @@ impl ApplyContext<'_> {
 
     pub(crate) fn attach_agent(&mut self, c: AttachAgent) -> Result<Outcome, CommandRejection> {
         c.nonce.map_or(Ok(()), |nonce| self.state.check_nonce(&c.agent, &nonce))?;
+        let may_know_more = self.state.meta.restored_at.is_some()
+            && self.state.remembered_agent(&c.agent).is_none_or(|known| self.state.is_unheard(known));
         let mut returned = self.admit(&c)?;
         if let Some(nonce) = c.nonce {
             self.store_nonce(&c.agent, nonce);
@@ -50,7 +53,10 @@ impl ApplyContext<'_> {
         self.link_up(&c);
         let reported = c.inventory.as_ref().and_then(|inventory| inventory.resources.as_ref());
         self.settle_resources(&c.agent, c.stored, reported);
-        if let Some(inventory) = c.inventory {
+        if let Some(mut inventory) = c.inventory {
+            if !may_know_more && self.state.level() >= LEVEL_SECURITY {
+                self.reject_tasks_of_others(&c.agent, &mut inventory);
+            }
             if is_restored {
                 self.forget_ended_after_backup(&c.agent, &inventory, &mut returned);
             }

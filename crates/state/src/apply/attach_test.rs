@@ -266,7 +266,7 @@ fn adopted_tasks_can_overcommit_the_agent_until_they_end() {
 }
 
 #[test]
-fn the_newer_of_two_launches_of_a_task_wins() {
+fn an_agent_replaces_the_task_of_another_only_with_a_newer_launch_after_a_restore() {
     let mut world = World::new();
     let (agent, other, framework) = (world.agent(1), world.agent(2), world.framework());
     let launch = world.launch(&framework, &agent, &task("t", "cpus:1"));
@@ -283,10 +283,37 @@ fn the_newer_of_two_launches_of_a_task_wins() {
     };
     assert_eq!(older, [expect]);
     item.launch = LaunchId { index: launch.index + 1, position: 0 };
-    world.attach(&other, Some(Inventory { tasks: vec![item.clone()], ..Inventory::default() }));
+    let claim = Inventory { tasks: vec![item.clone()], ..Inventory::default() };
+    assert!(matches!(world.attach(&other, Some(claim.clone())).effects[..], [Effect::KillTask { .. }]));
+    assert_eq!(world.state.task(&framework, &TaskId::from("t")).expect("known").agent, agent);
+    world.term += 1;
+    world.apply(Command::BeginTerm(crate::command::BeginTerm {
+        incarnation: 2,
+        ..crate::testing::begin_term()
+    }));
+    world.attach(&other, Some(claim));
     let known = world.state.task(&framework, &TaskId::from("t")).expect("known");
     assert_eq!((&known.agent, known.launch), (&other, item.launch));
     assert_eq!(world.free(&agent), TOTAL);
+}
+
+#[test]
+fn one_nonce_cannot_attach_under_a_second_id() {
+    let mut world = World::new();
+    world.agent(1);
+    let attach = |nonce| {
+        let (agent, spec, inventory) = ("second".into(), Some(agent_spec()), Some(Inventory::default()));
+        Command::AttachAgent(AttachAgent {
+            agent,
+            link: link(9),
+            spec,
+            inventory,
+            stored: Default::default(),
+            nonce: Some([nonce; 16]),
+        })
+    };
+    assert_eq!(world.apply(attach(1)).outcome, Outcome::Refused(CommandRejection::WrongNonce));
+    assert!(matches!(world.apply(attach(2)).outcome, Outcome::AgentAttached { .. }));
 }
 
 #[test]

@@ -368,6 +368,18 @@ fn leaving_a_role_removes_its_offers() {
 }
 
 #[test]
+fn a_framework_without_a_principal_keeps_the_first_one_that_it_gets() {
+    let mut world = World::new();
+    let framework = world.framework_with(|subscribe| subscribe.spec.principal = None);
+    let mut subscribe_as = |principal: &str| {
+        let mut subscribe = again(&framework, principal);
+        subscribe.spec.principal = Some(principal.into());
+        refused(&world.apply(Command::Subscribe(subscribe)))
+    };
+    assert_eq!([subscribe_as("ann"), subscribe_as("bob")], [None, Some(CommandRejection::PrincipalChanged)]);
+}
+
+#[test]
 fn principal_user_and_checkpointing_cannot_change() {
     let mut world = World::new();
     let framework = world.framework();

@@ -48,6 +48,7 @@ impl ApplyContext<'_> {
         }
         let (state, reason) = match rejection.refusal {
             LaunchRefusal::ExecutorEnding => (TaskState::Dropped, Reason::ExecutorTerminated),
+            LaunchRefusal::Unauthorized => (TaskState::Error, Reason::TaskGroupUnauthorized),
             _ => (TaskState::Error, Reason::TaskGroupInvalid),
         };
         let named = launch.agent.clone().unwrap_or_else(|| offered.agent.clone());
@@ -129,6 +130,9 @@ fn described(launch: &Launch) -> Result<TaskSpec, Rejection> {
         ValidatedTask::Valid(spec) => Ok(spec.clone()),
         ValidatedTask::Invalid { message, .. } => {
             Err(Rejection::new(LaunchRefusal::InvalidGroup, &**message))
+        }
+        ValidatedTask::Unauthorized { message, .. } => {
+            Err(Rejection::new(LaunchRefusal::Unauthorized, &**message))
         }
     }
 }

@@ -54,6 +54,20 @@ impl ApplyContext<'_> {
         }
     }
 
+    /// Removes the tasks from an inventory that claim to replace a task on another agent, and kills them. Only after a restore
+    /// can an agent know a newer launch than the masters. At other times, it could take over any task with this claim.
+    pub(crate) fn reject_tasks_of_others(&mut self, agent: &AgentId, inventory: &mut Inventory) {
+        let replaces_other = |item: &mut InventoryTask| {
+            let key = key_of(item);
+            let known =
+                self.state.tasks.get(&key).map(|task| &**task).or_else(|| self.state.unreachable_task(&key));
+            known.is_some_and(|known| known.agent != *agent && known.launch <= item.launch)
+        };
+        for item in inventory.tasks.extract_if(.., replaces_other).collect::<Vec<_>>() {
+            self.end_old_life(agent, &key_of(&item), &item);
+        }
+    }
+
     /// Ends tasks that the agent reported earlier but does not list now; they are lost. Tasks that the agent never
     /// reported are sent again. Ended tasks only wait for their framework.
     fn conclude_missing(&mut self, agent: &AgentId, listed: &[InventoryTask]) {

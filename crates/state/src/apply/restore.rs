@@ -40,10 +40,12 @@ pub struct DroppedRequests {
 }
 
 impl State {
-    /// Drops drains, deactivations and the maintenance schedule, and returns what was dropped. Also marks pending
-    /// launches as sent. Only for a state from which a cluster is restored.
+    /// Drops drains, deactivations and the maintenance schedule, and returns what was dropped. Also drops join
+    /// tokens, and marks pending launches as sent. Only for a state from which a cluster is restored.
     pub fn drop_outdated_requests(&mut self) -> DroppedRequests {
         self.answered_from_backup = OrdSet::new();
+        // They may have been used or removed since the backup.
+        Arc::make_mut(&mut self.security).join_tokens.clear();
         let away = self.unreachable.values().map(|away| &away.agent);
         let agents = self.agents.values().chain(away);
         let agents = agents.filter(|agent| agent.administration != Administration::default());

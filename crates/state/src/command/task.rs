@@ -42,6 +42,16 @@ pub enum ValidatedTask {
         #[cbor(n(1), with = "cbor")]
         message: Arc<str>,
     },
+    /// The ACLs do not allow the task. The framework receives TASK_ERROR for it.
+    #[n(2)]
+    Unauthorized {
+        /// Id of the task.
+        #[n(0)]
+        task: TaskId,
+        /// Reason, as shown to the framework.
+        #[cbor(n(1), with = "cbor")]
+        message: Arc<str>,
+    },
 }
 
 impl Launch {
@@ -49,7 +59,7 @@ impl Launch {
     pub fn task_id(&self) -> &TaskId {
         match &self.task {
             ValidatedTask::Valid(spec) => &spec.id,
-            ValidatedTask::Invalid { task, .. } => task,
+            ValidatedTask::Invalid { task, .. } | ValidatedTask::Unauthorized { task, .. } => task,
         }
     }
 }

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, TaskInfo, TaskStatus};
 use mesarch_state::{
-    Applied, Command, FEATURE_LEVEL_MAX, State,
+    Applied, Command, FEATURE_LEVEL_MAX, LEVEL_SECURITY, State,
     command::*,
     model::{self, MachineId, MachineMode, Task},
 };
@@ -100,7 +100,8 @@ impl Driver {
         self.at.wall = WallMillis(self.at.now.0 + 1_000_000);
         let few_agents = self.state.agents().count() < 4;
         if kind % 16 == 15 {
-            return self.administer(a, b, c);
+            let command = self.administer(a, b, c);
+            return self.audited(command, c);
         }
         if kind % 16 == 14 {
             return self.provide(a, b, c);
@@ -133,8 +134,11 @@ impl Driver {
             36..=39 => self.acknowledge(a, b),
             46 => self.stored(a, b),
             47 => self.acknowledge_operation(a, b),
-            48 => self.share(a, b, c),
-            49 => self.convert(a, b, c),
+            48 if b % 2 == 0 && self.state.level() >= LEVEL_SECURITY => {
+                self.audited(self.secure(a, b / 2), c)
+            }
+            48 => self.audited(self.share(a, b, c), a / 8),
+            49 => self.audited(self.convert(a, b, c), a / 8),
             _ => self.record(a, b, c),
         }
     }

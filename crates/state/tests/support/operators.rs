@@ -1,8 +1,58 @@
 //! Random commands of operators.
 
+use mesarch_state::{
+    command::{AuditSubject, Audited, SecurityChange},
+    model::{Origin, StoredAuthority, User, Verifier},
+};
+
 use super::*;
 
 impl Driver {
+    /// Returns the command, or in half of the cases the command with a record in the audit trail.
+    pub(super) fn audited(&self, command: Command, choice: u8) -> Command {
+        if choice.is_multiple_of(2) || self.state.level() < LEVEL_SECURITY {
+            return command;
+        }
+        let origin =
+            Origin { principal: "ann".into(), address: "10.0.0.9".into(), request: choice.to_string() };
+        Command::Audited(Audited { origin, subject: AuditSubject::Command(Box::new(command)) })
+    }
+
+    /// Returns a change of the CA, users, ACLs, join tokens or secrets.
+    pub(super) fn secure(&self, a: u8, b: u8) -> Command {
+        let (name, is_odd) = (format!("n{}", b % 2), a >= 128);
+        let user = User { is_admin: is_odd, verifier: Verifier::Password(b.to_string()) };
+        let generation =
+            self.state.security().authority.as_ref().map_or(0, |authority| authority.generation) + 1;
+        let (key, previous) = (vec![b].into(), is_odd.then(|| "old".to_owned()));
+        let authority =
+            StoredAuthority { generation, root: "root".into(), key, cross: Vec::new(), previous }.into();
+        let nonce = self.state.agents().nth(usize::from(b % 4)).and_then(|agent| agent.nonce);
+        Command::Secure(match a % 13 {
+            _ if generation == 1 => {
+                SecurityChange::Initialize { authority, admin: (name, user), permissive: is_odd }
+            }
+            0 => SecurityChange::SetAuthority(authority),
+            1 => SecurityChange::AddUsers(vec![(name, user)]),
+            2 => SecurityChange::ResetUser(name, user.verifier),
+            3 => SecurityChange::RemoveUser(name),
+            4 => SecurityChange::SetAcls(
+                mesarch_types::acl::Acls { permissive: is_odd, ..Default::default() }.into(),
+            ),
+            5 | 6 => SecurityChange::CreateJoinToken {
+                id: name,
+                is_for_masters: false,
+                hash: [b; 32],
+                lifetime: Millis::FOREVER,
+                uses: 2,
+            },
+            7 => SecurityChange::RemoveJoinToken(name),
+            8 => SecurityChange::SetSecret(name, vec![b].into()),
+            9 => SecurityChange::RemoveSecret(name),
+            _ => SecurityChange::Join { token: Some(name), key: [b % 8; 32], nonce, name: "host".into() },
+        })
+    }
+
     /// Returns an operator's command about agents or machines, or a framework's answer to inverse offers.
     pub(super) fn administer(&mut self, a: u8, b: u8, c: u8) -> Command {
         let away: Vec<_> = self.state.unreachable_agents().map(|away| away.agent.id.clone()).collect();

@@ -107,8 +107,13 @@ pub(super) fn read(
     Ok(listing::part(&file, offset, length)?)
 }
 
+/// Returns the sandbox that a path is in.
+pub(super) fn sandbox_of(facts: &StartupInfo, path: &str) -> Option<tree::SandboxPath> {
+    tree::find(&facts.work_dir, facts.id().as_ref(), path)
+}
+
 fn open(facts: &StartupInfo, path: &str) -> Result<File, FileError> {
-    let place = tree::find(&facts.work_dir, facts.id().as_ref(), path).ok_or(FileError::NotFound)?;
+    let place = sandbox_of(facts, path).ok_or(FileError::NotFound)?;
     Ok(tree::open(&facts.work_dir, &place)?)
 }
 

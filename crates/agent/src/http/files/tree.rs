@@ -7,6 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use mesarch_agent_core::Run;
 use mesarch_types::AgentId;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
@@ -15,13 +16,24 @@ const TRIES: usize = 8;
 
 /// A sandbox and a path in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SandboxPath {
+pub(in crate::http) struct SandboxPath {
     /// Directory of all runs of an executor, relative to the work directory.
     runs: PathBuf,
     /// The container id, or `latest`.
     container: String,
     /// Path relative to the sandbox; empty for the sandbox itself.
     rest: PathBuf,
+}
+
+impl SandboxPath {
+    /// Returns true if this is the sandbox of the run, or the latest one of its executor.
+    pub(in crate::http) fn may_be_of(&self, agent: Option<&AgentId>, run: &Run) -> bool {
+        let (agent, framework, executor) =
+            (agent.map_or("", AgentId::as_str), run.framework.as_str(), run.executor.as_str());
+        let runs: PathBuf =
+            ["slaves", agent, "frameworks", framework, "executors", executor, "runs"].iter().collect();
+        self.runs == runs && (self.container == "latest" || self.container == run.container.as_str())
+    }
 }
 
 /// Parses a path to a sandbox or to a file in it.

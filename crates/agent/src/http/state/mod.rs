@@ -45,7 +45,7 @@ impl AgentSnapshot {
     pub(crate) fn render(&self) -> Value {
         let info = &self.identity.info;
         let total = self.converted();
-        let allocated = self.allocated();
+        let (allocated, none) = (self.allocated(), serde_json::Map::new());
         let mut document = json!({
             "version": API_VERSION,
             "mesarch_version": env!("CARGO_PKG_VERSION"),
@@ -68,7 +68,7 @@ impl AgentSnapshot {
             "unreserved_resources_allocated": amounts(&unreserved(&allocated)),
             "resource_providers": self.resource_providers(),
             "attributes": self.attributes(),
-            "flags": self.facts.flags,
+            "flags": if self.shows_flags { &self.facts.flags } else { &none },
             "frameworks": self.frameworks(),
             "completed_frameworks": self.completed_frameworks(),
         });

@@ -18,13 +18,13 @@ use mesarch_proto::admin::{
     SetWhitelistReply, SetWhitelistRequest, StatusReply, StatusRequest, TransferLeaderReply,
     TransferLeaderRequest, admin_server::Admin,
 };
-use mesarch_state::State;
+use mesarch_state::{Published, State, Viewer};
 use mesarch_types::{AgentId, Conversion, FrameworkId, NodeId, Resources};
 use tonic::{Request, Response, Status};
 
 use super::{context, status};
 use crate::{
-    api::{self, ApiError, Invalid, MemberChange, Operator},
+    api::{self, ApiError, Invalid, MemberChange, Operator, reads::ReadSource},
     clock::wall_now,
     context::ServerContext,
     leadership::Leadership,
@@ -45,8 +45,9 @@ impl Admin for Service {
         &self,
         request: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let file =
-            api::backup(&self.server, request.into_inner().stale).await.map_err(|error| status(&error))?;
+        let file = api::backup(&self.server, &context(&request)?, request.get_ref().stale)
+            .await
+            .map_err(|error| status(&error))?;
         let node = self.server.consensus.status().node.0;
         Ok(Response::new(snapshot_download::stream_file(node, file)))
     }
@@ -82,6 +83,8 @@ impl Admin for Service {
             level_known: self.server.options.feature_level_max,
             obstacle: known.obstacle.unwrap_or_default(),
             wall_ms: wall_now().0,
+            security: self.server.keys.mode.name().to_owned(),
+            ca_generation: self.server.keys.identity.as_ref().map_or(0, |identity| identity.generation()),
         }))
     }
 
@@ -89,9 +92,9 @@ impl Admin for Service {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderReply>, Status> {
-        let to = request.into_inner().to;
+        let to = request.get_ref().to;
         let to = (to != 0).then_some(NodeId(to));
-        api::transfer_leader(&self.server, to).await.map_err(|error| status(&error))?;
+        api::transfer_leader(&self.server, &context(&request)?, to).await.map_err(|error| status(&error))?;
         Ok(Response::new(TransferLeaderReply {}))
     }
 
@@ -103,8 +106,8 @@ impl Admin for Service {
         &self,
         request: Request<AddMemberRequest>,
     ) -> Result<Response<AddMemberReply>, Status> {
-        let (node, info) = valid(request::member(request.into_inner().member))?;
-        self.change_members(MemberChange::Add(node, info)).await?;
+        let (node, info) = valid(request::member(request.get_ref().member.clone()))?;
+        self.change_members(&context(&request)?, MemberChange::Add(node, info)).await?;
         Ok(Response::new(AddMemberReply {}))
     }
 
@@ -112,8 +115,8 @@ impl Admin for Service {
         &self,
         request: Request<PromoteMemberRequest>,
     ) -> Result<Response<PromoteMemberReply>, Status> {
-        let node = valid(request::node(request.into_inner().node))?;
-        self.change_members(MemberChange::Promote(node)).await?;
+        let node = valid(request::node(request.get_ref().node))?;
+        self.change_members(&context(&request)?, MemberChange::Promote(node)).await?;
         Ok(Response::new(PromoteMemberReply {}))
     }
 
@@ -121,8 +124,8 @@ impl Admin for Service {
         &self,
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<RemoveMemberReply>, Status> {
-        let node = valid(request::node(request.into_inner().node))?;
-        self.change_members(MemberChange::Remove(node)).await?;
+        let node = valid(request::node(request.get_ref().node))?;
+        self.change_members(&context(&request)?, MemberChange::Remove(node)).await?;
         Ok(Response::new(RemoveMemberReply {}))
     }
 
@@ -139,8 +142,11 @@ impl Admin for Service {
         Ok(Response::new(SetWeightsReply {}))
     }
 
-    async fn get_weights(&self, _: Request<GetWeightsRequest>) -> Result<Response<GetWeightsReply>, Status> {
-        self.read(reply::weights).await
+    async fn get_weights(
+        &self,
+        request: Request<GetWeightsRequest>,
+    ) -> Result<Response<GetWeightsReply>, Status> {
+        self.read(&request, reply::weights).await
     }
 
     async fn set_quota(&self, request: Request<SetQuotaRequest>) -> Result<Response<SetQuotaReply>, Status> {
@@ -152,8 +158,8 @@ impl Admin for Service {
         Ok(Response::new(SetQuotaReply { rescinded }))
     }
 
-    async fn get_quota(&self, _: Request<GetQuotaRequest>) -> Result<Response<GetQuotaReply>, Status> {
-        self.read(reply::quotas).await
+    async fn get_quota(&self, request: Request<GetQuotaRequest>) -> Result<Response<GetQuotaReply>, Status> {
+        self.read(&request, reply::quotas).await
     }
 
     async fn set_priorities(
@@ -169,9 +175,9 @@ impl Admin for Service {
 
     async fn get_priorities(
         &self,
-        _: Request<GetPrioritiesRequest>,
+        request: Request<GetPrioritiesRequest>,
     ) -> Result<Response<GetPrioritiesReply>, Status> {
-        self.read(reply::priorities).await
+        self.read(&request, reply::priorities).await
     }
 
     async fn set_policy(
@@ -183,9 +189,12 @@ impl Admin for Service {
         Ok(Response::new(SetPolicyReply {}))
     }
 
-    async fn get_policy(&self, _: Request<GetPolicyRequest>) -> Result<Response<GetPolicyReply>, Status> {
+    async fn get_policy(
+        &self,
+        request: Request<GetPolicyRequest>,
+    ) -> Result<Response<GetPolicyReply>, Status> {
         let known = self.server.policies.names().map(str::to_owned).collect();
-        self.read(|state| GetPolicyReply { name: state.policy().to_owned(), known }).await
+        self.read(&request, |state| GetPolicyReply { name: state.policy().to_owned(), known }).await
     }
 
     async fn set_whitelist(
@@ -200,9 +209,9 @@ impl Admin for Service {
 
     async fn get_whitelist(
         &self,
-        _: Request<GetWhitelistRequest>,
+        request: Request<GetWhitelistRequest>,
     ) -> Result<Response<GetWhitelistReply>, Status> {
-        self.read(reply::whitelist).await
+        self.read(&request, reply::whitelist).await
     }
 
     async fn reserve(&self, request: Request<ConvertRequest>) -> Result<Response<ConvertReply>, Status> {
@@ -248,8 +257,8 @@ impl Service {
         operation(operator, request).await.map_err(|error| status(&error))
     }
 
-    async fn change_members(&self, change: MemberChange) -> Result<(), Status> {
-        change.apply(&self.server).await.map_err(|error| status(&error))
+    async fn change_members(&self, context: &RequestContext, change: MemberChange) -> Result<(), Status> {
+        change.apply(&self.server, context).await.map_err(|error| status(&error))
     }
 
     async fn convert(
@@ -267,10 +276,20 @@ impl Service {
         Ok(Response::new(ConvertReply { rescinded }))
     }
 
-    /// Builds a response from the leader's state.
-    async fn read<T>(&self, reply: impl FnOnce(&State) -> T) -> Result<Response<T>, Status> {
+    /// Builds a response from the part of the leader's state that the caller may see.
+    async fn read<R, T: Send + 'static>(
+        &self,
+        request: &Request<R>,
+        reply: impl FnOnce(&State) -> T + Send + 'static,
+    ) -> Result<Response<T>, Status> {
+        let permissions = context(request)?.caller.permissions.clone();
         api::leader(&self.server).await.map_err(|error| status(&error))?;
-        Ok(Response::new(reply(&self.server.newest().state)))
+        if Viewer(&permissions).sees_all() {
+            return Ok(Response::new(reply(&self.server.newest().state)));
+        }
+        let restricted = move |published: &Published| reply(&Viewer(&permissions).restrict(&published.state));
+        let read = api::reads::snapshot(&self.server, &ReadSource::Anyone, restricted).await;
+        read.map(|(reply, _)| Response::new(reply)).map_err(|error| status(&error))
     }
 }
 

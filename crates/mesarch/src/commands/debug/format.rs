@@ -4,6 +4,7 @@
 
 use anyhow::{Context, Result};
 use mesarch_state::Command;
+use mesarch_state::command::{AuditSubject, Audited};
 use serde_json::Value;
 
 /// Maximum number of values per label in a text line. The line counts the others.
@@ -34,6 +35,8 @@ const LABELS: &[(&[&str], &str)] = &[
     (&["hostname"], "hosts"),
     (&["hosts"], "hosts"),
     (&["level"], "level"),
+    (&["action"], "action"),
+    (&["origin", "principal"], "by"),
 ];
 
 /// Fields that identify no object, such as amounts and Mesos messages.
@@ -50,6 +53,13 @@ pub(super) struct FormattedCommand {
 
 impl FormattedCommand {
     pub(super) fn new(command: &Command) -> Result<Self> {
+        if let Command::Audited(Audited { origin, subject: AuditSubject::Command(inner) }) = command {
+            let mut formatted = Self::new(inner)?;
+            if let Some(fields) = formatted.fields.as_object_mut() {
+                fields.insert("origin".to_owned(), serde_json::to_value(origin)?);
+            }
+            return Ok(formatted);
+        }
         let Value::Object(variant) = serde_json::to_value(command)? else { anyhow::bail!("not an object") };
         let (name, fields) = variant.into_iter().next().context("a command has a name")?;
         Ok(Self { name, fields })

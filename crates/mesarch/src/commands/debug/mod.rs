@@ -3,7 +3,7 @@
 mod format;
 mod log;
 mod replay;
-mod time;
+pub(super) mod time;
 
 pub(super) use replay::Past;
 

@@ -1,7 +1,7 @@
 //! Formats wall-clock times.
 
 /// Formats milliseconds since 1970 as `2026-01-31T23:59:59.123Z`.
-pub(super) fn utc(ms: u64) -> String {
+pub(crate) fn utc(ms: u64) -> String {
     let (seconds, ms) = (ms / 1000, ms % 1000);
     let (days, seconds) = (seconds / 86_400, seconds % 86_400);
     let (year, month, day) = date(days);

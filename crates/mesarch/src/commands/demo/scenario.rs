@@ -41,8 +41,14 @@ fn check(statement: impl Display, holds: bool) -> Result<()> {
 /// Runs the scenario in a new cluster below `folder`.
 pub(super) async fn play(folder: &Path) -> Result<()> {
     step("1. Three masters start; each writes its Raft log to disk, and they elect a leader.")?;
-    let plan = Plan { masters: Some(3), agents: Some(0), dir: folder.join("cluster"), base_port: None };
-    let mut cluster = Cluster::spawn(&plan)?;
+    let plan = Plan {
+        masters: Some(3),
+        agents: Some(0),
+        dir: folder.join("cluster"),
+        base_port: None,
+        secure: false,
+    };
+    let mut cluster = Cluster::spawn(&plan).await?;
     let outcome = with_cluster(&mut cluster, folder).await;
     cluster.stop().await;
     outcome

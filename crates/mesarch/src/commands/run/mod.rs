@@ -73,6 +73,12 @@ pub(crate) struct Arguments {
     /// Environment variable of the command; may be repeated
     #[arg(long, value_name = "NAME=VALUE")]
     env: Vec<String>,
+    /// Environment variable with the value of a secret from `mesarch secret set`; may be repeated
+    #[arg(long, value_name = "NAME=SECRET")]
+    secret: Vec<String>,
+    /// User as which the command runs on the agent [default: the current user]
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
     /// Run the command in a Docker container with this image. The agent needs a Docker Engine
     #[arg(long, value_name = "IMAGE", conflicts_with = "image")]
     docker: Option<String>,
@@ -99,10 +105,12 @@ async fn launch_and_wait(arguments: Arguments) -> Result<ExitCode> {
     let began = Instant::now();
     let deadline = arguments.launch_timeout.map(|span| began + span.0);
     let mut options = Options::new(masters.addresses, framework_info(&arguments));
+    options.access = masters.access.clone();
     options.connect_max = arguments.launch_timeout.map_or(LEADER_TIMEOUT, |span| span.0.min(LEADER_TIMEOUT));
     let scheduler = connect(options).await?;
     let calls = scheduler.calls();
     let mut run = Run {
+        access: masters.access,
         scheduler,
         task,
         arguments: &arguments,
@@ -152,6 +160,7 @@ async fn connect(options: Options) -> Result<Scheduler> {
 }
 
 fn framework_info(arguments: &Arguments) -> FrameworkInfo {
+    let usual = framework("mesarch-run");
     let least = [("cpus", arguments.cpus), ("mem", arguments.mem)];
     let least = least.map(|(name, value)| (name.to_owned(), value::Scalar { value }));
     let least = offer_filters::ResourceQuantities { quantities: least.into() };
@@ -162,7 +171,8 @@ fn framework_info(arguments: &Arguments) -> FrameworkInfo {
         roles: vec![arguments.role.clone()],
         offer_filters: [(arguments.role.clone(), filters)].into(),
         failover_timeout: Some(FAILOVER_TIMEOUT.as_secs_f64()),
-        ..framework("mesarch-run")
+        user: arguments.user.clone().unwrap_or(usual.user),
+        ..usual
     }
 }
 
@@ -195,10 +205,17 @@ fn task(arguments: &Arguments) -> Result<TaskBuilder> {
             variable.split_once('=').ok_or_else(|| usage(format!("--env {variable:?} is not NAME=VALUE")))?;
         task = task.variable(name, value);
     }
+    for variable in &arguments.secret {
+        let (name, secret) = variable
+            .split_once('=')
+            .ok_or_else(|| usage(format!("--secret {variable:?} is not NAME=SECRET")))?;
+        task = task.secret(name, secret);
+    }
     Ok(task)
 }
 
 struct Run<'a> {
+    access: mesarch_client::Access,
     scheduler: Scheduler,
     task: TaskBuilder,
     arguments: &'a Arguments,
@@ -321,7 +338,7 @@ impl Run<'_> {
         }
         let (task, offer) = self.launched.as_ref().filter(|(task, _)| task.task_id == status.task_id)?;
         if !self.sandbox_printed
-            && let Some(sandbox) = sandbox::find(task, offer, status).await
+            && let Some(sandbox) = sandbox::find(&self.access, task, offer, status).await
         {
             self.sandbox_printed = true;
             eprint(&format!("sandbox on {}: {sandbox}", offer.hostname));

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mesarch_client::operator;
 use mesarch_client::v1::{Offer, TaskInfo, TaskStatus};
+use mesarch_client::{Access, MachineRole};
 use mesarch_mesos_api::url::authority;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -15,18 +15,23 @@ const ASK_WITHIN: Duration = Duration::from_secs(1);
 ///
 /// The agent reports the absolute path. If the agent does not answer, the result is the path relative to its work
 /// directory. Returns `None` if the task has no sandbox.
-pub(super) async fn find(task: &TaskInfo, offer: &Offer, status: &TaskStatus) -> Option<String> {
+pub(super) async fn find(
+    access: &Access,
+    task: &TaskInfo,
+    offer: &Offer,
+    status: &TaskStatus,
+) -> Option<String> {
     let container = status.container_status.as_ref()?.container_id.as_ref()?.value.as_str();
-    let path = timeout(ASK_WITHIN, ask(offer, container)).await.ok().flatten();
+    let path = timeout(ASK_WITHIN, ask(access, offer, container)).await.ok().flatten();
     Some(path.unwrap_or_else(|| {
         format!("{} in the agent's work directory", below_work_dir(task, offer, container))
     }))
 }
 
-async fn ask(offer: &Offer, container: &str) -> Option<String> {
+async fn ask(access: &Access, offer: &Offer, container: &str) -> Option<String> {
     let address = &offer.url.as_ref()?.address;
     let host = address.ip.as_deref().or(address.hostname.as_deref())?;
-    let reply = operator::get(&authority(host, address.port), "/state").await.ok()?;
+    let reply = access.get(MachineRole::Agent, &authority(host, address.port), "/state").await.ok()?;
     directory(&serde_json::from_slice(&reply.body).ok()?, container)
 }
 

@@ -1,0 +1,84 @@
+//! Gets and renews the certificate of this agent, and remembers the masters of its cluster.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use mesarch_client::join::{self, JoinRefused};
+use mesarch_proto::security::{
+    JoinReply, JoinRequest, join_request::Machine, machines_client::MachinesClient,
+};
+use mesarch_security::{Connector, Identity, JoinToken, SecurityMode, write_private};
+use tonic::{Status, transport::Channel};
+
+/// Timeout for a renewal.
+const RENEW_WITHIN: Duration = Duration::from_secs(30);
+/// Folder in the work directory with the key and the certificates.
+pub const SECURITY_FOLDER: &str = "security";
+/// File in [`SECURITY_FOLDER`] with one address per line.
+const MASTERS_FILE: &str = "masters";
+
+/// Returns the last masters that the agent of this work directory has known. Empty if it has not joined a cluster.
+pub fn stored_masters(work_dir: &Path) -> Vec<String> {
+    let text = std::fs::read_to_string(work_dir.join(SECURITY_FOLDER).join(MASTERS_FILE)).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
+}
+
+/// The identity of an agent with security, and what it needs to get certificates.
+#[derive(Clone, Debug)]
+pub(crate) struct Enrollment {
+    pub(crate) identity: Identity,
+    pub(crate) mode: SecurityMode,
+    pub(crate) work_dir: PathBuf,
+    pub(crate) token: Option<JoinToken>,
+    pub(crate) nonce: [u8; 16],
+    /// Host names and addresses for the certificate.
+    pub(crate) names: Vec<String>,
+}
+
+impl Enrollment {
+    pub(crate) fn connector(&self) -> Connector {
+        Connector::of_machine(&self.identity, self.mode)
+    }
+
+    /// Waits until the agent has its first certificate. Returns false at once if it has one, or has no token.
+    pub(crate) async fn join(&self, masters: &[String]) -> Result<bool, JoinRefused> {
+        let Some(token) = self.token.as_ref().filter(|_| self.identity.generation() == 0) else {
+            return Ok(false);
+        };
+        self.install(join::join(&self.identity, token, masters, self.request()).await?).await;
+        tracing::info!("this agent has joined its cluster");
+        Ok(true)
+    }
+
+    /// Asks the leader for a new certificate. The token counts only if the leader does not know this agent's key.
+    pub(crate) async fn renew(&self, leader: Channel) -> Result<(), Status> {
+        let request = join::with_token(self.request(), self.token.as_ref());
+        let reply = tokio::time::timeout(RENEW_WITHIN, MachinesClient::new(leader).join(request)).await;
+        self.install(reply.map_err(|_| Status::unavailable("no answer in time"))??.into_inner()).await;
+        Ok(())
+    }
+
+    /// Stores the masters for the next start. Those in the token may be gone by then.
+    pub(crate) async fn store_masters(&self, masters: &[String]) {
+        let (path, text) = (self.work_dir.join(SECURITY_FOLDER).join(MASTERS_FILE), masters.join("\n"));
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write_private(&path, &text)).await {
+            tracing::warn!(%error, "cannot store the addresses of the masters");
+        }
+    }
+
+    fn request(&self) -> JoinRequest {
+        let machine = Some(Machine::AgentNonce(self.nonce.to_vec().into()));
+        JoinRequest { names: self.names.clone(), machine, ..JoinRequest::default() }
+    }
+
+    async fn install(&self, reply: JoinReply) {
+        let identity = self.identity.clone();
+        if let Ok(Err(error)) =
+            tokio::task::spawn_blocking(move || identity.install(&join::certificates(reply))).await
+        {
+            tracing::warn!(%error, "cannot store the certificate of this agent");
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Identifies the sender of a request. The agent stores no users; it asks a master.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use mesarch_http_server::{AuthenticationError, Caller, CallerKind, Client};
+use mesarch_proto::security::{AuthenticateReply, AuthenticateRequest, machines_client::MachinesClient};
+use mesarch_security::{Authorization, FailedLogins, Identity, MachineRole, SecurityMode, UserToken, sha256};
+use mesarch_types::acl::Permissions;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tonic::{Code, Status};
+
+use crate::{background_tasks::Tasks, executor_tokens::ExecutorTokens, master_watch::MasterStatus};
+
+/// Time for which a verified credential and its permissions are used without asking again.
+const CACHE_FOR: Duration = Duration::from_secs(10);
+/// Maximum number of cached credentials. At this limit, all are forgotten.
+const CACHED_MAX: usize = 1000;
+/// Timeout for the answer of one master.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+
+/// The masters that the agent watches.
+pub(crate) type WatchedMasters = watch::Receiver<Vec<watch::Receiver<MasterStatus>>>;
+
+/// Checks the credentials of clients.
+pub(crate) struct Authenticator {
+    mode: SecurityMode,
+    identity: Option<Identity>,
+    tokens: ExecutorTokens,
+    masters: WatchedMasters,
+    /// Callers by the hash of their header.
+    cache: Mutex<HashMap<[u8; 32], Arc<Caller>>>,
+    /// Counts only passwords. Tokens cannot be guessed, and a task must not lock out the other clients on its machine.
+    failures: FailedLogins,
+    tasks: Tasks,
+}
+
+impl Authenticator {
+    pub(crate) fn new(
+        mode: SecurityMode,
+        identity: Option<Identity>,
+        tokens: ExecutorTokens,
+        masters: WatchedMasters,
+        tasks: Tasks,
+    ) -> Arc<Self> {
+        let (cache, failures) = Default::default();
+        Arc::new(Self { mode, identity, tokens, masters, cache, failures, tasks })
+    }
+
+    /// Returns true if the executor API accepts this header.
+    pub(super) fn admits_executor(&self, header: Option<&[u8]>) -> bool {
+        self.tokens.admits(header)
+    }
+
+    pub(super) async fn authenticate(
+        self: &Arc<Self>,
+        client: &Client,
+        header: Option<&[u8]>,
+    ) -> Result<Arc<Caller>, AuthenticationError> {
+        let identity = self.identity.as_ref().filter(|identity| identity.generation() > 0);
+        let Some(header) = header else {
+            return match identity.is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master)) {
+                true => Ok(Arc::new(Caller::admin(CallerKind::Master))),
+                false => self.anonymous(AuthenticationError::Missing),
+            };
+        };
+        if let Some(container) = self.tokens.verify(header) {
+            return Ok(Arc::new(Caller::new(CallerKind::Executor(container), Arc::default())));
+        }
+        if identity.is_none() {
+            return self.anonymous(AuthenticationError::Unavailable(
+                "this agent has not joined its cluster yet".to_owned(),
+            ));
+        }
+        // Before the cache, which would otherwise confirm guessed passwords without a limit.
+        let is_password = matches!(Authorization::parse(header),
+            Some(Authorization::Secret { secret, .. }) if UserToken::parse(secret.expose()).is_none());
+        if is_password && let Some(wait) = self.failures.wait(client.address, None, Instant::now()) {
+            return Err(AuthenticationError::TooManyFailures(wait));
+        }
+        if let Some(caller) = self.cache.lock().get(&sha256(header)) {
+            return Ok(caller.clone());
+        }
+        let caller = self.ask_masters(header).await.inspect_err(|error| {
+            if is_password && !matches!(error, AuthenticationError::Unavailable(_)) {
+                self.failures.record(client.address, None, Instant::now());
+            }
+        })?;
+        if caller.principal().is_some() {
+            let mut cache = self.cache.lock();
+            if cache.len() >= CACHED_MAX {
+                cache.clear();
+            }
+            cache.insert(sha256(header), caller.clone());
+            self.tasks.spawn(
+                "check of a credential",
+                self.clone().recheck(header.to_vec(), Arc::downgrade(&caller)),
+            );
+        }
+        Ok(caller)
+    }
+
+    /// Removes a credential from the cache when its time is over. Then checks it again and again while a request uses it, so
+    /// that the sessions of a removed user end.
+    async fn recheck(self: Arc<Self>, header: Vec<u8>, caller: Weak<Caller>) {
+        tokio::time::sleep(CACHE_FOR).await;
+        self.cache.lock().remove(&sha256(&header));
+        while let Some(revoked) = caller.upgrade().map(|caller| caller.revoked.clone()) {
+            if matches!(self.ask_masters(&header).await, Err(AuthenticationError::Invalid)) {
+                return revoked.cancel();
+            }
+            tokio::time::sleep(CACHE_FOR).await;
+        }
+    }
+
+    /// While security is optional, an agent serves anonymous callers as it did without security.
+    fn anonymous(&self, error: AuthenticationError) -> Result<Arc<Caller>, AuthenticationError> {
+        if self.mode == SecurityMode::Required { Err(error) } else { Ok(Caller::unrestricted()) }
+    }
+
+    async fn ask_masters(&self, header: &[u8]) -> Result<Arc<Caller>, AuthenticationError> {
+        let mut masters: Vec<MasterStatus> =
+            self.masters.borrow().iter().map(|master| master.borrow().clone()).collect();
+        // The leader first, because it has the newest users.
+        masters.sort_by_key(|master| std::cmp::Reverse(master.leads.as_ref().map(|(term, _)| *term)));
+        let mut reason = "no master answers".to_owned();
+        for channel in masters.into_iter().filter_map(|master| master.channel) {
+            let request = AuthenticateRequest { authorization: header.to_vec().into() };
+            let reply =
+                tokio::time::timeout(ANSWER_WITHIN, MachinesClient::new(channel).authenticate(request)).await;
+            match reply.unwrap_or_else(|_| Err(Status::unavailable("no master answers in time"))) {
+                Ok(reply) => return self.caller(reply.into_inner()),
+                Err(status) if status.code() == Code::Unauthenticated => {
+                    return Err(AuthenticationError::Invalid);
+                }
+                Err(status) if status.code() == Code::ResourceExhausted => {
+                    return Err(AuthenticationError::TooManyFailures(ANSWER_WITHIN));
+                }
+                Err(status) => status.message().clone_into(&mut reason),
+            }
+        }
+        Err(AuthenticationError::Unavailable(reason))
+    }
+
+    fn caller(&self, reply: AuthenticateReply) -> Result<Arc<Caller>, AuthenticationError> {
+        if reply.principal.is_empty() {
+            return self.anonymous(AuthenticationError::Invalid);
+        }
+        let permissions = Permissions::from_bytes(&reply.permissions);
+        let permissions = permissions
+            .ok_or_else(|| AuthenticationError::Unavailable("cannot read the master's answer".to_owned()))?;
+        Ok(Arc::new(Caller::new(CallerKind::User(reply.principal.into()), Arc::new(permissions))))
+    }
+}

@@ -1,0 +1,238 @@
+//! Applies the ACLs to the requests of operators and executors.
+
+use axum::http::StatusCode;
+use bytes::Bytes;
+use mesarch_agent_core::{ExecutorSpec, FrameworkSpec, Run};
+use mesarch_http_server::CallerKind;
+use mesarch_node_api::request_parsing::{ErrorResponse, refuse};
+use mesarch_proto::mesos::v1::{
+    CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo,
+    agent::{Call, call::Type},
+};
+use mesarch_types::{
+    Resource,
+    acl::{Action, Permissions, effective_user},
+};
+use prost::Message;
+
+use super::{context::HandlerContext, files};
+use crate::{sessions::Parent, snapshot::AgentSnapshot};
+
+/// The result of a check. The error has the status 403.
+pub(super) type Authorized = Result<(), ErrorResponse>;
+
+fn forbidden(reason: &str) -> Authorized {
+    Err(refuse(StatusCode::FORBIDDEN, reason))
+}
+
+impl HandlerContext {
+    pub(super) fn check(&self, action: Action, object: Option<&str>) -> Authorized {
+        self.caller.permissions.check(action, object).or_else(|denied| forbidden(&denied.to_string()))
+    }
+
+    /// Rejects executors. Their tokens are only for calls about their own containers.
+    pub(super) fn check_not_executor(&self) -> Authorized {
+        match self.caller.kind {
+            CallerKind::Executor(_) => {
+                forbidden("Not authorized: an executor may only manage its nested containers")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks a valid call. Reads of the state are filtered instead, and [`HandlerContext::check_launch`] checks launches.
+    pub(super) async fn check_call(&self, call: &Call, kind: Type) -> Authorized {
+        let (action, container) = match kind {
+            Type::WaitContainer => {
+                (Action::WaitNested, call.wait_container.as_ref().map(|it| &it.container_id))
+            }
+            Type::WaitNestedContainer => {
+                (Action::WaitNested, call.wait_nested_container.as_ref().map(|it| &it.container_id))
+            }
+            Type::KillContainer => {
+                (Action::KillNested, call.kill_container.as_ref().map(|it| &it.container_id))
+            }
+            Type::KillNestedContainer => {
+                (Action::KillNested, call.kill_nested_container.as_ref().map(|it| &it.container_id))
+            }
+            Type::RemoveContainer => {
+                (Action::RemoveNested, call.remove_container.as_ref().map(|it| &it.container_id))
+            }
+            Type::RemoveNestedContainer => {
+                (Action::RemoveNested, call.remove_nested_container.as_ref().map(|it| &it.container_id))
+            }
+            Type::LaunchNestedContainer => return Ok(()),
+            _ => return self.check_other_call(call, kind).await,
+        };
+        self.check_container(action, &container.cloned().unwrap_or_default()).await
+    }
+
+    async fn check_other_call(&self, call: &Call, kind: Type) -> Authorized {
+        self.check_not_executor()?;
+        match kind {
+            Type::GetFlags => self.check(Action::ViewFlags, None),
+            Type::GetMetrics => self.check(Action::GetEndpoint, Some("/metrics/snapshot")),
+            Type::SetLoggingLevel => self.check(Action::SetLogLevel, None),
+            Type::PruneImages => self.check(Action::PruneImages, None),
+            Type::MarkResourceProviderGone => self.check(Action::MarkProviderGone, None),
+            Type::ListFiles => self.check_sandbox(call.list_files.as_ref().map_or("", |it| &it.path)).await,
+            Type::ReadFile => self.check_sandbox(call.read_file.as_ref().map_or("", |it| &it.path)).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks a call about a nested container. As in Mesos, the object is the user of the executor.
+    pub(super) async fn check_container(&self, action: Action, id: &ContainerId) -> Authorized {
+        let root = root_of(id);
+        match &self.caller.kind {
+            CallerKind::Executor(own) if own.as_str() == root => Ok(()),
+            _ => self.check_runs(action, |run| run.container.as_str() == root).await,
+        }
+    }
+
+    /// Checks the access to a file in a sandbox.
+    pub(super) async fn check_sandbox(&self, path: &str) -> Authorized {
+        let sandbox = files::sandbox_of(&self.facts, path);
+        let is_meant = |run: &Run| {
+            sandbox.as_ref().is_some_and(|sandbox| sandbox.may_be_of(self.facts.id().as_ref(), run))
+        };
+        self.check_runs(Action::AccessSandbox, is_meant).await
+    }
+
+    /// Checks an action for the users of the runs that a request means. If the agent does not remember such a run, the caller
+    /// needs the permission for all users.
+    async fn check_runs(&self, action: Action, is_meant: impl Fn(&Run) -> bool) -> Authorized {
+        if self.caller.permissions.allows_all(action) {
+            return Ok(());
+        }
+        let snapshot = self.snapshot().await.ok_or_else(|| Box::new(self.no_snapshot()))?;
+        let runs = snapshot.history.all_runs().filter(|known| is_meant(&known.run));
+        let users: Vec<String> = runs.map(|known| executor_user(&known.framework, &known.spec)).collect();
+        if users.is_empty() {
+            let list = action.list();
+            return forbidden(&format!(
+                "Not authorized: the container is unknown, and the ACL '{list}' does not allow all users"
+            ));
+        }
+        users.iter().try_for_each(|user| self.check(action, Some(user)))
+    }
+
+    /// Checks the start of a command in `parent`. `actions` are the lists for the parent's user and for the command's user.
+    pub(super) fn check_launch(
+        &self,
+        actions: [Action; 2],
+        parent: &Parent,
+        command: &CommandInfo,
+    ) -> Authorized {
+        let (executor, task) = parent.users();
+        let user = command.user.as_deref().filter(|user| !user.is_empty()).unwrap_or(task);
+        let [executor, task, user] = [executor, task, user].map(effective_user);
+        if let CallerKind::Executor(own) = &self.caller.kind {
+            let is_allowed = *own == parent.run.container && user == executor && task == executor;
+            return if is_allowed {
+                Ok(())
+            } else {
+                forbidden("Not authorized: an executor may only use its own container and user")
+            };
+        }
+        self.check(actions[0], Some(executor))?;
+        self.check(actions[0], Some(task))?;
+        self.check(actions[1], Some(user))?;
+        let (principal, container) = (self.caller.name(), &parent.run.container);
+        tracing::info!(principal, %container, user, command = ?command.value(), "starting a command in the container of a task");
+        Ok(())
+    }
+}
+
+fn root_of(id: &ContainerId) -> &str {
+    std::iter::successors(Some(id), |id| id.parent.as_deref()).last().map_or("", |root| &root.value)
+}
+
+fn named_user(command: Option<CommandInfo>) -> Option<String> {
+    command?.user.filter(|user| !user.is_empty())
+}
+
+fn framework_user(framework: &FrameworkSpec) -> String {
+    effective_user(&FrameworkInfo::decode(framework.info.clone()).unwrap_or_default().user).to_owned()
+}
+
+fn executor_user(framework: &FrameworkSpec, executor: &ExecutorSpec) -> String {
+    let command = ExecutorInfo::decode(executor.info.clone()).unwrap_or_default().command;
+    named_user(command).unwrap_or_else(|| framework_user(framework))
+}
+
+fn task_user(framework: &FrameworkSpec, info: &Bytes) -> String {
+    let task = TaskInfo::decode(info.clone()).unwrap_or_default();
+    named_user(task.command)
+        .or_else(|| named_user(task.executor?.command))
+        .unwrap_or_else(|| framework_user(framework))
+}
+
+/// The content of a response that is rendered from a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum View {
+    /// Frameworks, executors and tasks.
+    State,
+    /// Containers and their use of resources.
+    Containers,
+    /// Paths of sandboxes.
+    Sandboxes,
+    /// Only sums, which the ACLs do not restrict.
+    Metrics,
+}
+
+impl AgentSnapshot {
+    /// Removes everything that the caller may not see.
+    pub(super) fn restrict(&mut self, permissions: &Permissions, view: View) {
+        let [of_framework, of_run, of_task] = match view {
+            View::State => [Action::ViewFramework, Action::ViewExecutor, Action::ViewTask],
+            View::Containers => [Action::ViewContainer; 3],
+            View::Sandboxes => [Action::AccessSandbox; 3],
+            View::Metrics => return,
+        };
+        self.shows_flags = permissions.allows(Action::ViewFlags, None);
+        if !permissions.allows(Action::ViewProvider, None) {
+            (self.providers, self.operations) = Default::default();
+        }
+        let sees_role = |role: &str| permissions.allows(Action::ViewRole, Some(role));
+        self.identity
+            .info
+            .resources
+            .retain(|it| it.reservations.last().is_none_or(|last| sees_role(last.role())));
+        if [of_framework, of_run, of_task, Action::ViewRole]
+            .iter()
+            .all(|action| permissions.allows_all(*action))
+        {
+            return;
+        }
+        let allows = |action, user: String| permissions.allows(action, Some(&user));
+        let sees_framework = |framework: &FrameworkSpec| {
+            view != View::State || allows(of_framework, framework_user(framework))
+        };
+        self.history.retain(
+            |framework, executor| {
+                sees_framework(framework) && allows(of_run, executor_user(framework, executor))
+            },
+            |framework, task| sees_framework(framework) && allows(of_task, task_user(framework, task)),
+        );
+        let durable = self.core.durable_for_readers();
+        durable.frameworks.retain(|_, facts| sees_framework(&facts.spec));
+        let frameworks = &durable.frameworks;
+        let framework = |id| frameworks.get(id).map(|facts| &facts.spec);
+        durable.runs.retain(|key, run| {
+            frameworks
+                .get(&key.framework)
+                .is_some_and(|it| allows(of_run, executor_user(&it.spec, &run.spec)))
+        });
+        let tasks = std::mem::take(&mut durable.tasks);
+        let visible = tasks.iter().filter(|(key, task)| {
+            framework(&key.framework).is_some_and(|it| allows(of_task, task_user(it, &task.info)))
+        });
+        durable.tasks = visible.map(|(key, task)| (key.clone(), task.clone())).collect();
+        let is_visible =
+            |resource: &Resource| resource.reserved_role().is_none_or(|role| sees_role(role.as_str()));
+        let resources = &mut durable.resources;
+        (resources.taken, resources.made) =
+            (resources.taken.filter(is_visible), resources.made.filter(is_visible));
+    }
+}

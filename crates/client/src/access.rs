@@ -1,0 +1,86 @@
+//! TLS and credentials of a client.
+
+use std::path::Path;
+
+use http::HeaderValue;
+use mesarch_security::{Connector, Credential, FileError, Identity, MachineRole, SecurityMode, Trust};
+use tonic::{
+    Request, Status,
+    service::{Interceptor, interceptor::InterceptedService},
+    transport::{Channel, Endpoint},
+};
+
+use crate::http::{CONNECT_MAX, HANDSHAKE_MAX};
+
+/// A gRPC connection to a master whose calls have the credential.
+pub type GrpcChannel = InterceptedService<Channel, AddCredential>;
+
+/// The way in which a client connects to masters and agents, and proves its identity. Cheap to clone.
+///
+/// The default has no TLS and no credential, for clusters that run with `--insecure`.
+/// [`master_discovery::resolve`](crate::master_discovery::resolve) reads the access from the user's configuration.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    connector: Connector,
+    credential: Option<Credential>,
+}
+
+impl Access {
+    /// Uses TLS with the servers of a cluster's CA. The credential is never sent to another server.
+    pub fn new(trust: &Trust, credential: Option<Credential>) -> Self {
+        Self { connector: Connector::trusting(trust), credential }
+    }
+
+    /// Uses the key of a master, which is in the folder `security` of its data directory. Such a client may do
+    /// everything, so an operator can replace a lost token of the administrator.
+    ///
+    /// # Errors
+    /// Fails if the folder cannot be read, or has no certificate.
+    pub fn of_master(dir: &Path) -> Result<Self, FileError> {
+        if !Identity::exists(dir) {
+            return Err(FileError::at(dir)("cannot read the certificates of a master here"));
+        }
+        let identity = Identity::open(dir, MachineRole::Master)?;
+        Ok(Self { connector: Connector::of_machine(&identity, SecurityMode::Required), credential: None })
+    }
+
+    /// Returns true if connections use TLS.
+    pub fn uses_tls(&self) -> bool {
+        self.connector.uses_tls()
+    }
+
+    /// The connector for servers of this role.
+    pub fn connector(&self, role: MachineRole) -> Connector {
+        self.connector.clone().to(role).connect_timeout(CONNECT_MAX).handshake_timeout(HANDSHAKE_MAX)
+    }
+
+    /// The credential, if there is one.
+    pub fn credential(&self) -> Option<&Credential> {
+        self.credential.as_ref()
+    }
+
+    /// Connects to a master for gRPC. The URI of `endpoint` must begin with `http://`, also for TLS.
+    ///
+    /// # Errors
+    /// Fails if the master cannot be reached, or is not trusted.
+    pub async fn channel(&self, endpoint: &Endpoint) -> Result<GrpcChannel, tonic::transport::Error> {
+        let channel = endpoint.connect_with_connector(self.connector(MachineRole::Master)).await?;
+        Ok(InterceptedService::new(
+            channel,
+            AddCredential(self.credential.as_ref().map(|it| it.header(None))),
+        ))
+    }
+}
+
+/// Adds the header `Authorization` to gRPC calls.
+#[derive(Clone, Debug)]
+pub struct AddCredential(Option<HeaderValue>);
+
+impl Interceptor for AddCredential {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(header) = &self.0 {
+            request.metadata_mut().as_mut().insert(http::header::AUTHORIZATION, header.clone());
+        }
+        Ok(request)
+    }
+}

@@ -1,0 +1,119 @@
+//! The user's configuration of a client: masters, CA and credential.
+//!
+//! | key in the file | variable | meaning |
+//! |---|---|---|
+//! | `master` | `MESARCH_MASTER` | addresses of the masters, separated by commas |
+//! | `ca` | `MESARCH_CA_FILE` | the cluster's CA: a file, or in `ca` also a PEM text. Turns TLS on |
+//! | `secret` | `MESARCH_SECRET` | a token from `mesarch user add`, or an imported password |
+//! | `user` | `MESARCH_USER` | the user of a password; a token contains its user |
+//! | `master_keys` | `MESARCH_MASTER_KEYS` | the folder `security` of a master, instead of all of the above |
+
+use std::path::{Path, PathBuf};
+
+use mesarch_security::{Credential, Secret, Trust};
+use serde::Deserialize;
+
+use crate::{Access, error::ResolveError};
+
+/// Environment variable with the path of the configuration file.
+pub const CONFIG_VARIABLE: &str = "MESARCH_CONFIG";
+
+/// The content of a configuration file.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// Same as `--master`.
+    pub master: Option<String>,
+    /// A PEM text, or the path of a file with one.
+    pub ca: Option<String>,
+    /// The user of a password.
+    pub user: Option<String>,
+    /// A token or password.
+    pub secret: Option<Secret>,
+    /// See [`Access::of_master`].
+    pub master_keys: Option<PathBuf>,
+    /// The file. Relative paths start in its directory.
+    #[serde(skip)]
+    pub path: PathBuf,
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+impl Config {
+    /// Reads the file in [`CONFIG_VARIABLE`], or else `mesarch/config.toml` in `$XDG_CONFIG_HOME` or `~/.config` if that
+    /// exists.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or is invalid.
+    pub fn of_user() -> Result<Self, ResolveError> {
+        let dir = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
+        let usual = dir.map(|dir| Path::new(&dir).join("mesarch/config.toml")).filter(|path| path.exists());
+        variable(CONFIG_VARIABLE)
+            .map(PathBuf::from)
+            .or(usual)
+            .map_or(Ok(Self::default()), |path| Self::read(&path))
+    }
+
+    /// Reads a file.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or is invalid.
+    pub fn read(path: &Path) -> Result<Self, ResolveError> {
+        let wrong = |reason: String| ResolveError::Config { path: path.to_owned(), reason };
+        let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+        let config: Self = toml::from_str(&text).map_err(|error| wrong(error.message().to_owned()))?;
+        Ok(Self { path: path.to_owned(), ..config })
+    }
+
+    /// Lets the environment variables override the CA and the credential.
+    pub fn with_environment(self) -> Self {
+        let absolute = |path: String| std::path::absolute(&path).unwrap_or_else(|_| path.into());
+        let secret = variable("MESARCH_SECRET").map(Secret::from);
+        let master_keys = variable("MESARCH_MASTER_KEYS").map(absolute);
+        Self {
+            ca: variable("MESARCH_CA_FILE").map(|path| absolute(path).display().to_string()).or(self.ca),
+            user: variable("MESARCH_USER").or(self.user),
+            master_keys: master_keys.or(self.master_keys.filter(|_| secret.is_none())),
+            secret: secret.or(self.secret),
+            ..self
+        }
+    }
+
+    /// The file with the CA, unless the configuration contains the CA itself.
+    pub fn ca_file(&self) -> Option<PathBuf> {
+        self.ca.as_ref().filter(|ca| !ca.contains("-----BEGIN")).map(|path| self.beside(Path::new(path)))
+    }
+
+    fn beside(&self, path: &Path) -> PathBuf {
+        self.path.parent().unwrap_or(Path::new("")).join(path)
+    }
+
+    /// Returns the configured access.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be used, or if a secret would have to be sent without TLS.
+    pub fn access(&self) -> Result<Access, ResolveError> {
+        let of_file = |error: mesarch_security::FileError| ResolveError::Config {
+            path: error.path,
+            reason: error.reason,
+        };
+        if let Some(dir) = &self.master_keys {
+            return Access::of_master(&self.beside(dir)).map_err(of_file);
+        }
+        let trust = match (self.ca_file(), &self.ca) {
+            (Some(path), _) => Trust::from_file(&path).map_err(of_file)?,
+            (None, Some(text)) => Trust::from_pem(text).map_err(|error| ResolveError::Config {
+                path: self.path.clone(),
+                reason: format!("ca: {error}"),
+            })?,
+            (None, None) if self.secret.is_some() => return Err(ResolveError::NoCa),
+            (None, None) => return Ok(Access::default()),
+        };
+        let credential = |secret: &Secret| {
+            Credential::new(self.user.as_deref(), secret.expose()).ok_or(ResolveError::NoUser)
+        };
+        Ok(Access::new(&trust, self.secret.as_ref().map(credential).transpose()?))
+    }
+}

@@ -1,0 +1,50 @@
+//! TLS on the Raft port.
+
+use std::{io, time::Duration};
+
+use futures::future::{BoxFuture, FutureExt};
+use mesarch_security::{Connector, Identity, Io, MachineRole, SecurityMode, Stream};
+use tokio::time::timeout;
+
+use super::CONNECT_DEADLINE;
+
+/// Timeout for a TLS handshake, on both sides.
+const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(2);
+
+/// The way in which a master connects to the others. The default is without TLS.
+#[derive(Clone, Debug, Default)]
+pub struct Transport(Option<(Identity, SecurityMode)>);
+
+impl Transport {
+    /// Uses mutual TLS, and admits only peers with the certificate of a master. If security is optional, it also
+    /// communicates with masters that have no TLS.
+    pub fn new(identity: Identity, mode: SecurityMode) -> Self {
+        Self(Some((identity, mode)))
+    }
+
+    #[cfg_attr(feature = "turmoil", expect(dead_code, reason = "the simulated network has no TLS"))]
+    pub(super) fn connector(&self) -> Connector {
+        let connector = self.0.as_ref().map(|(identity, mode)| Connector::of_machine(identity, *mode));
+        connector.unwrap_or_default().connect_timeout(CONNECT_DEADLINE).handshake_timeout(HANDSHAKE_DEADLINE)
+    }
+
+    /// Authenticates the peer of a new connection. The returned future completes when the peer is not trusted any more.
+    pub(super) async fn accept(
+        &self,
+        stream: impl Io + 'static,
+    ) -> io::Result<(Stream, BoxFuture<'static, ()>)> {
+        let Some((identity, mode)) = self.0.clone() else {
+            return Ok((Box::new(stream), std::future::pending().boxed()));
+        };
+        let (stream, peer) = timeout(HANDSHAKE_DEADLINE, identity.accept(stream)).await??;
+        if identity.has_certified(&peer, MachineRole::Master) {
+            return Ok((stream, async move { identity.distrusts(&peer, MachineRole::Master).await }.boxed()));
+        }
+        match mode {
+            SecurityMode::Required => {
+                Err(io::Error::other("the peer has no certificate of a master of this cluster"))
+            }
+            SecurityMode::Optional | SecurityMode::Off => Ok((stream, std::future::pending().boxed())),
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Authenticates requests, and limits the load that one principal can cause.
+
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::body::Body;
+use http::{HeaderValue, Response, StatusCode, header};
+use mesarch_security::{FileError, HttpsCertificate, Identity, SecurityMode};
+use mesarch_types::{Millis, TokenBucket};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
+
+use crate::{
+    AuthenticationError, BodyReader, Caller, CallerKind, Client, ConnectionService, PortOptions,
+    metrics::{self, RejectReason},
+    refusal,
+};
+
+/// Interval at which the files of an [`HttpsCertificate`] are read again.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum number of principals whose usage is known. It is above the number of users, but removed users count too.
+const PRINCIPALS_MAX: usize = 20_000;
+
+/// The authentication that an endpoint needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndpointAccess {
+    /// None, and no TLS; the handler may check a token or key itself. The bodies of strangers must be small.
+    Open,
+    /// A credential. Contains the realm of Mesos, for the header `WWW-Authenticate`.
+    Realm(&'static str),
+    /// Same as [`Realm`](Self::Realm), but only administrators may send bodies that are not small.
+    Administration(&'static str),
+}
+
+/// The security settings of a port, and the usage of each principal.
+#[derive(Debug)]
+pub struct Admission {
+    pub(crate) mode: SecurityMode,
+    /// `None` if security is off.
+    pub(crate) identity: Option<Identity>,
+    options: PortOptions,
+    usage: Mutex<HashMap<Arc<str>, Usage>>,
+    started: Instant,
+}
+
+#[derive(Debug)]
+struct Usage {
+    rate: TokenBucket,
+    requests: Arc<Semaphore>,
+    bodies: BodyReader,
+}
+
+/// A request that may be handled.
+pub(crate) struct Admitted {
+    pub(crate) caller: Arc<Caller>,
+    pub(crate) bodies: BodyReader,
+    /// Counts the request for its principal.
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
+    /// True if the sender has proved no identity.
+    pub(crate) is_stranger: bool,
+}
+
+/// Reason why a request is not handled.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Rejection {
+    #[error(
+        "this server requires TLS: use https://, or give `mesarch` a CA and a token with MESARCH_CONFIG; the server's flag \
+         --plain-http admits clients that cannot use TLS"
+    )]
+    NoTls,
+    #[error("{1}")]
+    Authentication(&'static str, AuthenticationError),
+    #[error("this principal exceeds the limit of {0} {1}; nothing was done, try again")]
+    Limit(u64, &'static str),
+}
+
+/// Security is off.
+impl Default for Admission {
+    fn default() -> Self {
+        let (options, usage) = Default::default();
+        Self { mode: SecurityMode::Off, identity: None, options, usage, started: Instant::now() }
+    }
+}
+
+impl Admission {
+    /// Creates the settings of a port. `identity` is `None` if security is off.
+    ///
+    /// # Errors
+    /// Fails if the certificate in `options` cannot be used.
+    pub fn new(
+        mode: SecurityMode,
+        identity: Option<Identity>,
+        options: &PortOptions,
+    ) -> Result<Self, FileError> {
+        if let (Some(identity), Some(files)) = (&identity, &options.https_certificate) {
+            identity.serve_https(files)?;
+        }
+        Ok(Self { mode, identity, options: options.clone(), ..Self::default() })
+    }
+
+    /// Reads the operator's certificate again and again, so that it can be renewed without a restart. Never returns.
+    pub(crate) async fn reload_certificate(&self) {
+        let (Some(identity), Some(files)) = (&self.identity, &self.options.https_certificate) else {
+            return std::future::pending().await;
+        };
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let (identity, files): (_, HttpsCertificate) = (identity.clone(), files.clone());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || identity.serve_https(&files)).await {
+                tracing::warn!(%error, "cannot read the certificate for HTTPS; the earlier one stays in use");
+            }
+        }
+    }
+
+    pub(crate) async fn admit(
+        &self,
+        service: &impl ConnectionService,
+        access: EndpointAccess,
+        client: &Client,
+        authorization: Option<&HeaderValue>,
+    ) -> Result<Admitted, Rejection> {
+        let unlimited =
+            |caller| Admitted { caller, bodies: service.bodies().clone(), permit: None, is_stranger: false };
+        let authorization = authorization.map(HeaderValue::as_bytes);
+        let realm = match access {
+            _ if self.mode == SecurityMode::Off => return Ok(unlimited(Caller::unrestricted())),
+            EndpointAccess::Open if service.is_member(client, authorization) => {
+                return Ok(unlimited(Caller::unknown()));
+            }
+            EndpointAccess::Open => {
+                let bodies = service.bodies().only_small();
+                return Ok(Admitted { bodies, is_stranger: true, ..unlimited(Caller::unknown()) });
+            }
+            EndpointAccess::Realm(realm) | EndpointAccess::Administration(realm) => realm,
+        };
+        // Executors run on the agent's own machine and have no CA.
+        let is_executor = || authorization.is_some() && service.is_member(client, authorization);
+        if self.mode == SecurityMode::Required
+            && !(client.peer.is_encrypted || self.options.plain_http || is_executor())
+        {
+            return Err(Rejection::NoTls);
+        }
+        let caller = service.authenticate(client, authorization).await;
+        let caller = caller.map_err(|error| Rejection::Authentication(realm, error))?;
+        if caller.kind == CallerKind::Anonymous {
+            metrics::anonymous_request();
+        }
+        let Some(principal) = caller.principal() else { return Ok(unlimited(caller)) };
+        let (permit, bodies) = self.count(principal, service.bodies())?;
+        let is_small = matches!(access, EndpointAccess::Administration(_)) && !caller.is_admin;
+        let bodies = if is_small { bodies.only_small() } else { bodies };
+        Ok(Admitted { caller, bodies, permit: Some(permit), is_stranger: false })
+    }
+
+    fn count(
+        &self,
+        principal: &Arc<str>,
+        bodies: &BodyReader,
+    ) -> Result<(OwnedSemaphorePermit, BodyReader), Rejection> {
+        let PortOptions { requests_per_second_max: rate_max, concurrent_requests_max: requests_max, .. } =
+            self.options;
+        let now = Millis(self.started.elapsed().as_millis() as u64);
+        let mut all = self.usage.lock();
+        if all.len() >= PRINCIPALS_MAX {
+            all.clear();
+        }
+        let usage = all.entry(principal.clone()).or_insert_with(|| Usage {
+            rate: TokenBucket::new(u32::try_from(rate_max).unwrap_or(u32::MAX)),
+            requests: Arc::new(Semaphore::new(requests_max as usize)),
+            bodies: bodies.with_share(),
+        });
+        if usage.rate.available(now) == 0 {
+            return Err(Rejection::Limit(rate_max, "requests per second"));
+        }
+        usage.rate.spend(1);
+        let permit = usage.requests.clone().try_acquire_owned();
+        Ok((permit.map_err(|_| Rejection::Limit(requests_max, "concurrent requests"))?, usage.bodies.clone()))
+    }
+}
+
+impl Rejection {
+    /// Returns true if the client may be a legitimate one that this server cannot serve at the moment.
+    pub(crate) fn is_temporary(&self) -> bool {
+        matches!(self, Self::Limit(..) | Self::Authentication(_, AuthenticationError::Unavailable(_)))
+    }
+
+    /// Returns true if the client has proved no identity.
+    pub(crate) fn is_of_stranger(&self) -> bool {
+        !matches!(self, Self::Limit(..))
+    }
+
+    pub(crate) fn into_response(self, is_grpc: bool) -> Response<Body> {
+        use AuthenticationError::{Invalid, Missing, TooManyFailures, Unavailable};
+        let (reason, status, code) = match &self {
+            // Status 401 would make clients send their passwords without TLS.
+            Self::NoTls => (RejectReason::NoTls, StatusCode::FORBIDDEN, tonic::Code::Unauthenticated),
+            Self::Authentication(_, Missing | Invalid) => {
+                (RejectReason::Unauthenticated, StatusCode::UNAUTHORIZED, tonic::Code::Unauthenticated)
+            }
+            Self::Authentication(_, Unavailable(_)) => {
+                (RejectReason::Unverified, StatusCode::SERVICE_UNAVAILABLE, tonic::Code::Unavailable)
+            }
+            Self::Authentication(_, TooManyFailures(_)) => {
+                (RejectReason::Unauthenticated, StatusCode::TOO_MANY_REQUESTS, tonic::Code::ResourceExhausted)
+            }
+            Self::Limit(..) => {
+                (RejectReason::Principal, StatusCode::TOO_MANY_REQUESTS, tonic::Code::ResourceExhausted)
+            }
+        };
+        metrics::refused(reason);
+        if is_grpc {
+            return Status::new(code, self.to_string()).into_http();
+        }
+        let mut response = refusal(status, &self.to_string());
+        let headers = response.headers_mut();
+        match self {
+            Self::Authentication(_, TooManyFailures(wait)) => {
+                headers.insert(header::RETRY_AFTER, HeaderValue::from(wait.as_secs() + 1));
+            }
+            Self::Authentication(realm, Missing | Invalid) => {
+                headers.extend(
+                    HeaderValue::try_from(format!("Basic realm=\"{realm}\""))
+                        .map(|it| (header::WWW_AUTHENTICATE, it)),
+                );
+            }
+            _ => {}
+        }
+        response
+    }
+}

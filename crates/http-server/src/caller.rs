@@ -1,0 +1,112 @@
+//! The authenticated sender of a request.
+
+use std::{
+    net::IpAddr,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use mesarch_security::Peer;
+use mesarch_types::{ContainerId, acl::Permissions};
+use tokio_util::sync::CancellationToken;
+
+/// The other side of a connection.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// Its IP address.
+    pub address: IpAddr,
+    /// What it has proved with TLS.
+    pub peer: Peer,
+}
+
+/// The sender of a request, and what it may do.
+#[derive(Debug)]
+pub struct Caller {
+    /// The proved identity.
+    pub kind: CallerKind,
+    /// Administrators manage security and masters.
+    pub is_admin: bool,
+    /// The ACLs as they apply to the caller.
+    pub permissions: Arc<Permissions>,
+    /// Cancelled when the credential is not valid any more. The server then aborts the caller's streams.
+    pub revoked: CancellationToken,
+    /// Cancelled when `permissions` are out of date.
+    pub outdated: CancellationToken,
+}
+
+/// The identity of a [`Caller`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CallerKind {
+    /// The sender has not proved an identity.
+    Anonymous,
+    /// A person or program with this principal.
+    User(Arc<str>),
+    /// A holder of a master's key.
+    Master,
+    /// The executor in this container.
+    Executor(ContainerId),
+}
+
+impl Caller {
+    /// Creates a caller that the ACLs restrict.
+    pub fn new(kind: CallerKind, permissions: Arc<Permissions>) -> Self {
+        let (revoked, outdated) = Default::default();
+        Self { kind, is_admin: false, permissions, revoked, outdated }
+    }
+
+    /// Creates a caller that may do everything.
+    pub fn admin(kind: CallerKind) -> Self {
+        Self { is_admin: true, ..Self::new(kind, Permissions::all()) }
+    }
+
+    /// The caller of every request while security is off.
+    pub fn unrestricted() -> Arc<Self> {
+        static CALLER: LazyLock<Arc<Caller>> =
+            LazyLock::new(|| Arc::new(Caller::admin(CallerKind::Anonymous)));
+        CALLER.clone()
+    }
+
+    /// The caller of an endpoint that the server does not authenticate. It has no permissions.
+    pub fn unknown() -> Arc<Self> {
+        static CALLER: LazyLock<Arc<Caller>> =
+            LazyLock::new(|| Arc::new(Caller::new(CallerKind::Anonymous, Arc::default())));
+        CALLER.clone()
+    }
+
+    /// The principal of a user.
+    pub fn principal(&self) -> Option<&Arc<str>> {
+        match &self.kind {
+            CallerKind::User(name) => Some(name),
+            CallerKind::Anonymous | CallerKind::Master | CallerKind::Executor(_) => None,
+        }
+    }
+
+    /// The name in logs and in the audit trail; empty for an anonymous caller. No user has a name with parentheses.
+    pub fn name(&self) -> &str {
+        match &self.kind {
+            CallerKind::Anonymous => "",
+            CallerKind::User(name) => name,
+            CallerKind::Master => "(master)",
+            CallerKind::Executor(_) => "(executor)",
+        }
+    }
+}
+
+/// Reason why a request is rejected before its handler runs.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AuthenticationError {
+    /// The request has no credential (status 401).
+    #[error(
+        "this server requires a credential; send HTTP Basic, or a token from `mesarch user add` as a Bearer token"
+    )]
+    Missing,
+    /// The credential is wrong (status 401).
+    #[error("the credential is wrong, or its user does not exist")]
+    Invalid,
+    /// The client has failed too often (status 429). Contains the time until the next attempt is allowed.
+    #[error("too many failed logins from this address; try again in {} s", .0.as_secs() + 1)]
+    TooManyFailures(Duration),
+    /// The credential cannot be checked at the moment (status 503).
+    #[error("cannot check the credential: {0}; nothing was done, try again")]
+    Unavailable(String),
+}

@@ -1,0 +1,50 @@
+//! Writes and reads the audit trail.
+
+use std::sync::Arc;
+
+use mesarch_state::{
+    Command,
+    command::{AuditSubject, Audited},
+    model::{AuditRecord, Origin},
+};
+
+use super::{ApiError, Operator};
+
+impl Operator<'_> {
+    /// Commits a change together with its record. Does not check the caller. Returns the number of rescinded offers.
+    pub(super) async fn record(&self, subject: AuditSubject) -> Result<u32, ApiError> {
+        let context = self.context;
+        let (principal, address) = (context.caller.name().to_owned(), context.client.address.to_string());
+        let origin = Origin { principal, address, request: context.id.to_string() };
+        self.propose(&Command::Audited(Audited { origin, subject })).await
+    }
+
+    /// Records something that happens outside of the state. A failure is only logged: these operations repair clusters that
+    /// may be unable to commit.
+    pub(super) async fn note(&self, action: &str, object: String, values: (String, String)) {
+        let note =
+            self.record(AuditSubject::Note { action: action.to_owned(), object: object.clone(), values });
+        if !matches!(tokio::time::timeout(NOTE_WITHIN, note).await, Ok(Ok(_))) {
+            let (principal, address) = (self.context.caller.name(), self.context.client.address);
+            tracing::info!(principal, %address, action, object, "audit (not in the replicated trail)");
+        }
+    }
+
+    /// Returns the newest records that contain `search`, oldest first. `limit` is their maximum number.
+    pub(crate) fn audit_trail(&self, search: &str, limit: usize) -> Result<Vec<Arc<AuditRecord>>, ApiError> {
+        self.security()?;
+        let matches = |record: &&Arc<AuditRecord>| {
+            let Origin { principal, address, request } = &record.origin;
+            [principal, address, request, &record.action, &record.object]
+                .iter()
+                .any(|text| text.contains(search))
+        };
+        let mut records: Vec<_> =
+            self.server.newest().state.audit().rev().filter(matches).take(limit).cloned().collect();
+        records.reverse();
+        Ok(records)
+    }
+}
+
+/// Maximum time that an operation waits for its note.
+const NOTE_WITHIN: std::time::Duration = std::time::Duration::from_secs(2);

@@ -1,0 +1,119 @@
+//! Manages the CA and join tokens. Only for administrators.
+
+use std::{ops::RangeInclusive, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use mesarch_proto::admin::{StatusRequest, admin_client::AdminClient};
+use mesarch_security::{Connector, Fingerprint, JoinToken, MachineRole, SecurityMode, sha256};
+use mesarch_state::{
+    Command,
+    command::SecurityChange,
+    model::{Security, StoredAuthority},
+    outcome::SecurityError,
+};
+use mesarch_types::Millis;
+use tonic::transport::Endpoint;
+
+use super::{ApiError, Operator, validation::invalid};
+use crate::security::authorization::require_admin;
+
+/// Valid lifetimes of a join token: 1 s to 366 days.
+const LIFETIME_MS: RangeInclusive<u64> = 1000..=366 * 86_400_000;
+/// Maximum time for a master to report the generation of its certificate.
+const STATUS_WITHIN: Duration = Duration::from_secs(5);
+
+impl Operator<'_> {
+    /// Returns the security settings to an administrator.
+    pub(crate) fn security(&self) -> Result<Arc<Security>, ApiError> {
+        require_admin(&self.context.caller)?;
+        Ok(self.server.newest().state.security().clone())
+    }
+
+    /// Returns the CA to an administrator. Fails if this master runs without security.
+    pub(super) fn authority(&self) -> Result<Arc<StoredAuthority>, ApiError> {
+        let authority =
+            self.security()?.authority.clone().filter(|_| self.server.keys.mode != SecurityMode::Off);
+        authority.ok_or(ApiError::Denied(SecurityError::NoAuthority.into()))
+    }
+
+    pub(super) async fn secure(&self, change: SecurityChange) -> Result<(), ApiError> {
+        self.commit(Command::Secure(change)).await.map(drop)
+    }
+
+    /// Creates a token with which `uses` machines can join.
+    pub(crate) async fn create_token(
+        &self,
+        role: MachineRole,
+        lifetime: Millis,
+        uses: u32,
+    ) -> Result<JoinToken, ApiError> {
+        let ca = Fingerprint::of_pem(&self.authority()?.root)
+            .map_err(|error| ApiError::Internal(error.to_string()))?;
+        if !LIFETIME_MS.contains(&lifetime.0) {
+            return Err(invalid("lifetime: must be from 1 s to 366 days").into());
+        }
+        if uses == 0 {
+            return Err(invalid("uses: must be at least 1").into());
+        }
+        let members = self.server.consensus.membership();
+        let token =
+            JoinToken::generate(role, ca, members.all().map(|(_, member)| member.client.clone()).collect());
+        let (id, hash) = (token.id.clone(), sha256(token.secret.expose().as_bytes()));
+        let is_for_masters = role == MachineRole::Master;
+        self.secure(SecurityChange::CreateJoinToken { id, is_for_masters, hash, lifetime, uses })
+            .await
+            .map(|()| token)
+    }
+
+    pub(crate) async fn remove_token(&self, id: String) -> Result<(), ApiError> {
+        match id.len() <= 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            true => self.secure(SecurityChange::RemoveJoinToken(id)).await,
+            false => Err(invalid("id: must be the 12 digits that `mesarch token list` shows").into()),
+        }
+    }
+
+    /// Creates a new CA, unless the previous rotation is not finished.
+    pub(crate) async fn rotate_authority(&self) -> Result<(), ApiError> {
+        let current = self.authority()?;
+        if current.previous.is_some() {
+            return Ok(());
+        }
+        self.secure(SecurityChange::SetAuthority(Arc::new(self.server.keys.new_authority(Some(&current))?)))
+            .await
+    }
+
+    /// Ends the trust in the previous CA. A master that still had its certificate could never receive the new one.
+    pub(crate) async fn retire_authority(&self) -> Result<(), ApiError> {
+        let current = self.authority()?;
+        if current.previous.is_none() {
+            return Ok(());
+        }
+        let members = self.server.consensus.membership();
+        let lags = async |(node, member): (_, &mesarch_consensus::NodeInfo)| {
+            let generation = tokio::time::timeout(STATUS_WITHIN, self.generation_of(&member.client)).await;
+            (generation.ok().flatten() < Some(current.generation))
+                .then(|| format!("{node} ({})", member.client))
+        };
+        let lagging: Vec<String> =
+            join_all(members.all().map(lags).collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        if !lagging.is_empty() {
+            return Err(ApiError::Conflict(format!(
+                "the previous CA stays trusted, because these masters have not confirmed the new one: {}; start or remove them",
+                lagging.join(", ")
+            )));
+        }
+        let retired =
+            StoredAuthority { generation: current.generation + 1, previous: None, ..(*current).clone() };
+        self.secure(SecurityChange::SetAuthority(Arc::new(retired))).await
+    }
+
+    async fn generation_of(&self, master: &str) -> Option<u64> {
+        let connector = Connector::of_machine(self.server.keys.identity.as_ref()?, SecurityMode::Required);
+        let channel = Endpoint::from_shared(format!("http://{master}"))
+            .ok()?
+            .connect_with_connector(connector)
+            .await
+            .ok()?;
+        Some(AdminClient::new(channel).status(StatusRequest {}).await.ok()?.into_inner().ca_generation)
+    }
+}

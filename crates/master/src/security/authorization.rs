@@ -1,0 +1,212 @@
+//! Applies the ACLs to the commands of operators, and to the roles, tasks and operations of frameworks.
+
+use mesarch_http_server::Caller;
+use mesarch_mesos_api::secrets::{commands, containers, secrets};
+use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, container_info, r_limit_info, resource::DiskInfo};
+use mesarch_state::{Command, State, command::FrameworkSpec};
+use mesarch_types::{
+    Conversion, DiskSource, Reservation, Resource, Resources, Role,
+    acl::{Action, Denied, Permissions, effective_user},
+};
+use prost::Message;
+
+/// Reason why a caller may not do something.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Forbidden {
+    #[error(transparent)]
+    Acl(#[from] Denied),
+    #[error("Not authorized: only administrators may do this")]
+    NotAdmin,
+    #[error("Not authorized: the credential was revoked during the request")]
+    Revoked,
+    #[error("Not authorized: new reservations and volumes must have the caller's principal '{0}', or none")]
+    OtherPrincipal(String),
+}
+
+/// The caller is identified before the body is read, and a client can delay its body.
+fn check_not_revoked(caller: &Caller) -> Result<(), Forbidden> {
+    if caller.revoked.is_cancelled() { Err(Forbidden::Revoked) } else { Ok(()) }
+}
+
+pub(crate) fn require_admin(caller: &Caller) -> Result<(), Forbidden> {
+    check_not_revoked(caller)?;
+    if caller.is_admin { Ok(()) } else { Err(Forbidden::NotAdmin) }
+}
+
+/// Checks the command of an operator. A command without an arm here is only for administrators.
+pub(crate) fn check_command(caller: &Caller, state: &State, command: &Command) -> Result<(), Forbidden> {
+    check_not_revoked(caller)?;
+    let permissions = &*caller.permissions;
+    let check = |action| Ok(permissions.check(action, None)?);
+    match command {
+        Command::Teardown(c) => {
+            let principal =
+                state.framework(&c.framework).and_then(|framework| framework.spec.principal.as_deref());
+            Ok(permissions.check(Action::TeardownFramework, principal)?)
+        }
+        Command::SetWeights(c) => {
+            Ok(check_roles(permissions, Action::UpdateWeight, c.weights.iter().map(|(role, _)| role))?)
+        }
+        Command::SetQuota(c) => {
+            Ok(check_roles(permissions, Action::UpdateQuota, c.quotas.iter().map(|quota| quota.role()))?)
+        }
+        Command::SetPriorities(_) | Command::SetWhitelist(_) | Command::SetPolicy(_) => {
+            check(Action::UpdateAllocation)
+        }
+        Command::ConvertResources(c) => {
+            check_conversion(permissions, &c.conversion)?;
+            check_new_principals(caller, &c.conversion)
+        }
+        Command::DrainAgent(c) if c.mark_gone => {
+            check(Action::DrainAgent).and_then(|()| check(Action::MarkAgentGone))
+        }
+        Command::DrainAgent(_) => check(Action::DrainAgent),
+        Command::DeactivateAgent(_) => check(Action::DeactivateAgent),
+        Command::ReactivateAgent(_) => check(Action::ReactivateAgent),
+        Command::MarkAgentGone(_) => check(Action::MarkAgentGone),
+        Command::SetSchedule(_) => check(Action::UpdateSchedule),
+        Command::StartMaintenance(_) => check(Action::StartMaintenance),
+        Command::StopMaintenance(_) => check(Action::StopMaintenance),
+        _ => require_admin(caller),
+    }
+}
+
+fn check_roles<'a>(
+    permissions: &Permissions,
+    action: Action,
+    roles: impl IntoIterator<Item = &'a Role>,
+) -> Result<(), Denied> {
+    roles.into_iter().try_for_each(|role| permissions.check(action, Some(role.as_str())))
+}
+
+/// Checks the roles of a framework. One without roles could still take over tasks, so it needs a rule for all roles.
+pub(crate) fn check_framework(permissions: &Permissions, spec: &FrameworkSpec) -> Result<(), Denied> {
+    match spec.roles.is_empty() {
+        true => permissions.check(Action::RegisterFramework, None),
+        false => check_roles(permissions, Action::RegisterFramework, &spec.roles),
+    }
+}
+
+/// Checks a change of reservations or volumes, of an operator or a framework.
+pub(crate) fn check_conversion(permissions: &Permissions, conversion: &Conversion) -> Result<(), Denied> {
+    let by_role = |action, resource: &Resource| {
+        permissions.check(action, Some(resource.reserved_role().map_or("*", Role::as_str)))
+    };
+    let unreserve =
+        |reservation: &Reservation| permissions.check(Action::Unreserve, reservation.principal.as_deref());
+    match conversion {
+        Conversion::Reserve(resources) => resources.iter().try_for_each(|it| by_role(Action::Reserve, it)),
+        Conversion::Unreserve(resources) => {
+            resources.iter().filter_map(|it| it.reservations.last()).try_for_each(unreserve)
+        }
+        Conversion::Create(volumes) => {
+            volumes.iter().try_for_each(|volume| by_role(Action::CreateVolume, volume))
+        }
+        Conversion::Destroy(volumes) => volumes
+            .iter()
+            .try_for_each(|volume| permissions.check(Action::DestroyVolume, creator(volume).as_deref())),
+        Conversion::Grow { volume, .. } | Conversion::Shrink { volume, .. } => {
+            by_role(Action::ResizeVolume, volume)
+        }
+        // The list depends on the requested kind of disk, which only the operation contains; see `check_disk`.
+        Conversion::ChangeDisk(_) => Ok(()),
+        Conversion::Rereserve { source, target } => {
+            let (removed, added) = changed_reservations(source, target);
+            removed.iter().try_for_each(unreserve)?;
+            check_roles(permissions, Action::Reserve, added.iter().map(|reservation| &reservation.role))
+        }
+    }
+}
+
+/// Checks CREATE_DISK, for which `created` is the requested kind, or DESTROY_DISK.
+pub(crate) fn check_disk(
+    permissions: &Permissions,
+    disk: &Resource,
+    created: Option<DiskSource>,
+) -> Result<(), Denied> {
+    let action = match (created, disk.disk.as_ref().map(|disk| disk.source)) {
+        (Some(DiskSource::Block), _) => Action::CreateBlockDisk,
+        (Some(_), _) => Action::CreateMountDisk,
+        (None, Some(DiskSource::Block)) => Action::DestroyBlockDisk,
+        (None, Some(DiskSource::Mount)) => Action::DestroyMountDisk,
+        (None, _) => Action::DestroyRawDisk,
+    };
+    permissions.check(action, Some(disk.reserved_role().map_or("*", Role::as_str)))
+}
+
+/// Returns the reservations that only `source` has, and those that only `target` has.
+fn changed_reservations<'a>(
+    source: &'a Resources,
+    target: &'a Resources,
+) -> (&'a [Reservation], &'a [Reservation]) {
+    // All resources of one side have the same reservations.
+    let [source, target] =
+        [source, target].map(|side| side.iter().next().map_or(&[][..], |first| &first.reservations));
+    let common = source.iter().zip(target).take_while(|(one, other)| one == other).count();
+    (&source[common..], &target[common..])
+}
+
+fn creator(volume: &Resource) -> Option<String> {
+    DiskInfo::decode(volume.disk.as_ref()?.info.clone()).ok()?.persistence?.principal
+}
+
+/// Checks that a user does not act under another name. The principal decides who may remove a reservation or volume.
+fn check_new_principals(caller: &Caller, conversion: &Conversion) -> Result<(), Forbidden> {
+    let Some(own) = caller.principal().filter(|_| !caller.is_admin) else { return Ok(()) };
+    let of = |reservation: &Reservation| reservation.principal.as_deref().map(str::to_owned);
+    let principals: Vec<String> = match conversion {
+        Conversion::Reserve(resources) => {
+            resources.iter().filter_map(|it| of(it.reservations.last()?)).collect()
+        }
+        Conversion::Rereserve { source, target } => {
+            changed_reservations(source, target).1.iter().filter_map(of).collect()
+        }
+        Conversion::Create(volumes) => volumes.iter().filter_map(creator).collect(),
+        _ => Vec::new(),
+    };
+    match principals.iter().all(|principal| **principal == **own) {
+        true => Ok(()),
+        false => Err(Forbidden::OtherPrincipal(own.to_string())),
+    }
+}
+
+/// Checks every user as which a task or its executor runs a command, its containers, and the secrets that it names.
+pub(crate) fn check_task(
+    permissions: &Permissions,
+    framework_user: &str,
+    task: &TaskInfo,
+) -> Result<(), Denied> {
+    // The user of the task's command overrides the framework's. An executor without a user of its own has the framework's.
+    let first = task.executor.as_ref().map_or(task.command.as_ref(), |executor| executor.command.as_ref());
+    let default = first.and_then(|command| command.user.as_deref()).unwrap_or(framework_user);
+    for user in commands(task).filter_map(|command| command.user.as_deref()).chain([default]) {
+        let user = if user.is_empty() { framework_user } else { user };
+        permissions.check(Action::RunTask, Some(effective_user(user)))?;
+    }
+    if containers(task).any(is_privileged) {
+        permissions.check(Action::RunPrivileged, None)?;
+    }
+    let mut names = secrets(task).filter_map(|secret| secret.reference.as_ref());
+    names.try_for_each(|reference| permissions.check(Action::UseSecret, Some(&reference.name)))
+}
+
+/// Returns true if a container gives access to the agent beyond that of the task's user. The Docker Engine runs containers
+/// as the user of their image, usually root, who can leave setuid programs in the sandbox.
+fn is_privileged(container: &ContainerInfo) -> bool {
+    let has_host_path = |volume: &mesarch_proto::mesos::v1::Volume| {
+        volume.host_path.as_ref().is_some_and(|path| path.starts_with('/'))
+            || volume
+                .source
+                .as_ref()
+                .is_some_and(|source| source.host_path.is_some() || source.docker_volume.is_some())
+    };
+    // The agent sets these limits as root. They let a task starve the agent.
+    let raises_limit = |limit: &r_limit_info::RLimit| {
+        use r_limit_info::r_limit::Type::{RlmtMemlock, RlmtNice, RlmtRtprio};
+        matches!(limit.r#type(), RlmtMemlock | RlmtNice | RlmtRtprio)
+    };
+    container.rlimit_info.iter().flat_map(|info| &info.rlimits).any(raises_limit)
+        || container.r#type == container_info::Type::Docker as i32
+        || container.docker.is_some()
+        || container.volumes.iter().any(has_host_path)
+}

@@ -1,0 +1,194 @@
+//! The identity of this master, and the checks of callers.
+//!
+//! - `authenticator`: identifies the sender of a request
+//! - `authorization`: decides whether a caller may have a command applied
+//! - `secrets`: seals the secrets of tasks, and opens them for agents
+//! - `keeper`: creates the CA, and keeps this master's certificate up to date
+//! - `joining`: joins this master to a cluster
+
+mod authenticator;
+pub(crate) mod authorization;
+pub(crate) mod joining;
+pub(crate) mod keeper;
+pub(crate) mod secrets;
+
+use std::path::PathBuf;
+
+use mesarch_consensus::{DataDirError, SECURITY_FOLDER, Transport, belongs_to_cluster};
+use mesarch_security::{
+    Authority, CertificateError, Certificates, FileError, Identity, MachineRole, Peer, SealingKey,
+    SecurityMode, UserToken,
+};
+use mesarch_state::model::{StoredAuthority, Verifier};
+
+pub(crate) use authenticator::Authenticator;
+
+use crate::Options;
+
+/// Name of the file with the cluster key, in the folder [`SECURITY_FOLDER`].
+pub const CLUSTER_KEY_FILE: &str = "cluster.key";
+/// Name of the client configuration of the first administrator, in the folder [`SECURITY_FOLDER`] of the first leader.
+pub const ADMIN_CONFIG_FILE: &str = "admin.toml";
+
+/// The purpose under which the key of the CA is sealed.
+const CA_KEY: &str = "CA key";
+
+/// Reason why this master has no identity in its cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum SecurityError {
+    /// A file cannot be used.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The data directory cannot be read.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The cluster has rejected the join token.
+    #[error(transparent)]
+    Join(#[from] mesarch_client::join::JoinRefused),
+    /// A new master has no way to get a certificate.
+    #[error(
+        "a new master needs a certificate: start the first master of a cluster with --bootstrap, and the others with --join \
+         and a token from `mesarch token create master`; --initial-masters creates a cluster of several masters only with \
+         --insecure or --accept-insecure"
+    )]
+    NoCertificate,
+    /// The master requires TLS, but its cluster has run without security.
+    #[error(
+        "this master has no certificate, because its cluster has run without security; start it with --insecure, or with \
+         --accept-insecure to turn security on (\"Move a running cluster to security\" in ops/docs/security.md)"
+    )]
+    NotMoved,
+    /// The file with the cluster key is missing.
+    #[error(
+        "{}: the cluster key is missing; copy it from another master or from your backup, or name it with --cluster-key. If \
+         the cluster has only run with --insecure, create one for all masters: head -c 32 /dev/urandom | base64",
+        .0.display()
+    )]
+    NoKey(PathBuf),
+    /// The cluster key does not open the sealed key of the CA.
+    #[error("{}: this is not the key of this cluster; copy it from another master or from your backup", .0.display())]
+    WrongKey(PathBuf),
+    /// A certificate cannot be created.
+    #[error("cannot issue a certificate")]
+    Certificate(#[from] CertificateError),
+}
+
+/// The keys of this master.
+#[derive(Clone, Debug)]
+pub(crate) struct MasterKeys {
+    pub(crate) mode: SecurityMode,
+    /// `None` if security is off.
+    pub(crate) identity: Option<Identity>,
+    pub(crate) cluster_key: SealingKey,
+    key_path: PathBuf,
+    /// The folder [`SECURITY_FOLDER`].
+    dir: PathBuf,
+}
+
+impl MasterKeys {
+    /// Reads or creates the keys. If the master is new and has a join token, waits until the cluster has admitted it.
+    /// `address` is its client address.
+    pub(crate) async fn open(options: &Options, address: &str) -> Result<Self, SecurityError> {
+        let (mode, dir) = (options.security, options.data_dir.join(SECURITY_FOLDER));
+        let key_path = options.cluster_key.clone().unwrap_or_else(|| dir.join(CLUSTER_KEY_FILE));
+        let stored_key = SealingKey::read(&key_path)?;
+        if mode == SecurityMode::Off {
+            return Ok(Self {
+                mode,
+                identity: None,
+                cluster_key: stored_key.unwrap_or(SealingKey::PUBLIC),
+                key_path,
+                dir,
+            });
+        }
+        let is_new = !belongs_to_cluster(&options.data_dir)?;
+        if is_new && options.creates_cluster_alone() {
+            Identity::forget_cluster(&dir)?;
+        }
+        let identity = Identity::open(&dir, MachineRole::Master)?;
+        let needs_certificate = is_new && identity.generation() == 0;
+        let cluster_key = match (&options.join, stored_key) {
+            (Some(token), _) if needs_certificate => {
+                joining::join(options, address, token, &identity, &key_path).await?
+            }
+            (_, None) if needs_certificate && options.creates_cluster_alone() => {
+                let key = SealingKey::generate();
+                key.write(&key_path)?;
+                key
+            }
+            _ if needs_certificate && mode == SecurityMode::Required && !options.creates_cluster_alone() => {
+                return Err(SecurityError::NoCertificate);
+            }
+            (_, key) => key.ok_or_else(|| SecurityError::NoKey(key_path.clone()))?,
+        };
+        Ok(Self { mode, identity: Some(identity), cluster_key, key_path, dir })
+    }
+
+    pub(crate) fn transport(&self) -> Transport {
+        self.identity.clone().map(|identity| Transport::new(identity, self.mode)).unwrap_or_default()
+    }
+
+    /// Opens the stored CA.
+    pub(crate) fn authority(&self, stored: &StoredAuthority) -> Result<Authority, SecurityError> {
+        let key = self.cluster_key.open(CA_KEY, &stored.key).and_then(|key| String::from_utf8(key).ok());
+        Ok(Authority::from_key(&key.ok_or_else(|| SecurityError::WrongKey(self.key_path.clone()))?.into())?)
+    }
+
+    /// Creates the first CA, or the successor of `previous`.
+    pub(crate) fn new_authority(
+        &self,
+        previous: Option<&StoredAuthority>,
+    ) -> Result<StoredAuthority, SecurityError> {
+        /// Number of rotations that a client or agent can miss. Verifiers limit the length of a chain.
+        const CROSS_CERTIFICATES_MAX: usize = 4;
+        let authority = Authority::generate()?;
+        let mut cross = Vec::new();
+        if let Some(previous) = previous {
+            cross.push(self.authority(previous)?.certify(&authority)?);
+            cross.extend(previous.cross.iter().take(CROSS_CERTIFICATES_MAX - 1).cloned());
+        }
+        Ok(StoredAuthority {
+            generation: previous.map_or(0, |previous| previous.generation) + 1,
+            root: authority.certify(&authority)?,
+            key: self.cluster_key.seal(CA_KEY, authority.key().expose().as_bytes()).into(),
+            cross,
+            previous: previous.map(|previous| previous.root.clone()),
+        })
+    }
+
+    /// Issues the certificates of a machine.
+    pub(crate) fn certify(
+        &self,
+        stored: &StoredAuthority,
+        role: MachineRole,
+        peer: &Peer,
+        names: &[String],
+    ) -> Result<Certificates, SecurityError> {
+        let chain = self.authority(stored)?.issue(role, peer, names)? + &stored.cross.concat();
+        Ok(Certificates { generation: stored.generation, chain, roots: stored.roots() })
+    }
+}
+
+/// Returns the stored form of a user's token.
+pub(crate) fn verifier(token: &UserToken) -> Verifier {
+    Verifier::Token { hash: token.hash(), proof_key: token.proof_key().into() }
+}
+
+/// Returns the host of `host:port`.
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+/// Returns the names for the certificate of the master with this client address.
+fn own_names(options: &Options, address: &str) -> Vec<String> {
+    let mut names = vec![host_of(address).to_owned()];
+    let listen = options.listen.ip();
+    if listen.is_loopback() || listen.is_unspecified() {
+        names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+    }
+    names.extend((!listen.is_unspecified()).then(|| listen.to_string()));
+    names.extend(options.port.allowed_hosts.iter().cloned());
+    let mut seen = std::collections::BTreeSet::new();
+    names.retain(|name| seen.insert(name.clone()));
+    names
+}

@@ -1,0 +1,126 @@
+//! The secrets of tasks.
+//!
+//! A task contains only the name of a stored secret, or a value that the leader has sealed before the log saw it. The leader
+//! adds the plain values to the message that launches the task.
+
+use bytes::Bytes;
+use mesarch_mesos_api::secrets::{secret_variables_mut, secrets};
+use mesarch_proto::{
+    link::{RunTask, SecretValue, ToAgent, secret_value::Value, to_agent::Kind},
+    mesos::v1::{Secret, TaskInfo},
+};
+use mesarch_security::SealingKey;
+use mesarch_state::model::Security;
+use prost::Message;
+
+/// Maximum size of one secret, in bytes. Linux limits a variable to 128 KiB.
+pub(crate) const SECRET_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of variables of type SECRET in a task.
+const TASK_SECRETS_MAX: usize = 64;
+/// Maximum size of the values of all secrets of a task, in bytes.
+const TASK_BYTES_MAX: usize = 128 << 10;
+/// Maximum size of the values of all secrets of a task group, in bytes.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// The purpose under which a stored secret is sealed.
+pub(crate) fn stored_purpose(name: &str) -> String {
+    format!("secret {name}")
+}
+
+/// Equal values of different frameworks look different, so that no framework can confirm a guess.
+fn inline_purpose(framework: &str) -> String {
+    format!("variable of {framework}")
+}
+
+/// Checks that the secrets of a task exist and are within the limits.
+pub(crate) fn validate(task: &TaskInfo, security: &Security) -> Result<(), String> {
+    if secrets(task).nth(TASK_SECRETS_MAX).is_some() {
+        return Err(format!("Task has more than {TASK_SECRETS_MAX} variables of type SECRET"));
+    }
+    secrets(task).try_for_each(|secret| match (&secret.reference, &secret.value) {
+        (Some(reference), _) if reference.key.is_some() => {
+            Err("Secrets have no keys; remove 'reference.key'".to_owned())
+        }
+        (Some(reference), _) if !security.secrets.contains_key(&reference.name) => {
+            Err(unknown(&reference.name))
+        }
+        (_, Some(value)) if value.data.len() > SECRET_BYTES_MAX || str::from_utf8(&value.data).is_err() => {
+            Err(format!("The secret of a variable must be UTF-8 with at most {SECRET_BYTES_MAX} bytes"))
+        }
+        _ => Ok(()),
+    })
+}
+
+fn unknown(name: &str) -> String {
+    format!(
+        "There is no secret '{:.255}'; `mesarch secret set` stores one",
+        name.escape_default().to_string()
+    )
+}
+
+/// Seals all values of secrets in a task.
+pub(crate) fn seal(task: &mut TaskInfo, framework: &str, key: &SealingKey) {
+    let seal = |secret: &mut Secret| {
+        if let Some(value) = &mut secret.value {
+            value.data = key.seal(&inline_purpose(framework), &value.data).into();
+        }
+    };
+    secret_variables_mut(task).filter_map(|variable| variable.secret.as_mut()).for_each(seal);
+    // Agents do not support these secrets, but the log must not contain them either.
+    let of_executor = task.executor.as_mut().and_then(|executor| executor.container.as_mut());
+    for container in task.container.iter_mut().chain(of_executor) {
+        let image =
+            container.mesos.as_mut().and_then(|mesos| mesos.image.as_mut()?.docker.as_mut()?.config.as_mut());
+        let volumes =
+            container.volumes.iter_mut().filter_map(|volume| volume.source.as_mut()?.secret.as_mut());
+        volumes.chain(image).for_each(seal);
+    }
+}
+
+/// Adds the values of their secrets to the launches in a message.
+pub(crate) fn add_values(message: &mut ToAgent, security: &Security, key: &SealingKey) {
+    let launches = match &mut message.kind {
+        Some(Kind::RunTask(launch)) => std::slice::from_mut(launch),
+        Some(Kind::RunTaskGroup(group)) => &mut group.tasks,
+        _ => return,
+    };
+    let mut free = MESSAGE_BYTES_MAX;
+    for launch in launches {
+        let mut left = free.min(TASK_BYTES_MAX);
+        free -= left;
+        launch.secrets = values(launch, security, key, &mut left);
+        free += left;
+    }
+}
+
+fn values(launch: &RunTask, security: &Security, key: &SealingKey, free: &mut usize) -> Vec<SecretValue> {
+    // The masters have encoded this message, so it is valid.
+    let task = TaskInfo::decode(launch.info.clone()).unwrap_or_default();
+    let framework = launch.key.as_ref().map_or("", |key| &key.framework);
+    let value = |secret: &Secret| {
+        let text = open(secret, framework, security, key)?;
+        *free = free.checked_sub(text.len()).ok_or_else(|| {
+            format!("the secrets exceed {TASK_BYTES_MAX} bytes for a task, or {MESSAGE_BYTES_MAX} bytes for a group")
+        })?;
+        Ok(text)
+    };
+    let wrap = |value: Result<Bytes, String>| SecretValue {
+        value: Some(value.map_or_else(Value::Error, Value::Text)),
+    };
+    secrets(&task).map(value).map(wrap).collect()
+}
+
+fn open(secret: &Secret, framework: &str, security: &Security, key: &SealingKey) -> Result<Bytes, String> {
+    let (purpose, sealed) = match (&secret.reference, &secret.value) {
+        (Some(reference), _) => {
+            let stored = security.secrets.get(&reference.name).ok_or_else(|| unknown(&reference.name))?;
+            (stored_purpose(&reference.name), stored.value.clone())
+        }
+        (None, value) => (inline_purpose(framework), value.clone().unwrap_or_default().data),
+    };
+    // The secret may be from the time when the cluster ran without security.
+    let opened = key.open(&purpose, &sealed).or_else(|| SealingKey::PUBLIC.open(&purpose, &sealed));
+    opened
+        .map(Bytes::from)
+        .ok_or_else(|| "the leader's cluster key does not open a secret of the task".to_owned())
+}

@@ -1,0 +1,134 @@
+//! `mesarch ca`: shows and replaces the certificate authority of the cluster.
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use mesarch_client::config::Config;
+use mesarch_proto::admin::MembersRequest;
+use mesarch_proto::security::Empty;
+use mesarch_security::write_private;
+use tokio::time::{Instant, sleep};
+
+use crate::commands::admin_request::{Refused, Target, ask, ask_security, change_security};
+use crate::commands::{command_logs, command_runtime, eprint, print};
+use crate::exit_status::usage;
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch ca show >ca.pem; curl --cacert ca.pem https://10.0.0.1:5050/health
+  mesarch ca rotate
+  mesarch ca update       on every other client, after a rotation or a change of the masters
+
+Masters, agents and clients continue to work during a rotation, also those that are switched off for up to four rotations.";
+
+/// Time for all masters to get their new certificates.
+const RENEWED_WITHIN: Duration = Duration::from_secs(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Shows or replaces the certificate authority of the cluster
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Prints the certificate of the CA in PEM format
+    Show,
+    /// Replaces the CA and all certificates, and removes all join tokens. Repeat it if it was interrupted
+    Rotate,
+    /// Writes the current CA and masters to this client's configuration
+    Update,
+}
+
+pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
+    command_logs(log)?;
+    let target = &arguments.target;
+    command_runtime()?.block_on(async {
+        match arguments.action {
+            Action::Show => print(&roots(target).await?),
+            Action::Rotate => rotate(target).await,
+            Action::Update => update(target).await,
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn roots(target: &Target) -> Result<String> {
+    Ok(ask_security(target, async |mut client| client.get_authority(Empty {}).await).await?.roots)
+}
+
+/// Returns the client addresses of all masters, separated by commas.
+pub(super) async fn member_addresses(target: &Target) -> Result<String> {
+    let reply = ask(target, async |mut client| client.members(MembersRequest {}).await).await?;
+    Ok(reply.members.into_iter().filter_map(|it| Some(it.member?.client)).collect::<Vec<_>>().join(","))
+}
+
+async fn rotate(target: &Target) -> Result<()> {
+    change_security(target, async |mut client| client.rotate_authority(Empty {}).await).await?;
+    eprint("created a new CA; waiting until all masters have its certificates");
+    let deadline = Instant::now() + RENEWED_WITHIN;
+    while let Err(error) =
+        ask_security(target, async |mut client| client.retire_authority(Empty {}).await).await
+    {
+        if !error.is::<Refused>() || Instant::now() >= deadline {
+            return Err(error).context("the rotation is not finished; repeat the command");
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+    print(
+        "the cluster trusts only the new CA; run `mesarch ca update` on all other clients, and take a new backup\n",
+    )?;
+    if let Err(error) = update(target).await {
+        eprint(&format!("the configuration of this client is not updated: {error:#}"));
+    }
+    Ok(())
+}
+
+async fn update(target: &Target) -> Result<()> {
+    let (stored, roots, masters) =
+        (Config::of_user()?, roots(target).await?, member_addresses(target).await?);
+    let ca_file = stored.clone().with_environment().ca_file();
+    if ca_file.is_none() && stored.ca.is_none() {
+        return Err(usage("this client has no CA to update; set MESARCH_CONFIG or MESARCH_CA_FILE"));
+    }
+    if let Some(path) = &ca_file {
+        // Other users may need this file, so it keeps its permissions.
+        std::fs::write(path, &roots).with_context(|| format!("cannot write {}", path.display()))?;
+        print(&format!("updated {}\n", path.display()))?;
+    }
+    // The environment may have named another cluster than the file.
+    let mut named: Vec<&str> = stored.master.iter().flat_map(|list| list.split(',')).map(str::trim).collect();
+    let is_same_cluster = match stored.clone().with_environment() {
+        used if used.master_keys != stored.master_keys => {
+            masters.split(',').any(|member| named.contains(&member))
+        }
+        used => used.ca == stored.ca,
+    };
+    let Some(ca) = stored.ca.as_ref().filter(|_| is_same_cluster) else { return Ok(()) };
+    // Other names may be those of load balancers.
+    named.retain(|name| {
+        name.parse::<SocketAddr>().is_err() && !masters.split(',').any(|member| member == *name)
+    });
+    named.extend(masters.split(','));
+    let masters = named.join(",");
+    let quoted = |text: &str| serde_json::Value::from(text).to_string();
+    let ca = if stored.ca_file().is_some() { quoted(ca) } else { format!("'''\n{roots}'''") };
+    let lines = [
+        ("master", Some(quoted(&masters))),
+        ("user", stored.user.as_deref().map(quoted)),
+        ("secret", stored.secret.as_ref().map(|secret| quoted(secret.expose()))),
+        ("master_keys", stored.master_keys.as_ref().map(|dir| quoted(&dir.to_string_lossy()))),
+        ("ca", Some(ca)),
+    ];
+    let text: String =
+        lines.into_iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value?))).collect();
+    write_private(&stored.path, &text)?;
+    print(&format!("updated {}\n", stored.path.display()))
+}

@@ -1,0 +1,96 @@
+//! Security flags, shared by masters and agents.
+
+use std::path::{Path, PathBuf};
+
+use mesarch_master::PortOptions;
+use mesarch_security::{HttpsCertificate, Identity, JoinToken, SecurityMode};
+
+use crate::exit_status::usage;
+
+/// Settings of TLS and authentication.
+#[derive(clap::Args)]
+#[command(next_help_heading = "Security")]
+pub(crate) struct Security {
+    /// Token from `mesarch token create` with which this machine joins its cluster; ignored after that. All users of this machine
+    /// can read its command line, so pass a token with several uses in a file or in the variable
+    #[arg(long, env = "MESARCH_JOIN", hide_env_values = true, value_name = "TOKEN|file:///PATH")]
+    join: Option<String>,
+    /// Turn TLS, authentication and ACLs off. Anyone who can connect, also any task, controls the cluster
+    #[arg(long, env = "MESARCH_INSECURE")]
+    insecure: bool,
+    /// Accept machines and clients without TLS and credentials too, while a running cluster is moved to security
+    #[arg(long)]
+    accept_insecure: bool,
+    /// Earlier versions needed this flag. It only explains what replaces it.
+    #[arg(long, hide = true)]
+    allow_remote: bool,
+    /// Accept HTTP beside HTTPS, for clients without TLS. They still need credentials, which the network can then read
+    #[arg(long)]
+    plain_http: bool,
+    /// PEM file with your own certificate for browsers and other HTTPS clients; read again every 30 s [default: a
+    /// certificate of the cluster's CA]
+    #[arg(long, requires = "tls_key", value_name = "FILE")]
+    tls_cert: Option<PathBuf>,
+    /// PEM file with the private key of --tls-cert
+    #[arg(long, requires = "tls_cert", value_name = "FILE")]
+    tls_key: Option<PathBuf>,
+}
+
+impl Security {
+    pub(crate) fn mode(&self) -> SecurityMode {
+        match (self.insecure, self.accept_insecure) {
+            (true, _) => SecurityMode::Off,
+            (_, true) => SecurityMode::Optional,
+            _ => SecurityMode::Required,
+        }
+    }
+
+    /// Checks the combination of flags. Clap would count `MESARCH_INSECURE=false` as a conflict.
+    fn check(&self) -> anyhow::Result<()> {
+        if self.allow_remote {
+            return Err(usage(
+                "--allow-remote no longer exists: replace it by --insecure to run as before, or see \"Move a running cluster to \
+                 security\" in ops/docs/security.md",
+            ));
+        }
+        if self.insecure && (self.accept_insecure || self.tls_cert.is_some()) {
+            return Err(usage(
+                "--insecure (or MESARCH_INSECURE) cannot be used with --accept-insecure or --tls-cert",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks the flags and parses the token. Clap would repeat an invalid one in its error. `keys` is the folder with this machine's certificates:
+    /// after the machine has joined, the file with the token may be deleted.
+    pub(crate) fn token(&self, keys: &Path) -> anyhow::Result<Option<JoinToken>> {
+        self.check()?;
+        let parse =
+            |value| crate::mesos_flags::text(value)?.parse::<JoinToken>().map_err(|error| error.to_string());
+        let given = self.join.as_deref().filter(|value| !value.is_empty());
+        match given.map(parse).transpose() {
+            Err(_) if Identity::exists(keys) && given.is_some_and(|value| value.starts_with("file://")) => {
+                Ok(None)
+            }
+            token => token.map_err(|error| usage(format!("--join: {error}"))),
+        }
+    }
+
+    /// Adds the settings of TLS to those of a port.
+    pub(crate) fn apply_to(&self, port: PortOptions) -> PortOptions {
+        let files = self.tls_cert.clone().zip(self.tls_key.clone());
+        let https_certificate = files.map(|(chain, key)| HttpsCertificate { chain, key });
+        PortOptions { plain_http: self.plain_http, https_certificate, ..port }
+    }
+}
+
+/// Returns the warning about a master or agent that admits strangers.
+pub(crate) fn warning(mode: &str) -> Option<&'static str> {
+    match mode {
+        "off" => Some("security is off (--insecure): anyone who can connect controls the cluster"),
+        "optional" => {
+            Some("security is optional (--accept-insecure): anyone who can connect controls the cluster")
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,30 @@
+//! Limits the memory of a decoded message. An empty item of a list has 2 bytes on the wire, and up to 11 KB in memory.
+//!
+//! The limit is a variable of the thread, because the generated decoders of JSON have no context.
+
+use std::cell::Cell;
+
+thread_local! {
+    /// The limit and the bytes that are left of it.
+    static BUDGET: Cell<Option<(usize, usize)>> = const { Cell::new(None) };
+}
+
+/// The lists of a message need more memory than this number of bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the lists in this message would need more than {0} bytes of memory; send fewer items per call")]
+pub struct Exceeded(pub usize);
+
+/// Runs `decode` with a limit for the lists that [`required::check`](crate::required::check) and [`Json`](crate::json::Json) find.
+/// There is no limit outside of this function.
+pub fn within<T>(bytes_max: usize, decode: impl FnOnce() -> T) -> T {
+    let outer = BUDGET.replace(Some((bytes_max, bytes_max)));
+    let decoded = decode();
+    BUDGET.set(outer);
+    decoded
+}
+
+pub(crate) fn spend(bytes: usize) -> Result<(), Exceeded> {
+    let Some((max, left)) = BUDGET.get() else { return Ok(()) };
+    BUDGET.set(Some((max, left.checked_sub(bytes).ok_or(Exceeded(max))?)));
+    Ok(())
+}

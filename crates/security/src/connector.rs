@@ -1,0 +1,201 @@
+//! Opens connections to masters and agents.
+
+use std::{
+    error::Error,
+    io,
+    net::{IpAddr, SocketAddr},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use http::Uri;
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use tokio::{
+    net::{TcpSocket, TcpStream, lookup_host},
+    time::timeout,
+};
+use tokio_rustls::TlsConnector;
+
+use crate::{Identity, MachineRole, Peer, SecurityMode, Stream, Trust, identity::server_name};
+
+/// Default timeout for a TCP connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Default timeout for a TLS handshake. It is long, because thousands of agents connect at once after a master has
+/// restarted, and a retry would only add load.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Opens connections. Cheap to clone. Also a connector for the channels of tonic, whose URIs must begin with `http://`.
+#[derive(Clone, Debug)]
+pub struct Connector {
+    tls: Tls,
+    /// The role that the server must prove.
+    role: MachineRole,
+    local: Option<IpAddr>,
+    connect_timeout: Duration,
+    handshake_timeout: Duration,
+}
+
+#[derive(Clone, Debug)]
+enum Tls {
+    Off,
+    Client(Arc<ClientConfig>),
+    Machine { identity: Identity, pinned: Option<Trust>, is_optional: bool },
+}
+
+/// Connects without TLS.
+impl Default for Connector {
+    fn default() -> Self {
+        Self::new(Tls::Off)
+    }
+}
+
+impl Connector {
+    fn new(tls: Tls) -> Self {
+        let (connect_timeout, handshake_timeout) = (CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT);
+        Self { tls, role: MachineRole::Master, local: None, connect_timeout, handshake_timeout }
+    }
+
+    /// Connects to masters as a client without a certificate.
+    pub fn trusting(trust: &Trust) -> Self {
+        Self::new(Tls::Client(trust.client_config(None)))
+    }
+
+    /// Connects to masters with mutual TLS. If security is optional, it uses no TLS with masters that have none.
+    pub fn of_machine(identity: &Identity, mode: SecurityMode) -> Self {
+        let is_optional = mode != SecurityMode::Required;
+        Self::new(Tls::Machine { identity: identity.clone(), pinned: None, is_optional })
+    }
+
+    /// Connects to masters with mutual TLS, and trusts `trust` instead of the identity's CAs.
+    pub fn joining(identity: &Identity, trust: Trust) -> Self {
+        Self::new(Tls::Machine { identity: identity.clone(), pinned: Some(trust), is_optional: false })
+    }
+
+    /// Sets the role that the server must prove.
+    pub fn to(self, role: MachineRole) -> Self {
+        Self { role, ..self }
+    }
+
+    /// Sets the local address of connections. By default, the system chooses it.
+    pub fn from_address(self, local: Option<IpAddr>) -> Self {
+        Self { local, ..self }
+    }
+
+    /// Sets the timeout for the TCP connection.
+    pub fn connect_timeout(self, connect_timeout: Duration) -> Self {
+        Self { connect_timeout, ..self }
+    }
+
+    /// Sets the timeout for the TLS handshake.
+    pub fn handshake_timeout(self, handshake_timeout: Duration) -> Self {
+        Self { handshake_timeout, ..self }
+    }
+
+    /// Returns true unless all connections are without TLS.
+    pub fn uses_tls(&self) -> bool {
+        !matches!(self.tls, Tls::Off)
+    }
+
+    /// Connects to `host:port`. Returns the connection, and what the server has proved.
+    ///
+    /// # Errors
+    /// [`is_untrusted`] recognizes the errors of the handshake that a retry does not change.
+    pub fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<(Stream, Peer)>> {
+        Box::pin(async move {
+            let (config, is_optional) = match &self.tls {
+                Tls::Off => (None, true),
+                Tls::Client(config) => (Some(config.clone()), false),
+                Tls::Machine { identity, pinned, is_optional } => {
+                    (identity.client_config(pinned.as_ref()), *is_optional)
+                }
+            };
+            match config {
+                Some(config) => match self.handshake(self.tcp(address).await?, config).await {
+                    Err(error) if is_optional && error.kind() != io::ErrorKind::TimedOut => {}
+                    result => return result,
+                },
+                None if is_optional => {}
+                None => return Err(io::Error::other("this machine has no certificate of the cluster yet")),
+            }
+            Ok((Box::new(self.tcp(address).await?) as Stream, Peer::default()))
+        })
+    }
+
+    async fn tcp(&self, address: &str) -> io::Result<TcpStream> {
+        let connect = async {
+            let Some(local) = self.local else { return TcpStream::connect(address).await };
+            let remote = lookup_host(address).await?.find(|remote| remote.is_ipv4() == local.is_ipv4());
+            let socket = if local.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            socket.bind(SocketAddr::new(local, 0))?;
+            socket.connect(remote.ok_or(io::ErrorKind::AddrNotAvailable)?).await
+        };
+        let stream = within(self.connect_timeout, "connection", connect).await?;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+
+    async fn handshake(&self, stream: TcpStream, config: Arc<ClientConfig>) -> io::Result<(Stream, Peer)> {
+        let handshake = TlsConnector::from(config).connect(server_name(self.role), stream);
+        let stream = within(self.handshake_timeout, "TLS handshake", handshake).await;
+        let stream = stream.map_err(|error| self.explain(error))?;
+        let peer = Peer::with_chain(stream.get_ref().1.peer_certificates().unwrap_or_default());
+        Ok((Box::new(stream), peer))
+    }
+
+    fn explain(&self, error: io::Error) -> io::Error {
+        use rustls::{CertificateError::NotValidForName, Error::*};
+        let reason = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+            Some(InvalidCertificate(NotValidForName)) => {
+                format!("the server's certificate is not for the role {}", self.role)
+            }
+            Some(InvalidCertificate(_)) => {
+                "the server's certificate is not from the CA of this cluster".to_owned()
+            }
+            Some(InvalidMessage(_)) => {
+                "the server does not use TLS; it may run with --insecure, or have too many connections"
+                    .to_owned()
+            }
+            _ => return error,
+        };
+        io::Error::new(io::ErrorKind::InvalidData, Untrusted(reason))
+    }
+}
+
+type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+async fn within<T>(time: Duration, what: &str, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let late =
+        |_| io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {} ms", time.as_millis()));
+    timeout(time, work).await.map_err(late)?
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Untrusted(String);
+
+/// Returns true if an error or one of its causes says that a server has answered, but did not prove its role.
+pub fn is_untrusted(error: &(dyn Error + 'static)) -> bool {
+    let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+    inner.is_some_and(|inner| inner.is::<Untrusted>()) || error.source().is_some_and(is_untrusted)
+}
+
+impl tower::Service<Uri> for Connector {
+    type Response = TokioIo<Stream>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connector = self.clone();
+        Box::pin(async move {
+            let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
+            Ok(TokioIo::new(connector.connect(address.as_str()).await?.0))
+        })
+    }
+}

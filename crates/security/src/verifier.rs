@@ -1,0 +1,206 @@
+//! Verification of the certificates of peers.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use rustls::{
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
+    client::{
+        Resumption,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
+    crypto::{
+        CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+    },
+    pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime},
+    server::danger::{ClientCertVerified, ClientCertVerifier},
+    sign::{CertifiedKey, SingleCertAndKey},
+    time_provider::TimeProvider,
+    version::TLS13,
+};
+use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
+
+use crate::{
+    CertificateError, FileError, Fingerprint,
+    key::{PublicKey, certificates},
+};
+
+/// The time at which all certificates are verified, whatever the clock says: 2030-01-01.
+const VERIFICATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_893_456_000));
+
+/// The CAs that a machine or client trusts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Trust(Anchors);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Anchors {
+    Roots(Arc<[TrustAnchor<'static>]>),
+    Pinned(Fingerprint),
+}
+
+impl Trust {
+    /// Trusts the CAs in a PEM text.
+    ///
+    /// # Errors
+    /// Fails if the text contains no certificate, or an invalid one.
+    pub fn from_pem(text: &str) -> Result<Self, CertificateError> {
+        let anchor = |root| anchor_from_trusted_cert(root).map(|anchor| anchor.to_owned());
+        let roots = certificates(text)?;
+        let anchors: Result<_, _> = roots.iter().map(anchor).collect();
+        Ok(Self(Anchors::Roots(anchors.map_err(|_| CertificateError::of("a certificate is damaged"))?)))
+    }
+
+    /// Trusts the CAs in a PEM file.
+    ///
+    /// # Errors
+    /// See [`Trust::from_pem`].
+    pub fn from_file(path: &Path) -> Result<Self, FileError> {
+        let text = std::fs::read_to_string(path).map_err(FileError::at(path))?;
+        Self::from_pem(&text).map_err(FileError::at(path))
+    }
+
+    /// Trusts the CA with this key. The peer sends the CA's certificate.
+    pub fn pinned(ca: Fingerprint) -> Self {
+        Self(Anchors::Pinned(ca))
+    }
+
+    /// Checks that a trusted CA has issued `leaf` for `name`.
+    pub(crate) fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+    ) -> Result<(), rustls::CertificateError> {
+        let pinned: Vec<_>;
+        let anchors = match &self.0 {
+            Anchors::Roots(roots) => &**roots,
+            Anchors::Pinned(ca) => {
+                let has_key =
+                    |it: &&CertificateDer<'_>| PublicKey::of(it).is_some_and(|key| key.fingerprint() == *ca);
+                pinned =
+                    chain.iter().filter(has_key).filter_map(|it| anchor_from_trusted_cert(it).ok()).collect();
+                &pinned
+            }
+        };
+        let leaf = EndEntityCert::try_from(leaf).map_err(|_| rustls::CertificateError::BadEncoding)?;
+        leaf.verify_for_usage(
+            algorithms().all,
+            anchors,
+            chain,
+            VERIFICATION_TIME,
+            KeyUsage::server_auth(),
+            None,
+            None,
+        )
+        .map_err(|_| rustls::CertificateError::UnknownIssuer)?;
+        leaf.verify_is_valid_for_subject_name(name).map_err(|_| rustls::CertificateError::NotValidForName)
+    }
+
+    /// Returns the settings of a client that trusts these CAs, and proves the key `own`.
+    pub(crate) fn client_config(&self, own: Option<Arc<CertifiedKey>>) -> Arc<ClientConfig> {
+        let builder = ClientConfig::builder_with_details(provider(), Arc::new(FixedTime))
+            .with_protocol_versions(&[&TLS13])
+            .expect("the provider has cipher suites for TLS 1.3")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(self.clone()));
+        let mut config = match own {
+            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+            None => builder.with_no_client_auth(),
+        };
+        config.resumption = Resumption::disabled();
+        Arc::new(config)
+    }
+}
+
+#[expect(deprecated, reason = "only aws-lc-rs has post-quantum key exchange, and it takes minutes to build")]
+pub(crate) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+fn algorithms() -> &'static WebPkiSupportedAlgorithms {
+    static ALGORITHMS: std::sync::OnceLock<WebPkiSupportedAlgorithms> = std::sync::OnceLock::new();
+    ALGORITHMS.get_or_init(|| provider().signature_verification_algorithms)
+}
+
+#[derive(Debug)]
+pub(crate) struct FixedTime;
+
+impl TimeProvider for FixedTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(VERIFICATION_TIME)
+    }
+}
+
+/// The methods that check that a peer has the private key of its certificate.
+macro_rules! signature_methods {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls12_signature(message, certificate, signature, algorithms())
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls13_signature(message, certificate, signature, algorithms())
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            algorithms().supported_schemes()
+        }
+    };
+}
+
+impl ServerCertVerifier for Trust {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify(leaf, chain, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    signature_methods!();
+}
+
+/// Accepts every client, and only checks that it has the key of its certificate, if it sends one.
+///
+/// A machine that joins has a key but no certificate of the CA yet. [`Peer`](crate::Peer) says what a client has proved.
+#[derive(Debug)]
+pub(crate) struct AnyClient;
+
+impl ClientCertVerifier for AnyClient {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        /// Four cross certificates and the root. The search for a path through a long chain can take a second.
+        const INTERMEDIATES_MAX: usize = 5;
+        match intermediates.len() <= INTERMEDIATES_MAX {
+            true => Ok(ClientCertVerified::assertion()),
+            false => Err(Error::General("the chain of certificates is too long".to_owned())),
+        }
+    }
+
+    signature_methods!();
+}

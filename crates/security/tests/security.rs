@@ -1,0 +1,191 @@
+//! Handshakes between identities, and the parsers of credentials with random input.
+
+use std::io;
+
+use mesarch_security::{
+    Authority, Authorization, Certificates, Connector, Credential, Fingerprint, Identity, JoinToken,
+    MachineRole::{self, Agent, Master},
+    Peer, SecurityMode, Trust, UserToken, is_untrusted, password,
+};
+use proptest::prelude::*;
+use tokio::{io::AsyncWriteExt, net::TcpListener};
+
+/// A CA with the texts that the masters store.
+struct Ca {
+    authority: Authority,
+    generation: u64,
+    cross: String,
+    roots: String,
+}
+
+impl Ca {
+    fn new() -> Self {
+        let authority = Authority::generate().expect("a key");
+        let roots = authority.certify(&authority).expect("a root");
+        Self { authority, generation: 1, cross: String::new(), roots }
+    }
+
+    /// Returns the successor after this CA is retired.
+    fn rotated(&self) -> Self {
+        let next = Self::new();
+        let cross = self.authority.certify(&next.authority).expect("a cross certificate") + &self.cross;
+        Self { generation: self.generation + 2, cross, ..next }
+    }
+
+    fn certify(&self, identity: &Identity, role: MachineRole, names: &[String]) {
+        let chain =
+            self.authority.issue(role, &identity.as_peer(), names).expect("a certificate") + &self.cross;
+        let certificates = Certificates { generation: self.generation, chain, roots: self.roots.clone() };
+        identity.install(&certificates).expect("the certificate fits");
+    }
+
+    fn machine(&self, role: MachineRole) -> Identity {
+        let identity = Identity::in_memory(role).expect("a key");
+        self.certify(&identity, role, &[]);
+        identity
+    }
+
+    fn client(&self) -> Connector {
+        Connector::trusting(&Trust::from_pem(&self.roots).expect("a root"))
+    }
+}
+
+/// Returns the client as the server sees it.
+async fn connect(client: &Connector, server: &Identity) -> io::Result<Peer> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?.to_string();
+    let accept = async { server.accept(listener.accept().await?.0).await };
+    let connect = async {
+        let (mut stream, _) = client.connect(&address).await?;
+        stream.write_all(b"GET").await?;
+        stream.flush().await.map(|()| stream)
+    };
+    let (accepted, connected) = tokio::join!(accept, connect);
+    connected.and(accepted).map(|(_, peer)| peer)
+}
+
+fn machine(identity: &Identity) -> Connector {
+    Connector::of_machine(identity, SecurityMode::Required)
+}
+
+#[tokio::test]
+async fn both_sides_learn_the_role_of_the_other() {
+    let ca = Ca::new();
+    let (master, agent) = (ca.machine(Master), ca.machine(Agent));
+    let peer = connect(&machine(&agent), &master).await.unwrap();
+    assert_eq!(peer.fingerprint(), Some(agent.fingerprint()));
+    assert_eq!((master.has_certified(&peer, Agent), master.has_certified(&peer, Master)), (true, false));
+    let peer = connect(&ca.client().to(Agent), &agent).await.unwrap();
+    assert_eq!((peer.is_encrypted, peer.fingerprint()), (true, None));
+    assert!(!connect(&Connector::default(), &master).await.unwrap().is_encrypted);
+}
+
+#[tokio::test]
+async fn an_agent_cannot_act_as_a_master_under_any_name() {
+    let (ca, agent) = (Ca::new(), Identity::in_memory(Agent).unwrap());
+    let names = ["master.mesarch.invalid", "MASTER.Mesarch.invalid.", "*.mesarch.invalid", "*.*.invalid"];
+    ca.certify(&agent, Agent, &names.map(str::to_owned));
+    assert!(is_untrusted(&connect(&ca.client(), &agent).await.unwrap_err()));
+    assert!(!ca.machine(Master).has_certified(&agent.as_peer(), Master));
+}
+
+#[tokio::test]
+async fn machines_of_another_cluster_are_not_trusted() {
+    let (ca, other) = (Ca::new(), Ca::new());
+    assert!(is_untrusted(&connect(&ca.client(), &other.machine(Master)).await.unwrap_err()));
+    assert!(!ca.machine(Master).has_certified(&other.machine(Master).as_peer(), Master));
+}
+
+#[tokio::test]
+async fn a_new_machine_needs_only_the_fingerprint_of_the_ca() {
+    let (ca, new) = (Ca::new(), Identity::in_memory(Agent).unwrap());
+    let joining = Connector::joining(&new, Trust::pinned(Fingerprint::of_pem(&ca.roots).unwrap()));
+    let master = ca.machine(Master);
+    let peer = connect(&joining, &master).await.unwrap();
+    assert_eq!((peer.fingerprint(), master.has_certified(&peer, Agent)), (Some(new.fingerprint()), false));
+    // The root is public, so an impostor can send it too.
+    let impostor = Ca { roots: ca.roots.clone(), ..Ca::new() }.machine(Master);
+    assert!(is_untrusted(&connect(&joining, &impostor).await.unwrap_err()));
+}
+
+#[tokio::test]
+async fn old_clients_follow_rotations_and_old_machines_lose_their_role() {
+    let first = Ca::new();
+    let (master, removed) = (first.machine(Master), first.machine(Master).as_peer());
+    assert!(master.has_certified(&removed, Master));
+    let third = first.rotated().rotated();
+    tokio::join!(master.distrusts(&removed, Master), async { third.certify(&master, Master, &[]) });
+    connect(&first.client(), &master).await.unwrap();
+    connect(&third.client(), &master).await.unwrap();
+    // A master that replays its log sees the older generations again.
+    first.certify(&master, Master, &[]);
+    assert_eq!((master.generation(), master.has_certified(&removed, Master)), (5, false));
+}
+
+#[test]
+fn an_identity_survives_a_restart() {
+    let (ca, dir) = (Ca::new().rotated(), tempfile::tempdir().unwrap());
+    let before = Identity::open(dir.path(), Agent).unwrap();
+    ca.certify(&before, Agent, &[]);
+    let after = Identity::open(dir.path(), Agent).unwrap();
+    assert_eq!((after.fingerprint(), after.generation()), (before.fingerprint(), 3));
+    assert!(after.has_certified(&ca.machine(Master).as_peer(), Master));
+}
+
+#[test]
+fn a_proof_is_valid_for_one_agent_and_one_token() {
+    let (token, agent) = (UserToken::generate("alice"), Fingerprint([1; 32]));
+    let header = Credential::Token(token.clone()).header(Some(agent));
+    let proof = Authorization::parse(header.as_bytes()).unwrap();
+    assert!(proof.proves(&token.proof_key(), agent));
+    assert!(!proof.proves(&token.proof_key(), Fingerprint([2; 32])));
+    assert!(!proof.proves(&UserToken::generate("alice").proof_key(), agent));
+}
+
+#[test]
+fn a_password_matches_only_its_hash() {
+    let hash = password::hash(&"s1".into()).unwrap();
+    assert!(password::verify(&"s1".into(), &hash) && !password::verify(&"s2".into(), &hash));
+    assert_eq!(password::hash(&"".into()), None);
+}
+
+/// Changes, removes or cuts a text at one position.
+fn damaged(text: &[u8], at: prop::sample::Index, with: &[u8], is_cut: bool) -> Vec<u8> {
+    let (start, rest) = text.split_at(at.index(text.len()));
+    [start, with, if is_cut { &[] } else { &rest[1..] }].concat()
+}
+
+proptest! {
+    #[test]
+    fn credentials_arrive_unchanged(user in "[^:]{1,40}", secret in ".{1,40}") {
+        let token = UserToken::generate(&user);
+        for secret in [token.text().expose(), &secret] {
+            let header = Credential::new(Some(&user), secret).unwrap().header(None);
+            let expected = Authorization::Secret { user: user.clone(), secret: secret.into() };
+            prop_assert_eq!(Authorization::parse(header.as_bytes()), Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_damaged_header_is_never_the_same_credential(at: prop::sample::Index, with in prop::collection::vec(any::<u8>(), 0..3), is_cut: bool) {
+        let token = Credential::Token(UserToken::generate("alice"));
+        let basic = Credential::new(Some("alice"), "s1").unwrap();
+        for header in [token.header(None), token.header(Some(Fingerprint([1; 32]))), basic.header(None)] {
+            let changed = damaged(header.as_bytes(), at, &with, is_cut);
+            // Only the case of the scheme and spaces may differ.
+            let essence = |text: &[u8]| String::from_utf8_lossy(text).replace(' ', "").to_lowercase();
+            let is_same = Authorization::parse(&changed) == Authorization::parse(header.as_bytes());
+            prop_assert!(!is_same || essence(&changed) == essence(header.as_bytes()));
+        }
+    }
+
+    #[test]
+    fn join_tokens_are_read_as_written(at: prop::sample::Index, with in prop::collection::vec(any::<u8>(), 0..3), is_cut: bool) {
+        let token = JoinToken::generate(Agent, Fingerprint([7; 32]), vec!["m1.example:5050".into(), "[::1]:5050".into()]);
+        prop_assert_eq!(token.to_string().parse(), Ok(token.clone()));
+        let changed = String::from_utf8_lossy(&damaged(token.to_string().as_bytes(), at, &with, is_cut)).into_owned();
+        if let Ok(parsed) = changed.parse::<JoinToken>() {
+            prop_assert_eq!(parsed.to_string(), changed.trim());
+        }
+    }
+}

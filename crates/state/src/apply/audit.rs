@@ -1,0 +1,259 @@
+//! Records the changes of operators in the audit trail.
+//!
+//! The texts are part of the replicated state, so a change of their wording needs a new feature level.
+
+use std::{fmt::Display, sync::Arc};
+
+use mesarch_types::{AgentId, Conversion, Quantities, Role};
+
+use crate::{
+    apply_context::ApplyContext,
+    change::Change,
+    command::{AuditSubject, Audited, Command, SecurityChange},
+    machine::State,
+    model::{AUDIT_RECORDS_MAX, AuditRecord, DrainState, MachineId, MachineMode, Security, User, Verifier},
+    outcome::{CommandRejection, Outcome},
+};
+
+/// Maximum length of each text of a record, in bytes.
+const TEXT_BYTES_MAX: usize = 1024;
+/// The value of something that does not exist.
+const NONE: &str = "none";
+
+impl ApplyContext<'_> {
+    pub(crate) fn audited(&mut self, c: Audited) -> Result<Outcome, CommandRejection> {
+        let (action, object, (before, after), outcome) = match c.subject {
+            AuditSubject::Note { action, object, values } => (action, object, values, Outcome::Done),
+            AuditSubject::Command(command) => {
+                let before = describe(self.state, &command);
+                let outcome = self.dispatch(Command::clone(&command))?;
+                if matches!(outcome, Outcome::Denied(_) | Outcome::Refused(_)) {
+                    return Ok(outcome);
+                }
+                let values = (before.value, describe(self.state, &command).value);
+                (before.action.to_owned(), before.object, values, outcome)
+            }
+        };
+        let [before, after] = from_first_difference([before, after]);
+        let [object, before, after] = [object, before, after].map(shortened);
+        let (epoch, at) = (self.epoch(), self.at.wall);
+        let record = Arc::new(AuditRecord { epoch, at, origin: c.origin, action, object, before, after });
+        if self.state.audit.len() >= AUDIT_RECORDS_MAX {
+            self.state.audit.pop_front();
+        }
+        self.state.audit.push_back(record.clone());
+        self.change(Change::Audited(record));
+        Ok(outcome)
+    }
+}
+
+/// Removes the common beginning of two long values, so that their difference survives [`shortened`].
+fn from_first_difference(values: [String; 2]) -> [String; 2] {
+    /// Part of the common beginning that is kept, in bytes.
+    const CONTEXT_BYTES: usize = TEXT_BYTES_MAX / 4;
+    let common = values[0].bytes().zip(values[1].bytes()).take_while(|(one, other)| one == other).count();
+    if common < TEXT_BYTES_MAX - CONTEXT_BYTES || values.iter().all(|value| value.len() <= TEXT_BYTES_MAX) {
+        return values;
+    }
+    values.map(|value| format!("…{}", &value[value.floor_char_boundary(common - CONTEXT_BYTES)..]))
+}
+
+fn shortened(text: String) -> String {
+    match text.len() > TEXT_BYTES_MAX {
+        true => format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]),
+        false => text,
+    }
+}
+
+/// The objects of a command, and their value in one state.
+struct Description {
+    action: &'static str,
+    object: String,
+    value: String,
+}
+
+impl Description {
+    fn new(action: &'static str, object: impl Display, value: impl Display) -> Self {
+        Self { action, object: object.to_string(), value: value.to_string() }
+    }
+
+    /// Describes several objects. The values have the order of the objects.
+    fn of_all<O: Display, V: Display>(action: &'static str, items: impl Iterator<Item = (O, V)>) -> Self {
+        let (objects, values): (Vec<_>, Vec<_>) = items.take(TEXT_BYTES_MAX).unzip();
+        Self::new(action, list(objects), list(values))
+    }
+}
+
+/// Joins items, but not many more than fit into a record.
+fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    let items: Vec<_> = items.into_iter().take(TEXT_BYTES_MAX).map(|item| item.to_string()).collect();
+    if items.is_empty() { NONE.to_owned() } else { items.join(", ") }
+}
+
+fn describe(state: &State, command: &Command) -> Description {
+    let of_agent = |action, id| Description::new(action, agent_name(state, id), agent_status(state, id));
+    let of_machines = |action, machines: &[MachineId]| {
+        Description::of_all(action, machines.iter().map(|machine| (machine, machine_mode(state, machine))))
+    };
+    match command {
+        Command::DrainAgent(c) => of_agent("drain_agent", &c.agent),
+        Command::DeactivateAgent(c) => of_agent("deactivate_agent", &c.agent),
+        Command::ReactivateAgent(c) => of_agent("reactivate_agent", &c.agent),
+        Command::MarkAgentGone(c) => of_agent("mark_agent_gone", &c.agent),
+        Command::StartMaintenance(c) => of_machines("start_maintenance", &c.machines),
+        Command::StopMaintenance(c) => of_machines("stop_maintenance", &c.machines),
+        Command::SetSchedule(_) => {
+            let scheduled = state.machines().map(|(machine, _)| machine);
+            Description::new("update_maintenance_schedule", "schedule", list(scheduled))
+        }
+        Command::Teardown(c) => match state.framework(&c.framework) {
+            Some(it) => Description::new(
+                "teardown",
+                format!("{} ({})", it.id, it.spec.name),
+                format!("{} tasks", it.tasks.len()),
+            ),
+            None => Description::new("teardown", &c.framework, "removed"),
+        },
+        Command::ConvertResources(c) => {
+            let reserved =
+                state.agent(&c.agent).map(|agent| agent.total().filter(|it| it.reserved_role().is_some()));
+            let value = reserved.filter(|it| !it.is_empty()).map_or(NONE.to_owned(), |it| it.to_string());
+            Description::new(conversion_name(&c.conversion), agent_name(state, &c.agent), value)
+        }
+        Command::Secure(change) => describe_security(&state.security, change),
+        _ => describe_allocation(state, command),
+    }
+}
+
+fn describe_allocation(state: &State, command: &Command) -> Description {
+    match command {
+        Command::SetWeights(c) => {
+            let weight = |role| thousandths(state.weight(role).thousandths().into());
+            Description::of_all("update_weights", c.weights.iter().map(|(role, _)| (role, weight(role))))
+        }
+        Command::SetQuota(c) => Description::of_all(
+            "update_quota",
+            c.quotas.iter().map(|it| (it.role(), quota(state, it.role()))),
+        ),
+        Command::SetPriorities(c) => {
+            let policy = &state.sharing;
+            let roles = c.roles.iter().map(|(role, _)| (role.as_str(), policy.role_priorities.get(role)));
+            let frameworks =
+                c.frameworks.iter().map(|(id, _)| (id.as_str(), policy.framework_priorities.get(id)));
+            let all =
+                roles.chain(frameworks).map(|(name, priority)| (name, priority.map_or(0, |it| it.get())));
+            Description::of_all("set_priorities", all)
+        }
+        Command::SetWhitelist(_) => Description::new(
+            "set_whitelist",
+            "whitelist",
+            state.whitelist().map_or("all hosts".to_owned(), list),
+        ),
+        Command::SetPolicy(_) => Description::new("set_policy", "allocation policy", state.policy()),
+        _ => Description::new("other", "", ""),
+    }
+}
+
+fn describe_security(security: &Security, change: &SecurityChange) -> Description {
+    let generation =
+        security.authority.as_ref().map_or(NONE.to_owned(), |it| format!("generation {}", it.generation));
+    let user = |name: &String| security.users.get(name).map_or(NONE, |user| user_kind(user));
+    let token = |id: &String| {
+        let token = security.join_tokens.get(id);
+        token.map_or(format!("token {id}: {NONE}"), |token| {
+            format!("token {id}: {} uses left", token.uses_left)
+        })
+    };
+    let secret = |name: &String| {
+        security.secrets.get(name).map_or(NONE.to_owned(), |it| format!("version {}", it.version))
+    };
+    let role = |is_master| if is_master { "master" } else { "agent" };
+    match change {
+        SecurityChange::Initialize { .. } => Description::new("create_ca", "CA", generation),
+        SecurityChange::SetAuthority(new) if new.previous.is_some() => {
+            Description::new("rotate_ca", "CA", generation)
+        }
+        SecurityChange::SetAuthority(_) => Description::new("retire_previous_ca", "CA", generation),
+        SecurityChange::AddUsers(users) => {
+            Description::of_all("add_user", users.iter().map(|(name, _)| (name, user(name))))
+        }
+        SecurityChange::ResetUser(name, _) => Description::new("reset_user", name, user(name)),
+        SecurityChange::RemoveUser(name) => Description::new("remove_user", name, user(name)),
+        SecurityChange::SetAcls(_) => {
+            let text = security.acls.as_ref().and_then(|acls| serde_json::to_string(acls).ok());
+            Description::new("set_acls", "ACLs", text.as_deref().unwrap_or(NONE))
+        }
+        SecurityChange::CreateJoinToken { id, is_for_masters, .. } => {
+            Description::new("create_token", format!("{id} ({})", role(*is_for_masters)), token(id))
+        }
+        SecurityChange::RemoveJoinToken(id) => Description::new("remove_token", id, token(id)),
+        SecurityChange::Join { token: id, nonce, name, .. } => {
+            let value = id.as_ref().map_or("certificate from before a restore".to_owned(), token);
+            Description::new("join", format!("{name} ({})", role(nonce.is_none())), value)
+        }
+        SecurityChange::SetSecret(name, _) => Description::new("set_secret", name, secret(name)),
+        SecurityChange::RemoveSecret(name) => Description::new("remove_secret", name, secret(name)),
+    }
+}
+
+fn user_kind(user: &User) -> &'static str {
+    match (user.is_admin, &user.verifier) {
+        (true, Verifier::Token { .. }) => "administrator with a token",
+        (true, Verifier::Password(_)) => "administrator with a password",
+        (false, Verifier::Token { .. }) => "user with a token",
+        (false, Verifier::Password(_)) => "user with a password",
+    }
+}
+
+fn agent_name(state: &State, id: &AgentId) -> String {
+    let agent = state.agent(id).or_else(|| Some(&state.unreachable_agent(id)?.agent));
+    agent.map_or(id.to_string(), |agent| format!("{id} ({})", agent.spec.hostname))
+}
+
+fn agent_status(state: &State, id: &AgentId) -> &'static str {
+    let Some(agent) = state.agent(id).or_else(|| Some(&state.unreachable_agent(id)?.agent)) else {
+        return "gone";
+    };
+    match agent.administration.drain.map(|drain| drain.state) {
+        Some(DrainState::Draining) => "draining",
+        Some(DrainState::Drained) => "drained",
+        None if agent.administration.deactivated => "deactivated",
+        None if state.agent(id).is_none() => "unreachable",
+        None => "active",
+    }
+}
+
+fn machine_mode(state: &State, machine: &MachineId) -> &'static str {
+    match state.maintenance.machines.get(machine).map(|machine| machine.mode) {
+        Some(MachineMode::Draining) => "scheduled",
+        Some(MachineMode::Down) => "down",
+        None => "up",
+    }
+}
+
+fn conversion_name(conversion: &Conversion) -> &'static str {
+    match conversion {
+        Conversion::Reserve(_) | Conversion::Rereserve { .. } => "reserve_resources",
+        Conversion::Unreserve(_) => "unreserve_resources",
+        Conversion::Create(_) => "create_volumes",
+        Conversion::Destroy(_) => "destroy_volumes",
+        Conversion::Grow { .. } => "grow_volume",
+        Conversion::Shrink { .. } => "shrink_volume",
+        Conversion::ChangeDisk(_) => "change_disk",
+    }
+}
+
+fn quota(state: &State, role: &Role) -> String {
+    let amounts = |all: &Quantities| {
+        let all: Vec<_> = all.iter().map(|(name, amount)| format!("{name}:{amount}")).collect();
+        if all.is_empty() { NONE.to_owned() } else { all.join(";") }
+    };
+    let quota = state.quota(role);
+    quota.map_or(NONE.to_owned(), |it| {
+        format!("guarantees {} limits {}", amounts(it.guarantees()), amounts(it.limits()))
+    })
+}
+
+fn thousandths(amount: u128) -> String {
+    format!("{}.{:03}", amount / 1000, amount % 1000).trim_end_matches('0').trim_end_matches('.').to_owned()
+}

@@ -1,0 +1,144 @@
+//! Commands for the CA, users, ACLs, join tokens and secrets, and for the audit trail.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mesarch_types::{Millis, acl::Acls, cbor};
+use minicbor::{Decode, Decoder, Encode};
+use serde::Serialize;
+
+use super::Command;
+use crate::model::{KeyFingerprint, Origin, StoredAuthority, User, Verifier};
+
+/// See [`Command::Secure`]. The JSON form contains no hashes and no sealed data.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub enum SecurityChange {
+    /// Creates the CA and the first administrator. Rejected if there is a CA.
+    #[n(0)]
+    Initialize {
+        /// The CA.
+        #[cbor(n(0), with = "cbor")]
+        authority: Arc<StoredAuthority>,
+        /// Name and record of the administrator. Replaces a user of this name.
+        #[n(1)]
+        admin: (String, User),
+        /// Initial value of [`Acls::permissive`]. Ignored if there are ACLs.
+        #[n(2)]
+        permissive: bool,
+    },
+    /// Replaces the CA by its next generation, and removes all join tokens, because they name the earlier CA.
+    #[n(1)]
+    SetAuthority(#[cbor(n(0), with = "cbor")] Arc<StoredAuthority>),
+    /// Adds users, all or none. Rejected if one of them exists.
+    #[n(2)]
+    AddUsers(#[n(0)] Vec<(String, User)>),
+    /// Replaces the secret of a user.
+    #[n(3)]
+    ResetUser(
+        #[n(0)] String,
+        #[n(1)]
+        #[serde(skip)]
+        Verifier,
+    ),
+    /// Removes a user. Rejected for the last administrator.
+    #[n(4)]
+    RemoveUser(#[n(0)] String),
+    /// Replaces all ACLs.
+    #[n(5)]
+    SetAcls(#[cbor(n(0), with = "cbor")] Arc<Acls>),
+    /// Adds a join token, and removes the expired ones.
+    #[n(6)]
+    CreateJoinToken {
+        /// Random id of the token.
+        #[n(0)]
+        id: String,
+        /// True for masters, false for agents.
+        #[n(1)]
+        is_for_masters: bool,
+        /// SHA-256 hash of the secret.
+        #[cbor(n(2), with = "cbor")]
+        #[serde(skip)]
+        hash: [u8; 32],
+        /// Time until the token expires.
+        #[n(3)]
+        lifetime: Millis,
+        /// Number of machines that can join.
+        #[n(4)]
+        uses: u32,
+    },
+    /// Removes the join token with this id.
+    #[n(7)]
+    RemoveJoinToken(#[n(0)] String),
+    /// Admits a machine. The leader has checked the secret of the token.
+    #[n(8)]
+    Join {
+        /// Id of the token. `None` for an agent that joined after the backup from which the cluster was restored, and has
+        /// shown its certificate.
+        #[n(0)]
+        token: Option<String>,
+        /// The machine's key.
+        #[cbor(n(1), with = "cbor")]
+        #[serde(skip)]
+        key: KeyFingerprint,
+        /// The nonce of an agent; `None` for a master.
+        #[cbor(n(2), with = "cbor")]
+        #[serde(skip)]
+        nonce: Option<[u8; 16]>,
+        /// Host name of the machine, for the audit trail.
+        #[n(3)]
+        name: String,
+    },
+    /// Adds or replaces the secret with this name. The value is sealed.
+    #[n(9)]
+    SetSecret(
+        #[n(0)] String,
+        #[cbor(n(1), with = "cbor")]
+        #[serde(skip)]
+        Bytes,
+    ),
+    /// Removes the secret with this name.
+    #[n(10)]
+    RemoveSecret(#[n(0)] String),
+}
+
+/// See [`Command::Audited`].
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct Audited {
+    /// The request.
+    #[n(0)]
+    pub origin: Origin,
+    /// The requested change.
+    #[n(1)]
+    pub subject: AuditSubject,
+}
+
+/// A change that the audit trail records.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub enum AuditSubject {
+    /// A command other than [`Command::Audited`]. Recorded unless it is rejected.
+    #[n(0)]
+    Command(#[cbor(n(0), decode_with = "unaudited")] Box<Command>),
+    /// Something that has happened outside of the state, such as a change of the masters.
+    #[n(1)]
+    Note {
+        /// See [`AuditRecord::action`](crate::model::AuditRecord::action).
+        #[n(0)]
+        action: String,
+        /// See [`AuditRecord::object`](crate::model::AuditRecord::object).
+        #[n(1)]
+        object: String,
+        /// The value before and after the change.
+        #[n(2)]
+        values: (String, String),
+    },
+}
+
+/// Decodes a command unless it is audited itself, so that no input causes unbounded recursion.
+fn unaudited<C>(input: &mut Decoder<'_>, context: &mut C) -> cbor::Read<Box<Command>> {
+    const AUDITED: i64 = 44;
+    let mut probe = input.probe();
+    if probe.array().and_then(|_| probe.i64())? == AUDITED {
+        return Err(minicbor::decode::Error::message("an audited command inside another one"));
+    }
+    input.decode_with(context)
+}

@@ -1,0 +1,188 @@
+//! The CA, users, ACLs, join tokens, secrets and the keys of agents.
+//!
+//! The state contains no secret in plain text. It stores hashes, and data that the masters have sealed with the cluster key.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use imbl::OrdMap;
+use mesarch_types::{AgentId, Millis, WallMillis, acl::Acls, cbor};
+use minicbor::{Decode, Encode};
+use serde::Serialize;
+
+/// Maximum number of users.
+pub const USERS_MAX: usize = 10_000;
+/// Maximum number of join tokens that have not expired.
+pub const JOIN_TOKENS_MAX: usize = 20_000;
+/// Maximum number of secrets.
+pub const SECRETS_MAX: usize = 1000;
+/// Maximum number of keys of agents, including revoked ones.
+pub const AGENT_KEYS_MAX: usize = 200_000;
+
+/// SHA-256 hash of a machine's public key.
+pub type KeyFingerprint = [u8; 32];
+
+/// Everything that decides who may do what.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
+pub struct Security {
+    /// `None` until a master with security has led.
+    #[cbor(n(0), with = "cbor")]
+    pub authority: Option<Arc<StoredAuthority>>,
+    /// Users by name.
+    #[cbor(n(1), with = "cbor")]
+    pub users: OrdMap<String, Arc<User>>,
+    /// `None` until an operator sets ACLs or the CA is created.
+    #[cbor(n(2), with = "cbor")]
+    pub acls: Option<Arc<Acls>>,
+    /// Join tokens by id.
+    #[cbor(n(3), with = "cbor")]
+    pub join_tokens: OrdMap<String, Arc<StoredJoinToken>>,
+    /// Secrets by name.
+    #[cbor(n(4), with = "cbor")]
+    pub secrets: OrdMap<String, Arc<StoredSecret>>,
+    /// Keys of the agents that have joined. Each is a separate record of a snapshot.
+    #[cbor(skip)]
+    pub agent_keys: OrdMap<KeyFingerprint, AgentKey>,
+    /// Index of `agent_keys`: the newest key of each nonce.
+    #[cbor(skip)]
+    pub(crate) keys_by_nonce: OrdMap<[u8; 16], KeyFingerprint>,
+}
+
+/// The CA of the cluster. Certificates are in PEM format.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct StoredAuthority {
+    /// Starts at 1, and increases with each rotation and each retirement.
+    #[n(0)]
+    pub generation: u64,
+    /// The root certificate.
+    #[n(1)]
+    pub root: String,
+    /// The sealed private key.
+    #[cbor(n(2), with = "cbor")]
+    #[serde(skip)]
+    pub key: Bytes,
+    /// Certificates with which earlier CAs have certified their successors, the newest first.
+    #[n(3)]
+    pub cross: Vec<String>,
+    /// Root certificate of the previous CA, until it is retired.
+    #[n(4)]
+    pub previous: Option<String>,
+}
+
+impl StoredAuthority {
+    /// All trusted root certificates, the newest first.
+    pub fn roots(&self) -> String {
+        self.root.clone() + self.previous.as_deref().unwrap_or_default()
+    }
+}
+
+/// A person or program with a credential. Its name is its principal.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct User {
+    /// Administrators manage security and masters, and the ACLs do not apply to them.
+    #[n(0)]
+    pub is_admin: bool,
+    /// Verifies the user's secret.
+    #[n(1)]
+    #[serde(skip)]
+    pub verifier: Verifier,
+}
+
+/// Stored form of a user's secret.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Verifier {
+    /// A token that the masters have generated.
+    #[n(0)]
+    Token {
+        /// SHA-256 hash of the token.
+        #[cbor(n(0), with = "cbor")]
+        hash: [u8; 32],
+        /// The public key for the proofs that clients send to agents.
+        #[cbor(n(1), with = "cbor")]
+        proof_key: Bytes,
+    },
+    /// Hash of an imported password, in the PHC string format.
+    #[n(1)]
+    Password(#[n(0)] String),
+}
+
+/// A token with which machines can join.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct StoredJoinToken {
+    /// True for masters, false for agents.
+    #[n(0)]
+    pub is_for_masters: bool,
+    /// SHA-256 hash of the secret.
+    #[cbor(n(1), with = "cbor")]
+    pub hash: [u8; 32],
+    /// Cluster time at which the token expires.
+    #[n(2)]
+    pub expires: Millis,
+    /// Number of machines that can still join.
+    #[n(3)]
+    pub uses_left: u32,
+    /// The last machine that has joined. It may repeat its request if it has missed the response.
+    #[cbor(n(4), with = "cbor")]
+    pub last_key: Option<KeyFingerprint>,
+}
+
+/// A value that tasks can request by name.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct StoredSecret {
+    /// The sealed value.
+    #[cbor(n(0), with = "cbor")]
+    pub value: Bytes,
+    /// Starts at 1, and increases whenever the secret is set.
+    #[n(1)]
+    pub version: u64,
+    /// Time of the last change.
+    #[n(2)]
+    pub changed: WallMillis,
+}
+
+/// The agent that a key belongs to.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct AgentKey {
+    /// The agent's [nonce](crate::command::RegisterAgent::nonce). The key is accepted only together with it.
+    #[cbor(n(0), with = "cbor")]
+    pub nonce: [u8; 16],
+    /// `None` while the key is valid.
+    #[n(1)]
+    pub revocation: Option<Revocation>,
+}
+
+/// Reason why the key of an agent is not valid any more.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Revocation {
+    /// An operator has marked the agent with this id as gone.
+    #[n(0)]
+    Gone(#[n(0)] AgentId),
+    /// The agent has joined again with another key.
+    #[n(1)]
+    Replaced,
+}
+
+impl Security {
+    /// Returns true if the agent with this nonce has joined with a key.
+    pub fn has_key_for(&self, nonce: &[u8; 16]) -> bool {
+        self.keys_by_nonce.contains_key(nonce)
+    }
+
+    /// Stores a key. A valid key becomes the newest one of its nonce.
+    pub(crate) fn put_agent_key(&mut self, fingerprint: KeyFingerprint, key: AgentKey) {
+        if let Some(earlier) = self.agent_keys.get(&fingerprint).filter(|key| key.revocation.is_none()) {
+            self.keys_by_nonce.remove(&earlier.nonce);
+        }
+        if key.revocation.is_none() {
+            self.keys_by_nonce.insert(key.nonce, fingerprint);
+        }
+        self.agent_keys.insert(fingerprint, key);
+    }
+
+    /// Revokes the key of a nonce, if it has one.
+    pub(crate) fn revoke(&mut self, nonce: [u8; 16], revocation: Revocation) {
+        if let Some(fingerprint) = self.keys_by_nonce.get(&nonce).copied() {
+            self.put_agent_key(fingerprint, AgentKey { nonce, revocation: Some(revocation) });
+        }
+    }
+}

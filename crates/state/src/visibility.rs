@@ -1,0 +1,172 @@
+//! The part of the state that a caller may see.
+//!
+//! Responses are written from a restricted copy of the state, so no writer can forget a check.
+
+use std::sync::Arc;
+
+use mesarch_types::{
+    Resources, Role,
+    acl::{Action, Permissions, effective_user},
+};
+use prost::Message;
+
+use crate::{
+    command::AgentSpec,
+    machine::State,
+    model::{Agent, Converted, Framework, Task, UnreachableAgent},
+};
+
+/// The actions that decide what a copy of the state contains.
+const ACTIONS: [Action; 6] = [
+    Action::ViewFramework,
+    Action::ViewTask,
+    Action::ViewExecutor,
+    Action::ViewRole,
+    Action::GetQuota,
+    Action::ViewProvider,
+];
+
+/// The fields of `TaskInfo` and `ExecutorInfo` that name a user. Both have their command in field 7.
+#[derive(Clone, PartialEq, Message)]
+struct OnlyCommand {
+    #[prost(message, optional, tag = "7")]
+    command: Option<OnlyUser>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct OnlyUser {
+    #[prost(string, optional, tag = "5")]
+    user: Option<String>,
+}
+
+fn named_user(info: &[u8]) -> Option<String> {
+    OnlyCommand::decode(info).ok()?.command?.user.filter(|user| !user.is_empty())
+}
+
+/// Decides which objects a caller with these permissions may see.
+#[derive(Clone, Copy, Debug)]
+pub struct Viewer<'a>(pub &'a Permissions);
+
+impl Viewer<'_> {
+    /// Returns true if no object of any state is hidden.
+    pub fn sees_all(self) -> bool {
+        ACTIONS.iter().all(|action| self.0.allows_all(*action))
+    }
+
+    /// Returns true if the role is visible.
+    pub fn sees_role(self, role: &Role) -> bool {
+        self.0.allows(Action::ViewRole, Some(role.as_str()))
+    }
+
+    /// Returns true if the framework is visible.
+    pub fn sees_framework(self, framework: &Framework) -> bool {
+        self.0.allows(Action::ViewFramework, Some(effective_user(&framework.spec.user)))
+    }
+
+    /// Returns true if a task of this framework is visible.
+    pub fn sees_task(self, framework: &Framework, task: &Task) -> bool {
+        let user = || named_user(&task.spec.info).or_else(|| named_user(&task.spec.executor.as_ref()?.info));
+        self.sees(Action::ViewTask, framework, user)
+    }
+
+    fn sees(self, action: Action, framework: &Framework, user: impl FnOnce() -> Option<String>) -> bool {
+        let allows = |user: Option<String>| {
+            self.0.allows(action, Some(effective_user(user.as_deref().unwrap_or(&framework.spec.user))))
+        };
+        self.sees_framework(framework) && (self.0.allows_all(action) || allows(user()))
+    }
+
+    /// Returns a copy of the state without the hidden objects. The copy is only for reading.
+    pub fn restrict(self, state: &State) -> State {
+        let mut copy = State { security: Arc::default(), audit: imbl::Vector::new(), ..state.clone() };
+        let visible = |id| state.framework(id).filter(|framework| self.sees_framework(framework));
+        let sees_task =
+            |task: &Task| state.framework(&task.framework).is_some_and(|it| self.sees_task(it, task));
+        copy.tasks = pick(&state.tasks, |_, task| sees_task(task).then(|| task.clone()));
+        copy.frameworks = pick(&state.frameworks, |_, framework| self.framework(state, framework));
+        copy.removed = pick(&state.removed, |_, removed| {
+            let record = Some(self.framework(state, removed.record.as_ref()?)?);
+            Some(Arc::new(crate::model::RemovedFramework { record, ..(**removed).clone() }))
+        });
+        copy.executors = pick(&state.executors, |key, executor| {
+            let user = || named_user(&executor.spec.info);
+            self.sees(Action::ViewExecutor, state.framework(&key.framework)?, user).then(|| executor.clone())
+        });
+        copy.offers = pick(&state.offers, |_, offer| visible(&offer.framework).map(|_| offer.clone()));
+        copy.operations =
+            pick(&state.operations, |(id, _), operation| visible(id).map(|_| operation.clone()));
+        copy.agents = pick(&state.agents, |_, agent| Some(Arc::new(self.agent(agent))));
+        copy.unreachable = pick(&state.unreachable, |_, away| {
+            let tasks = pick(&away.tasks, |_, task| sees_task(task).then(|| task.clone()));
+            Some(Arc::new(UnreachableAgent {
+                agent: Arc::new(self.agent(&away.agent)),
+                tasks,
+                ..(**away).clone()
+            }))
+        });
+        let (maintenance, policy) = (&mut copy.maintenance, &mut copy.sharing);
+        maintenance.inverse_offers =
+            pick(&state.maintenance.inverse_offers, |(id, _), offer| visible(id).map(|_| offer.clone()));
+        maintenance.answers =
+            pick(&state.maintenance.answers, |(id, _), answer| visible(id).map(|_| *answer));
+        policy.weights = pick(&policy.weights, |role, weight| self.sees_role(role).then_some(*weight));
+        policy.role_priorities =
+            pick(&policy.role_priorities, |role, it| self.sees_role(role).then_some(*it));
+        policy.framework_priorities =
+            pick(&state.sharing.framework_priorities, |id, priority| visible(id).map(|_| *priority));
+        let sees_quota = |role: &Role| self.0.allows(Action::GetQuota, Some(role.as_str()));
+        policy.quotas = pick(&policy.quotas, |role, quota| sees_quota(role).then(|| quota.clone()));
+        copy
+    }
+
+    /// Returns the framework without its hidden tasks, or `None` if it is hidden.
+    fn framework(self, state: &State, framework: &Arc<Framework>) -> Option<Arc<Framework>> {
+        if !self.sees_framework(framework) || self.0.allows_all(Action::ViewTask) {
+            return self.sees_framework(framework).then(|| framework.clone());
+        }
+        let sees = |task: &Task| self.sees_task(framework, task);
+        let tasks = framework.tasks.iter().filter(|id| state.task(&framework.id, id).is_some_and(sees));
+        let unreachable = pick(&framework.unreachable, |id, agent| {
+            sees(state.unreachable_task(&(framework.id.clone(), id.clone()))?).then(|| agent.clone())
+        });
+        let completed = framework.completed.iter().filter(|task| sees(task)).cloned().collect();
+        Some(Arc::new(Framework {
+            tasks: tasks.cloned().collect(),
+            unreachable,
+            completed,
+            ..Framework::clone(framework)
+        }))
+    }
+
+    /// Returns the agent without the resources that hidden roles have reserved or hold, and without its lists of tasks,
+    /// executors and offers.
+    pub fn agent(self, agent: &Agent) -> Agent {
+        let mut copy = agent.clone();
+        (copy.tasks, copy.executors, copy.offers, copy.operations) = Default::default();
+        let visible =
+            |all: &Resources| all.filter(|it| it.reserved_role().is_none_or(|role| self.sees_role(role)));
+        let (total, own) = (visible(&agent.spec.total), visible(&agent.own_total()));
+        copy.converted = Converted::between(&total, &own);
+        if total != agent.spec.total {
+            // Static reservations are also among the resources of the `AgentInfo`, its field 3.
+            let info = mesarch_proto::wire::without(&agent.spec.info, &[3]).unwrap_or_default().into();
+            copy.spec = Arc::new(AgentSpec { total, info, ..AgentSpec::clone(&agent.spec) });
+        }
+        copy.providers.retain(|_, _| self.0.allows(Action::ViewProvider, None));
+        for provider in copy.providers.values_mut() {
+            Arc::make_mut(provider).total = visible(&provider.total);
+        }
+        for book in [&mut copy.ledger.used, &mut copy.ledger.offered] {
+            book.retain(|(_, role), _| self.sees_role(role));
+        }
+        copy
+    }
+}
+
+/// Returns the entries for which `pick` returns a value.
+fn pick<'a, K: Ord + Clone, V: Clone>(
+    map: &'a imbl::OrdMap<K, V>,
+    pick: impl Fn(&'a K, &'a V) -> Option<V>,
+) -> imbl::OrdMap<K, V> {
+    map.iter().filter_map(|(key, value)| Some((key.clone(), pick(key, value)?))).collect()
+}

@@ -1,0 +1,71 @@
+//! Starts a cluster with TLS and credentials, in the way that an operator does.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, bail, ensure};
+use mesarch_client::config::{CONFIG_VARIABLE, Config};
+use mesarch_client::operator::Operator;
+use mesarch_client::{Access, master_discovery::parse};
+
+use crate::node::Node;
+use crate::wait::wait_for;
+
+/// Returns the client configuration of the administrator, in the data directory of the first master.
+pub fn admin_config(first_data_dir: &Path) -> PathBuf {
+    first_data_dir.join("security/admin.toml")
+}
+
+/// Starts masters and agents without the flags `--bootstrap` and `--join`, and returns the administrator's access. If the
+/// cluster is new, the first master creates it and the others join it. `config` is the path from [`admin_config`].
+pub async fn start(
+    program: &Path,
+    masters: &mut [Node],
+    agents: &mut [Node],
+    config: &Path,
+) -> Result<Access> {
+    if config.exists() {
+        masters.iter_mut().chain(agents).try_for_each(Node::start)?;
+        return Ok(Config::read(config)?.access()?);
+    }
+    let (first, others) = masters.split_first_mut().context("a cluster needs a master")?;
+    first.add_flag("--bootstrap");
+    first.start()?;
+    let operator = wait_for("the first master to create its CA", async || {
+        if first.ended().is_some() {
+            return Some(None);
+        }
+        let config = Config::read(config).ok()?;
+        let operator =
+            Operator::new(parse(config.master.as_ref()?, "master").ok()?).with_access(config.access().ok()?);
+        operator.state().await.ok().map(|_| Some(operator))
+    });
+    let Some(operator) = operator.await? else { bail!("the first master has ended: {}", first.log_tail()) };
+    let voters = others.len() + 1;
+    for (role, nodes) in [("master", others), ("agent", agents)] {
+        if !nodes.is_empty() {
+            let token = create_token(program, config, role, nodes.len())?;
+            nodes
+                .iter_mut()
+                .for_each(|node| node.add_environment([("MESARCH_JOIN".to_owned(), token.clone())]));
+            nodes.iter_mut().try_for_each(Node::start)?;
+        }
+    }
+    wait_for("all masters to become voters", async || {
+        let report = operator.get_json("/v1/members").await.ok()?;
+        let members = report["members"].as_array()?;
+        let is_done = members.iter().filter(|member| member["role"] != "learner").count() == voters;
+        (is_done && report["changing"] == false).then_some(())
+    })
+    .await?;
+    Ok(operator.access().clone())
+}
+
+/// Returns a token with which `uses` machines of a role can join.
+pub fn create_token(program: &Path, config: &Path, role: &str, uses: usize) -> Result<String> {
+    let mut command = Command::new(program);
+    command.args(["token", "create", role, &format!("--uses={uses}")]).env(CONFIG_VARIABLE, config);
+    let output = command.env_remove("MESARCH_MASTER").output().context("cannot run mesarch token create")?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}

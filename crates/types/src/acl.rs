@@ -1,0 +1,326 @@
+//! Access control lists (ACLs) with the semantics of Mesos.
+//!
+//! There is one list of rules per [`Action`]. The first rule whose principals and objects both match a request decides.
+//! If no rule matches, [`Acls::permissive`] decides. [`Acls::permissions_of`] extracts the rules for one principal.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::{Arc, LazyLock},
+};
+
+use minicbor::{Decode, Encode};
+use serde::{Serialize, Serializer, ser::SerializeMap};
+
+/// The user of a task whose framework names none. Such a task runs as the user of the agent.
+const USER_DEFAULT: &str = "root";
+
+macro_rules! actions {
+    ($($action:ident $list:literal $objects:literal,)+) => {
+        /// A kind of request that has a list of rules.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        pub enum Action {
+            $(#[doc = concat!("The list `", $list, "`. Its objects are `", $objects, "`.")] $action,)+
+        }
+
+        impl Action {
+            /// All actions.
+            pub const ALL: &[Self] = &[$(Self::$action,)+];
+
+            /// Name of the action's list in an ACL file.
+            pub const fn list(self) -> &'static str {
+                match self { $(Self::$action => $list,)+ }
+            }
+
+            /// Name of the field with the objects in a rule of this list.
+            pub const fn objects(self) -> &'static str {
+                match self { $(Self::$action => $objects,)+ }
+            }
+        }
+    };
+}
+
+actions! {
+    RegisterFramework "register_frameworks" "roles",
+    RunTask "run_tasks" "users",
+    TeardownFramework "teardown_frameworks" "framework_principals",
+    Reserve "reserve_resources" "roles",
+    Unreserve "unreserve_resources" "reserver_principals",
+    CreateVolume "create_volumes" "roles",
+    DestroyVolume "destroy_volumes" "creator_principals",
+    ResizeVolume "resize_volumes" "roles",
+    CreateBlockDisk "create_block_disks" "roles",
+    DestroyBlockDisk "destroy_block_disks" "roles",
+    CreateMountDisk "create_mount_disks" "roles",
+    DestroyMountDisk "destroy_mount_disks" "roles",
+    DestroyRawDisk "destroy_raw_disks" "roles",
+    GetEndpoint "get_endpoints" "paths",
+    ViewRole "view_roles" "roles",
+    UpdateWeight "update_weights" "roles",
+    GetQuota "get_quotas" "roles",
+    UpdateQuota "update_quotas" "roles",
+    ViewFramework "view_frameworks" "users",
+    ViewTask "view_tasks" "users",
+    ViewExecutor "view_executors" "users",
+    AccessSandbox "access_sandboxes" "users",
+    AccessLog "access_mesos_logs" "logs",
+    ViewFlags "view_flags" "flags",
+    LaunchNestedAsUser "launch_nested_containers_as_user" "users",
+    LaunchNestedUnderParent "launch_nested_containers_under_parent_with_user" "users",
+    KillNested "kill_nested_containers" "users",
+    WaitNested "wait_nested_containers" "users",
+    RemoveNested "remove_nested_containers" "users",
+    LaunchSessionAsUser "launch_nested_container_sessions_as_user" "users",
+    LaunchSessionUnderParent "launch_nested_container_sessions_under_parent_with_user" "users",
+    AttachInput "attach_containers_input" "users",
+    AttachOutput "attach_containers_output" "users",
+    ViewContainer "view_containers" "users",
+    SetLogLevel "set_log_level" "level",
+    RegisterAgent "register_agents" "agents",
+    UpdateSchedule "update_maintenance_schedules" "machines",
+    GetSchedule "get_maintenance_schedules" "machines",
+    StartMaintenance "start_maintenances" "machines",
+    StopMaintenance "stop_maintenances" "machines",
+    GetMaintenanceStatus "get_maintenance_statuses" "machines",
+    DrainAgent "drain_agents" "agents",
+    DeactivateAgent "deactivate_agents" "agents",
+    ReactivateAgent "reactivate_agents" "agents",
+    MarkAgentGone "mark_agents_gone" "agents",
+    LaunchStandalone "launch_standalone_containers" "users",
+    KillStandalone "kill_standalone_containers" "users",
+    WaitStandalone "wait_standalone_containers" "users",
+    RemoveStandalone "remove_standalone_containers" "users",
+    ViewStandalone "view_standalone_containers" "users",
+    ModifyProvider "modify_resource_provider_configs" "resource_providers",
+    MarkProviderGone "mark_resource_providers_gone" "resource_providers",
+    ViewProvider "view_resource_providers" "resource_providers",
+    PruneImages "prune_images" "images",
+    // Mesos does not have the following lists.
+    UpdateAllocation "update_allocation" "settings",
+    UseSecret "use_secrets" "secrets",
+    RunPrivileged "run_privileged_containers" "containers",
+}
+
+impl Action {
+    /// Finds the action of a list.
+    pub fn of_list(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|action| action.list() == name)
+    }
+
+    /// Returns true if requests name an object. Otherwise the objects of a rule are `ANY` or `NONE`.
+    pub fn names_objects(self) -> bool {
+        let kind = self.objects();
+        matches!(kind, "roles" | "users" | "paths" | "secrets") || kind.ends_with("_principals")
+    }
+
+    /// Returns true if the value `a/%` in a rule stands for everything below `a`.
+    pub fn is_hierarchical(self) -> bool {
+        matches!(self.objects(), "roles" | "secrets")
+    }
+}
+
+/// The principals or the objects of a rule.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+#[serde(tag = "type", content = "values", rename_all = "UPPERCASE")]
+pub enum Entity {
+    /// Matches and allows every request.
+    #[n(0)]
+    Any,
+    /// Matches and denies every request.
+    #[n(1)]
+    None,
+    /// Matches and allows requests with one of these values.
+    #[n(2)]
+    Some(#[n(0)] BTreeSet<String>),
+}
+
+/// One rule of a list.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Rule {
+    /// The callers that the rule is about.
+    #[n(0)]
+    pub principals: Entity,
+    /// The objects that the rule is about.
+    #[n(1)]
+    pub objects: Entity,
+}
+
+/// All lists of a cluster. Serializes to the format of Mesos' ACL file. The default value allows nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Acls {
+    /// Allows requests that no rule matches.
+    #[n(0)]
+    pub permissive: bool,
+    /// Rules by [`Action::list`].
+    #[n(1)]
+    pub lists: BTreeMap<String, Vec<Rule>>,
+}
+
+impl Acls {
+    /// Returns the permissions of a principal, or of an anonymous caller.
+    pub fn permissions_of(&self, principal: Option<&str>) -> Permissions {
+        let lists = self.lists.iter();
+        let lists =
+            lists.map(|(name, rules)| (name.clone(), Decisions::of(rules, principal, self.permissive)));
+        let differs = |list: &Decisions| !list.exceptions.is_empty() || list.otherwise != self.permissive;
+        Permissions { permissive: self.permissive, lists: lists.filter(|(_, list)| differs(list)).collect() }
+    }
+
+    /// Returns the index of the rule that decides a request, or `None` if no rule matches.
+    pub fn deciding_rule(
+        &self,
+        principal: Option<&str>,
+        action: Action,
+        object: Option<&str>,
+    ) -> Option<usize> {
+        self.lists.get(action.list())?.iter().position(|rule| {
+            let has_object = match &rule.objects {
+                Entity::Some(values) => object.is_some_and(|object| contains(values, action, object)),
+                Entity::Any | Entity::None => true,
+            };
+            has_object && rule.is_about(principal)
+        })
+    }
+}
+
+impl Rule {
+    fn is_about(&self, principal: Option<&str>) -> bool {
+        match &self.principals {
+            Entity::Some(names) => principal.is_some_and(|principal| names.contains(principal)),
+            Entity::Any | Entity::None => true,
+        }
+    }
+}
+
+impl Serialize for Acls {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("permissive", &self.permissive)?;
+        for (name, rules) in &self.lists {
+            let objects = Action::of_list(name).map_or("objects", Action::objects);
+            let rules: Vec<_> = rules.iter().map(|rule| NamedRule { rule, objects }).collect();
+            map.serialize_entry(name, &rules)?;
+        }
+        map.end()
+    }
+}
+
+/// A rule with the name of its field for objects.
+struct NamedRule<'a> {
+    rule: &'a Rule,
+    objects: &'static str,
+}
+
+impl Serialize for NamedRule<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map([("principals", &self.rule.principals), (self.objects, &self.rule.objects)])
+    }
+}
+
+/// The ACLs as they apply to one caller. Callers with equal permissions may see and do the same. The default value
+/// allows nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct Permissions {
+    /// Decision for actions without a list.
+    #[n(0)]
+    permissive: bool,
+    /// Lists by name, so that an agent can ignore lists that only newer masters know.
+    #[n(1)]
+    lists: BTreeMap<String, Decisions>,
+}
+
+/// One list as it applies to one caller.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+struct Decisions {
+    /// Objects with their decision. The first entry that contains an object counts.
+    #[n(0)]
+    exceptions: Vec<(BTreeSet<String>, bool)>,
+    /// Decision for all other objects.
+    #[n(1)]
+    otherwise: bool,
+}
+
+impl Decisions {
+    fn of(rules: &[Rule], principal: Option<&str>, permissive: bool) -> Self {
+        let mut list = Self { exceptions: Vec::new(), otherwise: permissive };
+        for rule in rules.iter().filter(|rule| rule.is_about(principal)) {
+            let allows = rule.principals != Entity::None && rule.objects != Entity::None;
+            let Entity::Some(objects) = &rule.objects else {
+                list.otherwise = allows;
+                break;
+            };
+            list.exceptions.push((objects.clone(), allows));
+        }
+        while list.exceptions.pop_if(|(_, allows)| *allows == list.otherwise).is_some() {}
+        list
+    }
+}
+
+fn contains(values: &BTreeSet<String>, action: Action, object: &str) -> bool {
+    let is_below = |value: &String| {
+        value.strip_suffix('%').is_some_and(|prefix| prefix.ends_with('/') && object.starts_with(prefix))
+    };
+    // A value with `%` is the only one of its entity.
+    values.contains(object) || (action.is_hierarchical() && values.first().is_some_and(is_below))
+}
+
+impl Permissions {
+    /// The permissions of administrators, and of all callers while security is off.
+    pub fn all() -> Arc<Self> {
+        static ALL: LazyLock<Arc<Permissions>> =
+            LazyLock::new(|| Arc::new(Permissions { permissive: true, lists: BTreeMap::new() }));
+        ALL.clone()
+    }
+
+    /// Reads what [`cbor::to_vec`](crate::cbor::to_vec) has written, also in a newer version.
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        minicbor::decode(bytes).ok()
+    }
+
+    /// Decides a request. `object` is `None` if the action has no objects, or if the object has no principal.
+    pub fn allows(&self, action: Action, object: Option<&str>) -> bool {
+        let Some(list) = self.lists.get(action.list()) else { return self.permissive };
+        let mut exceptions = list.exceptions.iter();
+        let found = object.and_then(|object| exceptions.find(|(values, _)| contains(values, action, object)));
+        found.map_or(list.otherwise, |(_, allows)| *allows)
+    }
+
+    /// Returns true if the action is allowed for all objects.
+    pub fn allows_all(&self, action: Action) -> bool {
+        self.lists
+            .get(action.list())
+            .map_or(self.permissive, |list| list.otherwise && list.exceptions.is_empty())
+    }
+
+    /// Like [`Permissions::allows`], with an error that names the list and the object.
+    pub fn check(&self, action: Action, object: Option<&str>) -> Result<(), Denied> {
+        match self.allows(action, object) {
+            true => Ok(()),
+            false => Err(Denied { action, object: object.map(|object| object.chars().take(255).collect()) }),
+        }
+    }
+}
+
+/// Returns the name under which ACLs know the user of a framework, executor or task.
+pub fn effective_user(user: &str) -> &str {
+    if user.is_empty() { USER_DEFAULT } else { user }
+}
+
+/// A request that the ACLs do not allow.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub struct Denied {
+    /// The denied action.
+    pub action: Action,
+    /// The beginning of its object.
+    pub object: Option<String>,
+}
+
+impl fmt::Display for Denied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Not authorized: the ACL '{}' does not allow this", self.action.list())?;
+        match &self.object {
+            Some(object) => write!(f, " ({}: '{}')", self.action.objects(), object.escape_debug()),
+            None => Ok(()),
+        }
+    }
+}

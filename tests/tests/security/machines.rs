@@ -1,0 +1,256 @@
+//! Masters and agents: who may join, the rotation of the CA, restores, and the move from a cluster without security.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use mesarch_client::config::Config;
+use mesarch_client::v1::TaskState;
+use mesarch_client::{Access, MachineRole};
+use mesarch_proto::raft::{ClusterRequest, raft_client::RaftClient};
+use mesarch_security::{Connector, Identity, SecurityMode};
+use mesarch_testkit::faulty_host::FaultyHost;
+use mesarch_testkit::secure::{admin_config, create_token};
+use mesarch_testkit::{Cluster, Node, Settings, wait_for};
+use rustix::process::Signal;
+use serde_json::json;
+use tonic::transport::Endpoint;
+
+use super::{administer, agent_id, operate, run_as, secure};
+use crate::binary::command::{finish, mesarch, send};
+use crate::support::long_running_task::LongRunningTask;
+
+const TEN_YEARS_S: i64 = 10 * 365 * 86_400;
+
+fn connector_of(dir: &Path, role: MachineRole) -> Result<Connector> {
+    let identity = Identity::open(&dir.join("security"), role)?;
+    Ok(Connector::of_machine(&identity, SecurityMode::Required).to(MachineRole::Master))
+}
+
+/// Returns true if the Raft port of a master answers the only request that needs no membership.
+async fn raft_answers(cluster: &Cluster, index: usize, connector: Connector) -> Result<bool> {
+    let member = cluster.member(index);
+    let address = member.split(['=', '/']).nth(1).context("node=raft/client")?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
+    let Ok(channel) = endpoint.connect_with_connector(connector).await else { return Ok(false) };
+    Ok(RaftClient::new(channel).cluster(ClusterRequest::default()).await.is_ok())
+}
+
+/// Waits until a process has failed, and checks the end of its log.
+async fn fails_with(node: &mut Node, reason: &str) -> Result<()> {
+    let status =
+        wait_for("the process to end", async || node.newly_ended()).await.with_context(|| node.log_tail())?;
+    ensure!(status.code() == Some(1) && node.log_tail().contains(reason), "{status}: {}", node.log_tail());
+    Ok(())
+}
+
+/// Starts the agent at `index` as a new machine, with this token.
+fn start_anew(cluster: &mut Cluster, index: usize, token: &str) -> Result<()> {
+    std::fs::remove_dir_all(cluster.work_dir(index))?;
+    cluster.agents[index].add_environment([("MESARCH_JOIN".to_owned(), token.to_owned())]);
+    cluster.agents[index].start()
+}
+
+async fn strangers() -> Result<()> {
+    let mut cluster = Cluster::start(1, 1, secure()).await?;
+    let member = connector_of(&cluster.data_dir(0), MachineRole::Master)?;
+    ensure!(raft_answers(&cluster, 0, member.clone()).await?);
+    let agent = connector_of(&cluster.work_dir(0), MachineRole::Agent)?;
+    for stranger in [Connector::default(), cluster.access().connector(MachineRole::Master), agent] {
+        ensure!(!raft_answers(&cluster, 0, stranger.clone()).await?, "{stranger:?}");
+    }
+
+    // No master waits for the first cluster that contacts it.
+    let waiting = cluster.add_master(&[])?;
+    fails_with(&mut cluster.masters[waiting], "a new master needs a certificate").await?;
+    let token = administer(&cluster, &["token", "create", "agent"]).await?;
+    let forged = cluster.add_master(&[format!("--join={}", token.replacen("agent", "master", 1))])?;
+    fails_with(&mut cluster.masters[forged], "token").await?;
+    ensure!(!cluster.data_dir(forged).join("security/cluster.key").exists());
+    cluster.masters.truncate(1);
+
+    // A revoked agent stays out, and its token does not work a second time.
+    let used = cluster.agents[0].environment().iter().find(|(name, _)| name == "MESARCH_JOIN");
+    let (used, id) = (used.context("the agent has a token")?.1.clone(), agent_id(&cluster, 0).await?);
+    operate(&cluster, &json!({"type": "MARK_AGENT_GONE", "mark_agent_gone": {"agent_id": {"value": id}}}))
+        .await?;
+    wait_for("the agent to end", async || cluster.agents[0].newly_ended()).await?;
+    cluster.agents[0].start()?;
+    fails_with(&mut cluster.agents[0], "gone").await?;
+    start_anew(&mut cluster, 0, &used)?;
+    fails_with(&mut cluster.agents[0], "token").await?;
+    start_anew(&mut cluster, 0, &token)?;
+    cluster.wait_until_ready().await
+}
+
+async fn rotation() -> Result<()> {
+    let mut cluster = Cluster::start(3, 2, secure()).await?;
+    cluster.agents[1].terminate().await?;
+    cluster.wait_until_ready().await?;
+    let task = LongRunningTask::start_in(&cluster, "rotated", 600.0).await?;
+    let old = cluster.dir().join("old");
+    std::fs::create_dir_all(old.join("security"))?;
+    for file in std::fs::read_dir(cluster.data_dir(1).join("security"))?.flatten() {
+        std::fs::copy(file.path(), old.join("security").join(file.file_name()))?;
+    }
+    for (name, ahead_s, index) in [("past", -TEN_YEARS_S, 1), ("future", TEN_YEARS_S, 2)] {
+        std::fs::create_dir(cluster.dir().join(name))?;
+        let host = FaultyHost::build(&cluster.dir().join(name))?;
+        host.set(0, ahead_s)?;
+        cluster.masters[index].terminate().await?;
+        cluster.masters[index].add_environment(host.environment());
+        cluster.masters[index].start()?;
+        cluster.wait_until_joined(index).await?;
+        if ahead_s < 0 {
+            cluster.agents[1].add_environment(host.environment());
+        }
+    }
+
+    // The rotation waits for a master that is down, and survives the loss of its leader.
+    let mut down = cluster.kill_leader().await?;
+    for _ in 0..2 {
+        let restart = async |cluster: &mut Cluster| {
+            wait_for("the new CA", async || {
+                let roots = administer(cluster, &["ca", "show"]).await.ok()?;
+                (roots.matches("BEGIN CERTIFICATE").count() == 2).then_some(())
+            })
+            .await?;
+            cluster.masters[down].start()?;
+            cluster.wait_until_joined(down).await
+        };
+        let mut rotate = mesarch(&cluster.addresses().join(","), &["ca", "rotate"])?;
+        cluster.wait_for_leader().await?;
+        rotate.env("MESARCH_CONFIG", cluster.admin_config());
+        let (rotated, restarted) = tokio::join!(finish(rotate), restart(&mut cluster));
+        restarted?;
+        ensure!(rotated.as_ref().is_ok_and(|ended| ended.status == 0), "{rotated:?}");
+        down = cluster.kill_leader().await?;
+    }
+    cluster.masters[down].start()?;
+
+    // The second agent and the client of this test have missed both rotations.
+    cluster.agents[1].start()?;
+    cluster.wait_until_complete().await?;
+    task.check_runs().await?;
+    task.check_known(&cluster.operator().state().await?)?;
+    administer(&cluster, &["run", "true"]).await?;
+    ensure!(raft_answers(&cluster, 0, connector_of(&cluster.data_dir(1), MachineRole::Master)?).await?);
+    ensure!(
+        !raft_answers(&cluster, 0, connector_of(&old, MachineRole::Master)?).await?,
+        "the old CA is trusted"
+    );
+    Ok(())
+}
+
+/// While an agent restarts, any task can listen on its port. Executors must not talk to it.
+async fn false_agent() -> Result<()> {
+    let mut cluster = Cluster::start(1, 1, secure()).await?;
+    let task = LongRunningTask::start_in(&cluster, "survivor", 600.0).await?;
+    cluster.agents[0].kill()?;
+    let listener = tokio::net::TcpListener::bind(cluster.agents[0].address).await?;
+    // Executors try to reconnect at least once per second.
+    ensure!(
+        tokio::time::timeout(Duration::from_secs(2), listener.accept()).await.is_err(),
+        "an executor has connected"
+    );
+    drop(listener);
+    cluster.agents[0].start()?;
+    cluster.wait_until_complete().await?;
+    task.check_runs().await?;
+    // Only the executor can report this state.
+    let pid = std::fs::read_to_string(cluster.dir().join("survivor.pid"))?;
+    send(pid.trim().parse()?, Signal::KILL)?;
+    wait_for("the task to fail", async || (task.newest() == Some(TaskState::TaskFailed)).then_some(())).await
+}
+
+async fn restore() -> Result<()> {
+    let mut cluster = Cluster::start(1, 1, secure()).await?;
+    let task = LongRunningTask::start_in(&cluster, "restored", 600.0).await?;
+    let (backup, key) = (cluster.dir().join("backup"), cluster.data_dir(0).join("security/cluster.key"));
+    administer(&cluster, &["snapshot", "save", &backup.display().to_string()]).await?;
+    cluster.masters[0].kill()?;
+    cluster.restore_master(0, &backup)?;
+    fails_with(&mut cluster.masters[0], "the cluster key is missing").await?;
+    std::fs::copy(key, cluster.data_dir(0).join("security/cluster.key"))?;
+    cluster.masters[0].start()?;
+    cluster.wait_until_complete().await?;
+    task.check_runs().await?;
+
+    // The keys of a master replace a lost token.
+    let mut reset = mesarch(&cluster.addresses()[0], &["user", "reset", "admin"])?;
+    reset.env("MESARCH_MASTER_KEYS", cluster.data_dir(0).join("security"));
+    let token = finish(reset).await?.out;
+    ensure!(run_as(&cluster, None, &["user", "list"]).await?.status == 1);
+    ensure!(run_as(&cluster, Some(token.trim()), &["run", "true"]).await?.status == 0);
+    Ok(())
+}
+
+/// Restarts a machine with another mode of security.
+async fn restart(node: &mut Node, flag: Option<&str>) -> Result<()> {
+    node.terminate().await?;
+    node.add_environment([("MESARCH_INSECURE".to_owned(), "false".to_owned())]);
+    node.forget_flag("--accept-insecure");
+    flag.into_iter().for_each(|flag| node.add_flag(flag));
+    node.start()
+}
+
+/// Follows "Move a running cluster to security" in `ops/docs/security.md`.
+async fn migration() -> Result<()> {
+    let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
+    let task = LongRunningTask::start(cluster.addresses(), "moved", 600.0, cluster.dir()).await?;
+    for index in 0..3 {
+        std::fs::create_dir_all(cluster.data_dir(index).join("security"))?;
+        std::fs::write(
+            cluster.data_dir(index).join("security/cluster.key"),
+            format!("{}=\n", "Q".repeat(43)),
+        )?;
+        restart(&mut cluster.masters[index], Some("--accept-insecure")).await?;
+        cluster.wait_until_complete().await?;
+    }
+    // The CA is created when a master with security leads.
+    let find = async || (0..3).map(|index| admin_config(&cluster.data_dir(index))).find(|path| path.exists());
+    let config = wait_for("the file of the administrator", find).await?;
+    let token =
+        wait_for("a token", async || create_token(cluster.program(), &config, "agent", 1).ok()).await?;
+    restart(&mut cluster.agents[0], Some(&format!("--join={token}"))).await?;
+    let (access, masters) = (Config::read(&config)?.access()?, cluster.addresses());
+    let agents = [cluster.agents[0].address.to_string()];
+    let ready = async || {
+        let check = async || mesarch_client::readiness::check(&access, &masters, &agents).await.ok();
+        wait_for("all masters and the agent", check).await
+    };
+    ready().await?;
+    for index in 0..3 {
+        restart(&mut cluster.masters[index], None).await?;
+        ready().await?;
+    }
+    task.check_runs().await?;
+    task.check_known(&cluster.operator().with_access(access.clone()).state().await?)?;
+    ensure!(Access::default().get(MachineRole::Master, &masters[0], "/state").await?.status == 403);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn machines_without_a_valid_token_or_certificate_stay_out() {
+    strangers().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_ca_is_replaced_despite_lost_leaders_wrong_clocks_and_an_absent_agent() {
+    rotation().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_needs_the_cluster_key_and_keeps_agents_and_users() {
+    restore().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_cluster_moves_to_security_with_its_tasks() {
+    migration().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn executors_do_not_reconnect_to_the_port_of_their_agent() {
+    false_agent().await.unwrap();
+}

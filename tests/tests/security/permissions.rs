@@ -1,0 +1,468 @@
+//! Every call and endpoint in `surface/`, from every kind of caller, in every protocol.
+//!
+//! A request that needs a list of the ACLs is sent by a stranger, with a wrong token, by a user with all lists but this one,
+//! by a user with only this list, and by an administrator. Any other request must show nothing of a running task to a user
+//! without permissions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result, ensure};
+use mesarch_client::{ContentType, MachineRole};
+use mesarch_mesos_api::codec;
+use mesarch_proto::mesos::v1::{agent, master};
+use mesarch_proto::{admin, security};
+use mesarch_testkit::{Cluster, Node};
+use mesarch_types::acl::Action;
+use prost::Message;
+use serde_json::{Value, json};
+use tonic::client::Grpc;
+use tonic::transport::Endpoint;
+use tonic::{Code, Request};
+
+use super::{administer, administer_with, agent_id, connect, secure};
+use crate::endpoint_coverage::rows;
+use crate::support::long_running_task::LongRunningTask;
+
+/// Name of the framework. The id of its task begins with it.
+const HIDDEN: &str = "hidden-work";
+
+/// Requests that need no credential.
+const OPEN: &str = "/ /nothing /health /redirect /redirect/more /version /help /system/stats.json";
+
+/// Requests that every user may send. The response is filtered, or contains nothing about frameworks.
+const OF_EVERY_USER: &str = "\
+    UNKNOWN GET_HEALTH GET_VERSION GET_LOGGING_LEVEL GET_STATE GET_AGENTS GET_AGENT GET_FRAMEWORKS GET_EXECUTORS GET_OPERATIONS \
+    GET_TASKS GET_ROLES GET_MASTER GET_WEIGHTS GET_QUOTA GET_CONTAINERS GET_RESOURCE_PROVIDERS SUBSCRIBE \
+    /state /state-summary /frameworks /slaves /tasks /roles /quota /weights /v1/members /registrar(1)/registry \
+    master:LIST_FILES master:READ_FILE master:/files/browse master:/files/read master:/files/download";
+
+/// The list of the ACLs that each of the other requests needs.
+const LISTS: &[(&str, &str)] = &[
+    ("view_flags", "GET_FLAGS /flags"),
+    ("get_endpoints", "GET_METRICS /metrics /metrics/snapshot /logging/toggle /files/debug"),
+    ("get_endpoints", "/containers /monitor/statistics /containerizer/debug"),
+    ("set_log_level", "SET_LOGGING_LEVEL"),
+    ("access_sandboxes", "LIST_FILES READ_FILE /files/browse /files/read /files/download"),
+    ("update_weights", "UPDATE_WEIGHTS PUT/weights"),
+    ("update_quotas", "UPDATE_QUOTA SET_QUOTA REMOVE_QUOTA POST/quota DELETE/quota/surface"),
+    ("reserve_resources", "RESERVE_RESOURCES POST/reserve"),
+    ("unreserve_resources", "UNRESERVE_RESOURCES POST/unreserve"),
+    ("create_volumes", "CREATE_VOLUMES POST/create-volumes"),
+    ("destroy_volumes", "DESTROY_VOLUMES POST/destroy-volumes"),
+    ("resize_volumes", "GROW_VOLUME SHRINK_VOLUME"),
+    ("get_maintenance_schedules", "GET_MAINTENANCE_SCHEDULE /maintenance/schedule"),
+    ("get_maintenance_statuses", "GET_MAINTENANCE_STATUS /maintenance/status"),
+    ("update_maintenance_schedules", "UPDATE_MAINTENANCE_SCHEDULE POST/maintenance/schedule"),
+    ("start_maintenances", "START_MAINTENANCE POST/machine/down"),
+    ("stop_maintenances", "STOP_MAINTENANCE POST/machine/up"),
+    ("deactivate_agents", "DEACTIVATE_AGENT"),
+    ("reactivate_agents", "REACTIVATE_AGENT"),
+    ("drain_agents", "DRAIN_AGENT"),
+    ("mark_agents_gone", "MARK_AGENT_GONE"),
+    ("teardown_frameworks", "TEARDOWN POST/teardown"),
+    (
+        "launch_nested_containers_as_user launch_nested_containers_under_parent_with_user",
+        "LAUNCH_NESTED_CONTAINER",
+    ),
+    (
+        "launch_nested_container_sessions_as_user launch_nested_container_sessions_under_parent_with_user",
+        "LAUNCH_NESTED_CONTAINER_SESSION",
+    ),
+    ("kill_nested_containers", "KILL_NESTED_CONTAINER KILL_CONTAINER"),
+    ("wait_nested_containers", "WAIT_NESTED_CONTAINER WAIT_CONTAINER"),
+    ("remove_nested_containers", "REMOVE_NESTED_CONTAINER REMOVE_CONTAINER"),
+    ("attach_containers_output", "ATTACH_CONTAINER_OUTPUT"),
+    ("mark_resource_providers_gone", "MARK_RESOURCE_PROVIDER_GONE"),
+    ("prune_images", "PRUNE_IMAGES"),
+];
+
+/// The user without permissions.
+const NOBODY: &str = "nobody";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Protocol {
+    Http(&'static str),
+    Grpc,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Decision {
+    Unauthenticated,
+    Forbidden,
+    /// The server has handled the request, with any result.
+    Allowed,
+}
+
+/// A request in one protocol.
+#[derive(Debug)]
+struct Case {
+    /// The name in the tables of this file.
+    name: String,
+    is_for_agent: bool,
+    protocol: Protocol,
+    method: String,
+    path: String,
+    body: Vec<u8>,
+}
+
+impl Case {
+    fn is_in(&self, names: &str) -> bool {
+        let qualified = format!("{}:{}", if self.is_for_agent { "agent" } else { "master" }, self.name);
+        names.split_whitespace().any(|name| name == self.name || name == qualified)
+    }
+}
+
+struct Matrix {
+    cluster: Cluster,
+    /// The token of each user.
+    tokens: BTreeMap<String, String>,
+    /// Texts that only permitted users may see.
+    hidden: [String; 2],
+}
+
+impl Matrix {
+    /// Adds the users `only-LISTS` and `without-LIST`, and their ACLs.
+    async fn new(cluster: Cluster, framework: &str) -> Result<Self> {
+        let mut users = BTreeMap::from([(NOBODY.to_owned(), Vec::new())]);
+        for (lists, _) in LISTS {
+            users.insert(only(lists), lists.split(' ').collect());
+            for missing in lists.split(' ') {
+                let others = Action::ALL.iter().map(|action| action.list()).filter(|list| *list != missing);
+                users.insert(format!("without-{missing}"), others.collect());
+            }
+        }
+        let mut acls = json!({"permissive": false});
+        for action in Action::ALL {
+            let allowed = users.iter().filter(|(_, lists)| lists.contains(&action.list()));
+            let allowed: Vec<_> = allowed.map(|(user, _)| user).collect();
+            acls[action.list()] =
+                json!([{"principals": {"values": allowed}, action.objects(): {"type": "ANY"}}]);
+        }
+        administer_with(&cluster, &["acl", "set"], &acls.to_string()).await?;
+        let mut tokens = BTreeMap::new();
+        for user in users.into_keys() {
+            tokens.insert(user.clone(), administer(&cluster, &["user", "add", &user]).await?);
+        }
+        tokens.insert("root".to_owned(), administer(&cluster, &["user", "add", "root", "--admin"]).await?);
+        // A token of an existing user with another secret. Each use counts as a failed login.
+        tokens.insert("forger".to_owned(), format!("{}A", tokens["root"]));
+        Ok(Self { cluster, tokens, hidden: [HIDDEN.to_owned(), framework.to_owned()] })
+    }
+
+    fn server(&self, case: &Case) -> &Node {
+        if case.is_for_agent { &self.cluster.agents[0] } else { &self.cluster.masters[0] }
+    }
+
+    /// Returns the server's decision and the beginning of its response.
+    async fn send(&self, case: &Case, user: Option<&str>) -> Result<(Decision, Vec<u8>)> {
+        let credential = user.map(|user| format!("Bearer {}", self.tokens[user]));
+        match case.protocol {
+            Protocol::Http(content_type) => self.send_http(case, content_type, credential).await,
+            Protocol::Grpc => self.send_grpc(case, credential).await,
+        }
+    }
+
+    async fn send_http(
+        &self,
+        case: &Case,
+        kind: &str,
+        credential: Option<String>,
+    ) -> Result<(Decision, Vec<u8>)> {
+        let mut headers = vec![format!("Content-Type: {kind}")];
+        headers.extend(credential.map(|credential| format!("Authorization: {credential}")));
+        let headers: Vec<&str> = headers.iter().map(String::as_str).collect();
+        let mut http = connect(&self.cluster, self.server(case)).await?;
+        let head = http.request(&case.method, &case.path, &headers, &case.body).await?;
+        let body = match head.header("content-length") {
+            Some(_) => http.read_body(&head).await?,
+            None => http.read_chunk().await?.unwrap_or_default(),
+        };
+        let decision = match head.status {
+            401 | 429 => Decision::Unauthenticated,
+            403 => Decision::Forbidden,
+            _ => Decision::Allowed,
+        };
+        Ok((decision, body))
+    }
+
+    async fn send_grpc(&self, case: &Case, credential: Option<String>) -> Result<(Decision, Vec<u8>)> {
+        let role = if case.is_for_agent { MachineRole::Agent } else { MachineRole::Master };
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.server(case).address))?;
+        let mut grpc =
+            Grpc::new(endpoint.connect_with_connector(self.cluster.access().connector(role)).await?);
+        let mut request = Request::new(case.body.clone());
+        if let Some(credential) = credential {
+            request.metadata_mut().insert("authorization", credential.parse()?);
+        }
+        grpc.ready().await?;
+        let first = async {
+            let path = case.path.parse().map_err(|_| tonic::Status::internal("not a path"))?;
+            grpc.server_streaming(request, path, encoded::Codec).await?.into_inner().message().await
+        };
+        Ok(match first.await {
+            Ok(message) => (Decision::Allowed, message.unwrap_or_default()),
+            Err(status) => match status.code() {
+                Code::Unauthenticated | Code::ResourceExhausted => (Decision::Unauthenticated, Vec::new()),
+                Code::PermissionDenied => (Decision::Forbidden, status.message().into()),
+                _ => (Decision::Allowed, status.message().into()),
+            },
+        })
+    }
+
+    /// Sends a request from each caller with an expected decision, and returns the differences.
+    async fn check(&self, case: &Case, callers: &[(Option<String>, Decision)]) -> Result<Vec<String>> {
+        let mut wrong = Vec::new();
+        for (user, expected) in callers {
+            let (decision, body) = self.send(case, user.as_deref()).await.context(format!("{case:?}"))?;
+            let body = String::from_utf8_lossy(&body);
+            let sees_nothing = user.as_deref() == Some(NOBODY) || decision == Decision::Unauthenticated;
+            if decision != *expected || (sees_nothing && self.hidden.iter().any(|text| body.contains(text))) {
+                let Case { name, protocol, is_for_agent, .. } = case;
+                wrong.push(format!(
+                    "{name} {protocol:?} agent={is_for_agent} {user:?}: {decision:?} {body:.200}"
+                ));
+            }
+        }
+        Ok(wrong)
+    }
+}
+
+fn only(lists: &str) -> String {
+    format!("only-{}", lists.replace(' ', "+"))
+}
+
+/// Returns the callers of a request, and their decisions. The administrator comes before the user without permissions, so
+/// that the response is in the cache.
+fn callers(needed: Option<&str>, is_for_users: bool) -> Vec<(Option<String>, Decision)> {
+    use Decision::{Allowed, Forbidden, Unauthenticated};
+    let user = |name: &str, decision| (Some(name.to_owned()), decision);
+    let mut callers = vec![(None, Unauthenticated), user("forger", Unauthenticated)];
+    for list in needed.iter().flat_map(|lists| lists.split(' ')) {
+        callers.push(user(&format!("without-{list}"), Forbidden));
+    }
+    callers.extend(needed.map(|lists| user(&only(lists), Allowed)));
+    callers.push(user("root", Allowed));
+    callers.extend(needed.is_none().then(|| user(NOBODY, if is_for_users { Allowed } else { Forbidden })));
+    callers
+}
+
+/// The first valid example of each operator call, in all protocols. `fill` replaces the placeholders of the table.
+fn calls(fill: &impl Fn(&str) -> String) -> Result<Vec<Case>> {
+    let (mut cases, mut seen) = (Vec::new(), BTreeSet::new());
+    for row in rows("calls.tsv") {
+        let (name, is_for_agent) = (&row["call"], row["api"] == "agent");
+        let is_served = name == "UNKNOWN" || !["501", "415"].contains(&row["status"].as_str());
+        if !(is_for_agent || row["api"] == "master")
+            || !is_served
+            || !seen.insert((is_for_agent, name.clone()))
+        {
+            continue;
+        }
+        let mut call: Value = serde_json::from_str(&fill(&row["body"]))?;
+        call["type"] = name.as_str().into();
+        let json = call.to_string().into_bytes();
+        let protobuf = match is_for_agent {
+            true => {
+                codec::encode(ContentType::Protobuf, &codec::decode::<agent::Call>(ContentType::Json, &json)?)
+            }
+            false => codec::encode(
+                ContentType::Protobuf,
+                &codec::decode::<master::Call>(ContentType::Json, &json)?,
+            ),
+        };
+        let method = match (is_for_agent, name.as_str()) {
+            (true, "LAUNCH_NESTED_CONTAINER_SESSION" | "ATTACH_CONTAINER_OUTPUT") => None,
+            (true, _) => Some("/mesarch.api.AgentOperator/Submit"),
+            (false, "SUBSCRIBE") => Some("/mesarch.api.Operator/Subscribe"),
+            (false, _) => Some("/mesarch.api.Operator/Submit"),
+        };
+        let mut add = |protocol, path: &str, body: &[u8]| {
+            let (method, path, body) = ("POST".to_owned(), path.to_owned(), body.to_vec());
+            cases.push(Case { name: name.clone(), is_for_agent, protocol, method, path, body });
+        };
+        add(Protocol::Http("application/json"), "/api/v1", &json);
+        add(Protocol::Http("application/x-protobuf"), "/api/v1", &protobuf);
+        method.into_iter().for_each(|method| add(Protocol::Grpc, method, &protobuf));
+    }
+    Ok(cases)
+}
+
+/// The first example of each endpoint of the v0 API.
+fn endpoints(fill: &impl Fn(&str) -> String) -> Vec<Case> {
+    let (mut cases, mut seen) = (Vec::new(), BTreeSet::new());
+    for row in rows("endpoints.tsv").into_iter().filter(|row| !row["path"].contains("/api/v1")) {
+        let (method, path, is_for_agent) = (&row["method"], &row["path"], row["where"] == "agent");
+        let short =
+            ["/master", "/slave(1)"].iter().find_map(|process| path.strip_prefix(process)).unwrap_or(path);
+        let is_read = method == "GET" || OPEN.split(' ').any(|open| open == short);
+        let name = if is_read { short.to_owned() } else { format!("{method}{short}") };
+        if ["501", "405"].contains(&row["status"].as_str()) || !seen.insert((is_for_agent, name.clone())) {
+            continue;
+        }
+        let [query, body] =
+            ["query", "body"].map(|cell| if row[cell] == "-" { String::new() } else { fill(&row[cell]) });
+        let protocol = Protocol::Http("application/x-www-form-urlencoded");
+        cases.push(Case {
+            name,
+            is_for_agent,
+            protocol,
+            method: method.clone(),
+            path: format!("{path}?{query}"),
+            body: body.into(),
+        });
+    }
+    cases
+}
+
+async fn mesos_api() -> Result<()> {
+    let cluster = Cluster::start(1, 1, secure()).await?;
+    let task = LongRunningTask::start_in(&cluster, HIDDEN, 60.0).await?;
+    let agent = cluster.agents[0].address.to_string();
+    let state: Value =
+        serde_json::from_slice(&cluster.access().get(MachineRole::Agent, &agent, "/state").await?.body)?;
+    let executor = |key: &str| state["frameworks"][0]["executors"][0][key].as_str().context("the task runs");
+    // The ids of other agents and frameworks do not exist, so that the task survives.
+    let values = [
+        ("{agent}", &*agent_id(&cluster, 0).await?),
+        ("{other}", "missing"),
+        ("{framework}", "missing"),
+        ("{container}", executor("container")?),
+        ("{sandbox}", executor("directory")?),
+        ("exec sleep 1000", "true"),
+        // Only administrators may name another principal.
+        (",\"principal\":\"op\"", ""),
+    ]
+    .map(|(name, value)| (name, value.to_owned()));
+    let fill =
+        |text: &str| values.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value));
+    let (matrix, mut wrong) = (Matrix::new(cluster, &task.id).await?, Vec::new());
+    let cases: Vec<Case> = calls(&fill)?.into_iter().chain(endpoints(&fill)).collect();
+    ensure!(cases.len() > 200, "{} cases", cases.len());
+    for case in &cases {
+        let callers = match LISTS.iter().find(|(_, names)| case.is_in(names)) {
+            _ if case.is_in(OPEN) => vec![(None, Decision::Allowed)],
+            _ if case.is_in(OF_EVERY_USER) => callers(None, true),
+            Some((lists, _)) => callers(Some(lists), false),
+            None => callers(None, false),
+        };
+        wrong.extend(matrix.check(case, &callers).await?);
+    }
+    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    // The search for the hidden texts would pass on empty responses too.
+    for case in cases.iter().filter(|case| case.is_in("GET_TASKS GET_STATE /state /tasks SUBSCRIBE")) {
+        ensure!(
+            String::from_utf8_lossy(&matrix.send(case, Some("root")).await?.1).contains(HIDDEN),
+            "{case:?}"
+        );
+    }
+    task.check_runs().await
+}
+
+/// Methods of our own services that every user may call.
+const METHODS_OF_EVERY_USER: &str =
+    "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority";
+/// Methods whose ACLs depend on their arguments. `mesos_api` covers their operations.
+const METHODS_WITH_OBJECTS: &str =
+    "SetWeights SetQuota Reserve Unreserve CreateVolumes DestroyVolumes Explain";
+
+/// Returns a request that passes the validation of a method, which comes before the check of the caller.
+fn valid_request(method: &str) -> Vec<u8> {
+    let member = admin::Member { node: 9, raft: "h:1".to_owned(), client: "h:2".to_owned(), voter: false };
+    let roles = vec![admin::RolePriority { role: "r".to_owned(), ..Default::default() }];
+    match method {
+        "AddMember" => admin::AddMemberRequest { member: Some(member) }.encode_to_vec(),
+        "PromoteMember" | "RemoveMember" => admin::RemoveMemberRequest { node: 1 }.encode_to_vec(),
+        "SetPriorities" => admin::SetPrioritiesRequest { roles, ..Default::default() }.encode_to_vec(),
+        // The first field of these requests is a name.
+        "SetPolicy" | "AddUser" | "ResetUser" | "RemoveUser" | "SetSecret" | "RemoveSecret" => {
+            security::Name { name: "drf".to_owned() }.encode_to_vec()
+        }
+        _ => Vec::new(),
+    }
+}
+
+async fn own_services() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let tokens = BTreeMap::from([(NOBODY.to_owned(), administer(&cluster, &["user", "add", NOBODY]).await?)]);
+    let matrix = Matrix { cluster, tokens, hidden: ["admin.toml", "PRIVATE KEY"].map(str::to_owned) };
+    let services = [
+        ("mesarch.admin.Admin", include_str!("../../../proto/mesarch/admin.proto")),
+        ("mesarch.security.Security", include_str!("../../../proto/mesarch/security.proto")),
+    ];
+    let (mut wrong, mut count) = (Vec::new(), 0);
+    for (service, schema) in services {
+        let lines = schema.lines().take_while(|line| *line != "}");
+        for name in lines.filter_map(|line| Some(line.strip_prefix("  rpc ")?.split_once('(')?.0)) {
+            let (method, path) = (String::new(), format!("/{service}/{name}"));
+            let case = Case {
+                name: name.to_owned(),
+                is_for_agent: false,
+                protocol: Protocol::Grpc,
+                method,
+                path,
+                body: valid_request(name),
+            };
+            let decision =
+                if case.is_in(METHODS_OF_EVERY_USER) { Decision::Allowed } else { Decision::Forbidden };
+            let mut callers = vec![(None, Decision::Unauthenticated)];
+            callers.extend((!case.is_in(METHODS_WITH_OBJECTS)).then(|| (Some(NOBODY.to_owned()), decision)));
+            wrong.extend(matrix.check(&case, &callers).await?);
+            count += 1;
+        }
+    }
+    ensure!(count >= 39 && wrong.is_empty(), "{count} methods: {}", wrong.join("\n"));
+    Ok(())
+}
+
+/// A codec for messages that are already encoded.
+mod encoded {
+    use bytes::{Buf, BufMut};
+    use tonic::Status;
+    use tonic::codec::{DecodeBuf, Decoder, EncodeBuf, Encoder};
+
+    pub(super) struct Codec;
+
+    impl tonic::codec::Codec for Codec {
+        type Encode = Vec<u8>;
+        type Decode = Vec<u8>;
+        type Encoder = Self;
+        type Decoder = Self;
+
+        fn encoder(&mut self) -> Self {
+            Self
+        }
+
+        fn decoder(&mut self) -> Self {
+            Self
+        }
+    }
+
+    impl Encoder for Codec {
+        type Item = Vec<u8>;
+        type Error = Status;
+
+        fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+            buffer.put_slice(&item);
+            Ok(())
+        }
+    }
+
+    impl Decoder for Codec {
+        type Item = Vec<u8>;
+        type Error = Status;
+
+        fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
+            Ok(Some(buffer.copy_to_bytes(buffer.remaining()).to_vec()))
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_call_of_mesos_needs_its_acl_in_every_protocol() {
+    mesos_api().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_administrators_manage_masters_backups_and_users() {
+    own_services().await.unwrap();
+}
