@@ -296,7 +296,7 @@ async fn start_agents(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Sim
         while starting.len() >= AGENTS_AT_ONCE {
             agents.push(starting.join_next().await.context("none starts")???);
         }
-        starting.spawn(SimAgent::start_on(channel.clone(), host(number)));
+        starting.spawn(SimAgent::start_on(cluster.leader.clone(), channel.clone(), host(number)));
     }
     while let Some(agent) = starting.join_next().await {
         agents.push(agent??);

@@ -87,14 +87,19 @@ const TELL_AGAIN_EVERY: Duration = Duration::from_secs(30);
 impl SimAgent {
     /// Registers at the leader (`host:port` for clients) and serves until the link ends or the value is dropped.
     pub(crate) async fn start(leader: &str, spec: Spec) -> anyhow::Result<Self> {
-        Self::start_on(connect(leader).await?, spec).await
+        Self::start_on(leader.to_owned(), connect(leader).await?, spec).await
     }
 
-    /// Same as [`Self::start`], on a connection that several agents share.
-    pub(crate) async fn start_on(channel: Channel, spec: Spec) -> anyhow::Result<Self> {
+    /// Same as [`Self::start`], on a connection that several agents share. With security, each agent needs its own.
+    pub(crate) async fn start_on(leader: String, mut channel: Channel, spec: Spec) -> anyhow::Result<Self> {
+        let mut tasks = Tasks::new(spec, Arc::default());
+        if let Some(token) = crate::security::agent_token() {
+            let connector = crate::security::join_agent(&token, tasks.nonce.clone()).await?;
+            channel =
+                Endpoint::from_shared(format!("http://{leader}"))?.connect_with_connector(connector).await?;
+        }
         let (attached, mut wait) = mpsc::channel(1);
         let task = tokio::spawn(async move {
-            let mut tasks = Tasks::new(spec, Arc::default());
             let served = serve(channel, &mut tasks, |_| {
                 let _ = attached.try_send(());
             });
