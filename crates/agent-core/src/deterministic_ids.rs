@@ -31,6 +31,8 @@ pub(crate) fn next_container(executor: &ExecutorKey, never_started: &ContainerId
     container_of(&[executor.framework.as_str(), never_started.as_str()])
 }
 
+/// Derives a container id from its parts.
+///
 /// The hash is cryptographic, because a framework chooses the parts. With the id of another container, its executor would get
 /// that container's token.
 fn container_of(parts: &[&str]) -> ContainerId {

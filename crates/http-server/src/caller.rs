@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 /// The other side of a connection.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// Its IP address.
+    /// The client's IP address.
     pub address: IpAddr,
-    /// What it has proved with TLS.
+    /// The client's TLS key and certificates, if it has sent any.
     pub peer: Peer,
 }
 

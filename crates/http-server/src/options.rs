@@ -34,7 +34,7 @@ pub struct PortOptions {
     pub https_certificate: Option<HttpsCertificate>,
     /// Maximum number of requests per second of one principal, 1 to 10,000,000.
     pub requests_per_second_max: u64,
-    /// Maximum number of requests of one principal that wait for their responses, 1 to 1,000,000.
+    /// Maximum number of requests and streams of one principal that are open at once, 1 to 1,000,000.
     pub concurrent_requests_max: u64,
 }
 

@@ -44,7 +44,7 @@ use crate::{
 
 /// Maximum number of concurrent streams on an HTTP/2 connection. Many agents may share one connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = 100_000;
-/// The same limit if security is required. Each agent has its own connection then.
+/// Maximum number of concurrent streams on an HTTP/2 connection if security is required. Agents then share no connections.
 const SECURE_STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 /// Flow-control window of an HTTP/2 stream: the number of bytes that a client may send before the handler reads them.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -263,7 +263,7 @@ struct Port {
     subscriptions: Arc<Subscriptions>,
 }
 
-/// An accepted connection; the fields are those of [`ConnectionHandler`].
+/// The client address of an accepted connection, and the limits that it counts against. See [`ConnectionHandler`].
 struct Origin {
     address: IpAddr,
     reserved: bool,

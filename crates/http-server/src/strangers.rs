@@ -1,4 +1,4 @@
-//! Limits for connections on which nobody has proved an identity yet.
+//! Limits for unauthenticated connections. A *stranger* is a client that has not proved an identity yet.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -49,7 +49,7 @@ pub struct HttpsCertificate {
     pub key: PathBuf,
 }
 
-/// What the other side of a connection has proved.
+/// The TLS identity of the other side of a connection.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
     /// True if the connection uses TLS.

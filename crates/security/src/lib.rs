@@ -46,7 +46,7 @@ pub use sealing_key::SealingKey;
 pub use secret::{Secret, is_equal, mac, random_bytes, sha256};
 pub use verifier::Trust;
 
-/// How a master or agent treats peers without TLS and credentials.
+/// The policy of a master or agent for peers without TLS and credentials.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SecurityMode {

@@ -1,4 +1,7 @@
-//! Every call and endpoint in `surface/`, from every kind of caller, in every protocol.
+//! The operator calls and endpoints in `surface/`, from every kind of caller, in every protocol.
+//!
+//! Not covered: calls that are not implemented, ATTACH_CONTAINER_INPUT, and the APIs of schedulers, executors and resource
+//! providers.
 //!
 //! A request that needs a list of the ACLs is sent by a stranger, with a wrong token, by a user with all lists but this one,
 //! by a user with only this list, and by an administrator. Any other request must show nothing of a running task to a user

@@ -4,8 +4,8 @@
 //! The command executor runs one task. The default executor runs task groups; each of their tasks has its own directory.
 //! The tasks of a group start together. If one of them fails or is killed, the executor kills the others.
 //!
-//! Both use the v1 executor API through the SDK: on the socket with which the agent has started them, and over HTTP after a
-//! restart of the agent. They keep each update until the agent has
+//! Both use the v1 executor API through the SDK: on the socket with which the agent has started them, and after a restart of
+//! the agent on a Unix socket, or without security over HTTP. They keep each update until the agent has
 //! acknowledged it, and repeat unacknowledged updates in order after a reconnection. They end when no task is running and
 //! the agent has acknowledged all updates.
 //!

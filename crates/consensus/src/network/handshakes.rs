@@ -17,7 +17,7 @@ impl Handshakes {
         self.0.retain(|(_, token)| !token.is_cancelled());
         if self.0.len() >= HANDSHAKES_MAX {
             let count = |address| self.0.iter().filter(|(other, _)| *other == address).count();
-            // Of equal candidates, this returns the last one.
+            // `max_by_key` returns the last of equal items, so the reversed list yields the oldest one.
             let oldest = self.0.iter().rev().max_by_key(|(address, _)| count(*address));
             oldest.inspect(|(_, token)| token.cancel());
         }
