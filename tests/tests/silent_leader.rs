@@ -10,6 +10,7 @@ use mesarch_client::v1::Offer;
 use mesarch_testkit::{Cluster, DEADLINE, RawHttp, Settings, wait_for, wait_for_within};
 use tokio::time::{sleep, timeout};
 
+use crate::support::admin::status;
 use crate::support::long_running_task::LongRunningTask;
 
 /// Maximum time until the framework has changed to the next leader. This is far below the 45 s after which missing
@@ -20,15 +21,16 @@ async fn pause_the_leader() -> Result<()> {
     let cluster = Cluster::start(3, 1, Settings::default()).await?;
     let long_task = LongRunningTask::start(cluster.addresses(), "steady", 0.0, cluster.dir()).await?;
     let silent = cluster.wait_for_leader().await?;
+    let old_term = status(cluster.masters[silent].address).await?.term;
     cluster.masters[silent].pause()?;
-    let moved = async || (long_task.subscriptions() == 2).then_some(());
+    let moved = async || (long_task.subscriptions() >= 2).then_some(());
     wait_for_within(MOVED_WITHIN, "the framework at the next leader", moved).await?;
     long_task.check_runs().await?;
     cluster.masters[silent].resume()?;
-    // The old leader must not use anything that it sent or received in its old term.
-    cluster.wait_until_joined(silent).await?;
-    let leader = cluster.wait_for_leader().await?;
-    ensure!(leader != silent, "the leader of an old term leads on");
+    // The old leader names itself until it receives a message of the new term.
+    cluster.wait_until_complete().await?;
+    let term = status(cluster.masters[silent].address).await?.term;
+    ensure!(term > old_term, "the old leader is still in term {term}");
     long_task.check_known(&cluster.operator().state().await?)?;
     long_task.check_runs().await
 }
