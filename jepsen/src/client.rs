@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mesarch_client::{Access, MachineRole};
 use mesarch_testkit::RawHttp;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -35,9 +36,14 @@ pub(crate) struct Done {
 
 /// Sends a call of the operator API to one master and follows redirects.
 pub(crate) async fn post(master: &str, query: &str, call: &Value) -> Answer {
+    post_with(&Access::default(), master, query, call).await
+}
+
+/// Same as [`post`], with the TLS settings and the credential of `access`.
+pub(crate) async fn post_with(access: &Access, master: &str, query: &str, call: &Value) -> Answer {
     let body = call.to_string();
     let mut sent = false;
-    let asked = timeout(WITHIN, ask(master, query, body.as_bytes(), &mut sent)).await;
+    let asked = timeout(WITHIN, ask(access, master, query, body.as_bytes(), &mut sent)).await;
     match asked {
         Ok(Ok(answer)) => answer,
         _ if sent => Answer::Unknown,
@@ -46,12 +52,22 @@ pub(crate) async fn post(master: &str, query: &str, call: &Value) -> Answer {
 }
 
 /// Sends the request. `sent` is true while a master may have received a request that it has not answered.
-async fn ask(master: &str, query: &str, body: &[u8], sent: &mut bool) -> anyhow::Result<Answer> {
+async fn ask(
+    access: &Access,
+    master: &str,
+    query: &str,
+    body: &[u8],
+    sent: &mut bool,
+) -> anyhow::Result<Answer> {
+    let credential = access.credential().map(|credential| credential.header(None));
+    let credential =
+        credential.map(|value| format!("Authorization: {}", String::from_utf8_lossy(value.as_bytes())));
+    let mut headers = vec!["Content-Type: application/json", "Accept: application/json", "Connection: close"];
+    headers.extend(credential.as_deref());
     let mut address = master.to_owned();
     for _ in 0..=REDIRECTS_MAX {
-        let mut connection = RawHttp::connect(&address).await?;
+        let mut connection = RawHttp::connect_with(&access.connector(MachineRole::Master), &address).await?;
         *sent = true;
-        let headers = ["Content-Type: application/json", "Accept: application/json", "Connection: close"];
         let head = connection.request("POST", &format!("/api/v1{query}"), &headers, body).await?;
         match head.status {
             200 | 202 => {

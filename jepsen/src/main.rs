@@ -248,6 +248,8 @@ fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
         format!("--masters {masters}: this fault needs a single master, and no other one may join\n")
     } else if nemesis.takes_back() && !matches!(arguments.workload, Workload::Tasks(_)) {
         "--workload: this fault takes back changes, so it needs a workload with tasks\n".to_owned()
+    } else if nemesis.is_secure() && !matches!(arguments.workload, Workload::Tasks(_)) {
+        "--workload: this fault needs credentials, which only the workloads with tasks have\n".to_owned()
     } else {
         return Ok(arguments);
     };

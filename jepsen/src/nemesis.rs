@@ -47,7 +47,7 @@ pub(crate) enum Nemesis {
     Replace,
     /// Bit flip on the disk of a stopped master, which is replaced by a new master in the end
     FlipBit,
-    /// Jump of a node's wall clock by up to a year, and back; the leader may be killed meanwhile
+    /// Jump of a node's wall clock by up to ten years, and back; the leader may be killed meanwhile
     Clocks,
     /// SIGKILL of an agent, which restarts
     KillAgent,
@@ -98,11 +98,17 @@ pub(crate) enum Nemesis {
     DiskReadOnly,
     /// Less free space on the disks of all masters than they keep in reserve, for some seconds
     MastersLowOnDisk,
+    /// Replacement of the CA, in half of the cases with a killed leader and follower
+    RotateCa,
+    /// Revocation of an agent, whose key and used token the next leader must refuse
+    RevokeAgent,
+    /// A random fault of a cluster with TLS and credentials each time, chosen by the seed
+    Security,
     /// A random disk fault each time, chosen by the seed
     Disks,
     /// A random partition or packet loss each time, chosen by the seed
     Cuts,
-    /// A random fault each time, chosen by the seed from all others except `disorder` and the disk faults; on loopback
+    /// A random fault each time, chosen by the seed from all others except `disorder` and those of disks and security; on loopback
     /// only faults that need no private network
     Mix,
 }
@@ -151,6 +157,17 @@ const OF_DISKS: [Nemesis; 7] = [
     Nemesis::MastersLowOnDisk,
 ];
 
+/// Faults from which `security` chooses.
+const OF_SECURITY: [Nemesis; 7] = [
+    Nemesis::RotateCa,
+    Nemesis::RevokeAgent,
+    Nemesis::Clocks,
+    Nemesis::KillAll,
+    Nemesis::KillAgentAndLeader,
+    Nemesis::PauseLeader,
+    Nemesis::Rolling,
+];
+
 /// Faults that need file systems of the run in the agents' work directories.
 const OF_AGENT_DISKS: [Nemesis; 2] = [Nemesis::AgentDiskFull, Nemesis::HungVolume];
 
@@ -162,7 +179,12 @@ impl Nemesis {
 
     /// Returns true if the fault needs a separate clock for each node.
     pub(crate) fn moves_clocks(self) -> bool {
-        matches!(self, Nemesis::Clocks | Nemesis::Mix)
+        matches!(self, Nemesis::Clocks | Nemesis::Mix | Nemesis::Security)
+    }
+
+    /// Returns true if the cluster runs with TLS and credentials.
+    pub(crate) fn is_secure(self) -> bool {
+        matches!(self, Nemesis::RotateCa | Nemesis::RevokeAgent | Nemesis::Security)
     }
 
     /// Returns true if the fault needs a simulated machine for each agent, which can reboot.
@@ -228,6 +250,9 @@ impl Nemesis {
             | Nemesis::DiskFails
             | Nemesis::DiskFailsThenReboot
             | Nemesis::DiskReadOnly
+            | Nemesis::RotateCa
+            | Nemesis::RevokeAgent
+            | Nemesis::Security
             | Nemesis::Disks
             | Nemesis::Cuts
             | Nemesis::Mix => 3,
@@ -268,6 +293,7 @@ impl Nemesis {
             }
             Nemesis::Mix => MIXED.into_iter().choose(random).unwrap_or(self),
             Nemesis::Disks => OF_DISKS.into_iter().choose(random).unwrap_or(self),
+            Nemesis::Security => OF_SECURITY.into_iter().choose(random).unwrap_or(self),
             Nemesis::Cuts => CUTS.into_iter().choose(random).unwrap_or(self),
             other => other,
         }
@@ -290,7 +316,9 @@ impl Nemesis {
         let _ = timeout(AMBUSH_MAX, begun.notified()).await;
         sleep(Duration::from_micros(random.random_range(0..OPERATION_TAKES_US))).await;
         match self {
-            Nemesis::None | Nemesis::Mix | Nemesis::Cuts | Nemesis::Disks => Ok("nothing".to_owned()),
+            Nemesis::None | Nemesis::Mix | Nemesis::Cuts | Nemesis::Disks | Nemesis::Security => {
+                Ok("nothing".to_owned())
+            }
             Nemesis::KillLeader => context.kill_leader(leader).await,
             Nemesis::KillFollower => context.kill_follower(follower).await,
             Nemesis::KillAll => context.kill_all().await,
@@ -318,6 +346,8 @@ impl Nemesis {
             Nemesis::KillAgent => context.kill_agent(agent, None).await,
             Nemesis::KillAgentAndLeader => context.kill_agent(agent, Some(leader)).await,
             Nemesis::CopyAgent => context.copy_agent(agent, random.random()).await,
+            Nemesis::RotateCa => context.rotate_ca(leader, random).await,
+            Nemesis::RevokeAgent => context.revoke_agent(random.random()).await,
             Nemesis::AgentDiskFull => context.fill_disk(agent, random).await,
             Nemesis::HungVolume => context.hang_volume(random).await,
             Nemesis::PauseSingleMaster => context.pause_only_master(agent).await,

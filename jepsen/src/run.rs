@@ -132,10 +132,9 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     match plan.workload {
         Workload::Tasks(variant) => {
             for number in 1..=FRAMEWORKS {
-                let masters = cluster.addresses();
                 let framework = Framework::start(
                     (number, variant),
-                    masters,
+                    &cluster,
                     plan.seed,
                     marks.clone(),
                     &recorder,
@@ -164,6 +163,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         clocks: clocks.as_ref(),
         boots: boots.as_ref(),
         recorder: &recorder,
+        rotations: 0,
     };
     let struck = strike_until_over(&plan, context, &frameworks, &begun, &mut faults).await;
     let struck = match struck {
@@ -228,6 +228,7 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
     Settings {
         master_flags: flags("--allocation-interval=200ms", of_masters),
         agent_flags: flags(RESOURCES, of_agents),
+        secure: plan.nemesis.is_secure(),
         hosts,
         program: plan.binary.clone(),
         node_flags: single.map(|(fault, node)| (node.to_owned(), flag(fault))).collect(),

@@ -22,6 +22,7 @@ use mesarch_client::{
     scheduler::{Calls, Event as Heard, Options, Scheduler},
     v1::{Offer, TaskId, TaskInfo, TaskState, TaskStatus},
 };
+use mesarch_testkit::Cluster;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -98,7 +99,7 @@ impl Framework {
     /// Subscribes and starts to launch tasks.
     pub(crate) async fn start(
         (number, variant): (u32, TaskVariant),
-        masters: Vec<String>,
+        cluster: &Cluster,
         seed: u64,
         marks: PathBuf,
         recorder: &Recorder,
@@ -106,7 +107,8 @@ impl Framework {
     ) -> anyhow::Result<Self> {
         let mut info = builders::framework(&format!("launch-{number}"));
         info.failover_timeout = Some(FAILOVER_TIMEOUT_S);
-        let mut options = Options::new(masters, info);
+        let mut options = Options::new(cluster.addresses(), info);
+        options.access = cluster.access().clone();
         options.acknowledge = false;
         let scheduler = Scheduler::connect(options.clone()).await?;
         let (framework, _) =

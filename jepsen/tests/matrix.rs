@@ -67,6 +67,9 @@ runs! {
     #[test] #[ignore = "long"] fn launch_agent_disk_full() { "launch", "agent-disk-full", 33, 6 }
     #[test] #[ignore = "long"] fn launch_hung_volume() { "launch", "hung-volume", 34, 6 }
     #[test] #[ignore = "long"] fn launch_pause_single_master() { "launch", "pause-single-master", 36, 4 }
+    #[test] #[ignore = "long"] fn launch_rotate_ca() { "launch", "rotate-ca", 45, 15 }
+    #[test] #[ignore = "long"] fn updates_revoke_agent() { "updates", "revoke-agent", 46, 6 }
+    #[test] #[ignore = "long"] fn failover_framework_security() { "failover-framework", "security", 47, 60 }
     #[test] #[ignore = "long"] fn reuse_ids_restore() { "reuse-ids", "restore", 37, 6 }
     #[test] #[ignore = "long"] fn failover_framework_mix() { "failover-framework", "mix", 30, 60 }
     #[test] #[ignore = "long"] fn reconcile_cuts() { "reconcile", "cuts", 31, 60 }

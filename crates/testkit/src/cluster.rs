@@ -41,8 +41,8 @@ pub struct Settings {
     pub log_dir: Option<PathBuf>,
 }
 
-/// Port of a copied agent on its own host, where the original agent uses the default port.
-const COPY_PORT: u16 = 5061;
+/// Port of a second agent on a host, where the first one uses the default port.
+const SPARE_PORT: u16 = 5061;
 
 /// A host with its own IP address, such as a network namespace.
 #[derive(Clone, Debug)]
@@ -165,21 +165,32 @@ impl Cluster {
     /// Starts an agent with a copy of another agent's work directory, like a cloned machine. The copy uses another port
     /// on the same host. `name` is the name of its folder and log file.
     pub fn copy_agent(&self, index: usize, name: &str) -> Result<Node> {
-        let host = self.settings.hosts.get(self.masters.len() + index);
-        let address = match host {
-            Some(host) => SocketAddr::from((host.address, COPY_PORT)),
-            None => free_addresses(1)?[0],
-        };
         let work_dir = self.dir.path().join(name);
         let output = Command::new("cp").arg("-r").args([&self.work_dir(index), &work_dir]).output();
         let errors = output.context("cannot run cp")?.stderr;
         // Ignore errors of single files: sandbox files can disappear during the copy.
         let is_copied = work_dir.join("meta/agent.log").is_file();
         ensure!(is_copied, "cannot copy the work directory: {}", String::from_utf8_lossy(&errors).trim());
-        let kit = NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &self.settings };
-        let mut copy = kit.agent((name.to_owned(), &work_dir), address, &self.addresses().join(","), host);
+        let mut copy = self.spare_agent(index, name)?;
         copy.start()?;
         Ok(copy)
+    }
+
+    /// Prepares an agent that does not belong to `agents`, on another port of the host of agent `index`. `name` is the
+    /// name of its folder and log file.
+    pub fn spare_agent(&self, index: usize, name: &str) -> Result<Node> {
+        let host = self.settings.hosts.get(self.masters.len() + index);
+        let address = match host {
+            Some(host) => SocketAddr::from((host.address, SPARE_PORT)),
+            None => free_addresses(1)?[0],
+        };
+        let kit = NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &self.settings };
+        Ok(kit.agent(
+            (name.to_owned(), &self.dir.path().join(name)),
+            address,
+            &self.addresses().join(","),
+            host,
+        ))
     }
 
     /// Prepares masters that do not belong to `masters` and are started one after the other. The first one has the node

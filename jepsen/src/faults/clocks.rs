@@ -8,8 +8,8 @@ use tokio::time::sleep;
 
 use super::{FaultContext, RunError};
 
-/// Clock errors in seconds: a minute, an hour, or a year.
-const AHEAD_S: [i64; 6] = [-31_536_000, -3_600, -60, 60, 3_600, 31_536_000];
+/// Clock errors in seconds: a minute, an hour, or ten years.
+const AHEAD_S: [i64; 6] = [-315_360_000, -3_600, -60, 60, 3_600, 315_360_000];
 /// Minimum time for which a clock is wrong.
 const WRONG: Duration = Duration::from_secs(2);
 

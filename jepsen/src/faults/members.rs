@@ -1,6 +1,10 @@
 //! Leadership transfers, and replacement of masters.
 
+use std::process::Stdio;
+
+use mesarch_client::config::CONFIG_VARIABLE;
 use mesarch_testkit::wait_for;
+use tokio::process::Command;
 
 use super::{FaultContext, RunError, leading};
 
@@ -51,15 +55,23 @@ impl FaultContext<'_> {
 
     /// Repeats a `mesarch` command until it succeeds, because the obstacles are temporary.
     pub(super) async fn command(&self, what: &str, words: &[&str]) -> Result<(), RunError> {
-        let (program, masters) = (self.cluster.program(), self.cluster.addresses().join(","));
         let mut said = String::new();
         let done = wait_for(what, async || {
-            let mut command = tokio::process::Command::new(program);
-            let ended = command.args(words).args(["--master", &masters]).output().await.ok()?;
+            let ended = self.mesarch(words).output().await.ok()?;
             said = String::from_utf8_lossy(&ended.stderr).into_owned();
             ended.status.success().then_some(())
         });
         let done = done.await;
         done.map_err(|error| RunError::Cluster(error.context(said)))
+    }
+
+    /// Returns a `mesarch` command of the administrator.
+    pub(super) fn mesarch(&self, words: &[&str]) -> Command {
+        let mut command = Command::new(self.cluster.program());
+        command.args(words).args(["--master", &self.cluster.addresses().join(",")]).kill_on_drop(true);
+        command
+            .envs(self.cluster.access().uses_tls().then(|| (CONFIG_VARIABLE, self.cluster.admin_config())));
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
     }
 }

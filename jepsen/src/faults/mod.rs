@@ -1,6 +1,6 @@
 //! The actions that inject faults into a cluster, and the checks that the cluster has recovered.
 //!
-//! [`FaultContext`] has one method for each fault. Methods for partitions, disks, clocks and members are in the submodules.
+//! [`FaultContext`] has one method for each fault. Methods for partitions, disks, clocks, members and security are in the submodules.
 
 mod agents;
 mod bit_flips;
@@ -10,12 +10,13 @@ mod members;
 mod partitions;
 mod probe;
 mod restore;
+mod security;
 mod single_master;
 
 use std::time::Duration;
 
 use anyhow::anyhow;
-use mesarch_client::{operator, orphans};
+use mesarch_client::{MachineRole, orphans};
 use mesarch_testkit::{Cluster, Node, wait_for};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -60,6 +61,8 @@ pub(crate) struct FaultContext<'a> {
     /// The simulated boot ids; `None` if the agents' machines cannot reboot.
     pub(crate) boots: Option<&'a BootIds>,
     pub(crate) recorder: &'a Recorder,
+    /// Number of times that the CA was replaced.
+    pub(crate) rotations: usize,
 }
 
 impl FaultContext<'_> {
@@ -198,10 +201,18 @@ impl FaultContext<'_> {
 
     /// Returns the id that the masters gave to an agent.
     async fn agent_id(&self, agent: usize) -> Result<String, RunError> {
-        let node = &self.cluster.agents[agent];
+        self.id_of(&self.cluster.agents[agent]).await
+    }
+
+    async fn id_of(&self, node: &Node) -> Result<String, RunError> {
         let what = format!("the id of {}", node.name);
         let id = wait_for(&what, async || {
-            let reply = operator::get(&node.address.to_string(), "/state").await.ok()?;
+            let reply = self
+                .cluster
+                .access()
+                .get(MachineRole::Agent, &node.address.to_string(), "/state")
+                .await
+                .ok()?;
             let state: Value = serde_json::from_slice(&reply.body).ok()?;
             state["id"].as_str().filter(|id| !id.is_empty()).map(str::to_owned)
         });
@@ -216,7 +227,9 @@ impl FaultContext<'_> {
         let masters: Vec<_> = masters.filter(|(number, _)| !but.contains(number)).collect();
         let after = wait_for("an operation after a fault", async || {
             for (_, master) in &masters {
-                if let Answer::Done(_) = client::post(master, "?consistency=linearizable", &call).await {
+                let answer =
+                    client::post_with(self.cluster.access(), master, "?consistency=linearizable", &call);
+                if let Answer::Done(_) = answer.await {
                     return Some(since.elapsed());
                 }
             }
@@ -239,7 +252,7 @@ pub(crate) async fn leading(cluster: &Cluster, but: &[usize]) -> Result<usize, R
         for (number, master) in cluster.masters.iter().enumerate().filter(|(number, _)| !but.contains(number))
         {
             let address = master.address.to_string();
-            let Ok(reply) = operator::get(&address, "/redirect").await else {
+            let Ok(reply) = cluster.access().get(MachineRole::Master, &address, "/redirect").await else {
                 continue;
             };
             if reply.redirect.as_deref() == Some(&address) {
