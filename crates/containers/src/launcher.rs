@@ -311,9 +311,11 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     set_limits(&RLimitInfo::decode(program.limits.as_slice())?)?;
     if let Some(user) = user {
         user.assume()?;
-        // A task can replace a part of the path by a link, which root has followed to places that the user cannot reach.
-        if enter().is_err() && env::current_dir().ok().as_ref() != Some(&program.directory) {
+        // A task can put a link into the path, which root has followed to a place that the user cannot reach. The user
+        // starts again from `/`, because the link could now lead to `/proc/self/cwd`.
+        if env::current_dir().ok().as_ref() != Some(&program.directory) {
             env::set_current_dir("/")?;
+            enter()?;
         }
         // A volume could cover the files that decide who may become root.
         let has_volumes = !program.mounts.is_empty() || program.beside.is_some();

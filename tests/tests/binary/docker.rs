@@ -504,6 +504,10 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
     let ended = run(&["--mem", "48", "--", "sh", "-c", "head -c 200000000 /dev/zero | tail"]).await?;
     ensure!(ended.status == 137 && ended.err.contains("Memory limit exceeded"), "{ended:?}");
 
+    // Other processes of the user could open the devices of an image through `/proc`.
+    let ended = run(&["--", "grep", " / / .*nodev.* overlay ", "/proc/self/mountinfo"]).await?;
+    ensure!(ended.status == 0, "{ended:?}");
+
     let container = json!({ "type": "MESOS",
         "mesos": { "image": { "type": "DOCKER", "docker": { "name": "box" } } },
         "volumes": [{ "mode": "RW", "container_path": "/own", "host_path": "in/sandbox" }],

@@ -4,10 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use memchr::memmem;
 use mesarch_client::config::Config;
 use mesarch_client::v1::TaskState;
-use mesarch_client::{Access, MachineRole};
+use mesarch_client::{Access, MachineRole, join};
 use mesarch_proto::raft::{ClusterRequest, raft_client::RaftClient};
+use mesarch_proto::security::{JoinRequest, join_request::Machine};
 use mesarch_security::{Connector, Identity, SecurityMode};
 use mesarch_testkit::faulty_host::FaultyHost;
 use mesarch_testkit::secure::{admin_config, create_token};
@@ -81,6 +84,27 @@ async fn strangers() -> Result<()> {
     fails_with(&mut cluster.agents[0], "token").await?;
     start_anew(&mut cluster, 0, &token)?;
     cluster.wait_until_ready().await
+}
+
+/// Browsers and `curl` check only the name, so an agent with the name of another machine could collect credentials.
+async fn foreign_names() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let token = administer(&cluster, &["token", "create", "agent"]).await?.parse()?;
+    let request = JoinRequest {
+        names: ["localhost", "login.invalid", "198.51.100.7"].map(str::to_owned).to_vec(),
+        machine: Some(Machine::AgentNonce(vec![1; 16].into())),
+        ..JoinRequest::default()
+    };
+    let reply = join::join(&Identity::in_memory(MachineRole::Agent)?, &token, &[], request).await?;
+    let chain = join::certificates(reply).chain;
+    let text: String = chain.lines().skip(1).take_while(|line| !line.starts_with('-')).collect();
+    let certificate = BASE64_STANDARD.decode(text)?;
+    let contains = |name: &[u8]| memmem::find(&certificate, name).is_some();
+    ensure!(
+        contains(b"localhost") && !contains(b"login.invalid") && !contains(&[198, 51, 100, 7]),
+        "{chain}"
+    );
+    Ok(())
 }
 
 async fn rotation() -> Result<()> {
@@ -253,4 +277,9 @@ async fn a_running_cluster_moves_to_security_with_its_tasks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn executors_do_not_reconnect_to_the_port_of_their_agent() {
     false_agent().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_certificate_of_an_agent_has_only_its_own_names() {
+    foreign_names().await.unwrap();
 }

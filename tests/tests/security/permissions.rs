@@ -1,7 +1,4 @@
-//! The operator calls and endpoints in `surface/`, from every kind of caller, in every protocol.
-//!
-//! Not covered: calls that are not implemented, ATTACH_CONTAINER_INPUT, and the APIs of schedulers, executors and resource
-//! providers.
+//! The implemented calls and endpoints in `surface/`, from every kind of caller, in every protocol.
 //!
 //! A request that needs a list of the ACLs is sent by a stranger, with a wrong token, by a user with all lists but this one,
 //! by a user with only this list, and by an administrator. Any other request must show nothing of a running task to a user
@@ -10,24 +7,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
+use mesarch_client::builders::framework;
+use mesarch_client::scheduler::{Options, Scheduler};
 use mesarch_client::{ContentType, MachineRole};
 use mesarch_mesos_api::codec;
-use mesarch_proto::mesos::v1::{agent, master};
+use mesarch_proto::mesos::v1::{agent, executor, master, scheduler};
 use mesarch_proto::{admin, security};
-use mesarch_testkit::{Cluster, Node};
+use mesarch_testkit::Cluster;
 use mesarch_types::acl::Action;
 use prost::Message;
 use serde_json::{Value, json};
-use tonic::client::Grpc;
-use tonic::transport::Endpoint;
-use tonic::{Code, Request};
 
-use super::{administer, administer_with, agent_id, connect, secure};
+use super::matrix::{Case, Decision, Matrix, NOBODY, Protocol};
+use super::{access_with, administer, administer_with, agent_id, secure};
 use crate::endpoint_coverage::rows;
 use crate::support::long_running_task::LongRunningTask;
 
 /// Name of the framework. The id of its task begins with it.
 const HIDDEN: &str = "hidden-work";
+
+const JSON: Protocol = Protocol::Http("application/json");
+const PROTOBUF: Protocol = Protocol::Http("application/x-protobuf");
 
 /// Requests that need no credential.
 const OPEN: &str = "/ /nothing /health /redirect /redirect/more /version /help /system/stats.json";
@@ -75,53 +75,11 @@ const LISTS: &[(&str, &str)] = &[
     ("wait_nested_containers", "WAIT_NESTED_CONTAINER WAIT_CONTAINER"),
     ("remove_nested_containers", "REMOVE_NESTED_CONTAINER REMOVE_CONTAINER"),
     ("attach_containers_output", "ATTACH_CONTAINER_OUTPUT"),
+    ("attach_containers_input", "ATTACH_CONTAINER_INPUT"),
+    ("modify_resource_provider_configs", "PROVIDER"),
     ("mark_resource_providers_gone", "MARK_RESOURCE_PROVIDER_GONE"),
     ("prune_images", "PRUNE_IMAGES"),
 ];
-
-/// The user without permissions.
-const NOBODY: &str = "nobody";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Protocol {
-    Http(&'static str),
-    Grpc,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Decision {
-    Unauthenticated,
-    Forbidden,
-    /// The server has handled the request, with any result.
-    Allowed,
-}
-
-/// A request in one protocol.
-#[derive(Debug)]
-struct Case {
-    /// The name in the tables of this file.
-    name: String,
-    is_for_agent: bool,
-    protocol: Protocol,
-    method: String,
-    path: String,
-    body: Vec<u8>,
-}
-
-impl Case {
-    fn is_in(&self, names: &str) -> bool {
-        let qualified = format!("{}:{}", if self.is_for_agent { "agent" } else { "master" }, self.name);
-        names.split_whitespace().any(|name| name == self.name || name == qualified)
-    }
-}
-
-struct Matrix {
-    cluster: Cluster,
-    /// The token of each user.
-    tokens: BTreeMap<String, String>,
-    /// Texts that only permitted users may see.
-    hidden: [String; 2],
-}
 
 impl Matrix {
     /// Adds the users `only-LISTS` and `without-LIST`, and their ACLs.
@@ -150,83 +108,6 @@ impl Matrix {
         // A token of an existing user with another secret. Each use counts as a failed login.
         tokens.insert("forger".to_owned(), format!("{}A", tokens["root"]));
         Ok(Self { cluster, tokens, hidden: [HIDDEN.to_owned(), framework.to_owned()] })
-    }
-
-    fn server(&self, case: &Case) -> &Node {
-        if case.is_for_agent { &self.cluster.agents[0] } else { &self.cluster.masters[0] }
-    }
-
-    /// Returns the server's decision and the beginning of its response.
-    async fn send(&self, case: &Case, user: Option<&str>) -> Result<(Decision, Vec<u8>)> {
-        let credential = user.map(|user| format!("Bearer {}", self.tokens[user]));
-        match case.protocol {
-            Protocol::Http(content_type) => self.send_http(case, content_type, credential).await,
-            Protocol::Grpc => self.send_grpc(case, credential).await,
-        }
-    }
-
-    async fn send_http(
-        &self,
-        case: &Case,
-        kind: &str,
-        credential: Option<String>,
-    ) -> Result<(Decision, Vec<u8>)> {
-        let mut headers = vec![format!("Content-Type: {kind}")];
-        headers.extend(credential.map(|credential| format!("Authorization: {credential}")));
-        let headers: Vec<&str> = headers.iter().map(String::as_str).collect();
-        let mut http = connect(&self.cluster, self.server(case)).await?;
-        let head = http.request(&case.method, &case.path, &headers, &case.body).await?;
-        let body = match head.header("content-length") {
-            Some(_) => http.read_body(&head).await?,
-            None => http.read_chunk().await?.unwrap_or_default(),
-        };
-        let decision = match head.status {
-            401 | 429 => Decision::Unauthenticated,
-            403 => Decision::Forbidden,
-            _ => Decision::Allowed,
-        };
-        Ok((decision, body))
-    }
-
-    async fn send_grpc(&self, case: &Case, credential: Option<String>) -> Result<(Decision, Vec<u8>)> {
-        let role = if case.is_for_agent { MachineRole::Agent } else { MachineRole::Master };
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.server(case).address))?;
-        let mut grpc =
-            Grpc::new(endpoint.connect_with_connector(self.cluster.access().connector(role)).await?);
-        let mut request = Request::new(case.body.clone());
-        if let Some(credential) = credential {
-            request.metadata_mut().insert("authorization", credential.parse()?);
-        }
-        grpc.ready().await?;
-        let first = async {
-            let path = case.path.parse().map_err(|_| tonic::Status::internal("not a path"))?;
-            grpc.server_streaming(request, path, encoded::Codec).await?.into_inner().message().await
-        };
-        Ok(match first.await {
-            Ok(message) => (Decision::Allowed, message.unwrap_or_default()),
-            Err(status) => match status.code() {
-                Code::Unauthenticated | Code::ResourceExhausted => (Decision::Unauthenticated, Vec::new()),
-                Code::PermissionDenied => (Decision::Forbidden, status.message().into()),
-                _ => (Decision::Allowed, status.message().into()),
-            },
-        })
-    }
-
-    /// Sends a request from each caller with an expected decision, and returns the differences.
-    async fn check(&self, case: &Case, callers: &[(Option<String>, Decision)]) -> Result<Vec<String>> {
-        let mut wrong = Vec::new();
-        for (user, expected) in callers {
-            let (decision, body) = self.send(case, user.as_deref()).await.context(format!("{case:?}"))?;
-            let body = String::from_utf8_lossy(&body);
-            let sees_nothing = user.as_deref() == Some(NOBODY) || decision == Decision::Unauthenticated;
-            if decision != *expected || (sees_nothing && self.hidden.iter().any(|text| body.contains(text))) {
-                let Case { name, protocol, is_for_agent, .. } = case;
-                wrong.push(format!(
-                    "{name} {protocol:?} agent={is_for_agent} {user:?}: {decision:?} {body:.200}"
-                ));
-            }
-        }
-        Ok(wrong)
     }
 }
 
@@ -264,15 +145,11 @@ fn calls(fill: &impl Fn(&str) -> String) -> Result<Vec<Case>> {
         let mut call: Value = serde_json::from_str(&fill(&row["body"]))?;
         call["type"] = name.as_str().into();
         let json = call.to_string().into_bytes();
-        let protobuf = match is_for_agent {
-            true => {
-                codec::encode(ContentType::Protobuf, &codec::decode::<agent::Call>(ContentType::Json, &json)?)
-            }
-            false => codec::encode(
-                ContentType::Protobuf,
-                &codec::decode::<master::Call>(ContentType::Json, &json)?,
-            ),
-        };
+        let protobuf = if is_for_agent {
+            to_protobuf::<agent::Call>(&json)
+        } else {
+            to_protobuf::<master::Call>(&json)
+        }?;
         let method = match (is_for_agent, name.as_str()) {
             (true, "LAUNCH_NESTED_CONTAINER_SESSION" | "ATTACH_CONTAINER_OUTPUT") => None,
             (true, _) => Some("/mesarch.api.AgentOperator/Submit"),
@@ -280,14 +157,36 @@ fn calls(fill: &impl Fn(&str) -> String) -> Result<Vec<Case>> {
             (false, _) => Some("/mesarch.api.Operator/Submit"),
         };
         let mut add = |protocol, path: &str, body: &[u8]| {
-            let (method, path, body) = ("POST".to_owned(), path.to_owned(), body.to_vec());
-            cases.push(Case { name: name.clone(), is_for_agent, protocol, method, path, body });
+            cases.push(Case::post(name, is_for_agent, protocol, path, body));
         };
-        add(Protocol::Http("application/json"), "/api/v1", &json);
-        add(Protocol::Http("application/x-protobuf"), "/api/v1", &protobuf);
+        add(JSON, "/api/v1", &json);
+        add(PROTOBUF, "/api/v1", &protobuf);
         method.into_iter().for_each(|method| add(Protocol::Grpc, method, &protobuf));
     }
     Ok(cases)
+}
+
+fn to_protobuf<T: mesarch_mesos_api::ApiMessage>(json: &[u8]) -> Result<Vec<u8>> {
+    Ok(codec::encode(ContentType::Protobuf, &codec::decode::<T>(ContentType::Json, json)?).to_vec())
+}
+
+/// The calls of resource providers, and ATTACH_CONTAINER_INPUT, whose body is a stream.
+fn other_agent_calls() -> Vec<Case> {
+    let of_providers = rows("calls.tsv").into_iter().filter(|row| row["api"] == "resource_provider");
+    let mut cases: Vec<Case> = of_providers
+        .map(|row| {
+            let body = json!({"type": row["call"]}).to_string();
+            Case::post("PROVIDER", true, JSON, "/api/v1/resource_provider", body.as_bytes())
+        })
+        .collect();
+    let input = json!({"type": "CONTAINER_ID", "container_id": {"value": "inner"}});
+    let record = json!({"type": "ATTACH_CONTAINER_INPUT", "attach_container_input": input}).to_string();
+    let (protocol, body) = (Protocol::Http("application/recordio"), format!("{}\n{record}", record.len()));
+    cases.push(Case {
+        header: Some(("message-content-type", "application/json".to_owned())),
+        ..Case::post("ATTACH_CONTAINER_INPUT", true, protocol, "/api/v1", body.as_bytes())
+    });
+    cases
 }
 
 /// The first example of each endpoint of the v0 API.
@@ -312,6 +211,7 @@ fn endpoints(fill: &impl Fn(&str) -> String) -> Vec<Case> {
             method: method.clone(),
             path: format!("{path}?{query}"),
             body: body.into(),
+            header: None,
         });
     }
     cases
@@ -339,7 +239,8 @@ async fn mesos_api() -> Result<()> {
     let fill =
         |text: &str| values.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value));
     let (matrix, mut wrong) = (Matrix::new(cluster, &task.id).await?, Vec::new());
-    let cases: Vec<Case> = calls(&fill)?.into_iter().chain(endpoints(&fill)).collect();
+    let cases: Vec<Case> =
+        calls(&fill)?.into_iter().chain(endpoints(&fill)).chain(other_agent_calls()).collect();
     ensure!(cases.len() > 200, "{} cases", cases.len());
     for case in &cases {
         let callers = match LISTS.iter().find(|(_, names)| case.is_in(names)) {
@@ -359,6 +260,96 @@ async fn mesos_api() -> Result<()> {
         );
     }
     task.check_runs().await
+}
+
+/// The first example of each call of the scheduler or the executor API, in all protocols.
+fn framework_calls(api: &str, fill: &impl Fn(&str) -> String) -> Result<Vec<Case>> {
+    let (mut cases, mut seen, is_for_agent) = (Vec::new(), BTreeSet::new(), api == "executor");
+    for row in rows("calls.tsv").into_iter().filter(|row| row["api"] == api && row["call"] != "UNKNOWN") {
+        let name = &row["call"];
+        if !seen.insert(name.clone()) {
+            continue;
+        }
+        let mut call: Value = serde_json::from_str(&fill(&row["body"]))?;
+        call["type"] = name.as_str().into();
+        let json = call.to_string().into_bytes();
+        let (service, protobuf) = match is_for_agent {
+            true => ("Executor", to_protobuf::<executor::Call>(&json)?),
+            false => ("Scheduler", to_protobuf::<scheduler::Call>(&json)?),
+        };
+        let method =
+            format!("/mesarch.api.{service}/{}", if name == "SUBSCRIBE" { "Subscribe" } else { "Submit" });
+        let path = format!("/api/v1/{api}");
+        for (protocol, path, body) in
+            [(JSON, &path, &json), (PROTOBUF, &path, &protobuf), (Protocol::Grpc, &method, &protobuf)]
+        {
+            cases.push(Case::post(name, is_for_agent, protocol, path, body));
+        }
+    }
+    Ok(cases)
+}
+
+/// Only its own user may act as a framework, even if another user knows the stream id. No user may act as an executor.
+async fn framework_apis() -> Result<()> {
+    use Decision::{Allowed, Forbidden, Unauthenticated};
+    let cluster = Cluster::start(1, 1, secure()).await?;
+    let mut tokens = BTreeMap::new();
+    for (user, flags) in [("owner", &[][..]), (NOBODY, &[]), ("root", &["--admin"])] {
+        tokens
+            .insert(user.to_owned(), administer(&cluster, &[&["user", "add", user], flags].concat()).await?);
+    }
+    tokens.insert("forger".to_owned(), format!("{}A", tokens["owner"]));
+    let acls = json!({"permissive": false,
+        "register_frameworks": [{"principals": {"values": ["owner"]}, "roles": {"type": "ANY"}}]});
+    administer_with(&cluster, &["acl", "set"], &acls.to_string()).await?;
+    let access = access_with(&cluster, Some(&tokens["owner"]))?;
+    let scheduler =
+        Scheduler::connect(Options { access, ..Options::new(cluster.addresses(), framework("owned")) })
+            .await?;
+    let (id, stream) = scheduler.subscription().context("subscribed")?;
+    let agent = agent_id(&cluster, 0).await?;
+    let fill = |text: &str| {
+        text.replace("{own}", &id.value).replace("{framework}", &id.value).replace("{agent}", &agent)
+    };
+    let (matrix, mut wrong) =
+        (Matrix { cluster, tokens, hidden: [HIDDEN; 2].map(str::to_owned) }, Vec::new());
+    let user = |name: &str, decision| (Some(name.to_owned()), decision);
+    let strangers = [(None, Unauthenticated), user("forger", Unauthenticated)];
+
+    for case in framework_calls("executor", &fill)? {
+        wrong
+            .extend(matrix.check(&case, &[&strangers[..], &[user("root", Unauthenticated)]].concat()).await?);
+    }
+    let mut cases = framework_calls("scheduler", &fill)?;
+    ensure!(cases.len() >= 48, "{} cases", cases.len());
+    for case in &mut cases {
+        if case.name == "SUBSCRIBE" {
+            wrong.extend(matrix.check(case, &strangers).await?);
+            // As in Mesos, the refusal is an event.
+            let (decision, body) = matrix.send(case, Some(NOBODY)).await?;
+            let is_refused =
+                decision == Forbidden || String::from_utf8_lossy(&body).contains("register_frameworks");
+            wrong.extend((!is_refused).then(|| format!("{case:?}")));
+            continue;
+        }
+        case.header = Some(("mesos-stream-id", stream.clone()));
+        wrong.extend(matrix.check(case, &strangers).await?);
+        // As in Mesos, another principal gets the status 400.
+        for (other, is_refused) in [(NOBODY, true), ("root", true), ("owner", false)] {
+            if other != "owner" || case.name != "TEARDOWN" {
+                let (decision, body) = matrix.send(case, Some(other)).await?;
+                let body = String::from_utf8_lossy(&body);
+                let is_wrong = decision != Allowed || body.contains("principal 'owner'") != is_refused;
+                wrong.extend(
+                    is_wrong
+                        .then(|| format!("{} {:?} {other}: {decision:?} {body}", case.name, case.protocol)),
+                );
+            }
+        }
+    }
+    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    ensure!(scheduler.subscription() == Some((id, stream)), "the framework has lost its stream");
+    Ok(())
 }
 
 /// Methods of our own services that every user may call.
@@ -396,15 +387,8 @@ async fn own_services() -> Result<()> {
     for (service, schema) in services {
         let lines = schema.lines().take_while(|line| *line != "}");
         for name in lines.filter_map(|line| Some(line.strip_prefix("  rpc ")?.split_once('(')?.0)) {
-            let (method, path) = (String::new(), format!("/{service}/{name}"));
-            let case = Case {
-                name: name.to_owned(),
-                is_for_agent: false,
-                protocol: Protocol::Grpc,
-                method,
-                path,
-                body: valid_request(name),
-            };
+            let case =
+                Case::post(name, false, Protocol::Grpc, &format!("/{service}/{name}"), &valid_request(name));
             let decision =
                 if case.is_in(METHODS_OF_EVERY_USER) { Decision::Allowed } else { Decision::Forbidden };
             let mut callers = vec![(None, Decision::Unauthenticated)];
@@ -417,49 +401,6 @@ async fn own_services() -> Result<()> {
     Ok(())
 }
 
-/// A codec for messages that are already encoded.
-mod encoded {
-    use bytes::{Buf, BufMut};
-    use tonic::Status;
-    use tonic::codec::{DecodeBuf, Decoder, EncodeBuf, Encoder};
-
-    pub(super) struct Codec;
-
-    impl tonic::codec::Codec for Codec {
-        type Encode = Vec<u8>;
-        type Decode = Vec<u8>;
-        type Encoder = Self;
-        type Decoder = Self;
-
-        fn encoder(&mut self) -> Self {
-            Self
-        }
-
-        fn decoder(&mut self) -> Self {
-            Self
-        }
-    }
-
-    impl Encoder for Codec {
-        type Item = Vec<u8>;
-        type Error = Status;
-
-        fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-            buffer.put_slice(&item);
-            Ok(())
-        }
-    }
-
-    impl Decoder for Codec {
-        type Item = Vec<u8>;
-        type Error = Status;
-
-        fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-            Ok(Some(buffer.copy_to_bytes(buffer.remaining()).to_vec()))
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_call_of_mesos_needs_its_acl_in_every_protocol() {
     mesos_api().await.unwrap();
@@ -468,4 +409,9 @@ async fn each_call_of_mesos_needs_its_acl_in_every_protocol() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_administrators_manage_masters_backups_and_users() {
     own_services().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_its_own_user_acts_as_a_framework_and_no_user_as_an_executor() {
+    framework_apis().await.unwrap();
 }

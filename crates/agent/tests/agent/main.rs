@@ -14,6 +14,7 @@ mod grpc;
 mod leaders;
 mod master;
 mod operator_api;
+mod privileges;
 mod process;
 mod restarts;
 mod sessions;

@@ -367,4 +367,12 @@ mod tests {
         }
         assert_eq!(parse_signal("SIGRTMIN+3"), None);
     }
+
+    #[test]
+    fn the_details_of_a_container_have_no_variables() {
+        let found = serde_json::json!({ "Config": { "Image": "box", "Env": ["PASSWORD=swordfish"] } });
+        let details = facts(&serde_json::from_value(found).unwrap()).details.unwrap();
+        let details = String::from_utf8_lossy(&details);
+        assert!(details.contains("box") && !details.contains("swordfish"), "{details}");
+    }
 }

@@ -6,6 +6,7 @@ use std::{
     fs,
     hash::{BuildHasher, RandomState},
     io::{self, Write},
+    os::unix::fs::DirBuilderExt,
     path::PathBuf,
     process::{Command, Stdio},
     sync::{Arc, LazyLock},
@@ -21,6 +22,7 @@ use crate::{
     files::delete_tree,
     inherited,
     launcher::Program,
+    users,
     volumes::{Mount, Sandbox, VolumePath},
 };
 
@@ -75,6 +77,7 @@ impl RuncContainer {
             owner,
             link_targets: Some(&persistent),
         };
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         for name in ["root", "upper", "work", STATE] {
             fs::create_dir_all(self.directory.join(name))?;
         }
@@ -102,7 +105,7 @@ impl RuncContainer {
         let open_files = self.settings.open_files.map(inherited::open_files_range);
         let settings = bundle::settings(&image.config, task, &sandbox, &persistent, volumes, open_files);
         let settings = serde_json::to_vec(&settings.map_err(io::Error::other)?)?;
-        fs::write(self.directory.join(CONFIG), settings)?;
+        users::create_private(&self.directory.join(CONFIG))?.write_all(&settings)?;
         Ok(program)
     }
 
@@ -179,4 +182,21 @@ pub(super) fn remove_run(run: &RunContainers) -> io::Result<()> {
         RuncContainer::new(run, &task?.file_name().to_string_lossy()).remove()?;
     }
     fs::remove_dir(&all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_variables_of_a_command_are_not_among_the_arguments_of_runc() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(CONFIG), r#"{ "process": { "env": [] } }"#).unwrap();
+        let runc = RuncContainer { name: "c".into(), directory: dir.path().into(), settings: Arc::default() };
+        let command = br#"{ "value": "true", "environment": { "variables": [{ "name": "P", "value": "swordfish" }] } }"#;
+        let program = runc.exec(&mesarch_mesos_api::json::decode(command).unwrap(), None, false).unwrap();
+        assert!(!format!("{program:?}").contains("swordfish"), "{program:?}");
+        let mut files = fs::read_dir(dir.path()).unwrap().flatten();
+        assert!(files.any(|file| fs::read_to_string(file.path()).unwrap().contains("P=swordfish")));
+    }
 }

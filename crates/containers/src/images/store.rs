@@ -120,7 +120,7 @@ impl ImageStore {
         // Images can contain programs that make every user root.
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         for directory in ["blobs", "images", "layers"] {
-            fs::create_dir_all(self.directory.join(directory))?;
+            DirBuilder::new().recursive(true).mode(0o700).create(self.directory.join(directory))?;
         }
         let in_use =
             Arc::new(locked(&self.directory.join("all"), FlockOperation::NonBlockingLockShared).await?);

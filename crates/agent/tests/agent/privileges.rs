@@ -1,0 +1,56 @@
+//! The launcher runs as root until it starts a task. A task must not be able to direct what root opens.
+
+use std::{fs, os::unix::fs::DirBuilderExt};
+
+use mesarch_containers::launcher::{Launch, Program, SUBCOMMAND};
+use mesarch_mesos_api::json::decode;
+use mesarch_proto::mesos::v1::{TaskInfo, TaskState::*};
+use serde_json::json;
+
+use crate::{
+    master::Master,
+    process::{Process, shell},
+};
+
+#[tokio::test]
+async fn a_program_does_not_start_in_a_directory_that_its_user_cannot_reach() {
+    let dir = tempfile::tempdir().unwrap();
+    let hidden = dir.path().join("private/hidden");
+    fs::DirBuilder::new().mode(0o700).create(dir.path().join("private")).unwrap();
+    fs::create_dir(&hidden).unwrap();
+    fs::write(hidden.join("secret"), "").unwrap();
+    std::os::unix::fs::symlink(&hidden, dir.path().join("link")).unwrap();
+    // The second path stands for a link that changes after root has followed it.
+    for directory in [dir.path().join("link"), "/proc/self/cwd".into()] {
+        let program = json!({ "path": "/bin/cat", "arguments": ["cat", "secret"], "variables": {},
+            "directory": directory, "user": "nobody", "uris": [], "input": "Nothing", "layers": 0 });
+        let program: Program = serde_json::from_value(program).unwrap();
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_mesarch-executor"));
+        command.arg(SUBCOMMAND).current_dir(&hidden).stderr(std::process::Stdio::null());
+        let mut launch = Launch::spawn(command).unwrap();
+        let started = launch.run(&program).await;
+        assert!(
+            started.as_ref().err().is_none_or(|error| error.to_string().contains("denied")),
+            "{started:?}"
+        );
+        assert!(!launch.child.wait().await.unwrap().success(), "{directory:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_launcher_does_not_look_for_control_groups_in_the_volumes_of_a_task() {
+    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let _agent = Process::start(dir.path(), &[&master]).await;
+    master.attach().await;
+    let container = br#"{ "type": "MESOS",
+        "volumes": [{ "mode": "RW", "container_path": "/sys/fs/cgroup", "host_path": "groups" }] }"#;
+    // The launcher of a check joins the volumes, and changes its control group to fetch files.
+    let check = br#"{ "type": "COMMAND", "delay_seconds": 0, "grace_period_seconds": 0,
+        "command": { "value": "true", "uris": [{ "value": "/etc/passwd" }] } }"#;
+    let (container, health_check) = (Some(decode(container).unwrap()), Some(decode(check).unwrap()));
+    let mut task = TaskInfo { container, health_check, ..shell("t", "exec sleep 1000") };
+    task.command.as_mut().unwrap().user = Some("nobody".to_owned());
+    master.run(&task, 1).await;
+    let checked = master.goes_through(&[TaskStarting, TaskRunning, TaskRunning]).await;
+    assert_eq!(checked.healthy, Some(true), "{checked:?}");
+}
