@@ -211,7 +211,7 @@ impl Scene {
         let others = Operator::new(left.clone()).with_access(crate::security::access());
         let cpu = self.cpu_of_others(lost)?;
         let ended = self.watcher.streams_ended();
-        let probes = probe::start(left, fault.is_planned().then_some(leader));
+        let probes = probe::start(left, fault.is_planned().then_some(leader)).await;
         if fault.is_planned() {
             sleep(BEFORE_A_PLANNED_LOSS).await;
         }

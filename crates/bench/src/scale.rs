@@ -181,7 +181,7 @@ impl Scene {
             master.start()?;
         }
         let began = Instant::now();
-        let probes = probe::start(self.cluster.addresses(), None);
+        let probes = probe::start(self.cluster.addresses(), None).await;
         let (commands, agents) = tokio::join!(
             probes.success_after(began, MASTER_WITHIN),
             self.fleet.all_attached_above(term, FLEET_WITHIN),

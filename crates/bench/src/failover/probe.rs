@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::Context;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
@@ -26,6 +27,10 @@ const EVERY: Duration = Duration::from_millis(2);
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 /// Maximum number of commands in flight. At the limit, no further ones are sent.
 const IN_FLIGHT_MAX: u32 = 512;
+
+/// Number of connections to each master that are opened in advance. Masters hold commands during an election, and a TLS
+/// handshake for each command would take the processors from the election.
+const CONNECTIONS: usize = 32;
 
 /// Sends commands until it is dropped.
 pub(crate) struct Probes {
@@ -63,10 +68,19 @@ pub(crate) struct ProbeResults {
 }
 
 /// Starts to send commands to `masters`, and to the master that will be `lost` if it can still answer.
-pub(crate) fn start(masters: Vec<String>, lost: Option<String>) -> Probes {
-    let target = |address, is_lost| Arc::new(Target { address, is_lost, idle: Mutex::default() });
-    let masters = masters.into_iter().map(|master| target(master, false));
-    let targets = masters.chain(lost.map(|lost| target(lost, true))).collect();
+pub(crate) async fn start(masters: Vec<String>, lost: Option<String>) -> Probes {
+    let mut targets = Vec::new();
+    for (address, is_lost) in
+        masters.into_iter().map(|master| (master, false)).chain(lost.map(|lost| (lost, true)))
+    {
+        // A master that is still starting refuses them.
+        let idle = join_all((0..CONNECTIONS).map(|_| Connection::open(&address)))
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
+        targets.push(Arc::new(Target { address, is_lost, idle: Mutex::new(idle) }));
+    }
     let (sender, seen) = watch::channel(Seen::default());
     let places = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
     Probes { task: tokio::spawn(send_all(targets, places.clone(), Arc::new(sender))), seen, places }
