@@ -22,6 +22,10 @@ const STANDSTILL: Millis = Millis::from_secs(1);
 /// Time for a disconnected executor to subscribe again and receive SHUTDOWN. Executors pause for at most 15 s between attempts.
 const RESUBSCRIBE_WAIT: Millis = Millis::from_secs(20);
 
+/// Maximum grace period of the executors of a removed framework. Their resources are offered again at once, and no call can
+/// reach them any more.
+const TEARDOWN_GRACE_MAX: Millis = Millis::from_secs(300);
+
 const NOT_REGISTERED: (Reason, &str) =
     (Reason::ExecutorRegistrationTimeout, "The executor did not subscribe in time");
 const NOT_BACK: (Reason, &str) =
@@ -204,7 +208,7 @@ impl Agent {
         let has_tasks = self.durable.tasks_of(run).any(|(_, task)| !task.state.is_terminal());
         let Some(state) = self.present(run) else { return };
         if state.phase == RunPhase::Ending {
-            return;
+            return self.limit_grace(out, run);
         }
         let listens = state.phase == RunPhase::Subscribed;
         state.is_shutdown_pending =
@@ -218,6 +222,16 @@ impl Agent {
         } else {
             self.set_deadline(&key, None);
             out.outputs.push(Output::KillExecutor(run.clone()));
+        }
+        self.limit_grace(out, run);
+    }
+
+    /// Shortens the time that a run has left to [`TEARDOWN_GRACE_MAX`] if its framework is removed.
+    pub(crate) fn limit_grace(&mut self, out: &StepOutput, run: &Run) {
+        let (latest, is_removed) =
+            (out.now.mono.saturating_add(TEARDOWN_GRACE_MAX), self.ending(&run.framework));
+        if is_removed && self.present(run).is_some_and(|state| state.deadline > Some(latest)) {
+            self.set_deadline(&run.key(), Some(latest));
         }
     }
 

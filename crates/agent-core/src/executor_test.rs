@@ -393,3 +393,23 @@ fn an_executor_that_is_not_back_after_a_restart_still_gets_its_shutdown() {
         assert!(seen(&driver.advance(Millis(20_000))).contains(&"kill -9 t".to_owned()));
     }
 }
+
+#[test]
+fn the_executor_of_a_removed_framework_has_a_limited_grace_period() {
+    for (is_shut_down_before, restarts) in [(false, false), (true, false), (false, true)] {
+        let (mut driver, mut task) = (Driver::attached(), launch("t", 10));
+        task.executor.shutdown_grace = Millis::from_secs(1 << 32);
+        driver.master(MasterMessage::RunTask(Box::new(task)));
+        let run = driver.run_of("t");
+        driver.input(Input::ExecutorSubscribed { run: run.clone(), resume: Resume::default() });
+        if is_shut_down_before {
+            driver.master(MasterMessage::ShutdownExecutor(run.key()));
+        }
+        driver.master(MasterMessage::ShutdownFramework(framework()));
+        if restarts {
+            driver.restart();
+        }
+        expect(&driver.advance(Millis::from_secs(299)), &[]);
+        expect(&driver.advance(Millis::from_secs(300)), &["kill -9 t"]);
+    }
+}

@@ -67,6 +67,7 @@ impl Agent {
             }
             let longest = if survives { self.config.registration_timeout } else { grace };
             self.set_deadline(&run.key(), Some(out.now.mono.saturating_add(longest)));
+            self.limit_grace(out, &run);
         }
     }
 

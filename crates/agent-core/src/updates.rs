@@ -8,22 +8,49 @@ use crate::{
     agent::StepOutput, deadlines::Deadline,
 };
 
+/// Maximum size of the unacknowledged updates of one framework on this agent, in bytes.
+const BACKLOG_BYTES_MAX: usize = 128 << 20;
+const BACKLOG_FULL: &str = "The agent dropped the details of this update: the framework has 128 MiB of unacknowledged updates on the agent";
+/// The limit does not apply to a task with fewer unacknowledged updates than this, unless an update exceeds [`USUAL_BYTES`].
+const USUAL_UPDATES: usize = 8;
+/// Also the least size that an update counts for, which bounds their number.
+const USUAL_BYTES: usize = 16 << 10;
+
+fn cost(update: &Update) -> usize {
+    match &update.body {
+        Body::Executor(status) => status.len().max(USUAL_BYTES),
+        Body::Agent { .. } => USUAL_BYTES,
+    }
+}
+
 impl Agent {
     /// Handles an update from an executor. The executor always receives ACKNOWLEDGED, also if the agent ignores the
     /// update.
     pub(crate) fn executor_update(&mut self, out: &mut StepOutput, run: &Run, update: ExecutorUpdate) {
-        let Some(state) = self.present(run) else { return };
-        state.used = true;
-        let (task, uuid) = (update.task.clone(), update.uuid);
+        let Some(present) = self.present(run) else { return };
+        present.used = true;
+        let (task, uuid, state) = (update.task.clone(), update.uuid, update.state);
         if let Some(key) = self.wanted(run, &update) {
-            let ends = update.state.is_terminal();
-            let body = Body::Executor(update.status);
-            self.record(out, &key, Update { uuid, state: update.state, wall: out.now.wall, body });
-            if ends {
+            if let Some(body) = self.body_within_limit(&key, update) {
+                self.record(out, &key, Update { uuid, state, wall: out.now.wall, body });
+            }
+            if state.is_terminal() {
                 self.limit_linger(out, run);
             }
         }
         out.executor(run, ExecutorEvent::Acknowledged(task, uuid));
+    }
+
+    /// Applies [`BACKLOG_BYTES_MAX`]. Above it, only a state that is not queued yet is stored, without the executor's fields.
+    fn body_within_limit(&self, key: &TaskKey, update: ExecutorUpdate) -> Option<Body> {
+        let queued = &self.durable.tasks.get(key)?.updates;
+        let is_usual = queued.len() < USUAL_UPDATES && update.status.len() <= USUAL_BYTES;
+        let all = self.durable.tasks_of_framework(&key.framework).flat_map(|(_, task)| &task.updates);
+        if is_usual || all.map(cost).sum::<usize>() + update.status.len() <= BACKLOG_BYTES_MAX {
+            return Some(Body::Executor(update.status));
+        }
+        let is_new = queued.iter().all(|known| known.state != update.state);
+        is_new.then(|| Body::Agent { reason: None, message: BACKLOG_FULL.into() })
     }
 
     /// Finds the launch to which an update applies. Returns `None` if the update must be ignored.

@@ -125,3 +125,19 @@ fn unacknowledged_updates_are_bounded_and_keep_the_head_and_the_newest() {
     let last = task.updates.back().expect("some");
     assert_eq!((last.uuid, last.state), (uuid(3 * UPDATES_MAX - 1), TaskState::Finished));
 }
+
+#[test]
+fn above_the_limit_of_a_framework_only_new_states_are_stored() {
+    let mut driver = Driver::attached();
+    let (run, status) = (driver.running("t", 10), Bytes::from(vec![0; 40 << 20]));
+    let mut send = |number, state| {
+        let update = ExecutorUpdate { status: status.clone(), ..update("t", number, state) };
+        let outputs = driver.input(Input::ExecutorUpdate { run: run.clone(), update });
+        expect(&outputs, &[&format!("t<ack t {number}")]);
+        records(&outputs)
+    };
+    assert_eq!([2, 3, 4, 5].map(|number| send(number, TaskState::Running)), [1, 1, 1, 0]);
+    assert_eq!(send(6, TaskState::Finished), 1);
+    let last = driver.agent.durable().tasks[&key("t", 10)].updates.back().unwrap();
+    assert!(matches!((last.state, &last.body), (TaskState::Finished, Body::Agent { .. })));
+}

@@ -62,7 +62,7 @@ pub enum ReserveUse {
 
 impl ResourceExhausted {
     /// Returns true if a command that may use this part of the reserve is refused.
-    pub(crate) fn refuses(&self, reserve: ReserveUse) -> bool {
+    pub fn refuses(&self, reserve: ReserveUse) -> bool {
         match reserve {
             ReserveUse::None => true,
             ReserveUse::Most => self.what == Resource::Disk && self.free < self.reserve / 4,

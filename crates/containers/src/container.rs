@@ -212,9 +212,18 @@ impl Container {
         all
     }
 
+    /// The variables that another command in the container inherits. A command of another user gets none of the task's,
+    /// because the task could run its own code as this user with `PATH` or `LD_PRELOAD`.
+    pub(crate) fn variables_for(&self, command: &CommandInfo) -> Variables {
+        if self.user(Some(command)) == self.user(None) {
+            return self.variables();
+        }
+        [("PATH".to_owned(), PATH.into()), ("MESOS_SANDBOX".to_owned(), self.directory().into())].into()
+    }
+
     /// A command with the user, directory and variables of the container, but without its image and volumes.
     pub(crate) fn program(&self, command: &CommandInfo) -> Program {
-        let mut variables = self.variables();
+        let mut variables = self.variables_for(command);
         add_variables(&mut variables, Some(command));
         Program::new(&self.run.settings, command, variables, self.directory(), self.user(Some(command)))
     }

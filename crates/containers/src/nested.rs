@@ -97,7 +97,7 @@ fn prepare(parent: &Container, id: &ContainerId, command: &CommandInfo) -> io::R
     group.iter().try_for_each(Cgroup::create)?;
     let mut monitor = parent.run.settings.command(launcher::MONITOR, group.as_ref());
     monitor.env(RUN_FILE, meta.join(PROCESS)).stdout(stdout).stderr(stderr);
-    let mut variables = parent.variables();
+    let mut variables = parent.variables_for(command);
     let directory = parent.directory().join(SANDBOXES).join(&id.value);
     variables.insert("MESOS_SANDBOX".to_owned(), directory.clone().into());
     add_variables(&mut variables, Some(command));

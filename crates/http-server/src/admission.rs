@@ -9,7 +9,7 @@ use std::{
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use mesarch_security::{FileError, HttpsCertificate, Identity, SecurityMode};
-use mesarch_types::{Millis, TokenBucket};
+use mesarch_types::{ContainerId, Millis, TokenBucket};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
@@ -62,6 +62,8 @@ pub(crate) struct Admitted {
     pub(crate) permit: Option<OwnedSemaphorePermit>,
     /// True if the sender has proved no identity.
     pub(crate) is_stranger: bool,
+    /// The user or executor for whom the connection counts. `None` for administrators and machines.
+    pub(crate) owner: Option<Arc<str>>,
 }
 
 /// Reason why a request is not handled.
@@ -123,13 +125,21 @@ impl Admission {
         client: &Client,
         authorization: Option<&HeaderValue>,
     ) -> Result<Admitted, Rejection> {
-        let unlimited =
-            |caller| Admitted { caller, bodies: service.bodies().clone(), permit: None, is_stranger: false };
+        let unlimited = |caller| Admitted {
+            caller,
+            bodies: service.bodies().clone(),
+            permit: None,
+            is_stranger: false,
+            owner: None,
+        };
         let authorization = authorization.map(HeaderValue::as_bytes);
         let realm = match access {
             _ if self.mode == SecurityMode::Off => return Ok(unlimited(Caller::unrestricted())),
             EndpointAccess::Open if service.is_member(client, authorization) => {
-                return Ok(unlimited(Caller::unknown()));
+                return match service.executor(authorization) {
+                    Some(container) => self.count(Caller::unknown(), name_of(&container), service.bodies()),
+                    None => Ok(unlimited(Caller::unknown())),
+                };
             }
             EndpointAccess::Open => {
                 let bodies = service.bodies().only_small();
@@ -149,18 +159,25 @@ impl Admission {
         if caller.kind == CallerKind::Anonymous {
             metrics::anonymous_request();
         }
-        let Some(principal) = caller.principal() else { return Ok(unlimited(caller)) };
-        let (permit, bodies) = self.count(principal, service.bodies())?;
-        let is_small = matches!(access, EndpointAccess::Administration(_)) && !caller.is_admin;
-        let bodies = if is_small { bodies.only_small() } else { bodies };
-        Ok(Admitted { caller, bodies, permit: Some(permit), is_stranger: false })
+        let principal = match &caller.kind {
+            CallerKind::User(name) => name.clone(),
+            CallerKind::Executor(container) => name_of(container),
+            CallerKind::Anonymous | CallerKind::Master => return Ok(unlimited(caller)),
+        };
+        let mut admitted = self.count(caller, principal, service.bodies())?;
+        if matches!(access, EndpointAccess::Administration(_)) && !admitted.caller.is_admin {
+            admitted.bodies = admitted.bodies.only_small();
+        }
+        Ok(admitted)
     }
 
+    /// Admits a request within the limits of its principal.
     fn count(
         &self,
-        principal: &Arc<str>,
+        caller: Arc<Caller>,
+        principal: Arc<str>,
         bodies: &BodyReader,
-    ) -> Result<(OwnedSemaphorePermit, BodyReader), Rejection> {
+    ) -> Result<Admitted, Rejection> {
         let PortOptions { requests_per_second_max: rate_max, concurrent_requests_max: requests_max, .. } =
             self.options;
         let now = Millis(self.started.elapsed().as_millis() as u64);
@@ -178,8 +195,15 @@ impl Admission {
         }
         usage.rate.spend(1);
         let permit = usage.requests.clone().try_acquire_owned();
-        Ok((permit.map_err(|_| Rejection::Limit(requests_max, "concurrent requests"))?, usage.bodies.clone()))
+        let permit = Some(permit.map_err(|_| Rejection::Limit(requests_max, "concurrent requests"))?);
+        let owner = (!caller.is_admin).then_some(principal);
+        Ok(Admitted { caller, bodies: usage.bodies.clone(), permit, is_stranger: false, owner })
     }
+}
+
+/// The name under which an executor is counted. No user has a name with parentheses.
+fn name_of(container: &ContainerId) -> Arc<str> {
+    format!("({container})").into()
 }
 
 impl Rejection {

@@ -20,7 +20,8 @@ use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto::Builder,
 };
-use mesarch_security::{Peer, SecurityMode, Stream};
+use mesarch_security::{MachineRole, Peer, SecurityMode, Stream};
+use mesarch_types::ContainerId;
 use rustix::net::sockopt;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -107,6 +108,11 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
     /// cluster. The limits for strangers do not apply to it.
     fn is_member(&self, _client: &Client, _authorization: Option<&[u8]>) -> bool {
         false
+    }
+
+    /// Returns the container whose executor has sent this header. Each executor has the limits of a user.
+    fn executor(&self, _authorization: Option<&[u8]>) -> Option<ContainerId> {
+        None
     }
 
     /// Returns true if this server is advertised under the host name.
@@ -303,14 +309,26 @@ async fn connection<S: ConnectionService>(
     match accepted {
         Ok((stream, peer)) => {
             let client = Arc::new(Client { address, peer });
-            let handler = ConnectionHandler { service, port: port.clone(), reserved, client, stranger };
-            evicted
-                .run_until_cancelled(serve_requests(stream, handler, timeouts.clone(), must_close, &stop))
-                .await;
+            let handler =
+                ConnectionHandler { service, port: port.clone(), reserved, client: client.clone(), stranger };
+            tokio::select! {
+                () = serve_requests(stream, handler, timeouts.clone(), must_close, &stop) => {}
+                () = evicted.cancelled() => {}
+                () = master_distrusted(&port.admission, &client.peer) => {}
+            }
         }
         Err(error) => tracing::debug!(%error, %address, "a connection ended before its first request"),
     }
     metrics::connection_closed();
+}
+
+/// Completes if the peer is a master whose CA is retired, so that its open requests and sessions end. The response to the
+/// call that has retired the CA is still sent.
+async fn master_distrusted(admission: &Admission, peer: &Peer) {
+    let identity = admission.identity.as_ref().filter(|own| own.has_certified(peer, MachineRole::Master));
+    let Some(identity) = identity else { return std::future::pending().await };
+    identity.distrusts(peer, MachineRole::Master).await;
+    tokio::time::sleep(GOODBYE_WAIT).await;
 }
 
 async fn accept(stream: TcpStream, admission: &Admission) -> io::Result<(Stream, Peer)> {
@@ -488,7 +506,7 @@ impl<S: ConnectionService> ConnectionHandler<S> {
             SecurityMode::Optional | SecurityMode::Required => self.service.access(path),
         };
         let admitted = self.port.admission.admit(&self.service, access, &self.client, authorization).await;
-        let Admitted { caller, bodies, mut permit, is_stranger } = match admitted {
+        let Admitted { caller, bodies, mut permit, is_stranger, owner } = match admitted {
             Ok(admitted) => admitted,
             Err(rejection) => {
                 tracing::debug!(%rejection, address = %self.client.address, "rejected a request");
@@ -499,10 +517,11 @@ impl<S: ConnectionService> ConnectionHandler<S> {
                 return (rejection.into_response(is_call), Sender::new(None, permit));
             }
         };
-        match &self.stranger {
-            Some(_) if is_stranger => permit = count_stranger(),
-            Some(stranger) => stranger.leave(),
-            None => {}
+        match (&self.stranger, owner) {
+            (Some(_), _) if is_stranger => permit = count_stranger(),
+            (Some(stranger), Some(owner)) => stranger.leave_for(&owner),
+            (Some(stranger), None) => stranger.leave(),
+            (None, _) => {}
         }
         let response = match RequestContext::of(&request, id, self.client, caller.clone(), bodies) {
             Ok(context) if is_call => Box::pin(grpc::answer(self.service.services(), request, context)).await,

@@ -1,6 +1,9 @@
 //! Limits for unauthenticated connections. A *stranger* is a client that has not proved an identity yet.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, OnceLock},
+};
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -16,6 +19,7 @@ const REQUESTS_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Strangers {
     connections_max: usize,
+    per_owner_max: usize,
     open: Mutex<Open>,
 }
 
@@ -23,6 +27,8 @@ pub(crate) struct Strangers {
 struct Open {
     by_age: BTreeMap<u64, CancellationToken>,
     next: u64,
+    /// Number of protected connections of each user or executor.
+    by_owner: HashMap<Arc<str>, usize>,
 }
 
 /// The entry of one connection in [`Strangers`].
@@ -31,6 +37,8 @@ pub(crate) struct Stranger {
     all: Arc<Strangers>,
     number: u64,
     requests: Arc<Semaphore>,
+    /// The owner for whom the connection counts.
+    owner: OnceLock<Arc<str>>,
     /// Cancelled when the connection must be closed.
     pub(crate) evicted: CancellationToken,
 }
@@ -40,6 +48,7 @@ impl Strangers {
     pub(crate) fn new(connections_max: usize) -> Arc<Self> {
         Arc::new(Self {
             connections_max: (connections_max / 2).clamp(1, CONNECTIONS_MAX),
+            per_owner_max: (connections_max / 4).max(1),
             open: Mutex::default(),
         })
     }
@@ -53,7 +62,8 @@ impl Strangers {
         let number = open.next;
         open.next += 1;
         open.by_age.insert(number, evicted.clone());
-        Stranger { all: self.clone(), number, requests: Arc::new(Semaphore::new(REQUESTS_MAX)), evicted }
+        let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
+        Stranger { all: self.clone(), number, requests, owner: OnceLock::new(), evicted }
     }
 }
 
@@ -61,6 +71,19 @@ impl Stranger {
     /// Protects the connection from eviction, because its client has proved an identity.
     pub(crate) fn leave(&self) {
         self.all.open.lock().by_age.remove(&self.number);
+    }
+
+    /// Same as [`leave`](Self::leave), unless a quarter of all connections is already protected for `owner`.
+    pub(crate) fn leave_for(&self, owner: &Arc<str>) {
+        if self.owner.get().is_some() {
+            return;
+        }
+        let mut open = self.all.open.lock();
+        let count = open.by_owner.entry(owner.clone()).or_default();
+        if *count < self.all.per_owner_max && self.owner.set(owner.clone()).is_ok() {
+            *count += 1;
+            open.by_age.remove(&self.number);
+        }
     }
 
     /// Counts a request without an identity. Closes the connection at the limit.
@@ -72,6 +95,12 @@ impl Stranger {
 impl Drop for Stranger {
     fn drop(&mut self) {
         self.leave();
+        let Some(owner) = self.owner.get() else { return };
+        let by_owner = &mut self.all.open.lock().by_owner;
+        match by_owner.get_mut(owner) {
+            Some(count @ 2..) => *count -= 1,
+            _ => drop(by_owner.remove(owner)),
+        }
     }
 }
 
@@ -96,5 +125,20 @@ mod tests {
         let _open: Vec<_> = (0..REQUESTS_MAX).map(|_| stranger.count_request()).collect();
         assert!(!stranger.evicted.is_cancelled());
         assert!(stranger.count_request().is_none() && stranger.evicted.is_cancelled());
+    }
+
+    #[test]
+    fn one_owner_cannot_keep_all_connections() {
+        let (all, owner) = (Strangers::new(8), Arc::from("eve"));
+        let enter = || {
+            let connection = all.enter();
+            connection.leave_for(&owner);
+            connection
+        };
+        let connections: Vec<_> = (0..8).map(|_| enter()).collect();
+        let evicted: Vec<_> = connections.iter().map(|it| it.evicted.is_cancelled()).collect();
+        assert_eq!(evicted, [false, false, true, true, false, false, false, false]);
+        drop(connections);
+        assert!(all.open.lock().by_owner.is_empty());
     }
 }

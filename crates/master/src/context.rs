@@ -78,6 +78,7 @@ pub(crate) struct ServerContext {
     /// Limits the number of large calls that are processed concurrently.
     pub(crate) large: BlockingPool,
     pub(crate) holds: AtomicU64,
+    pub(crate) reserve_shares: crate::calls::reserve_shares::ReserveShares,
     /// Operators that are subscribed to state changes.
     pub(crate) subscribers: Subscribers,
     /// Memory of the states that operators have not read yet at the beginning of their subscriptions.

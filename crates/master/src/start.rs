@@ -234,6 +234,7 @@ impl Master {
             options,
             identity,
             raft_address: advertise.raft,
+            reserve_shares: Default::default(),
             authenticator: Authenticator::new(keys.clone(), handles.security.clone()),
             keys,
             clock,

@@ -1,16 +1,19 @@
 //! Encodes and decodes all API messages, as JSON or protobuf.
 
+use std::any::TypeId;
+
 use bytes::Bytes;
 use mesarch_proto::json::Json;
+use mesarch_proto::mesos::v1::scheduler;
 use mesarch_proto::required::Required;
 
 use crate::content_type::ContentType;
 use crate::{json, required};
 
 /// A `mesos.v1` message that can be a request body, a response body or a record.
-pub trait ApiMessage: prost::Message + Default + Json + Required {}
+pub trait ApiMessage: prost::Message + Default + Json + Required + 'static {}
 
-impl<T: prost::Message + Default + Json + Required> ApiMessage for T {}
+impl<T: prost::Message + Default + Json + Required + 'static> ApiMessage for T {}
 
 /// Reasons why bytes are not a valid message. The text is sent to the client, so it describes only the client's
 /// request.
@@ -27,15 +30,26 @@ pub enum DecodeError {
     Protobuf(String),
 }
 
-/// Maximum memory for the lists in a call, in bytes.
-const CALL_MEMORY_MAX: usize = 512 << 20;
-/// Maximum memory for the lists in a call, per encoded byte. The smallest valid launch needs less than half of it.
-const CALL_MEMORY_PER_BYTE: usize = 768;
+/// Maximum memory for the lists in a call of a scheduler, in bytes. An ACCEPT can have tens of thousands of tasks.
+const SCHEDULER_MEMORY_MAX: usize = 512 << 20;
+/// Maximum memory for the lists in any other call, in a task and in an executor, in bytes.
+pub const MEMORY_MAX: usize = 64 << 20;
+/// Maximum memory for the lists in a status update, in bytes. Updates are stored, and decoded again for responses.
+const STATUS_MEMORY_MAX: usize = 4 << 20;
+/// Maximum memory for lists, per encoded byte. The smallest valid launch needs less than half of it.
+const MEMORY_PER_BYTE: usize = 768;
 
-/// Decodes a message. The caller must limit the size of `bytes`. Calls come from clients, so their lists have a memory limit.
+/// Decodes a message. The caller must limit the size of `bytes`. Lists have a memory limit in all messages that come from
+/// clients or agents.
 pub fn decode<T: ApiMessage>(content_type: ContentType, bytes: &[u8]) -> Result<T, DecodeError> {
     let bytes_max = match T::ROOT {
-        "call" => bytes.len().max(1024).saturating_mul(CALL_MEMORY_PER_BYTE).min(CALL_MEMORY_MAX),
+        "call" => {
+            let is_of_scheduler = TypeId::of::<T>() == TypeId::of::<scheduler::Call>();
+            let max = if is_of_scheduler { SCHEDULER_MEMORY_MAX } else { MEMORY_MAX };
+            bytes.len().max(1024).saturating_mul(MEMORY_PER_BYTE).min(max)
+        }
+        "task_info" | "executor_info" | "agent_info" | "operation" => MEMORY_MAX,
+        "task_status" | "operation_status" => STATUS_MEMORY_MAX,
         _ => usize::MAX,
     };
     mesarch_proto::budget::within(bytes_max, || match content_type {

@@ -137,3 +137,22 @@ fn long_lists_of_empty_items_are_not_decoded() {
         assert!(decoded(1000).unwrap_err().to_string().contains("bytes of memory"));
     }
 }
+
+#[test]
+fn updates_and_tasks_with_long_lists_are_not_decoded() {
+    use mesarch_proto::mesos::v1::{TaskInfo, TaskResourceLimitation, TaskStatus};
+    let resources = |count| vec![Default::default(); count];
+    let status = |count| {
+        let limitation = Some(TaskResourceLimitation { resources: resources(count) });
+        decode::<TaskStatus>(
+            ContentType::Protobuf,
+            &TaskStatus { limitation, ..Default::default() }.encode_to_vec(),
+        )
+    };
+    assert!(status(100).is_ok());
+    assert!(status(10_000).unwrap_err().to_string().contains("bytes of memory"));
+    let task = TaskInfo { resources: resources(100_000), ..Default::default() }.encode_to_vec();
+    assert!(
+        decode::<TaskInfo>(ContentType::Protobuf, &task).unwrap_err().to_string().contains("bytes of memory")
+    );
+}

@@ -15,11 +15,14 @@ thread_local! {
 pub struct Exceeded(pub usize);
 
 /// Runs `decode` with a limit for the lists that [`required::check`](crate::required::check) and [`Json`](crate::json::Json) find.
-/// There is no limit outside of this function.
+/// There is no limit outside of this function. Inside of another call, the lists count against both limits.
 pub fn within<T>(bytes_max: usize, decode: impl FnOnce() -> T) -> T {
-    let outer = BUDGET.replace(Some((bytes_max, bytes_max)));
+    let outer = BUDGET.get();
+    let (max, granted) = outer.filter(|(_, left)| *left < bytes_max).unwrap_or((bytes_max, bytes_max));
+    BUDGET.set(Some((max, granted)));
     let decoded = decode();
-    BUDGET.set(outer);
+    let spent = granted - BUDGET.get().map_or(0, |(_, left)| left);
+    BUDGET.set(outer.map(|(max, left)| (max, left - spent)));
     decoded
 }
 
@@ -27,4 +30,17 @@ pub(crate) fn spend(bytes: usize) -> Result<(), Exceeded> {
     let Some((max, left)) = BUDGET.get() else { return Ok(()) };
     BUDGET.set(Some((max, left.checked_sub(bytes).ok_or(Exceeded(max))?)));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inner_limits_share_the_outer_one() {
+        let spent = within(10, || [(); 3].map(|()| within(5, || spend(4))));
+        assert_eq!(spent, [Ok(()), Ok(()), Err(Exceeded(10))]);
+        assert_eq!(within(10, || within(5, || spend(6))), Err(Exceeded(5)));
+        assert_eq!(spend(usize::MAX), Ok(()));
+    }
 }

@@ -98,6 +98,7 @@ actions! {
     // Mesos does not have the following lists.
     UpdateAllocation "update_allocation" "settings",
     UseSecret "use_secrets" "secrets",
+    UseImage "use_images" "names",
     RunPrivileged "run_privileged_containers" "containers",
 }
 
@@ -110,12 +111,12 @@ impl Action {
     /// Returns true if requests name an object. Otherwise the objects of a rule are `ANY` or `NONE`.
     pub fn names_objects(self) -> bool {
         let kind = self.objects();
-        matches!(kind, "roles" | "users" | "paths" | "secrets") || kind.ends_with("_principals")
+        matches!(kind, "roles" | "users" | "paths" | "secrets" | "names") || kind.ends_with("_principals")
     }
 
     /// Returns true if the value `a/%` in a rule stands for everything below `a`.
     pub fn is_hierarchical(self) -> bool {
-        matches!(self.objects(), "roles" | "secrets")
+        matches!(self.objects(), "roles" | "secrets" | "names")
     }
 }
 

@@ -14,7 +14,7 @@ use mesarch_proto::security::{JoinRequest, join_request::Machine};
 use mesarch_security::{Connector, Identity, SecurityMode};
 use mesarch_testkit::faulty_host::FaultyHost;
 use mesarch_testkit::secure::{admin_config, create_token};
-use mesarch_testkit::{Cluster, Node, Settings, wait_for};
+use mesarch_testkit::{Cluster, Node, RawHttp, Settings, wait_for};
 use rustix::process::Signal;
 use serde_json::json;
 use tonic::transport::Endpoint;
@@ -166,18 +166,36 @@ async fn rotation() -> Result<()> {
     Ok(())
 }
 
-/// While an agent restarts, any task can listen on its port. Executors must not talk to it.
-async fn false_agent() -> Result<()> {
-    let mut cluster = Cluster::start(1, 1, secure()).await?;
-    let task = LongRunningTask::start_in(&cluster, "survivor", 600.0).await?;
-    cluster.agents[0].kill()?;
-    let listener = tokio::net::TcpListener::bind(cluster.agents[0].address).await?;
+/// A thief of a master's key keeps a request open, to finish it after the rotation.
+async fn stolen_key() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let connector = connector_of(&cluster.data_dir(0), MachineRole::Master)?;
+    let mut held = RawHttp::connect_with(&connector, &cluster.addresses()[0]).await?;
+    held.write(b"POST /api/v1 HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 99\r\n\r\n{").await?;
+    administer(&cluster, &["ca", "rotate"]).await?;
+    let closed =
+        tokio::time::timeout(Duration::from_secs(10), held.is_closed()).await.context("it is still open")?;
+    // TLS reports an error if the connection closes without a notice.
+    ensure!(closed.unwrap_or(true), "the server has responded");
+    Ok(())
+}
+
+/// Kills an agent. Any task could now listen on its port, so executors must not connect to it.
+async fn check_port_is_unused(agent: &mut Node) -> Result<()> {
+    agent.kill()?;
+    let listener = tokio::net::TcpListener::bind(agent.address).await?;
     // Executors try to reconnect at least once per second.
     ensure!(
         tokio::time::timeout(Duration::from_secs(2), listener.accept()).await.is_err(),
         "an executor has connected"
     );
-    drop(listener);
+    Ok(())
+}
+
+async fn false_agent() -> Result<()> {
+    let mut cluster = Cluster::start(1, 1, secure()).await?;
+    let task = LongRunningTask::start_in(&cluster, "survivor", 600.0).await?;
+    check_port_is_unused(&mut cluster.agents[0]).await?;
     cluster.agents[0].start()?;
     cluster.wait_until_complete().await?;
     task.check_runs().await?;
@@ -251,7 +269,7 @@ async fn migration() -> Result<()> {
     task.check_runs().await?;
     task.check_known(&cluster.operator().with_access(access.clone()).state().await?)?;
     ensure!(Access::default().get(MachineRole::Master, &masters[0], "/state").await?.status == 403);
-    Ok(())
+    check_port_is_unused(&mut cluster.agents[0]).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -282,4 +300,9 @@ async fn executors_do_not_reconnect_to_the_port_of_their_agent() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_certificate_of_an_agent_has_only_its_own_names() {
     foreign_names().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rotation_ends_the_open_requests_of_an_old_master_key() {
+    stolen_key().await.unwrap();
 }

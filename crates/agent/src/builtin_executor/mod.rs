@@ -128,7 +128,7 @@ pub fn run_if_requested() -> Option<ExitCode> {
         let subscription = match launcher::take_socket()? {
             Some(first) => {
                 let later = Some(crate::containerizer::socket::path(&config.run.settings.work_dir));
-                Subscription::start_on(first, later.filter(|path| path.exists()), environment)?
+                Subscription::start_on(first, later, environment)?
             }
             None => Subscription::start(environment, ContentType::Protobuf),
         };

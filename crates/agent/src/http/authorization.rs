@@ -85,6 +85,10 @@ impl HandlerContext {
     pub(super) async fn check_container(&self, action: Action, id: &ContainerId) -> Authorized {
         let root = root_of(id);
         match &self.caller.kind {
+            // The session may be that of an operator, with another user.
+            CallerKind::Executor(_) if matches!(action, Action::AttachInput | Action::AttachOutput) => {
+                forbidden("Not authorized: an executor may not attach to sessions")
+            }
             CallerKind::Executor(own) if own.as_str() == root => Ok(()),
             _ => self.check_runs(action, |run| run.container.as_str() == root).await,
         }

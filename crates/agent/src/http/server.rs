@@ -12,6 +12,7 @@ use mesarch_http_server::{
     grpc::{HEALTH, Services, is_call, is_method_of},
     is_same_name,
 };
+use mesarch_types::ContainerId;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -82,6 +83,10 @@ impl ConnectionService for AgentPort {
 
     fn is_member(&self, _: &Client, authorization: Option<&[u8]>) -> bool {
         self.context.authenticator.admits_executor(authorization)
+    }
+
+    fn executor(&self, authorization: Option<&[u8]>) -> Option<ContainerId> {
+        self.context.tokens.verify(authorization?)
     }
 
     fn is_own_name(&self, name: &str) -> bool {

@@ -54,3 +54,21 @@ async fn the_launcher_does_not_look_for_control_groups_in_the_volumes_of_a_task(
     let checked = master.goes_through(&[TaskStarting, TaskRunning, TaskRunning]).await;
     assert_eq!(checked.healthy, Some(true), "{checked:?}");
 }
+
+#[tokio::test]
+async fn a_command_of_another_user_does_not_inherit_the_variables_of_the_task() {
+    for (user, inherited) in [("nobody", "yes"), ("root", "")] {
+        let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+        let _agent = Process::start(dir.path(), &[&master]).await;
+        master.attach().await;
+        let command = json!({ "value": "exec sleep 1000", "user": "nobody",
+            "environment": { "variables": [{ "name": "OF_TASK", "value": "yes" }] } });
+        let check = json!({ "type": "COMMAND", "delay_seconds": 0, "grace_period_seconds": 0,
+            "command": { "value": format!("test \"$OF_TASK\" = '{inherited}'"), "user": user } });
+        let command = Some(decode(command.to_string().as_bytes()).unwrap());
+        let health_check = Some(decode(check.to_string().as_bytes()).unwrap());
+        master.run(&TaskInfo { command, health_check, ..shell("t", "") }, 1).await;
+        let checked = master.goes_through(&[TaskStarting, TaskRunning, TaskRunning]).await;
+        assert_eq!(checked.healthy, Some(true), "{user}: {checked:?}");
+    }
+}

@@ -114,7 +114,7 @@ impl Executor {
     }
 
     /// Like [`Executor::start`], but the first subscription uses a socket of the agent. Only built-in executors get one.
-    /// Further subscriptions use the socket at the path `later`, or else HTTP.
+    /// Further subscriptions use the socket at the path `later`, or HTTP until that socket exists.
     ///
     /// # Errors
     /// Returns an error if the socket cannot be registered with the runtime.
@@ -127,7 +127,7 @@ impl Executor {
         Ok(Self::spawn(
             environment,
             ContentType::Protobuf,
-            Sockets { first: Some(UnixStream::from_std(socket)?), later },
+            Sockets { first: Some(UnixStream::from_std(socket)?), later, has_existed: false },
         ))
     }
 

@@ -117,14 +117,17 @@ impl From<std::io::Error> for StreamError {
 pub(super) struct Sockets {
     /// The connection with which the executor was started.
     pub(super) first: Option<UnixStream>,
-    /// Replaces HTTP for all further subscriptions.
+    /// Replaces HTTP for all further subscriptions, as soon as it exists.
     pub(super) later: Option<PathBuf>,
+    /// True if `later` has existed. An agent that restarts removes it for a moment.
+    pub(super) has_existed: bool,
 }
 
 impl Sockets {
     /// Returns the connection for the next subscription, or `None` for HTTP.
     async fn next(&mut self, token: Option<&Token>) -> std::io::Result<Option<UnixStream>> {
-        let Some(path) = self.later.as_ref().filter(|_| self.first.is_none()) else {
+        self.has_existed = self.has_existed || self.later.as_ref().is_some_and(|path| path.exists());
+        let Some(path) = self.later.as_ref().filter(|_| self.has_existed && self.first.is_none()) else {
             return Ok(self.first.take());
         };
         // The address of a socket has at most 107 bytes.

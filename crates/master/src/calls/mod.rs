@@ -5,6 +5,7 @@
 mod accept;
 mod operations;
 mod reconcile;
+pub(crate) mod reserve_shares;
 mod subscribe;
 mod update_framework;
 
@@ -255,6 +256,11 @@ pub(crate) async fn submit(
 ) -> Result<(), CallError> {
     let stream = admit(server, caller, &call, stream_id)?;
     metrics::called(kind);
+    if matches!(kind, Type::Decline | Type::Kill | Type::Shutdown) {
+        let charged =
+            server.reserve_shares.charge(server.consensus.shortage(), caller, || call.encoded_len());
+        charged.map_err(CallError::Full)?;
+    }
     let context = CallContext { server, leader, caller, stream };
     match kind {
         Type::Teardown => Box::pin(context.teardown()).await,

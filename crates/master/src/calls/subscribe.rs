@@ -8,6 +8,8 @@ use mesarch_state::{Outcome, command, outcome::CommandRejection};
 use mesarch_types::{ClusterId, FrameworkId, StreamId};
 use tracing::Instrument;
 
+use prost::Message;
+
 use super::{CallError, decided, explained, fill_principal};
 use crate::{
     context::ServerContext,
@@ -98,6 +100,9 @@ pub(crate) async fn subscribe(
 ) -> Result<Subscription, CallError> {
     metrics::called(call::Type::Subscribe);
     requested.check_cluster(server.newest().state.cluster())?;
+    let charged =
+        server.reserve_shares.charge(server.consensus.shortage(), &reader.caller, || subscribe.encoded_len());
+    charged.map_err(CallError::Full)?;
     let is_named = requested.wish.is_some();
     let id = requested.wish.unwrap_or_else(|| uuid::Uuid::new_v4().to_string().into());
     let constraints = subscribe.offer_constraints.as_ref();
@@ -124,7 +129,10 @@ pub(crate) async fn subscribe(
         tracing::info!(principal = reader.caller.name(), %denied, "rejected a subscription");
         return Ok(Subscription::Rejected { id, error: denied.to_string() });
     }
-    let is_own = |known: &&mesarch_state::model::Framework| known.spec.principal == spec.principal;
+    // A framework without any stream may be the invention of an agent.
+    let is_own = |known: &&mesarch_state::model::Framework| {
+        known.spec.principal == spec.principal && known.last_stream().is_some()
+    };
     let is_limited = stored.is_none() && !reader.caller.is_admin && reader.caller.principal().is_some();
     if is_limited && newest.state.frameworks().filter(is_own).count() >= FRAMEWORKS_PER_USER_MAX {
         let error = format!(

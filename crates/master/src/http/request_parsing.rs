@@ -3,8 +3,10 @@
 use http::{HeaderMap, HeaderName, Request, StatusCode, header, request::Parts};
 use hyper::body::Incoming;
 use mesarch_http_server::{BodyReader, BufferedBody};
+use mesarch_mesos_api::codec::MEMORY_MAX;
 use mesarch_mesos_api::{ApiMessage, ContentType, content_type, recordio};
 use mesarch_node_api::request_parsing::{ErrorResponse, MESSAGE_CONTENT_TYPE, read_call, refuse};
+use mesarch_proto::budget;
 
 use super::error_response;
 use crate::context::ServerContext;
@@ -51,7 +53,12 @@ pub(super) async fn calls<M: ApiMessage + Send + 'static>(
 ) -> Result<(Parts, Vec<M>), ErrorResponse> {
     let (parts, incoming) = request.into_parts();
     let (content_type, whole) = body(bodies, &parts, &MESSAGE_CONTENT_TYPE, incoming).await?;
-    let calls = server.large.read(whole.bytes.clone(), move |body| records(content_type, body, max)).await;
+    let calls = server
+        .large
+        .read(whole.bytes.clone(), move |body| {
+            budget::within(MEMORY_MAX, || records(content_type, body, max))
+        })
+        .await;
     drop(whole);
     let calls = calls.map_err(|error| Box::new(error_response::of(&error.into())))?;
     Ok((parts, calls.map_err(|(status, reason)| refuse(status, &reason))?))

@@ -6,11 +6,13 @@ use axum::body::Body;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use mesarch_http_server::{RequestContext, refusal};
+use mesarch_mesos_api::codec::MEMORY_MAX;
 use mesarch_mesos_api::{ApiMessage, Query, json};
 use mesarch_node_api::{
     endpoints::{self as node, empty},
     request_parsing::method_not_allowed,
 };
+use mesarch_proto::budget;
 use mesarch_proto::mesos::v1::{
     AgentId, FrameworkId, Resource,
     master::{
@@ -309,7 +311,8 @@ impl Form {
 }
 
 fn message<T: ApiMessage>(text: &[u8]) -> Result<T, Invalid> {
-    json::decode(text).map_err(|error| invalid(format!("Failed to parse body: {error}")))
+    budget::within(MEMORY_MAX, || json::decode(text))
+        .map_err(|error| invalid(format!("Failed to parse body: {error}")))
 }
 
 /// Decodes a JSON array of messages.

@@ -186,8 +186,14 @@ pub(crate) fn check_task(
     if containers(task).any(is_privileged) {
         permissions.check(Action::RunPrivileged, None)?;
     }
+    containers(task).flat_map(images).try_for_each(|name| permissions.check(Action::UseImage, Some(name)))?;
     let mut names = secrets(task).filter_map(|secret| secret.reference.as_ref());
     names.try_for_each(|reference| permissions.check(Action::UseSecret, Some(&reference.name)))
+}
+
+fn images(container: &ContainerInfo) -> impl Iterator<Item = &str> {
+    let image = container.mesos.as_ref().and_then(|mesos| mesos.image.as_ref()?.docker.as_ref());
+    image.map(|image| &*image.name).into_iter().chain(container.docker.iter().map(|docker| &*docker.image))
 }
 
 /// Returns true if a container gives access to the agent beyond that of the task's user. The Docker Engine runs containers
@@ -209,4 +215,35 @@ fn is_privileged(container: &ContainerInfo) -> bool {
         || container.r#type == container_info::Type::Docker as i32
         || container.docker.is_some()
         || container.volumes.iter().any(has_host_path)
+        // `runc` creates mount points as root, at paths that another task of the user can change meanwhile.
+        || (images(container).next().is_some() && !container.volumes.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn images_need_their_acl_and_volumes_in_images_are_privileged() {
+        let acls = json!({"permissive": false,
+            "run_tasks": [{"principals": {"type": "ANY"}, "users": {"values": ["nobody"]}}],
+            "use_images": [{"principals": {"type": "ANY"}, "names": {"values": ["registry/team/%"]}}]});
+        let permissions =
+            mesarch_mesos_api::acl::parse_acls(&acls.to_string()).unwrap().permissions_of(Some("ann"));
+        let check = |image: Option<&str>, volumes: Value| {
+            let image = image.map(|name| json!({"type": "DOCKER", "docker": {"name": name}}));
+            let container =
+                json!({"type": "MESOS", "mesos": {"image": image}, "volumes": volumes}).to_string();
+            let container = Some(mesarch_mesos_api::json::decode(container.as_bytes()).unwrap());
+            let checked = check_task(&permissions, "nobody", &TaskInfo { container, ..TaskInfo::default() });
+            checked.map_err(|denied| denied.to_string())
+        };
+        let volumes = json!([{"mode": "RW", "container_path": "a", "host_path": "b"}]);
+        assert_eq!(check(Some("registry/team/app:1"), json!([])), Ok(()));
+        assert_eq!(check(None, volumes.clone()), Ok(()));
+        assert!(check(Some("registry/other/app"), json!([])).unwrap_err().contains("use_images"));
+        assert!(check(Some("registry/team/app"), volumes).unwrap_err().contains("run_privileged_containers"));
+    }
 }

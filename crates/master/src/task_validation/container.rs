@@ -4,6 +4,9 @@ use mesarch_proto::mesos::v1::{self, environment::variable, secret, volume};
 
 use super::Rule;
 
+/// Maximum number of volumes of a container. Agents compare each one with all others.
+const VOLUMES_MAX: usize = 256;
+
 pub(super) fn validate_command(command: Option<&v1::CommandInfo>) -> Rule {
     let variables = command.and_then(|command| command.environment.as_ref());
     variables.into_iter().flat_map(|environment| &environment.variables).try_for_each(validate_variable)
@@ -16,6 +19,10 @@ fn validate_variable(one: &v1::environment::Variable) -> Rule {
         variable::Type::Value if one.value.is_none() => fail("of type 'VALUE' must have a value set"),
         variable::Type::Value => Ok(()),
         variable::Type::Secret if one.value.is_some() => fail("of type 'SECRET' must not have a value set"),
+        // Container runtimes would quote the variable with its value in their error.
+        variable::Type::Secret if one.name.is_empty() || one.name.contains(['=', '\0']) => {
+            fail("of type 'SECRET' must have a name without '=' and NUL")
+        }
         variable::Type::Secret => match &one.secret {
             None => fail("of type 'SECRET' must have a secret set"),
             Some(secret) => validate_secret(secret).and_then(|()| match &secret.value {
@@ -42,6 +49,12 @@ fn validate_secret(secret: &v1::Secret) -> Rule {
 
 pub(super) fn validate_container(container: Option<&v1::ContainerInfo>) -> Rule {
     let Some(container) = container else { return Ok(()) };
+    if container.volumes.len() > VOLUMES_MAX {
+        return Err(format!(
+            "container.volumes has {} items; at most {VOLUMES_MAX} are allowed",
+            container.volumes.len()
+        ));
+    }
     container.volumes.iter().try_for_each(validate_volume)?;
     if container.r#type != v1::container_info::Type::Docker as i32 {
         return Ok(());

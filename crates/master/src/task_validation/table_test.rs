@@ -166,6 +166,11 @@ fn commands_and_containers_are_validated() {
     check(|t| t.command = Some(variable(2, None, Some(secret(2, false, b"value")))), Ok(()));
     check(|t| t.command = Some(variable(2, None, Some(secret(2, true, b"")))), Err("'value' only"));
     check(|t| t.command = Some(variable(2, None, Some(secret(2, false, b"a\0b")))), Err("NUL"));
+    for name in ["", "A=B"] {
+        let mut command = variable(2, None, Some(secret(2, false, b"value")));
+        command.environment.as_mut().unwrap().variables[0].name = name.into();
+        check(|t| t.command = Some(command), Err("must have a name"));
+    }
     check(|t| t.command = Some(variable(0, None, None)), Err("known type"));
     let container = |kind: i32, volume: Option<v1::Volume>| {
         Some(v1::ContainerInfo { r#type: kind, volumes: volume.into_iter().collect(), ..Default::default() })
@@ -174,6 +179,8 @@ fn commands_and_containers_are_validated() {
     check(|t| t.container = container(1, None), Err("'docker' is not set"));
     check(|t| t.container = container(2, Some(Default::default())), Err("Exactly one"));
     let host = v1::Volume { host_path: Some("/x".into()), ..Default::default() };
+    let many = v1::ContainerInfo { r#type: 2, volumes: vec![host.clone(); 257], ..Default::default() };
+    check(|t| t.container = Some(many), Err("at most 256"));
     check(|t| t.container = container(2, Some(host)), Ok(()));
     let source = v1::volume::Source { r#type: Some(3), ..Default::default() };
     let secret = v1::Volume { source: Some(source), ..Default::default() };

@@ -6,7 +6,7 @@ use std::{
 };
 
 use imbl::{OrdMap, OrdSet};
-use mesarch_types::{AgentId, ResourceVersion, digest::SetHash, resource::Resources};
+use mesarch_types::{AgentId, Millis, ResourceVersion, digest::SetHash, resource::Resources};
 
 use crate::{
     allocation_policy::Direction,
@@ -22,6 +22,10 @@ use crate::{
 
 /// Tasks that an unreachable agent had when it became unreachable.
 pub(crate) type Returned = OrdMap<TaskKey, Arc<Task>>;
+
+/// Time after a restore in which an agent with an unknown id may replace tasks on other agents by newer launches. Any new agent
+/// can invent such an id.
+const UNKNOWN_AGENTS_TRUSTED: Millis = Millis::from_secs(600);
 
 impl ApplyContext<'_> {
     /// Assigns an id to a new agent. An agent that repeats the request, because it did not receive the answer, gets the
@@ -43,8 +47,11 @@ impl ApplyContext<'_> {
 
     pub(crate) fn attach_agent(&mut self, c: AttachAgent) -> Result<Outcome, CommandRejection> {
         c.nonce.map_or(Ok(()), |nonce| self.state.check_nonce(&c.agent, &nonce))?;
-        let may_know_more = self.state.meta.restored_at.is_some()
-            && self.state.remembered_agent(&c.agent).is_none_or(|known| self.state.is_unheard(known));
+        let may_know_more =
+            self.state.meta.restored_at.is_some_and(|restored| match self.state.remembered_agent(&c.agent) {
+                Some(known) => self.state.is_unheard(known),
+                None => self.at.now < restored.saturating_add(UNKNOWN_AGENTS_TRUSTED),
+            });
         let mut returned = self.admit(&c)?;
         if let Some(nonce) = c.nonce {
             self.store_nonce(&c.agent, nonce);
@@ -56,6 +63,9 @@ impl ApplyContext<'_> {
         if let Some(mut inventory) = c.inventory {
             if !may_know_more && self.state.level() >= LEVEL_SECURITY {
                 self.reject_tasks_of_others(&c.agent, &mut inventory);
+            }
+            if self.state.meta.restored_at.is_some() && self.state.level() >= LEVEL_SECURITY {
+                self.reject_claimed_frameworks(&c.agent, &mut inventory);
             }
             if is_restored {
                 self.forget_ended_after_backup(&c.agent, &inventory, &mut returned);

@@ -52,6 +52,17 @@ impl ApplyContext<'_> {
     }
 }
 
+/// Returns true if `info` cannot be an earlier `FrameworkInfo` of the framework with `spec`. A framework can get a principal
+/// later, but cannot change its principal or its user.
+pub(super) fn has_other_owner(spec: &FrameworkSpec, info: &Bytes) -> bool {
+    let earlier = FrameworkInfo::decode(info.clone()).unwrap_or_default();
+    match (&spec.principal, &earlier.principal) {
+        (Some(principal), Some(earlier)) => **principal != **earlier,
+        (Some(_), None) => !info.is_empty() && *spec.user != earlier.user,
+        (None, _) => false,
+    }
+}
+
 /// Converts a `FrameworkInfo`. Missing fields get default values, and so do all fields of an invalid message.
 fn spec_of(info: Bytes) -> FrameworkSpec {
     let message = FrameworkInfo::decode(info.clone()).unwrap_or_default();

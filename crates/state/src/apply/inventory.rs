@@ -13,6 +13,7 @@ use mesarch_types::{AgentId, FrameworkId, LaunchId, Reason, TaskState, resource:
 
 use super::{
     attach::Returned,
+    framework_info::has_other_owner,
     task_lifecycle::{GeneratedStatus, report},
 };
 use crate::{
@@ -66,6 +67,19 @@ impl ApplyContext<'_> {
         for item in inventory.tasks.extract_if(.., replaces_other).collect::<Vec<_>>() {
             self.end_old_life(agent, &key_of(&item), &item);
         }
+    }
+
+    /// Removes the frameworks from an inventory whose id now has another owner, and shuts them down on this agent. After a
+    /// restore, any user can subscribe with an id that is newer than the backup. This user must not get running executors.
+    pub(crate) fn reject_claimed_frameworks(&mut self, agent: &AgentId, inventory: &mut Inventory) {
+        let is_claimed = |(id, info): &&(FrameworkId, Bytes)| {
+            self.state.frameworks.get(id).is_some_and(|known| has_other_owner(&known.spec, info))
+        };
+        let claimed: BTreeSet<_> =
+            inventory.frameworks.iter().filter(is_claimed).map(|(id, _)| id.clone()).collect();
+        inventory.tasks.retain(|task| !claimed.contains(&task.framework));
+        inventory.executors.retain(|executor| !claimed.contains(&executor.framework));
+        claimed.iter().for_each(|framework| self.order_shutdown(agent, framework));
     }
 
     /// Ends tasks that the agent reported earlier but does not list now; they are lost. Tasks that the agent never

@@ -370,4 +370,58 @@ mod tests {
         let outcome = world.attach(&agent, Some(Inventory::default())).outcome;
         assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
     }
+
+    #[test]
+    fn a_framework_that_is_newer_than_the_backup_keeps_its_tasks_only_for_its_principal() {
+        use prost::Message;
+        for (principal, is_adopted) in [("ann", true), ("eve", false)] {
+            let mut world = World::new();
+            let agent = world.agent(1);
+            let backup = world.clone();
+            let framework = world.framework();
+            world.launch(&framework, &agent, &task_with_executor("t", "e"));
+            world.record(&framework, "t", TaskState::Running, 2);
+            let info = mesarch_proto::mesos::v1::FrameworkInfo {
+                principal: Some("ann".into()),
+                ..Default::default()
+            };
+            let frameworks = vec![(framework.clone(), info.encode_to_vec().into())];
+            let inventory = Inventory { frameworks, ..world.full_inventory(&agent) };
+
+            world.restore(&backup);
+            world.framework_with(|again| {
+                (again.framework, again.spec.principal) = (Some(framework.clone()), Some(principal.into()));
+            });
+            let effects = world.attach(&agent, Some(inventory)).effects;
+            assert_eq!(world.state.task(&framework, &"t".into()).is_some(), is_adopted);
+            assert_eq!(world.free(&agent) == TOTAL, !is_adopted);
+            assert_eq!(effects.contains(&Effect::ShutdownFramework { agent, framework }), !is_adopted);
+        }
+    }
+
+    #[test]
+    fn an_unknown_agent_replaces_tasks_of_others_only_soon_after_a_restore() {
+        for (seconds_since_restore, is_replaced) in [(Some(60), true), (Some(601), false), (None, false)] {
+            let mut world = World::new();
+            let (framework, agent) = (world.framework(), world.agent(1));
+            world.launch(&framework, &agent, &task("t", "cpus:1"));
+            world.record(&framework, "t", TaskState::Running, 2);
+            let mut inventory = world.full_inventory(&agent);
+            inventory.tasks[0].launch.index += 1;
+            if let Some(seconds) = seconds_since_restore {
+                world.restore(&world.clone());
+                world.now += seconds * 1000;
+            }
+            let other = AgentId::from("other");
+            world.apply(Command::AttachAgent(AttachAgent {
+                agent: other.clone(),
+                link: Link { term: world.term, serial: 99 },
+                spec: Some(agent_spec()),
+                inventory: Some(inventory),
+                stored: Default::default(),
+                nonce: None,
+            }));
+            assert_eq!(world.state.task(&framework, &"t".into()).unwrap().agent == other, is_replaced);
+        }
+    }
 }
