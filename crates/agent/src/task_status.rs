@@ -67,7 +67,12 @@ impl StatusBuilder {
         status.timestamp.get_or_insert_with(|| seconds(wall));
         let container = self.container_status(run);
         let known = status.container_status.get_or_insert_default();
-        known.container_id = known.container_id.take().or(container.container_id);
+        // Tools start commands in this container, so it must not be that of another run.
+        let is_own = |id: &ContainerId| {
+            let root = std::iter::successors(Some(id), |id| id.parent.as_deref()).last();
+            root.is_some_and(|root| root.value == run.container.as_str())
+        };
+        known.container_id = known.container_id.take().filter(is_own).or(container.container_id);
         if known.network_infos.is_empty() {
             known.network_infos = container.network_infos;
         }
@@ -151,6 +156,19 @@ mod tests {
         assert_eq!(address(&status), Some("127.0.0.1"));
         assert_eq!(status.container_status.as_ref().unwrap().executor_pid, Some(77));
         assert_eq!(status.data.as_deref(), Some(&b"kept"[..]));
+    }
+
+    #[test]
+    fn an_executor_can_report_only_its_own_containers() {
+        for (parent, expect) in [("c", "inner"), ("other", "c")] {
+            let parent = Some(Box::new(ContainerId { value: parent.into(), parent: None }));
+            let container_id = Some(ContainerId { value: "inner".into(), parent });
+            let container_status = Some(ContainerStatus { container_id, ..Default::default() });
+            let sent = TaskStatus { uuid: Some(vec![1; 16].into()), container_status, ..Default::default() };
+            let update = renderer().complete(sent, &run(), None, WallMillis(0)).unwrap();
+            let status = TaskStatus::decode(update.status).unwrap();
+            assert_eq!(status.container_status.unwrap().container_id.unwrap().value, expect);
+        }
     }
 
     #[test]

@@ -7,14 +7,14 @@
 use std::{
     fs::{self, File},
     io,
-    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
 use mesarch_proto::mesos::v1::command_info::Uri;
 use rustix::{
-    fs::OFlags,
+    fs::{MemfdFlags, OFlags, memfd_create},
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 
@@ -114,7 +114,12 @@ impl Fetcher<'_> {
         curl.args(["--fail", "--silent", "--show-error", "--location", "--globoff"]);
         let stall = self.settings.stall_timeout.as_secs().max(1).to_string();
         curl.args(["--max-time", DOWNLOAD_SECONDS_MAX, "--connect-timeout", &stall]);
-        curl.args(["--speed-limit", "1", "--speed-time", &stall, "--output"]).arg(to).arg("--").arg(uri);
+        curl.args(["--speed-limit", "1", "--speed-time", &stall, "--output"]).arg(to);
+        // The URI may contain a password, and every user of the machine can read arguments.
+        let config = File::from(memfd_create("uri", MemfdFlags::CLOEXEC)?);
+        let quoted = uri.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n").replace('\r', "\\r");
+        config.write_all_at(format!("url = \"{quoted}\"\n").as_bytes(), 0)?;
+        curl.args(["--config", "-"]).stdin(config);
         run(curl.envs(&self.settings.variables))
     }
 }

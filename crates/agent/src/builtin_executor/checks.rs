@@ -28,6 +28,8 @@ use tokio::{
 
 /// Timeout of a check without a timeout.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
+/// Shortest timeout of a check. `curl` takes less than a millisecond for no limit.
+const TIMEOUT_MIN: Duration = Duration::from_millis(2);
 /// Time for which results are held back after the end of the task's first process. The end of the task cancels them.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 /// Status codes of healthy services.
@@ -261,14 +263,20 @@ async fn in_network<T: Send + 'static>(
     longest: Duration,
     job: impl FnOnce() -> Result<T, ExecError> + Send + 'static,
 ) -> Result<T, ExecError> {
-    let (sender, result) = oneshot::channel();
+    let (sender, mut result) = oneshot::channel();
     // The thread keeps the network, so it cannot serve other jobs.
     std::thread::Builder::new().spawn(move || {
         // Fails only if the check has ended.
         let _ = sender.send(enter_network(pid).map_err(ExecError::NotRun).and_then(|()| job()));
     })?;
-    let result = timeout(longest, result).await.map_err(|late| ExecError::Failed(late.into()))?;
-    result.map_err(io::Error::other)?
+    match timeout(longest, &mut result).await {
+        Ok(result) => result.map_err(io::Error::other)?,
+        Err(late) => {
+            // The job has the same timeout. Without this wait, a short interval could pile up threads and processes.
+            let _ = result.await;
+            Err(ExecError::Failed(late.into()))
+        }
+    }
 }
 
 /// Moves this thread into the network of another process.
@@ -303,7 +311,7 @@ fn seconds(seconds: f64) -> Duration {
 /// The timeout of a check. Zero means that there is none.
 fn limit(timeout: f64) -> Duration {
     let timeout = seconds(timeout);
-    if timeout.is_zero() { UNLIMITED } else { timeout }
+    if timeout.is_zero() { UNLIMITED } else { timeout.max(TIMEOUT_MIN) }
 }
 
 #[cfg(test)]
@@ -449,5 +457,15 @@ mod tests {
             [f64::MAX, f64::INFINITY, -1.0, f64::NAN].map(seconds),
             [UNLIMITED, UNLIMITED, Duration::ZERO, Duration::ZERO]
         );
+    }
+
+    #[tokio::test]
+    async fn a_request_has_ended_when_its_timeout_is_reported() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let (url, longest) = (format!("http://{}/", silent.local_addr().unwrap()), limit(0.0001));
+        let (ended, has_ended) = std::sync::mpsc::channel();
+        let job = move || request(&url, longest).inspect_err(|_| ended.send(()).unwrap());
+        let result = timeout(Duration::from_secs(30), in_network(None, longest, job)).await.unwrap();
+        assert!(matches!(result, Err(ExecError::Failed(_))) && has_ended.try_recv().is_ok());
     }
 }

@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use comfy_table::{Cell, CellAlignment, Table, presets};
 use futures::StreamExt;
 use mesarch_client::{Access, MachineRole};
 use mesarch_proto::admin::{Member, MemberHealth, StatusReply, StatusRequest, admin_client::AdminClient};
@@ -427,20 +426,10 @@ fn show(value: &Value) -> String {
 }
 
 fn table(columns: &[Column], rows: &[Value]) -> String {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
-    table.set_header(columns.iter().map(|column| column.title));
-    for row in rows {
-        table.add_row(columns.iter().map(|column| {
-            let alignment = if column.number { CellAlignment::Right } else { CellAlignment::Left };
-            Cell::new((column.content)(row)).set_alignment(alignment)
-        }));
-    }
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
-    }
-    let lines: Vec<String> = table.lines().map(|line| line.trim_end().to_owned()).collect();
-    lines.join("\n") + "\n"
+    let titles: Vec<&str> = columns.iter().map(|column| column.title).collect();
+    let numbers: Vec<usize> = (0..columns.len()).filter(|index| columns[*index].number).collect();
+    let cells = |row| columns.iter().map(|column| (column.content)(row)).collect();
+    super::admin_request::table(&titles, &numbers, &rows.iter().map(cells).collect::<Vec<_>>())
 }
 
 #[cfg(test)]
