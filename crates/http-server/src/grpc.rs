@@ -3,6 +3,7 @@
 use std::{
     convert::Infallible,
     pin::Pin,
+    sync::LazyLock,
     task::{Context, Poll},
     time::Duration,
 };
@@ -11,7 +12,8 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, future::BoxFuture};
 use http::{HeaderMap, HeaderName, Request, Response, StatusCode};
-use http_body_util::Limited;
+use http_body::Frame;
+use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until};
 use tonic::{
@@ -22,7 +24,7 @@ use tonic::{
 };
 use tower::ServiceExt;
 
-use crate::{BodyError, BodyReader, BytesCodec, RequestContext, RequestStream, server::refusal};
+use crate::{BodyError, BodyReader, ByteBudget, BytesCodec, RequestContext, RequestStream, server::refusal};
 
 /// The gRPC services of a server.
 pub type Services = Routes;
@@ -41,6 +43,14 @@ const LINK_PATH: &str = "/mesarch.link.AgentLink/Connect";
 const REFLECTION_PREFIX: &str = "/grpc.reflection.";
 /// Size of the gRPC header before each message, in bytes.
 pub(crate) const FRAME_BYTES: usize = 5;
+
+/// End of the paths of the operator calls of masters and agents. Each of their responses is a copy of a part of the state.
+const OPERATOR_CALL: &str = "Operator/Submit";
+/// Maximum memory of such responses that users have not read yet, in bytes. Those of administrators do not count.
+const UNREAD_BYTES_MAX: usize = 512 << 20;
+/// Responses up to this size in bytes do not count.
+const UNCOUNTED_BYTES: usize = 64 << 10;
+static UNREAD: LazyLock<ByteBudget> = LazyLock::new(|| ByteBudget::new(UNREAD_BYTES_MAX));
 
 /// Header with the timeout of a call.
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -83,8 +93,12 @@ pub(crate) async fn answer(
     context: RequestContext,
 ) -> Response<Body> {
     let (deadline, bodies) = (context.deadline, context.bodies.clone());
+    let is_counted = request.uri().path().ends_with(OPERATOR_CALL) && !context.caller.is_admin;
     request.extensions_mut().insert(context);
-    let work = call(services.clone(), &bodies, request);
+    let work = call(services.clone(), &bodies, request).map(|response| match is_counted {
+        true => response.map(|body| Body::new(body.map_frame(|frame| count_unread(&UNREAD, frame)))),
+        false => response,
+    });
     let Some(deadline) = deadline else { return work.await };
     // Check first: a timer can fire up to one millisecond late, and the call could already have started by then.
     if deadline <= Instant::now() {
@@ -96,6 +110,19 @@ pub(crate) async fn answer(
         () = sleep_until(deadline) => expired().into_http(),
         answered = work => answered,
     }
+}
+
+/// Counts a large response until its client has read it. Replaces the response by an error at the limit.
+fn count_unread(budget: &ByteBudget, frame: Frame<Bytes>) -> Frame<Bytes> {
+    let Some(data) = frame.data_ref().filter(|data| data.len() > UNCOUNTED_BYTES) else { return frame };
+    budget.charge(data.clone()).map(Frame::data).unwrap_or_else(|| {
+        let reason =
+            format!("unread responses exceed the limit of {UNREAD_BYTES_MAX} bytes; try again, or use HTTP");
+        let mut trailers = HeaderMap::new();
+        // Fails only for a text that is not valid in a header.
+        let _ = Status::resource_exhausted(reason).add_header(&mut trailers);
+        Frame::trailers(trailers)
+    })
 }
 
 async fn call(services: Services, bodies: &BodyReader, request: Request<Incoming>) -> Response<Body> {
@@ -387,5 +414,17 @@ mod tests {
         for (frame, expect) in [("3\nabc", "abc"), ("0\n", ""), ("2\n\na", "\na")] {
             assert_eq!(message_of(&Bytes::from_static(frame.as_bytes())), expect);
         }
+    }
+
+    #[test]
+    fn large_responses_count_until_they_are_read() {
+        let budget = ByteBudget::new(3 * UNCOUNTED_BYTES);
+        let respond = |bytes| count_unread(&budget, Frame::data(vec![0; bytes].into()));
+        let unread = respond(2 * UNCOUNTED_BYTES);
+        let refusal = respond(2 * UNCOUNTED_BYTES).into_trailers().unwrap();
+        assert_eq!(Status::from_header_map(&refusal).unwrap().code(), Code::ResourceExhausted);
+        assert!(unread.is_data() && respond(UNCOUNTED_BYTES).is_data());
+        drop(unread);
+        assert!(respond(2 * UNCOUNTED_BYTES).is_data());
     }
 }

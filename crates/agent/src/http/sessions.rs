@@ -143,7 +143,10 @@ async fn check(
     let id = call.container_id;
     // The id is part of paths.
     let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    if id.value.is_empty() || id.value.len() > ID_BYTES_MAX || !id.value.bytes().all(is_known) {
+    let is_valid = |part: &ContainerId| {
+        (1..=ID_BYTES_MAX).contains(&part.value.len()) && part.value.bytes().all(is_known)
+    };
+    if !std::iter::successors(Some(&id), |part| part.parent.as_deref()).all(is_valid) {
         return bad(&format!("container_id.value must have 1 to {ID_BYTES_MAX} letters, digits, '-' or '_'"));
     }
     let Some(parent) = id.parent.clone() else {

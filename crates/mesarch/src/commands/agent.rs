@@ -20,7 +20,7 @@ use crate::security_flags::{self, Security};
 
 const EXAMPLES: &str = "\
 Examples:
-  mesarch agent --join TOKEN --work-dir /var/lib/mesarch/agent --listen 10.0.0.7:5051
+  MESARCH_JOIN=TOKEN mesarch agent --work-dir /var/lib/mesarch/agent --listen 10.0.0.7:5051
   mesarch agent --join file:///etc/mesarch/token --master m1,m2,m3 --listen 0.0.0.0:5051 --advertise node7.example.org
   mesarch agent --insecure --resources 'cpus:4;mem:8192;ports:[31000-32000]' --attributes 'rack:b2;ssd:1'
 

@@ -21,7 +21,7 @@ Examples:
   The first master creates the cluster, its CA, and /var/lib/mesarch/security/admin.toml for MESARCH_CONFIG:
     mesarch master --data-dir /var/lib/mesarch --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 --bootstrap
   Each further master needs a number that was never used, and a token from `mesarch token create master`:
-    mesarch master --node-id 2 --data-dir /var/lib/mesarch --listen 10.0.0.2:5050 --raft-listen 10.0.0.2:5052 --join TOKEN
+    mesarch master --node-id 2 --data-dir /var/lib/mesarch --listen 10.0.0.2:5050 --raft-listen 10.0.0.2:5052 --join file:///etc/mesarch/token
   Remove --bootstrap after the first start: with a lost disk, it would create a second cluster.
   Without security, masters can also start together, each with its own --node-id and addresses:
     mesarch master --insecure --node-id 1 --data-dir /var/lib/mesarch --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 \\

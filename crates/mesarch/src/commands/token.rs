@@ -13,8 +13,8 @@ use crate::duration::Span;
 
 const EXAMPLES: &str = "\
 Examples:
-  mesarch token create master              prints a token for `mesarch master --join TOKEN`
-  mesarch token create agent --uses 100    prints a token for 100 times `mesarch agent --join TOKEN`
+  mesarch token create master              prints a token for `MESARCH_JOIN=TOKEN mesarch master`
+  mesarch token create agent --uses 100    prints a token for 100 times `MESARCH_JOIN=TOKEN mesarch agent`
   mesarch token list
 
 A token contains the addresses of the masters and the fingerprint of their CA. A machine needs it only for its first start.
@@ -74,7 +74,9 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             let token =
                 change_security(target, async |mut client| client.create_token(request).await).await?;
             let machines = if uses == 1 { format!("one {role}") } else { format!("{uses} {role}s") };
-            eprint(&format!("{machines} can join within {lifetime} with `mesarch {role} --join TOKEN`"));
+            eprint(&format!(
+                "{machines} can join within {lifetime} with `MESARCH_JOIN=TOKEN mesarch {role}`"
+            ));
             print(&format!("{}\n", token.text))
         }
         Action::List { output } => {
