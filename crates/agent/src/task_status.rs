@@ -15,6 +15,9 @@ use prost::Message;
 
 use crate::limitation::Limitation;
 
+/// Maximum number of levels in a reported container id. Responses nest it further, and protobuf parsers accept only 100 levels.
+const CONTAINER_LEVELS_MAX: usize = 32;
+
 /// Agent data that every status contains.
 #[derive(Clone, Debug)]
 pub(crate) struct StatusBuilder {
@@ -69,8 +72,9 @@ impl StatusBuilder {
         let known = status.container_status.get_or_insert_default();
         // Tools start commands in this container, so it must not be that of another run.
         let is_own = |id: &ContainerId| {
-            let root = std::iter::successors(Some(id), |id| id.parent.as_deref()).last();
-            root.is_some_and(|root| root.value == run.container.as_str())
+            let mut levels =
+                std::iter::successors(Some(id), |id| id.parent.as_deref()).take(CONTAINER_LEVELS_MAX);
+            levels.any(|level| level.parent.is_none() && level.value == run.container.as_str())
         };
         known.container_id = known.container_id.take().filter(is_own).or(container.container_id);
         if known.network_infos.is_empty() {

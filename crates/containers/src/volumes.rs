@@ -27,8 +27,8 @@ use nix::{
 };
 use rustix::{
     fs::{
-        FileType, Gid, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Uid, fchown, fstat, fstatfs, mkdirat,
-        open, openat, openat2, readlinkat,
+        FileType, Gid, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, Uid, fchown, fstat, fstatfs,
+        mkdirat, open, openat, openat2, readlinkat,
     },
     io::Errno,
     mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree},
@@ -232,7 +232,15 @@ fn open_or_create(
 ) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let agent = geteuid().as_raw();
-    let is_of_agent = fstat(directory)?.st_uid == agent;
+    let parent = fstat(directory)?;
+    let is_of_agent = parent.st_uid == agent;
+    // A task can keep the link to a persistent volume that now belongs to another user.
+    if owner.is_some_and(|owner| !may_enter(&parent, owner)) {
+        return Err(io::Error::other(format!(
+            "the user may not enter the directory with {}",
+            name.display()
+        )));
+    }
     let find = || openat(directory, name, flags | OFlags::NOFOLLOW, Mode::empty());
     let found = match find() {
         Err(Errno::NOENT) => {
@@ -259,6 +267,12 @@ fn open_or_create(
     }
     // A task can also make `runc` create the links of `/dev` in its sandbox. None of them is the real path of a directory.
     Ok(openat2(directory, target, flags | OFlags::DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
+}
+
+/// Returns true if a user with this main group may enter a directory.
+fn may_enter(directory: &Stat, (uid, gid): (u32, u32)) -> bool {
+    let permission = if directory.st_gid == gid { Mode::XGRP } else { Mode::XOTH };
+    uid == 0 || uid == directory.st_uid || Mode::from_raw_mode(directory.st_mode).contains(permission)
 }
 
 fn create(
@@ -477,6 +491,8 @@ mod tests {
             assert!(open(name).is_err(), "the agent makes no link to {target}");
         }
         assert_eq!(fs::read_dir(other.path()).unwrap().count(), 0);
+        crate::users::give(other.path(), None).unwrap();
+        assert!(open("volume/data").unwrap_err().to_string().contains("may not enter"));
         assert_eq!(open("new/directory").unwrap().st_uid, 1);
         assert_eq!(open("/new/directory").unwrap().st_uid, 1, "it stays in the sandbox");
         std::os::unix::fs::symlink("new", sandbox.path().join("current")).unwrap();

@@ -71,20 +71,20 @@ pub(crate) fn check_command(caller: &Caller, state: &State, command: &Command) -
     }
 }
 
+/// Checks each role. A request without roles needs a rule for all roles, because it still writes to the log.
 fn check_roles<'a>(
     permissions: &Permissions,
     action: Action,
     roles: impl IntoIterator<Item = &'a Role>,
 ) -> Result<(), Denied> {
-    roles.into_iter().try_for_each(|role| permissions.check(action, Some(role.as_str())))
+    let mut roles = roles.into_iter().map(Role::as_str);
+    permissions.check(action, roles.next())?;
+    roles.try_for_each(|role| permissions.check(action, Some(role)))
 }
 
 /// Checks the roles of a framework. One without roles could still take over tasks, so it needs a rule for all roles.
 pub(crate) fn check_framework(permissions: &Permissions, spec: &FrameworkSpec) -> Result<(), Denied> {
-    match spec.roles.is_empty() {
-        true => permissions.check(Action::RegisterFramework, None),
-        false => check_roles(permissions, Action::RegisterFramework, &spec.roles),
-    }
+    check_roles(permissions, Action::RegisterFramework, &spec.roles)
 }
 
 /// Checks a change of reservations or volumes, of an operator or a framework.
@@ -95,6 +95,15 @@ pub(crate) fn check_conversion(permissions: &Permissions, conversion: &Conversio
     let unreserve =
         |reservation: &Reservation| permissions.check(Action::Unreserve, reservation.principal.as_deref());
     match conversion {
+        // Resources of size 0 are dropped, and an empty list would need no permission at all.
+        Conversion::Reserve(all)
+        | Conversion::Unreserve(all)
+        | Conversion::Create(all)
+        | Conversion::Destroy(all)
+            if all.is_empty() =>
+        {
+            permissions.check(Action::Reserve, None)
+        }
         Conversion::Reserve(resources) => resources.iter().try_for_each(|it| by_role(Action::Reserve, it)),
         Conversion::Unreserve(resources) => {
             resources.iter().filter_map(|it| it.reservations.last()).try_for_each(unreserve)
@@ -113,6 +122,9 @@ pub(crate) fn check_conversion(permissions: &Permissions, conversion: &Conversio
         Conversion::Rereserve { source, target } => {
             let (removed, added) = changed_reservations(source, target);
             removed.iter().try_for_each(unreserve)?;
+            if added.is_empty() && !removed.is_empty() {
+                return Ok(());
+            }
             check_roles(permissions, Action::Reserve, added.iter().map(|reservation| &reservation.role))
         }
     }
@@ -245,5 +257,16 @@ mod tests {
         assert_eq!(check(None, volumes.clone()), Ok(()));
         assert!(check(Some("registry/other/app"), json!([])).unwrap_err().contains("use_images"));
         assert!(check(Some("registry/team/app"), volumes).unwrap_err().contains("run_privileged_containers"));
+    }
+
+    #[test]
+    fn requests_that_change_nothing_need_a_permission_too() {
+        let (nothing, reserved) =
+            (Permissions::default(), mesarch_types::parse_resources("cpus(web):1", &Role::any()).unwrap());
+        assert!(check_roles(&nothing, Action::UpdateWeight, []).is_err());
+        let same = Conversion::Rereserve { source: reserved.clone(), target: reserved };
+        for conversion in [same, Conversion::Destroy(Resources::default())] {
+            assert!(check_conversion(&nothing, &conversion).is_err(), "{conversion:?}");
+        }
     }
 }
