@@ -227,6 +227,22 @@ async fn restore() -> Result<()> {
     Ok(())
 }
 
+/// With the certificates of a later CA, the restored master could never take part in a rotation.
+async fn restore_with_newer_certificates() -> Result<()> {
+    let mut cluster = Cluster::start(1, 0, secure()).await?;
+    let (backup, old) = (cluster.dir().join("backup"), cluster.data_dir(0).join("security"));
+    administer(&cluster, &["snapshot", "save", &backup.display().to_string()]).await?;
+    administer(&cluster, &["ca", "rotate"]).await?;
+    cluster.masters[0].kill()?;
+    cluster.restore_master(0, &backup)?;
+    fails_with(&mut cluster.masters[0], "the cluster key is missing").await?;
+    for file in std::fs::read_dir(old)?.flatten() {
+        std::fs::copy(file.path(), cluster.data_dir(0).join("security").join(file.file_name()))?;
+    }
+    cluster.masters[0].start()?;
+    fails_with(&mut cluster.masters[0], "keep only cluster.key").await
+}
+
 /// Restarts a machine with another mode of security.
 async fn restart(node: &mut Node, flag: Option<&str>) -> Result<()> {
     node.terminate().await?;
@@ -305,4 +321,9 @@ async fn the_certificate_of_an_agent_has_only_its_own_names() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotation_ends_the_open_requests_of_an_old_master_key() {
     stolen_key().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_master_refuses_the_certificates_of_a_later_ca() {
+    restore_with_newer_certificates().await.unwrap();
 }

@@ -40,10 +40,16 @@ async fn follow(server: &ServerContext, identity: &Identity) -> Result<Infallibl
             None if is_cut_off(server, identity) => return Err(SecurityError::NotMoved),
             None => initialize(server, &mut proposed).await?,
         }
+        if let Some(authority) = &authority
+            && has_newer_certificate(server, identity)
+        {
+            let (dir, own) = (server.keys.dir.clone(), identity.generation());
+            return Err(SecurityError::NewerCertificate { dir, own, cluster: authority.generation });
+        }
         certified = authority;
         tokio::select! {
             Ok(()) = security.changed() => {}
-            Ok(()) = leadership.changed(), if certified.is_none() => {}
+            Ok(()) = leadership.changed() => {}
             () = tokio::time::sleep(RETRY_INTERVAL), if certified.is_none() => {}
             // The master is shutting down.
             else => std::future::pending().await,
@@ -55,6 +61,20 @@ async fn follow(server: &ServerContext, identity: &Identity) -> Result<Infallibl
 fn is_cut_off(server: &ServerContext, identity: &Identity) -> bool {
     let has_peers = server.consensus.membership().all().nth(1).is_some();
     server.keys.mode == SecurityMode::Required && identity.generation() == 0 && has_peers
+}
+
+/// Returns true if this master has certificates of a CA that its state does not know yet, although it leads. This happens if
+/// the operator has copied them to a master that was restored from an older backup.
+fn has_newer_certificate(server: &ServerContext, identity: &Identity) -> bool {
+    let (own, leads) = (identity.generation(), matches!(*server.leadership.borrow(), Leadership::Leading(_)));
+    leads
+        && server
+            .newest()
+            .state
+            .security()
+            .authority
+            .as_ref()
+            .is_some_and(|authority| authority.generation < own)
 }
 
 /// Runs at each start too, because the names of this master may have changed.

@@ -68,6 +68,20 @@ pub enum SecurityError {
     /// The cluster key does not open the sealed key of the CA.
     #[error("{}: this is not the key of this cluster; copy it from another master or from your backup", .0.display())]
     WrongKey(PathBuf),
+    /// The master has a certificate of a later CA than the one in its state.
+    #[error(
+        "{}: the certificates have generation {own}, and the CA of the cluster only {cluster}; after a restore, keep only \
+         cluster.key in this folder",
+        dir.display()
+    )]
+    NewerCertificate {
+        /// The folder with the certificates.
+        dir: PathBuf,
+        /// Their generation.
+        own: u64,
+        /// The generation in the state.
+        cluster: u64,
+    },
     /// A certificate cannot be created.
     #[error("cannot issue a certificate")]
     Certificate(#[from] CertificateError),
