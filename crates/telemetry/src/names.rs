@@ -34,8 +34,7 @@ pub const BUILD_INFO: &str = "mesarch_build_info";
 /// Gauge: start time of the process, in seconds since the Unix epoch.
 pub const START_SECONDS: &str = "mesarch_process_start_time_seconds";
 
-/// Metrics for dashboards and alerts. All names except the first two belong to the crates that write them; a test
-/// compares this list with a running cluster.
+/// Metrics for dashboards and alerts. All names except the first two belong to the crates that write them.
 pub const METRICS: &[Metric] = &[
     metric(
         BUILD_INFO,
