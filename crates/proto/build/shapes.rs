@@ -50,8 +50,8 @@ fn shape(id: usize, message: &Message, ids: &BTreeMap<&str, usize>, out: &mut St
 
 fn label(message: &Message, field: &Field) -> String {
     match &field.label {
-        Label::Required => "Label::Required".into(),
-        Label::Optional => match field.default.as_deref().filter(|_| !field.deprecated) {
+        Label::Required if field.default.is_none() => "Label::Required".into(),
+        Label::Required | Label::Optional => match field.default.as_deref().filter(|_| !field.deprecated) {
             Some(default) => format!("Label::Default({:?})", default_json(field, default)),
             None => "Label::Optional".into(),
         },

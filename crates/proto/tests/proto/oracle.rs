@@ -204,3 +204,10 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_missing_required_field_is_written_with_its_declared_default() {
+    let mut text = Vec::new();
+    v1::MasterInfo::write_json_of(&[], &mut text).unwrap();
+    assert_eq!(text, br#"{"id":"","ip":0,"port":5050}"#);
+}
