@@ -3,8 +3,8 @@ set -eu
 trap 'status=$?; [ $status = 0 ] && echo PASSED || { cat /data/*.log /data/said; echo "FAILED after: $step"; }' EXIT
 
 step='start of the cluster'
-mesarch master --bootstrap --data-dir /data/master >/data/master.log 2>&1 &
-mesarch agent --work-dir /data/agent --docker-registry=/images --resources 'cpus:2;mem:512;disk:100' >/data/agent.log 2>&1 &
+mesarch master --insecure --bootstrap --data-dir /data/master >/data/master.log 2>&1 &
+mesarch agent --insecure --work-dir /data/agent --docker-registry=/images --resources 'cpus:2;mem:512;disk:100' >/data/agent.log 2>&1 &
 : >/data/said
 
 # Runs a task, which must end with the status $1.
