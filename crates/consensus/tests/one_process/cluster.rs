@@ -176,8 +176,8 @@ async fn a_lagging_node_receives_a_snapshot_and_restarts_from_it() {
     until(|| cluster.handle(leader).status().purged.filter(|purged| *purged > 100)).await;
     cluster.start_node(lagging, None).await.unwrap();
     cluster.settled(lagging, &expected).await;
-    let status = cluster.handle(lagging).status();
-    assert!(status.snapshot.is_some_and(|index| index > 100), "{status:?}");
+    // The state machine has the snapshot before Raft's metrics report it.
+    until(|| cluster.handle(lagging).status().snapshot.filter(|index| *index > 100)).await;
     cluster.halt_all().await;
     for id in [1, 2, 3] {
         cluster.start_node(id, None).await.unwrap();
