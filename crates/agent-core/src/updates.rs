@@ -13,7 +13,7 @@ const BACKLOG_BYTES_MAX: usize = 128 << 20;
 const BACKLOG_FULL: &str = "The agent dropped the details of this update: the framework has 128 MiB of unacknowledged updates on the agent";
 /// The limit does not apply to a task with fewer unacknowledged updates than this, unless an update exceeds [`USUAL_BYTES`].
 const USUAL_UPDATES: usize = 8;
-/// Also the least size that an update counts for, which bounds their number.
+/// Maximum size of a usual update, in bytes. Each update counts as at least this size, so the limit also bounds their number.
 const USUAL_BYTES: usize = 16 << 10;
 
 fn cost(update: &Update) -> usize {

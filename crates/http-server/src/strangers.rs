@@ -27,7 +27,7 @@ pub(crate) struct Strangers {
 struct Open {
     by_age: BTreeMap<u64, CancellationToken>,
     next: u64,
-    /// Number of protected connections of each user or executor.
+    /// Number of connections of each user or executor that cannot be evicted.
     by_owner: HashMap<Arc<str>, usize>,
 }
 

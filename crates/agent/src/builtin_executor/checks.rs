@@ -28,7 +28,7 @@ use tokio::{
 
 /// Timeout of a check without a timeout.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
-/// Shortest timeout of a check. `curl` takes less than a millisecond for no limit.
+/// Shortest timeout of a check. `curl` treats a timeout below one millisecond as no timeout.
 const TIMEOUT_MIN: Duration = Duration::from_millis(2);
 /// Time for which results are held back after the end of the task's first process. The end of the task cancels them.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);

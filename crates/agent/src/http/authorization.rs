@@ -85,7 +85,7 @@ impl HandlerContext {
     pub(super) async fn check_container(&self, action: Action, id: &ContainerId) -> Authorized {
         let root = root_of(id);
         match &self.caller.kind {
-            // The session may be that of an operator, with another user.
+            // The session may belong to an operator and run as another user.
             CallerKind::Executor(_) if matches!(action, Action::AttachInput | Action::AttachOutput) => {
                 forbidden("Not authorized: an executor may not attach to sessions")
             }

@@ -73,7 +73,7 @@ pub(crate) async fn start(masters: Vec<String>, lost: Option<String>) -> Probes 
     for (address, is_lost) in
         masters.into_iter().map(|master| (master, false)).chain(lost.map(|lost| (lost, true)))
     {
-        // A master that is still starting refuses them.
+        // Errors are ignored, because a master that is still starting refuses connections.
         let idle = join_all((0..CONNECTIONS).map(|_| Connection::open(&address)))
             .await
             .into_iter()

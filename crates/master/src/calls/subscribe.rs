@@ -129,7 +129,7 @@ pub(crate) async fn subscribe(
         tracing::info!(principal = reader.caller.name(), %denied, "rejected a subscription");
         return Ok(Subscription::Rejected { id, error: denied.to_string() });
     }
-    // A framework without any stream may be the invention of an agent.
+    // Frameworks that have never subscribed do not count, because an agent can report any number of them.
     let is_own = |known: &&mesarch_state::model::Framework| {
         known.spec.principal == spec.principal && known.last_stream().is_some()
     };
