@@ -36,6 +36,7 @@ pub mod files;
 pub mod inherited;
 pub mod launcher;
 pub mod nested;
+pub mod output_index;
 pub mod process;
 pub mod usage;
 pub mod users;

@@ -1,24 +1,32 @@
 //! The output of tasks: files in the sandbox that do not grow without limit.
 //!
 //! A file that has reached its maximum size is renamed, `stdout` to `stdout.1`, and replaces the previous one there. A task
-//! writes into a pipe, so it cannot write faster than the executor copies.
+//! writes into a pipe, so it cannot write faster than the executor copies. [`output_index`] describes the index of a file.
 
 use std::{
     fs::File,
     io::{self, Write},
-    os::{fd::OwnedFd, unix::fs::MetadataExt},
+    os::{
+        fd::OwnedFd,
+        unix::fs::{FileExt, MetadataExt},
+    },
     path::Path,
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use nix::unistd::User;
 use rustix::fs::{AtFlags, Mode, OFlags, open, openat, renameat, unlinkat};
 use tokio::{io::AsyncReadExt, net::unix::pipe, task::JoinHandle, time::timeout};
 
-use crate::users;
+use crate::{
+    output_index::{self, Entry},
+    users,
+};
 
 /// Bytes that are copied at once.
 const CHUNK_BYTES: usize = 64 * 1024;
+/// Size of an index at which its file is rotated, in bytes. This is 12 days with output in each second.
+const INDEX_BYTES_MAX: u64 = 16 << 20;
 /// Maximum time to copy the rest of the output after the end of a task. A process that has escaped from the task could hold
 /// the pipe open forever.
 pub(crate) const REST_WITHIN: Duration = Duration::from_secs(10);
@@ -33,6 +41,13 @@ pub(crate) struct OutputFile {
     file: File,
     bytes: u64,
     bytes_max: u64,
+    /// The file's first byte.
+    first: Entry,
+    /// The open index. `None` until the output needs one.
+    index: Option<File>,
+    index_bytes: u64,
+    /// Time of the newest entry of the index.
+    indexed_second: u64,
 }
 
 impl OutputFile {
@@ -46,38 +61,114 @@ impl OutputFile {
         let directory = open(directory, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         let file = create(&directory, name, OFlags::empty(), owner.as_ref())?;
         let bytes = file.metadata()?.len();
-        Ok(Self { directory, name, owner, file, bytes, bytes_max })
+        let second = now();
+        let first = Entry { position: 0, second };
+        let mut output = Self {
+            directory,
+            name,
+            owner,
+            file,
+            bytes,
+            bytes_max,
+            first,
+            index: None,
+            index_bytes: 0,
+            indexed_second: second,
+        };
+        if bytes > 0 {
+            // Without the index, only the times of the output are lost.
+            let _ = output.resume_index();
+        }
+        Ok(output)
     }
 
     /// Appends data, and rotates the file if it is full. Blocking.
     pub(crate) fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        if self.bytes > 0 && self.bytes.saturating_add(data.len() as u64) > self.bytes_max {
-            // Fails if the task has removed or replaced the files. Its older output is lost then.
-            let _ = renameat(&self.directory, self.name, &self.directory, format!("{}.1", self.name));
-            self.file = self.replace()?;
-            self.bytes = 0;
+        self.write_at(data, now())
+    }
+
+    fn write_at(&mut self, data: &[u8], second: u64) -> io::Result<()> {
+        let is_full = self.bytes.saturating_add(data.len() as u64) > self.bytes_max
+            || self.index_bytes >= INDEX_BYTES_MAX;
+        let rotates = self.bytes > 0 && is_full;
+        if rotates {
+            self.rotate(second)?;
+        }
+        if rotates || second != self.indexed_second {
+            // Without the index, only the times of the output are lost.
+            let _ = self.add_entry(second);
         }
         self.file.write_all(data)?;
         self.bytes += data.len() as u64;
         Ok(())
     }
 
-    fn replace(&self) -> io::Result<File> {
-        match create(&self.directory, self.name, OFlags::EXCL, self.owner.as_ref()) {
+    /// Starts a new file. The file stays empty until its index exists, so readers never take its bytes for older ones.
+    fn rotate(&mut self, second: u64) -> io::Result<()> {
+        let older = format!("{}.1", self.name);
+        // Renaming fails if the task has removed or replaced the files. Its older output is lost then.
+        let _ = renameat(&self.directory, self.name, &self.directory, &older);
+        self.file = self.replace(self.name)?;
+        let _ = renameat(
+            &self.directory,
+            output_index::name_of(self.name),
+            &self.directory,
+            output_index::name_of(&older),
+        );
+        self.first = Entry { position: self.first.position.saturating_add(self.bytes), second };
+        (self.bytes, self.index, self.index_bytes) = (0, None, 0);
+        Ok(())
+    }
+
+    fn add_entry(&mut self, second: u64) -> io::Result<()> {
+        self.indexed_second = second;
+        let entry = Entry { position: self.first.position.saturating_add(self.bytes), second };
+        let mut entries = Vec::new();
+        if self.index_bytes == 0 && self.bytes > 0 {
+            entries.extend(self.first.encode());
+        }
+        entries.extend(entry.encode());
+        let index = match self.index.take() {
+            Some(index) => index,
+            None => self.replace(&output_index::name_of(self.name))?,
+        };
+        self.index.insert(index).write_all(&entries)?;
+        self.index_bytes += entries.len() as u64;
+        Ok(())
+    }
+
+    /// Continues the index of a file that another process has begun.
+    fn resume_index(&mut self) -> io::Result<()> {
+        let name = output_index::name_of(self.name);
+        let index = create(&self.directory, &name, OFlags::empty(), self.owner.as_ref())?;
+        let mut first = [0; Entry::BYTES];
+        let first = index.read_exact_at(&mut first, 0).ok().and_then(|()| Entry::decode(&first));
+        self.first = first.unwrap_or(self.first);
+        (self.index_bytes, self.indexed_second) = (index.metadata()?.len(), 0);
+        self.index = Some(index);
+        Ok(())
+    }
+
+    fn replace(&self, name: &str) -> io::Result<File> {
+        match create(&self.directory, name, OFlags::EXCL, self.owner.as_ref()) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 // The task was faster.
-                unlinkat(&self.directory, self.name, AtFlags::empty())?;
-                create(&self.directory, self.name, OFlags::EXCL, self.owner.as_ref())
+                unlinkat(&self.directory, name, AtFlags::empty())?;
+                create(&self.directory, name, OFlags::EXCL, self.owner.as_ref())
             }
             created => created,
         }
     }
 }
 
+fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
 fn create(directory: &OwnedFd, name: &str, flags: OFlags, owner: Option<&User>) -> io::Result<File> {
     // Without NONBLOCK, opening a named pipe could take forever.
     let safe = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let flags = flags | safe | OFlags::CREATE | OFlags::APPEND | OFlags::WRONLY;
+    let flags = flags | safe | OFlags::CREATE | OFlags::APPEND | OFlags::RDWR;
     let file = File::from(openat(directory, name, flags, Mode::from_raw_mode(0o644))?);
     let facts = file.metadata()?;
     if !facts.is_file() || facts.nlink() > 1 {
@@ -174,6 +265,40 @@ mod tests {
         assert_eq!((content("stdout"), content("stdout.1")), ("a".into(), "1234567890".into()));
         open().write(b"more than ten bytes").unwrap();
         assert_eq!((content("stdout"), content("stdout.1")), ("more than ten bytes".into(), "a".into()));
+    }
+
+    #[test]
+    fn the_index_has_the_position_of_each_second_across_rotations() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || OutputFile::open(dir.path(), "stdout", None, 100).unwrap();
+        let mut output = open();
+        let start = output.first.second;
+        let entries = |name: &str| {
+            let bytes = std::fs::read(dir.path().join(output_index::name_of(name))).unwrap_or_default();
+            let entries = bytes.chunks(Entry::BYTES).filter_map(Entry::decode);
+            entries.map(|entry| (entry.position, entry.second - start)).collect::<Vec<_>>()
+        };
+        output.write_at(&[0; 10], start).unwrap();
+        assert_eq!(entries("stdout"), []);
+        for second in [5, 5, 7] {
+            output.write_at(&[0; 30], start + second).unwrap();
+        }
+        assert_eq!(entries("stdout"), [(0, 0), (10, 5), (70, 7)]);
+        output.write_at(&[0; 60], start + 7).unwrap();
+        assert_eq!((entries("stdout.1").len(), entries("stdout")), (3, vec![(100, 7)]));
+        let mut resumed = open();
+        resumed.write_at(&[0; 1], start + 8).unwrap();
+        assert_eq!(entries("stdout"), [(100, 7), (160, 8)]);
+    }
+
+    #[test]
+    fn a_full_index_rotates_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut output = OutputFile::open(dir.path(), "stdout", None, 100).unwrap();
+        output.write_at(b"a", 1).unwrap();
+        output.index_bytes = INDEX_BYTES_MAX;
+        output.write_at(b"b", 2).unwrap();
+        assert_eq!(read_to_string(dir.path().join("stdout")).unwrap(), "b");
     }
 
     #[test]

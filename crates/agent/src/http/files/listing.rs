@@ -7,6 +7,7 @@ use std::{
     os::{fd::AsFd, unix::fs::FileExt},
 };
 
+use mesarch_containers::output_index;
 use mesarch_proto::mesos::v1::{FileInfo, TimeInfo};
 use rustix::fs::{AtFlags, Dir, Stat, fstat, statat};
 use serde::Serialize;
@@ -45,7 +46,8 @@ pub(super) fn list(folder: &File, path: &str) -> io::Result<Option<Vec<FileInfo>
     for entry in Dir::read_from(folder.as_fd())? {
         let entry = entry?;
         let name = entry.file_name();
-        if matches!(name.to_bytes(), b"." | b"..") {
+        // Tools that copy a sandbox expect only the files of the task.
+        if matches!(name.to_bytes(), b"." | b"..") || name.to_str().is_ok_and(output_index::is_index) {
             continue;
         }
         if entries.len() == ENTRIES_MAX {
