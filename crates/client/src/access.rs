@@ -12,7 +12,7 @@ use tonic::{
 
 use crate::http::{CONNECT_MAX, HANDSHAKE_MAX};
 
-/// A gRPC connection to a master whose calls have the credential.
+/// A gRPC connection whose calls have the credential.
 pub type GrpcChannel = InterceptedService<Channel, AddCredential>;
 
 /// The way in which a client connects to masters and agents, and proves its identity. Cheap to clone.
@@ -65,10 +65,16 @@ impl Access {
     /// Fails if the master cannot be reached, or is not trusted.
     pub async fn channel(&self, endpoint: &Endpoint) -> Result<GrpcChannel, tonic::transport::Error> {
         let channel = endpoint.connect_with_connector(self.connector(MachineRole::Master)).await?;
-        Ok(InterceptedService::new(
-            channel,
-            AddCredential(self.credential.as_ref().map(|it| it.header(None))),
-        ))
+        Ok(self.with_credential(channel))
+    }
+
+    /// Like [`Access::channel`], for an agent. Connects at the first call, and again after an error.
+    pub fn agent_channel(&self, endpoint: &Endpoint) -> GrpcChannel {
+        self.with_credential(endpoint.connect_with_connector_lazy(self.connector(MachineRole::Agent)))
+    }
+
+    fn with_credential(&self, channel: Channel) -> GrpcChannel {
+        InterceptedService::new(channel, AddCredential(self.credential.as_ref().map(|it| it.header(None))))
     }
 }
 

@@ -7,7 +7,10 @@
 //! | `secret` | `MESARCH_SECRET` | a token from `mesarch user add`, or an imported password |
 //! | `user` | `MESARCH_USER` | the user of a password; a token contains its user |
 //! | `master_keys` | `MESARCH_MASTER_KEYS` | the folder `security` of a master, instead of all of the above |
+//! | `contexts.NAME` | | the path of another file with the keys above, for one of several clusters |
+//! | `context` | `MESARCH_CONTEXT` | the name of the context to use instead of the keys of this file |
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mesarch_security::{Credential, Secret, Trust};
@@ -17,6 +20,8 @@ use crate::{Access, error::ResolveError};
 
 /// Environment variable with the path of the configuration file.
 pub const CONFIG_VARIABLE: &str = "MESARCH_CONFIG";
+/// Environment variable with the name of a context.
+pub const CONTEXT_VARIABLE: &str = "MESARCH_CONTEXT";
 
 /// The content of a configuration file.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -32,6 +37,11 @@ pub struct Config {
     pub secret: Option<Secret>,
     /// See [`Access::of_master`].
     pub master_keys: Option<PathBuf>,
+    /// Name of the context that is used unless the user names another one.
+    pub context: Option<String>,
+    /// The configuration files of several clusters, by name.
+    #[serde(default)]
+    pub contexts: BTreeMap<String, PathBuf>,
     /// The file. Relative paths start in its directory.
     #[serde(skip)]
     pub path: PathBuf,
@@ -42,18 +52,27 @@ fn variable(name: &str) -> Option<String> {
 }
 
 impl Config {
-    /// Reads the file in [`CONFIG_VARIABLE`], or else `mesarch/config.toml` in `$XDG_CONFIG_HOME` or `~/.config` if that
-    /// exists.
+    /// Returns the settings of the user's current context, or those of [`Config::main_file`] if there is no such context.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or is invalid.
+    pub fn of_user() -> Result<Self, ResolveError> {
+        let main = Self::main_file()?;
+        main.current_context().map_or(Ok(main.clone()), |name| main.of_context(&name))
+    }
+
+    /// Reads the file in [`CONFIG_VARIABLE`], or else `mesarch/config.toml` in `$XDG_CONFIG_HOME` or `~/.config`. The
+    /// latter may be missing.
     ///
     /// # Errors
     /// Fails if the file cannot be read or is invalid.
-    pub fn of_user() -> Result<Self, ResolveError> {
+    pub fn main_file() -> Result<Self, ResolveError> {
+        if let Some(path) = variable(CONFIG_VARIABLE) {
+            return Self::read(Path::new(&path));
+        }
         let dir = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
-        let usual = dir.map(|dir| Path::new(&dir).join("mesarch/config.toml")).filter(|path| path.exists());
-        variable(CONFIG_VARIABLE)
-            .map(PathBuf::from)
-            .or(usual)
-            .map_or(Ok(Self::default()), |path| Self::read(&path))
+        let path = dir.map(|dir| Path::new(&dir).join("mesarch/config.toml")).unwrap_or_default();
+        if path.exists() { Self::read(&path) } else { Ok(Self { path, ..Self::default() }) }
     }
 
     /// Reads a file.
@@ -65,6 +84,28 @@ impl Config {
         let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
         let config: Self = toml::from_str(&text).map_err(|error| wrong(error.message().to_owned()))?;
         Ok(Self { path: path.to_owned(), ..config })
+    }
+
+    /// Returns the name of the context to use: that of [`CONTEXT_VARIABLE`], or else that of the file.
+    pub fn current_context(&self) -> Option<String> {
+        variable(CONTEXT_VARIABLE).or_else(|| self.context.clone())
+    }
+
+    /// Returns the settings of a context. They inherit nothing, so a secret never reaches another cluster.
+    ///
+    /// # Errors
+    /// Fails if there is no such context, or if it has no masters.
+    pub fn of_context(&self, name: &str) -> Result<Self, ResolveError> {
+        let path = self.contexts.get(name).ok_or_else(|| ResolveError::UnknownContext {
+            name: name.to_owned(),
+            known: self.contexts.keys().cloned().collect(),
+        })?;
+        let context = Self::read(&self.beside(path))?;
+        if context.master.is_none() {
+            let reason = format!("the context {name:?} needs the key `master`");
+            return Err(ResolveError::Config { path: context.path, reason });
+        }
+        Ok(context)
     }
 
     /// Lets the environment variables override the CA and the credential.

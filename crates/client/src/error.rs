@@ -185,6 +185,14 @@ pub enum ResolveError {
         /// Description of the error.
         reason: String,
     },
+    /// The configuration file has no context with this name.
+    #[error("there is no context {name:?}; the configuration file has {}", if known.is_empty() { "none".to_owned() } else { known.join(", ") })]
+    UnknownContext {
+        /// The requested name.
+        name: String,
+        /// The names in the file.
+        known: Vec<String>,
+    },
     /// A secret is configured, but no CA.
     #[error(
         "a secret is only sent over TLS; name the cluster's CA with MESARCH_CA_FILE or with `ca` in the configuration"

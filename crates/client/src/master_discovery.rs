@@ -41,6 +41,8 @@ pub enum Source {
     Variable,
     /// The user's configuration file, see [`Config::of_user`].
     ConfigFile(PathBuf),
+    /// A context that the user has named for this command. Contains its name.
+    Context(String),
     /// The only running development cluster on this machine. Contains its data directory.
     DevCluster(PathBuf),
     /// No other source: [`ADDRESS_DEFAULT`].
@@ -55,6 +57,7 @@ impl fmt::Display for Masters {
             Source::Flag => Ok(()),
             Source::Variable => write!(f, " (from {MASTERS_VARIABLE})"),
             Source::ConfigFile(path) => write!(f, " (from {})", path.display()),
+            Source::Context(name) => write!(f, " (context {name})"),
             Source::DevCluster(dir) => write!(f, " (`mesarch dev` in {})", dir.display()),
             Source::Default => f.write_str(" (the default address)"),
         }
@@ -92,6 +95,19 @@ pub fn resolve(flag: Option<&str>) -> Result<Masters, ResolveError> {
         None => config,
     };
     Ok(Masters { addresses, source, access: config.with_environment().access()? })
+}
+
+/// Like [`resolve`], for a context that the user has just named. Environment variables do not override its settings.
+///
+/// # Errors
+/// Returns an error if there is no such context, or if it is invalid.
+pub fn resolve_context(name: &str, flag: Option<&str>) -> Result<Masters, ResolveError> {
+    let config = Config::main_file()?.of_context(name)?;
+    let addresses = match flag {
+        Some(text) => parse(text, "--master")?,
+        None => parse(config.master.as_deref().unwrap_or_default(), "master")?,
+    };
+    Ok(Masters { addresses, source: Source::Context(name.to_owned()), access: config.access()? })
 }
 
 fn addresses(flag: Option<&str>, config: &Config) -> Result<(Vec<String>, Source), ResolveError> {

@@ -112,7 +112,7 @@ impl Operator {
     }
 
     /// Waits until the masters name another leader than `leader`.
-    async fn next_leader(&self, leader: &str) -> String {
+    pub async fn next_leader(&self, leader: &str) -> String {
         loop {
             sleep(ASK_AGAIN_AFTER).await;
             match self.leader().await {

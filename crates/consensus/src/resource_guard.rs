@@ -1,11 +1,11 @@
 //! Refuses proposals before disk space, memory or file descriptors run out, so that a reserve remains for Raft and the
 //! operator.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesarch_telemetry::host::Descriptors;
 use mesarch_types::NodeId;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -184,18 +184,7 @@ fn free_disk(path: &Path) -> Option<u64> {
 }
 
 fn free_descriptors() -> Option<u64> {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current?;
-    Some(limit.saturating_sub(open_descriptors()?))
-}
-
-/// Returns the number of open file descriptors. Since Linux 6.2, this is the size of the directory `/proc/self/fd`. On
-/// older kernels the size is 0, and the entries are counted, which takes a millisecond for a few thousand.
-fn open_descriptors() -> Option<u64> {
-    let folder = Path::new("/proc/self/fd");
-    match fs::metadata(folder).ok()?.len() {
-        0 => Some(fs::read_dir(folder).ok()?.count() as u64),
-        size => Some(size),
-    }
+    Descriptors::read().map(|descriptors| descriptors.limit.saturating_sub(descriptors.open))
 }
 
 #[cfg(test)]
@@ -221,14 +210,5 @@ mod tests {
         assert_eq!(refuses(Resource::Disk, 25), [true, false, false]);
         assert_eq!(refuses(Resource::Disk, 24), [true, true, false]);
         assert_eq!(refuses(Resource::Memory, 24), [true, false, false]);
-    }
-
-    #[test]
-    fn open_file_descriptors_are_counted() {
-        let few = open_descriptors().expect("a proc file system");
-        let more: Vec<_> = (0..100).map(|_| fs::File::open("/dev/null").expect("readable")).collect();
-        let counted = open_descriptors().expect("a proc file system");
-        // Other tests of this process open and close some as well.
-        assert!(counted > few + 50, "{few} before, {counted} with {} more", more.len());
     }
 }

@@ -66,7 +66,6 @@ mod task_validation;
 
 pub use mesarch_allocator::{Contender, Policies, Policy, Rank, Ranking, Registry};
 pub use mesarch_http_server::PortOptions;
-pub use mesarch_render::v0::past;
 pub use options::{Domain, MasterAddress, Options, OptionsError, SNAPSHOT_ENTRIES, STATE_DIGEST_INTERVAL_MS};
 pub use security::{ADMIN_CONFIG_FILE, CLUSTER_KEY_FILE, SecurityError};
 pub use start::{Deps, Master, Running, StartError, StopError};

@@ -1,8 +1,11 @@
-//! Parses durations on the command line: Mesos' format (`10mins`, `5secs`) and short units (`500ms`, `1s`, `2h`).
+//! Parses durations on the command line: Mesos' format (`10mins`, `5secs`) and short units (`500ms`, `1s`, `2h`). Also
+//! parses points in time.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
+
+use chrono::{DateTime, Utc};
 
 /// Duration of a flag, in whole milliseconds and at most 100 years.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +68,40 @@ impl fmt::Display for Span {
     }
 }
 
+/// A time in RFC 3339, or a duration before now. In seconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct PastTime(pub(crate) f64);
+
+/// A time in RFC 3339, or a duration from now. In seconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct FutureTime(pub(crate) f64);
+
+impl FromStr for PastTime {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        parse_time(text, -1.0).map(Self)
+    }
+}
+
+impl FromStr for FutureTime {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        parse_time(text, 1.0).map(Self)
+    }
+}
+
+/// `direction` is the sign with which a duration is added to the current time.
+fn parse_time(text: &str, direction: f64) -> Result<f64, &'static str> {
+    let (time, offset) = match (text.parse::<Span>(), DateTime::parse_from_rfc3339(text)) {
+        (Ok(span), _) => (Utc::now(), span.0.as_secs_f64() * direction),
+        (_, Ok(time)) => (time.to_utc(), 0.0),
+        _ => return Err("expected a duration such as 10m, or a time such as 2026-01-31T22:00:00Z"),
+    };
+    Ok(time.timestamp_millis() as f64 / 1000.0 + offset)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -96,5 +133,13 @@ mod tests {
         for ms in [0, 1, 999, 1_000, 90_000, 600_000] {
             assert_eq!(Span::from_ms(ms).to_string().parse(), Ok(Span::from_ms(ms)));
         }
+    }
+
+    #[test]
+    fn times_are_absolute_or_relative_to_now() {
+        assert_eq!("1970-01-01T02:00:05+02:00".parse(), Ok(PastTime(5.0)));
+        let (past, future) = ("1h".parse::<PastTime>().unwrap(), "1h".parse::<FutureTime>().unwrap());
+        assert!((7200.0..7260.0).contains(&(future.0 - past.0)));
+        assert!("2026-01-31 22:00".parse::<PastTime>().is_err(), "the time zone is missing");
     }
 }

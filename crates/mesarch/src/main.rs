@@ -16,7 +16,7 @@ mod security_flags;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use commands::reserve::Direction;
 
@@ -45,10 +45,23 @@ enum Command {
     Agent(Box<commands::agent::Arguments>),
     Dev(commands::dev::Arguments),
     Demo(commands::demo::Arguments),
-    Run(commands::run::Arguments),
+    Run(Box<commands::run::Arguments>),
     Get(commands::get::Arguments),
     Logs(commands::logs::Arguments),
     Exec(commands::exec::Arguments),
+    Stop(commands::stop::Arguments),
+    Teardown(commands::teardown::Arguments),
+    Status(commands::status::Arguments),
+    Describe(commands::describe::Arguments),
+    Events(commands::events::Arguments),
+    Doctor(commands::doctor::Arguments),
+    Drain(commands::drain::DrainArguments),
+    /// Starts no new tasks on an agent, and keeps its running ones
+    Deactivate(commands::drain::AgentArguments),
+    /// Offers the resources of a drained or deactivated agent again
+    Reactivate(commands::drain::AgentArguments),
+    Gone(commands::drain::GoneArguments),
+    Maintenance(commands::maintenance::Arguments),
     Members(commands::members::Arguments),
     Quota(commands::quota::Arguments),
     Weights(commands::weights::Arguments),
@@ -69,6 +82,9 @@ enum Command {
     Debug(commands::debug::Arguments),
     Snapshot(commands::snapshot::Arguments),
     Recover(commands::recover::Arguments),
+    Context(commands::context::Arguments),
+    Completion(commands::completion::Arguments),
+    Man(commands::man::Arguments),
 }
 
 #[cfg(feature = "faults")]
@@ -80,6 +96,7 @@ fn main() -> ExitCode {
     if let Some(status) = mesarch_agent::builtin_executor::run_if_requested() {
         return status;
     }
+    commands::completion::answer_if_requested(Cli::command);
     let cli = match Cli::try_parse_from(arguments::normalized(std::env::args_os())) {
         Ok(cli) => cli,
         Err(error) => return arguments::report(&error),
@@ -97,10 +114,21 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Agent(arguments) => commands::agent::run(*arguments, log),
         Command::Dev(arguments) => commands::dev::run(arguments, log),
         Command::Demo(arguments) => commands::demo::run(arguments, log),
-        Command::Run(arguments) => commands::run::run(arguments, log),
+        Command::Run(arguments) => commands::run::run(&arguments, log),
         Command::Get(arguments) => commands::get::run(arguments, log),
         Command::Logs(arguments) => commands::logs::run(arguments, log),
         Command::Exec(arguments) => commands::exec::run(&arguments, log),
+        Command::Stop(arguments) => commands::stop::run(&arguments, log),
+        Command::Teardown(arguments) => commands::teardown::run(&arguments, log),
+        Command::Status(arguments) => commands::status::run(&arguments, log),
+        Command::Describe(arguments) => commands::describe::run(&arguments, log),
+        Command::Events(arguments) => commands::events::run(&arguments, log),
+        Command::Doctor(arguments) => commands::doctor::run(&arguments, log),
+        Command::Drain(arguments) => commands::drain::drain(&arguments, log),
+        Command::Deactivate(arguments) => commands::drain::deactivate(&arguments, log),
+        Command::Reactivate(arguments) => commands::drain::reactivate(&arguments, log),
+        Command::Gone(arguments) => commands::drain::gone(&arguments, log),
+        Command::Maintenance(arguments) => commands::maintenance::run(&arguments, log),
         Command::Members(arguments) => commands::members::run(arguments, log),
         Command::Quota(arguments) => commands::quota::run(arguments, log),
         Command::Weights(arguments) => commands::weights::run(arguments, log),
@@ -119,5 +147,27 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Debug(arguments) => commands::debug::run(arguments, log),
         Command::Snapshot(arguments) => commands::snapshot::run(arguments, log),
         Command::Recover(arguments) => commands::recover::run(arguments, log),
+        Command::Context(arguments) => commands::context::run(arguments),
+        Command::Completion(arguments) => commands::completion::run(&arguments),
+        Command::Man(arguments) => commands::man::run(&arguments, Cli::command()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_has_a_summary_and_examples() {
+        Cli::command().debug_assert();
+        for command in Cli::command().get_subcommands() {
+            let (name, help) = (command.get_name(), command.get_after_help().map(ToString::to_string));
+            assert!(command.get_about().is_some(), "{name}");
+            let help = help.unwrap_or_default();
+            assert!(
+                help.contains("Examples:") && help.contains(&format!("mesarch {name}")),
+                "{name}: {help}"
+            );
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Load, CPUs and memory of the machine.
+//! Load, CPUs and memory of the machine, and the file descriptors of this process.
 
 /// Load, CPUs and memory of the machine at one moment.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -42,6 +42,31 @@ impl Host {
     }
 }
 
+/// The file descriptors of this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Descriptors {
+    /// Number of open descriptors.
+    pub open: u64,
+    /// Number at which no further one can be opened.
+    pub limit: u64,
+}
+
+impl Descriptors {
+    /// Reads the current values. Returns `None` without a limit or without `/proc`.
+    ///
+    /// Since Linux 6.2, the number of open descriptors is the size of the directory `/proc/self/fd`. On older kernels the
+    /// size is 0, and the entries are counted, which takes a millisecond for a few thousand.
+    pub fn read() -> Option<Self> {
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current?;
+        let folder = "/proc/self/fd";
+        let open = match std::fs::metadata(folder).ok()?.len() {
+            0 => std::fs::read_dir(folder).ok()?.count() as u64,
+            size => size,
+        };
+        Some(Self { open, limit })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -51,5 +76,14 @@ mod tests {
         let host = Host::read();
         assert!(host.cpus >= 1 && host.mem_total_bytes > host.mem_free_bytes, "{host:?}");
         assert!(host.loads.iter().all(|load| *load >= 0.0));
+    }
+
+    #[test]
+    fn open_file_descriptors_are_counted() {
+        let open = || Descriptors::read().expect("a proc file system").open;
+        let few = open();
+        let more: Vec<_> = (0..100).map(|_| std::fs::File::open("/dev/null").expect("readable")).collect();
+        // Other tests of this process open and close some as well.
+        assert!(open() > few + 50, "{few} before, {} with {} more", open(), more.len());
     }
 }

@@ -1,11 +1,11 @@
 //! Process-wide metrics recorder with output in the Prometheus text format.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::task::JoinHandle;
 
-use crate::names;
+use crate::{host::Descriptors, names};
 
 /// Upper bounds of histograms whose name ends in `_seconds`: 50 µs to 30 s.
 pub const SECONDS_BUCKETS: [f64; 18] = [
@@ -41,9 +41,10 @@ impl std::fmt::Debug for Exporter {
 }
 
 impl Exporter {
-    /// Renders all metrics in the Prometheus text format. The time is proportional to the number of metrics. Does no
-    /// I/O.
+    /// Renders all metrics in the Prometheus text format. The time is proportional to the number of metrics. Does not
+    /// wait for a disk.
     pub fn render(&self) -> String {
+        record_process();
         self.handle.render()
     }
 
@@ -58,6 +59,16 @@ impl Exporter {
                 handle.run_upkeep();
             }
         })
+    }
+}
+
+/// Updates the gauges that describe this process.
+fn record_process() {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    metrics::gauge!(names::TIME_SECONDS).set(now.as_secs_f64());
+    if let Some(descriptors) = Descriptors::read() {
+        metrics::gauge!(names::OPEN_FDS).set(descriptors.open as f64);
+        metrics::gauge!(names::MAX_FDS).set(descriptors.limit as f64);
     }
 }
 

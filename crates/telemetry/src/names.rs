@@ -33,6 +33,12 @@ pub struct Metric {
 pub const BUILD_INFO: &str = "mesarch_build_info";
 /// Gauge: start time of the process, in seconds since the Unix epoch.
 pub const START_SECONDS: &str = "mesarch_process_start_time_seconds";
+/// Gauge: time of this machine when the metrics were rendered, in seconds since the Unix epoch.
+pub const TIME_SECONDS: &str = "mesarch_process_time_seconds";
+/// Gauge: number of open file descriptors.
+pub const OPEN_FDS: &str = "mesarch_process_open_fds";
+/// Gauge: limit of open file descriptors.
+pub const MAX_FDS: &str = "mesarch_process_max_fds";
 
 /// Metrics for dashboards and alerts. All names except the first two belong to the crates that write them.
 pub const METRICS: &[Metric] = &[
@@ -219,6 +225,14 @@ pub const METRICS: &[Metric] = &[
 
 /// Further metrics for troubleshooting. Some of them appear only after their event has occurred once.
 pub const FURTHER: &[Metric] = &[
+    metric(
+        TIME_SECONDS,
+        Kind::Gauge,
+        Unit::Seconds,
+        "Time of this machine, in seconds since the Unix epoch.",
+    ),
+    metric(OPEN_FDS, Kind::Gauge, Unit::Count, "Open file descriptors of this process."),
+    metric(MAX_FDS, Kind::Gauge, Unit::Count, "Limit of open file descriptors of this process."),
     metric(
         "mesarch_agent_tasks_disk_bytes",
         Kind::Gauge,

@@ -70,6 +70,15 @@ impl Running {
         line.context("it ended without a word")
     }
 
+    /// Reads standard output up to a line with this text.
+    pub(crate) async fn skip_to(&mut self, text: &str) -> Result<()> {
+        let found = async {
+            while !self.line().await?.contains(text) {}
+            Ok(())
+        };
+        timeout(WITHIN, found).await.with_context(|| format!("no line with {text:?}"))?
+    }
+
     /// The standard error of the process. Returns `None` if it was not piped, or after the first call.
     pub(crate) fn errors(&mut self) -> Option<ChildStderr> {
         self.child.stderr.take()
@@ -81,11 +90,16 @@ impl Running {
     }
 
     /// Sends a signal, waits for the end, and returns the exit status.
-    pub(crate) async fn end(mut self, signal: Signal) -> Result<i32> {
+    pub(crate) async fn end(self, signal: Signal) -> Result<i32> {
         send(self.child.id().context("it has ended")?, signal)?;
+        self.wait().await.with_context(|| format!("after {signal:?}"))
+    }
+
+    /// Waits for the end, and returns the exit status.
+    pub(crate) async fn wait(mut self) -> Result<i32> {
         match timeout(WITHIN, self.child.wait()).await {
             Ok(status) => status_of(status?),
-            Err(_) => bail!("it did not end within {} s of {signal:?}", WITHIN.as_secs()),
+            Err(_) => bail!("it did not end within {} s", WITHIN.as_secs()),
         }
     }
 }

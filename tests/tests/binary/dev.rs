@@ -176,7 +176,7 @@ async fn run_exits_as_its_command() -> Result<()> {
     let dev = Dev::start(&["--masters", "1", "--agents", "1"]).await?;
     let ended = dev.run(&["run", "--", "sh", "-c", "echo hi; exit 3"]).await?;
     ensure!(ended.status == 3, "{ended:?}");
-    ensure!(ended.out.is_empty() && ended.err.contains("TASK_FAILED"), "{ended:?}");
+    ensure!(ended.out == "hi\n" && ended.err.contains("TASK_FAILED"), "{ended:?}");
     let outputs = files_below(dev.place.path()).into_iter().filter(|file| file.ends_with("stdout"));
     // A sandbox may be deleted meanwhile.
     let texts: Vec<String> = outputs.filter_map(|file| std::fs::read_to_string(file).ok()).collect();
@@ -184,8 +184,9 @@ async fn run_exits_as_its_command() -> Result<()> {
 
     let ended = dev.run(&["run", "--name", "slow", "--", "sh", "-c", "echo here; sleep 1"]).await?;
     ensure!(ended.status == 0, "{ended:?}");
-    let told = ended.err.lines().find_map(|line| line.strip_prefix("mesarch: sandbox on ")?.split_once(": "));
-    let (_, place) = told.with_context(|| format!("it tells where the sandbox is: {ended:?}"))?;
+    let ended = dev.run(&["describe", "task", "slow"]).await?;
+    let place = ended.out.lines().find_map(|line| Some(line.strip_prefix("Sandbox")?.trim()));
+    let place = place.with_context(|| format!("it tells where the sandbox is: {ended:?}"))?;
     let work_folder = Path::new(dev.ready["dir"].as_str().context("no dir")?).join("agent-1");
     let sandbox = Path::new(place);
     ensure!(sandbox.starts_with(&work_folder), "the sandbox is told as a path: {ended:?}");
@@ -197,7 +198,7 @@ async fn run_exits_as_its_command() -> Result<()> {
     let killed = dev.run(&["run", "--", "sh", "-c", "kill -9 $$"]).await?;
     ensure!(killed.status == 128 + 9, "{killed:?}");
     let missing = dev.run(&["run", "--", "/no/such/program"]).await?;
-    ensure!(![0, 2].contains(&missing.status), "{missing:?}");
+    ensure!(missing.status == 127, "{missing:?}");
 
     let too_large = ["run", "--cpus", "9999", "--", "true"];
     let waiting =
@@ -392,17 +393,27 @@ async fn get_tells_the_truth() -> Result<()> {
     dev.end().await
 }
 
-/// Compares the tables of `mesarch get` with `/state` and with the one task that the test has started (0.1 CPUs, 32
+/// Compares the tables of `mesarch get` with `/state` and with the one task that the test has started (0.1 CPUs, 128
 /// MB).
 async fn rows_are_those_of_the_state(dev: &Dev) -> Result<()> {
     let state = Operator::new(dev.list("masters")).state().await?;
     let framework = &state["frameworks"][0];
     let task = &framework["tasks"][0];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (framework_id, task_id, agent) = (text(&framework["id"]), text(&task["id"]), text(&task["slave_id"]));
+    // Tables have ids without the cluster's UUID.
+    let short = |value: &Value| text(value).split_off(37);
+    let (framework_id, task_id, agent) =
+        (short(&framework["id"]), text(&task["id"]), short(&task["slave_id"]));
+    // The rows without the age, which is the last column.
     let rows = async |what: &str| -> Result<Vec<Vec<String>>> {
         let out = dev.run(&["get", what]).await?.out;
-        Ok(out.lines().skip(1).map(|line| line.split_whitespace().map(str::to_owned).collect()).collect())
+        let columns =
+            out.lines().next().context("a header")?.split_whitespace().filter(|it| *it != "AGE").count();
+        Ok(out
+            .lines()
+            .skip(1)
+            .map(|line| line.split_whitespace().take(columns).map(str::to_owned).collect())
+            .collect())
     };
     let check = |found: Vec<Vec<String>>, expect: &[&[&str]]| {
         ensure!(found == expect, "{found:?} instead of {expect:?}");
@@ -411,17 +422,14 @@ async fn rows_are_those_of_the_state(dev: &Dev) -> Result<()> {
     // The kernel updates the statistics of the memory about every two seconds.
     let (used_mb, tasks) = wait_for("the memory use of the task", async || {
         let mut tasks = rows("tasks").await.ok()?;
-        let used_mb: u32 = tasks.first_mut()?.remove(7).parse().ok()?;
+        let used_mb: u32 = tasks.first_mut()?.pop()?.strip_suffix("M/128M")?.parse().ok()?;
         (used_mb > 0).then_some((used_mb, tasks))
     })
     .await?;
     ensure!(used_mb < 128, "the task uses {used_mb} MB");
-    check(
-        tasks,
-        &[&[&task_id, "sleeper", "mesarch-run", "TASK_RUNNING", &agent, "0.1", "0.0s", "of", "128"]],
-    )?;
-    check(rows("frameworks").await?, &[&[&framework_id, "mesarch-run", "*", "yes", "1", "0.1", "128"]])?;
-    check(rows("roles").await?, &[&["*", "1", "1", "0.1", "128"]])?;
+    check(tasks, &[&[&task_id, "sleeper", "mesarch-run", "running", "127.0.0.1", "0.1"]])?;
+    check(rows("frameworks").await?, &[&[&framework_id, "mesarch-run", "*", "active", "1", "0.1", "128M"]])?;
+    check(rows("roles").await?, &[&["*", "1", "1", "0.1", "128M"]])?;
     let masters = dev.list("masters");
     let role = |master: &String| if dev.ready["leader"] == master.as_str() { "leader" } else { "follower" };
     let expect: Vec<Vec<String>> =
@@ -429,27 +437,14 @@ async fn rows_are_those_of_the_state(dev: &Dev) -> Result<()> {
     ensure!(rows("masters").await? == expect, "{expect:?}");
     for row in rows("agents").await? {
         let mut agents = state["slaves"].as_array().into_iter().flatten();
-        let own = agents.find(|other| other["id"] == row[0].as_str()).context("the agent is in /state")?;
-        let total = |kind: &str| own["resources"][kind].as_f64().unwrap_or_default().to_string();
+        let own = agents.find(|other| short(&other["id"]) == row[0]).context("the agent is in /state")?;
+        let cores = own["resources"]["cpus"].as_f64().unwrap_or_default();
         let mut capabilities = own["capabilities"].as_array().into_iter().flatten();
         let has_limits = capabilities.any(|capability| capability == "TASK_RESOURCE_LIMITS");
-        let (cpus, mem, tasks) = if row[0] == agent { ("0.1", "128", "1") } else { ("0", "0", "0") };
-        let expect = [
-            "127.0.0.1",
-            "active",
-            cpus,
-            "of",
-            &total("cpus"),
-            mem,
-            "of",
-            &total("mem"),
-            "0",
-            "of",
-            &total("disk"),
-            tasks,
-            if has_limits { "yes" } else { "no" },
-        ];
-        ensure!(row[1..] == expect, "{row:?} instead of {expect:?}");
+        let (cpus, mem, tasks) = if row[0] == agent { ("0.1", "128M/", "1") } else { ("0", "0/", "0") };
+        ensure!(row[1..4] == ["127.0.0.1", "active", &format!("{cpus}/{cores}")], "{row:?}");
+        ensure!(row[4].starts_with(mem) && row[5].starts_with("0/"), "{row:?}");
+        ensure!(row[6..] == [tasks, if has_limits { "yes" } else { "no" }], "{row:?}");
     }
     Ok(())
 }

@@ -274,7 +274,7 @@ async fn containers_run_and_end() -> Result<()> {
     ensure!(ended.err.contains("cannot pull the image Invalid"), "{ended:?}");
 
     let ended = super::command::run(&masters, &["run", "--docker", "box", "--", "--words"]).await?;
-    ensure!(ended.status == 0, "{ended:?}");
+    ensure!(ended.status == 0 && ended.out.contains("--words"), "{ended:?}");
 
     a_paused_container_can_be_killed(&mut test).await?;
     programs_below_a_shell_can_end_in_order(&mut test).await?;
@@ -493,6 +493,12 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
     let id = ended.err.split_whitespace().find(|word| word.starts_with("run-")).context("no task")?;
     let logs = super::command::run(&masters, &["logs", id]).await?;
     ensure!(logs.out == "the image got: its own command\n", "{ended:?}, {logs:?}");
+
+    let shared = tempfile::tempdir()?;
+    std::fs::write(shared.path().join("file"), "shared")?;
+    let volume = format!("{}:/host:ro", shared.path().display());
+    let ended = run(&["--volume", &volume, "--", "sh", "-c", "cat /host/file; : > /host/new"]).await?;
+    ensure!(ended.out == "shared" && ended.err.contains("Read-only"), "{ended:?}");
 
     let registry = test.registry.address;
     // The registry of this name speaks plain HTTP.

@@ -3,6 +3,7 @@
 mod agent_settings;
 mod cgroup2;
 pub(crate) mod command;
+mod daily_work;
 mod data_dir;
 mod demo;
 mod dev;
@@ -29,7 +30,7 @@ async fn errors() -> Result<()> {
     let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join("letter"), "other data")?;
     let foreign = folder.path().display().to_string();
-    let table: [(&[&str], i32); 23] = [
+    let table: [(&[&str], i32); 29] = [
         (&["frobnicate"], STATUS_USAGE),
         (&["get", "nothing"], STATUS_USAGE),
         (&["get", "tasks", "--master", "a:b:c"], STATUS_USAGE),
@@ -49,6 +50,12 @@ async fn errors() -> Result<()> {
         (&["get", "masters", "--master", nobody], 1),
         (&["run", "--frobnicate", "--", "true"], STATUS_RUN),
         (&["get", "tasks", "--master", nobody], 1),
+        (&["get", "tasks", "--state", "sleeping"], STATUS_USAGE),
+        (&["get", "roles", "--agent", "a"], STATUS_USAGE),
+        (&["logs", "t", "--since", "yesterday"], STATUS_USAGE),
+        (&["status", "--context", "missing"], STATUS_USAGE),
+        (&["run", "--port", "any:80", "true"], STATUS_RUN),
+        (&["run", "--tasks", "0", "true"], STATUS_RUN),
         (&["run"], STATUS_RUN),
         (&["run", "--cpus", "-1", "--", "true"], STATUS_RUN),
         (&["run", "--role", "a//b", "--", "true"], STATUS_RUN),

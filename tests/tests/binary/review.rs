@@ -92,7 +92,7 @@ async fn review() -> Result<()> {
     ensure!(lines.contains("AcceptOffers") && lines.contains(&framework) && lines.contains(&task), "{lines}");
     let (before, after) = (tasks_at(&dirs[0], at - 1).await?, tasks_at(&dirs[0], at).await?);
     ensure!(!before.contains(&task), "before its launch: {before}");
-    ensure!(after.contains(&task) && after.contains("TASK_STAGING"), "after its launch: {after}");
+    ensure!(after.contains(&task) && after.contains("staging"), "after its launch: {after}");
 
     for (to, why) in [(at - 1, "offered or in use"), (at, "already holds")] {
         let asked = ["explain", "--framework", &framework, "--to", &to.to_string()];

@@ -6,18 +6,20 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use comfy_table::{Cell, CellAlignment, Table, presets};
 use futures::{StreamExt, stream::FuturesUnordered};
-use mesarch_client::master_discovery::Masters;
+use mesarch_client::master_discovery::{self, Masters};
+use mesarch_client::v1::master;
 use mesarch_client::{Access, GrpcChannel};
 use mesarch_proto::admin::{Quantity, admin_client::AdminClient};
+use mesarch_proto::api::operator_client::OperatorClient;
 use mesarch_proto::security::security_client::SecurityClient;
 use mesarch_types::{Quantities, Scalar};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
 
-use crate::commands::{eprint, masters};
+use crate::commands::table::{Screen, Style, render};
+use crate::commands::{completion, eprint, masters};
 use crate::exit_status::usage;
 
 /// Maximum time to search for a leader, unless the command sets another one.
@@ -39,11 +41,14 @@ const LEADER_METADATA: &str = "mesarch-leader";
 pub(super) struct Refused(pub(super) String);
 
 /// Flags that select the cluster.
-#[derive(Clone, clap::Args)]
+#[derive(Clone, Default, clap::Args)]
 pub(super) struct Target {
     /// Addresses of the masters, separated by commas
     #[arg(long, value_name = "ADDRESSES", global = true)]
-    master: Option<String>,
+    pub(super) master: Option<String>,
+    /// Cluster from `mesarch context list`
+    #[arg(long, value_name = "NAME", global = true, add = completion::contexts())]
+    pub(super) context: Option<String>,
 }
 
 /// Output format.
@@ -59,7 +64,17 @@ pub(super) enum Output {
 impl Target {
     /// Determines the masters' addresses.
     pub(super) fn masters(&self) -> Result<Masters> {
-        masters(self.master.as_deref())
+        match &self.context {
+            Some(name) => master_discovery::resolve_context(name, self.master.as_deref())
+                .map_err(|error| usage(error.to_string())),
+            None => masters(self.master.as_deref()),
+        }
+    }
+
+    /// Prints which cluster is about to be changed.
+    pub(super) fn announce_change(&self) -> Result<()> {
+        eprint(&format!("changing the cluster at {}", self.masters()?));
+        Ok(())
     }
 }
 
@@ -68,7 +83,7 @@ pub(super) async fn change<T>(
     target: &Target,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    eprint(&format!("changing the cluster at {}", target.masters()?));
+    target.announce_change()?;
     ask(target, call).await
 }
 
@@ -97,7 +112,7 @@ pub(super) async fn change_security<T>(
     target: &Target,
     call: impl AsyncFn(SecurityClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    eprint(&format!("changing the cluster at {}", target.masters()?));
+    target.announce_change()?;
     ask_security(target, call).await
 }
 
@@ -109,6 +124,12 @@ pub(super) async fn ask_security<T>(
     // The whole audit trail is larger than the default limit.
     let client = |channel| SecurityClient::new(channel).max_decoding_message_size(64 << 20);
     ask_leader(target, LEADER_WITHIN, async |channel| call(client(channel)).await).await
+}
+
+/// Like [`ask`], for a call of Mesos' operator API.
+pub(super) async fn call_operator(target: &Target, call: master::Call) -> Result<master::Response> {
+    ask_leader(target, LEADER_WITHIN, async |channel| OperatorClient::new(channel).submit(call.clone()).await)
+        .await
 }
 
 async fn ask_leader<T>(
@@ -176,7 +197,8 @@ pub(super) async fn ask_master<T>(
     Some(answer.into_inner())
 }
 
-fn failure(leader: &str, status: &Status) -> anyhow::Error {
+/// Converts the error of a master.
+pub(super) fn failure(leader: &str, status: &Status) -> anyhow::Error {
     match status.code() {
         Code::InvalidArgument => usage(status.message()),
         Code::FailedPrecondition | Code::ResourceExhausted | Code::OutOfRange => {
@@ -189,7 +211,8 @@ fn failure(leader: &str, status: &Status) -> anyhow::Error {
     }
 }
 
-async fn connect(access: &Access, address: &str) -> Result<GrpcChannel> {
+/// Connects to a master.
+pub(super) async fn connect(access: &Access, address: &str) -> Result<GrpcChannel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("invalid address {address}"))?;
     access.channel(&endpoint).await.with_context(|| format!("cannot connect to the leader {address}"))
@@ -238,25 +261,9 @@ where
 
 /// Formats a table without lines. The columns in `numbers` are aligned to the right.
 pub(super) fn table(titles: &[&str], numbers: &[usize], rows: &[Vec<String>]) -> String {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
-    table.set_header(titles);
-    for row in rows {
-        table.add_row(row.iter().enumerate().map(|(column, text)| {
-            let right = numbers.contains(&column);
-            // Others have chosen some of the texts, so they must not control the terminal.
-            Cell::new(text.replace(char::is_control, "?")).set_alignment(if right {
-                CellAlignment::Right
-            } else {
-                CellAlignment::Left
-            })
-        }));
-    }
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
-    }
-    let lines: Vec<String> = table.lines().map(|line| line.trim_end().to_owned()).collect();
-    lines.join("\n") + "\n"
+    let style = |column| if numbers.contains(&column) { Style::Number } else { Style::Exact };
+    let columns: Vec<_> = titles.iter().enumerate().map(|(column, title)| (*title, style(column))).collect();
+    render(Screen::PLAIN, &columns, rows)
 }
 
 /// Formats JSON objects as a list, or as a table with these fields.
@@ -268,6 +275,7 @@ pub(super) fn listing(output: Output, fields: &[&str], rows: impl Iterator<Item 
     let cell = |value: &Value| match value.as_str() {
         Some("") => "-".to_owned(),
         Some(text) => text.to_owned(),
+        None if value.is_null() => "-".to_owned(),
         None => value.to_string(),
     };
     let titles: Vec<String> = fields.iter().map(|field| field.replace('_', " ").to_uppercase()).collect();

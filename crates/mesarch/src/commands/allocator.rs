@@ -9,15 +9,16 @@ use mesarch_allocator::scenario::{self, Scenario};
 use mesarch_proto::admin::ExplainRequest;
 
 use crate::commands::admin_request::{Output, Target, ask};
-use crate::commands::{command_logs, command_runtime, print};
+use crate::commands::cluster_view::fetch::{agent_id, framework_id};
+use crate::commands::{command_logs, command_runtime, completion, print};
 use crate::exit_status::usage;
 
 const EXAMPLES: &str = "\
 Examples:
   mesarch allocator simulate tomorrow.json             run a scenario in virtual time, without a cluster
   mesarch allocator simulate --json scenarios/*.json
-  mesarch allocator explain --framework 0f3e…-0001     explain why it has no offers, for all agents
-  mesarch allocator explain --framework 0f3e…-0001 --agent 0f3e…-S1 -o json
+  mesarch allocator explain --framework marathon       explain why it has no offers, for all agents
+  mesarch allocator explain --framework marathon --agent node7 -o json
 
 simulate exits with 0 if all scenarios pass, 1 if one fails, 2 if a file is not a valid scenario.";
 
@@ -42,11 +43,11 @@ enum Action {
     },
     /// Explains why a framework currently has no offer of an agent, or of any agent
     Explain {
-        /// Framework id
-        #[arg(long, value_name = "ID")]
+        /// Name or id of the framework
+        #[arg(long, value_name = "FRAMEWORK", add = completion::frameworks())]
         framework: String,
         /// Explain only this agent
-        #[arg(long, value_name = "ID")]
+        #[arg(long, value_name = "AGENT", add = completion::agents())]
         agent: Option<String>,
         /// Output format
         #[arg(long, short, default_value = "table")]
@@ -61,7 +62,7 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
     match arguments.action {
         Action::Simulate { files, json } => simulate(&files, json),
         Action::Explain { framework, agent, output, target } => {
-            command_runtime()?.block_on(explain(&target, ExplainRequest { framework, agent }, output))?;
+            command_runtime()?.block_on(explain(&target, &framework, agent.as_deref(), output))?;
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -87,7 +88,11 @@ fn read(file: &Path) -> Result<Scenario> {
     scenario::read(&text).map_err(|error| wrong(&error))
 }
 
-async fn explain(target: &Target, request: ExplainRequest, output: Output) -> Result<()> {
+async fn explain(target: &Target, framework: &str, agent: Option<&str>, output: Output) -> Result<()> {
+    let mut request = ExplainRequest { framework: framework_id(target, framework).await?, agent: None };
+    if let Some(agent) = agent {
+        request.agent = Some(agent_id(target, agent).await?);
+    }
     let reply = ask(target, async |mut client| client.explain(request.clone()).await).await?;
     match output {
         Output::Table => {

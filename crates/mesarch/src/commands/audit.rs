@@ -7,7 +7,7 @@ use mesarch_proto::security::{AuditRecord, ListAuditRequest};
 use serde_json::{Value, json};
 
 use crate::commands::admin_request::{Output, Target, ask_security, listing};
-use crate::commands::debug::time::utc;
+use crate::commands::format::utc;
 use crate::commands::{command_logs, command_runtime, print};
 
 const EXAMPLES: &str = "\

@@ -8,11 +8,10 @@ use anyhow::{Context, Result};
 use mesarch_client::config::Config;
 use mesarch_proto::admin::MembersRequest;
 use mesarch_proto::security::Empty;
-use mesarch_security::write_private;
 use tokio::time::{Instant, sleep};
 
 use crate::commands::admin_request::{Refused, Target, ask, ask_security, change_security};
-use crate::commands::{command_logs, command_runtime, eprint, print};
+use crate::commands::{command_logs, command_runtime, context, eprint, print};
 use crate::exit_status::usage;
 
 const EXAMPLES: &str = "\
@@ -92,9 +91,13 @@ async fn rotate(target: &Target) -> Result<()> {
 }
 
 async fn update(target: &Target) -> Result<()> {
-    let (stored, roots, masters) =
-        (Config::of_user()?, roots(target).await?, member_addresses(target).await?);
-    let ca_file = stored.clone().with_environment().ca_file();
+    let (roots, masters) = (roots(target).await?, member_addresses(target).await?);
+    let stored = match &target.context {
+        Some(name) => Config::main_file()?.of_context(name)?,
+        None => Config::of_user()?,
+    };
+    let used = if target.context.is_some() { stored.clone() } else { stored.clone().with_environment() };
+    let ca_file = used.ca_file();
     if ca_file.is_none() && stored.ca.is_none() {
         return Err(usage("this client has no CA to update; set MESARCH_CONFIG or MESARCH_CA_FILE"));
     }
@@ -105,7 +108,7 @@ async fn update(target: &Target) -> Result<()> {
     }
     // The environment may have named another cluster than the file.
     let mut named: Vec<&str> = stored.master.iter().flat_map(|list| list.split(',')).map(str::trim).collect();
-    let is_same_cluster = match stored.clone().with_environment() {
+    let is_same_cluster = match used {
         used if used.master_keys != stored.master_keys => {
             masters.split(',').any(|member| named.contains(&member))
         }
@@ -117,18 +120,7 @@ async fn update(target: &Target) -> Result<()> {
         name.parse::<SocketAddr>().is_err() && !masters.split(',').any(|member| member == *name)
     });
     named.extend(masters.split(','));
-    let masters = named.join(",");
-    let quoted = |text: &str| serde_json::Value::from(text).to_string();
-    let ca = if stored.ca_file().is_some() { quoted(ca) } else { format!("'''\n{roots}'''") };
-    let lines = [
-        ("master", Some(quoted(&masters))),
-        ("user", stored.user.as_deref().map(quoted)),
-        ("secret", stored.secret.as_ref().map(|secret| quoted(secret.expose()))),
-        ("master_keys", stored.master_keys.as_ref().map(|dir| quoted(&dir.to_string_lossy()))),
-        ("ca", Some(ca)),
-    ];
-    let text: String =
-        lines.into_iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value?))).collect();
-    write_private(&stored.path, &text)?;
+    let ca = if stored.ca_file().is_some() { ca.clone() } else { roots };
+    context::save(&Config { master: Some(named.join(",")), ca: Some(ca), ..stored.clone() })?;
     print(&format!("updated {}\n", stored.path.display()))
 }

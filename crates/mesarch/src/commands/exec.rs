@@ -10,12 +10,11 @@ use anyhow::{Context, Result, anyhow, bail};
 use mesarch_client::{
     OperatorError,
     exec::{Input, Output, Session},
-    v1::{CommandInfo, ContainerId, Environment, environment::Variable, tty_info::WindowSize},
+    v1::{CommandInfo, ContainerId, Environment, TaskState, environment::Variable, tty_info::WindowSize},
 };
 use mesarch_containers::CommandExit;
 use rustix::process::Signal;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
-use serde_json::Value;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::mpsc,
@@ -24,8 +23,8 @@ use tokio::{
 use crate::commands::{
     StopSignals,
     admin_request::Target,
-    command_logs, command_runtime, eprint,
-    task_location::{self, TaskLocation, list},
+    cluster_view::{ClusterView, Task, state_name},
+    command_logs, command_runtime, completion, eprint,
 };
 use crate::exit_status::status_of_signal;
 
@@ -49,8 +48,12 @@ const INPUT_BYTES: usize = 16 * 1024;
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
-    /// Id of the task
+    /// Name or id of the task, or a unique beginning of its id
+    #[arg(add = completion::tasks())]
     task: String,
+    /// Framework of the task, if several have a task with this name
+    #[arg(long, value_name = "FRAMEWORK", add = completion::frameworks())]
+    framework: Option<String>,
     /// Do not read the standard input
     #[arg(long)]
     no_stdin: bool,
@@ -75,22 +78,13 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
 }
 
 async fn execute(arguments: &Arguments) -> Result<ExitCode> {
-    let operator = arguments.target.masters()?.operator();
-    let state = operator.state().await?;
-    if let [first, second, ..] = task_location::live(&state, &arguments.task).as_slice() {
-        bail!(
-            "the frameworks {first} and {second} both have a task {:?}; exec cannot choose one",
-            arguments.task
-        );
-    }
-    let found = task_location::find(&state, &arguments.task)?;
-    let container = container(&found)?;
+    let (access, view) = (arguments.target.masters()?.access, ClusterView::fetch(&arguments.target).await?);
+    let task = view.task(&arguments.task, arguments.framework.as_deref())?;
+    let (container, agent) = (container(task)?, view.agent_address(task)?);
     let has_terminal =
         !arguments.no_tty && !arguments.no_stdin && io::stdin().is_terminal() && io::stdout().is_terminal();
     let size = has_terminal.then(terminal_size).transpose()?;
-    let started =
-        Session::start(operator.access(), &found.agent, container, command(arguments, has_terminal), size)
-            .await;
+    let started = Session::start(&access, agent, container, command(arguments, has_terminal), size).await;
     let mut session = started.map_err(|error| match error {
         OperatorError::Status { reason, .. } => anyhow!(reason),
         other => other.into(),
@@ -143,21 +137,11 @@ fn write(mut output: impl Write, data: &[u8]) -> io::Result<()> {
 }
 
 /// The container of a running task.
-fn container(found: &TaskLocation) -> Result<ContainerId> {
-    let state = found.task["state"].as_str().unwrap_or_default();
-    if state != "TASK_RUNNING" {
-        bail!("the task is not running, its state is {state}; `mesarch logs` prints its output");
+fn container(task: &Task) -> Result<ContainerId> {
+    if task.state != TaskState::TaskRunning {
+        bail!("the task is not running, but {}; `mesarch logs` prints its output", state_name(task.state));
     }
-    let statuses = list(&found.task, "statuses");
-    let ids = statuses.iter().rev().map(|status| &status["container_status"]["container_id"]);
-    ids.into_iter()
-        .find_map(container_id)
-        .context("the masters do not know the container of the task yet; try again")
-}
-
-fn container_id(id: &Value) -> Option<ContainerId> {
-    let value = id["value"].as_str()?.to_owned();
-    Some(ContainerId { value, parent: container_id(&id["parent"]).map(Box::new) })
+    task.container.clone().context("the masters do not know the container of the task yet; try again")
 }
 
 fn command(arguments: &Arguments, has_terminal: bool) -> CommandInfo {

@@ -7,12 +7,24 @@ pub(crate) mod allocator;
 pub(crate) mod audit;
 pub(crate) mod ca;
 mod cluster_restore;
+mod cluster_view;
+pub(crate) mod completion;
+mod confirmation;
+pub(crate) mod context;
 pub(crate) mod debug;
 pub(crate) mod demo;
+pub(crate) mod describe;
+mod detached;
 pub(crate) mod dev;
+pub(crate) mod doctor;
+pub(crate) mod drain;
+pub(crate) mod events;
 pub(crate) mod exec;
+mod format;
 pub(crate) mod get;
 pub(crate) mod logs;
+pub(crate) mod maintenance;
+pub(crate) mod man;
 pub(crate) mod master;
 pub(crate) mod members;
 pub(crate) mod policy;
@@ -23,9 +35,14 @@ pub(crate) mod reserve;
 pub(crate) mod run;
 pub(crate) mod secret;
 pub(crate) mod snapshot;
-mod task_location;
+pub(crate) mod status;
+pub(crate) mod stop;
+mod table;
+mod task_output;
+pub(crate) mod teardown;
 pub(crate) mod token;
 pub(crate) mod user;
+mod watch;
 pub(crate) mod weights;
 pub(crate) mod whitelist;
 
@@ -33,6 +50,7 @@ use std::io::Write;
 
 use anyhow::Context;
 use mesarch_client::master_discovery::{self, Masters};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{self, SignalKind};
@@ -134,8 +152,17 @@ fn print(text: &str) -> anyhow::Result<()> {
     }
 }
 
+/// Returns true if standard output is a pipe whose reader, such as `head`, has ended.
+fn is_stdout_closed() -> bool {
+    let stdout = std::io::stdout();
+    let mut descriptors = [PollFd::new(&stdout, PollFlags::empty())];
+    poll(&mut descriptors, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+}
+
 /// Prints a message for the user on standard error.
 pub(crate) fn eprint(text: &str) {
+    // Messages quote texts of others, which must not control the terminal.
+    let text = text.replace(|letter: char| letter.is_control() && letter != '\n', "?");
     // There is no other place to report a failed write.
     let _ = writeln!(std::io::stderr(), "mesarch: {text}");
 }

@@ -7,6 +7,7 @@ use mesarch_proto::admin::{FrameworkPriority, GetPrioritiesRequest, RolePriority
 use serde_json::json;
 
 use crate::commands::admin_request::{Output, Target, ask, assignment, change, table};
+use crate::commands::cluster_view::fetch::framework_id;
 use crate::commands::{command_logs, command_runtime, print};
 use crate::exit_status::usage;
 
@@ -71,10 +72,13 @@ async fn set(target: &Target, roles: &[String], frameworks: &[String]) -> Result
         integer_assignment(text, "--framework")
             .map(|(framework, priority)| FrameworkPriority { framework, priority })
     };
-    let request = SetPrioritiesRequest {
+    let mut request = SetPrioritiesRequest {
         roles: roles.iter().map(role).collect::<Result<_>>()?,
         frameworks: frameworks.iter().map(framework).collect::<Result<_>>()?,
     };
+    for priority in &mut request.frameworks {
+        priority.framework = framework_id(target, &priority.framework).await?;
+    }
     change(target, async |mut client| client.set_priorities(request.clone()).await).await?;
     let all: Vec<&str> = roles.iter().chain(frameworks).map(String::as_str).collect();
     print(&format!("priorities are set: {}\n", all.join(" ")))

@@ -8,14 +8,14 @@ use mesarch_proto::admin::ConvertRequest;
 use mesarch_types::{ReservationKind, Resource, Role, parse_resources};
 
 use crate::commands::admin_request::{Target, change, rescinded};
-use crate::commands::{command_logs, command_runtime, print};
+use crate::commands::cluster_view::fetch::agent_id;
+use crate::commands::{command_logs, command_runtime, completion, print};
 use crate::exit_status::usage;
 
 const EXAMPLES: &str = "\
 Examples:
-  mesarch reserve --agent 0f3e…-S1 'cpus(eng,ops):4;mem(eng,ops):8192'   reserve 4 cpus for role eng, as principal ops
-  mesarch unreserve --agent 0f3e…-S1 'cpus(eng,ops):2'
-  mesarch get agents                                                     list the agent ids
+  mesarch reserve --agent node7 'cpus(eng,ops):4;mem(eng,ops):8192'   reserve 4 cpus for role eng, as principal ops
+  mesarch unreserve --agent node7 'cpus(eng,ops):2'
 
 Resources are written name(role,principal):amount; the principal may be empty. Offers that contain the
 resources are rescinded. Resources that tasks use cannot be changed.";
@@ -24,8 +24,8 @@ resources are rescinded. Resources that tasks use cannot be changed.";
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
-    /// Agent id
-    #[arg(long, value_name = "ID")]
+    /// Host name or id of the agent
+    #[arg(long, value_name = "AGENT", add = completion::agents())]
     agent: String,
     /// Resources with their reservation
     resources: String,
@@ -57,11 +57,11 @@ pub(crate) fn run(arguments: &Arguments, direction: Direction, log: Option<&str>
             "resources: {bare} has no reservation; expected name(role,principal):amount"
         )));
     }
-    let request = ConvertRequest {
-        agent: arguments.agent.clone(),
-        resources: resources_to_v1(&resources, ResourceForm::New),
-    };
     let call = async {
+        let request = ConvertRequest {
+            agent: agent_id(&arguments.target, &arguments.agent).await?,
+            resources: resources_to_v1(&resources, ResourceForm::New),
+        };
         match direction {
             Direction::Reserve => {
                 change(&arguments.target, async |mut client| client.reserve(request.clone()).await).await

@@ -8,7 +8,7 @@ use mesarch_proto::security::{Empty, Name, SetSecretRequest};
 use serde_json::json;
 
 use crate::commands::admin_request::{Output, Target, ask_security, change_security, listing, read_input};
-use crate::commands::debug::time::utc;
+use crate::commands::format::utc;
 use crate::commands::{command_logs, command_runtime, print};
 
 const EXAMPLES: &str = "\

@@ -13,9 +13,10 @@ use mesarch_storage::{OfflineDataDir, Payload, StoredLog};
 use serde_json::{Value, json};
 
 use super::format::FormattedCommand;
-use super::{open, scratch, time};
+use super::{open, scratch};
 use crate::commands::admin_request::Output;
 use crate::commands::eprint;
+use crate::commands::format::utc;
 use crate::exit_status::usage;
 
 /// Prints the log of a stopped master, one line per command: index, term, time, name and affected objects
@@ -178,7 +179,7 @@ impl<W: Write> Listing<W> {
             Output::Json => {
                 let whole = json!({
                     "index": index, "position": position, "term": term, "proposer": envelope.origin.node,
-                    "wall_ms": stamp.wall_ms, "wall": time::utc(stamp.wall_ms), "cluster_ms": stamp.cluster_ms,
+                    "wall_ms": stamp.wall_ms, "wall": utc(stamp.wall_ms), "cluster_ms": stamp.cluster_ms,
                     "command": command.name, "fields": command.fields,
                 });
                 writeln!(self.out, "{whole}")
@@ -190,7 +191,7 @@ impl<W: Write> Listing<W> {
 /// Formats one output line with fixed column widths. Cluster time is in seconds.
 fn line(index: u64, term: u64, times: Option<(u64, u64)>, name: &str, subjects: &str) -> String {
     let (wall, cluster) = match times {
-        Some((wall, cluster)) => (time::utc(wall), format!("{}.{:03}s", cluster / 1000, cluster % 1000)),
+        Some((wall, cluster)) => (utc(wall), format!("{}.{:03}s", cluster / 1000, cluster % 1000)),
         None => ("-".to_owned(), "-".to_owned()),
     };
     format!("{index:>8}  {term:>4}  {wall:<24}  {cluster:>12}  {name:<20}  {subjects}").trim_end().to_owned()

@@ -3,7 +3,6 @@
 mod format;
 mod log;
 mod replay;
-pub(super) mod time;
 
 pub(super) use replay::Past;
 

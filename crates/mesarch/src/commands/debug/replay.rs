@@ -4,18 +4,29 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
+use mesarch_client::{ContentType, v1::master};
 use mesarch_consensus::{EntryContext, Envelope};
 use mesarch_leader_core::{Config, Leader};
+use mesarch_render::{v0::past, v1::subscribed};
+use mesarch_state::Viewer;
 use mesarch_state::{Command, FEATURE_LEVEL_MAX, State, check, snapshot};
 use mesarch_storage::codec::{EntryKind, payload_parts};
 use mesarch_storage::types::{Entry, LogId, log_id};
 use mesarch_storage::{OfflineDataDir, Payload};
+use mesarch_types::acl::Permissions;
 use mesarch_types::{AgentId, FrameworkId};
+use prost::Message;
 use serde_json::json;
 
-use super::{open, scratch, time};
+use super::{open, scratch};
 use crate::commands::admin_request::Output;
-use crate::commands::get::{self, Kind};
+use crate::commands::cluster_view::{ClusterView, fetch::roles_in};
+use crate::commands::format::utc;
+use crate::commands::get::{
+    Format,
+    columns::{Row, show},
+};
+use crate::commands::table::Screen;
 use crate::commands::{eprint, print};
 use crate::exit_status::usage;
 
@@ -131,7 +142,7 @@ impl Past {
         format!(
             "last entry {index} of term {term}, known to be committed up to {committed}, at {}: {} agents, {} frameworks, \
              {} tasks",
-            time::utc(state.wall().0),
+            utc(state.wall().0),
             counts.agents,
             counts.frameworks,
             counts.tasks
@@ -256,13 +267,16 @@ impl Past {
         let output = arguments.output;
         let text = match arguments.query {
             Query::State => {
-                format!("{}\n", serde_json::to_string_pretty(&mesarch_master::past(&self.state)?)?)
+                format!("{}\n", serde_json::to_string_pretty(&past(&self.state)?)?)
             }
-            Query::Agents => self.table(Kind::Agents, output)?,
-            Query::Frameworks => self.table(Kind::Frameworks, output)?,
-            Query::Tasks => self.table(Kind::Tasks, output)?,
-            Query::Offers => self.table(Kind::Offers, output)?,
-            Query::Roles => self.table(Kind::Roles, output)?,
+            Query::Agents => self.table(self.view()?.agents.iter(), output)?,
+            Query::Frameworks => self
+                .table(self.view()?.frameworks.iter().filter(|it| it.unregistered_time.is_none()), output)?,
+            Query::Tasks => {
+                self.table(self.view()?.tasks.iter().filter(|task| !task.is_completed), output)?
+            }
+            Query::Offers => self.table(self.view()?.offers.iter(), output)?,
+            Query::Roles => self.table(roles_in(past(&self.state)?)?.iter(), output)?,
             Query::Explain => self.explain(arguments)?,
             Query::Digest => {
                 let digest = format!("{:032x}", self.state.digest());
@@ -277,9 +291,20 @@ impl Past {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn table(&self, kind: Kind, output: Output) -> Result<String> {
-        let rows = get::rows_of(kind, &mut mesarch_master::past(&self.state)?)?;
-        get::shown(kind, output, &rows)
+    fn now(&self) -> f64 {
+        self.state.wall().0 as f64 / 1000.0
+    }
+
+    fn view(&self) -> Result<ClusterView> {
+        let event = subscribed(&self.state, Viewer(&Permissions::all()), ContentType::Protobuf, 0.0);
+        let state = master::Event::decode(event.as_slice())?.subscribed.and_then(|it| it.get_state);
+        Ok(ClusterView::new(state.unwrap_or_default(), Vec::new(), self.now()))
+    }
+
+    /// Formats objects with their full ids, which the log has as well.
+    fn table<'a, T: Row + 'a>(&self, rows: impl Iterator<Item = &'a T>, output: Output) -> Result<String> {
+        let format = if matches!(output, Output::Json) { Format::Json } else { Format::Wide };
+        show(&rows.collect::<Vec<_>>(), format, Screen::of_stdout(), self.now())
     }
 
     fn invariants(&self, output: Output) -> Result<ExitCode> {

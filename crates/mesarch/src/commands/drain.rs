@@ -1,0 +1,216 @@
+//! `mesarch drain`, `deactivate`, `reactivate` and `gone`: take an agent out of service, and back.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use mesarch_client::v1::AgentId;
+use mesarch_client::v1::master::{Call, call, call::Type};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::commands::admin_request::{Target, call_operator};
+use crate::commands::cluster_view::{Agent, AgentCondition, ClusterView, Task, fetch::next_poll};
+use crate::commands::confirmation::Confirmation;
+use crate::commands::format::{count, first_few};
+use crate::commands::{command_logs, command_runtime, completion, detached, eprint, print};
+use crate::duration::Span;
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch drain node7 --wait             kill its tasks, and wait until it is empty
+  mesarch drain node7 --max-grace-period 2m --mark-gone --yes
+  mesarch deactivate node7               no new tasks; the running ones stay
+  mesarch reactivate node7               back to work
+  mesarch gone 1-S204                    the machine is lost for good
+
+Frameworks start the tasks of a drained agent again elsewhere. Tasks of `mesarch run` are not started again.
+An agent is drained when the frameworks have acknowledged the end of all its tasks. It stays drained, also after a restart,
+until `mesarch reactivate`. `mesarch describe agent` shows who has drained it.";
+
+/// Minimum pause between two looks at a draining agent.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Selects an agent.
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct AgentArguments {
+    /// Host name or id of the agent
+    #[arg(add = completion::agents())]
+    agent: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Kills the tasks of an agent, so that their frameworks move them, and starts no new ones there
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct DrainArguments {
+    #[command(flatten)]
+    selection: AgentArguments,
+    /// Wait until the agent is drained
+    #[arg(long, short)]
+    wait: bool,
+    /// Fail if the agent is not drained within this time. The drain continues [default: no limit]
+    #[arg(long, value_name = "TIME", requires = "wait")]
+    timeout: Option<Span>,
+    /// Maximum time between SIGTERM and SIGKILL [default: the grace period of each task]
+    #[arg(long, value_name = "TIME")]
+    max_grace_period: Option<Span>,
+    /// Remove the agent for good when it is drained
+    #[arg(long)]
+    mark_gone: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+/// Removes an agent for good, and tells the frameworks that its tasks are gone
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct GoneArguments {
+    #[command(flatten)]
+    selection: AgentArguments,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+fn of_type(kind: Type) -> Call {
+    Call { r#type: Some(kind as i32), ..Call::default() }
+}
+
+/// Finds the agent and runs `action` with it.
+fn with_agent(
+    selection: &AgentArguments,
+    log: Option<&str>,
+    action: impl AsyncFnOnce(&Target, &Agent, AgentId) -> Result<String>,
+) -> Result<ExitCode> {
+    command_logs(log)?;
+    command_runtime()?.block_on(async {
+        let view = ClusterView::fetch(&selection.target).await?;
+        let agent = view.agent(&selection.agent)?;
+        let result = action(&selection.target, agent, AgentId { value: agent.id.clone() }).await?;
+        print(&format!("{} {result}\n", agent.label()))
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn deactivate(arguments: &AgentArguments, log: Option<&str>) -> Result<ExitCode> {
+    with_agent(arguments, log, async |target, agent, agent_id| {
+        target.announce_change()?;
+        let deactivate_agent = Some(call::DeactivateAgent { agent_id });
+        call_operator(target, Call { deactivate_agent, ..of_type(Type::DeactivateAgent) }).await?;
+        Ok(format!("is deactivated, and keeps {}", count(agent.tasks, "task")))
+    })
+}
+
+pub(crate) fn reactivate(arguments: &AgentArguments, log: Option<&str>) -> Result<ExitCode> {
+    with_agent(arguments, log, async |target, agent, agent_id| {
+        target.announce_change()?;
+        if agent.condition == AgentCondition::Draining {
+            collect_detached_runs(target, &ClusterView::fetch(target).await?, agent).await;
+        }
+        let reactivate_agent = Some(call::ReactivateAgent { agent_id });
+        call_operator(target, Call { reactivate_agent, ..of_type(Type::ReactivateAgent) }).await?;
+        Ok("is reactivated".to_owned())
+    })
+}
+
+pub(crate) fn gone(arguments: &GoneArguments, log: Option<&str>) -> Result<ExitCode> {
+    with_agent(&arguments.selection, log, async |target, agent, agent_id| {
+        let (label, condition, tasks) = (agent.label(), agent.condition.name(), count(agent.tasks, "task"));
+        let consequence = format!(
+            "removes the {condition} agent {label} for good, with {tasks} and its persistent volumes"
+        );
+        arguments.confirmation.ask(target, &consequence)?;
+        let mark_agent_gone = Some(call::MarkAgentGone { agent_id });
+        call_operator(target, Call { mark_agent_gone, ..of_type(Type::MarkAgentGone) }).await?;
+        Ok("is gone".to_owned())
+    })
+}
+
+pub(crate) fn drain(arguments: &DrainArguments, log: Option<&str>) -> Result<ExitCode> {
+    with_agent(&arguments.selection, log, async |target, agent, agent_id| {
+        let has_options = arguments.mark_gone || arguments.max_grace_period.is_some();
+        // A repeated command only waits.
+        if has_options || !matches!(agent.condition, AgentCondition::Draining | AgentCondition::Drained) {
+            let then = if arguments.mark_gone { ", and then removes the agent for good" } else { "" };
+            let consequence = format!("kills {} on {}{then}", count(agent.tasks, "task"), agent.label());
+            arguments.confirmation.ask(target, &consequence)?;
+            let max_grace_period = arguments.max_grace_period.map(|span| span.0.try_into()).transpose()?;
+            let drain_agent =
+                Some(call::DrainAgent { agent_id, max_grace_period, mark_gone: Some(arguments.mark_gone) });
+            call_operator(target, Call { drain_agent, ..of_type(Type::DrainAgent) }).await?;
+        }
+        match (arguments.wait, arguments.timeout) {
+            (false, _) if agent.condition == AgentCondition::Drained => Ok("is drained".to_owned()),
+            (false, _) => {
+                Ok(format!("is draining; `mesarch drain {} --wait` waits for the end", agent.short_id))
+            }
+            (true, None) => wait_until_drained(target, agent).await,
+            (true, Some(limit)) => {
+                match tokio::time::timeout(limit.0, wait_until_drained(target, agent)).await {
+                    Ok(result) => result,
+                    Err(_) => bail!("{} is not drained after {limit}; the drain continues", agent.label()),
+                }
+            }
+        }
+    })
+}
+
+async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
+    let mut reported = String::new();
+    let mut report = |text: String| {
+        if text != reported {
+            eprint(&text);
+            reported = text;
+        }
+    };
+    loop {
+        let began = Instant::now();
+        let view = match ClusterView::fetch(target).await {
+            Ok(view) => view,
+            Err(error) => {
+                report(format!("{error:#}; trying again"));
+                sleep(PAUSE).await;
+                continue;
+            }
+        };
+        match view.agents.iter().find(|it| it.id == agent.id).map(|it| it.condition) {
+            None => return Ok("is gone".to_owned()),
+            Some(AgentCondition::Drained) => return Ok("is drained".to_owned()),
+            Some(AgentCondition::Draining) => report(progress(&view, agent)),
+            Some(AgentCondition::Unreachable) => {
+                bail!(
+                    "{} is unreachable; the drain continues if it returns, and `mesarch gone` gives it up",
+                    agent.label()
+                )
+            }
+            Some(_) => bail!("the drain of {} is over: somebody has reactivated the agent", agent.label()),
+        }
+        let next = next_poll(PAUSE, began);
+        collect_detached_runs(target, &view, agent).await;
+        sleep_until(next).await;
+    }
+}
+
+/// The tasks that keep an agent from being drained.
+fn remaining<'a>(view: &'a ClusterView, agent: &'a Agent) -> impl Iterator<Item = &'a Task> {
+    view.tasks.iter().filter(|task| task.slave_id == agent.id && !task.is_completed)
+}
+
+async fn collect_detached_runs(target: &Target, view: &ClusterView, agent: &Agent) {
+    for framework in remaining(view, agent).map(|task| task.framework_id.as_str()).collect::<BTreeSet<_>>() {
+        detached::collect(target, view, framework).await;
+    }
+}
+
+fn progress(view: &ClusterView, agent: &Agent) -> String {
+    let (ended, live): (Vec<&Task>, Vec<&Task>) = remaining(view, agent).partition(|task| task.has_ended());
+    if !live.is_empty() {
+        let names = first_few(live.iter().map(|task| &task.name));
+        return format!("waiting for {} to end: {names}", count(live.len(), "task"));
+    }
+    let owners = view.frameworks.iter().filter(|it| ended.iter().any(|task| task.framework_id == it.id));
+    let owners = first_few(owners.map(|it| format!("{}, {}", it.label(), it.condition.name())));
+    format!("waiting for frameworks to acknowledge the end of {}: {owners}", count(ended.len(), "task"))
+}

@@ -1,0 +1,424 @@
+//! The scheduler of a run: launches its tasks, follows their states, and copies their output.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use futures::FutureExt;
+use futures::future::{LocalBoxFuture, pending};
+use mesarch_client::builders::{TaskBuilder, is_terminal};
+use mesarch_client::scheduler::{Event, Options, Scheduler};
+use mesarch_client::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
+use mesarch_client::{CallError, Ended, GrpcChannel};
+use mesarch_mesos_api::url::authority;
+use rustix::process::Signal;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::{Arguments, outcome, waiting};
+use crate::commands::cluster_view::ClusterView;
+use crate::commands::task_output::{self, Copier, Sandbox, Stream, is_broken_pipe};
+use crate::commands::{detached, eprint, print};
+use crate::duration::Span;
+use crate::exit_status::status_of_signal;
+
+/// Filter duration for declined offers, which are too small or no longer needed.
+const REFUSE: Duration = Duration::from_secs(1);
+/// Timeout for the final TEARDOWN. If it fails, the failover timeout or a later command removes the framework.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time to subscribe before a message is printed.
+const REPORT_AFTER: Duration = Duration::from_secs(1);
+/// Time that `mesarch stop` gets with the framework before this process takes it back.
+const RESUBSCRIBE_PAUSE: Duration = Duration::from_millis(500);
+
+/// One task of a run.
+struct Task {
+    id: TaskId,
+    builder: TaskBuilder,
+    launch: Option<Launch>,
+    /// The newest status.
+    status: Option<TaskStatus>,
+    /// Tells the copiers of the output that the task has ended. `None` until they start.
+    copying: Option<watch::Sender<bool>>,
+}
+
+/// The place of a launched task.
+struct Launch {
+    agent: AgentId,
+    host: String,
+    /// `host:port` of the agent.
+    address: String,
+    ports: Vec<u64>,
+    /// True if the response to the launch was lost, so the task may not exist.
+    is_uncertain: bool,
+}
+
+impl Task {
+    fn state(&self) -> Option<TaskState> {
+        self.status.as_ref().map(TaskStatus::state)
+    }
+
+    fn is_live(&self) -> bool {
+        self.launch.is_some() && !self.state().is_some_and(is_terminal)
+    }
+}
+
+/// A subscribed run.
+pub(super) struct Run<'a> {
+    arguments: &'a Arguments,
+    options: Options,
+    scheduler: Scheduler,
+    tasks: Vec<Task>,
+    /// Deadline for all launches.
+    deadline: Option<Instant>,
+    interrupted: Option<Signal>,
+    /// Explains why tasks are not launched yet.
+    explanation: LocalBoxFuture<'static, ()>,
+    has_reported_ports: bool,
+    /// Each copier returns the index of its task.
+    copiers: JoinSet<(usize, Result<()>)>,
+    /// By address of the agent.
+    channels: HashMap<String, GrpcChannel>,
+}
+
+impl<'a> Run<'a> {
+    pub(super) async fn subscribe(arguments: &'a Arguments) -> Result<Self> {
+        let deadline = arguments.launch_timeout.map(|span| Instant::now() + span.0);
+        let run = format!("run-{:08x}", uuid::Uuid::new_v4().as_fields().0);
+        let task = |index: u16| {
+            let id = if arguments.tasks == 1 { run.clone() } else { format!("{run}.{index}") };
+            let builder = arguments.task.builder(&id)?.variable("MESARCH_TASK_INDEX", &index.to_string());
+            Ok(Task { id: TaskId { value: id }, builder, launch: None, status: None, copying: None })
+        };
+        let tasks = (0..arguments.tasks).map(task).collect::<Result<_>>()?;
+        let options = arguments.options()?;
+        Ok(Self {
+            arguments,
+            scheduler: connect(arguments, options.clone()).await?,
+            options,
+            tasks,
+            deadline,
+            interrupted: None,
+            explanation: pending().boxed_local(),
+            has_reported_ports: false,
+            copiers: JoinSet::new(),
+            channels: HashMap::new(),
+        })
+    }
+
+    /// Runs the tasks to their end, or with `--detach` until they run. Returns the exit status.
+    pub(super) async fn finish(mut self, interrupted: oneshot::Receiver<Signal>) -> Result<u8> {
+        let handled = self.handle_events(interrupted).await;
+        if handled.is_ok() && self.arguments.detach && self.interrupted.is_none() {
+            print(&self.tasks.iter().map(|task| format!("{}\n", task.id.value)).collect::<String>())?;
+            self.remove_old_runs().await;
+        }
+        if handled.is_err() || !self.tasks.iter().any(Task::is_live) {
+            let _ = timeout(TEARDOWN_TIMEOUT, self.scheduler.calls().teardown()).await;
+        }
+        handled?;
+        let program = self.arguments.task.command.first().map(String::as_str);
+        let status = |task: &Task| match &task.status {
+            Some(status) if is_terminal(status.state()) => {
+                outcome::exit_status(status, program, self.interrupted)
+            }
+            _ => self.interrupted.map_or(0, status_of_signal),
+        };
+        Ok(self.tasks.iter().map(status).find(|status| *status != 0).unwrap_or(0))
+    }
+
+    async fn remove_old_runs(&self) {
+        let target = &self.arguments.target;
+        if let Some((id, _)) = self.scheduler.subscription()
+            && let Ok(view) = ClusterView::fetch_from_follower(target).await
+            && let Ok(own) = view.framework(&id.value)
+        {
+            detached::remove_old_runs(target, &view, own.principal.as_deref()).await;
+        }
+    }
+
+    fn wants_offers(&self) -> bool {
+        self.interrupted.is_none() && self.tasks.iter().any(|task| task.launch.is_none())
+    }
+
+    fn is_over(&self) -> bool {
+        let may_leave = |task: &Task| {
+            self.arguments.detach
+                && self.interrupted.is_none()
+                && task.state() == Some(TaskState::TaskRunning)
+        };
+        !self.wants_offers()
+            && self.copiers.is_empty()
+            && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
+    }
+
+    async fn handle_events(&mut self, mut interrupted: oneshot::Receiver<Signal>) -> Result<()> {
+        while !self.is_over() {
+            let deadline = self.deadline.filter(|_| self.wants_offers());
+            let handled = tokio::select! {
+                event = self.scheduler.next() => match event {
+                    Ok(event) => self.handle(event).await,
+                    Err(ended) => Err(CallError::Ended(ended)),
+                },
+                () = &mut self.explanation => {
+                    self.explanation = pending().boxed_local();
+                    Ok(())
+                }
+                Some(copied) = self.copiers.join_next() => self.end_copying(copied?).await,
+                signal = &mut interrupted, if self.interrupted.is_none() => self.interrupt(signal?).await,
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    let task = &self.arguments.task;
+                    bail!("no suitable agent offered {} cpus and {} MB of memory within --launch-timeout", task.cpus, task.mem);
+                }
+            };
+            match handled {
+                Err(CallError::Ended(Ended::Refused(_))) => self.resubscribe().await?,
+                handled => handled?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the framework back from `mesarch stop`. Fails if the framework was removed.
+    async fn resubscribe(&mut self) -> Result<()> {
+        sleep(RESUBSCRIBE_PAUSE).await;
+        let suppressed_roles =
+            if self.wants_offers() { Vec::new() } else { vec![self.arguments.role.clone()] };
+        let options = Options { suppressed_roles, ..self.options.clone() };
+        self.scheduler = Scheduler::connect(options).await.context("the run was ended from outside")?;
+        Ok(())
+    }
+
+    async fn handle(&mut self, event: Event) -> Result<(), CallError> {
+        match event {
+            Event::Offers(offers) => self.take_offers(offers).await,
+            Event::Update(status) => {
+                self.take_update(&status).await?;
+                // The master repeats an update whose acknowledgement is lost.
+                let _ = self.scheduler.calls().acknowledge(&status).await;
+                Ok(())
+            }
+            Event::Disconnected { reason } => {
+                self.arguments
+                    .report(&format!("lost the connection to the leader ({reason}); searching for a leader"));
+                Ok(())
+            }
+            Event::Subscribed { framework, .. } => {
+                if self.wants_offers() && !self.arguments.quiet {
+                    let target = self.arguments.target.clone();
+                    self.explanation = waiting::explain(target, framework.value.clone()).boxed_local();
+                }
+                self.options.framework.id = Some(framework);
+                self.reconcile().await?;
+                if self.interrupted.is_some() { self.kill().await } else { Ok(()) }
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Spreads the waiting tasks over the offers, and declines the unused offers.
+    async fn take_offers(&mut self, mut offers: Vec<Offer>) -> Result<(), CallError> {
+        let mut launches: Vec<Vec<(usize, TaskInfo)>> = vec![Vec::new(); offers.len()];
+        let waiting =
+            self.tasks.iter().enumerate().filter(|(_, it)| it.launch.is_none() && self.interrupted.is_none());
+        for (index, task) in waiting {
+            let placed = (0..offers.len()).map(|step| (index + step) % offers.len()).collect::<Vec<_>>();
+            let placed = placed.into_iter().find_map(|number| {
+                let offer = &mut offers[number];
+                Some((
+                    number,
+                    self.arguments.task.place(&task.builder, &mut offer.resources, &offer.agent_id)?,
+                ))
+            });
+            let Some((number, info)) = placed else { break };
+            launches[number].push((index, info));
+        }
+        let (calls, mut unused) = (self.scheduler.calls(), Vec::new());
+        for (offer, tasks) in offers.into_iter().zip(launches) {
+            match tasks.is_empty() {
+                true => unused.push(offer),
+                false => self.launch(&offer, tasks).await?,
+            }
+        }
+        if !self.wants_offers() {
+            self.explanation = pending().boxed_local();
+            calls.suppress(&[]).await?;
+        } else if let Some(offer) = unused.first() {
+            self.report_missing_ports(offer);
+        }
+        if unused.is_empty() { Ok(()) } else { calls.decline_all(&unused, Some(REFUSE)).await }
+    }
+
+    /// Explains the first declined offer. The masters only offer enough CPUs and memory, so ports are the cause.
+    fn report_missing_ports(&mut self, offer: &Offer) {
+        if !self.arguments.task.port.is_empty() && !std::mem::replace(&mut self.has_reported_ports, true) {
+            let ranges = offer.resources.iter().filter(|it| it.name == "ports").flat_map(|it| &it.ranges);
+            let ranges =
+                ranges.flat_map(|it| &it.range).map(|range| format!("{}-{}", range.begin, range.end));
+            let free = crate::commands::format::first_few(ranges);
+            self.arguments
+                .report(&format!("still waiting for the ports; {} has these free: [{free}]", offer.hostname));
+        }
+    }
+
+    async fn launch(&mut self, offer: &Offer, tasks: Vec<(usize, TaskInfo)>) -> Result<(), CallError> {
+        let infos = tasks.iter().map(|(_, info)| info.clone());
+        let is_uncertain = match self.scheduler.calls().launch([offer.id.clone()], infos).await {
+            Err(CallError::OutcomeUnknown { cause }) => {
+                tracing::info!(%cause, "no response to the launch; reconciling the tasks");
+                true
+            }
+            launched => launched.map(|()| false)?,
+        };
+        let port = offer.url.as_ref().map_or(0, |url| url.address.port);
+        for (index, info) in tasks {
+            let ports = info.resources.iter().flat_map(|it| &it.ranges).flat_map(|it| &it.range);
+            self.tasks[index].launch = Some(Launch {
+                agent: offer.agent_id.clone(),
+                host: offer.hostname.clone(),
+                address: authority(&offer.hostname, port),
+                ports: ports.map(|range| range.begin).collect(),
+                is_uncertain,
+            });
+        }
+        if is_uncertain { self.reconcile().await } else { Ok(()) }
+    }
+
+    fn live_tasks(&self) -> Vec<(TaskId, Option<AgentId>)> {
+        let live = self.tasks.iter().filter(|task| task.is_live());
+        live.map(|task| (task.id.clone(), task.launch.as_ref().map(|launch| launch.agent.clone()))).collect()
+    }
+
+    /// Requests the states of the tasks, which resolves launches with unknown outcome.
+    async fn reconcile(&self) -> Result<(), CallError> {
+        let tasks = self.live_tasks();
+        if tasks.is_empty() { Ok(()) } else { self.scheduler.calls().reconcile(tasks).await }
+    }
+
+    async fn take_update(&mut self, status: &TaskStatus) -> Result<(), CallError> {
+        let Some(index) = self.tasks.iter().position(|task| task.id == status.task_id && task.is_live())
+        else {
+            return Ok(());
+        };
+        let task = &mut self.tasks[index];
+        let was_uncertain =
+            task.launch.as_mut().is_some_and(|launch| std::mem::take(&mut launch.is_uncertain));
+        let is_absent =
+            matches!(status.state(), TaskState::TaskGone | TaskState::TaskUnknown | TaskState::TaskLost);
+        // The launch never happened, or its offer was rescinded. The task needs another offer.
+        if was_uncertain && is_absent && status.reason() == Reason::Reconciliation
+            || status.state() == TaskState::TaskDropped && status.reason() == Reason::InvalidOffers
+        {
+            task.launch = None;
+            return self.scheduler.calls().revive(&[]).await;
+        }
+        // The answer to a reconciliation has no exit status. The original update follows.
+        if status.reason() == Reason::Reconciliation && status.state() == TaskState::TaskFailed {
+            return Ok(());
+        }
+        if task.state() == Some(status.state()) {
+            return Ok(());
+        }
+        task.status = Some(status.clone());
+        if status.state() == TaskState::TaskRunning
+            || status.container_status.is_some() && is_terminal(status.state())
+        {
+            self.start_copying(index);
+        }
+        match &self.tasks[index].copying {
+            // The line about the end follows the output.
+            Some(end) if is_terminal(status.state()) && !end.is_closed() => drop(end.send_replace(true)),
+            _ => self.report_state(index),
+        }
+        Ok(())
+    }
+
+    fn report_state(&self, index: usize) {
+        let Task { launch: Some(launch), status: Some(status), .. } = &self.tasks[index] else { return };
+        let mut line = outcome::describe(status, &launch.host);
+        if status.state() == TaskState::TaskRunning && !launch.ports.is_empty() {
+            let addresses: Vec<String> =
+                launch.ports.iter().map(|port| authority(&launch.host, port)).collect();
+            line += &format!(" at {}", addresses.join(", "));
+        }
+        if outcome::needs_explanation(status) {
+            eprint(&line);
+        } else if status.state() != TaskState::TaskStarting {
+            self.arguments.report(&line);
+        }
+    }
+
+    fn start_copying(&mut self, index: usize) {
+        let Task { id, launch: Some(launch), copying: copying @ None, .. } = &mut self.tasks[index] else {
+            return;
+        };
+        let Some(framework) = self.options.framework.id.as_ref().filter(|_| !self.arguments.detach) else {
+            return;
+        };
+        let known = self.channels.get(&launch.address).cloned();
+        let channel =
+            match known.map_or_else(|| task_output::connect(&self.options.access, &launch.address), Ok) {
+                Ok(channel) => channel,
+                Err(error) => return eprint(&format!("cannot read the output: {error:#}")),
+            };
+        self.channels.insert(launch.address.clone(), channel.clone());
+        let sandbox = Sandbox::of_executor(&launch.address, channel, &framework.value, &id.value);
+        let prefix = (self.arguments.tasks > 1).then(|| format!("[{index}] "));
+        let (end, has_ended) = watch::channel(false);
+        let [stdout, stderr] = [Stream::Stdout, Stream::Stderr]
+            .map(|stream| Copier::new(&sandbox, stream, stream, prefix.clone()).follow(has_ended.clone()));
+        self.copiers.spawn(async move { (index, tokio::try_join!(stdout, stderr).map(drop)) });
+        *copying = Some(end);
+    }
+
+    async fn end_copying(&mut self, (index, copied): (usize, Result<()>)) -> Result<(), CallError> {
+        if self.tasks[index].copying.as_ref().is_some_and(|end| *end.borrow()) {
+            self.report_state(index);
+        }
+        match copied {
+            Err(error) if is_broken_pipe(&error) && self.interrupted.is_none() => {
+                self.interrupt(Signal::PIPE).await
+            }
+            Err(error) if !is_broken_pipe(&error) => {
+                eprint(&format!("{error:#}"));
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Kills the launched tasks, and launches no further ones.
+    async fn interrupt(&mut self, signal: Signal) -> Result<(), CallError> {
+        self.interrupted = Some(signal);
+        if self.tasks.iter().any(Task::is_live) {
+            self.arguments.report(if self.tasks.len() == 1 {
+                "killing the task"
+            } else {
+                "killing the tasks"
+            });
+        }
+        self.kill().await
+    }
+
+    async fn kill(&self) -> Result<(), CallError> {
+        for (task, agent) in self.live_tasks() {
+            self.scheduler.calls().kill(&task, agent.as_ref(), None).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Subscribes, and prints the reason if this takes long.
+async fn connect(arguments: &Arguments, options: Options) -> Result<Scheduler> {
+    let timeout = options.connect_max;
+    let scheduler = Scheduler::start(options);
+    match scheduler.subscribed(REPORT_AFTER.min(timeout)).await {
+        Err(Ended::NoLeader { last, .. }) if timeout > REPORT_AFTER => {
+            arguments.report(&format!("cannot subscribe yet ({last}); retrying for {}", Span(timeout)));
+            scheduler.subscribed(timeout - REPORT_AFTER).await?;
+        }
+        subscribed => subscribed?,
+    }
+    Ok(scheduler)
+}

@@ -1,0 +1,325 @@
+//! The flags that describe a task, and its construction from an offer.
+
+use std::path::Path;
+use std::str::FromStr;
+
+use anyhow::Result;
+use mesarch_client::builders::{TaskBuilder, carve};
+use mesarch_client::v1::container_info::{self, docker_info};
+use mesarch_client::v1::scheduler::{AttributeConstraint, attribute_constraint};
+use mesarch_client::v1::{self, AgentId, ContainerInfo, Resource, TaskInfo, value, volume};
+
+use crate::exit_status::usage;
+
+/// Maximum number of cores and of megabytes.
+const AMOUNT_MAX: f64 = 1e9;
+
+/// Description of each task of a run.
+#[derive(clap::Args)]
+pub(super) struct TaskArguments {
+    /// Number of CPU cores
+    #[arg(long, default_value_t = 0.1, value_name = "CORES", allow_negative_numbers = true)]
+    pub(super) cpus: f64,
+    /// Memory in MB. A command that uses more fails
+    #[arg(long, default_value_t = 128.0, value_name = "MB", allow_negative_numbers = true)]
+    pub(super) mem: f64,
+    /// Name of the task [default: the name of the command]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Environment variable of the command; may be repeated
+    #[arg(long, short, value_name = "NAME=VALUE")]
+    env: Vec<String>,
+    /// Environment variable with the value of a secret from `mesarch secret set`; may be repeated
+    #[arg(long, value_name = "NAME=SECRET")]
+    secret: Vec<String>,
+    /// Path of the agent that the task sees at another path, `:ro` for read-only; may be repeated
+    #[arg(long, short, value_name = "HOST:CONTAINER[:ro]")]
+    volume: Vec<Volume>,
+    /// Port of the agent, a number or `any`, in $PORT0, $PORT1, …; may be repeated. With --docker, `any:80` publishes port 80
+    #[arg(long, short, value_name = "PORT[:CONTAINER]")]
+    pub(super) port: Vec<Port>,
+    /// Run the command in a Docker container with this image. The agent needs a Docker Engine
+    #[arg(long, value_name = "IMAGE", conflicts_with = "image")]
+    docker: Option<String>,
+    /// Run the command in a container with this Docker image. The agent needs runc and skopeo, but no Docker Engine
+    #[arg(long, value_name = "IMAGE")]
+    image: Option<String>,
+    /// Command and its arguments [default with --docker and --image: those of the image]
+    #[arg(trailing_var_arg = true, required_unless_present_any = ["docker", "image"], value_name = "COMMAND")]
+    pub(super) command: Vec<String>,
+}
+
+impl TaskArguments {
+    /// Builds a task without its agent and resources.
+    pub(super) fn builder(&self, id: &str) -> Result<TaskBuilder> {
+        for (flag, amount) in [("--cpus", self.cpus), ("--mem", self.mem)] {
+            if !(0.001..=AMOUNT_MAX).contains(&amount) {
+                return Err(usage(format!("{flag} {amount}: must be from 0.001 to {AMOUNT_MAX}")));
+            }
+        }
+        self.check_ports()?;
+        let (command, image) = (&self.command, self.docker.as_ref().or(self.image.as_ref()));
+        let (task, name) = match (image, command.first()) {
+            (Some(image), _) if image.is_empty() => {
+                return Err(usage("--docker and --image need the name of an image"));
+            }
+            (Some(image), program) => {
+                let build = if self.docker.is_some() { TaskBuilder::docker } else { TaskBuilder::image };
+                (build(id, image, command), program.unwrap_or(image))
+            }
+            (None, Some(program)) => (TaskBuilder::program(id, program, command), program),
+            (None, None) => return Err(usage("missing command")),
+        };
+        let mut task = task.name(self.name.as_deref().unwrap_or(name));
+        for variable in &self.env {
+            let (name, value) = variable
+                .split_once('=')
+                .ok_or_else(|| usage(format!("--env {variable:?} is not NAME=VALUE")))?;
+            task = task.variable(name, value);
+        }
+        for variable in &self.secret {
+            let (name, secret) = variable
+                .split_once('=')
+                .ok_or_else(|| usage(format!("--secret {variable:?} is not NAME=SECRET")))?;
+            task = task.secret(name, secret);
+        }
+        Ok(task)
+    }
+
+    fn check_ports(&self) -> Result<()> {
+        if self.docker.is_none() && self.port.iter().any(|port| port.container.is_some()) {
+            return Err(usage(
+                "--port PORT:CONTAINER needs --docker; other tasks use the network of their agent",
+            ));
+        }
+        let mut fixed: Vec<u16> = self.port.iter().filter_map(|port| port.host).collect();
+        fixed.sort_unstable();
+        match fixed.windows(2).find(|pair| pair[0] == pair[1]) {
+            Some(pair) => Err(usage(format!("--port {} is named twice", pair[0]))),
+            None => Ok(()),
+        }
+    }
+
+    /// Completes a task with resources that it removes from `offered`. Returns `None` if these are too few.
+    pub(super) fn place(
+        &self,
+        task: &TaskBuilder,
+        offered: &mut Vec<Resource>,
+        agent: &AgentId,
+    ) -> Option<TaskInfo> {
+        let mut rest = offered.clone();
+        let mut resources = carve(&rest, self.cpus, self.mem)?;
+        resources.iter().for_each(|taken| subtract(&mut rest, taken));
+        let mut numbers = vec![0; self.port.len()];
+        let mut ports: Vec<(usize, &Port)> = self.port.iter().enumerate().collect();
+        // `any` must not take a port that is named.
+        ports.sort_by_key(|(_, port)| port.host.is_none());
+        for (index, port) in ports {
+            let (number, resource) = take_port(&mut rest, port.host)?;
+            numbers[index] = number;
+            resources.push(resource);
+        }
+        *offered = rest;
+        let variables = numbers.iter().enumerate();
+        let task = variables
+            .fold(task.clone(), |task, (index, it)| task.variable(&format!("PORT{index}"), &it.to_string()));
+        let mut task = task.resources(resources).on(agent);
+        self.complete_container(&mut task.container, &numbers);
+        Some(task)
+    }
+
+    fn complete_container(&self, container: &mut Option<ContainerInfo>, ports: &[u16]) {
+        if !self.volume.is_empty() {
+            let plain =
+                || ContainerInfo { r#type: container_info::Type::Mesos as i32, ..ContainerInfo::default() };
+            container
+                .get_or_insert_with(plain)
+                .volumes
+                .extend(self.volume.iter().map(|volume| volume.0.clone()));
+        }
+        let docker = container.as_mut().and_then(|container| container.docker.as_mut());
+        if let Some(docker) = docker.filter(|_| self.port.iter().any(|port| port.container.is_some())) {
+            docker.network = Some(docker_info::Network::Bridge as i32);
+            docker.port_mappings.extend(self.port.iter().zip(ports).map(|(port, host)| {
+                docker_info::PortMapping {
+                    host_port: (*host).into(),
+                    container_port: port.container.unwrap_or(*host).into(),
+                    protocol: None,
+                }
+            }));
+        }
+    }
+}
+
+/// Removes a scalar resource from the entry of the offer that it is a part of.
+fn subtract(offered: &mut [Resource], taken: &Resource) {
+    let source = offered.iter_mut().find(|it| Resource { scalar: taken.scalar, ..(**it).clone() } == *taken);
+    if let Some((left, taken)) = source.and_then(|source| source.scalar.as_mut()).zip(taken.scalar) {
+        left.value -= taken.value;
+    }
+}
+
+/// Removes the `wanted` port, or else the first one, from the offer.
+fn take_port(offered: &mut [Resource], wanted: Option<u16>) -> Option<(u16, Resource)> {
+    offered.iter_mut().filter(|resource| resource.name == "ports").find_map(|resource| {
+        let ranges = &mut resource.ranges.as_mut()?.range;
+        let choose = |range: &value::Range| wanted.map_or(range.begin.max(1), u64::from);
+        let place =
+            ranges.iter().position(|range| (range.begin..=range.end.min(65_535)).contains(&choose(range)))?;
+        let range = ranges.remove(place);
+        let port = choose(&range);
+        let rest =
+            [(range.begin, port - 1), (port + 1, range.end)].into_iter().filter(|(begin, end)| begin <= end);
+        ranges.splice(place..place, rest.map(|(begin, end)| value::Range { begin, end }));
+        let one = value::Ranges { range: vec![value::Range { begin: port, end: port }] };
+        Some((port.try_into().ok()?, Resource { ranges: Some(one), ..resource.clone() }))
+    })
+}
+
+/// Value of `--volume`.
+#[derive(Clone, Debug)]
+struct Volume(v1::Volume);
+
+impl FromStr for Volume {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (host, container, mode) = match text.split(':').collect::<Vec<_>>()[..] {
+            [host, container] | [host, container, "rw"] => (host, container, volume::Mode::Rw),
+            [host, container, "ro"] => (host, container, volume::Mode::Ro),
+            _ => return Err("expected HOST:CONTAINER or HOST:CONTAINER:ro"),
+        };
+        if !Path::new(host).is_absolute() || container.is_empty() {
+            return Err("HOST must be an absolute path on the agent, and CONTAINER must not be empty");
+        }
+        let (host_path, container_path) = (Some(host.to_owned()), container.to_owned());
+        Ok(Self(v1::Volume { mode: mode as i32, host_path, container_path, ..v1::Volume::default() }))
+    }
+}
+
+/// Value of `--port`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Port {
+    /// `None` for any offered port.
+    pub(super) host: Option<u16>,
+    container: Option<u16>,
+}
+
+impl FromStr for Port {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let number = |text: &str| {
+            text.parse().ok().filter(|port| *port > 0).ok_or("expected `any` or a port from 1 to 65535")
+        };
+        let (host, container) =
+            text.split_once(':').map_or((text, None), |(host, container)| (host, Some(container)));
+        Ok(Self {
+            host: (host != "any").then(|| number(host)).transpose()?,
+            container: container.map(number).transpose()?,
+        })
+    }
+}
+
+/// Value of `--constraint`.
+#[derive(Clone, Debug)]
+pub(super) struct Constraint(pub(super) AttributeConstraint);
+
+impl FromStr for Constraint {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        use attribute_constraint::predicate::{self as is, Predicate};
+        use attribute_constraint::selector::{PseudoattributeType as Pseudo, Selector};
+        const EXPECTED: &str = "expected NAME=VALUE, NAME!=VALUE, NAME~REGEX, NAME!~REGEX, NAME or !NAME";
+        let (name, predicate) =
+            match text.find(['=', '~']).map(|at| (&text[..at], &text[at..=at], text[at + 1..].to_owned())) {
+                Some((name, sign, value)) => match (name.strip_suffix('!'), sign) {
+                    (None, "=") => (name, Predicate::TextEquals(is::TextEquals { value })),
+                    (Some(name), "=") => (name, Predicate::TextNotEquals(is::TextNotEquals { value })),
+                    (None, _) => (name, Predicate::TextMatches(is::TextMatches { regex: value })),
+                    (Some(name), _) => (name, Predicate::TextNotMatches(is::TextNotMatches { regex: value })),
+                },
+                None => match text.strip_prefix('!') {
+                    Some(name) => (name, Predicate::NotExists(is::NotExists {})),
+                    None => (text, Predicate::Exists(is::Exists {})),
+                },
+            };
+        let selector = match name {
+            "hostname" | "@hostname" => Selector::PseudoattributeType(Pseudo::Hostname as i32),
+            "@region" => Selector::PseudoattributeType(Pseudo::Region as i32),
+            "@zone" => Selector::PseudoattributeType(Pseudo::Zone as i32),
+            _ if name.is_empty() || name.contains(['!', '@', ' ', '<', '>', ':']) || text.contains("==") => {
+                return Err(EXPECTED);
+            }
+            _ => Selector::AttributeName(name.to_owned()),
+        };
+        Ok(Self(AttributeConstraint {
+            selector: attribute_constraint::Selector { selector: Some(selector) },
+            predicate: attribute_constraint::Predicate { predicate: Some(predicate) },
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use mesarch_client::builders::{scalar, total};
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Flags {
+        #[command(flatten)]
+        task: TaskArguments,
+    }
+
+    #[test]
+    fn tasks_of_one_offer_get_different_resources() {
+        let flags =
+            Flags::parse_from(["run", "--cpus=0.4", "--docker=i", "--port=any:80", "--port=any"]).task;
+        let ranges = Some(value::Ranges { range: vec![value::Range { begin: 7, end: 12 }] });
+        let ports = Resource { name: "ports".to_owned(), ranges, ..Resource::default() };
+        let mut offered = vec![scalar("cpus", 1.0), scalar("mem", 1000.0), ports];
+        let builder = flags.builder("t").unwrap();
+        let mut published = || {
+            let task = flags.place(&builder, &mut offered, &AgentId::default())?;
+            let mappings = task.container?.docker?.port_mappings;
+            Some(mappings.iter().map(|it| (it.host_port, it.container_port)).collect::<Vec<_>>())
+        };
+        assert_eq!(
+            [published(), published(), published()],
+            [Some(vec![(7, 80), (8, 8)]), Some(vec![(9, 80), (10, 10)]), None]
+        );
+        assert_eq!(total(&offered, "mem"), 744.0);
+    }
+
+    #[test]
+    fn a_named_port_is_not_given_away_as_any_port() {
+        let flags = Flags::parse_from(["run", "--port=any", "--port=7", "true"]).task;
+        let ranges = Some(value::Ranges { range: vec![value::Range { begin: 7, end: 8 }] });
+        let mut offered = vec![
+            scalar("cpus", 1.0),
+            scalar("mem", 1000.0),
+            Resource { name: "ports".to_owned(), ranges, ..Resource::default() },
+        ];
+        let task = flags.place(&flags.builder("t").unwrap(), &mut offered, &AgentId::default()).unwrap();
+        let variables = task.command.unwrap().environment.unwrap().variables;
+        assert_eq!(
+            variables.iter().map(|it| (&*it.name, it.value())).collect::<Vec<_>>(),
+            [("PORT0", "8"), ("PORT1", "7")]
+        );
+    }
+
+    #[test]
+    fn invalid_values_of_flags_are_rejected() {
+        for text in ["", "=a", "a==b", "a>1", "!a=b", "@rack=1", "rack:a"] {
+            assert!(text.parse::<Constraint>().is_err(), "{text}");
+        }
+        for text in ["rack=a=b", "rack!=a", "hostname~n[0-9]+", "@zone!~ä", "ssd", "!ssd"] {
+            assert!(text.parse::<Constraint>().is_ok(), "{text}");
+        }
+        assert!(["", "0", "65536", "80:any", "80:"].iter().all(|text| text.parse::<Port>().is_err()));
+        assert!(["/a", "a:/b", "/a:", "/a:/b:x"].iter().all(|text| text.parse::<Volume>().is_err()));
+    }
+}

@@ -1,0 +1,176 @@
+//! `mesarch stop`: kills tasks of `mesarch run`.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use mesarch_client::v1::{AgentId, TaskId, TaskState};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::commands::admin_request::Target;
+use crate::commands::cluster_view::{ClusterView, Framework, Task, fetch::next_poll, state_name};
+use crate::commands::format::first_few;
+use crate::commands::{command_logs, command_runtime, completion, detached, eprint, print};
+use crate::duration::Span;
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch stop web                       all tasks of the run with this name
+  mesarch stop run-3f9a1c2e.0 run-3f9a1c2e.1
+  mesarch stop --grace-period 30s web    wait longer between SIGTERM and SIGKILL
+
+The command waits until the tasks have ended. It stops only tasks of `mesarch run`, because other frameworks would start
+theirs again: stop those with their own tools, or remove the framework with `mesarch teardown`.";
+
+/// Time to wait for the end of the tasks, in addition to the grace period.
+const END_WITHIN: Duration = Duration::from_secs(60);
+/// Time after which the command says what it waits for.
+const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
+/// Minimum pause between two looks at the tasks, and between two attempts to kill.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Number of attempts to kill. Other commands may take over the framework meanwhile.
+const ATTEMPTS: u32 = 5;
+
+/// Stops tasks that `mesarch run` has started
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Arguments {
+    /// Names or ids of the tasks, or unique beginnings of their ids
+    #[arg(required = true, value_name = "TASK", add = completion::tasks())]
+    tasks: Vec<String>,
+    /// Time between SIGTERM and SIGKILL [default: that of the agent]
+    #[arg(long, value_name = "TIME")]
+    grace_period: Option<Span>,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> {
+    command_logs(log)?;
+    command_runtime()?.block_on(stop(arguments))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn stop(arguments: &Arguments) -> Result<()> {
+    let (target, grace) = (&arguments.target, arguments.grace_period.map(|span| span.0));
+    let view = ClusterView::fetch(target).await?;
+    // All names are checked before the first task is killed.
+    let mut runs = BTreeMap::<&str, Vec<&Task>>::new();
+    for name in &arguments.tasks {
+        for task in select(&view, name)? {
+            runs.entry(&task.framework_id).or_default().push(task);
+        }
+    }
+    target.announce_change()?;
+    for (framework, tasks) in &runs {
+        let live: Vec<&Task> = tasks.iter().copied().filter(|task| !task.has_ended()).collect();
+        if !live.is_empty() {
+            kill(target, view.framework(framework)?, &live, grace).await?;
+        }
+    }
+    let tasks = runs.values().flatten().copied().collect();
+    wait_for_ends(target, tasks, END_WITHIN + grace.unwrap_or_default()).await?;
+    for framework in runs.keys() {
+        detached::collect_finally(target, view.framework(framework)?).await;
+    }
+    Ok(())
+}
+
+/// Returns the tasks that a name means: several only if they belong to one run.
+fn select<'a>(view: &'a ClusterView, name: &str) -> Result<Vec<&'a Task>> {
+    let mut tasks = view.tasks_named(name, None)?;
+    tasks.retain(|task| !task.has_ended());
+    if tasks.is_empty() || tasks.iter().any(|task| task.framework_id != tasks[0].framework_id) {
+        tasks = vec![view.task(name, None)?];
+    }
+    let framework = view.framework(&tasks[0].framework_id)?;
+    if !framework.is_run() && !tasks[0].has_ended() {
+        let web = framework.info.webui_url.as_ref().map(|url| format!(" ({url})")).unwrap_or_default();
+        bail!(
+            "the task {} belongs to the framework {}; stop it there{web}, or remove the framework with all its tasks: \
+             `mesarch teardown {}`",
+            tasks[0].short_id,
+            framework.label(),
+            framework.short_id
+        );
+    }
+    Ok(tasks)
+}
+
+async fn kill(
+    target: &Target,
+    framework: &Framework,
+    tasks: &[&Task],
+    grace: Option<Duration>,
+) -> Result<()> {
+    let mut attempt = 1;
+    loop {
+        let scheduler = detached::resume(target, framework).await.with_context(|| {
+            let owner = framework.principal.as_deref().unwrap_or("another user");
+            format!(
+                "cannot act for this run of {owner}; `mesarch teardown {}` ends all its tasks",
+                framework.short_id
+            )
+        })?;
+        let killed = async {
+            for task in tasks {
+                let (id, agent) =
+                    (TaskId { value: task.id.clone() }, AgentId { value: task.slave_id.clone() });
+                scheduler.calls().kill(&id, Some(&agent), grace).await?;
+            }
+            anyhow::Ok(())
+        };
+        match killed.await {
+            Err(_) if attempt < ATTEMPTS => sleep(PAUSE * attempt).await,
+            killed => return killed.context("cannot kill the task"),
+        }
+        attempt += 1;
+    }
+}
+
+async fn wait_for_ends(target: &Target, mut waiting: Vec<&Task>, within: Duration) -> Result<()> {
+    let (announce_at, deadline) = (Instant::now() + ANNOUNCE_AFTER, Instant::now() + within);
+    let mut is_announced = false;
+    loop {
+        let began = Instant::now();
+        let view =
+            ClusterView::fetch(target).await.context("the kills are stored, but their result is unknown")?;
+        let next = next_poll(PAUSE, began);
+        let mut frameworks: Vec<&str> = waiting.iter().map(|task| task.framework_id.as_str()).collect();
+        frameworks.dedup();
+        for framework in frameworks {
+            detached::collect(target, &view, framework).await;
+        }
+        let mut live = Vec::new();
+        for task in waiting {
+            match view.tasks.iter().find(|it| (&it.id, &it.framework_id) == (&task.id, &task.framework_id)) {
+                Some(now) if now.state == TaskState::TaskUnreachable => {
+                    bail!(
+                        "the agent of {} is unreachable; stop the task again when the agent is back",
+                        task.id
+                    )
+                }
+                Some(now) if !now.has_ended() => live.push(task),
+                now => print(&format!(
+                    "{} {}\n",
+                    task.id,
+                    now.map_or("ended".to_owned(), |it| state_name(it.state))
+                ))?,
+            }
+        }
+        let names = first_few(live.iter().map(|task| &task.id));
+        if live.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            bail!("the kill is stored, but {names} did not end within {}; check the agent", Span(within));
+        }
+        if !is_announced && Instant::now() >= announce_at {
+            eprint(&format!("waiting for {names} to end"));
+            is_announced = true;
+        }
+        waiting = live;
+        sleep_until(next).await;
+    }
+}

@@ -1,0 +1,48 @@
+//! `mesarch teardown`: removes a framework.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+
+use crate::commands::admin_request::{Target, call_operator};
+use crate::commands::cluster_view::{ClusterView, FrameworkCondition};
+use crate::commands::confirmation::Confirmation;
+use crate::commands::format::{count, printable};
+use crate::commands::{command_logs, command_runtime, completion, detached, print};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch teardown marathon
+  mesarch teardown 1-0007 --yes          in a script
+
+The framework can never subscribe again with its id. Its reservations and persistent volumes stay.";
+
+/// Removes a framework and kills all its tasks
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Arguments {
+    /// Name or id of the framework
+    #[arg(add = completion::frameworks())]
+    framework: String,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> {
+    command_logs(log)?;
+    let runtime = command_runtime()?;
+    let view = runtime.block_on(ClusterView::fetch(&arguments.target))?;
+    let framework = view.framework(&arguments.framework)?;
+    let (label, tasks) = (printable(&framework.label()), count(framework.tasks, "task"));
+    if framework.condition == FrameworkCondition::Removed {
+        bail!("the framework {label} is already removed");
+    }
+    arguments
+        .confirmation
+        .ask(&arguments.target, &format!("removes the framework {label} for good and kills {tasks}"))?;
+    runtime.block_on(call_operator(&arguments.target, detached::teardown(framework)))?;
+    print(&format!("removed the framework {label} with {tasks}\n"))?;
+    Ok(ExitCode::SUCCESS)
+}

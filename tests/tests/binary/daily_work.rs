@@ -1,0 +1,321 @@
+//! The commands for daily work, against real clusters: run, logs, stop, drain, describe, status, doctor and their helpers.
+
+use std::process::Stdio;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, ensure};
+use mesarch_testkit::{Cluster, Settings, wait_for};
+use serde_json::{Value, json};
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+use super::command::{Ended, Running, WITHIN, finish, mesarch, run};
+use crate::security::administer_with;
+use crate::support::long_running_task::LongRunningTask;
+
+/// The command line of one user of a cluster.
+struct Shell {
+    masters: String,
+    variables: Vec<(&'static str, String)>,
+}
+
+impl Shell {
+    fn of(cluster: &Cluster) -> Self {
+        let config = Some(cluster.admin_config()).filter(|config| config.exists());
+        let variables = config.map(|config| ("MESARCH_CONFIG", config.display().to_string()));
+        Self { masters: cluster.addresses().join(","), variables: variables.into_iter().collect() }
+    }
+
+    /// Prepares `mesarch` with the words of `line`, and then `sh -c SCRIPT` unless the script is empty.
+    fn command(&self, line: &str, script: &str) -> Result<Command> {
+        let mut words: Vec<&str> = line.split(' ').collect();
+        words.extend(["sh", "-c", script].into_iter().filter(|_| !script.is_empty()));
+        let mut command = mesarch(&self.masters, &words)?;
+        command.envs(self.variables.clone());
+        Ok(command)
+    }
+
+    async fn exits(&self, status: i32, line: &str, script: &str) -> Result<Ended> {
+        let ended = finish(self.command(line, script)?).await?;
+        ensure!(ended.status == status, "{line} {script}: {ended:?}");
+        Ok(ended)
+    }
+
+    /// The output of a command that must succeed.
+    async fn out(&self, line: &str) -> Result<String> {
+        Ok(self.exits(0, line, "").await?.out)
+    }
+
+    async fn json(&self, line: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&self.out(&format!("{line} -o json")).await?)?)
+    }
+
+    /// Repeats a command until its output has all `texts`.
+    async fn shows(&self, line: &str, texts: &[&str]) -> Result<()> {
+        wait_for(&format!("{texts:?} in the output of {line}"), async || {
+            let out = finish(self.command(line, "").ok()?).await.ok()?.out;
+            texts.iter().all(|text| out.contains(text)).then_some(())
+        })
+        .await
+    }
+}
+
+async fn cluster(masters: usize, agents: usize, agent_flags: &[&str]) -> Result<(Cluster, Shell)> {
+    let agent_flags = agent_flags.iter().map(|flag| (*flag).to_owned()).collect();
+    let cluster = Cluster::start(masters, agents, Settings { agent_flags, ..Settings::default() }).await?;
+    let shell = Shell::of(&cluster);
+    Ok((cluster, shell))
+}
+
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+async fn run_and_describe() -> Result<()> {
+    let (_cluster, shell) = cluster(1, 1, &["--attributes=rack:b2"]).await?;
+    let ended = shell.exits(3, "run --quiet --name broken", "echo out; echo err >&2; exit 3").await?;
+    ensure!((&*ended.out, &*ended.err) == ("out\n", "err\n"), "{ended:?}");
+    let ended = shell.exits(0, "logs broken", "").await?;
+    ensure!(ended.out == "out\n" && ended.err.ends_with("\nerr\n"), "{ended:?}");
+    let reason = "Command exited with status 3";
+    shell.shows("describe task broken", &["failed since", reason, "End of stderr\n  err\n"]).await?;
+    shell.shows("get tasks --state failed", &["broken", reason]).await?;
+    shell.shows("status", &["1 failed", reason]).await?;
+    shell.shows("events broken", &["running", reason]).await?;
+    ensure!(shell.out("get tasks -o name").await?.is_empty());
+
+    ensure!(shell.exits(127, "run --quiet no-such-program", "").await?.err.contains("no-such-program"));
+    shell.exits(126, "run /etc/passwd", "").await?;
+
+    let script = "echo $PORT0; exit $((MESARCH_TASK_INDEX * 7))";
+    let out = shell.exits(7, "run --tasks 3 --port any --constraint rack=b2", script).await?.out;
+    let mut lines: Vec<&str> = out.lines().collect();
+    lines.sort_unstable();
+    ensure!(lines == ["[0] 31000", "[1] 31001", "[2] 31002"], "{out}");
+    shell.exits(125, "run --constraint rack!=b2 --launch-timeout 1s true", "").await?;
+
+    // A reader that has seen enough ends the task.
+    let mut endless =
+        shell.command("run", "while echo more; do sleep 0.05; done")?.stdout(Stdio::piped()).spawn()?;
+    drop(endless.stdout.take());
+    ensure!(timeout(WITHIN, endless.wait()).await??.code() == Some(128 + 13));
+
+    shell.out("quota set eng --limit cpus:0").await?;
+    let _waiting = shell.command("run --role eng true", "")?.spawn()?;
+    shell.shows("describe framework mesarch-run", &["Why it gets no more offers", "limit"]).await?;
+    shell.shows("describe role eng", &["At its limit  cpus", "mesarch-run", "update_quota"]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn run_prints_output_and_describe_explains_failures() {
+    run_and_describe().await.unwrap();
+}
+
+async fn parts_of_the_output() -> Result<()> {
+    let (cluster, shell) = cluster(1, 1, &["--max-output-size=1"]).await?;
+    let numbers =
+        |range: std::ops::RangeInclusive<u32>| range.map(|it| format!("{it}\n")).collect::<String>();
+    // 1.3 MB fill one file and a part of the next.
+    ensure!(shell.exits(0, "run -q --name two seq 200000", "").await?.out == numbers(1..=200_000));
+    ensure!(shell.out("logs two").await? == numbers(1..=200_000));
+    ensure!(shell.out("logs two --tail 150000").await? == numbers(50_001..=200_000));
+    ensure!(shell.out("logs two --tail 0").await?.is_empty());
+
+    shell.exits(0, "run -q --name many seq 600000", "").await?;
+    let ended = shell.exits(0, "logs many", "").await?;
+    let all = numbers(1..=600_000);
+    let missing = format!("{} bytes of output are missing", all.len() - ended.out.len());
+    ensure!(all.ends_with(&ended.out) && ended.err.contains(&missing), "{}", ended.err);
+
+    let go = cluster.dir().join("go");
+    let script = format!("echo early; until [ -e {} ]; do sleep 0.05; done; echo late", go.display());
+    shell.exits(0, "run --detach --name timed", &script).await?;
+    let mut followed = Running::start(shell.command("logs -f timed", "")?)?;
+    ensure!(followed.line().await? == "early");
+    sleep(Duration::from_secs(1)).await;
+    let between =
+        Command::new("date").args(["-u", "+%FT%TZ", &format!("-d@{}", now().as_secs())]).output().await?;
+    std::fs::write(go, "")?;
+    ensure!(followed.line().await? == "late");
+    ensure!(
+        followed.line().await.is_err_and(|error| error.to_string().contains("ended")),
+        "-f ends with the task"
+    );
+    ensure!(
+        shell.out(&format!("logs timed --since {}", String::from_utf8(between.stdout)?.trim())).await?
+            == "late\n"
+    );
+    ensure!(shell.out("logs timed --since 1h").await? == "early\nlate\n");
+    ensure!(shell.out("logs timed --since 2200-01-01T00:00:00Z").await?.is_empty());
+    ensure!(shell.out("get frameworks -o name").await?.is_empty(), "the ended run is removed");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn logs_finds_lines_and_times_across_rotations() {
+    parts_of_the_output().await.unwrap();
+}
+
+async fn stopping() -> Result<()> {
+    let (mut cluster, shell) = cluster(3, 1, &[]).await?;
+    let ids = shell.out("run --detach --name web --tasks 2 sleep 600").await?;
+    let ids: Vec<&str> = ids.lines().collect();
+    let mut attached = Running::start(shell.command("run --name attached", "echo up; exec sleep 600")?)?;
+    ensure!(attached.line().await? == "up");
+    let mut events = Running::start(shell.command("events -f web", "")?)?;
+    events.line().await?;
+    cluster.kill_leader().await?;
+    cluster.wait_for_leader().await?;
+
+    ensure!(shell.exits(125, "exec web true", "").await?.err.contains("matches 2 tasks"));
+    shell.shows("get frameworks", &["detached", "active"]).await?;
+    shell.shows("get agents", &["active"]).await?;
+    shell.exits(0, &format!("exec {} true", ids[1]), "").await?;
+    ensure!(shell.out(&format!("stop {}", ids[0])).await? == format!("{} killed\n", ids[0]));
+    ensure!(shell.out("get tasks web -o name").await?.trim() == ids[1]);
+    events.skip_to(&format!("({})  killed", ids[0])).await?;
+    shell.out("stop web attached").await?;
+    ensure!(attached.wait().await? == 128 + 15);
+    ensure!(shell.out("get frameworks -o name").await?.is_empty());
+
+    let _foreign = LongRunningTask::start(cluster.addresses(), "steady", 0.0, cluster.dir()).await?;
+    let tasks = shell.json("get tasks").await?;
+    let text = |key: &str| tasks[0][key].as_str().context("a task of another framework");
+    let refused = shell.exits(1, &format!("stop {}", text("id")?), "").await?;
+    ensure!(refused.err.contains(text("framework_name")?) && refused.err.contains("teardown"), "{refused:?}");
+    let teardown = format!("teardown {}", text("framework_name")?);
+    ensure!(shell.exits(2, &teardown, "").await?.err.contains("kills 1 task; confirm with --yes"));
+    shell.out(&format!("{teardown} --yes")).await?;
+    ensure!(shell.out("get tasks -o name").await?.is_empty());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stop_ends_attached_and_detached_runs_after_a_failover() {
+    stopping().await.unwrap();
+}
+
+async fn killed_client() -> Result<()> {
+    let (_cluster, shell) = cluster(1, 1, &["--resources=cpus:1"]).await?;
+    // Only one of the tasks fits, so the command keeps waiting.
+    let mut client = shell.command("run --detach --tasks 2 --cpus 1 --name lonely sleep 600", "")?.spawn()?;
+    shell.shows("get tasks", &["running"]).await?;
+    client.kill().await?;
+    shell
+        .shows("describe framework mesarch-run", &["detached", "Failover timeout  3650d", "running"])
+        .await?;
+    ensure!(shell.out("stop lonely").await?.ends_with(" killed\n"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn detached_tasks_outlive_a_killed_client() {
+    killed_client().await.unwrap();
+}
+
+async fn maintenance() -> Result<()> {
+    let cluster = Cluster::start(1, 1, Settings { secure: true, ..Settings::default() }).await?;
+    let (admin, mut ann) = (Shell::of(&cluster), Shell::of(&cluster));
+    ann.variables.push(("MESARCH_SECRET", admin.out("user add ann").await?.trim().to_owned()));
+    let anybody = json!({ "type": "ANY" });
+    let acls = json!({ "permissive": true, "drain_agents": [{ "principals": anybody, "agents": { "type": "NONE" } }] });
+    administer_with(&cluster, &["acl", "set"], &acls.to_string()).await?;
+    ann.out("run --detach --name job --user nobody sleep 600").await?;
+    let agents = admin.json("get agents").await?;
+    let (id, host) =
+        (agents[0]["short_id"].as_str().context("an id")?, agents[0]["hostname"].as_str().context("a host")?);
+    ann.exits(1, &format!("drain {id} --yes"), "").await?;
+    admin.exits(2, &format!("drain {id}"), "").await?;
+    admin.shows("get tasks", &["running"]).await?;
+
+    // Nobody acknowledges the end of the detached task, and the administrator cannot subscribe for its owner.
+    ensure!(admin.out(&format!("drain {host} --wait --yes")).await?.ends_with("is drained\n"));
+    admin.shows(&format!("describe agent {id}"), &["drained since", "drain_agent  by admin"]).await?;
+    admin.shows("get tasks --all", &["job", "killed"]).await?;
+    admin.out(&format!("reactivate {id}")).await?;
+    admin.out(&format!("deactivate {id}")).await?;
+    admin.shows("get agents --state deactivated", &[id]).await?;
+
+    admin
+        .out(&format!("maintenance schedule {host} other --start 2100-01-01T00:00:00Z --duration 2h"))
+        .await?;
+    admin.out("maintenance down other --yes").await?;
+    let list = admin.json("maintenance list").await?;
+    ensure!(list[0]["state"] == "scheduled" && list[0]["agents"] == 1, "{list}");
+    ensure!(list[1]["state"] == "down" && list[1]["end"] == "2100-01-01T02:00:00Z", "{list}");
+    admin.out("maintenance up other").await?;
+    admin.out(&format!("maintenance cancel {host}")).await?;
+    admin.exits(1, "maintenance cancel other", "").await?;
+
+    admin.out(&format!("gone {id} --yes")).await?;
+    ensure!(!admin.out("get agents").await?.contains(id));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_administrator_moves_the_work_of_users_off_a_machine() {
+    maintenance().await.unwrap();
+}
+
+async fn diagnosis() -> Result<()> {
+    let master_flags = vec!["--agent-reregister-timeout=1s".to_owned()];
+    let mut cluster = Cluster::start(3, 1, Settings { master_flags, ..Settings::default() }).await?;
+    let shell = Shell::of(&cluster);
+    let checks = shell.json("doctor").await?;
+    for name in ["masters", "reachability", "versions", "clocks", "descriptors"] {
+        let check = checks.as_array().into_iter().flatten().find(|check| check["check"] == name);
+        ensure!(check.is_some_and(|check| check["result"] == "ok"), "{name}: {checks}");
+    }
+    shell.shows("status", &["1 may fail", "1 active", "No problems"]).await?;
+    let mut watched = Running::start(shell.command("get agents --watch", "")?)?;
+    watched.skip_to("active").await?;
+
+    cluster.agents[0].kill()?;
+    shell.shows("status", &["1 agent unreachable"]).await?;
+    watched.skip_to("unreachable").await?;
+    let follower = (cluster.wait_for_leader().await? + 1) % 3;
+    cluster.masters[follower].kill()?;
+    let silent = format!("master {} is unreachable", cluster.masters[follower].address);
+    ensure!(shell.exits(1, "doctor", "").await?.out.contains(&silent));
+    cluster.kill_leader().await?;
+    shell.shows("status", &["no leader: tasks keep running"]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_and_doctor_name_lost_machines() {
+    diagnosis().await.unwrap();
+}
+
+async fn comfort() -> Result<()> {
+    let (cluster, shell) = cluster(1, 1, &[]).await?;
+    let (home, file) = (cluster.dir().join("config"), cluster.dir().join("one.toml"));
+    std::fs::write(&file, format!("master = \"{}\"", shell.masters))?;
+    let variables = vec![("XDG_CONFIG_HOME", home.display().to_string())];
+    let user = Shell { masters: String::new(), variables: variables.clone() };
+    user.exits(2, "context add one /no/such/file", "").await?;
+    user.out(&format!("context add one {}", file.display())).await?;
+    let misled = Shell { masters: "127.0.0.1:9".to_owned(), variables };
+    misled.out("run --context one --detach --name findable sleep 600").await?;
+    user.out("context use one").await?;
+    user.shows("get tasks", &["findable"]).await?;
+    ensure!(user.json("context list").await?[0]["current"] == true);
+
+    let program = mesarch_testkit::cluster::binary()?;
+    let path = format!("{}:{}", program.parent().context("a directory")?.display(), std::env::var("PATH")?);
+    let tab = "source <(mesarch completion bash); COMP_WORDS=(mesarch logs fi); COMP_CWORD=2; \
+               $(complete -p mesarch | grep -o '_clap[^ ]*') mesarch fi; echo ${COMPREPLY[*]}";
+    let mut bash = Command::new("bash");
+    bash.args(["-c", tab]).env("PATH", path).env("MESARCH_MASTER", &shell.masters);
+    let completed = finish(bash).await?;
+    ensure!(completed.out == "findable\n", "{completed:?}");
+
+    let pages = cluster.dir().join("man");
+    run("", &["man", &pages.display().to_string()]).await?;
+    ensure!(std::fs::read_to_string(pages.join("mesarch-drain.1"))?.contains("mesarch drain node7"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn contexts_completions_and_man_pages_work() {
+    comfort().await.unwrap();
+}
