@@ -310,6 +310,8 @@ impl<'a> Story<'a> {
             Some(terminal) if state != terminal && !is_lost(state) => {
                 self.find(Promise::TerminalIsFinal, format!("{name} after {}", terminal.as_str_name()));
             }
+            // This answer can overtake the agent's own update, which `end` still requires.
+            None if state == TaskState::TaskDropped && self.may_lack_space && self.last.is_none() => {}
             // Without a reconciliation since the last ACCEPT, this answers an older one, from before the task existed.
             None if self.accepted && (self.asked || self.not_launched) && is_lost(state) => {
                 self.find(Promise::AcceptedIsKnown, format!("reconciliation says {name}"));

@@ -221,6 +221,23 @@ fn only_tasks_that_never_ran_may_fail_on_a_full_disk() {
     [TaskFailed, TaskDropped].into_iter().for_each(check_end_on_a_full_disk);
 }
 
+#[test]
+fn a_reconciliation_may_report_a_dropped_launch_before_its_agent_does() {
+    let update = ReportedStatus {
+        task: TASK.to_owned(),
+        state: TaskDropped,
+        reason: Some(Reason::ContainerLaunchFailed),
+        uuid: Some("a".to_owned()),
+        not_launched: false,
+    };
+    let start = [entry(Info, Event::AgentDiskFull), accept(Invoke), accept(Ok), asked(), answer(TaskDropped)];
+    let end = [entry(Info, Event::StatusReceived(update)), acknowledged("a")];
+    let whole = [&start[..], &end].concat();
+    assert_eq!(check(&whole, &marks(0, 0)), []);
+    assert_eq!(check(&start, &marks(0, 0))[0].promise, EveryTaskEnds, "the agent never reported it");
+    assert_eq!(check(&whole[1..], &marks(0, 0))[0].promise, AcceptedIsKnown, "no disk was full");
+}
+
 fn check_end_on_a_full_disk(state: TaskState) {
     let ended = ReportedStatus {
         task: TASK.to_owned(),
