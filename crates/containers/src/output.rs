@@ -90,7 +90,8 @@ impl OutputFile {
     fn write_at(&mut self, data: &[u8], second: u64) -> io::Result<()> {
         let is_full = self.bytes.saturating_add(data.len() as u64) > self.bytes_max
             || self.index_bytes >= INDEX_BYTES_MAX;
-        let rotates = self.bytes > 0 && is_full;
+        // Tasks that clean their working directory remove the file.
+        let rotates = self.bytes > 0 && is_full || self.file.metadata()?.nlink() == 0;
         if rotates {
             self.rotate(second)?;
         }
@@ -107,7 +108,9 @@ impl OutputFile {
     fn rotate(&mut self, second: u64) -> io::Result<()> {
         let older = format!("{}.1", self.name);
         // Renaming fails if the task has removed or replaced the files. Its older output is lost then.
-        let _ = renameat(&self.directory, self.name, &self.directory, &older);
+        if renameat(&self.directory, self.name, &self.directory, &older).is_err() {
+            let _ = unlinkat(&self.directory, &older, AtFlags::empty());
+        }
         self.file = self.replace(self.name)?;
         let _ = renameat(
             &self.directory,
@@ -289,6 +292,19 @@ mod tests {
         let mut resumed = open();
         resumed.write_at(&[0; 1], start + 8).unwrap();
         assert_eq!(entries("stdout"), [(100, 7), (160, 8)]);
+    }
+
+    #[test]
+    fn a_removed_file_is_created_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut output = OutputFile::open(dir.path(), "stdout", None, 100).unwrap();
+        output.write(b"lost").unwrap();
+        std::fs::remove_file(dir.path().join("stdout")).unwrap();
+        output.write(b"kept").unwrap();
+        assert_eq!(
+            (read_to_string(dir.path().join("stdout")).unwrap(), output.first.position),
+            ("kept".into(), 4)
+        );
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::{Cluster, Settings, wait_for};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
@@ -100,6 +101,9 @@ async fn run_and_describe() -> Result<()> {
     drop(endless.stdout.take());
     ensure!(timeout(WITHIN, endless.wait()).await??.code() == Some(128 + 13));
 
+    let mut full = shell.command("run echo lost", "")?.stdout(std::fs::File::create("/dev/full")?).spawn()?;
+    ensure!(timeout(WITHIN, full.wait()).await??.code() == Some(125));
+
     shell.out("quota set eng --limit cpus:0").await?;
     let _waiting = shell.command("run --role eng true", "")?.spawn()?;
     shell.shows("describe framework mesarch-run", &["Why it gets no more offers", "limit"]).await?;
@@ -121,7 +125,8 @@ async fn parts_of_the_output() -> Result<()> {
     ensure!(shell.out("logs two --tail 150000").await? == numbers(50_001..=200_000));
     ensure!(shell.out("logs two --tail 0").await?.is_empty());
 
-    shell.exits(0, "run -q --name many seq 600000", "").await?;
+    shell.out("run --detach --name many seq 600000").await?;
+    shell.shows("get tasks many --all", &["finished"]).await?;
     let ended = shell.exits(0, "logs many", "").await?;
     let all = numbers(1..=600_000);
     let missing = format!("{} bytes of output are missing", all.len() - ended.out.len());
@@ -184,7 +189,7 @@ async fn stopping() -> Result<()> {
     let refused = shell.exits(1, &format!("stop {}", text("id")?), "").await?;
     ensure!(refused.err.contains(text("framework_name")?) && refused.err.contains("teardown"), "{refused:?}");
     let teardown = format!("teardown {}", text("framework_name")?);
-    ensure!(shell.exits(2, &teardown, "").await?.err.contains("kills 1 task; confirm with --yes"));
+    ensure!(shell.exits(2, &teardown, "").await?.err.contains("(you see 1); confirm with --yes"));
     shell.out(&format!("{teardown} --yes")).await?;
     ensure!(shell.out("get tasks -o name").await?.is_empty());
     Ok(())
@@ -205,11 +210,28 @@ async fn killed_client() -> Result<()> {
         .shows("describe framework mesarch-run", &["detached", "Failover timeout  3650d", "running"])
         .await?;
     ensure!(shell.out("stop lonely").await?.ends_with(" killed\n"));
+
+    let mut waiting =
+        Running::start(shell.command("run --tasks 2 --cpus 1 --name queue", "echo up; exec sleep 600")?)?;
+    waiting.skip_to("up").await?;
+    // The prefix also matches the ended run.
+    shell.exits(2, "stop run-", "").await?;
+    shell.out("stop queue").await?;
+    ensure!(waiting.wait().await? == 128 + 15, "the second task must not start");
+
+    let ids = shell.out("run --detach --tasks 3 sleep 600").await?;
+    let stops: Vec<_> = ids
+        .lines()
+        .map(|id| Running::start(shell.command(&format!("stop {id}"), "")?))
+        .collect::<Result<_>>()?;
+    for stop in stops {
+        ensure!(stop.wait().await? == 0, "commands that share a run must not make each other fail");
+    }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn detached_tasks_outlive_a_killed_client() {
+async fn stop_copes_with_killed_waiting_and_concurrent_clients() {
     killed_client().await.unwrap();
 }
 
@@ -286,6 +308,30 @@ async fn status_and_doctor_name_lost_machines() {
     diagnosis().await.unwrap();
 }
 
+async fn partition() -> Result<()> {
+    let master_flags = vec!["--agent-reregister-timeout=1s".to_owned()];
+    let mut cluster = Cluster::start(1, 1, Settings { master_flags, ..Settings::default() }).await?;
+    let (shell, go) = (Shell::of(&cluster), cluster.dir().join("go"));
+    let script = format!("echo up; until [ -e {} ]; do sleep 0.05; done; exit 7", go.display());
+    let mut failing = Running::start(shell.command("run", &script)?)?;
+    let mut interrupted =
+        Running::start(shell.command("run --name interrupted", "echo up; exec sleep 600")?)?;
+    failing.skip_to("up").await?;
+    interrupted.skip_to("up").await?;
+    cluster.agents[0].kill()?;
+    shell.shows("get tasks interrupted", &["unreachable"]).await?;
+    std::fs::write(go, "")?;
+    ensure!(interrupted.end(Signal::TERM).await? == 128 + 15);
+    cluster.agents[0].start()?;
+    ensure!(failing.wait().await? == 7);
+    wait_for("the interrupted task to end", async || (cluster.executor_processes() == 0).then_some(())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn run_keeps_its_exit_status_and_its_kill_while_the_agent_is_unreachable() {
+    partition().await.unwrap();
+}
+
 async fn comfort() -> Result<()> {
     let (cluster, shell) = cluster(1, 1, &[]).await?;
     let (home, file) = (cluster.dir().join("config"), cluster.dir().join("one.toml"));
@@ -298,6 +344,11 @@ async fn comfort() -> Result<()> {
     misled.out("run --context one --detach --name findable sleep 600").await?;
     user.out("context use one").await?;
     user.shows("get tasks", &["findable"]).await?;
+    let mut watched = Running::start(user.command("get tasks --watch", "")?)?;
+    watched.skip_to("findable").await?;
+    std::fs::write(&file, "master = \"127.0.0.1:9\"")?;
+    shell.out("run --detach --name second sleep 600").await?;
+    watched.skip_to("second").await.context("a running command stays with its cluster")?;
     ensure!(user.json("context list").await?[0]["current"] == true);
 
     let program = mesarch_testkit::cluster::binary()?;

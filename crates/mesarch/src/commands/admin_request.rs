@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -41,14 +42,17 @@ const LEADER_METADATA: &str = "mesarch-leader";
 pub(super) struct Refused(pub(super) String);
 
 /// Flags that select the cluster.
-#[derive(Clone, Default, clap::Args)]
+#[derive(Clone, clap::Args)]
 pub(super) struct Target {
     /// Addresses of the masters, separated by commas
     #[arg(long, value_name = "ADDRESSES", global = true)]
-    pub(super) master: Option<String>,
+    master: Option<String>,
     /// Cluster from `mesarch context list`
     #[arg(long, value_name = "NAME", global = true, add = completion::contexts())]
     pub(super) context: Option<String>,
+    /// The configuration may change while a command runs, but the command must stay with its cluster.
+    #[arg(skip)]
+    resolved: OnceLock<Masters>,
 }
 
 /// Output format.
@@ -62,13 +66,19 @@ pub(super) enum Output {
 }
 
 impl Target {
-    /// Determines the masters' addresses.
+    pub(super) fn new(master: Option<String>, context: Option<String>) -> Self {
+        Self { master, context, resolved: OnceLock::new() }
+    }
+
+    /// Determines the masters' addresses at the first call.
     pub(super) fn masters(&self) -> Result<Masters> {
-        match &self.context {
-            Some(name) => master_discovery::resolve_context(name, self.master.as_deref())
-                .map_err(|error| usage(error.to_string())),
-            None => masters(self.master.as_deref()),
-        }
+        let found = match (self.resolved.get(), &self.context) {
+            (Some(known), _) => return Ok(known.clone()),
+            (None, Some(name)) => master_discovery::resolve_context(name, self.master.as_deref())
+                .map_err(|error| usage(error.to_string()))?,
+            (None, None) => masters(self.master.as_deref())?,
+        };
+        Ok(self.resolved.get_or_init(|| found).clone())
     }
 
     /// Prints which cluster is about to be changed.

@@ -75,7 +75,7 @@ fn candidates(names: impl IntoIterator<Item = String>) -> Vec<CompletionCandidat
 /// Completes names from the cluster. After an error there are none.
 fn live(names: fn(ClusterView) -> Vec<String>) -> ArgValueCandidates {
     ArgValueCandidates::new(move || {
-        let target = Target { master: typed("--master"), context: typed("--context") };
+        let target = Target::new(typed("--master"), typed("--context"));
         let fetch =
             async { tokio::time::timeout(ANSWER_WITHIN, ClusterView::fetch(&target)).await.ok()?.ok() };
         candidates(

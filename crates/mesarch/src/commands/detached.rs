@@ -3,9 +3,11 @@
 //! An ended task stays in the task table until its framework acknowledges the end, and its agent cannot finish a drain until
 //! then. Commands that meet a detached run therefore acknowledge its updates, and remove it after its last task.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use mesarch_client::builders::is_terminal;
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::FrameworkId;
 use mesarch_client::v1::master::{Call, call};
@@ -18,12 +20,21 @@ use crate::commands::cluster_view::{ClusterView, Framework, FrameworkCondition};
 const CALL_WITHIN: Duration = Duration::from_secs(5);
 /// Time without an update after which no further one is expected.
 const QUIET: Duration = Duration::from_millis(100);
+/// Time to wait for the next update while the end of a task is known but not acknowledged.
+const EXPECTED_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum time to acknowledge updates. The next command continues.
 const ACKNOWLEDGE_WITHIN: Duration = Duration::from_secs(10);
 /// Number of looks at a run that still seems to be connected, with a pause of [`QUIET`] after each.
 const LOOKS_MAX: usize = 20;
 /// Number of a user's ended detached runs that stay registered although nobody has read their output.
 const ENDED_RUNS_KEPT: usize = 100;
+
+/// Returns the principal of a run if it is not the caller. Masters let nobody subscribe for another principal.
+pub(super) fn other_owner<'a>(target: &Target, framework: &'a Framework) -> Option<&'a str> {
+    let access = target.masters().ok()?.access;
+    let caller = access.credential()?.user();
+    framework.principal.as_deref().filter(|owner| *owner != caller)
+}
 
 /// Subscribes as the framework of a run, without offers. A connected `mesarch run` is replaced, and subscribes again.
 pub(super) async fn resume(target: &Target, framework: &Framework) -> Result<Scheduler> {
@@ -44,7 +55,7 @@ pub(super) async fn resume(target: &Target, framework: &Framework) -> Result<Sch
 pub(super) async fn collect(target: &Target, view: &ClusterView, framework: &str) {
     let framework = view.frameworks.iter().find(|it| it.id == framework);
     if let Some(framework) = framework.filter(|it| it.condition == FrameworkCondition::Detached)
-        && let Err(error) = acknowledge_and_remove(target, framework).await
+        && let Err(error) = acknowledge_and_remove(target, view, framework).await
     {
         tracing::info!(
             framework = framework.id,
@@ -81,18 +92,29 @@ fn has_ended(framework: &Framework) -> bool {
     framework.tasks == 0 && framework.used_resources.names().next().is_none()
 }
 
-async fn acknowledge_and_remove(target: &Target, framework: &Framework) -> Result<()> {
-    let mut scheduler = match resume(target, framework).await {
-        Ok(scheduler) => scheduler,
-        // An administrator cannot subscribe for another principal, but may remove the run.
-        Err(_) if has_ended(framework) => return call_operator(target, teardown(framework)).await.map(drop),
-        Err(error) => return Err(error),
-    };
+async fn acknowledge_and_remove(target: &Target, view: &ClusterView, framework: &Framework) -> Result<()> {
+    if other_owner(target, framework).is_some() {
+        // An administrator may at least remove an ended run.
+        return if has_ended(framework) {
+            call_operator(target, teardown(framework)).await.map(drop)
+        } else {
+            Ok(())
+        };
+    }
+    let ended =
+        view.tasks.iter().filter(|it| it.framework_id == framework.id && it.has_ended() && !it.is_completed);
+    let mut expected: HashSet<&str> = ended.map(|task| task.id.as_str()).collect();
+    let mut scheduler = resume(target, framework).await?;
     let calls = scheduler.calls();
     let acknowledged = async {
-        while let Ok(event) = timeout(QUIET, scheduler.next()).await {
+        while let Ok(event) =
+            timeout(if expected.is_empty() { QUIET } else { EXPECTED_WITHIN }, scheduler.next()).await
+        {
             if let Event::Update(status) = event? {
                 calls.acknowledge(&status).await?;
+                if is_terminal(status.state()) {
+                    expected.remove(status.task_id.value.as_str());
+                }
             }
         }
         anyhow::Ok(())

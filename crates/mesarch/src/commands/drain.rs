@@ -10,7 +10,7 @@ use mesarch_client::v1::master::{Call, call, call::Type};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::commands::admin_request::{Target, call_operator};
-use crate::commands::cluster_view::{Agent, AgentCondition, ClusterView, Task, fetch::next_poll};
+use crate::commands::cluster_view::{Agent, AgentCondition, ClusterView, Framework, Task, fetch::next_poll};
 use crate::commands::confirmation::Confirmation;
 use crate::commands::format::{count, first_few};
 use crate::commands::{command_logs, command_runtime, completion, detached, eprint, print};
@@ -117,9 +117,9 @@ pub(crate) fn reactivate(arguments: &AgentArguments, log: Option<&str>) -> Resul
 
 pub(crate) fn gone(arguments: &GoneArguments, log: Option<&str>) -> Result<ExitCode> {
     with_agent(&arguments.selection, log, async |target, agent, agent_id| {
-        let (label, condition, tasks) = (agent.label(), agent.condition.name(), count(agent.tasks, "task"));
+        let (label, condition, tasks) = (agent.label(), agent.condition.name(), agent.tasks);
         let consequence = format!(
-            "removes the {condition} agent {label} for good, with {tasks} and its persistent volumes"
+            "removes the {condition} agent {label} for good, with its persistent volumes and all tasks (you see {tasks})"
         );
         arguments.confirmation.ask(target, &consequence)?;
         let mark_agent_gone = Some(call::MarkAgentGone { agent_id });
@@ -133,8 +133,11 @@ pub(crate) fn drain(arguments: &DrainArguments, log: Option<&str>) -> Result<Exi
         let has_options = arguments.mark_gone || arguments.max_grace_period.is_some();
         // A repeated command only waits.
         if has_options || !matches!(agent.condition, AgentCondition::Draining | AgentCondition::Drained) {
+            let when =
+                if agent.condition == AgentCondition::Unreachable { " as soon as it returns" } else { "" };
             let then = if arguments.mark_gone { ", and then removes the agent for good" } else { "" };
-            let consequence = format!("kills {} on {}{then}", count(agent.tasks, "task"), agent.label());
+            let consequence =
+                format!("kills all tasks on {} (you see {}){when}{then}", agent.label(), agent.tasks);
             arguments.confirmation.ask(target, &consequence)?;
             let max_grace_period = arguments.max_grace_period.map(|span| span.0.try_into()).transpose()?;
             let drain_agent =
@@ -178,7 +181,7 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
         match view.agents.iter().find(|it| it.id == agent.id).map(|it| it.condition) {
             None => return Ok("is gone".to_owned()),
             Some(AgentCondition::Drained) => return Ok("is drained".to_owned()),
-            Some(AgentCondition::Draining) => report(progress(&view, agent)),
+            Some(AgentCondition::Draining) => report(progress(target, &view, agent)),
             Some(AgentCondition::Unreachable) => {
                 bail!(
                     "{} is unreachable; the drain continues if it returns, and `mesarch gone` gives it up",
@@ -204,13 +207,21 @@ async fn collect_detached_runs(target: &Target, view: &ClusterView, agent: &Agen
     }
 }
 
-fn progress(view: &ClusterView, agent: &Agent) -> String {
+fn progress(target: &Target, view: &ClusterView, agent: &Agent) -> String {
     let (ended, live): (Vec<&Task>, Vec<&Task>) = remaining(view, agent).partition(|task| task.has_ended());
     if !live.is_empty() {
         let names = first_few(live.iter().map(|task| &task.name));
         return format!("waiting for {} to end: {names}", count(live.len(), "task"));
     }
     let owners = view.frameworks.iter().filter(|it| ended.iter().any(|task| task.framework_id == it.id));
-    let owners = first_few(owners.map(|it| format!("{}, {}", it.label(), it.condition.name())));
+    let owner = |it: &Framework| match detached::other_owner(target, it).filter(|_| it.is_detached_run()) {
+        Some(owner) => format!(
+            "{}, a detached run: {owner} can read its logs, or `mesarch teardown {}` ends all its tasks",
+            it.label(),
+            it.short_id
+        ),
+        None => format!("{}, {}", it.label(), it.condition.name()),
+    };
+    let owners = first_few(owners.map(owner));
     format!("waiting for frameworks to acknowledge the end of {}: {owners}", count(ended.len(), "task"))
 }

@@ -111,9 +111,12 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
             Output::Stdout(data) => write(io::stdout().lock(), &data),
             Output::Stderr(data) => write(io::stderr().lock(), &data),
         };
-        // The reader of the output, such as `head`, has seen enough.
-        if written.is_err() {
-            return Ok(ExitCode::from(status_of_signal(Signal::PIPE)));
+        match written {
+            // The reader of the output, such as `head`, has seen enough.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                return Ok(ExitCode::from(status_of_signal(Signal::PIPE)));
+            }
+            written => written.context("cannot write the output")?,
         }
     }
     let status = session.wait().await?;

@@ -95,7 +95,9 @@ async fn copy(arguments: &Arguments) -> Result<()> {
         }
         copiers.push(copier);
     }
-    detached::collect(target, &view, &task.framework_id).await;
+    if task.state != TaskState::TaskRunning {
+        detached::collect(target, &view, &task.framework_id).await;
+    }
     if arguments.follow && !task.has_ended() {
         follow(target, task, copiers).await?;
         detached::collect_finally(target, view.framework(&task.framework_id)?).await;

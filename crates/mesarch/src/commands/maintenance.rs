@@ -95,7 +95,7 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
         Action::List { output } => return list(target, &schedule, *output).await,
         Action::Schedule { hosts, start, duration } => {
             let window = window(&schedule, hosts, *start, *duration)?;
-            warn_of_unknown_hosts(&ClusterView::fetch(target).await?, hosts);
+            check_hosts(&ClusterView::fetch(target).await?, hosts)?;
             remove(&mut schedule, &window.machine_ids);
             schedule.windows.push(window);
             target.announce_change()?;
@@ -112,7 +112,7 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             let (agents, tasks) = load(&ClusterView::fetch(target).await?, &machines);
             confirmation.ask(
                 target,
-                &format!("removes {} and ends {}", count(agents, "agent"), count(tasks, "task")),
+                &format!("removes {} and ends all tasks there (you see {tasks})", count(agents, "agent")),
             )?;
             let start_maintenance = Some(call::StartMaintenance { machines });
             (hosts, Call { start_maintenance, ..of_type(Type::StartMaintenance) }, "down".to_owned())
@@ -167,12 +167,20 @@ fn remove(schedule: &mut Schedule, machines: &[MachineId]) {
     schedule.windows.retain(|window| !window.machine_ids.is_empty());
 }
 
-fn warn_of_unknown_hosts(view: &ClusterView, hosts: &Hosts) {
+/// Rejects ids of agents. An unknown host is only reported, because its agent may be stopped.
+fn check_hosts(view: &ClusterView, hosts: &Hosts) -> Result<()> {
     for host in &hosts.hosts {
         if !view.agents.iter().any(|agent| agent.hostname.eq_ignore_ascii_case(host)) {
+            if let Ok(agent) = view.agent(host) {
+                return Err(usage(format!(
+                    "maintenance is for whole machines; the host name of {host} is {}",
+                    agent.hostname
+                )));
+            }
             eprint(&format!("no agent has the host name {host:?}"));
         }
     }
+    Ok(())
 }
 
 /// Counts the agents on machines, and their live tasks.

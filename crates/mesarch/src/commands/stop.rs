@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mesarch_client::v1::{AgentId, TaskId, TaskState};
+use mesarch_client::{CallError, Ended};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::commands::admin_request::Target;
-use crate::commands::cluster_view::{ClusterView, Framework, Task, fetch::next_poll, state_name};
+use crate::commands::cluster_view::{
+    ClusterView, Framework, FrameworkCondition, Task, fetch::next_poll, state_name,
+};
 use crate::commands::format::first_few;
 use crate::commands::{command_logs, command_runtime, completion, detached, eprint, print};
 use crate::duration::Span;
@@ -29,8 +32,8 @@ const END_WITHIN: Duration = Duration::from_secs(60);
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
 /// Minimum pause between two looks at the tasks, and between two attempts to kill.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Number of attempts to kill. Other commands may take over the framework meanwhile.
-const ATTEMPTS: u32 = 5;
+/// Time for attempts to kill. Other commands may take over the framework meanwhile.
+const KILL_WITHIN: Duration = Duration::from_secs(30);
 
 /// Stops tasks that `mesarch run` has started
 #[derive(clap::Args)]
@@ -58,8 +61,11 @@ async fn stop(arguments: &Arguments) -> Result<()> {
     // All names are checked before the first task is killed.
     let mut runs = BTreeMap::<&str, Vec<&Task>>::new();
     for name in &arguments.tasks {
-        for task in select(&view, name)? {
-            runs.entry(&task.framework_id).or_default().push(task);
+        for task in select(target, &view, name)? {
+            let tasks = runs.entry(&task.framework_id).or_default();
+            if !tasks.iter().any(|known| known.id == task.id) {
+                tasks.push(task);
+            }
         }
     }
     target.announce_change()?;
@@ -70,17 +76,23 @@ async fn stop(arguments: &Arguments) -> Result<()> {
         }
     }
     let tasks = runs.values().flatten().copied().collect();
-    wait_for_ends(target, tasks, END_WITHIN + grace.unwrap_or_default()).await?;
-    for framework in runs.keys() {
-        detached::collect_finally(target, view.framework(framework)?).await;
+    // A connected `mesarch run` must get the updates itself.
+    let detached = view.frameworks.iter().filter(|it| it.condition == FrameworkCondition::Detached);
+    let detached: Vec<&Framework> = detached.filter(|it| runs.contains_key(it.id.as_str())).collect();
+    wait_for_ends(target, tasks, &detached, END_WITHIN + grace.unwrap_or_default()).await?;
+    for framework in detached {
+        detached::collect_finally(target, framework).await;
     }
     Ok(())
 }
 
 /// Returns the tasks that a name means: several only if they belong to one run.
-fn select<'a>(view: &'a ClusterView, name: &str) -> Result<Vec<&'a Task>> {
+fn select<'a>(target: &Target, view: &'a ClusterView, name: &str) -> Result<Vec<&'a Task>> {
     let mut tasks = view.tasks_named(name, None)?;
-    tasks.retain(|task| !task.has_ended());
+    // A prefix must not mean another task because the intended one has ended.
+    if tasks.iter().all(|task| task.name == name || task.framework_id == tasks[0].framework_id) {
+        tasks.retain(|task| !task.has_ended());
+    }
     if tasks.is_empty() || tasks.iter().any(|task| task.framework_id != tasks[0].framework_id) {
         tasks = vec![view.task(name, None)?];
     }
@@ -95,41 +107,55 @@ fn select<'a>(view: &'a ClusterView, name: &str) -> Result<Vec<&'a Task>> {
             framework.short_id
         );
     }
+    if let Some(owner) = detached::other_owner(target, framework).filter(|_| !tasks[0].has_ended()) {
+        bail!(
+            "only {owner} can stop single tasks of this run; `mesarch teardown {}` ends all of them",
+            framework.short_id
+        );
+    }
     Ok(tasks)
 }
 
 async fn kill(
     target: &Target,
     framework: &Framework,
-    tasks: &[&Task],
+    mut tasks: &[&Task],
     grace: Option<Duration>,
 ) -> Result<()> {
-    let mut attempt = 1;
+    let deadline = Instant::now() + KILL_WITHIN;
     loop {
-        let scheduler = detached::resume(target, framework).await.with_context(|| {
-            let owner = framework.principal.as_deref().unwrap_or("another user");
-            format!(
-                "cannot act for this run of {owner}; `mesarch teardown {}` ends all its tasks",
-                framework.short_id
-            )
-        })?;
         let killed = async {
-            for task in tasks {
+            let scheduler = detached::resume(target, framework).await?;
+            while let [task, rest @ ..] = tasks {
                 let (id, agent) =
                     (TaskId { value: task.id.clone() }, AgentId { value: task.slave_id.clone() });
                 scheduler.calls().kill(&id, Some(&agent), grace).await?;
+                tasks = rest;
             }
             anyhow::Ok(())
         };
         match killed.await {
-            Err(_) if attempt < ATTEMPTS => sleep(PAUSE * attempt).await,
+            Err(error) if is_replaced(&error) && Instant::now() < deadline => {
+                // Commands that replace each other must not try again at the same time.
+                sleep(PAUSE * (1 + uuid::Uuid::new_v4().as_fields().0 % 8)).await;
+            }
             killed => return killed.context("cannot kill the task"),
         }
-        attempt += 1;
     }
 }
 
-async fn wait_for_ends(target: &Target, mut waiting: Vec<&Task>, within: Duration) -> Result<()> {
+/// Returns true if another command may have subscribed for the framework.
+fn is_replaced(error: &anyhow::Error) -> bool {
+    error.is::<CallError>()
+        || matches!(error.downcast_ref(), Some(Ended::Refused(reason)) if reason.contains("failed over"))
+}
+
+async fn wait_for_ends(
+    target: &Target,
+    mut waiting: Vec<&Task>,
+    detached: &[&Framework],
+    within: Duration,
+) -> Result<()> {
     let (announce_at, deadline) = (Instant::now() + ANNOUNCE_AFTER, Instant::now() + within);
     let mut is_announced = false;
     loop {
@@ -137,10 +163,8 @@ async fn wait_for_ends(target: &Target, mut waiting: Vec<&Task>, within: Duratio
         let view =
             ClusterView::fetch(target).await.context("the kills are stored, but their result is unknown")?;
         let next = next_poll(PAUSE, began);
-        let mut frameworks: Vec<&str> = waiting.iter().map(|task| task.framework_id.as_str()).collect();
-        frameworks.dedup();
-        for framework in frameworks {
-            detached::collect(target, &view, framework).await;
+        for framework in detached {
+            detached::collect(target, &view, &framework.id).await;
         }
         let mut live = Vec::new();
         for task in waiting {

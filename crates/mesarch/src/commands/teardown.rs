@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use crate::commands::admin_request::{Target, call_operator};
 use crate::commands::cluster_view::{ClusterView, FrameworkCondition};
 use crate::commands::confirmation::Confirmation;
-use crate::commands::format::{count, printable};
+use crate::commands::format::printable;
 use crate::commands::{command_logs, command_runtime, completion, detached, print};
 
 const EXAMPLES: &str = "\
@@ -35,14 +35,18 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
     let runtime = command_runtime()?;
     let view = runtime.block_on(ClusterView::fetch(&arguments.target))?;
     let framework = view.framework(&arguments.framework)?;
-    let (label, tasks) = (printable(&framework.label()), count(framework.tasks, "task"));
+    let label = printable(&framework.label());
     if framework.condition == FrameworkCondition::Removed {
         bail!("the framework {label} is already removed");
     }
-    arguments
-        .confirmation
-        .ask(&arguments.target, &format!("removes the framework {label} for good and kills {tasks}"))?;
+    arguments.confirmation.ask(
+        &arguments.target,
+        &format!(
+            "removes the framework {label} for good and kills all its tasks (you see {})",
+            framework.tasks
+        ),
+    )?;
     runtime.block_on(call_operator(&arguments.target, detached::teardown(framework)))?;
-    print(&format!("removed the framework {label} with {tasks}\n"))?;
+    print(&format!("removed the framework {label}\n"))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -54,7 +54,9 @@ fn first_matches<'a, T>(
 fn only<'a, T>(noun: &str, text: &str, found: &[&'a T], label: impl Fn(&T) -> String) -> Result<&'a T> {
     match found {
         [one] => Ok(one),
-        [] => Err(anyhow!("there is no {noun} {text:?}; `mesarch get {noun}s --all` lists the known ones")),
+        [] => Err(anyhow!(
+            "there is no {noun} {text:?}; `mesarch get {noun}s --all` lists those that the ACLs let you see"
+        )),
         several => Err(usage(format!(
             "{text:?} matches {} {noun}s; use one of their ids: {}",
             several.len(),
@@ -87,7 +89,7 @@ impl ClusterView {
     /// Finds a framework by its id, short id or name. A name means a removed framework only if no other one has it.
     pub(crate) fn framework(&self, text: &str) -> Result<&Framework> {
         let found = first_matches(
-            self.frameworks.iter(),
+            self.frameworks.iter().filter(|_| !text.is_empty()),
             &[
                 &|framework| framework.id == text,
                 &|framework| without_cluster(&framework.id) == text,
@@ -101,8 +103,12 @@ impl ClusterView {
     /// Returns the tasks with this id, or else with this name, or else with this prefix of their id. Oldest first.
     pub(crate) fn tasks_named(&self, text: &str, framework: Option<&str>) -> Result<Vec<&Task>> {
         let framework = framework.map(|framework| self.framework(framework)).transpose()?;
-        let tasks = self.tasks.iter().filter(|task| framework.is_none_or(|it| it.id == task.framework_id));
-        let has_prefix = |task: &Task| !text.is_empty() && task.id.starts_with(text);
+        // An empty text is usually a shell variable that is not set.
+        let tasks = self
+            .tasks
+            .iter()
+            .filter(|task| !text.is_empty() && framework.is_none_or(|it| it.id == task.framework_id));
+        let has_prefix = |task: &Task| task.id.starts_with(text);
         let found = first_matches(tasks, &[&|task| task.id == text, &|task| task.name == text, &has_prefix]);
         if found.is_empty() {
             only("task", text, &found, |task| task.id.clone())?;

@@ -354,10 +354,27 @@ impl ClusterView {
         view.agents.sort_by_cached_key(|agent| (agent.hostname.clone(), agent.id.len(), agent.id.clone()));
         view.frameworks
             .sort_by(|one, other| time(one.registered_time).total_cmp(&time(other.registered_time)));
-        view.tasks.sort_by(|one, other| time(one.start_time).total_cmp(&time(other.start_time)));
+        view.tasks.sort_by(|one, other| {
+            time(one.start_time).total_cmp(&time(other.start_time)).then_with(|| one.id.cmp(&other.id))
+        });
+        view.remove_repeated_tasks();
         view.link_tasks();
         view.shorten_ids();
         view
+    }
+
+    /// The masters list an ended task once more whenever its agent returns before the end is acknowledged. The last entry
+    /// is the current one.
+    fn remove_repeated_tasks(&mut self) {
+        self.tasks.dedup_by(|later, earlier| {
+            let is_same = (&later.id, &later.framework_id, later.start_time)
+                == (&earlier.id, &earlier.framework_id, earlier.start_time);
+            let is_repeated = is_same && later.start_time.is_some();
+            if is_repeated {
+                std::mem::swap(later, earlier);
+            }
+            is_repeated
+        });
     }
 
     /// Copies names to the tasks, and counts the tasks of agents and frameworks.

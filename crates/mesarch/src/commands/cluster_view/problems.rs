@@ -9,6 +9,8 @@ use crate::commands::format::{count, duration, first_few};
 
 /// Age in seconds up to which the end of a task is recent.
 const RECENT_SECONDS: f64 = 3600.0;
+/// Age in seconds from which the drain of an agent without live tasks is reported.
+const DRAIN_SECONDS: f64 = 10.0;
 /// Number of failures in a row from which an agent is suspected.
 const FAILURES_IN_A_ROW: usize = 3;
 
@@ -84,6 +86,13 @@ impl ClusterView {
                 "the last tasks also failed on {}",
                 first_few(more.iter().map(|it| it.0.label()))
             ));
+        }
+        let stuck = self.agents.iter().filter(|it| it.condition == AgentCondition::Draining && it.tasks == 0);
+        let stuck =
+            stuck.filter(|it| it.condition_time.is_some_and(|since| self.now - since > DRAIN_SECONDS));
+        let stuck = first_few(stuck.map(Agent::label));
+        if !stuck.is_empty() {
+            problems.push(format!("the drain of {stuck} waits for a framework; `mesarch drain --wait` finishes it or says why not"));
         }
         let away = self.frameworks.iter().filter(|it| it.condition == FrameworkCondition::Disconnected);
         let away: Vec<_> = away.collect();

@@ -122,11 +122,12 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
     }
     let probes =
         probes.into_iter().map(async |(name, role, address)| (name, probe(&access, role, address).await));
-    let (mut machines, mut silent) = (Vec::new(), Vec::new());
+    let (mut machines, mut silent, mut forbidden) = (Vec::new(), Vec::new(), Vec::new());
     for (name, figures) in futures::stream::iter(probes).buffered(MACHINES_AT_ONCE).collect::<Vec<_>>().await
     {
         match figures {
-            Ok(figures) => machines.push((name, figures)),
+            Ok(Some(figures)) => machines.push((name, figures)),
+            Ok(None) => forbidden.push(name),
             Err(reason) => silent.push(format!("{name}: {reason}")),
         }
     }
@@ -150,7 +151,7 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
         ),
         Check::new(
             "reachability",
-            format!("{} answered", count(machines.len(), "machine")),
+            format!("{} answered", count(machines.len() + forbidden.len(), "machine")),
             ("failed", "check these processes and the network; `logs` and `exec` need the agents"),
             silent,
         ),
@@ -158,6 +159,10 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
     if masters.leader().is_some() {
         let good = format!("{} without problems", count(view.agents.len(), "agent"));
         checks.push(Check::new("work", good, ("warning", "see `mesarch describe`"), view.problems()));
+    }
+    if !forbidden.is_empty() {
+        let advice = "not checked, because the ACLs do not let you read their /metrics";
+        checks.push(Check::new("permissions", String::new(), ("warning", advice), forbidden));
     }
     if !machines.is_empty() {
         checks.extend([versions, clocks, disks, descriptors].map(|check| check(&machines)));
@@ -267,7 +272,8 @@ mod tests {
 
     #[test]
     fn each_check_names_the_one_machine_that_differs() {
-        let table: [(fn(&[Machine]) -> Check, _, _); 6] = [
+        type Checker = fn(&[Machine]) -> Check;
+        let table: [(Checker, _, _); 6] = [
             (versions, Figures { version: Some("0.9".to_owned()), ..healthy() }, "0.9: odd"),
             (clocks, Figures { clock_ahead: Some(-60.0), ..healthy() }, "odd: 60 s behind the others"),
             (clocks, Figures { clock_ahead: None, ..healthy() }, "odd: not reported"),

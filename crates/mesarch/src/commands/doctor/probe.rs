@@ -27,15 +27,20 @@ pub(super) struct Figures {
     pub(super) is_stuck: bool,
 }
 
-/// Asks one process. The error says why it gave no figures.
-pub(super) async fn probe(access: &Access, role: MachineRole, address: &str) -> Result<Figures, String> {
+/// Asks one process. Returns `None` if the caller may not read its metrics. The error says why it did not answer.
+pub(super) async fn probe(
+    access: &Access,
+    role: MachineRole,
+    address: &str,
+) -> Result<Option<Figures>, String> {
     let (asked_at, began) = (now(), Instant::now());
     let reply = timeout(ANSWER_WITHIN, access.get(role, address, "/metrics")).await;
     let reply = reply.map_err(|_| format!("no answer within {} s", ANSWER_WITHIN.as_secs()))?;
     let reply = reply.map_err(|error| with_causes(&error))?;
     let page = String::from_utf8_lossy(&reply.body);
     match reply.status {
-        200 => Ok(parse(&page, (asked_at, asked_at + began.elapsed().as_secs_f64()))),
+        200 => Ok(Some(parse(&page, (asked_at, asked_at + began.elapsed().as_secs_f64())))),
+        403 => Ok(None),
         status => Err(format!("status {status} for /metrics: {}", page.lines().next().unwrap_or_default())),
     }
 }

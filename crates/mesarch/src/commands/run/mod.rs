@@ -13,7 +13,9 @@ use mesarch_client::builders::framework;
 use mesarch_client::scheduler::Options;
 use mesarch_client::v1::scheduler::OfferConstraints;
 use mesarch_client::v1::scheduler::offer_constraints::{RoleConstraints, role_constraints::Group};
-use mesarch_client::v1::{FrameworkInfo, Label, Labels, OfferFilters, offer_filters, value};
+use mesarch_client::v1::{
+    FrameworkInfo, Label, Labels, OfferFilters, framework_info::capability, offer_filters, value,
+};
 use mesarch_types::Role;
 use tokio::sync::oneshot;
 
@@ -101,10 +103,7 @@ async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
     tokio::select! {
         status = run.finish(interrupted) => status,
         signal = signalled_twice => {
-            eprint(&match arguments.detach {
-                true => "exiting without waiting; `mesarch get tasks` shows whether tasks still run".to_owned(),
-                false => format!("exiting without waiting; the cluster kills remaining tasks within {}", Span(FAILOVER_TIMEOUT)),
-            });
+            eprint("exiting without waiting; `mesarch get tasks` shows whether tasks still run");
             Ok(status_of_signal(signal))
         }
     }
@@ -134,7 +133,11 @@ impl Arguments {
     }
 
     fn framework_info(&self) -> FrameworkInfo {
-        let usual = framework("mesarch-run");
+        let mut usual = framework("mesarch-run");
+        if self.detach {
+            // Without a client to acknowledge it, TASK_KILLING would delay the report of the task's end.
+            usual.capabilities.retain(|it| it.r#type() != capability::Type::TaskKillingState);
+        }
         let least = [("cpus", self.task.cpus), ("mem", self.task.mem)];
         let least = least.map(|(name, value)| (name.to_owned(), value::Scalar { value }));
         let least = offer_filters::ResourceQuantities { quantities: least.into() };

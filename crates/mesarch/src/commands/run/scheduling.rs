@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{Arguments, outcome, waiting};
 use crate::commands::cluster_view::ClusterView;
-use crate::commands::task_output::{self, Copier, Sandbox, Stream, is_broken_pipe};
+use crate::commands::task_output::{self, Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
 use crate::commands::{detached, eprint, print};
 use crate::duration::Span;
 use crate::exit_status::status_of_signal;
@@ -73,11 +73,15 @@ pub(super) struct Run<'a> {
     /// Deadline for all launches.
     deadline: Option<Instant>,
     interrupted: Option<Signal>,
+    /// True after somebody has stopped a task. The waiting tasks are then not launched.
+    is_stopped: bool,
+    /// True if a part of the output could not be copied.
+    has_lost_output: bool,
     /// Explains why tasks are not launched yet.
     explanation: LocalBoxFuture<'static, ()>,
     has_reported_ports: bool,
-    /// Each copier returns the index of its task.
-    copiers: JoinSet<(usize, Result<()>)>,
+    /// Each copier returns the index of its task, and whether the output was complete.
+    copiers: JoinSet<(usize, Result<bool>)>,
     /// By address of the agent.
     channels: HashMap<String, GrpcChannel>,
 }
@@ -100,6 +104,8 @@ impl<'a> Run<'a> {
             tasks,
             deadline,
             interrupted: None,
+            is_stopped: false,
+            has_lost_output: false,
             explanation: pending().boxed_local(),
             has_reported_ports: false,
             copiers: JoinSet::new(),
@@ -109,15 +115,29 @@ impl<'a> Run<'a> {
 
     /// Runs the tasks to their end, or with `--detach` until they run. Returns the exit status.
     pub(super) async fn finish(mut self, interrupted: oneshot::Receiver<Signal>) -> Result<u8> {
-        let handled = self.handle_events(interrupted).await;
+        let mut handled = self.handle_events(interrupted).await;
         if handled.is_ok() && self.arguments.detach && self.interrupted.is_none() {
-            print(&self.tasks.iter().map(|task| format!("{}\n", task.id.value)).collect::<String>())?;
+            let launched = self.tasks.iter().filter(|task| task.launch.is_some());
+            handled = print(
+                &launched
+                    .map(|task| {
+                        format!(
+                            "{}
+",
+                            task.id.value
+                        )
+                    })
+                    .collect::<String>(),
+            );
             self.remove_old_runs().await;
         }
-        if handled.is_err() || !self.tasks.iter().any(Task::is_live) {
+        if handled.is_err() || self.interrupted.is_some() || !self.tasks.iter().any(Task::is_live) {
             let _ = timeout(TEARDOWN_TIMEOUT, self.scheduler.calls().teardown()).await;
         }
         handled?;
+        if self.has_lost_output {
+            bail!("the output is incomplete");
+        }
         let program = self.arguments.task.command.first().map(String::as_str);
         let status = |task: &Task| match &task.status {
             Some(status) if is_terminal(status.state()) => {
@@ -139,18 +159,19 @@ impl<'a> Run<'a> {
     }
 
     fn wants_offers(&self) -> bool {
-        self.interrupted.is_none() && self.tasks.iter().any(|task| task.launch.is_none())
+        self.interrupted.is_none() && !self.is_stopped && self.tasks.iter().any(|task| task.launch.is_none())
     }
 
     fn is_over(&self) -> bool {
-        let may_leave = |task: &Task| {
-            self.arguments.detach
-                && self.interrupted.is_none()
-                && task.state() == Some(TaskState::TaskRunning)
+        let may_leave = |task: &Task| match self.interrupted {
+            None => self.arguments.detach && task.state() == Some(TaskState::TaskRunning),
+            // The TEARDOWN ends such a task when its agent returns.
+            Some(_) => task.state() == Some(TaskState::TaskUnreachable),
         };
-        !self.wants_offers()
-            && self.copiers.is_empty()
-            && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
+        let is_unreachable = |task: &Task| task.is_live() && may_leave(task);
+        let is_copied =
+            self.copiers.is_empty() || self.interrupted.is_some() && self.tasks.iter().any(is_unreachable);
+        !self.wants_offers() && is_copied && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
     }
 
     async fn handle_events(&mut self, mut interrupted: oneshot::Receiver<Signal>) -> Result<()> {
@@ -169,11 +190,17 @@ impl<'a> Run<'a> {
                 signal = &mut interrupted, if self.interrupted.is_none() => self.interrupt(signal?).await,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                     let task = &self.arguments.task;
-                    bail!("no suitable agent offered {} cpus and {} MB of memory within --launch-timeout", task.cpus, task.mem);
+                    let ports = if task.port.is_empty() { "" } else { " with the ports" };
+                    let agent = if self.arguments.constraint.is_empty() { "agent" } else { "agent that meets --constraint" };
+                    bail!("no {agent} offered {} cpus and {} MB of memory{ports} within --launch-timeout", task.cpus, task.mem);
                 }
             };
             match handled {
                 Err(CallError::Ended(Ended::Refused(_))) => self.resubscribe().await?,
+                // The tasks outlive an outage of the masters. The next subscription repeats what is needed.
+                Err(error @ (CallError::Unavailable { .. } | CallError::OutcomeUnknown { .. })) => {
+                    self.arguments.report(&error.to_string());
+                }
                 handled => handled?,
             }
         }
@@ -209,7 +236,9 @@ impl<'a> Run<'a> {
                     let target = self.arguments.target.clone();
                     self.explanation = waiting::explain(target, framework.value.clone()).boxed_local();
                 }
-                self.options.framework.id = Some(framework);
+                if self.options.framework.id.replace(framework).is_some() && self.wants_offers() {
+                    self.scheduler.calls().revive(&[]).await?;
+                }
                 self.reconcile().await?;
                 if self.interrupted.is_some() { self.kill().await } else { Ok(()) }
             }
@@ -219,9 +248,9 @@ impl<'a> Run<'a> {
 
     /// Spreads the waiting tasks over the offers, and declines the unused offers.
     async fn take_offers(&mut self, mut offers: Vec<Offer>) -> Result<(), CallError> {
+        let wants_offers = self.wants_offers();
         let mut launches: Vec<Vec<(usize, TaskInfo)>> = vec![Vec::new(); offers.len()];
-        let waiting =
-            self.tasks.iter().enumerate().filter(|(_, it)| it.launch.is_none() && self.interrupted.is_none());
+        let waiting = self.tasks.iter().enumerate().filter(|(_, it)| it.launch.is_none() && wants_offers);
         for (index, task) in waiting {
             let placed = (0..offers.len()).map(|step| (index + step) % offers.len()).collect::<Vec<_>>();
             let placed = placed.into_iter().find_map(|number| {
@@ -253,6 +282,8 @@ impl<'a> Run<'a> {
     /// Explains the first declined offer. The masters only offer enough CPUs and memory, so ports are the cause.
     fn report_missing_ports(&mut self, offer: &Offer) {
         if !self.arguments.task.port.is_empty() && !std::mem::replace(&mut self.has_reported_ports, true) {
+            // The masters would only name the filter of the declined offer.
+            self.explanation = pending().boxed_local();
             let ranges = offer.resources.iter().filter(|it| it.name == "ports").flat_map(|it| &it.ranges);
             let ranges =
                 ranges.flat_map(|it| &it.range).map(|range| format!("{}-{}", range.begin, range.end));
@@ -313,17 +344,25 @@ impl<'a> Run<'a> {
             task.launch = None;
             return self.scheduler.calls().revive(&[]).await;
         }
-        // The answer to a reconciliation has no exit status. The original update follows.
-        if status.reason() == Reason::Reconciliation && status.state() == TaskState::TaskFailed {
+        // These updates of the masters have no exit status. The agent's own update follows.
+        if matches!(status.reason(), Reason::Reconciliation | Reason::AgentReregistered)
+            && status.state() == TaskState::TaskFailed
+        {
             return Ok(());
         }
         if task.state() == Some(status.state()) {
             return Ok(());
         }
         task.status = Some(status.clone());
-        if status.state() == TaskState::TaskRunning
-            || status.container_status.is_some() && is_terminal(status.state())
-        {
+        let is_killed = matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled);
+        if is_killed && status.reason() != Reason::AgentDraining && self.wants_offers() {
+            self.arguments.report("a task was stopped, so the waiting tasks are not launched");
+            (self.is_stopped, self.explanation) = (true, pending().boxed_local());
+        }
+        if matches!(
+            status.state(),
+            TaskState::TaskRunning | TaskState::TaskFinished | TaskState::TaskFailed | TaskState::TaskKilled
+        ) {
             self.start_copying(index);
         }
         match &self.tasks[index].copying {
@@ -331,7 +370,12 @@ impl<'a> Run<'a> {
             Some(end) if is_terminal(status.state()) && !end.is_closed() => drop(end.send_replace(true)),
             _ => self.report_state(index),
         }
-        Ok(())
+        // The masters drop the kill of a task whose agent is unreachable.
+        if self.interrupted.is_some() && status.reason() == Reason::AgentReregistered {
+            self.kill().await
+        } else {
+            Ok(())
+        }
     }
 
     fn report_state(&self, index: usize) {
@@ -368,24 +412,24 @@ impl<'a> Run<'a> {
         let (end, has_ended) = watch::channel(false);
         let [stdout, stderr] = [Stream::Stdout, Stream::Stderr]
             .map(|stream| Copier::new(&sandbox, stream, stream, prefix.clone()).follow(has_ended.clone()));
-        self.copiers.spawn(async move { (index, tokio::try_join!(stdout, stderr).map(drop)) });
+        self.copiers
+            .spawn(async move { (index, tokio::try_join!(stdout, stderr).map(|(out, err)| out && err)) });
         *copying = Some(end);
     }
 
-    async fn end_copying(&mut self, (index, copied): (usize, Result<()>)) -> Result<(), CallError> {
+    async fn end_copying(&mut self, (index, copied): (usize, Result<bool>)) -> Result<(), CallError> {
         if self.tasks[index].copying.as_ref().is_some_and(|end| *end.borrow()) {
             self.report_state(index);
         }
-        match copied {
-            Err(error) if is_broken_pipe(&error) && self.interrupted.is_none() => {
-                self.interrupt(Signal::PIPE).await
-            }
-            Err(error) if !is_broken_pipe(&error) => {
-                eprint(&format!("{error:#}"));
-                Ok(())
-            }
-            _ => Ok(()),
+        self.has_lost_output |= matches!(copied, Ok(false));
+        let Err(error) = copied else { return Ok(()) };
+        if !is_broken_pipe(&error) {
+            eprint(&format!("{error:#}"));
+            // A user may be allowed to run commands but not to read sandboxes.
+            self.has_lost_output |= !error.is::<Forbidden>();
         }
+        let cannot_write = error.is::<std::io::Error>();
+        if cannot_write && self.interrupted.is_none() { self.interrupt(Signal::PIPE).await } else { Ok(()) }
     }
 
     /// Kills the launched tasks, and launches no further ones.

@@ -42,12 +42,12 @@ impl Stream {
     }
 
     /// Writes on another thread, so that a reader such as `less` does not block signals and events.
-    async fn write(self, data: Vec<u8>) -> io::Result<()> {
+    async fn write(self, data: Vec<u8>) -> Result<()> {
         let write = move || match self {
             Self::Stdout => io::stdout().write_all(&data).and_then(|()| io::stdout().flush()),
             Self::Stderr => io::stderr().write_all(&data),
         };
-        tokio::task::spawn_blocking(write).await?
+        tokio::task::spawn_blocking(write).await?.with_context(|| format!("cannot write to {}", self.name()))
     }
 }
 
@@ -94,8 +94,14 @@ impl Sandbox {
     }
 }
 
+/// The ACLs do not let the caller read the sandbox.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Forbidden(String);
+
 fn failure(agent: &str, status: &Status) -> anyhow::Error {
-    anyhow!("cannot read the output from the agent {agent}: {}", status.message())
+    let text = format!("cannot read the output from the agent {agent}: {}", status.message());
+    if status.code() == Code::PermissionDenied { Forbidden(text).into() } else { anyhow!(text) }
 }
 
 /// Returns true if the reader of this process's output, such as `head`, has seen enough.
@@ -120,6 +126,7 @@ pub(crate) struct Copier {
     reader: Reader,
     to: Stream,
     position: u64,
+    has_gap: bool,
     lines: Option<PrefixedLines>,
 }
 
@@ -131,6 +138,7 @@ impl Copier {
             reader: Reader::new(sandbox.channel.clone(), &sandbox.directory, from.name()),
             to,
             position: 0,
+            has_gap: false,
             lines: prefix.map(|prefix| PrefixedLines { prefix, unfinished: Vec::new() }),
         }
     }
@@ -161,7 +169,8 @@ impl Copier {
     }
 
     /// Copies the output until `has_ended` is true and everything is copied. Waits for an agent that does not answer.
-    pub(crate) async fn follow(mut self, mut has_ended: watch::Receiver<bool>) -> Result<()> {
+    /// Returns false if a part was deleted before it could be copied.
+    pub(crate) async fn follow(mut self, mut has_ended: watch::Receiver<bool>) -> Result<bool> {
         let (mut pause, mut failing_since) = (PAUSE_MIN, None);
         loop {
             // Nothing can follow if the task had ended before the read.
@@ -198,19 +207,20 @@ impl Copier {
         if let Some(lines) = &mut self.lines {
             self.to.write(lines.finish()).await?;
         }
-        Ok(())
+        Ok(!self.has_gap)
     }
 
     /// Copies the next part. Returns false at the end of the output. The outer error is that of writing.
-    async fn copy_chunk(&mut self) -> io::Result<Result<bool, Status>> {
+    async fn copy_chunk(&mut self) -> Result<Result<bool, Status>> {
         let chunk = match self.reader.read(self.position).await {
             Ok(chunk) => chunk,
             Err(status) => return Ok(Err(status)),
         };
         if chunk.position > self.position {
+            self.has_gap = true;
             let missing = chunk.position - self.position;
             eprint(&format!(
-                "{missing} bytes of output are missing here, because the agent keeps only the newest ones"
+                "{missing} bytes of output are missing here, because they were rotated away or deleted"
             ));
         }
         self.position = chunk.position.saturating_add(chunk.data.len() as u64);
