@@ -69,7 +69,12 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
             if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it)) {
                 return Err(usage(format!("the name {name:?} must consist of letters, digits, `-` and `_`")));
             }
-            config.contexts.insert(name.clone(), std::path::absolute(file)?);
+            let file = std::path::absolute(file)?;
+            if let Some(other) =
+                config.contexts.insert(name.clone(), file.clone()).filter(|other| *other != file)
+            {
+                return Err(usage(format!("the context {name} is {}; remove it first", other.display())));
+            }
             config.of_context(&name).map_err(invalid)?;
             format!("added the context {name}; `mesarch context use {name}` selects it")
         }

@@ -69,6 +69,12 @@ async fn stop(arguments: &Arguments) -> Result<()> {
         }
     }
     target.announce_change()?;
+    for task in runs.values().flatten().filter(|task| task.has_ended()) {
+        eprint(&format!(
+            "{} had already ended; a run that still waits for offers needs `mesarch teardown`",
+            task.id
+        ));
+    }
     for (framework, tasks) in &runs {
         let live: Vec<&Task> = tasks.iter().copied().filter(|task| !task.has_ended()).collect();
         if !live.is_empty() {
