@@ -114,6 +114,27 @@ impl Credential {
     }
 }
 
+/// Limits the request of a master to the sandboxes of this Unix user. A master sends it to an agent in the header
+/// `Authorization`, so an agent that does not know the limit rejects the request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SandboxUser(pub String);
+
+impl SandboxUser {
+    const PREFIX: &str = "Mesarch-Sandbox-User ";
+
+    /// The value of the header.
+    pub fn header(&self) -> HeaderValue {
+        let text = format!("{}{}", Self::PREFIX, BASE64_URL_SAFE_NO_PAD.encode(&self.0));
+        HeaderValue::try_from(text).expect("Base64 is plain ASCII")
+    }
+
+    /// Returns `None` if the header has another scheme or is malformed.
+    pub fn parse(header: &[u8]) -> Option<Self> {
+        let user = BASE64_URL_SAFE_NO_PAD.decode(header.strip_prefix(Self::PREFIX.as_bytes())?).ok()?;
+        String::from_utf8(user).ok().map(Self)
+    }
+}
+
 /// The header `Authorization`, as a server reads it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Authorization {

@@ -36,7 +36,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use authority::{Authority, Certificates};
 pub use connector::{Connector, is_untrusted};
-pub use credential::{Authorization, Credential, UserToken};
+pub use credential::{Authorization, Credential, SandboxUser, UserToken};
 pub use failed_logins::FailedLogins;
 pub use files::{FileError, write_private};
 pub use identity::{HttpsCertificate, Identity, Peer};

@@ -8,8 +8,10 @@ use std::{
 
 use mesarch_http_server::{AuthenticationError, Caller, CallerKind, Client};
 use mesarch_proto::security::{AuthenticateReply, AuthenticateRequest, machines_client::MachinesClient};
-use mesarch_security::{Authorization, FailedLogins, Identity, MachineRole, SecurityMode, UserToken, sha256};
-use mesarch_types::acl::Permissions;
+use mesarch_security::{
+    Authorization, FailedLogins, Identity, MachineRole, SandboxUser, SecurityMode, UserToken, sha256,
+};
+use mesarch_types::acl::{Acls, Action, Entity, Permissions, Rule};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::{Code, Status};
@@ -39,6 +41,13 @@ pub(crate) struct Authenticator {
     tasks: Tasks,
 }
 
+/// Returns permissions that allow nothing but reading the sandboxes of one Unix user.
+fn only_sandboxes_of(SandboxUser(user): SandboxUser) -> Permissions {
+    let rule = Rule { principals: Entity::Any, objects: Entity::Some([user].into()) };
+    let lists = [(Action::AccessSandbox.list().to_owned(), vec![rule])].into();
+    Acls { permissive: false, lists }.permissions_of(None)
+}
+
 impl Authenticator {
     pub(crate) fn new(
         mode: SecurityMode,
@@ -62,12 +71,16 @@ impl Authenticator {
         header: Option<&[u8]>,
     ) -> Result<Arc<Caller>, AuthenticationError> {
         let identity = self.identity.as_ref().filter(|identity| identity.generation() > 0);
+        let is_master = || identity.is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master));
         let Some(header) = header else {
-            return match identity.is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master)) {
+            return match is_master() {
                 true => Ok(Arc::new(Caller::admin(CallerKind::Master))),
                 false => self.anonymous(AuthenticationError::Missing),
             };
         };
+        if let Some(user) = SandboxUser::parse(header).filter(|_| is_master()) {
+            return Ok(Arc::new(Caller::new(CallerKind::Master, Arc::new(only_sandboxes_of(user)))));
+        }
         if let Some(container) = self.tokens.verify(header) {
             return Ok(Arc::new(Caller::new(CallerKind::Executor(container), Arc::default())));
         }
