@@ -15,6 +15,7 @@ use std::net::IpAddr;
 use http::{HeaderName, Method, Request, Version, header};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 /// Query parameter with the name of the JSONP callback.
 const JSONP: &str = "jsonp";
 
@@ -46,9 +47,11 @@ pub(crate) enum CrossOriginError {
 
 impl CrossOriginPolicy {
     /// Checks the head of a request. `is_own_name` compares a host name in lower case with the advertised names.
+    /// `is_page` allows links from other sites.
     pub(crate) fn check<B>(
         &self,
         request: &Request<B>,
+        is_page: bool,
         is_own_name: impl FnOnce(&str) -> bool,
     ) -> Result<(), CrossOriginError> {
         let text = |name| request.headers().get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
@@ -65,6 +68,11 @@ impl CrossOriginPolicy {
             if request.method() == Method::GET {
                 return Ok(());
             }
+        }
+        // The user has followed a link. The other site cannot read the new page.
+        let is_navigation = request.headers().get(SEC_FETCH_DEST).is_some_and(|kind| kind == "document");
+        if is_page && is_navigation && request.method() == Method::GET {
+            return Ok(());
         }
         // Browsers send `Sec-Fetch-Site` only to loopback and over TLS. It stays correct behind a proxy that changes `Host`.
         let is_own_page = match (text(&SEC_FETCH_SITE), text(&header::ORIGIN)) {
@@ -108,7 +116,7 @@ mod tests {
         let request = Request::builder().method(method).uri(uri);
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let policy = CrossOriginPolicy { allowed_hosts: vec!["Leader.Mesos".to_owned()], allow_jsonp };
-        policy.check(&request.body(()).unwrap(), |name| name == "m1.example.org")
+        policy.check(&request.body(()).unwrap(), uri.starts_with("/ui/"), |name| name == "m1.example.org")
     }
 
     #[test]
@@ -129,6 +137,17 @@ mod tests {
                 headers.iter().filter_map(|(name, value)| Some((*name, (*value)?))).collect();
             assert_eq!(check(false, "POST /teardown", &headers), expect, "{headers:?}");
         }
+    }
+
+    #[test]
+    fn other_sites_may_only_link_to_pages() {
+        let from_site =
+            |line, kind| check(false, line, &[("sec-fetch-site", "cross-site"), ("sec-fetch-dest", kind)]);
+        assert_eq!(from_site("GET /ui/agents", "document"), Ok(()));
+        assert_eq!(from_site("GET /ui/agents", "iframe"), Err(ForeignPage));
+        assert_eq!(from_site("GET /ui/agents", "script"), Err(ForeignPage));
+        assert_eq!(from_site("POST /ui/agents/1-S1/drain", "document"), Err(ForeignPage));
+        assert_eq!(from_site("GET /logging/toggle", "document"), Err(ForeignPage));
     }
 
     #[test]

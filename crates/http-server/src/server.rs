@@ -118,6 +118,11 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
     /// Returns true if this server is advertised under the host name.
     fn is_own_name(&self, name: &str) -> bool;
 
+    /// Returns true if pages of other sites may link to this path. A GET request for it must not change anything.
+    fn is_page(&self, _path: &str) -> bool {
+        false
+    }
+
     /// Reader for request bodies, with its limits.
     fn bodies(&self) -> &BodyReader;
 
@@ -543,7 +548,11 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         } else if headers_bytes(request.headers()) > headers_bytes_max {
             let reason = format!("the headers are longer than {headers_bytes_max} bytes");
             (RejectReason::Headers, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason)
-        } else if let Err(error) = self.port.cross_origin.check(request, |name| self.is_allowed_name(name)) {
+        } else if let Err(error) =
+            self.port
+                .cross_origin
+                .check(request, self.service.is_page(uri.path()), |name| self.is_allowed_name(name))
+        {
             (RejectReason::CrossOrigin, StatusCode::FORBIDDEN, error.to_string())
         } else if self.reserved && self.service.audience(uri.path()) == ClientKind::Frameworks {
             self.service.client_refused(Some(ClientKind::Frameworks));

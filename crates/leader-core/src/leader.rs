@@ -120,6 +120,11 @@ impl Leader {
         self.parts.index.allocator.starving(now)
     }
 
+    /// The frameworks that [`starving`](Self::starving) counts.
+    pub fn starving_frameworks(&self, now: Millis) -> std::collections::BTreeSet<FrameworkId> {
+        self.parts.index.allocator.starving_frameworks(now).cloned().collect()
+    }
+
     /// The offer plan in flight, if any. One step may end a plan and start the next one.
     pub fn plan_in_flight(&self) -> Option<PlanInFlight> {
         self.parts.planner.in_flight()

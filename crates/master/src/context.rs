@@ -30,6 +30,7 @@ use crate::{
     scheduler_streams::SchedulerStreams,
     security::{Authenticator, MasterKeys},
     state_machine::{CommandResult, StateHandles},
+    web_ui::WebUi,
 };
 
 /// Minimum time for which a request waits for a leader before it is rejected. Some clients retry without a delay, so a
@@ -83,6 +84,9 @@ pub(crate) struct ServerContext {
     pub(crate) subscribers: Subscribers,
     /// Memory of the states that operators have not read yet at the beginning of their subscriptions.
     pub(crate) state_copies: QueueMemory,
+    /// Held while a change that is derived from the present maintenance schedule is committed.
+    pub(crate) schedule_edit: tokio::sync::Mutex<()>,
+    pub(crate) web_ui: WebUi,
 }
 
 /// Returns the published state of this master, for reads.

@@ -67,6 +67,8 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// Name of the cluster, for display only.
     pub cluster: String,
+    /// Color of the top bar of the web UI.
+    pub ui_color: Option<crate::BarColor>,
     /// Initial members of the cluster by node id. Use the same list on all of them, at every start: it is ignored once
     /// this master belongs to a cluster. A master that the list does not contain waits until operators add it.
     pub initial_masters: BTreeMap<u64, MasterAddress>,
@@ -146,6 +148,7 @@ impl Default for Options {
             advertise: None,
             data_dir: PathBuf::from("mesarch-master"),
             cluster: String::new(),
+            ui_color: None,
             initial_masters: BTreeMap::new(),
             bootstrap: false,
             heartbeat_ms: ms(timing.heartbeat),

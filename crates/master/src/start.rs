@@ -231,6 +231,8 @@ impl Master {
         let renderer = RenderPool::new(source, view_of_master, lower_thread_priority);
         let renderer = renderer.map_err(StartError::Threads)?;
         let server = Arc::new(ServerContext {
+            web_ui: crate::web_ui::WebUi::new(&options),
+            schedule_edit: Default::default(),
             options,
             identity,
             raft_address: advertise.raft,

@@ -31,7 +31,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// Packages whose tests only compute. One of their binaries runs on each CPU, with one test at a time, because most
 /// have a single test that takes nearly all the time. The other binaries run one after the other, with one test per
 /// CPU.
-const COMPUTING: [&str; 11] = [
+const COMPUTING: [&str; 12] = [
     "agent-core",
     "allocator",
     "leader-core",
@@ -43,6 +43,7 @@ const COMPUTING: [&str; 11] = [
     "state",
     "storage",
     "types",
+    "web-ui",
 ];
 /// Test binaries whose tests mostly wait, with the number of tests to run in parallel.
 const WAITING: [(&str, &str); 1] = [("consensus/one_process", "4")];

@@ -30,14 +30,14 @@ const JSON: Protocol = Protocol::Http("application/json");
 const PROTOBUF: Protocol = Protocol::Http("application/x-protobuf");
 
 /// Requests that need no credential.
-const OPEN: &str = "/ /nothing /health /redirect /redirect/more /version /help /system/stats.json";
+const OPEN: &str = "/nothing /health /redirect /redirect/more /version /help /system/stats.json";
 
 /// Requests that every user may send. The response is filtered, or contains nothing about frameworks.
 const OF_EVERY_USER: &str = "\
     UNKNOWN GET_HEALTH GET_VERSION GET_LOGGING_LEVEL GET_STATE GET_AGENTS GET_AGENT GET_FRAMEWORKS GET_EXECUTORS GET_OPERATIONS \
     GET_TASKS GET_ROLES GET_MASTER GET_WEIGHTS GET_QUOTA GET_CONTAINERS GET_RESOURCE_PROVIDERS SUBSCRIBE \
     /state /state-summary /frameworks /slaves /tasks /roles /quota /weights /v1/members /registrar(1)/registry \
-    master:LIST_FILES master:READ_FILE master:/files/browse master:/files/read master:/files/download";
+    master:/ master:LIST_FILES master:READ_FILE master:/files/browse master:/files/read master:/files/download";
 
 /// The list of the ACLs that each of the other requests needs.
 const LISTS: &[(&str, &str)] = &[

@@ -2,16 +2,25 @@
 
 use std::time::Duration;
 
+use mesarch_http_server::Caller;
 use mesarch_leader_core::Why;
 use mesarch_state::{Command, Viewer, command::Teardown};
 use mesarch_types::{AgentId, FrameworkId};
 use tokio::sync::oneshot;
 
 use super::{ApiError, Operator};
-use crate::{leader::LeaderInput, security::authorization::require_admin};
+use crate::{
+    leader::LeaderInput,
+    security::authorization::{Forbidden, require_admin},
+};
 
 /// Maximum time that a request waits for the leader's explanation.
 const EXPLANATION_WAIT: Duration = Duration::from_secs(10);
+
+/// Checks that the caller may see the whole cluster, because explanations name other roles and their quotas.
+pub(crate) fn check_may_explain(caller: &Caller) -> Result<(), Forbidden> {
+    if Viewer(&caller.permissions).sees_all() { Ok(()) } else { require_admin(caller) }
+}
 
 impl Operator<'_> {
     /// Removes a framework and kills all its tasks.
@@ -25,10 +34,7 @@ impl Operator<'_> {
         framework: FrameworkId,
         agent: Option<AgentId>,
     ) -> Result<Vec<Why>, ApiError> {
-        // The reasons name other roles and their quotas.
-        if !Viewer(&self.context.caller.permissions).sees_all() {
-            require_admin(&self.context.caller)?;
-        }
+        check_may_explain(&self.context.caller)?;
         let _place = self.server.reads.try_acquire().map_err(|_| ApiError::TooManyReads)?;
         if self.server.newest().state.framework(&framework).is_none() {
             return Err(ApiError::NotFound(format!("framework: there is no {framework}")));

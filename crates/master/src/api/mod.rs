@@ -30,6 +30,7 @@ use mesarch_state::{
 use mesarch_types::ConversionError;
 
 pub(crate) use error::{ApiError, ErrorKind, Invalid};
+pub(crate) use frameworks::check_may_explain;
 pub(crate) use machines::{JoinRequest, Machine};
 pub(crate) use members::{MemberChange, transfer_leader};
 pub(crate) use snapshots::backup;

@@ -38,6 +38,7 @@ pub(crate) async fn handle(
     match endpoint {
         Endpoint::Scheduler => Box::pin(scheduler::call(server, request, target, connection, context)).await,
         Endpoint::Operator => Box::pin(operator::call(server, request, target, connection, context)).await,
+        Endpoint::WebUi => Box::pin(crate::web_ui::answer(&server, request, &context)).await,
         Endpoint::Local(local) => Box::pin(v0::answer_locally(&server, local, &target, &context)).await,
         Endpoint::UnimplementedHere(name) => error_response::of(&ApiError::NotImplemented(name.to_owned())),
         Endpoint::Read(_) | Endpoint::Change(_) | Endpoint::Audit | Endpoint::Unimplemented(_) => {

@@ -21,6 +21,8 @@ pub(super) enum Endpoint {
     Change(Change),
     /// The audit trail. Only the leader serves it.
     Audit,
+    /// A page of the web UI. Every master serves it.
+    WebUi,
     /// Information about the master that receives the request.
     Local(Local),
     /// An endpoint of Mesos that is not implemented. Followers redirect the request to the leader.
@@ -40,6 +42,7 @@ impl Endpoint {
             // These paths accept changes too.
             Self::Read(Read::Quota | Read::Weights | Read::MaintenanceSchedule)
             | Self::Operator
+            | Self::WebUi
             | Self::Change(_) => EndpointAccess::Realm(READ_WRITE_REALM),
             Self::Read(_)
             | Self::Audit
@@ -192,6 +195,10 @@ pub(super) fn endpoints() -> impl Iterator<Item = (&'static str, &'static str)> 
 
 /// Finds the endpoint of a path.
 pub(super) fn resolve(path: &str) -> Option<Route> {
+    // The web UI has ids in its paths, which must not be normalized.
+    if mesarch_web_ui::is_ui_path(path) {
+        return Some(Route { endpoint: Endpoint::WebUi, long_path: path.to_owned() });
+    }
     let path = normal_path(path)?;
     let first = path.split('/').nth(1).unwrap_or_default();
     let long_path = match PROCESSES.contains(&first) {
@@ -259,7 +266,9 @@ mod tests {
             ("/logging/toggle", Some(Endpoint::Local(Local::Logging))),
             ("/state/../health", None),
             ("/..", None),
-            ("/", None),
+            ("/", Some(Endpoint::WebUi)),
+            ("/ui/tasks", Some(Endpoint::WebUi)),
+            ("/uix", None),
             ("", None),
             ("/nothing", None),
             ("/slave(1)/state", None),

@@ -105,6 +105,10 @@ impl ConnectionService for ClientPort {
             || self.server.consensus.memberships().borrow().all().any(|(_, member)| has_name(&member.client))
     }
 
+    fn is_page(&self, path: &str) -> bool {
+        mesarch_web_ui::is_ui_path(path)
+    }
+
     fn bodies(&self) -> &BodyReader {
         &self.server.bodies
     }

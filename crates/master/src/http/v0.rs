@@ -132,9 +132,11 @@ pub(super) async fn answer_at_leader(
         Endpoint::Change(change) => answer_change(server, &context, &source, change, request, &target).await,
         Endpoint::Audit => audit_trail(server, &context, &Query::parse(target.query.as_deref())).await,
         Endpoint::Unimplemented(name) => Err(ApiError::NotImplemented(name.to_owned())),
-        Endpoint::Scheduler | Endpoint::Operator | Endpoint::Local(_) | Endpoint::UnimplementedHere(_) => {
-            Ok(refusal(StatusCode::NOT_FOUND, "Not Found"))
-        }
+        Endpoint::Scheduler
+        | Endpoint::Operator
+        | Endpoint::WebUi
+        | Endpoint::Local(_)
+        | Endpoint::UnimplementedHere(_) => Ok(refusal(StatusCode::NOT_FOUND, "Not Found")),
     };
     match answered {
         Ok(response) => response,

@@ -8,7 +8,7 @@ mod leadership_loop;
 mod refused_clients;
 mod term;
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use bytes::Bytes;
 use futures::{FutureExt, future::Shared};
@@ -70,6 +70,11 @@ pub(crate) enum LeaderInput {
         agent: Option<AgentId>,
         /// Receives the reasons.
         answer: oneshot::Sender<Vec<Why>>,
+    },
+    /// Asks for the frameworks that want offers, hold nothing and get nothing.
+    Starving {
+        /// Receives the ids.
+        answer: oneshot::Sender<BTreeSet<FrameworkId>>,
     },
     /// Opens the event stream of a subscription that has been applied.
     Open {

@@ -193,7 +193,7 @@ impl Term {
         inbox.close();
         let waiting = std::iter::from_fn(|| inbox.try_recv().ok()).filter_map(|message| match message {
             LeaderInput::Open { stream, .. } => Some(stream),
-            LeaderInput::Input(_) | LeaderInput::Explain { .. } => None,
+            LeaderInput::Input(_) | LeaderInput::Explain { .. } | LeaderInput::Starving { .. } => None,
         });
         let queued = works.into_iter().filter_map(|work| match work {
             EffectTask::Open { stream, .. } => Some(stream),
@@ -236,6 +236,9 @@ impl Term {
                 let why = self.core.explain(&framework, agent.as_ref(), self.clock.now());
                 // The receiver may be gone.
                 drop(answer.send(why));
+            }
+            Event::Input(LeaderInput::Starving { answer }) => {
+                drop(answer.send(self.core.starving_frameworks(self.clock.now())));
             }
             Event::Input(LeaderInput::Open { stream, subscribed }) => self.open_stream(stream, subscribed),
             Event::Room => self.send_works(),

@@ -47,7 +47,7 @@ const ROWS: &[Row] = &[
     ("POST", "/master/machine/up", true, 400, "machines"),
     ("GET", "/registrar(1)/registry", false, 200, "slaves"),
     ("GET", "/allocator/offer_constraints_debug", false, 501, "not implemented: "),
-    ("GET", "/", false, 404, ""),
+    ("GET", "/", false, 200, "<!DOCTYPE html>"),
     ("GET", "/metrics/snapshot", false, 200, "master/elected"),
     ("GET", "/metrics/snapshot?timeout=1secs", false, 200, "master/elected"),
     ("GET", "/metrics/snapshot?timeout=x", false, 400, "timeout"),
@@ -116,7 +116,7 @@ fn the_documentation_matches_the_available_endpoints() {
     for (method, path, _, status, _) in ROWS.iter().filter(|row| !row.1.starts_with("/master/api")) {
         let bare = path.split('?').next().unwrap_or(path).replace("//", "/");
         let bare = bare.strip_prefix("/master/").map_or(bare.clone(), |rest| format!("/{rest}"));
-        let text = if *status == 501 || bare == "/" { missing } else { available };
+        let text = if *status == 501 { missing } else { available };
         assert!(
             names(text, &bare),
             "{method} {path} answers {status}; the documentation says otherwise: {text}"

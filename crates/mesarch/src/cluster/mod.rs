@@ -64,7 +64,7 @@ pub(crate) struct Ready {
     dir: PathBuf,
     pids: BTreeMap<String, u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
 }
 
 impl Cluster {

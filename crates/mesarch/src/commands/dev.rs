@@ -89,6 +89,14 @@ async fn run_until_failure(cluster: &mut Cluster) -> Result<()> {
     let ready = cluster.ready().await?;
     let _listed = Listed::new(&runtime_dir(), &ready)?;
     print(&format!("{}\n", serde_json::to_string(&ready)?))?;
+    eprint(&match &ready.config {
+        None => format!("the web UI is at http://{}/", ready.leader),
+        Some(config) => format!(
+            "the web UI is at https://{}/; sign in as admin with the secret in {}",
+            ready.leader,
+            config.display()
+        ),
+    });
     watch(cluster, &ready).await
 }
 

@@ -50,6 +50,9 @@ pub(crate) struct Arguments {
     /// Name of the cluster, for display
     #[arg(long, default_value = "", value_name = "NAME")]
     cluster: String,
+    /// Color of the top bar of the web UI, such as '#7a1f2b', to tell clusters apart; must be dark enough for white text
+    #[arg(long, value_name = "COLOR")]
+    ui_color: Option<mesarch_master::BarColor>,
     /// The first members, as number=host:raftport/clientport separated by commas; the same on all of them, and ignored
     /// once this master belongs to a cluster. Several first members need --insecure or --accept-insecure
     #[arg(long, default_value = "", value_name = "LIST")]
@@ -206,6 +209,7 @@ fn options(arguments: Arguments) -> anyhow::Result<Options> {
         advertise: arguments.advertise,
         data_dir: arguments.data_dir,
         cluster: arguments.cluster,
+        ui_color: arguments.ui_color,
         initial_masters: parse_masters(&arguments.initial_masters, "--initial-masters")?,
         bootstrap: arguments.bootstrap,
         heartbeat_ms: timing.heartbeat.as_ms(),

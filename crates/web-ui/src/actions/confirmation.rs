@@ -1,0 +1,389 @@
+//! The page that asks before an action. The script shows its form in a dialog.
+
+use maud::{Markup, html};
+use mesarch_state::model::{MachineId, MachineMode};
+use mesarch_types::{Quantities, Role, WallMillis};
+
+use super::{
+    Action, ActionKind,
+    form::{Form, shell_word},
+};
+use crate::{
+    PageContext, Parameters, Problem, ProblemKind,
+    format::{HOUR_MS, counted, shortened, utc},
+    layout::Document,
+    pages::releasable,
+    view::AgentRow,
+};
+
+const GRACE_PERIODS: [(&str, &str); 4] = [
+    ("", "As each task has requested"),
+    ("1m", "At most 1 min"),
+    ("5m", "At most 5 min"),
+    ("30m", "At most 30 min"),
+];
+
+/// The texts and fields of a confirmation.
+#[derive(Default)]
+struct Question {
+    title: String,
+    explanation: &'static str,
+    /// The effects in numbers.
+    consequences: Vec<Markup>,
+    fields: Markup,
+    button: &'static str,
+    /// The command line with the same effect.
+    command: Markup,
+}
+
+impl PageContext {
+    pub(crate) fn confirmation_page(
+        &self,
+        action: &Action,
+        attempt: Option<&(Parameters, String)>,
+    ) -> Result<Document, Problem> {
+        let question = self.question(action, Form(attempt.map(|(entered, _)| entered)));
+        // The reason of a failure must not get lost if the object has disappeared meanwhile.
+        let question = question.map_err(|problem| match attempt {
+            Some((_, error)) => Problem::new(problem.kind, error.trim_end_matches('.')),
+            None => problem,
+        })?;
+        let obstacle = match action.check_permission(self) {
+            Err(problem) => Some(problem.text),
+            Ok(()) => {
+                self.masters.leader.is_none().then(|| "No master leads, so no change is accepted".to_owned())
+            }
+        };
+        let typed_name = action.typed_name(&self.view);
+        let main = html! {
+            form.confirm #confirm method="post" action=(action.path()) {
+                h1 #question { (question.title) }
+                p { (question.explanation) }
+                @if !question.consequences.is_empty() { ul { @for item in &question.consequences { li { (item) } } } }
+                @if let Some((_, error)) = attempt.filter(|(_, error)| Some(error) != obstacle.as_ref()) {
+                    p.note.bad role="alert" { b { "The request failed. " } (error) }
+                }
+                @if let Some(obstacle) = &obstacle {
+                    p.note.warn { b { "You cannot do this now. " } (obstacle) "." }
+                    div.acts { a.btn href=(action.result_path()) data-close { "Close" } }
+                } @else {
+                    (question.fields)
+                    @if let Some(name) = &typed_name {
+                        label { span { "Type " b { (name) } " to confirm" } input name="confirm" data-expect=(name) required autocomplete="off"; }
+                    }
+                    div.acts {
+                        a.btn href=(action.result_path()) data-close { "Cancel" }
+                        button class=(if typed_name.is_some() { "btn danger solid" } else { "btn primary" }) { (question.button) }
+                    }
+                }
+                p.soft { "The same in a terminal:" }
+                pre.cmd { "mesarch " (question.command) }
+            }
+        };
+        Ok(Document {
+            is_live: false,
+            ..Document::live(action.kind.section_and_verb().0, question.title, main)
+        })
+    }
+
+    fn question(&self, action: &Action, form: Form<'_>) -> Result<Question, Problem> {
+        let object = &*action.object;
+        let agent = || self.view.find_agent(object).ok_or_else(|| Problem::not_found("Agent", object));
+        Ok(match action.kind {
+            ActionKind::Drain => self.ask_drain(agent()?, form),
+            ActionKind::Deactivate => self.ask_deactivate(agent()?),
+            ActionKind::Reactivate => self.ask_reactivate(agent()?),
+            ActionKind::MarkGone => self.ask_mark_gone(agent()?),
+            ActionKind::Reserve => self.ask_reserve(agent()?, form),
+            ActionKind::Unreserve => self.ask_unreserve(agent()?, form)?,
+            ActionKind::Teardown => self.ask_teardown(object)?,
+            ActionKind::SetQuota => self.ask_quota(object, form),
+            ActionKind::SetWeight => self.ask_weight(object, form),
+            ActionKind::SetPolicy => self.ask_policy(form),
+            ActionKind::PlanWindow => self.ask_window(form),
+            ActionKind::CancelWindow | ActionKind::TakeDown | ActionKind::BringUp => {
+                self.ask_machines(action, form)?
+            }
+            ActionKind::AddMaster => ask_add_master(form),
+            ActionKind::PromoteMaster | ActionKind::TransferLeadership | ActionKind::RemoveMaster => {
+                self.ask_member(action)?
+            }
+        })
+    }
+
+    /// Says what happens to the tasks on agents.
+    fn affected_tasks(&self, agents: &[&AgentRow], effect: &str) -> Markup {
+        match agents.iter().map(|row| row.tasks).sum() {
+            0 if self.view.is_restricted => html! { "No task that you may see runs there" },
+            0 => html! { "No task runs there" },
+            tasks => html! { b { (counted(tasks, "task")) } " " (effect) ": " (self.frameworks_on(agents)) },
+        }
+    }
+
+    fn agent_word(&self, row: &AgentRow) -> String {
+        shell_word(self.view.short(&row.agent.id))
+    }
+
+    fn ask_drain(&self, row: &AgentRow, form: Form<'_>) -> Question {
+        let grace = form.field("grace", "");
+        Question {
+            title: format!("Drain {}?", row.agent.spec.hostname),
+            explanation: "Its tasks are killed, so that their frameworks start them elsewhere. It gets no new tasks until you \
+                          reactivate it.",
+            consequences: vec![self.affected_tasks(&[row], "will be killed")],
+            fields: grace.choice("Grace period", &GRACE_PERIODS),
+            button: "Drain agent",
+            command: html! { "drain " (self.agent_word(row)) (grace.argument(" --max-grace-period ")) },
+        }
+    }
+
+    fn ask_deactivate(&self, row: &AgentRow) -> Question {
+        Question {
+            title: format!("Deactivate {}?", row.agent.spec.hostname),
+            explanation: "Its resources are not offered until you reactivate it. Its tasks continue.",
+            button: "Deactivate agent",
+            command: html! { "deactivate " (self.agent_word(row)) },
+            ..Question::default()
+        }
+    }
+
+    fn ask_reactivate(&self, row: &AgentRow) -> Question {
+        Question {
+            title: format!("Reactivate {}?", row.agent.spec.hostname),
+            explanation: "Its resources are offered again.",
+            button: "Reactivate agent",
+            command: html! { "reactivate " (self.agent_word(row)) },
+            ..Question::default()
+        }
+    }
+
+    fn ask_mark_gone(&self, row: &AgentRow) -> Question {
+        Question {
+            title: format!("Mark {} as gone?", row.agent.spec.hostname),
+            explanation: "Do this only if the machine never returns. It cannot be undone: if the agent connects again, it must stop.",
+            consequences: vec![
+                self.affected_tasks(&[row], "will be reported as gone"),
+                html! { "Its reservations and volumes are forgotten" },
+            ],
+            button: "Mark gone",
+            command: html! { "gone " (self.agent_word(row)) },
+            ..Question::default()
+        }
+    }
+
+    fn ask_reserve(&self, row: &AgentRow, form: Form<'_>) -> Question {
+        let resources = form.field("resources", "");
+        let example = format!("cpus(web,{0}):2;mem(web,{0}):1024", self.visitor.name);
+        Question {
+            title: format!("Reserve resources of {}", row.agent.spec.hostname),
+            explanation: "Only the role and its subroles are offered reserved resources. Write each resource as \
+                          name(role,principal):amount; the principal may be empty.",
+            fields: resources.required("Resources", &example),
+            button: "Reserve",
+            command: html! { "reserve --agent " (shell_word(row.agent.id.as_str())) (resources.argument(" ")) },
+            ..Question::default()
+        }
+    }
+
+    fn ask_unreserve(&self, row: &AgentRow, form: Form<'_>) -> Result<Question, Problem> {
+        let role = form.0.unwrap_or(&self.parameters).get("role");
+        let reserved = releasable(&row.agent.total(), role);
+        if reserved.is_empty() {
+            return Err(Problem::new(
+                ProblemKind::NotFound,
+                "This agent has no dynamic reservation for this role",
+            ));
+        }
+        // The form names what the user has seen, also after a failed attempt.
+        let (role_field, resources) =
+            (Form(None).field("role", role), Form(None).field("resources", reserved.to_string()));
+        Ok(Question {
+            title: format!("Release the reservation of {role} on {}?", row.agent.spec.hostname),
+            explanation: "Other roles can then use these resources. This fails while a task uses them.",
+            consequences: vec![html! { span.mono { (shortened(&reserved.to_string())) } }],
+            fields: html! { (role_field.hidden()) (resources.hidden()) },
+            button: "Release",
+            command: html! { "unreserve --agent " (shell_word(row.agent.id.as_str())) (resources.argument(" ")) },
+        })
+    }
+
+    fn ask_teardown(&self, id: &str) -> Result<Question, Problem> {
+        let row = self.view.find_framework(id).filter(|row| row.removed.is_none());
+        let row = row.ok_or_else(|| Problem::not_found("Framework", id))?;
+        Ok(Question {
+            title: format!("Tear down {}?", row.name()),
+            explanation: "The framework is removed, and cannot subscribe again with its id. This cannot be undone.",
+            consequences: vec![html! { b { (counted(row.live_tasks, "task")) } " will be killed" }],
+            button: "Tear down",
+            command: html! { "teardown " (shell_word(self.view.short(&row.framework.id))) },
+            ..Question::default()
+        })
+    }
+
+    fn ask_quota(&self, name: &str, form: Form<'_>) -> Question {
+        let quota = self.view.state.quota(&Role::from(name));
+        let text = |quantities: Option<&Quantities>| quantities.map(ToString::to_string).unwrap_or_default();
+        let guarantee = form.field("guarantee", text(quota.map(|quota| quota.guarantees())));
+        let limit = form.field("limit", text(quota.map(|quota| quota.limits())));
+        let (role, force) = (form.field("role", name), form.field("force", ""));
+        let consumed = Some(self.view.consumption(&Role::from(name))).filter(|consumed| !consumed.is_empty());
+        let consumed =
+            consumed.map(|it| html! { "It uses and reserves " span.mono { (shortened(&it.to_string())) } });
+        Question {
+            title: if name.is_empty() {
+                "Set a quota".to_owned()
+            } else {
+                format!("Quota of {}", shortened(name))
+            },
+            explanation: "A guarantee keeps resources free for the role, and a limit ends its offers. No task is killed. Memory \
+                          and disk are in MB. Empty both fields to remove the quota.",
+            consequences: consumed.into_iter().collect(),
+            fields: html! {
+                @if name.is_empty() { (role.required("Role", "batch")) } @else { (role.hidden()) }
+                (guarantee.optional("Guarantee", "none; for example cpus:4;mem:8192"))
+                (limit.optional("Limit", "none; for example cpus:16;mem:65536"))
+                (force.checkbox("Save even if the role uses more, or the cluster has less"))
+            },
+            button: "Save quota",
+            command: html! {
+                "quota set" (role.argument(" ")) (guarantee.argument(" --guarantee ")) (limit.argument(" --limit ")) (force.flag(" --force"))
+            },
+        }
+    }
+
+    fn ask_weight(&self, name: &str, form: Form<'_>) -> Question {
+        let present = self.view.state.weight(&Role::from(name)).thousandths() as f64 / 1000.0;
+        let (role, weight) = (form.field("role", name), form.field("weight", present.to_string()));
+        Question {
+            title: if name.is_empty() {
+                "Set a weight".to_owned()
+            } else {
+                format!("Weight of {}", shortened(name))
+            },
+            explanation: "A role with twice the weight gets twice the share. No task is killed. The default is 1.",
+            fields: html! {
+                @if name.is_empty() { (role.required("Role", "batch")) } @else { (role.hidden()) }
+                (weight.required("Weight", "1"))
+            },
+            button: "Save weight",
+            command: html! { "weights set" (role.argument(" ")) (weight.argument("=")) },
+            ..Question::default()
+        }
+    }
+
+    fn ask_policy(&self, form: Form<'_>) -> Question {
+        let policy = form.field("policy", self.view.state.policy());
+        let choices: Vec<_> = self.policies.iter().map(|name| (&**name, &**name)).collect();
+        Question {
+            title: "Change the allocation policy".to_owned(),
+            explanation: "The policy decides which framework gets the next offer. No task is killed.",
+            fields: policy.choice("Policy", &choices),
+            button: "Change policy",
+            command: html! { "policy set" (policy.argument(" ")) },
+            ..Question::default()
+        }
+    }
+
+    fn ask_window(&self, form: Form<'_>) -> Question {
+        let next_hour = format!("{}Z", utc(WallMillis((self.now.0 / HOUR_MS + 1) * HOUR_MS)));
+        let (machines, start) = (form.field("machines", ""), form.field("start", &next_hour));
+        let duration = form.field("duration", "2h");
+        Question {
+            title: "Plan a maintenance window".to_owned(),
+            explanation: "Frameworks are asked to leave these machines. No task is killed until you take the machines down.",
+            fields: html! {
+                (machines.lines("Host names, one per line"))
+                (start.required("Start in UTC", &next_hour))
+                (duration.required("Length", "90m, 2h or 1d"))
+            },
+            button: "Plan window",
+            command: html! { "maintenance schedule" (machines.arguments()) (start.argument(" --start ")) (duration.argument(" --duration ")) },
+            ..Question::default()
+        }
+    }
+
+    /// Asks about the machines that have the same window and mode as the machine in the path.
+    fn ask_machines(&self, action: &Action, form: Form<'_>) -> Result<Question, Problem> {
+        self.check_maintenance_is_visible()?;
+        let mode = if action.kind == ActionKind::BringUp { MachineMode::Down } else { MachineMode::Draining };
+        let is_named = |machine: &&MachineId| machine.to_string() == action.object;
+        let group = self
+            .machine_groups()
+            .into_iter()
+            .find(|(_, it, machines)| *it == mode && machines.iter().any(is_named));
+        let (.., group) = group.ok_or_else(|| Problem::not_found("Maintenance window", &action.object))?;
+        let machines = form.field("machines", group.iter().map(|it| format!("{it}\n")).collect::<String>());
+        let (title, explanation, button, consequences) = match action.kind {
+            ActionKind::TakeDown => (
+                "Take machines down?",
+                "Their agents are stopped, and cannot connect until you bring the machines up.",
+                "Take down",
+                vec![self.affected_tasks(&self.hosts().agents_on(&group), "will be lost")],
+            ),
+            ActionKind::BringUp => (
+                "Bring machines up?",
+                "They leave the schedule, and their agents may connect again.",
+                "Bring up",
+                Vec::new(),
+            ),
+            _ => (
+                "Cancel the maintenance?",
+                "The machines leave the schedule.",
+                "Remove from schedule",
+                Vec::new(),
+            ),
+        };
+        let command = html! { "maintenance " (action.kind.section_and_verb().1) (machines.arguments()) };
+        let fields = machines.lines("Machines, one per line");
+        Ok(Question { title: title.to_owned(), explanation, consequences, fields, button, command })
+    }
+
+    fn ask_member(&self, action: &Action) -> Result<Question, Problem> {
+        let member = self.masters.members.iter().find(|member| member.node.to_string() == action.object);
+        let member = member.ok_or_else(|| Problem::not_found("Master", &action.object))?;
+        let (node, voters) = (member.node, self.masters.voters());
+        let (title, explanation, button, verb, voters) = match action.kind {
+            ActionKind::PromoteMaster => (
+                format!("Make master {node} a voter?"),
+                "It then counts for the quorum.",
+                "Promote",
+                "promote",
+                voters + 1,
+            ),
+            ActionKind::RemoveMaster => (
+                format!("Remove master {node}?"),
+                "This cannot be undone: its number can never be used again.",
+                "Remove master",
+                "remove",
+                voters - usize::from(member.is_voter),
+            ),
+            _ => (
+                format!("Make master {node} the leader?"),
+                "Agents and frameworks connect to the new leader. Tasks continue.",
+                "Make leader",
+                "transfer --to",
+                voters,
+            ),
+        };
+        let quorum = html! {
+            "The cluster will have " b { (counted(voters, "voter")) } ", of which " (voters.saturating_sub(1) / 2) " may fail"
+        };
+        let consequences =
+            (action.kind != ActionKind::TransferLeadership).then_some(quorum).into_iter().collect();
+        let command = html! { "members " (verb) " " (node) };
+        Ok(Question { title, explanation, consequences, button, command, ..Question::default() })
+    }
+}
+
+fn ask_add_master(form: Form<'_>) -> Question {
+    let member = form.field("member", "");
+    Question {
+        title: "Add a master".to_owned(),
+        explanation: "Start the master first, with a new number and an empty data directory. It becomes a learner; promote it \
+                      when it has caught up.",
+        fields: member.required("Number=host:raftport/clientport", "4=10.0.0.4:5052/5050"),
+        button: "Add master",
+        command: html! { "members add" (member.argument(" ")) },
+        ..Question::default()
+    }
+}

@@ -1,0 +1,94 @@
+//! The fields of a confirmation, and the parts of the equivalent command that depend on them.
+
+use maud::{Markup, html};
+
+use crate::Parameters;
+
+/// Quotes a text for a shell, if necessary. `quote` in `app.js` does the same.
+pub(crate) fn shell_word(text: &str) -> String {
+    match !text.is_empty()
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-+=:,./@".contains(&byte))
+    {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// Writes fields. After a failed attempt, they keep the values that the user has entered.
+#[derive(Clone, Copy)]
+pub(super) struct Form<'a>(pub(super) Option<&'a Parameters>);
+
+/// A field with its present value.
+pub(super) struct Field {
+    name: &'static str,
+    value: String,
+}
+
+impl Form<'_> {
+    pub(super) fn field(self, name: &'static str, default: impl Into<String>) -> Field {
+        Field { name, value: self.0.map_or_else(|| default.into(), |entered| entered.get(name).to_owned()) }
+    }
+}
+
+impl Field {
+    pub(super) fn required(&self, label: &str, example: &str) -> Markup {
+        html! { label { span { (label) } input name=(self.name) value=(self.value) placeholder=(example) required autocomplete="off"; } }
+    }
+
+    pub(super) fn optional(&self, label: &str, example: &str) -> Markup {
+        html! { label { span { (label) } input name=(self.name) value=(self.value) placeholder=(example) autocomplete="off"; } }
+    }
+
+    pub(super) fn hidden(&self) -> Markup {
+        html! { input type="hidden" name=(self.name) value=(self.value); }
+    }
+
+    pub(super) fn lines(&self, label: &str) -> Markup {
+        html! { label { span { (label) } textarea name=(self.name) rows="4" required { (self.value) } } }
+    }
+
+    pub(super) fn checkbox(&self, label: &str) -> Markup {
+        html! { label.check { input type="checkbox" name=(self.name) checked[!self.value.is_empty()]; span { (label) } } }
+    }
+
+    /// Writes a choice between pairs of value and text.
+    pub(super) fn choice(&self, label: &str, choices: &[(&str, &str)]) -> Markup {
+        html! {
+            label {
+                span { (label) }
+                select name=(self.name) { @for (value, text) in choices { option value=(value) selected[*value == self.value] { (text) } } }
+            }
+        }
+    }
+
+    /// Writes `prefix` and the quoted value as a part of the command, or nothing without a value. The script repeats
+    /// this whenever the field changes.
+    pub(super) fn argument(&self, prefix: &str) -> Markup {
+        let value = self.value.trim();
+        html! { span data-field=(self.name) data-prefix=(prefix) { @if !value.is_empty() { (prefix) (shell_word(value)) } } }
+    }
+
+    /// Writes `flag` as a part of the command if the checkbox is set.
+    pub(super) fn flag(&self, flag: &str) -> Markup {
+        html! { span data-field=(self.name) data-prefix=(flag) { @if !self.value.is_empty() { (flag) } } }
+    }
+
+    /// Writes the first word of each line as a part of the command.
+    pub(super) fn arguments(&self) -> Markup {
+        let words = self.value.lines().filter_map(|line| line.split_whitespace().next());
+        html! { span data-field=(self.name) { @for word in words { " " (shell_word(word)) } } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_cannot_add_commands() {
+        assert_eq!(
+            ["1-S1", "", "a;b", "it's $(x)"].map(shell_word),
+            ["1-S1", "''", "'a;b'", r"'it'\''s $(x)'"]
+        );
+    }
+}

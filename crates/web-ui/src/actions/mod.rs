@@ -1,0 +1,176 @@
+//! Changes by operators. `confirmation.rs` writes the page that asks, and `operation.rs` parses its form.
+
+mod confirmation;
+mod form;
+mod operation;
+
+use mesarch_types::acl::Action as Permission;
+
+pub(crate) use form::shell_word;
+pub use operation::{FormError, Operation};
+
+use crate::{PageContext, Problem, ProblemKind, Section};
+
+/// A change that an operator can make in the browser.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Action {
+    /// The kind of the change.
+    pub kind: ActionKind,
+    /// The agent, framework, role, machine or master, as named in the path. Empty if the form names the object.
+    pub object: String,
+}
+
+/// Kinds of actions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each variant leads to the `Operation` of a similar name")]
+pub enum ActionKind {
+    Drain,
+    Deactivate,
+    Reactivate,
+    MarkGone,
+    Reserve,
+    Unreserve,
+    Teardown,
+    SetQuota,
+    SetWeight,
+    SetPolicy,
+    PlanWindow,
+    CancelWindow,
+    TakeDown,
+    BringUp,
+    AddMaster,
+    PromoteMaster,
+    TransferLeadership,
+    RemoveMaster,
+}
+
+impl ActionKind {
+    /// All kinds.
+    pub const ALL: [Self; 18] = [
+        Self::Drain,
+        Self::Deactivate,
+        Self::Reactivate,
+        Self::MarkGone,
+        Self::Reserve,
+        Self::Unreserve,
+        Self::Teardown,
+        Self::SetQuota,
+        Self::SetWeight,
+        Self::SetPolicy,
+        Self::PlanWindow,
+        Self::CancelWindow,
+        Self::TakeDown,
+        Self::BringUp,
+        Self::AddMaster,
+        Self::PromoteMaster,
+        Self::TransferLeadership,
+        Self::RemoveMaster,
+    ];
+
+    /// Returns the action of this kind for an object.
+    pub fn on(self, object: &str) -> Action {
+        Action { kind: self, object: object.to_owned() }
+    }
+
+    /// Returns the first and the last part of the path.
+    pub(crate) fn section_and_verb(self) -> (Section, &'static str) {
+        match self {
+            Self::Drain => (Section::Agents, "drain"),
+            Self::Deactivate => (Section::Agents, "deactivate"),
+            Self::Reactivate => (Section::Agents, "reactivate"),
+            Self::MarkGone => (Section::Agents, "gone"),
+            Self::Reserve => (Section::Agents, "reserve"),
+            Self::Unreserve => (Section::Agents, "unreserve"),
+            Self::Teardown => (Section::Frameworks, "teardown"),
+            Self::SetQuota => (Section::Roles, "quota"),
+            Self::SetWeight => (Section::Roles, "weight"),
+            Self::SetPolicy => (Section::Roles, "policy"),
+            Self::PlanWindow => (Section::Maintenance, "plan"),
+            Self::CancelWindow => (Section::Maintenance, "cancel"),
+            Self::TakeDown => (Section::Maintenance, "down"),
+            Self::BringUp => (Section::Maintenance, "up"),
+            Self::AddMaster => (Section::Masters, "add"),
+            Self::PromoteMaster => (Section::Masters, "promote"),
+            Self::TransferLeadership => (Section::Masters, "lead"),
+            Self::RemoveMaster => (Section::Masters, "remove"),
+        }
+    }
+}
+
+impl Action {
+    /// The path of the confirmation page and of its form.
+    pub fn path(&self) -> String {
+        let (section, verb) = self.kind.section_and_verb();
+        match &*self.object {
+            "" => format!("{}/{verb}", section.path()),
+            object => format!("{}/{verb}", section.object_path(object)),
+        }
+    }
+
+    /// The path of the page that shows the effect.
+    pub fn result_path(&self) -> String {
+        match self.kind.section_and_verb().0 {
+            section @ (Section::Agents | Section::Frameworks) => section.object_path(&self.object),
+            section => section.path().to_owned(),
+        }
+    }
+
+    /// Tells the user in advance that a permission is missing. The operation itself checks the permissions again, also
+    /// those that depend on the form.
+    pub(crate) fn check_permission(&self, context: &PageContext) -> Result<(), Problem> {
+        let role = Some(&*self.object).filter(|role| !role.is_empty());
+        let (permission, object) = match self.kind {
+            ActionKind::Drain => (Permission::DrainAgent, None),
+            ActionKind::Deactivate => (Permission::DeactivateAgent, None),
+            ActionKind::Reactivate => (Permission::ReactivateAgent, None),
+            ActionKind::MarkGone => (Permission::MarkAgentGone, None),
+            ActionKind::Teardown => {
+                let framework = context.view.find_framework(&self.object);
+                (
+                    Permission::TeardownFramework,
+                    framework.and_then(|row| row.framework.spec.principal.as_deref()),
+                )
+            }
+            ActionKind::SetQuota if role.is_some() => (Permission::UpdateQuota, role),
+            ActionKind::SetWeight if role.is_some() => (Permission::UpdateWeight, role),
+            ActionKind::Reserve | ActionKind::Unreserve | ActionKind::SetQuota | ActionKind::SetWeight => {
+                return Ok(());
+            }
+            ActionKind::SetPolicy => (Permission::UpdateAllocation, None),
+            ActionKind::PlanWindow | ActionKind::CancelWindow => (Permission::UpdateSchedule, None),
+            ActionKind::TakeDown => (Permission::StartMaintenance, None),
+            ActionKind::BringUp => (Permission::StopMaintenance, None),
+            ActionKind::AddMaster
+            | ActionKind::PromoteMaster
+            | ActionKind::TransferLeadership
+            | ActionKind::RemoveMaster => {
+                return if context.visitor.is_admin {
+                    Ok(())
+                } else {
+                    Err(Problem::only_for_administrators())
+                };
+            }
+        };
+        let allowed = context.visitor.permissions.check(permission, object);
+        allowed.map_err(|denied| Problem::new(ProblemKind::NotAllowed, denied))
+    }
+
+    /// Returns the text that the user must type, because the action cannot be undone.
+    pub(crate) fn typed_name(&self, view: &crate::View) -> Option<String> {
+        match self.kind {
+            ActionKind::MarkGone => Some(view.find_agent(&self.object)?.agent.spec.hostname.to_string()),
+            ActionKind::Teardown => {
+                let framework = &view.find_framework(&self.object)?.framework;
+                let name = framework.spec.name.trim();
+                let is_plain = name.bytes().all(|byte| matches!(byte, b' '..=b'~')) && !name.contains("  ");
+                Some(
+                    if is_plain && (1..=40).contains(&name.len()) { name } else { view.short(&framework.id) }
+                        .to_owned(),
+                )
+            }
+            ActionKind::TakeDown => Some("down".to_owned()),
+            ActionKind::RemoveMaster => Some(format!("master {}", self.object)),
+            _ => None,
+        }
+    }
+}

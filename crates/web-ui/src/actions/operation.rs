@@ -1,0 +1,213 @@
+//! Parses the form of a confirmation.
+
+use std::{collections::BTreeMap, fmt::Display};
+
+use mesarch_state::{
+    command::{DrainAgent, Window},
+    model::MachineId,
+};
+use mesarch_types::{
+    AgentId, FrameworkId, NodeId, Quantities, Quota, ReservationKind, Resource, Resources, Role,
+    Unavailability, Weight, parse_resources, valid_host_name,
+};
+use time::{Date, Month};
+
+use super::{Action, ActionKind};
+use crate::{Parameters, View, format::shortened, pages::releasable};
+
+/// A change that the user has confirmed. The master checks the permission and executes it.
+#[derive(Clone, Debug, PartialEq)]
+#[expect(missing_docs, reason = "the variants have the names of the master's operations")]
+pub enum Operation {
+    DrainAgent(DrainAgent),
+    DeactivateAgent(AgentId),
+    ReactivateAgent(AgentId),
+    MarkAgentGone(AgentId),
+    Reserve(AgentId, Resources),
+    Unreserve(AgentId, Resources),
+    Teardown(FrameworkId),
+    SetQuota { quota: Quota, force: bool },
+    SetWeight(Role, Weight),
+    SetPolicy(String),
+    AddWindow(Window),
+    CancelMaintenance(Vec<MachineId>),
+    StartMaintenance(Vec<MachineId>),
+    StopMaintenance(Vec<MachineId>),
+    AddMember { node: NodeId, raft: String, client: String },
+    PromoteMember(NodeId),
+    TransferLeader(NodeId),
+    RemoveMember(NodeId),
+}
+
+/// Reason why a form is rejected. Names the field.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct FormError(String);
+
+/// Returns a function that adds the name of a field to an error.
+fn in_field<E: Display>(field: &str) -> impl Fn(E) -> FormError {
+    move |error| FormError(format!("{field}: {error}"))
+}
+
+impl Action {
+    /// Returns the operation that a submitted form asks for.
+    ///
+    /// # Errors
+    /// Fails if a field is invalid, if the typed name is wrong, or if `view` does not have the object.
+    pub fn operation(&self, view: &View, form: &Parameters) -> Result<Operation, FormError> {
+        if let Some(name) = self.typed_name(view).filter(|name| name != form.get("confirm").trim()) {
+            return Err(FormError(format!("Type “{name}” to confirm.")));
+        }
+        let missing = |noun| FormError(format!("There is no {noun} {}.", shortened(&self.object)));
+        let agent = || view.find_agent(&self.object).map(|row| &row.agent).ok_or_else(|| missing("agent"));
+        let agent_id = || agent().map(|agent| agent.id.clone());
+        let node =
+            || self.object.parse().ok().filter(|node| *node > 0).map(NodeId).ok_or_else(|| missing("master"));
+        let role = || Role::parse(form.get("role").trim()).map_err(in_field("Role"));
+        Ok(match self.kind {
+            ActionKind::Drain => {
+                let grace = Some(form.get("grace")).filter(|grace| !grace.is_empty());
+                let max_grace_ns = grace.map(nanoseconds).transpose().map_err(in_field("Grace period"))?;
+                let max_grace_ns = max_grace_ns.map(i64::cast_unsigned);
+                Operation::DrainAgent(DrainAgent { agent: agent_id()?, max_grace_ns, mark_gone: false })
+            }
+            ActionKind::Deactivate => Operation::DeactivateAgent(agent_id()?),
+            ActionKind::Reactivate => Operation::ReactivateAgent(agent_id()?),
+            ActionKind::MarkGone => Operation::MarkAgentGone(agent_id()?),
+            ActionKind::Reserve => Operation::Reserve(agent_id()?, reservation(form.get("resources"))?),
+            ActionKind::Unreserve => {
+                let reserved = releasable(&agent()?.total(), form.get("role"));
+                if reserved.is_empty() || reserved.to_string() != form.get("resources") {
+                    return Err(FormError("The reservation has changed. Check it again.".to_owned()));
+                }
+                Operation::Unreserve(agent_id()?, reserved)
+            }
+            ActionKind::Teardown => {
+                Operation::Teardown(view.present_framework(&self.object).ok_or_else(|| missing("framework"))?)
+            }
+            ActionKind::SetQuota => {
+                Operation::SetQuota { quota: quota(role()?, form)?, force: !form.get("force").is_empty() }
+            }
+            ActionKind::SetWeight => {
+                let weight =
+                    form.get("weight").trim().parse().map_err(|_| in_field("Weight")("expected a number"))?;
+                Operation::SetWeight(role()?, Weight::from_f64(weight).map_err(in_field("Weight"))?)
+            }
+            ActionKind::SetPolicy => Operation::SetPolicy(form.get("policy").to_owned()),
+            ActionKind::PlanWindow => Operation::AddWindow(window(form)?),
+            ActionKind::CancelWindow => Operation::CancelMaintenance(scheduled_machines(view, form)),
+            ActionKind::TakeDown => Operation::StartMaintenance(scheduled_machines(view, form)),
+            ActionKind::BringUp => Operation::StopMaintenance(scheduled_machines(view, form)),
+            ActionKind::AddMaster => new_member(form.get("member").trim())
+                .ok_or_else(|| in_field("Master")("expected number=host:raftport/clientport"))?,
+            ActionKind::PromoteMaster => Operation::PromoteMember(node()?),
+            ActionKind::TransferLeadership => Operation::TransferLeader(node()?),
+            ActionKind::RemoveMaster => Operation::RemoveMember(node()?),
+        })
+    }
+}
+
+fn reservation(text: &str) -> Result<Resources, FormError> {
+    let resources = parse_resources(text.trim(), &Role::any()).map_err(in_field("Resources"))?;
+    let is_dynamic = |resource: &Resource| {
+        resource.reservations.last().is_some_and(|it| it.kind == ReservationKind::Dynamic)
+    };
+    match !resources.is_empty() && resources.iter().all(is_dynamic) {
+        true => Ok(resources),
+        false => Err(in_field("Resources")("expected name(role,principal):amount, such as cpus(web,):2")),
+    }
+}
+
+fn quota(role: Role, form: &Parameters) -> Result<Quota, FormError> {
+    let quantities = |name, label| form.get(name).trim().parse::<Quantities>().map_err(in_field(label));
+    Quota::new(role, quantities("guarantee", "Guarantee")?, quantities("limit", "Limit")?)
+        .map_err(in_field("Quota"))
+}
+
+fn window(form: &Parameters) -> Result<Window, FormError> {
+    let machine = |name: &str| match valid_host_name(name) {
+        true => Ok(MachineId { hostname: name.to_lowercase().into(), ip: "".into() }),
+        false => Err(in_field("Host names")(format!("{} is not a host name", shortened(name)))),
+    };
+    let machines = machine_lines(form).map(machine).collect::<Result<_, _>>()?;
+    let start = instant(form.get("start").trim());
+    let start_ns = start.ok_or_else(|| in_field("Start")("expected a time such as 2030-01-31T22:00:00Z"))?;
+    let duration_ns = Some(nanoseconds(form.get("duration").trim()).map_err(in_field("Length"))?);
+    Ok(Window { machines, unavailability: Unavailability { start_ns, duration_ns } })
+}
+
+fn machine_lines(form: &Parameters) -> impl Iterator<Item = &str> {
+    form.get("machines").lines().map(str::trim).filter(|line| !line.is_empty())
+}
+
+/// Returns the machines that the lines name. The operation rejects those that are not in the schedule.
+fn scheduled_machines(view: &View, form: &Parameters) -> Vec<MachineId> {
+    let scheduled: BTreeMap<_, _> = view.state.machines().map(|(id, _)| (id.to_string(), id)).collect();
+    let machine = |line: &str| match scheduled.get(&line.to_lowercase()) {
+        Some(known) => (*known).clone(),
+        None => MachineId { hostname: line.into(), ip: "".into() },
+    };
+    machine_lines(form).map(machine).collect()
+}
+
+/// Parses a duration such as `90m`.
+fn nanoseconds(text: &str) -> Result<i64, &'static str> {
+    let of_unit = |(unit, seconds): (char, i64)| {
+        i64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?).checked_mul(seconds * 1_000_000_000)
+    };
+    let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
+    units.into_iter().find_map(of_unit).ok_or("expected a duration such as 90m, 2h or 1d")
+}
+
+/// Parses a time such as `2030-01-31T22:00:00Z` to nanoseconds since 1970.
+fn instant(text: &str) -> Option<i64> {
+    let (date, time) = text.strip_suffix('Z')?.split_once('T')?;
+    let (year, month_and_day) = date.split_once('-')?;
+    let numbers = month_and_day.split('-').chain(time.split(':')).map(|number| number.parse().ok());
+    let [month, day, hour, minute, second] = numbers.collect::<Option<Vec<u8>>>()?.try_into().ok()?;
+    let date = Date::from_calendar_date(year.parse().ok()?, Month::try_from(month).ok()?, day).ok()?;
+    date.with_hms(hour, minute, second).ok()?.assume_utc().unix_timestamp_nanos().try_into().ok()
+}
+
+/// Parses `number=host:raftport/clientport`.
+fn new_member(text: &str) -> Option<Operation> {
+    let (node, addresses) = text.split_once('=')?;
+    let (raft, client_port) = addresses.rsplit_once('/')?;
+    let (host, raft_port) = raft.rsplit_once(':')?;
+    let node = node.parse().ok().filter(|node| *node > 0).map(NodeId)?;
+    let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
+    (valid_host_name(host) && is_port(raft_port) && is_port(client_port)).then(|| Operation::AddMember {
+        node,
+        raft: raft.to_owned(),
+        client: format!("{host}:{client_port}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_times_and_members_are_parsed() {
+        assert_eq!(nanoseconds("90m"), Ok(5_400_000_000_000));
+        for wrong in ["", "m", "-1h", "1.5h", "5", "4294967295d"] {
+            assert!(nanoseconds(wrong).is_err(), "{wrong}");
+        }
+        assert_eq!(instant("2026-12-21T22:35:49Z"), Some(1_797_892_549_000_000_000));
+        for wrong in [
+            "",
+            "2026-02-30T00:00:00Z",
+            "2026-12-21T22:35:49",
+            "2026-12-21T24:00:00Z",
+            "9999-01-01T00:00:00Z",
+        ] {
+            assert_eq!(instant(wrong), None, "{wrong}");
+        }
+        let added =
+            Operation::AddMember { node: NodeId(4), raft: "[::1]:2".into(), client: "[::1]:1".into() };
+        assert_eq!(new_member("4=[::1]:2/1"), Some(added));
+        for wrong in ["", "0=h:2/1", "4=:2/1", "4=h:0/1", "4=h:2", "4=h/x:2/1"] {
+            assert_eq!(new_member(wrong), None, "{wrong}");
+        }
+    }
+}

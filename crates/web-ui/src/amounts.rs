@@ -1,0 +1,114 @@
+//! Sums of the four resources that pages show.
+
+use std::ops::{AddAssign, Index};
+
+use mesarch_types::Resources;
+
+use crate::format::{decimal, share};
+
+/// A resource with a column of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Cpus,
+    Memory,
+    Disk,
+    Gpus,
+}
+
+impl Kind {
+    pub(crate) const ALL: [Self; 4] = [Self::Cpus, Self::Memory, Self::Disk, Self::Gpus];
+
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| name == ["cpus", "mem", "disk", "gpus"][*kind as usize])
+    }
+
+    pub(crate) fn label(self) -> &'static str {
+        ["CPUs", "Memory", "Disk", "GPUs"][self as usize]
+    }
+
+    /// Formats an amount with its unit.
+    pub(crate) fn text(self, amount: f64) -> String {
+        self.text_like(amount, amount)
+    }
+
+    /// Formats an amount in the unit that suits `whole`, so that the amounts of a row are comparable.
+    pub(crate) fn text_like(self, amount: f64, whole: f64) -> String {
+        let unit = if amount > 0.0 { self.unit(whole).1 } else { "" };
+        self.number_like(amount, whole) + unit
+    }
+
+    /// Same as [`Self::text_like`], without the name of the unit.
+    pub(crate) fn number_like(self, amount: f64, whole: f64) -> String {
+        decimal(amount / self.unit(whole).0)
+    }
+
+    fn unit(self, whole: f64) -> (f64, &'static str) {
+        match (self, whole) {
+            (Self::Cpus | Self::Gpus, _) => (1.0, ""),
+            (_, ..1024.0) => (1.0, " MB"),
+            (_, ..10_485_760.0) => (1024.0, " GB"),
+            _ => (1024.0 * 1024.0, " TB"),
+        }
+    }
+}
+
+/// Amounts by [`Kind`]. Memory and disk are in MB.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Amounts([f64; 4]);
+
+impl Amounts {
+    /// Sums resources. Omits revocable ones, because they are a second use of other resources.
+    pub(crate) fn of(resources: &Resources) -> Self {
+        let mut sum = Self::default();
+        for resource in resources.iter().filter(|resource| !resource.revocable) {
+            if let Some((kind, amount)) = Kind::named(&resource.name).zip(resource.value.as_scalar()) {
+                sum.0[kind as usize] += amount.to_f64();
+            }
+        }
+        sum
+    }
+
+    /// Subtracts `part`, but not below zero.
+    pub(crate) fn without(self, part: Self) -> Self {
+        Self(Kind::ALL.map(|kind| (self[kind] - part[kind]).max(0.0)))
+    }
+
+    /// The kinds with an amount above zero.
+    pub(crate) fn kinds(self) -> impl Iterator<Item = Kind> {
+        Kind::ALL.into_iter().filter(move |kind| self[*kind] > 0.0)
+    }
+
+    /// Returns the one of `kinds` with the largest share of `total`, and this share.
+    pub(crate) fn largest_share(self, total: Self, kinds: &[Kind]) -> (Kind, f64) {
+        let shares = kinds.iter().map(|kind| (*kind, share(self[*kind], total[*kind])));
+        shares.fold((Kind::Cpus, 0.0), |largest, next| if next.1 > largest.1 { next } else { largest })
+    }
+}
+
+impl Index<Kind> for Amounts {
+    type Output = f64;
+
+    fn index(&self, kind: Kind) -> &f64 {
+        &self.0[kind as usize]
+    }
+}
+
+impl AddAssign for Amounts {
+    fn add_assign(&mut self, other: Self) {
+        self.0.iter_mut().zip(other.0).for_each(|(sum, amount)| *sum += amount);
+    }
+}
+
+/// The resources that a framework, a role or an agent has in use and in offers.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Usage {
+    pub(crate) used: Amounts,
+    pub(crate) offered: Amounts,
+}
+
+impl AddAssign for Usage {
+    fn add_assign(&mut self, other: Self) {
+        self.used += other.used;
+        self.offered += other.offered;
+    }
+}

@@ -1,0 +1,146 @@
+//! The frame of all pages: the top bar, the banner and the footer.
+
+use maud::{DOCTYPE, Markup, html};
+use mesarch_types::WallMillis;
+
+use crate::{PageContext, Section, Theme, format::count, view::AgentStatus};
+
+/// Interval at which the script requests a live page again, in seconds.
+const REFRESH_SECONDS: u32 = 5;
+/// Centers of the circles of the logo.
+const LOGO: [(f32, f32); 7] =
+    [(10.0, 10.0), (15.7, 13.3), (10.0, 16.6), (4.3, 13.3), (4.3, 6.7), (10.0, 3.4), (15.7, 6.7)];
+
+/// The parts of a page that differ between pages.
+pub(crate) struct Document {
+    pub(crate) title: String,
+    /// The highlighted entry of the navigation.
+    pub(crate) section: Option<Section>,
+    /// True if the script keeps the page up to date.
+    pub(crate) is_live: bool,
+    pub(crate) main: Markup,
+}
+
+impl Document {
+    pub(crate) fn live(section: Section, title: impl Into<String>, main: Markup) -> Self {
+        Self { title: title.into(), section: Some(section), is_live: true, main }
+    }
+
+    pub(crate) fn of_section(section: Section, main: Markup) -> Self {
+        Self::live(section, section.title(), main)
+    }
+}
+
+impl PageContext {
+    pub(crate) fn layout(&self, document: &Document) -> String {
+        let theme = self.theme.map(|theme| if theme == Theme::Dark { "dark" } else { "light" });
+        let asset = |name: &str| format!("/ui/{name}?v={}", self.assets.version());
+        let page = html! {
+            (DOCTYPE)
+            html lang="en" data-theme=[theme] {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    title { (document.title) " · " (self.cluster_name()) }
+                    link rel="icon" href=(asset("icon.svg"));
+                    link rel="stylesheet" href=(asset("style.css"));
+                    script type="module" src=(asset("app.js")) {}
+                }
+                body data-refresh=(if document.is_live { REFRESH_SECONDS } else { 0 }) data-now=(self.now.0) {
+                    a.skip href="#main" { "Skip to content" }
+                    (self.top_bar(document))
+                    div #banner role="status" { (self.banner()) }
+                    main #main { (document.main) }
+                    (self.footer())
+                }
+            }
+        };
+        page.into_string()
+    }
+
+    fn cluster_name(&self) -> &str {
+        if self.cluster.is_empty() { "Mesarch" } else { &self.cluster }
+    }
+
+    fn top_bar(&self, document: &Document) -> Markup {
+        let has_leader = self.masters.leader.is_some();
+        html! {
+            header.top {
+                a.home href="/" {
+                    svg.mark viewBox="0 0 20 20" aria-hidden="true" { @for (x, y) in LOGO { circle cx=(x) cy=(y) r="2.6" {} } }
+                    span { (self.cluster_name()) }
+                }
+                nav aria-label="Main" {
+                    @for section in Section::ALL.into_iter().filter(|section| *section != Section::Search) {
+                        @let problems = self.problems_in(section);
+                        a href=(section.path()) aria-current=[(document.section == Some(section)).then_some("page")] {
+                            (section.title())
+                            @if problems > 0 { b { (count(problems)) span.vh { " with problems" } } }
+                        }
+                    }
+                }
+                form.find action=(Section::Search.path()) role="search" {
+                    input type="search" name="q" placeholder="Find by name or ID" autocomplete="off"
+                        aria-label="Find an agent, framework, task or role by name or ID";
+                    kbd aria-hidden="true" { "/" }
+                }
+                button.live #live type="button" data-no-leader[!has_leader] hidden {
+                    (if has_leader { "Live" } else { "No leader" })
+                }
+            }
+        }
+    }
+
+    fn problems_in(&self, section: Section) -> usize {
+        let agents = |status| self.view.agents_with(status);
+        match section {
+            Section::Agents => agents(AgentStatus::Unreachable) + agents(AgentStatus::Disconnected),
+            Section::Frameworks => self.view.frameworks.iter().filter(|row| self.has_problem(row)).count(),
+            Section::Masters => self.masters.unhealthy().count(),
+            _ => 0,
+        }
+    }
+
+    fn banner(&self) -> Markup {
+        let masters = &self.masters;
+        let known = self.staleness_ms.map(|age| WallMillis(self.now.0.saturating_sub(age)));
+        html! {
+            @if masters.leader.is_none() {
+                p.banner {
+                    b { "No master leads." }
+                    " Running tasks continue, but nothing is offered and no change is accepted"
+                    @if masters.voters() > 1 {
+                        " until " (masters.quorum()) " of " (masters.voters()) " masters reach each other"
+                    }
+                    ". "
+                    // Screen readers would announce every change of the age.
+                    @if let Some(known) = known {
+                        span aria-live="off" { "The data of this page is from " (self.ago(known)) ". " }
+                    }
+                    a href=(Section::Masters.path()) { "Show the masters" }
+                }
+            }
+        }
+    }
+
+    fn footer(&self) -> Markup {
+        html! {
+            footer.foot {
+                span { "Served by master " (self.own_node) ", log entry " (count(self.view.index)) }
+                span { "Mesarch " (env!("CARGO_PKG_VERSION")) }
+                span {
+                    @match (&*self.visitor.name, self.visitor.is_admin) {
+                        ("", true) => "Not signed in: anyone who reaches this address may change the cluster",
+                        ("", false) => "Not signed in",
+                        (name, true) => { "Signed in as " (name) ", administrator" }
+                        (name, false) => { "Signed in as " (name) }
+                    }
+                    @if self.view.is_restricted { ". Lists and sums omit what the ACLs hide from you" }
+                }
+                a href="/help" { "HTTP endpoints" }
+                button type="button" data-keys hidden { "Keyboard shortcuts" }
+                button type="button" data-theme-toggle hidden { "Theme" }
+            }
+        }
+    }
+}

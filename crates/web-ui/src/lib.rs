@@ -1,0 +1,39 @@
+//! The web UI of the masters. This crate turns a published state into HTML pages, and submitted forms into
+//! operations. The master routes the requests, executes the operations and asks the leader and the agents.
+//!
+//! - [`Route`]: the meaning of a path
+//! - [`View`]: the part of one state that a user may see, with the sums and rows that the pages share
+//! - [`PageContext::render`]: writes a page; the files in `pages/` have one topic each
+//! - [`Action`]: a confirmation page and its form; [`Action::operation`] parses the form
+//! - [`TaskSandbox`]: the place of a task's files, and the user whose permission they need
+//! - [`Assets`]: the stylesheet, the script and the icon
+//!
+//! # Invariants
+//!
+//! - No clock, no randomness and no I/O.
+//! - Pages read a [`View`], which contains only objects that the user may see.
+//! - The templates escape all text. Pages contain no inline script or style.
+//! - A list has at most [`PAGE_ROWS`] rows, so the size of a page does not depend on the size of the cluster.
+
+mod actions;
+mod amounts;
+mod assets;
+mod components;
+mod context;
+mod fields;
+mod format;
+mod layout;
+mod list;
+mod pages;
+mod route;
+mod sandbox;
+mod view;
+
+pub use actions::{Action, ActionKind, FormError, Operation};
+pub use assets::{Asset, Assets, BarColor, BarColorError, CONTENT_SECURITY_POLICY};
+pub use context::{Masters, Member, PageContext, Theme, Visitor};
+pub use list::{PAGE_ROWS, Parameters};
+pub use pages::{Content, Explanation, Page, Problem, ProblemKind};
+pub use route::{Route, Section, TaskAddress, explanation_path, is_ui_path};
+pub use sandbox::{FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, SandboxContent, TaskSandbox};
+pub use view::View;

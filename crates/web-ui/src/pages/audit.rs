@@ -1,0 +1,122 @@
+//! The audit log. As in the API, only administrators may read it.
+
+use std::collections::BTreeSet;
+
+use maud::{Markup, html};
+use mesarch_state::model::AuditRecord;
+
+use crate::{
+    PageContext, Problem, Section,
+    components::{SIDE_ROWS_MAX, empty, headings, page_head, section, table},
+    format::{shortened, words},
+    list::List,
+};
+
+fn author(record: &AuditRecord) -> &str {
+    if record.origin.principal.is_empty() { "(anonymous)" } else { &record.origin.principal }
+}
+
+impl PageContext {
+    /// The records that the user may read, newest first.
+    pub(super) fn audit_records(&self) -> impl Iterator<Item = &AuditRecord> {
+        self.view.state.audit().rev().map(|record| &**record).take_while(|_| self.visitor.is_admin)
+    }
+
+    /// Returns the object of a record without its id, if it is an agent or a framework: `ID (NAME)`.
+    fn audit_object<'a>(&self, record: &'a AuditRecord) -> (Option<String>, &'a str) {
+        let (id, name) = record.object.split_once(" (").unwrap_or((&record.object, &record.object));
+        let (view, name) = (&self.view, name.strip_suffix(')').unwrap_or(name));
+        match id {
+            _ if view.agent(id).is_some() || view.state.gone_agent(&id.into()).is_some() => {
+                (Some(view.agent_path(&id.into())), name)
+            }
+            _ if view.framework(id).is_some() => (Some(view.framework_path(&id.into())), name),
+            _ => (None, &record.object),
+        }
+    }
+
+    pub(super) fn audit_summary(&self, record: &AuditRecord) -> String {
+        let by = if record.origin.principal.is_empty() {
+            String::new()
+        } else {
+            format!(", by {}", author(record))
+        };
+        format!("{}: {}{by}", words(&record.action), shortened(self.audit_object(record).1))
+    }
+
+    pub(super) fn audit_page(&self) -> Result<Markup, Problem> {
+        if !self.visitor.is_admin {
+            return Err(Problem::only_for_administrators());
+        }
+        let list = List { section: Section::Audit, parameters: &self.parameters, default_sort: "" };
+        let (search, who, kind) =
+            (self.parameters.search(), self.parameters.get("who"), self.parameters.get("kind"));
+        let is_wanted = |record: &&AuditRecord| {
+            let AuditRecord { origin, action, object, before, after, .. } = record;
+            let texts = [&origin.principal, &origin.address, &origin.request, action, object, before, after];
+            (who.is_empty() || author(record) == who)
+                && (kind.is_empty() || action == kind)
+                && texts.iter().any(|text| search.matches(text))
+        };
+        let page = list.page(self.audit_records().filter(is_wanted).collect());
+        let authors: BTreeSet<_> = self.audit_records().map(author).collect();
+        let actions: BTreeSet<_> = self.audit_records().map(|record| &*record.action).collect();
+        let filters = html! {
+            (list.choice("Who", "who", authors.iter().map(|name| (name.to_string(), name.to_string()))))
+            (list.choice("Action", "kind", actions.iter().map(|action| (action.to_string(), words(action)))))
+        };
+        Ok(html! {
+            (page_head("Audit log", "The newest 10,000 changes by operators, from the replicated state.", html! {}))
+            (list.filter("Text", filters))
+            div #list {
+                @if actions.is_empty() {
+                    (empty("No changes yet", html! { "Drains, quotas, reservations and other changes by operators appear here." }))
+                } @else if page.rows.is_empty() {
+                    (list.no_match("changes"))
+                } @else {
+                    (self.audit_table(&page.rows)) (list.pager(&page, "change"))
+                }
+            }
+        })
+    }
+
+    /// Writes the newest changes of the agent or framework with this id.
+    pub(super) fn changes_of(&self, id: &str) -> Markup {
+        let is_about = |record: &AuditRecord| {
+            record.object.strip_prefix(id).is_some_and(|rest| rest.is_empty() || rest.starts_with(" ("))
+        };
+        self.changes("Changes by operators", &format!("{id} ("), is_about)
+    }
+
+    /// Writes the newest records that `is_wanted` selects. The link to the audit log searches for `search`.
+    pub(super) fn changes(
+        &self,
+        title: &str,
+        search: &str,
+        is_wanted: impl Fn(&AuditRecord) -> bool,
+    ) -> Markup {
+        let records: Vec<_> =
+            self.audit_records().filter(|record| is_wanted(record)).take(SIDE_ROWS_MAX).collect();
+        let link = html! { a href=(Section::Audit.url(&[("q", search)])) { "Audit log" } };
+        html! { @if !records.is_empty() { (section(title, link, self.audit_table(&records))) } }
+    }
+
+    fn audit_table(&self, records: &[&AuditRecord]) -> Markup {
+        let rows = html! {
+            @for record in records {
+                @let (url, object) = self.audit_object(record);
+                tr id={ "change-" (record.epoch.0) } {
+                    td.when { (self.ago(record.at)) }
+                    td { (author(record)) }
+                    td { (words(&record.action)) }
+                    td.text.strong { @if let Some(url) = url { a href=(url) { (object) } } @else { (object) } }
+                    td.text { span.soft { (record.before) } " → " (record.after) }
+                    td.addr.p2 title={ "Request " (record.origin.request) } { (record.origin.address) }
+                }
+            }
+        };
+        let columns =
+            [("When", ""), ("Who", ""), ("Action", ""), ("Object", ""), ("Change", ""), ("From", "p2")];
+        table("list stack", headings(&columns), rows)
+    }
+}

@@ -1,0 +1,116 @@
+//! Recent events. The state has no event log, so they are derived from the times in it.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use maud::{Markup, html};
+use mesarch_state::model::Connection;
+use mesarch_types::WallMillis;
+
+use crate::{
+    PageContext, Section, View,
+    components::{Tone, section, status},
+    format::{MINUTE_MS, counted},
+    list::first_by_key,
+    view::{AgentRow, AgentStatus},
+};
+
+/// Number of events on the overview.
+const EVENTS_MAX: usize = 8;
+
+#[derive(Clone, Debug)]
+pub(super) struct Event {
+    at: WallMillis,
+    tone: Tone,
+    text: String,
+    url: String,
+}
+
+/// Returns the newest events that need no permission beyond those of the view.
+pub(super) fn recent_events(view: &View) -> Vec<Event> {
+    let with_status = |status| move |row: &AgentRow| row.since.filter(|_| row.status == status);
+    let mut events = agent_events(view, Tone::Plain, "joined", |row| Some(row.agent.registered));
+    events.extend(agent_events(view, Tone::Bad, "became unreachable", with_status(AgentStatus::Unreachable)));
+    events.extend(agent_events(view, Tone::Warn, "disconnected", with_status(AgentStatus::Disconnected)));
+    events.extend(failure_events(view));
+    for row in &view.frameworks {
+        let framework = &row.framework;
+        let (at, tone, verb) = match (row.removed, &framework.connection, framework.reregistered) {
+            (Some(at), ..) => (at, Tone::Plain, "ended"),
+            (_, Connection::Disconnected { at, .. }, _) if !crate::fields::is_detached_run(framework) => {
+                (view.wall_time(*at), Tone::Warn, "disconnected")
+            }
+            (.., Some(at)) => (at, Tone::Plain, "subscribed again"),
+            _ => (framework.registered, Tone::Plain, "subscribed"),
+        };
+        events.push(Event {
+            at,
+            tone,
+            text: format!("{} {verb}", row.name()),
+            url: view.framework_path(&framework.id),
+        });
+    }
+    let (at, text) = (view.wall_time(view.state.term_began()), format!("Term {} began", view.state.term()));
+    events.push(Event { at, tone: Tone::Plain, text, url: Section::Masters.path().to_owned() });
+    newest(events)
+}
+
+fn newest(events: impl IntoIterator<Item = Event>) -> Vec<Event> {
+    first_by_key(events, EVENTS_MAX, |event| Reverse(event.at))
+}
+
+/// Returns one event for each minute in which something happened to agents.
+fn agent_events(
+    view: &View,
+    tone: Tone,
+    verb: &str,
+    time: impl Fn(&AgentRow) -> Option<WallMillis>,
+) -> Vec<Event> {
+    let mut minutes = BTreeMap::new();
+    for (row, at) in view.agents.iter().filter_map(|row| Some((row, time(row)?))) {
+        let (agents, last, _) = minutes.entry(at.0 / MINUTE_MS).or_insert((0, at, row));
+        (*agents, *last) = (*agents + 1, at.max(*last));
+    }
+    let event = |(agents, at, first): (usize, WallMillis, &AgentRow)| {
+        let (subject, url) = match agents {
+            1 => (format!("Agent {}", first.agent.spec.hostname), view.agent_path(&first.agent.id)),
+            _ => (counted(agents, "agent"), Section::Agents.path().to_owned()),
+        };
+        Event { at, tone, text: format!("{subject} {verb}"), url }
+    };
+    minutes.into_values().rev().take(EVENTS_MAX).map(event).collect()
+}
+
+/// Returns one event for each framework with failed tasks, about the last minute in which it had any.
+fn failure_events(view: &View) -> impl Iterator<Item = Event> {
+    view.frameworks.iter().filter(|row| row.failures > 0).filter_map(|row| {
+        let times = || view.tasks_of(row).iter().filter_map(|task| task.failed_since(0));
+        let at = times().max()?;
+        let tasks = times().filter(|other| at.0 - other.0 < MINUTE_MS).count();
+        let url = Section::Tasks.url(&[("state", "failed"), ("fw", view.short(&row.framework.id))]);
+        Some(Event {
+            at,
+            tone: Tone::Bad,
+            text: format!("{} of {} failed", counted(tasks, "task"), row.name()),
+            url,
+        })
+    })
+}
+
+impl PageContext {
+    pub(super) fn event_list(&self) -> Markup {
+        let changes = self.audit_records().take(EVENTS_MAX).map(|record| Event {
+            at: record.at,
+            tone: Tone::Plain,
+            text: self.audit_summary(record),
+            url: Section::Audit.path().to_owned(),
+        });
+        let list = html! {
+            ul.events {
+                @for event in newest(self.view.overview().events.iter().cloned().chain(changes)) {
+                    li { (self.since(event.at)) (status(event.tone, html! { a href=(event.url) { (event.text) } })) }
+                }
+            }
+        };
+        section("Recent events", html! {}, list)
+    }
+}

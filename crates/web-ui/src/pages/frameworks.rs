@@ -1,0 +1,205 @@
+//! The list of frameworks, and the page of one framework.
+
+use std::cmp::{Ordering, Reverse};
+
+use maud::{Markup, html};
+use mesarch_state::model::Connection;
+
+use super::{Explanation, overview::TaskCounts, tasks::TaskColumns};
+use crate::{
+    ActionKind, PageContext, Problem, Section,
+    amounts::Kind,
+    components::{
+        SIDE_ROWS_MAX, Tone, bar, command, empty, fact, few, headings, id_fact, mini_bar, object_head,
+        page_head, role_link, section, status, table,
+    },
+    fields,
+    format::{count, duration, percent, share, shortened},
+    layout::Document,
+    list::{List, first_by_key},
+    view::FrameworkRow,
+};
+
+fn compare(column: &str, one: &FrameworkRow, other: &FrameworkRow) -> Ordering {
+    let first = match column {
+        "name" => one.framework.spec.name.cmp(&other.framework.spec.name),
+        "tasks" => one.live_tasks.cmp(&other.live_tasks),
+        "failed" => one.failures.cmp(&other.failures),
+        _ => Kind::named(column)
+            .map_or(Ordering::Equal, |kind| one.usage.used[kind].total_cmp(&other.usage.used[kind])),
+    };
+    let (one, other) = (&one.framework, &other.framework);
+    first.then_with(|| (one.registered, &one.id).cmp(&(other.registered, &other.id)))
+}
+
+impl PageContext {
+    pub(super) fn frameworks_page(&self) -> Markup {
+        let (view, parameters) = (&self.view, &self.parameters);
+        let head =
+            page_head("Frameworks", "", html! { a.btn href="/frameworks?consistency=stale" { "As JSON" } });
+        let list = List { section: Section::Frameworks, parameters, default_sort: "-cpus" };
+        let (search, state) = (parameters.search(), parameters.get("state"));
+        let is_found = |row: &&FrameworkRow| {
+            let (id, spec) = (&row.framework.id, &row.framework.spec);
+            let mut texts =
+                [&*spec.name, view.short(id)].into_iter().chain(spec.roles.iter().map(|it| it.as_str()));
+            search.0 == id.as_str() || texts.any(|text| search.matches(text))
+        };
+        let found: Vec<_> = view.frameworks.iter().filter(is_found).collect();
+        let in_tab = |tab: &str| -> Vec<_> {
+            let is_in_tab = |row: &&FrameworkRow| match tab {
+                "problems" => self.has_problem(row),
+                _ => row.removed.is_some() == (tab == "ended"),
+            };
+            found.iter().copied().filter(is_in_tab).collect()
+        };
+        let tabs = [("", "Present"), ("problems", "With problems"), ("ended", "Ended")];
+        let tabs = list.tabs(tabs.map(|(tab, label)| (tab.to_owned(), label.to_owned(), in_tab(tab).len())));
+        let (column, _) = list.sort();
+        let page = list.sorted_page(in_tab(state), |one, other| compare(column, one, other));
+        html! {
+            (head) (tabs) (list.filter("Name, ID or role", html! {}))
+            div #list {
+                @if !page.rows.is_empty() {
+                    (self.framework_table(&page.rows, list)) (list.pager(&page, "framework"))
+                } @else if state.is_empty() && search.0.is_empty() {
+                    (empty("No framework is subscribed", html! { "A framework takes offers and starts tasks. This command is one:" }))
+                    (command("mesarch run -- echo hello"))
+                } @else {
+                    (list.no_match("frameworks"))
+                }
+            }
+        }
+    }
+
+    fn framework_table(&self, rows: &[&FrameworkRow], list: List<'_>) -> Markup {
+        let total = self.view.total;
+        let columns = html! {
+            (list.heading("Framework", "key", "name")) (headings(&[("State", ""), ("Roles", "p2")]))
+            (list.heading("Tasks", "n", "-tasks")) (list.heading("Failed, 1 h", "n p2", "-failed"))
+            (list.heading("CPUs", "n p2", "-cpus")) td.barc.p2 {} (list.heading("Memory", "n p2", "-mem"))
+            @if total[Kind::Gpus] > 0.0 { (list.heading("GPUs", "n p3", "-gpus")) }
+            (headings(&[("Offers", "n p3")])) (list.heading("Subscribed", "n p3", "-registered"))
+        };
+        let rows = html! {
+            @for row in rows {
+                @let (framework, used) = (&row.framework, row.usage.used);
+                tr {
+                    td.key { (self.framework_link(&framework.id)) " " small.mono.p2 { (self.view.short(&framework.id)) } }
+                    td { (self.framework_status(row)) }
+                    td.p2 { (few(framework.spec.roles.iter().map(role_link))) }
+                    td.n { (count(row.live_tasks)) }
+                    td.n.p2 { @if row.failures > 0 { (count(row.failures)) } }
+                    td.n.p2 { (Kind::Cpus.text(used[Kind::Cpus])) }
+                    td.barc.p2 { (mini_bar(share(used[Kind::Cpus], total[Kind::Cpus]))) }
+                    td.n.p2 { (Kind::Memory.text(used[Kind::Memory])) }
+                    @if total[Kind::Gpus] > 0.0 { td.n.p3 { (Kind::Gpus.text(used[Kind::Gpus])) } }
+                    td.n.p3 { (count(framework.offers.len())) }
+                    td.n.p3 { (self.ago(framework.registered)) }
+                }
+            }
+        };
+        table("list", columns, rows)
+    }
+
+    pub(super) fn framework_status(&self, row: &FrameworkRow) -> Markup {
+        let (tone, label, since) = match (row.removed, &row.framework.connection) {
+            (Some(at), _) => (Tone::Off, "Ended", Some(at)),
+            (_, Connection::Disconnected { .. }) if fields::is_detached_run(&row.framework) => {
+                (Tone::Run, "Detached", None)
+            }
+            (_, Connection::Disconnected { at, .. }) => {
+                (Tone::Lost, "Disconnected", Some(self.view.wall_time(*at)))
+            }
+            (_, Connection::Expected { .. }) => (Tone::Wait, "Reconnecting", None),
+            _ if self.is_starving(row) => (Tone::Warn, "Gets no offers", None),
+            _ => (Tone::Run, "Connected", None),
+        };
+        html! { (status(tone, label)) @if let Some(since) = since { " " small { (self.since(since)) } } }
+    }
+
+    pub(super) fn framework_page(
+        &self,
+        id: &str,
+        explanation: &Result<Explanation, Problem>,
+    ) -> Result<Document, Problem> {
+        let view = &self.view;
+        let row = view.find_framework(id).ok_or_else(|| Problem::not_found("Framework", id))?;
+        let (framework, short_id) = (&row.framework, view.short(&row.framework.id));
+        let buttons = html! {
+            @if row.removed.is_none() {
+                @if let Some(url) = fields::web_address(framework) { a.btn href=(url) rel="noreferrer" { "Open its web page" } }
+                (self.button(&ActionKind::Teardown.on(short_id), "Tear down", "danger"))
+            }
+        };
+        let offers: Vec<_> = framework.offers.iter().filter_map(|offer| view.state.offer(offer)).collect();
+        let main = html! {
+            (object_head(Section::Frameworks, html! { (row.name()) " " (self.framework_status(row)) }, buttons))
+            (self.framework_facts(row))
+            @if row.removed.is_none() {
+                @if framework.is_active() { (self.explanation_section(row, explanation)) } @else if fields::is_detached_run(framework) {
+                    p.note { "“mesarch run --detach” has started these tasks. They run without a scheduler until they end or “mesarch stop” stops them." }
+                } @else {
+                    p.note.bad { b { "It gets no offers, because it is not connected. " } (self.failover_consequence(row)) "." }
+                }
+                div.cols #holdings {
+                    div { (self.holdings(row)) (self.offers(&offers, "Agent", |offer| self.agent_link(&offer.agent))) }
+                    div { (TaskCounts::of(view.tasks_of(row)).table("Tasks by state", short_id)) }
+                }
+            }
+            (self.tasks_of_framework(row))
+            (self.changes_of(framework.id.as_str()))
+        };
+        Ok(Document::live(Section::Frameworks, row.name(), main))
+    }
+
+    fn framework_facts(&self, row: &FrameworkRow) -> Markup {
+        let (framework, spec) = (&row.framework, &row.framework.spec);
+        html! {
+            dl.facts {
+                (id_fact(framework.id.as_str()))
+                (fact("Roles", few(spec.roles.iter().map(role_link))))
+                @if !spec.user.is_empty() { (fact("User", shortened(&spec.user))) }
+                @if let Some(principal) = &spec.principal { (fact("Principal", shortened(principal))) }
+                (fact("Subscribed", self.ago(framework.registered)))
+                (fact("Failover timeout", duration(spec.failover_timeout.0)))
+            }
+        }
+    }
+
+    fn holdings(&self, row: &FrameworkRow) -> Markup {
+        let total = self.view.total;
+        let rows = html! {
+            @for kind in total.kinds() {
+                @let [used, offered] = [row.usage.used[kind], row.usage.offered[kind]];
+                @let parts = [("used", share(used, total[kind])), ("offered", share(offered, total[kind]))];
+                tr {
+                    td { (kind.label()) }
+                    td.n.strong { (percent(parts[0].1)) }
+                    td.wide { (bar("", &format!("{} of the cluster", percent(parts[0].1)), &parts, None)) }
+                    td.n { (kind.text(used)) }
+                    td.n { (kind.text(offered)) }
+                }
+            }
+        };
+        let columns =
+            [("Resource", ""), ("Of the cluster", "n"), ("", "wide"), ("Used", "n"), ("Offered", "n")];
+        section("Resources", html! {}, table("", headings(&columns), rows))
+    }
+
+    fn tasks_of_framework(&self, row: &FrameworkRow) -> Markup {
+        let all = self.view.tasks_of(row);
+        let failed = all.iter().filter(|task| task.failed_since(0).is_some());
+        let failed = first_by_key(failed, SIDE_ROWS_MAX, |task| Reverse(task.ended()));
+        let others = all.iter().filter(|task| task.failed_since(0).is_none());
+        let others = first_by_key(others, SIDE_ROWS_MAX, |task| Reverse(task.task.launch));
+        html! {
+            @for (title, state, link, rows) in [("Failed tasks", "failed", "All failed tasks", failed), ("Newest tasks", "", "All tasks", others)] {
+                @if !rows.is_empty() {
+                    @let url = Section::Tasks.url(&[("state", state), ("fw", self.view.short(&row.framework.id))]);
+                    (section(title, html! { a href=(url) { (link) } }, self.task_table(&rows, TaskColumns::OfFramework, None)))
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The masters and their health.
+
+use maud::{Markup, html};
+
+use crate::{
+    ActionKind, Member, PageContext,
+    components::{Tone, fact, headings, page_head, status, table},
+    format::{count, counted, duration},
+};
+
+impl PageContext {
+    /// Says who leads and how many masters may fail.
+    pub(super) fn leadership_summary(&self) -> String {
+        let (masters, state) = (&self.masters, &self.view.state);
+        let Some(leader) = masters.leader else { return self.health_summary() };
+        let age = self.now.0.saturating_sub(self.view.wall_time(state.term_began()).0);
+        let age = if state.term() == masters.term { duration(age) } else { "a moment".to_owned() };
+        format!("Master {leader} has led for {age}. {}", self.health_summary())
+    }
+
+    fn health_summary(&self) -> String {
+        let masters = &self.masters;
+        let (all, voters) = (masters.members.len(), masters.voters());
+        let healthy = match all - masters.unhealthy().count() {
+            healthy if healthy == all => format!("All {all} masters are healthy"),
+            healthy => format!("{healthy} of {all} masters are healthy"),
+        };
+        match (masters.leader, masters.failures_tolerated) {
+            _ if all == 0 => "This master belongs to no cluster yet.".to_owned(),
+            (None, _) => format!("An election needs {} of {}.", masters.quorum(), counted(voters, "master")),
+            (_, None) => {
+                "The leader does not answer this master, so the health of the masters is unknown.".to_owned()
+            }
+            _ if all == 1 => {
+                "It is the only master, so the cluster accepts no changes while it is down.".to_owned()
+            }
+            (_, Some(0)) => format!("{healthy}. If another voter fails, the cluster accepts no changes."),
+            (_, Some(1)) => format!("{healthy}, and the cluster survives the loss of one."),
+            (_, Some(more)) => format!("{healthy}, and the cluster survives the loss of {more}."),
+        }
+    }
+
+    pub(super) fn masters_page(&self) -> Markup {
+        let (masters, state) = (&self.masters, &self.view.state);
+        let title =
+            masters.leader.map_or("No master leads".to_owned(), |leader| format!("Master {leader} leads"));
+        let columns = headings(&[
+            ("Master", "key"),
+            ("Role", "p2"),
+            ("Health", ""),
+            ("Client address", "p2"),
+            ("Raft address", "p3"),
+            ("Entries behind", "n p3"),
+            ("Last answer", "n p3"),
+            ("", "n"),
+        ]);
+        html! {
+            (page_head(&title, &self.health_summary(), self.button(&ActionKind::AddMaster.on(""), "Add a master", "")))
+            dl.facts {
+                (fact("Term", count(masters.term)))
+                @if masters.leader.is_some() && state.term() == masters.term {
+                    (fact("Elected", self.ago(self.view.wall_time(state.term_began()))))
+                }
+                (fact("Last log entry", count(self.view.index)))
+                (fact("Quorum", format!("{} of {}", masters.quorum(), masters.voters())))
+                (fact("Feature level", state.level()))
+            }
+            div #list { (table("list", columns, html! { @for member in &masters.members { (self.member_row(member)) } })) }
+            (self.changes("Changes of the masters", "", |record| {
+                record.action.ends_with("_member") || record.action == "request_transfer"
+            }))
+        }
+    }
+
+    fn member_row(&self, member: &Member) -> Markup {
+        let (node, is_leader) = (member.node.to_string(), self.masters.leader == Some(member.node));
+        let button = |kind: ActionKind, label, class| self.button(&kind.on(&node), label, class);
+        html! {
+            tr id={ "master-" (node) } {
+                td.key { "Master " (node) @if member.node == self.own_node { " " small.p2 { "serves this page" } } }
+                td.p2 { @if is_leader { b { "Leader" } } @else if member.is_voter { "Voter" } @else { "Learner" } }
+                td {
+                    @match member.is_healthy {
+                        Some(true) => (status(Tone::Run, "Healthy")),
+                        Some(false) => (status(Tone::Bad, "Not healthy")),
+                        None => (status(Tone::Off, "Unknown")),
+                    }
+                }
+                td.addr.p2 { a href={ "//" (member.client) "/ui/masters" } { (member.client) } }
+                td.addr.p3 { (member.raft) }
+                td.n.p3 { @if let Some(entries) = member.lag_entries { (count(entries)) } }
+                td.n.p3 {
+                    @match member.silent_ms.filter(|_| !is_leader) {
+                        Some(ms @ ..10_000) => { (count(ms)) " ms ago" }
+                        Some(ms) => { (duration(ms)) " ago" }
+                        None => {}
+                    }
+                }
+                td.n.do {
+                    @if !member.is_voter { (button(ActionKind::PromoteMaster, "Promote", "")) }
+                    @else if !is_leader { (button(ActionKind::TransferLeadership, "Make leader", "")) }
+                    @if self.masters.members.len() > 1 { (button(ActionKind::RemoveMaster, "Remove", "danger")) }
+                }
+            }
+        }
+    }
+}

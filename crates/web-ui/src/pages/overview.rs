@@ -1,0 +1,199 @@
+//! The overview: problems, load, capacity, failures and events.
+
+use std::collections::BTreeMap;
+
+use maud::{Markup, html};
+use mesarch_types::TaskState;
+
+use super::{
+    agent_map::{Zone, zones},
+    attention::{Finding, findings},
+    events::{Event, recent_events},
+};
+use crate::{
+    PageContext, Section, View,
+    amounts::{Amounts, Usage},
+    components::{
+        capacity_legend, capacity_table, command, headings, page_head, section, table, task_status,
+    },
+    format::{MINUTE_MS, count},
+    view::{TaskRow, state_parameter},
+};
+
+/// Number of minutes in the chart of failures.
+const MINUTES: usize = 60;
+/// Number of minutes in which failures count as recent.
+pub(super) const RECENT_MINUTES: usize = 10;
+
+/// Everything on the overview that needs a pass over all agents or tasks. Computed once per view.
+#[derive(Debug)]
+pub(crate) struct OverviewData {
+    pub(super) findings: Vec<Finding>,
+    pub(super) zones: Vec<Zone>,
+    pub(super) events: Vec<Event>,
+    usage: Usage,
+    /// The resources of all agents, including unreachable ones.
+    total: Amounts,
+    out_of_service: Amounts,
+    live: TaskCounts,
+    ended: TaskCounts,
+    failures: Failures,
+}
+
+/// Numbers of tasks by state.
+#[derive(Debug, Default)]
+pub(super) struct TaskCounts([usize; TaskState::ALL.len()]);
+
+/// The failed tasks of the last hour.
+#[derive(Debug)]
+pub(super) struct Failures {
+    /// Failures per minute; the newest minute is first.
+    pub(super) per_minute: [usize; MINUTES],
+    /// The median of `per_minute`.
+    pub(super) usual: usize,
+    /// True if the state has dropped tasks of the last hour.
+    pub(super) is_incomplete: bool,
+}
+
+impl TaskCounts {
+    pub(super) fn of<'a>(rows: impl IntoIterator<Item = &'a TaskRow>) -> Self {
+        let mut counts = Self::default();
+        rows.into_iter().for_each(|row| counts.0[row.state as usize] += 1);
+        counts
+    }
+
+    /// The states that have tasks, running ones first.
+    pub(super) fn present(&self) -> impl Iterator<Item = (TaskState, usize)> {
+        let order = |state: TaskState| (state != TaskState::Running, state.is_terminal(), state as usize);
+        let sorted: BTreeMap<_, _> = TaskState::ALL.map(|state| (order(state), state)).into();
+        sorted.into_values().map(|state| (state, self.0[state as usize])).filter(|(_, tasks)| *tasks > 0)
+    }
+
+    /// Writes the numbers with links to the tasks. `framework` is a short id, or empty for all frameworks.
+    pub(super) fn table(&self, title: &str, framework: &str) -> Markup {
+        let rows = html! {
+            @for (state, tasks) in self.present() {
+                @let url = Section::Tasks.url(&[("state", &state_parameter(state)), ("fw", framework)]);
+                tr { td { a href=(url) { (task_status(state)) } } td.n { (count(tasks)) } }
+            }
+        };
+        let body = match self.present().next() {
+            Some(_) => table("", headings(&[("State", ""), ("Tasks", "n")]), rows),
+            None => html! { div.empty { p { "None" } } },
+        };
+        section(title, html! {}, body)
+    }
+}
+
+impl Failures {
+    fn of(view: &View) -> Self {
+        let mut per_minute = [0; MINUTES];
+        for at in view.tasks.iter().filter_map(|row| row.failed_since(view.hour_ago())) {
+            per_minute[((view.built.0.saturating_sub(at.0) / MINUTE_MS) as usize).min(MINUTES - 1)] += 1;
+        }
+        let mut sorted = per_minute;
+        sorted.sort_unstable();
+        let is_incomplete = view.frameworks.iter().any(|row| row.lacks_history(view.hour_ago()));
+        Self { per_minute, usual: sorted[MINUTES / 2], is_incomplete }
+    }
+
+    fn chart(&self) -> Markup {
+        let peak = self.per_minute.into_iter().max().unwrap_or_default();
+        if peak == 0 {
+            return html! { div.empty { p { "No task has failed in the last hour." } } };
+        }
+        // A single failure must not fill the chart.
+        let height = |failures: usize| 96.0 * failures as f64 / peak.max(5) as f64;
+        let summary = format!("peak {}, usually {} a minute", count(peak), count(self.usual));
+        html! {
+            figure.chart {
+                svg viewBox="0 0 600 96" preserveAspectRatio="none" role="img"
+                    aria-label={ "Failed tasks in the last hour: " (summary) } {
+                    path.rule d="M0 .5H600M0 95.5H600" {}
+                    @for (age, failures) in self.per_minute.into_iter().enumerate().filter(|(_, it)| *it > 0) {
+                        rect class=(if failures > 3 * self.usual { "bad" } else { "calm" }) x=(591 - 10 * age) width="8"
+                            y=(format!("{:.1}", 96.0 - height(failures))) height=(format!("{:.1}", height(failures))) {
+                            title { (age) " min ago: " (count(failures)) " failed" }
+                        }
+                    }
+                    @if self.usual > 0 { path.usual d=(format!("M0 {:.1}H600", 96.0 - height(self.usual))) {} }
+                }
+                figcaption { span { "60 min ago" } span { (summary) } span { "now" } }
+            }
+            @if self.is_incomplete {
+                p { small { "Older failures may be missing: the masters keep 1,000 ended tasks of each framework." } }
+            }
+        }
+    }
+}
+
+impl OverviewData {
+    pub(crate) fn new(view: &View) -> Self {
+        let (mut usage, mut total, mut out_of_service) = <(Usage, Amounts, Amounts)>::default();
+        for row in &view.agents {
+            usage += row.usage;
+            total += row.total;
+            out_of_service += row.out_of_service();
+        }
+        let failures = Failures::of(view);
+        let has_just_ended = |row: &&TaskRow| row.ended().is_some_and(|at| at.0 >= view.hour_ago());
+        Self {
+            findings: findings(view, &failures),
+            zones: zones(view),
+            events: recent_events(view),
+            usage,
+            total,
+            out_of_service,
+            live: TaskCounts::of(view.tasks.iter().filter(|row| !row.state.is_terminal())),
+            ended: TaskCounts::of(view.tasks.iter().filter(has_just_ended)),
+            failures,
+        }
+    }
+}
+
+impl PageContext {
+    pub(super) fn overview_page(&self) -> Markup {
+        let (data, findings) = (self.view.overview(), self.all_findings());
+        let title = match findings.len() {
+            _ if self.masters.leader.is_none() => "No master leads".to_owned(),
+            0 if self.view.agents.is_empty() => "No agents yet".to_owned(),
+            0 => "Nothing needs attention".to_owned(),
+            1 => "One thing needs attention".to_owned(),
+            number @ 2..=5 => {
+                format!("{} things need attention", ["Two", "Three", "Four", "Five"][number - 2])
+            }
+            number => format!("{} things need attention", count(number)),
+        };
+        let capacity = capacity_table(data.total, data.usage.used, data.usage.offered, data.out_of_service);
+        let failed = html! { a href=(Section::Tasks.url(&[("state", "failed")])) { "Show failed tasks" } };
+        html! {
+            (page_head(&title, &self.leadership_summary(), html! {}))
+            (self.attention_list(&findings))
+            @if self.view.agents.is_empty() {
+                (self.first_agent_hint())
+            } @else {
+                (self.agent_map())
+                div.cols {
+                    div {
+                        (section("Capacity", capacity_legend(), capacity))
+                        (section("Failed tasks per minute", failed, data.failures.chart()))
+                    }
+                    div {
+                        div.pair { (data.live.table("Tasks now", "")) (data.ended.table("Ended in the last hour", "")) }
+                        (self.event_list())
+                    }
+                }
+            }
+        }
+    }
+
+    pub(super) fn first_agent_hint(&self) -> Markup {
+        let masters: Vec<&str> = self.masters.members.iter().map(|member| &*member.client).collect();
+        let start = format!("mesarch agent --master={} --work-dir=/var/lib/mesarch-agent", masters.join(","));
+        let start = match self.visitor.name.is_empty() {
+            true => format!("{start} --insecure"),
+            false => format!("mesarch token create agent > token\n{start} --join=file://$PWD/token"),
+        };
+        html! { div.empty { p { "Start an agent on each machine that runs tasks. It then appears here." } (command(&start)) } }
+    }
+}

@@ -1,0 +1,110 @@
+//! One search for the names and ids of agents, frameworks, roles and tasks.
+
+use std::cmp::Reverse;
+
+use maud::{Markup, html};
+
+use super::tasks::task_matches;
+use crate::{
+    PageContext, Section,
+    components::{empty, headings, page_head, role_link, table, task_status},
+    fields,
+    format::{counted, shortened},
+    list::{Search, first_by_key},
+};
+
+/// Maximum number of results of each kind. A link leads to the others.
+const RESULTS_MAX: usize = 12;
+
+/// Writes the first results of one kind. `cells` returns the link, a detail and the status.
+fn results<T, K: Ord>(
+    (section, noun): (Section, &str),
+    search: Search<'_>,
+    found: impl Iterator<Item = T>,
+    rank: impl Fn(&T) -> K,
+    cells: impl Fn(&T) -> (Markup, String, Markup),
+) -> Markup {
+    let found: Vec<T> = found.collect();
+    let all = found.len();
+    html! {
+        @for (link, detail, status) in first_by_key(found, RESULTS_MAX, rank).iter().map(cells) {
+            tr { td.key { (link) } td { (noun) } td.soft.p2 { (detail) } td { (status) } }
+        }
+        @if all > RESULTS_MAX {
+            tr { td colspan="4" { a href=(section.url(&[("q", search.0)])) { "All " (counted(all, &noun.to_lowercase())) } } }
+        }
+    }
+}
+
+impl PageContext {
+    pub(super) fn search_page(&self) -> Markup {
+        let search = self.parameters.search();
+        let rows = if search.0.is_empty() {
+            html! {}
+        } else {
+            self.search_results(search)
+        };
+        let title =
+            if search.0.is_empty() { "Search".to_owned() } else { format!("Results for “{}”", search.0) };
+        html! {
+            (page_head(&title, "", html! {}))
+            div #list {
+                @if rows.0.is_empty() {
+                    (empty("Nothing found", html! { "Enter a part of the name or ID of an agent, a framework, a role or a task." }))
+                } @else {
+                    (table("list", headings(&[("Name", "key"), ("Kind", ""), ("", "p2"), ("State", "")]), rows))
+                }
+            }
+        }
+    }
+
+    fn search_results(&self, search: Search<'_>) -> Markup {
+        let view = &self.view;
+        // All ids have the same prefix, so a search for a part of it would find everything.
+        let is_found =
+            |id: &str, name: &str| search.0 == id || search.matches(view.short(id)) || search.matches(name);
+        let is_inexact = |id: &str, name: &str| ![id, view.short(id), name].contains(&search.0);
+        let agents = results(
+            (Section::Agents, "Agent"),
+            search,
+            view.agents.iter().filter(|row| is_found(row.agent.id.as_str(), &row.agent.spec.hostname)),
+            |row| (is_inexact(row.agent.id.as_str(), &row.agent.spec.hostname), &row.agent.spec.hostname),
+            |row| {
+                (self.agent_link(&row.agent.id), view.short(&row.agent.id).to_owned(), self.agent_status(row))
+            },
+        );
+        let frameworks = results(
+            (Section::Frameworks, "Framework"),
+            search,
+            view.frameworks
+                .iter()
+                .filter(|row| is_found(row.framework.id.as_str(), &row.framework.spec.name)),
+            |row| (is_inexact(row.framework.id.as_str(), &row.framework.spec.name), row.removed.map(Reverse)),
+            |row| {
+                (
+                    self.framework_link(&row.framework.id),
+                    view.short(&row.framework.id).to_owned(),
+                    self.framework_status(row),
+                )
+            },
+        );
+        let roles = results(
+            (Section::Roles, "Role"),
+            search,
+            self.roles().into_keys().filter(|name| search.matches(name)),
+            |name| (*name != search.0, *name),
+            |name| (role_link(&(*name).into()), String::new(), html! {}),
+        );
+        let tasks = results(
+            (Section::Tasks, "Task"),
+            search,
+            view.tasks.iter().filter(|row| task_matches(row, search)),
+            |row| (row.task.spec.id.as_str() != search.0, Reverse(row.task.launch)),
+            |row| {
+                let link = html! { a href=(self.task_url(&row.task)) { (row.task.spec.id.as_str()) } };
+                (link, shortened(fields::task_name(&row.task)), task_status(row.state))
+            },
+        );
+        html! { (agents) (frameworks) (roles) (tasks) }
+    }
+}

@@ -1,0 +1,209 @@
+//! The list of tasks.
+
+use std::{
+    borrow::Cow,
+    cmp::{Ordering, Reverse},
+    collections::BTreeMap,
+};
+
+use maud::{Markup, html};
+use mesarch_types::TaskState;
+
+use super::overview::TaskCounts;
+use crate::{
+    PageContext, Section,
+    amounts::{Amounts, Kind},
+    components::{bar, command, empty, headings, page_head, section, table, task_status},
+    fields,
+    format::{count, precise_duration, share, shortened},
+    list::{List, Search, first_by_key},
+    view::{TaskRow, state_label, state_parameter},
+};
+
+/// Number of reasons above the list of failed tasks.
+const REASONS_MAX: usize = 5;
+
+/// The context of a table of tasks. The table omits the column that is the same in all rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TaskColumns {
+    All,
+    OfAgent,
+    OfFramework,
+}
+
+/// Returns the most frequent pairs of framework and message, with their numbers of tasks.
+pub(super) fn failure_reasons<'a>(
+    rows: impl Iterator<Item = &'a TaskRow>,
+) -> Vec<((usize, Cow<'a, str>), usize)> {
+    let mut counts = BTreeMap::new();
+    rows.for_each(|row| *counts.entry((row.framework, fields::last_message(&row.task))).or_insert(0) += 1);
+    first_by_key(counts, REASONS_MAX, |(_, tasks)| Reverse(*tasks))
+}
+
+pub(super) fn task_matches(row: &TaskRow, search: Search<'_>) -> bool {
+    search.matches(row.task.spec.id.as_str()) || search.matches(fields::task_name(&row.task))
+}
+
+impl PageContext {
+    pub(super) fn tasks_page(&self) -> Markup {
+        let head = page_head("Tasks", "", html! { a.btn href="/tasks?consistency=stale" { "As JSON" } });
+        if self.view.tasks.is_empty() {
+            let hint = empty("No tasks yet", html! { "Frameworks start tasks. This command starts one:" });
+            return html! { (head) (hint) (command("mesarch run -- echo hello")) };
+        }
+        let list = List { section: Section::Tasks, parameters: &self.parameters, default_sort: "-started" };
+        let (mut rows, state) = (self.filtered_tasks(), self.parameters.get("state"));
+        let wanted = TaskState::ALL.into_iter().find(|it| state_parameter(*it) == state);
+        let mut counts: Vec<_> = TaskCounts::of(rows.iter().copied()).present().collect();
+        counts
+            .extend(wanted.filter(|it| counts.iter().all(|(state, _)| state != it)).map(|state| (state, 0)));
+        let tabs =
+            counts.into_iter().map(|(state, tasks)| (state_parameter(state), state_label(state), tasks));
+        let tabs = list.tabs([(String::new(), "All".to_owned(), rows.len())].into_iter().chain(tabs));
+        rows.retain(|row| state.is_empty() || Some(row.state) == wanted);
+        let reasons =
+            (wanted == Some(TaskState::Failed) && rows.len() > 1).then(|| self.failure_table(&rows, list));
+        let (column, _) = list.sort();
+        let page = list.sorted_page(rows, |one, other| self.compare_tasks(column, one, other));
+        html! {
+            (head) (tabs) (list.filter("ID, name or reason", self.task_filters(list)))
+            div #list {
+                @if page.rows.is_empty() { (list.no_match("tasks")) } @else {
+                    @if let Some(reasons) = reasons { (reasons) h2.next { "Failed tasks" } }
+                    (self.task_table(&page.rows, TaskColumns::All, Some(list)))
+                    (list.pager(&page, "task"))
+                }
+            }
+        }
+    }
+
+    /// Applies all filters except the state.
+    fn filtered_tasks(&self) -> Vec<&TaskRow> {
+        let (view, parameters) = (&self.view, &self.parameters);
+        let rows = match parameters.get("fw") {
+            "" => &view.tasks,
+            id => view.find_framework(id).map_or(&[][..], |row| view.tasks_of(row)),
+        };
+        let (search, role, agent) = (parameters.search(), parameters.get("role"), parameters.get("agent"));
+        let agent_ids =
+            view.find_agent(agent).map_or(view.full_ids(agent).into(), |row| vec![row.agent.id.to_string()]);
+        let is_wanted = |row: &&TaskRow| {
+            let task = &row.task;
+            (agent.is_empty() || agent_ids.iter().any(|id| id == task.agent.as_str()))
+                && (role.is_empty()
+                    || task.role.as_str() == role
+                    || task.role.ancestors().any(|it| it == role))
+                && (task_matches(row, search)
+                    || row.state.is_terminal() && search.matches(&fields::last_message(task)))
+        };
+        rows.iter().filter(is_wanted).collect()
+    }
+
+    fn task_filters(&self, list: List<'_>) -> Markup {
+        let view = &self.view;
+        let frameworks = view.frameworks.iter().filter(|row| !row.tasks.is_empty()).map(|row| {
+            let id = view.short(&row.framework.id);
+            (id.to_owned(), format!("{} ({id})", row.name()))
+        });
+        let roles = view.role_usage.keys().map(|role| (role.to_string(), role.to_string()));
+        let agent = self.parameters.get("agent");
+        let agent = view.find_agent(agent).map(|row| (agent.to_owned(), row.agent.spec.hostname.to_string()));
+        html! {
+            (list.choice("Framework", "fw", frameworks))
+            (list.choice("Role", "role", roles))
+            (list.choice("Agent", "agent", agent.into_iter()))
+        }
+    }
+
+    fn compare_tasks(&self, column: &str, one: &TaskRow, other: &TaskRow) -> Ordering {
+        let framework = |row: &TaskRow| &self.view.frameworks[row.framework].framework.spec.name;
+        let host = |row: &TaskRow| row.agent.map(|agent| &self.view.agents[agent].agent.spec.hostname);
+        let amount = |row: &TaskRow, kind| Amounts::of(&row.task.spec.resources)[kind];
+        let first = match column {
+            "started" => Ordering::Equal,
+            "id" => one.task.spec.id.cmp(&other.task.spec.id),
+            "state" => one.state.name().cmp(other.state.name()),
+            "fw" => framework(one).cmp(framework(other)),
+            "agent" => host(one).cmp(&host(other)),
+            "ran" => self.run_time(one).cmp(&self.run_time(other)),
+            _ => Kind::named(column)
+                .map_or(Ordering::Equal, |kind| amount(one, kind).total_cmp(&amount(other, kind))),
+        };
+        first
+            .then_with(|| (one.task.launch, &one.task.spec.id).cmp(&(other.task.launch, &other.task.spec.id)))
+    }
+
+    /// Returns the time from the first status to the end or to the present, in milliseconds.
+    fn run_time(&self, row: &TaskRow) -> Option<u64> {
+        if row.state.is_terminal() {
+            fields::present_status(&row.task)?;
+        }
+        Some(row.ended().unwrap_or(self.now).0.saturating_sub(row.started()?.0))
+    }
+
+    fn failure_table(&self, failed: &[&TaskRow], list: List<'_>) -> Markup {
+        let reasons = failure_reasons(failed.iter().copied());
+        let most = reasons.first().map_or(0, |(_, tasks)| *tasks);
+        let rows = html! {
+            @for ((framework, reason), tasks) in &reasons {
+                @let text = shortened(reason);
+                tr {
+                    td { @if text.is_empty() { "No reason given" } @else { a href=(list.url_with("q", text.trim_end_matches('…'))) { (text) } } }
+                    td.p2 { (self.framework_link(&self.view.frameworks[*framework].framework.id)) }
+                    td.wide { (bar("mini full", &count(*tasks), &[("bad", share(*tasks as f64, most as f64))], None)) }
+                    td.n { (count(*tasks)) }
+                }
+            }
+        };
+        let columns = headings(&[("Reason", ""), ("Framework", "p2"), ("", "wide"), ("Tasks", "n")]);
+        section("Most frequent reasons", html! {}, table("reasons", columns, rows))
+    }
+
+    /// Writes tasks. With a list, the headings are links that sort it.
+    pub(super) fn task_table(
+        &self,
+        rows: &[&TaskRow],
+        columns: TaskColumns,
+        list: Option<List<'_>>,
+    ) -> Markup {
+        let heading = |label, class, sort| match list {
+            Some(list) => list.heading(label, class, sort),
+            None => headings(&[(label, class)]),
+        };
+        let (has_framework, has_agent) =
+            (columns != TaskColumns::OfFramework, columns != TaskColumns::OfAgent);
+        let columns = html! {
+            (heading("Task", "key", "id")) (heading("State", "", "state"))
+            @if has_framework { (heading("Framework", "p2", "fw")) }
+            @if has_agent { (heading("Agent", "p2", "agent")) }
+            (heading("CPUs", "n p3", "-cpus")) (heading("Memory", "n p3", "-mem"))
+            (heading("Started", "n p2", "-started")) (heading("Ran for", "n p3", "-ran"))
+        };
+        let rows = html! {
+            @for row in rows {
+                @let (task, amounts) = (&row.task, Amounts::of(&row.task.spec.resources));
+                tr {
+                    td.key {
+                        a href=(self.task_url(task)) { (task.spec.id.as_str()) }
+                        @let name = fields::task_name(task);
+                        @if !task.spec.id.as_str().contains(name) { " " small.name.p2 { (shortened(name)) } }
+                    }
+                    td {
+                        (task_status(row.state))
+                        @if row.state.is_terminal() && row.state != TaskState::Finished {
+                            " " small.why { (shortened(&fields::last_message(task))) }
+                        } @else if fields::is_healthy(task) == Some(false) {
+                            " " small.why { "Health check fails" }
+                        }
+                    }
+                    @if has_framework { td.p2 { (self.framework_link(&task.framework)) } }
+                    @if has_agent { td.p2 { (self.agent_link(&task.agent)) } }
+                    @for kind in [Kind::Cpus, Kind::Memory] { td.n.p3 { (kind.text(amounts[kind])) } }
+                    td.n.p2 { @if let Some(at) = row.started() { (self.ago(at)) } }
+                    td.n.p3 { @if let Some(ms) = row.ended().and(self.run_time(row)) { (precise_duration(ms)) } }
+                }
+            }
+        };
+        table("list", columns, rows)
+    }
+}

@@ -1,0 +1,191 @@
+//! The paths of the web UI. Other paths than `/` begin with `/ui/`, because the Mesos API uses `/tasks`, `/roles` and
+//! others.
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+use crate::{Action, ActionKind};
+
+/// Characters that are encoded in a path segment or in the value of a parameter.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+
+/// The meaning of a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// A page without an object.
+    Section(Section),
+    /// The page of the agent with this id or host name.
+    Agent(String),
+    /// The page of the framework with this id.
+    Framework(String),
+    /// The page of a task.
+    Task(TaskAddress),
+    /// A file in the sandbox of a task.
+    File(TaskAddress),
+    /// A confirmation page, and the target of its form.
+    Action(Action),
+    /// The asset with this file name.
+    Asset(String),
+    /// The leader's [`Masters`](crate::Masters) as JSON, for followers.
+    LeaderReport,
+    /// The leader's [`Explanation`](crate::Explanation) for a framework as JSON, for followers.
+    Explanation(String),
+    /// No page has this path.
+    Unknown,
+}
+
+/// A page without an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants have the titles of their pages")]
+pub enum Section {
+    Overview,
+    Agents,
+    Frameworks,
+    Tasks,
+    Roles,
+    Maintenance,
+    Masters,
+    Audit,
+    Search,
+}
+
+/// A task, as named in a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TaskAddress {
+    /// Id of the framework, with or without the cluster's prefix.
+    pub framework: String,
+    /// Id of the task.
+    pub task: String,
+}
+
+impl Section {
+    /// All sections, in the order of the navigation.
+    pub const ALL: [Self; 9] = [
+        Self::Overview,
+        Self::Agents,
+        Self::Frameworks,
+        Self::Tasks,
+        Self::Roles,
+        Self::Maintenance,
+        Self::Masters,
+        Self::Audit,
+        Self::Search,
+    ];
+
+    /// The path of the section's page.
+    pub fn path(self) -> &'static str {
+        self.path_and_title().0
+    }
+
+    pub(crate) fn title(self) -> &'static str {
+        self.path_and_title().1
+    }
+
+    fn path_and_title(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Overview => ("/", "Overview"),
+            Self::Agents => ("/ui/agents", "Agents"),
+            Self::Frameworks => ("/ui/frameworks", "Frameworks"),
+            Self::Tasks => ("/ui/tasks", "Tasks"),
+            Self::Roles => ("/ui/roles", "Roles"),
+            Self::Maintenance => ("/ui/maintenance", "Maintenance"),
+            Self::Masters => ("/ui/masters", "Masters"),
+            Self::Audit => ("/ui/audit", "Audit log"),
+            Self::Search => ("/ui/search", "Search"),
+        }
+    }
+
+    /// Returns the path of an object of this section.
+    pub(crate) fn object_path(self, name: &str) -> String {
+        format!("{}/{}", self.path(), encode(name))
+    }
+
+    /// Returns the URL of this section with these parameters.
+    pub(crate) fn url(self, parameters: &[(&str, &str)]) -> String {
+        with_parameters(self.path(), parameters.iter().copied())
+    }
+}
+
+/// Returns true if the web UI answers requests for this path.
+pub fn is_ui_path(path: &str) -> bool {
+    path == "/" || path == "/ui" || path.starts_with("/ui/")
+}
+
+/// Returns the path of [`Route::Explanation`].
+pub fn explanation_path(framework: &str) -> String {
+    format!("/ui/leader/explanation/{}", encode(framework))
+}
+
+impl Route {
+    /// The path of [`Route::LeaderReport`].
+    pub const LEADER_REPORT_PATH: &str = "/ui/leader/report";
+
+    /// Parses a path that is still percent-encoded.
+    pub fn parse(path: &str) -> Self {
+        let segments = path.split('/').filter(|segment| !segment.is_empty());
+        let segments: Vec<_> = segments.map(|it| percent_decode_str(it).decode_utf8_lossy()).collect();
+        let segments: Vec<&str> = segments.iter().map(|segment| &**segment).collect();
+        let address =
+            |framework: &str, task: &str| TaskAddress { framework: framework.into(), task: task.into() };
+        match segments[..] {
+            [] | ["ui"] => Self::Section(Section::Overview),
+            ["ui", "leader", "report"] => Self::LeaderReport,
+            ["ui", "leader", "explanation", id] => Self::Explanation(id.to_owned()),
+            ["ui", "agents", id] => Self::Agent(id.to_owned()),
+            ["ui", "frameworks", id] => Self::Framework(id.to_owned()),
+            ["ui", "tasks", framework, task] => Self::Task(address(framework, task)),
+            ["ui", "tasks", framework, task, "log"] => Self::File(address(framework, task)),
+            ["ui", name] if name.contains('.') => Self::Asset(name.to_owned()),
+            ["ui", name] => section(name).map_or(Self::Unknown, Self::Section),
+            ["ui", name, verb] => action(name, "", verb).map_or(Self::Unknown, Self::Action),
+            ["ui", name, object, verb] => action(name, object, verb).map_or(Self::Unknown, Self::Action),
+            _ => Self::Unknown,
+        }
+    }
+}
+
+fn section(name: &str) -> Option<Section> {
+    Section::ALL.into_iter().find(|section| section.path().strip_prefix("/ui/") == Some(name))
+}
+
+fn action(section_name: &str, object: &str, verb: &str) -> Option<Action> {
+    let place = (section(section_name)?, verb);
+    ActionKind::ALL.into_iter().find(|kind| kind.section_and_verb() == place).map(|kind| kind.on(object))
+}
+
+pub(crate) fn encode(text: &str) -> String {
+    utf8_percent_encode(text, ENCODED).to_string()
+}
+
+/// Appends parameters to a URL. Omits those with an empty value.
+pub(crate) fn with_parameters<'a>(
+    url: &str,
+    parameters: impl IntoIterator<Item = (&'a str, &'a str)>,
+) -> String {
+    let mut url = url.to_owned();
+    for (name, value) in parameters.into_iter().filter(|(_, value)| !value.is_empty()) {
+        url.push(if url.contains('?') { '&' } else { '?' });
+        url.extend([&encode(name), "=", &encode(value)]);
+    }
+    url
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_path_of_every_section_and_action_leads_back_to_it() {
+        for section in Section::ALL {
+            assert_eq!(Route::parse(section.path()), Route::Section(section));
+        }
+        for action in ActionKind::ALL.map(|kind| kind.on("a/b ?%ü")) {
+            assert_eq!(Route::parse(&action.path()), Route::Action(action));
+        }
+        assert_eq!(Route::parse("/ui/roles/quota"), Route::Action(ActionKind::SetQuota.on("")));
+        assert_eq!(Route::parse(Route::LEADER_REPORT_PATH), Route::LeaderReport);
+        assert_eq!(Route::parse(&explanation_path("a b")), Route::Explanation("a b".into()));
+        for unknown in ["/ui/nothing", "/ui/agents/1/nothing", "/ui/tasks/a", "/ui/a/b/c/d/e/f"] {
+            assert_eq!(Route::parse(unknown), Route::Unknown, "{unknown}");
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! The files of tasks. The master reads them from the agent, because a browser often cannot reach agents.
+
+use mesarch_state::{
+    State, Viewer,
+    model::{Framework, Task},
+};
+use mesarch_types::{
+    WallMillis,
+    acl::{Action, Permissions, effective_user},
+    valid_text_id,
+};
+
+use crate::{Parameters, Problem, ProblemKind, TaskAddress, fields, view::find_framework};
+
+/// The files with the output of a task.
+pub const OUTPUT_FILES: [&str; 2] = ["stdout", "stderr"];
+/// Size of the parts in which a file is shown, in bytes. Agents return no more for one request.
+pub const PART_BYTES: u64 = 64 * 1024;
+
+/// A task that the user may see, and the place of its files.
+#[derive(Clone, Debug)]
+pub struct TaskSandbox {
+    pub(crate) task: Task,
+    /// Host name and port of the agent; `None` if the agent was removed.
+    agent: Option<(String, u16)>,
+    /// The Unix user of the task's executor, which is the object of the ACL `access_sandboxes`.
+    pub user: String,
+}
+
+/// A part of a file.
+#[derive(Clone, Debug, Default)]
+pub struct FilePart {
+    /// Position of `data` in the file, in bytes.
+    pub offset: u64,
+    /// Size of the file, in bytes.
+    pub size: u64,
+    /// The content.
+    pub data: Vec<u8>,
+}
+
+/// An entry of a directory.
+#[derive(Clone, Debug)]
+pub struct FileEntry {
+    /// Name of the entry, without its directory.
+    pub name: String,
+    /// True for a directory.
+    pub is_directory: bool,
+    /// Size in bytes.
+    pub size: u64,
+    /// Time of the last change.
+    pub changed: WallMillis,
+}
+
+/// The files that the page of a task shows.
+#[derive(Clone, Debug)]
+pub struct SandboxContent {
+    /// The ends of the [`OUTPUT_FILES`].
+    pub output: [FilePart; 2],
+    /// The entries of the directory that the parameter `dir` names.
+    pub entries: Result<Vec<FileEntry>, Problem>,
+}
+
+impl TaskSandbox {
+    /// Finds a task that the user may see. Without the parameter `launch`, this is the newest task with the id.
+    ///
+    /// # Errors
+    /// Returns the same error for a missing task and for a hidden one.
+    pub fn find(
+        state: &State,
+        permissions: &Permissions,
+        address: &TaskAddress,
+        parameters: &Parameters,
+    ) -> Result<Self, Problem> {
+        let find = || {
+            let framework = find_framework(state, &address.framework)?;
+            let task = find_task(state, framework, &address.task, parameters.get("launch"))?;
+            Viewer(permissions).sees_task(framework, task).then_some((framework, task))
+        };
+        let (framework, task) = find().ok_or_else(|| Problem::not_found("Task", &address.task))?;
+        let agent = state.agent(&task.agent).or_else(|| Some(&state.unreachable_agent(&task.agent)?.agent));
+        Ok(Self {
+            task: task.clone(),
+            agent: agent.map(|agent| (agent.spec.hostname.to_string(), agent.spec.port)),
+            user: effective_user(fields::executor_user(task).unwrap_or(&framework.spec.user)).to_owned(),
+        })
+    }
+
+    /// Returns host name and port of the agent.
+    ///
+    /// # Errors
+    /// Fails if the user may not read the sandbox, or if the agent was removed.
+    pub fn agent(&self, permissions: &Permissions) -> Result<(&str, u16), Problem> {
+        let allowed = permissions.check(Action::AccessSandbox, Some(&self.user));
+        allowed.map_err(|denied| Problem::new(ProblemKind::NotAllowed, denied))?;
+        let removed =
+            || Problem::new(ProblemKind::NotFound, "The agent of this task was removed from the cluster");
+        self.agent.as_ref().map(|(host, port)| (&**host, *port)).ok_or_else(removed)
+    }
+
+    /// Returns the agent's path for a path in the sandbox.
+    ///
+    /// # Errors
+    /// Fails if the path could lead out of the sandbox.
+    pub fn path(&self, relative: &str) -> Result<String, Problem> {
+        let task = &self.task;
+        let executor =
+            task.spec.executor.as_ref().map_or(task.spec.id.as_str(), |executor| executor.id.as_str());
+        let (container, is_nested) = fields::executor_container(task).unwrap_or(("latest", false));
+        // Executors and agents choose these ids.
+        let are_ids_valid =
+            [task.framework.as_str(), executor, container, task.spec.id.as_str()].map(valid_text_id);
+        if are_ids_valid.contains(&false)
+            || relative.starts_with('/')
+            || relative.split('/').any(|it| it == "..")
+        {
+            return Err(Problem::new(ProblemKind::Invalid, "The path must stay inside the sandbox"));
+        }
+        let nested = if is_nested { format!("tasks/{}/", task.spec.id) } else { String::new() };
+        Ok(format!("/frameworks/{}/executors/{executor}/runs/{container}/{nested}{relative}", task.framework))
+    }
+}
+
+fn find_task<'a>(state: &'a State, framework: &'a Framework, id: &str, launch: &str) -> Option<&'a Task> {
+    let key = (framework.id.clone(), id.into());
+    let live = state.task(&key.0, &key.1).or_else(|| state.unreachable_task(&key));
+    let ended = framework.completed.iter().rev().map(|task| &**task).filter(|task| task.spec.id == key.1);
+    live.into_iter().chain(ended).find(|task| launch.is_empty() || task.launch.to_string() == launch)
+}
+
+impl FilePart {
+    /// Removes the bytes of characters that begin before this part or end after it.
+    pub fn at_character_boundaries(mut self) -> Self {
+        let is_continuation = |byte: &&u8| (0x80..0xc0).contains(*byte);
+        let cut =
+            if self.offset > 0 { self.data.iter().take(3).take_while(is_continuation).count() } else { 0 };
+        self.data.drain(..cut);
+        self.offset = self.offset.saturating_add(cut as u64);
+        let last = self.data.utf8_chunks().last().map_or(&[][..], |chunk| chunk.invalid());
+        if std::str::from_utf8(last).is_err_and(|error| error.error_len().is_none()) {
+            self.data.truncate(self.data.len() - last.len());
+        }
+        self
+    }
+
+    /// Position of the first byte after this part.
+    pub fn end(&self) -> u64 {
+        self.offset.saturating_add(self.data.len() as u64)
+    }
+
+    /// Returns the content as text, without the control sequences with which terminals show colors.
+    pub fn text(&self) -> String {
+        let text = String::from_utf8_lossy(&self.data);
+        let mut pieces = text.split("\x1b[");
+        let first = pieces.next().unwrap_or_default();
+        let rest = pieces.map(|piece| {
+            let rest =
+                piece.trim_start_matches(|letter: char| letter.is_ascii_digit() || ";?".contains(letter));
+            rest.strip_prefix(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(rest)
+        });
+        std::iter::once(first).chain(rest).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_are_cut_between_characters_and_lose_their_colors() {
+        let shown = |offset, data: &[u8]| {
+            let part = FilePart { offset, size: 100, data: data.to_vec() }.at_character_boundaries();
+            (part.offset, part.text(), part.end())
+        };
+        let text = "€a€".as_bytes();
+        assert_eq!(shown(0, text), (0, "€a€".into(), 7));
+        assert_eq!(shown(1, &text[1..6]), (3, "a".into(), 4));
+        assert_eq!(shown(0, b"a\xff"), (0, "a\u{fffd}".into(), 2));
+        assert_eq!(shown(0, b"\x1b[1;31mred\x1b[0m."), (0, "red.".into(), 15));
+    }
+}

@@ -1,0 +1,263 @@
+//! Tests of pages and forms with states that are built in memory.
+
+mod cluster;
+
+use std::time::Instant;
+
+use cluster::{Cluster, resources};
+use mesarch_proto::mesos::v1;
+use mesarch_state::{Command, command::*, model::MachineId};
+use mesarch_types::{
+    Conversion, Quota, TaskState, Unavailability,
+    acl::{Acls, Entity, Permissions, Rule},
+};
+use mesarch_web_ui::{ActionKind, Operation, Parameters, ProblemKind, Section, TaskAddress, TaskSandbox};
+
+/// Returns a cluster in which `text` is part of every name that a user, a framework or an agent chooses.
+fn cluster_named(text: &str) -> Cluster {
+    let mut cluster = Cluster::new();
+    let agents = [1, 2, 3]
+        .map(|number| cluster.agent(&format!("host{number}{text}"), &format!("z{text}"), "cpus:16;mem:4096"));
+    let role = format!("role{text}");
+    let framework = cluster.framework(&format!("framework{text}"), &format!("user{text}"), &role);
+    let ids: Vec<_> = (0..9).map(|number| format!("task{number}{text}")).collect();
+    cluster.launch(&framework, &agents[0], &ids[..8], None);
+    cluster.launch(&framework, &agents[1], &ids[8..], None);
+    ids[..7].iter().for_each(|id| cluster.fail(&framework, id, &format!("message{text}")));
+    cluster.lose(&agents[1]);
+    let quota = Quota::new(role.as_str().into(), Default::default(), "cpus:8".parse().expect("valid"))
+        .expect("valid");
+    let machines = vec![MachineId { hostname: format!("host1{text}").into(), ip: "".into() }];
+    let window = Window {
+        machines,
+        unavailability: Unavailability { start_ns: i64::MAX, duration_ns: Some(i64::MAX) },
+    };
+    let conversion = Conversion::Reserve(resources(&format!("cpus({role},ann):1")));
+    for command in [
+        Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }),
+        Command::SetSchedule(SetSchedule { windows: vec![window] }),
+        Command::ConvertResources(ConvertResources { agent: agents[0].clone(), conversion }),
+        Command::DeactivateAgent(DeactivateAgent { agent: agents[2].clone() }),
+    ] {
+        cluster.operate(&format!("operator{text}"), command);
+    }
+    cluster
+}
+
+/// Returns permissions that allow the objects of each list, and nothing else.
+fn allowing(lists: &[(&str, &str)]) -> Permissions {
+    let rule =
+        |object: &str| Rule { principals: Entity::Any, objects: Entity::Some([object.to_owned()].into()) };
+    let lists = lists.iter().map(|(list, object)| (list.to_string(), vec![rule(object)])).collect();
+    Acls { permissive: false, lists }.permissions_of(None)
+}
+
+#[test]
+fn every_link_leads_to_a_page_and_no_name_can_add_html() {
+    const ATTACK: &str = "\"><xss>'&?#%ü";
+    let mut browser = cluster_named(ATTACK).browser(None);
+    browser.file_text = ATTACK.to_owned();
+    let pages = browser.crawl();
+    assert!(pages.len() > 60, "{} pages", pages.len());
+    for (url, page) in pages {
+        assert_eq!(page.problem, None, "{url}");
+        assert!(!page.html.contains("<xss") && !page.html.contains("javascript:"), "{url}");
+    }
+}
+
+#[test]
+fn the_overview_names_the_problems() {
+    let html = cluster_named("").browser(None).open("/").html;
+    for expect in [
+        "Three things need attention",
+        "Agent host2 is unreachable",
+        "1 task may still run there",
+        "7 tasks failed in 10 minutes, usually 0",
+        "100% are from framework: message",
+        "Most failures are on agent host1",
+        "Deactivate agent: host3, by operator",
+    ] {
+        assert!(html.contains(expect), "{expect} is not in {html}");
+    }
+}
+
+#[test]
+fn an_empty_cluster_names_the_first_steps() {
+    let browser = Cluster::new().browser(None);
+    assert!(browser.crawl().iter().all(|(_, page)| page.problem.is_none()));
+    assert!(browser.open("/").html.contains("No agents yet"));
+    assert!(browser.open("/ui/tasks").html.contains("mesarch run"));
+}
+
+#[test]
+fn no_page_shows_what_the_acls_hide() {
+    let mut cluster = cluster_named("");
+    let agent = cluster.state.agents().next().expect("registered").id.clone();
+    let (own, other) =
+        (cluster.framework("mine", "ann", "open"), cluster.framework("hidden", "hidden", "hidden"));
+    cluster.launch(&own, &agent, &["visible".into()], None);
+    cluster.launch(&own, &agent, &["hidden-1".into()], Some("hidden"));
+    cluster.launch(&other, &agent, &["hidden-2".into(), "hidden-3".into()], None);
+    cluster.fail(&other, "hidden-3", "hidden");
+    let lists = [("view_frameworks", "ann"), ("view_tasks", "ann"), ("view_roles", "open")];
+    let browser = cluster.browser(Some(allowing(&lists)));
+    let pages = browser.crawl();
+    assert!(pages.iter().any(|(url, _)| url == "/ui/tasks/1-0001/visible"));
+    for (url, page) in pages {
+        // The pages also have the HTML attribute and the input type `hidden`.
+        let text =
+            page.html.replace(" hidden>", "").replace("type=\"hidden\"", "").replace("aria-hidden", "");
+        for secret in ["hidden", "task0", "operator,", "10.0.0.1", "1-0000", "1-0002", "cpus:8"] {
+            assert!(!text.contains(secret), "{url} shows {secret}: {text}");
+        }
+    }
+    for url in [
+        "/ui/frameworks/1-0002",
+        "/ui/frameworks/1-0002/teardown",
+        "/ui/tasks/1-0001/hidden-1",
+        "/ui/tasks/1-0002/hidden-3",
+    ] {
+        assert_eq!(browser.open(url).problem, Some(ProblemKind::NotFound), "{url}");
+    }
+    for url in ["/ui/audit", "/ui/maintenance", "/ui/maintenance/host1/down"] {
+        assert_eq!(browser.open(url).problem, Some(ProblemKind::NotAllowed), "{url}");
+    }
+    assert!(!browser.open("/ui/roles/role/quota").html.contains("cpus:8"));
+    let drain = browser.open("/ui/agents/host1/drain").html;
+    assert!(drain.contains("drain_agents") && !drain.contains("Drain agent</button>"), "{drain}");
+}
+
+#[test]
+fn no_parameter_breaks_a_page() {
+    let browser = cluster_named("").browser(None);
+    let long = "ü".repeat(5000);
+    for path in
+        Section::ALL.map(Section::path).into_iter().chain(["/ui/agents/1-S0", "/ui/tasks/1-0000/task7/log"])
+    {
+        for name in [
+            "q", "state", "zone", "role", "fw", "agent", "who", "kind", "sort", "page", "at", "dir", "file",
+            "offset",
+        ] {
+            for value in
+                ["", "0", "-1", "-", "18446744073709551615", "1e99", "%00%ff", "%22%3E%3Cxss%3E", &long]
+            {
+                let page = browser.open(&format!("{path}?{name}={value}"));
+                assert!(page.problem.is_none() && !page.html.contains("<xss"), "{path}?{name}={value}");
+            }
+        }
+    }
+}
+
+#[test]
+fn forms_are_checked() {
+    let view = cluster_named("").browser(None).context.view;
+    let submit = |kind: ActionKind, object, form: &str| {
+        kind.on(object).operation(&view, &Parameters::parse(form.as_bytes()))
+    };
+    assert!(matches!(submit(ActionKind::MarkGone, "1-S0", "confirm=host1"), Ok(Operation::MarkAgentGone(_))));
+    let drain = submit(ActionKind::Drain, "host3", "grace=5m");
+    assert!(matches!(
+        drain,
+        Ok(Operation::DrainAgent(DrainAgent { max_grace_ns: Some(300_000_000_000), .. }))
+    ));
+    for (kind, object, form, expect) in [
+        (ActionKind::MarkGone, "1-S0", "confirm=host2", "Type “host1”"),
+        (ActionKind::Teardown, "1-0000", "", "Type “framework”"),
+        (ActionKind::RemoveMaster, "2", "confirm=master+1", "Type “master 2”"),
+        (ActionKind::TakeDown, "host1", "machines=host1", "Type “down”"),
+        (ActionKind::MarkGone, "1-S9", "", "There is no agent"),
+        (ActionKind::Drain, "1-S0", "grace=-1s", "Grace period"),
+        (ActionKind::Reserve, "1-S0", "resources=cpus:1", "Resources"),
+        (ActionKind::Reserve, "1-S0", "resources=", "Resources"),
+        (ActionKind::Unreserve, "1-S0", "role=role&resources=cpus:1", "has changed"),
+        (ActionKind::SetQuota, "", "role=a/b&limit=cpus:1", "Quota"),
+        (ActionKind::SetQuota, "", "role=a&limit=cpus:-1", "Limit"),
+        (ActionKind::SetWeight, "", "role=a&weight=NaN", "Weight"),
+        (ActionKind::SetWeight, "", "role=&weight=1", "Role"),
+        (ActionKind::PlanWindow, "", "machines=a&start=soon&duration=1h", "Start"),
+        (ActionKind::TransferLeadership, "0", "", "There is no master"),
+    ] {
+        let error = submit(kind, object, form).expect_err(form).to_string();
+        assert!(error.contains(expect), "{kind:?} {form}: {error}");
+    }
+}
+
+#[test]
+fn a_sandbox_needs_the_permission_for_its_user_and_has_no_way_out() {
+    let mut cluster = Cluster::new();
+    let (agent, framework) =
+        (cluster.agent("host", "a", "cpus:4;mem:1024"), cluster.framework("f", "ann", "web"));
+    cluster.launch(&framework, &agent, &["own".into(), "forged".into()], None);
+    cluster.launch(&framework, &agent, &["of-root".into()], Some("root"));
+    for (task, container) in [("own", "c1"), ("forged", "../../x")] {
+        let container_id = Some(v1::ContainerId { value: container.into(), parent: None });
+        let container_status = Some(v1::ContainerStatus { container_id, ..Default::default() });
+        cluster.update(
+            &framework,
+            task,
+            TaskState::Running,
+            &v1::TaskStatus { container_status, ..Default::default() },
+        );
+    }
+    let find = |task: &str| {
+        let address = TaskAddress { framework: "1-0000".into(), task: task.into() };
+        TaskSandbox::find(&cluster.state, &Permissions::all(), &address, &Parameters::default())
+            .expect("launched")
+    };
+    let of_ann = allowing(&[("access_sandboxes", "ann")]);
+    assert_eq!(find("own").agent(&of_ann), Ok(("host", 5051)));
+    assert_eq!(find("of-root").agent(&of_ann).map_err(|problem| problem.kind), Err(ProblemKind::NotAllowed));
+    assert_eq!(find("own").path("a/b"), Ok(format!("/frameworks/{framework}/executors/own/runs/c1/a/b")));
+    for (task, path) in [("own", ".."), ("own", "a/../../b"), ("own", "/etc/passwd"), ("forged", "stdout")] {
+        assert!(find(task).path(path).is_err(), "{task}: {path}");
+    }
+}
+
+/// Checks the size of all kinds of pages, and prints their times.
+#[expect(clippy::print_stdout, reason = "only tests call this")]
+fn check_size(agents: usize) {
+    let mut cluster = Cluster::new();
+    let frameworks: Vec<_> = (0..10)
+        .map(|number| cluster.framework(&format!("f{number}"), "ann", &format!("r{number}")))
+        .collect();
+    for number in 0..agents {
+        let total = format!("cpus:{};mem:65536", 10 + number % 50);
+        let agent = cluster.agent(&format!("host-{number}"), &format!("z{}", number % 6), &total);
+        let ids: Vec<_> = (0..10).map(|task| format!("task-{number}-{task}")).collect();
+        cluster.launch(&frameworks[number % 10], &agent, &ids, None);
+        cluster.fail(&frameworks[number % 10], &ids[0], "Command exited with status 1");
+    }
+    let started = Instant::now();
+    let browser = cluster.browser(None);
+    println!("{agents} agents: the view takes {:?}", started.elapsed());
+    let lists = [
+        "/ui/agents?sort=map",
+        "/ui/tasks",
+        "/ui/tasks?sort=-cpus&page=150",
+        "/ui/tasks?state=failed",
+        "/ui/search?q=1",
+    ];
+    for url in ["/", "/", "/ui/agents/1-S7", "/ui/frameworks", "/ui/frameworks/1-0003", "/ui/roles"]
+        .into_iter()
+        .chain(lists)
+    {
+        let started = Instant::now();
+        let page = browser.open(url);
+        println!("{url}: {} bytes in {:?}", page.html.len(), started.elapsed());
+        assert!(
+            page.problem.is_none() && page.html.len() < if url == "/" { 20_000 } else { 70_000 },
+            "{url}"
+        );
+    }
+}
+
+#[test]
+fn pages_of_1000_agents_are_small() {
+    check_size(1000);
+}
+
+#[test]
+#[ignore = "long"]
+fn pages_of_10000_agents_are_small() {
+    check_size(10_000);
+}
