@@ -32,3 +32,4 @@ mod support;
 mod task_lifecycle;
 mod terms;
 mod upgrade;
+mod web_ui;

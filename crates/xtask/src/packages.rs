@@ -9,10 +9,12 @@ use anyhow::Result;
 use crate::steps::say;
 
 /// Debian packages, each with a shell command that succeeds if the package is installed.
-const PACKAGES: [(&str, &str); 5] = [
+const PACKAGES: [(&str, &str); 7] = [
     ("command -v nft", "nftables"),
     ("command -v ip", "iproute2"),
     ("command -v curl", "curl"),
+    ("command -v chromium", "chromium"),
+    ("command -v npm", "npm"),
     ("python3 -c 'import ensurepip, venv'", "python3-venv"),
     (
         "python3 -c 'import os, sysconfig; os.stat(sysconfig.get_path(\"include\") + \"/Python.h\")'",

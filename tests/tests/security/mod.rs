@@ -26,7 +26,7 @@ async fn run_as(cluster: &Cluster, token: Option<&str>, arguments: &[&str]) -> R
 }
 
 /// Runs `mesarch` as the administrator, and returns its output. The command must succeed.
-async fn administer(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
+pub(crate) async fn administer(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     let ended = run_as(cluster, None, arguments).await?;
     ensure!(ended.status == 0, "{arguments:?}: {ended:?}");
     Ok(ended.out.trim().to_owned())

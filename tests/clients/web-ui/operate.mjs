@@ -1,0 +1,230 @@
+// Uses every page and every action. `tests/web_ui/browser.rs` describes the cluster.
+import assert from "node:assert/strict";
+import { readFile } from "node:fs/promises";
+import { checkAccessibility, eventually, finish, openProfile, settings, shows, textOf } from "./chromium.mjs";
+
+const origin = node => `http://${settings.masters[node - 1].address}`;
+const leader = node => eventually(async () => {
+  const report = await (await fetch(`${origin(node)}/v1/members?consistency=stale`)).json();
+  return report.leader ?? assert.fail("no leader");
+});
+// A follower serves all pages, so the actions are forwarded.
+const own = await leader(1) % 3 + 1;
+const profile = await openProfile({ baseURL: origin(own) }), page = await profile.newPage();
+const TALKING = "/ui/tasks/1-0000/talking";
+
+async function checkAppearance(path) {
+  await checkAccessibility(page);
+  await page.emulateMedia({ colorScheme: "dark" });
+  await checkAccessibility(page, ["color-contrast", "link-in-text-block"]);
+  await page.emulateMedia({ colorScheme: "light" });
+  await page.setViewportSize({ width: 320, height: 700 });
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth), 0, path);
+  await page.setViewportSize({ width: 1440, height: 900 });
+}
+
+/** Opens the dialog of a button, and fills its fields. Returns the command that it shows. */
+async function ask(path, button, fields = {}, scope = "main") {
+  await page.goto(path);
+  await page.locator(scope).getByRole("link", { name: `${button}…`, exact: true }).click();
+  await page.waitForSelector("dialog[open]");
+  for (const [name, value] of Object.entries(fields)) {
+    const field = page.locator(`dialog [name=${name}]`);
+    await (await field.evaluate(it => it.type === "select-one") ? field.selectOption(value) : field.fill(value));
+  }
+  return textOf(page, "dialog .cmd");
+}
+const submit = () => Promise.all([page.waitForEvent("load"), page.click("dialog button")]);
+async function act(...question) {
+  const command = await ask(...question);
+  await submit();
+  assert.equal(await page.locator("#confirm").count(), 0, await textOf(page));
+  return command;
+}
+
+async function checkPages(rows) {
+  for (const [path, pattern] of rows) {
+    await page.goto(path);
+    await shows(page, pattern);
+    await checkAppearance(path);
+  }
+}
+
+async function objects() {
+  await act("/ui/maintenance", "Plan a window", { machines: "spare-2\nother" });
+  await checkPages([
+    ["/", /All 3 masters are healthy[^]*3 agents[^]*1 task of web-shop failed/],
+    ["/ui/agents", /spare-1/],
+    ["/ui/agents/127.0.0.1", /talking[^]*broken/],
+    ["/ui/frameworks", /web-shop/],
+    ["/ui/frameworks/1-0001", /Role batch is at its limit of cpus:0;mem:0/],
+    ["/ui/tasks", /talking/],
+    ["/ui/tasks/1-0000/broken", /exited with status 3[^]*no such table/],
+  ]);
+}
+
+async function pages() {
+  await checkPages([
+    [`${TALKING}/log?file=stdout`, /Bytes/],
+    ["/ui/roles", /At its limit/],
+    ["/ui/maintenance", /spare-2, other\s+Planned/],
+    ["/ui/masters", /Master \d leads[^]*Healthy/],
+    ["/ui/audit", /Update quota/],
+    ["/ui/search?q=e", /web-shop/],
+    ["/ui/agents/1-S99", /Agent not found/],
+  ]);
+  assert.equal(await page.locator(".top").evaluate(bar => getComputedStyle(bar).backgroundColor), "rgb(122, 31, 43)");
+  await page.click("[data-theme-toggle]");
+  await page.reload();
+  assert.equal(await page.getAttribute("html", "data-theme"), "dark");
+  await profile.clearCookies();
+}
+
+async function confirmations() {
+  for (const question of [["/ui/roles", "Set a quota"], ["/ui/maintenance", "Take down"], ["/ui/agents/spare-1", "Drain"]]) {
+    await ask(...question);
+    await checkAppearance(question[1]);
+  }
+  assert.match(await textOf(page, "dialog"), /1 task will be killed: web-shop \(1\)/);
+  await page.keyboard.press("Escape");
+  await eventually(async () => assert.equal(await page.evaluate(() => document.activeElement.textContent), "Drain…"));
+
+  // Without the script, the confirmation is a page, and the master checks the typed name.
+  const plain = await (await openProfile({ baseURL: origin(own), javaScriptEnabled: false })).newPage();
+  await plain.goto("/ui/agents/spare-1");
+  await plain.getByRole("link", { name: "Mark gone…" }).click();
+  await plain.fill("[name=confirm]", "spare-2");
+  await plain.press("[name=confirm]", "Enter");
+  assert.match(await plain.innerText("[role=alert]"), /Type “spare-1” to confirm/);
+  await plain.context().close();
+}
+
+async function lists() {
+  const keys = () => page.locator("#list td.key a").allInnerTexts();
+  const listed = expected => eventually(async () => assert.deepEqual(await keys(), expected));
+  await page.goto("/ui/tasks");
+  await page.click("th.key a");
+  await listed(["broken", "sleeping", "talking"]);
+  await page.click("th.key a");
+  await listed(["talking", "sleeping", "broken"]);
+  await page.fill(".filter [name=q]", "STATUS 3");
+  await listed(["broken"]);
+  assert.equal(new URL(page.url()).search, "?sort=-id&q=STATUS+3");
+  await page.locator(".filter [name=q]").blur();
+  await page.goBack();
+  await listed(["broken", "sleeping", "talking"]);
+  assert.equal(await page.inputValue(".filter [name=q]"), "");
+  for (const key of ["j", "j", "Enter"]) await page.keyboard.press(key);
+  await page.waitForURL("**/sleeping");
+  await shows(page, /The agent (does not answer|has answered)/);
+  await page.keyboard.press("/");
+  await page.keyboard.type("spare-2");
+  await page.click(".found a[href^='/ui/agents/']:text-is('spare-2')");
+  await page.waitForURL("**/ui/agents/*");
+  await page.keyboard.press("g");
+  await page.keyboard.press("r");
+  await page.waitForURL("**/ui/roles");
+}
+
+async function output() {
+  await page.goto(TALKING);
+  await shows(page, /^line \d+ <b>ü<\/b>$/m, "[data-follow] pre");
+  const lines = async () => (await textOf(page, "[data-follow] pre")).match(/^line \d+/gm), before = (await lines()).length;
+  const after = await eventually(async () => (all => all.length > before + 10 ? all : assert.fail("no new output"))(await lines()));
+  assert.deepEqual(after, after.map((_, index) => `line ${Number(after[0].slice(5)) + index}`));
+  await page.getByRole("link", { name: "logs/" }).click();
+  const [download] = await Promise.all([page.waitForEvent("download"), page.click("#files tr:has-text('a b.html') >> text=Download")]);
+  assert.equal(download.suggestedFilename(), "a b.html");
+  assert.match(await readFile(await download.path(), "utf8"), /^<script>/);
+  await page.goto(`${TALKING}/log?file=numbers`);
+  assert.match(await textOf(page, "pre"), /\n100000\n?$/);
+  await page.getByRole("link", { name: "First" }).click();
+  await page.waitForURL("**offset=0");
+  await page.getByRole("link", { name: "Later" }).click();
+  await shows(page, /Bytes 65,536 to 131,072 of 588,895/);
+}
+
+async function live() {
+  // More tabs than a browser has connections to one host. They wait for their own timers.
+  const tabs = [];
+  for (let count = 0; count < 7; count++) await (tabs[count] = await profile.newPage()).goto("/ui/agents");
+  const row = await tabs[0].waitForSelector("tr:has-text('spare-2')");
+  await tabs[1].evaluate(() => getSelection().selectAllChildren(document.querySelector("tbody")));
+  assert.match(await act("/ui/agents/spare-2", "Deactivate"), /^mesarch deactivate 1-S\d$/);
+  assert.match(await textOf(page, "h1"), /Deactivated/);
+  for (const tab of [tabs[0], ...tabs.slice(2)]) await tab.waitForSelector("tr:has-text('Deactivated')");
+  assert.match(await row.evaluate(it => it.isConnected && it.innerText), /Deactivated/);
+  assert.doesNotMatch(await tabs[1].evaluate(() => getSelection().toString()), /^$|Deactivated/);
+  for (const tab of tabs) await tab.close();
+  await eventually(async () => {
+    const headers = { "If-None-Match": (await fetch(`${origin(own)}/ui/agents`)).headers.get("ETag") };
+    assert.equal((await fetch(`${origin(own)}/ui/agents`, { headers })).status, 304);
+  });
+}
+
+async function actions() {
+  const check = async (pattern, ...question) => {
+    const command = await act(...question);
+    await shows(page, pattern);
+    return command;
+  };
+  await check(/spare-2\s+Active/, "/ui/agents/spare-2", "Reactivate");
+  await check(/Release…/, "/ui/agents/spare-2", "Reserve", { resources: "cpus(db,):1;mem(db,):256" });
+  await check(/Every role can use/, "/ui/agents/spare-2", "Release");
+  assert.match(await check(/spare-1\s+Drained[^]*Drain agent/, "/ui/agents/spare-1", "Drain", { grace: "5m" }), /--max-grace-period 5m$/);
+  await check(/marked this agent gone/, "/ui/agents/spare-1", "Mark gone", { confirm: "spare-1" });
+
+  await ask("/ui/roles", "Set a quota", { role: "db", limit: "cpus:many" });
+  await submit();
+  assert.match(await textOf(page, "[role=alert]"), /Limit:/);
+  assert.equal(await page.inputValue("[name=limit]"), "cpus:many");
+  const command = await check(/CPUs: 0 of 2/, "/ui/roles", "Set a quota", { role: "db", limit: "cpus:2;mem:512" });
+  assert.equal(command, "mesarch quota set db --limit 'cpus:2;mem:512'");
+  assert.equal(await check(/web\s+2\.5/, "/ui/roles", "Weight", { weight: "2.5" }, "#role-web"), "mesarch weights set web=2.5");
+  await check(/Policy priority/, "/ui/roles", "Change policy", { policy: "priority" });
+
+  await check(/spare-2\s+Planned/, "/ui/maintenance", "Cancel", { machines: "other" });
+  assert.equal(await check(/spare-2\s+Down/, "/ui/maintenance", "Take down", { confirm: "down" }), "mesarch maintenance down spare-2");
+  await check(/No maintenance is planned/, "/ui/maintenance", "Bring up");
+  await check(/reports\s+Ended/, "/ui/frameworks/1-0001", "Tear down", { confirm: "reports" });
+}
+
+async function members() {
+  // A change of the members is refused while a master lags behind, which a busy machine can cause.
+  const change = (isDone, ...question) => eventually(async () => {
+    await page.goto("/ui/masters");
+    if (!isDone.test(await textOf(page, "#list"))) await act("/ui/masters", ...question);
+    assert.match(await textOf(page, "#list"), isDone);
+  });
+  await change(/Master 4\s+Learner/, "Add a master", { member: settings.newMember });
+  await change(/Master 4\s+Voter/, "Promote", {}, "#master-4");
+  await change(/^(?![^]*Master 4)/, "Remove", { confirm: "master 4" }, "#master-4");
+  const next = own % 3 + 1;
+  await change(new RegExp(`Master ${next}\\s+Leader`), "Make leader", {}, `#master-${next}`);
+}
+
+async function failover() {
+  const first = await leader(own), [serving, second] = [1, 2, 3].filter(node => node !== first);
+  await page.goto(`${origin(serving)}/`);
+  await page.evaluate(() => window.isSamePage = true);
+  process.kill(settings.masters[first - 1].pid, "SIGKILL");
+  await shows(page, new RegExp(`Master [^${first}] has led[^]*Master ${first} is not healthy`));
+  process.kill(settings.masters[second - 1].pid, "SIGKILL");
+  await shows(page, /No master leads/, "#banner");
+  await shows(page, /No leader/, "#live");
+  await checkAccessibility(page);
+  const other = await profile.newPage();
+  await other.goto(`${origin(serving)}/ui/agents/127.0.0.1/drain`);
+  assert.match(await textOf(other), /You cannot do this now. No master leads/);
+  await other.close();
+  process.kill(settings.masters[serving - 1].pid, "SIGKILL");
+  await shows(page, /No answer for/, "#live");
+  assert.ok(await page.evaluate(() => window.isSamePage));
+  assert.match(await textOf(page), /Capacity/);
+}
+
+for (const phase of [objects, pages, confirmations, lists, output, live, actions, members, failover]) {
+  await phase();
+  console.log(phase.name.toUpperCase());
+}
+await finish();

@@ -1,0 +1,21 @@
+// Signs in to a follower of a secure cluster. `tests/web_ui/permissions.rs` has the ACLs.
+import assert from "node:assert/strict";
+import { finish, openProfile, settings, shows, textOf } from "./chromium.mjs";
+
+const httpCredentials = { username: settings.user, password: settings.token };
+const profile = await openProfile({ baseURL: `https://${settings.follower}`, httpCredentials, ignoreHTTPSErrors: true });
+const page = await profile.newPage();
+
+await page.goto("/ui/tasks/1-0000/of-ann");
+await shows(page, /output of ann/);
+assert.match(await textOf(page, "footer"), /Signed in as ann\. Lists and sums omit/);
+
+await page.goto("/ui/agents/1-S0");
+await page.click("a.denied:text-is('Drain…')");
+await shows(page, /You cannot do this now.*drain_agents/, "dialog");
+
+await page.goto("/ui/roles/web/weight");
+await page.fill("[name=weight]", "4");
+await page.press("[name=weight]", "Enter");
+await page.waitForURL("**/ui/roles");
+await finish();

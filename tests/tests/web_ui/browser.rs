@@ -1,0 +1,60 @@
+//! Every page and every action in Chromium.
+
+use anyhow::Result;
+use mesarch_testkit::{Cluster, Settings};
+use serde_json::json;
+
+use super::workload::{Job, Workload, wait_for_tasks};
+use super::{has_chromium, in_chromium, patient_masters};
+use crate::binary::command::{finish, mesarch};
+
+/// Writes a line every 200 ms, and files that the scenario opens.
+const TALKING: &str = "mkdir logs; echo '<script>document.title = 1</script>' > 'logs/a b.html'; seq 100000 > numbers; \
+                       i=0; while true; do i=$((i + 1)); echo \"line $i <b>ü</b>\"; sleep 0.2; done";
+
+async fn browse() -> Result<()> {
+    let flag = |node: &str, flag: &str| (node.to_owned(), flag.to_owned());
+    let settings = Settings {
+        master_flags: [patient_masters(), vec!["--ui-color=#7a1f2b".into()]].concat(),
+        agent_flags: vec!["--resources=cpus:4;mem:4096;disk:10240".into()],
+        node_flags: vec![flag("agent-2", "--hostname=spare-1"), flag("agent-3", "--hostname=spare-2")],
+        ..Settings::default()
+    };
+    let mut cluster = Cluster::start(3, 3, settings).await?;
+    let quota = finish(mesarch(
+        &cluster.addresses().join(","),
+        &["quota", "set", "batch", "--limit", "cpus:0;mem:0"],
+    )?)
+    .await?;
+    assert_eq!(quota.status, 0, "{quota:?}");
+    let jobs = vec![
+        Job::new("talking", TALKING),
+        Job::new("broken", "echo 'no such table' >&2; exit 3"),
+        Job { host: "spare-1".into(), ..Job::new("sleeping", "sleep 3600") },
+    ];
+    let _web = Workload::start(&cluster, "web-shop", "web", jobs).await?;
+    let _batch = Workload::start(&cluster, "reports", "batch", vec![Job::new("never", "true")]).await?;
+    wait_for_tasks(&cluster, 2, 1).await?;
+    let spare = cluster.add_master(&[])?;
+    let script = in_chromium("operate.mjs", &cluster, json!({"newMember": cluster.member(spare)})).await?;
+    script
+        .finish(&[
+            "OBJECTS",
+            "PAGES",
+            "CONFIRMATIONS",
+            "LISTS",
+            "OUTPUT",
+            "LIVE",
+            "ACTIONS",
+            "MEMBERS",
+            "FAILOVER",
+        ])
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operator_uses_every_page_and_action_in_chromium() {
+    if has_chromium() {
+        browse().await.unwrap();
+    }
+}
