@@ -52,7 +52,7 @@ pub(super) struct Target {
     pub(super) context: Option<String>,
     /// The configuration may change while a command runs, but the command must stay with its cluster.
     #[arg(skip)]
-    resolved: OnceLock<Masters>,
+    resolved: OnceLock<Box<Masters>>,
 }
 
 /// Output format.
@@ -73,12 +73,12 @@ impl Target {
     /// Determines the masters' addresses at the first call.
     pub(super) fn masters(&self) -> Result<Masters> {
         let found = match (self.resolved.get(), &self.context) {
-            (Some(known), _) => return Ok(known.clone()),
+            (Some(known), _) => return Ok(Masters::clone(known)),
             (None, Some(name)) => master_discovery::resolve_context(name, self.master.as_deref())
                 .map_err(|error| usage(error.to_string()))?,
             (None, None) => masters(self.master.as_deref())?,
         };
-        Ok(self.resolved.get_or_init(|| found).clone())
+        Ok(Masters::clone(self.resolved.get_or_init(|| Box::new(found))))
     }
 
     /// Prints which cluster is about to be changed.
