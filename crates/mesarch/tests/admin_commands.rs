@@ -118,7 +118,7 @@ fn allocation_settings_change_from_the_command_line() {
     dev.changes(&["priority", "set", "prod=100"], "priorities are set: prod=100\n");
     assert_eq!(dev.json(&["priority", "get"]), json!([{"role": "prod", "priority": 100}]));
     dev.bad(&["priority", "set", "prod=1000001"], 2, "1000001 is not between -1000000 and 1000000");
-    dev.bad(&["priority", "set", "--framework", "x=1"], 1, "no such framework");
+    dev.bad(&["priority", "set", "--framework", "x=1"], 1, "there is no framework \"x\"");
 
     dev.changes(&["whitelist", "set"], "no agents are offered\n");
     dev.changes(&["whitelist", "remove"], "agents on all hosts are offered\n");
@@ -130,9 +130,9 @@ fn allocation_settings_change_from_the_command_line() {
     assert_eq!(dev.json(&["get", "agents"])[0]["reserved_resources"]["eng"]["cpus"], 0.5);
     dev.changes(&["unreserve", "--agent", agent, "cpus(eng,op):0.5"], &format!("un{reserved}"));
     dev.bad(&["unreserve", "--agent", agent, "cpus(eng,op):0.5"], 1, "cpus(eng,op):0.5 is not among");
-    dev.bad(&["reserve", "--agent", "x", "cpus(eng,op):1"], 1, "agent: there is no x");
+    dev.bad(&["reserve", "--agent", "x", "cpus(eng,op):1"], 1, "there is no agent \"x\"");
     dev.bad(&["reserve", "--agent", agent, "cpus:1"], 2, "expected name(role,principal):amount");
 
-    dev.bad(&["allocator", "explain", "--framework", "nobody"], 1, "framework: there is no nobody");
-    dev.bad(&["allocator", "explain", "--framework", "nobody", "-o", "json"], 1, "there is no nobody");
+    dev.bad(&["allocator", "explain", "--framework", "nobody"], 1, "there is no framework \"nobody\"");
+    dev.bad(&["allocator", "explain", "--framework", "nobody", "-o", "json"], 1, "there is no framework");
 }
