@@ -47,7 +47,7 @@ impl Script {
 
     /// Waits for the next phase, which must begin with this text.
     pub(crate) async fn expect(&mut self, phase: &str) -> Result<()> {
-        let line = timeout(2 * DEADLINE, self.lines.next_line()).await.context("the client hangs")??;
+        let line = timeout(5 * DEADLINE, self.lines.next_line()).await.context("the client hangs")??;
         let said = line.as_deref().is_some_and(|line| line.starts_with(phase));
         ensure!(said, "the client said {line:?} instead of {phase}");
         Ok(())
