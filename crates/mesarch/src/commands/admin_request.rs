@@ -136,6 +136,11 @@ pub(super) async fn ask_security<T>(
     ask_leader(target, LEADER_WITHIN, async |channel| call(client(channel)).await).await
 }
 
+/// Creates a call of Mesos' operator API without arguments.
+pub(super) fn empty_call(kind: master::call::Type) -> master::Call {
+    master::Call { r#type: Some(kind as i32), ..master::Call::default() }
+}
+
 /// Like [`ask`], for a call of Mesos' operator API.
 pub(super) async fn call_operator(target: &Target, call: master::Call) -> Result<master::Response> {
     ask_leader(target, LEADER_WITHIN, async |channel| OperatorClient::new(channel).submit(call.clone()).await)

@@ -58,7 +58,7 @@ fn typed(flag: &str) -> Option<String> {
     rest.strip_prefix([' ', '='])?.split(' ').next().map(str::to_owned)
 }
 
-/// Offers only words that need no quotes, because others have chosen the names and the shell inserts them.
+/// Offers only words that need no quotes, because the shell inserts these untrusted names.
 fn candidates(names: impl IntoIterator<Item = String>) -> Vec<CompletionCandidate> {
     let is_plain = |name: &String| {
         !name.is_empty() && name.chars().all(|it| it.is_alphanumeric() || "-_./".contains(it))

@@ -24,12 +24,12 @@ const QUIET: Duration = Duration::from_millis(100);
 const EXPECTED_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum time to acknowledge updates. The next command continues.
 const ACKNOWLEDGE_WITHIN: Duration = Duration::from_secs(10);
-/// Number of looks at a run that still seems to be connected, with a pause of [`QUIET`] after each.
-const LOOKS_MAX: usize = 20;
+/// Maximum number of polls of a run that still seems to be connected, with a pause of [`QUIET`] after each.
+const POLLS_MAX: usize = 20;
 /// Number of a user's ended detached runs that stay registered although nobody has read their output.
 const ENDED_RUNS_KEPT: usize = 100;
 
-/// Returns the principal of a run if it is not the caller. Masters let nobody subscribe for another principal.
+/// Returns the principal of a run if it is not the caller. Masters reject a subscription for another principal.
 pub(super) fn other_owner<'a>(target: &Target, framework: &'a Framework) -> Option<&'a str> {
     let access = target.masters().ok()?.access;
     let caller = access.credential()?.user();
@@ -69,7 +69,7 @@ pub(super) async fn collect_finally(target: &Target, framework: &Framework) {
     if !framework.is_detached_run() {
         return;
     }
-    for _ in 0..LOOKS_MAX {
+    for _ in 0..POLLS_MAX {
         let Ok(view) = ClusterView::fetch(target).await else { return };
         if !view.framework(&framework.id).is_ok_and(|it| it.condition == FrameworkCondition::Active) {
             return collect(target, &view, &framework.id).await;

@@ -9,7 +9,7 @@ use mesarch_client::v1::AgentId;
 use mesarch_client::v1::master::{Call, call, call::Type};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::commands::admin_request::{Target, call_operator};
+use crate::commands::admin_request::{Target, call_operator, empty_call};
 use crate::commands::cluster_view::{Agent, AgentCondition, ClusterView, Framework, Task, fetch::next_poll};
 use crate::commands::confirmation::Confirmation;
 use crate::commands::format::{count, first_few};
@@ -28,7 +28,7 @@ Frameworks start the tasks of a drained agent again elsewhere. Tasks of `mesarch
 An agent is drained when the frameworks have acknowledged the end of all its tasks. It stays drained, also after a restart,
 until `mesarch reactivate`. `mesarch describe agent` shows who has drained it.";
 
-/// Minimum pause between two looks at a draining agent.
+/// Minimum pause between two polls of a draining agent.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Selects an agent.
@@ -74,10 +74,6 @@ pub(crate) struct GoneArguments {
     confirmation: Confirmation,
 }
 
-fn of_type(kind: Type) -> Call {
-    Call { r#type: Some(kind as i32), ..Call::default() }
-}
-
 /// Finds the agent and runs `action` with it.
 fn with_agent(
     selection: &AgentArguments,
@@ -98,7 +94,7 @@ pub(crate) fn deactivate(arguments: &AgentArguments, log: Option<&str>) -> Resul
     with_agent(arguments, log, async |target, agent, agent_id| {
         target.announce_change()?;
         let deactivate_agent = Some(call::DeactivateAgent { agent_id });
-        call_operator(target, Call { deactivate_agent, ..of_type(Type::DeactivateAgent) }).await?;
+        call_operator(target, Call { deactivate_agent, ..empty_call(Type::DeactivateAgent) }).await?;
         Ok(format!("is deactivated, and keeps {}", count(agent.tasks, "task")))
     })
 }
@@ -110,7 +106,7 @@ pub(crate) fn reactivate(arguments: &AgentArguments, log: Option<&str>) -> Resul
             collect_detached_runs(target, &ClusterView::fetch(target).await?, agent).await;
         }
         let reactivate_agent = Some(call::ReactivateAgent { agent_id });
-        call_operator(target, Call { reactivate_agent, ..of_type(Type::ReactivateAgent) }).await?;
+        call_operator(target, Call { reactivate_agent, ..empty_call(Type::ReactivateAgent) }).await?;
         Ok("is reactivated".to_owned())
     })
 }
@@ -123,7 +119,7 @@ pub(crate) fn gone(arguments: &GoneArguments, log: Option<&str>) -> Result<ExitC
         );
         arguments.confirmation.ask(target, &consequence)?;
         let mark_agent_gone = Some(call::MarkAgentGone { agent_id });
-        call_operator(target, Call { mark_agent_gone, ..of_type(Type::MarkAgentGone) }).await?;
+        call_operator(target, Call { mark_agent_gone, ..empty_call(Type::MarkAgentGone) }).await?;
         Ok("is gone".to_owned())
     })
 }
@@ -142,7 +138,7 @@ pub(crate) fn drain(arguments: &DrainArguments, log: Option<&str>) -> Result<Exi
             let max_grace_period = arguments.max_grace_period.map(|span| span.0.try_into()).transpose()?;
             let drain_agent =
                 Some(call::DrainAgent { agent_id, max_grace_period, mark_gone: Some(arguments.mark_gone) });
-            call_operator(target, Call { drain_agent, ..of_type(Type::DrainAgent) }).await?;
+            call_operator(target, Call { drain_agent, ..empty_call(Type::DrainAgent) }).await?;
         }
         match (arguments.wait, arguments.timeout) {
             (false, _) if agent.condition == AgentCondition::Drained => Ok("is drained".to_owned()),

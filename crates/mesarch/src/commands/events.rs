@@ -25,9 +25,9 @@ Examples:
 Earlier events come from the times that the masters keep with agents, frameworks and tasks, and from the audit trail.
 With -f, the command also reports changes that leave no time behind, such as a disconnection, if they last a second or two.";
 
-/// Minimum pause between two looks at the cluster.
+/// Minimum pause between two polls of the cluster.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Number of audit records that each further look reads.
+/// Number of audit records that each further poll reads.
 const AUDIT_RECORDS_PER_POLL: u32 = 1000;
 
 /// Lists what has happened to tasks, agents and frameworks, and what operators have changed

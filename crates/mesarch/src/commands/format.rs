@@ -65,7 +65,7 @@ pub(super) fn first_few(items: impl IntoIterator<Item = impl ToString>) -> Strin
     }
 }
 
-/// Replaces control characters. Others have chosen names and messages, so these must not control the terminal.
+/// Replaces control characters. Names and messages are untrusted, and must not control the terminal.
 pub(super) fn printable(text: &str) -> String {
     text.trim_end_matches('\n').replace(['\n', '\t'], " ").replace(char::is_control, "?")
 }

@@ -8,7 +8,7 @@ use mesarch_client::v1::master::{Call, call, call::Type};
 use mesarch_client::v1::{DurationInfo, MachineId, TimeInfo, Unavailability};
 use serde_json::json;
 
-use crate::commands::admin_request::{Output, Target, call_operator, listing};
+use crate::commands::admin_request::{Output, Target, call_operator, empty_call, listing};
 use crate::commands::cluster_view::ClusterView;
 use crate::commands::confirmation::Confirmation;
 use crate::commands::format::{count, first_few, utc_seconds};
@@ -84,12 +84,8 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
     Ok(ExitCode::SUCCESS)
 }
 
-fn of_type(kind: Type) -> Call {
-    Call { r#type: Some(kind as i32), ..Call::default() }
-}
-
 async fn execute(target: &Target, action: &Action) -> Result<String> {
-    let response = call_operator(target, of_type(Type::GetMaintenanceSchedule)).await?;
+    let response = call_operator(target, empty_call(Type::GetMaintenanceSchedule)).await?;
     let mut schedule = response.get_maintenance_schedule.unwrap_or_default().schedule;
     let (hosts, call, result) = match action {
         Action::List { output } => return list(target, &schedule, *output).await,
@@ -115,12 +111,12 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
                 &format!("removes {} and ends all tasks there (you see {tasks})", count(agents, "agent")),
             )?;
             let start_maintenance = Some(call::StartMaintenance { machines });
-            (hosts, Call { start_maintenance, ..of_type(Type::StartMaintenance) }, "down".to_owned())
+            (hosts, Call { start_maintenance, ..empty_call(Type::StartMaintenance) }, "down".to_owned())
         }
         Action::Up(hosts) => {
             let stop_maintenance = Some(call::StopMaintenance { machines: scheduled(&schedule, hosts)? });
             target.announce_change()?;
-            (hosts, Call { stop_maintenance, ..of_type(Type::StopMaintenance) }, "up".to_owned())
+            (hosts, Call { stop_maintenance, ..empty_call(Type::StopMaintenance) }, "up".to_owned())
         }
     };
     call_operator(target, call).await?;
@@ -129,7 +125,7 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
 
 fn update(schedule: Schedule) -> Call {
     let update_maintenance_schedule = Some(call::UpdateMaintenanceSchedule { schedule });
-    Call { update_maintenance_schedule, ..of_type(Type::UpdateMaintenanceSchedule) }
+    Call { update_maintenance_schedule, ..empty_call(Type::UpdateMaintenanceSchedule) }
 }
 
 /// Returns the entries of the schedule for a host. Other tools name machines with an IP address as well.
@@ -192,7 +188,7 @@ fn load(view: &ClusterView, machines: &[MachineId]) -> (usize, usize) {
 }
 
 async fn list(target: &Target, schedule: &Schedule, output: Output) -> Result<String> {
-    let status = call_operator(target, of_type(Type::GetMaintenanceStatus)).await?;
+    let status = call_operator(target, empty_call(Type::GetMaintenanceStatus)).await?;
     let down = status.get_maintenance_status.unwrap_or_default().status.down_machines;
     let view = ClusterView::fetch(target).await?;
     let machines =

@@ -161,7 +161,7 @@ fn is_stdout_closed() -> bool {
 
 /// Prints a message for the user on standard error.
 pub(crate) fn eprint(text: &str) {
-    // Messages quote texts of others, which must not control the terminal.
+    // Messages quote untrusted texts, which must not control the terminal.
     let text = text.replace(|letter: char| letter.is_control() && letter != '\n', "?");
     // There is no other place to report a failed write.
     let _ = writeln!(std::io::stderr(), "mesarch: {text}");

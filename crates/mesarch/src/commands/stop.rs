@@ -30,7 +30,7 @@ theirs again: stop those with their own tools, or remove the framework with `mes
 const END_WITHIN: Duration = Duration::from_secs(60);
 /// Time after which the command says what it waits for.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
-/// Minimum pause between two looks at the tasks, and between two attempts to kill.
+/// Minimum pause between two polls of the tasks, and between two attempts to kill.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Time for attempts to kill. Other commands may take over the framework meanwhile.
 const KILL_WITHIN: Duration = Duration::from_secs(30);

@@ -73,7 +73,7 @@ pub(super) struct Run<'a> {
     /// Deadline for all launches.
     deadline: Option<Instant>,
     interrupted: Option<Signal>,
-    /// True after somebody has stopped a task. The waiting tasks are then not launched.
+    /// True after another command has stopped a task. The waiting tasks are then not launched.
     is_stopped: bool,
     /// True if a part of the output could not be copied.
     has_lost_output: bool,

@@ -16,7 +16,7 @@ use crate::commands::cluster_view::{ClusterView, Task};
 use crate::commands::eprint;
 use reader::Reader;
 
-/// Pause before the next look for output. It doubles while there is none.
+/// Pause before the next poll for output. The pause doubles while no output arrives.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Time for which the output of an ended task is requested from an agent that does not answer.
