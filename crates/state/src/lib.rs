@@ -36,6 +36,7 @@ mod visibility;
 
 pub mod change;
 pub mod command;
+mod detached_runs;
 pub mod digest_comparison;
 pub mod effect;
 pub mod model;
@@ -49,6 +50,7 @@ pub use allocation_policy::POLICY_DEFAULT;
 pub use apply::DroppedRequests;
 pub use change::{Change, Holding, Released};
 pub use command::Command;
+pub use detached_runs::{DETACHED, RUN_LABEL};
 pub use effect::Effect;
 pub use filters::ReplicatedFilter;
 pub use invariants::{Violation, check};

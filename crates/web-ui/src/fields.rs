@@ -36,13 +36,6 @@ pub(crate) fn web_address(framework: &Framework) -> Option<&str> {
     text(&framework.spec.info, &[9]).filter(|url| url.starts_with("http://") || url.starts_with("https://"))
 }
 
-/// Returns true if `FrameworkInfo.labels` has the label of `mesarch run --detach`. Such a framework has no scheduler.
-pub(crate) fn is_detached_run(framework: &Framework) -> bool {
-    let labels = Records::of(field(&framework.spec.info, &[11]).unwrap_or_default());
-    let mut labels = labels.filter_map(|(_, label)| label.bytes());
-    labels.any(|label| (text(label, &[1]), text(label, &[2])) == (Some("mesarch.run"), Some("detached")))
-}
-
 /// `TaskInfo.name`.
 pub(crate) fn task_name(task: &Task) -> &str {
     text(&task.spec.info, &[1]).unwrap_or_default()

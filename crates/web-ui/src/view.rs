@@ -100,6 +100,15 @@ pub(crate) struct FrameworkRow {
     pub(crate) has_filters: bool,
 }
 
+impl FrameworkRow {
+    /// Returns true for a removed framework, and for a detached run whose tasks have ended.
+    pub(crate) fn has_ended(&self) -> bool {
+        let framework = &self.framework;
+        self.removed.is_some()
+            || framework.is_detached_run() && framework.tasks.is_empty() && framework.unreachable.is_empty()
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct TaskRow {
     pub(crate) task: Arc<Task>,

@@ -105,9 +105,12 @@ async fn run_and_describe() -> Result<()> {
     ensure!(timeout(WITHIN, full.wait()).await??.code() == Some(125));
 
     shell.out("quota set eng --limit cpus:0").await?;
-    let _waiting = shell.command("run --role eng true", "")?.spawn()?;
-    shell.shows("describe framework mesarch-run", &["Why it gets no more offers", "limit"]).await?;
-    shell.shows("describe role eng", &["At its limit  cpus", "mesarch-run", "update_quota"]).await
+    let waiting = Running::start(shell.command("run --role eng true", "")?)?;
+    shell.shows("describe framework run:true", &["Why it gets no more offers", "limit"]).await?;
+    shell.shows("describe role eng", &["At its limit  cpus", "run:true", "update_quota"]).await?;
+    ensure!(shell.out("stop true").await?.contains("removed before it started"));
+    ensure!(waiting.wait().await? == 125);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -152,7 +155,8 @@ async fn parts_of_the_output() -> Result<()> {
     );
     ensure!(shell.out("logs timed --since 1h").await? == "early\nlate\n");
     ensure!(shell.out("logs timed --since 2200-01-01T00:00:00Z").await?.is_empty());
-    ensure!(shell.out("get frameworks -o name").await?.is_empty(), "the ended run is removed");
+    ensure!(shell.out("get frameworks -o name").await?.is_empty(), "the ended runs are hidden");
+    shell.shows("get frameworks --all", &["run:timed", "ended"]).await?;
     Ok(())
 }
 
@@ -206,9 +210,7 @@ async fn killed_client() -> Result<()> {
     let mut client = shell.command("run --detach --tasks 2 --cpus 1 --name lonely sleep 600", "")?.spawn()?;
     shell.shows("get tasks", &["running"]).await?;
     client.kill().await?;
-    shell
-        .shows("describe framework mesarch-run", &["detached", "Failover timeout  3650d", "running"])
-        .await?;
+    shell.shows("describe framework run:lonely", &["detached", "Failover timeout  3650d", "running"]).await?;
     ensure!(shell.out("stop lonely").await?.ends_with(" killed\n"));
 
     let mut waiting =
@@ -242,7 +244,7 @@ async fn maintenance() -> Result<()> {
     let anybody = json!({ "type": "ANY" });
     let acls = json!({ "permissive": true, "drain_agents": [{ "principals": anybody, "agents": { "type": "NONE" } }] });
     administer_with(&cluster, &["acl", "set"], &acls.to_string()).await?;
-    ann.out("run --detach --name job --user nobody sleep 600").await?;
+    ann.out("run --detach --name job --tasks 2 --user nobody sleep 600").await?;
     let agents = admin.json("get agents").await?;
     let (id, host) =
         (agents[0]["short_id"].as_str().context("an id")?, agents[0]["hostname"].as_str().context("a host")?);
@@ -250,9 +252,10 @@ async fn maintenance() -> Result<()> {
     admin.exits(2, &format!("drain {id}"), "").await?;
     admin.shows("get tasks", &["running"]).await?;
 
-    // Nobody acknowledges the end of the detached task, and the administrator cannot subscribe for its owner.
-    ensure!(admin.out(&format!("drain {host} --wait --yes")).await?.ends_with("is drained\n"));
+    // No command acts for the detached run: the leader acknowledges the ends of its tasks.
+    admin.out(&format!("drain {host} --yes")).await?;
     admin.shows(&format!("describe agent {id}"), &["drained since", "drain_agent  by admin"]).await?;
+    ensure!(admin.out(&format!("drain {host} --wait --yes")).await?.ends_with("is drained\n"));
     admin.shows("get tasks --all", &["job", "killed"]).await?;
     admin.out(&format!("reactivate {id}")).await?;
     admin.out(&format!("deactivate {id}")).await?;

@@ -3,6 +3,7 @@
 //! `leadership_loop` follows Raft's elections, and `term` runs the leader's state machine ([`mesarch_leader_core`]) for one term.
 //! Request handlers use a [`LeaderHandle`] to propose commands and to send input to the leader task.
 
+mod detached_runs;
 mod feature_level;
 mod leadership_loop;
 mod refused_clients;

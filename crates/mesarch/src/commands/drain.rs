@@ -1,6 +1,5 @@
 //! `mesarch drain`, `deactivate`, `reactivate` and `gone`: take an agent out of service, and back.
 
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -10,10 +9,10 @@ use mesarch_client::v1::master::{Call, call, call::Type};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::commands::admin_request::{Target, call_operator, empty_call};
-use crate::commands::cluster_view::{Agent, AgentCondition, ClusterView, Framework, Task, fetch::next_poll};
+use crate::commands::cluster_view::{Agent, AgentCondition, ClusterView, Task, fetch::next_poll};
 use crate::commands::confirmation::Confirmation;
 use crate::commands::format::{count, first_few};
-use crate::commands::{command_logs, command_runtime, completion, detached, eprint, print};
+use crate::commands::{command_logs, command_runtime, completion, eprint, print};
 use crate::duration::Span;
 
 const EXAMPLES: &str = "\
@@ -100,11 +99,8 @@ pub(crate) fn deactivate(arguments: &AgentArguments, log: Option<&str>) -> Resul
 }
 
 pub(crate) fn reactivate(arguments: &AgentArguments, log: Option<&str>) -> Result<ExitCode> {
-    with_agent(arguments, log, async |target, agent, agent_id| {
+    with_agent(arguments, log, async |target, _, agent_id| {
         target.announce_change()?;
-        if agent.condition == AgentCondition::Draining {
-            collect_detached_runs(target, &ClusterView::fetch(target).await?, agent).await;
-        }
         let reactivate_agent = Some(call::ReactivateAgent { agent_id });
         call_operator(target, Call { reactivate_agent, ..empty_call(Type::ReactivateAgent) }).await?;
         Ok("is reactivated".to_owned())
@@ -177,7 +173,7 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
         match view.agents.iter().find(|it| it.id == agent.id).map(|it| it.condition) {
             None => return Ok("is gone".to_owned()),
             Some(AgentCondition::Drained) => return Ok("is drained".to_owned()),
-            Some(AgentCondition::Draining) => report(progress(target, &view, agent)),
+            Some(AgentCondition::Draining) => report(progress(&view, agent)),
             Some(AgentCondition::Unreachable) => {
                 bail!(
                     "{} is unreachable; the drain continues if it returns, and `mesarch gone` gives it up",
@@ -186,38 +182,18 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
             }
             Some(_) => bail!("the drain of {} is over: somebody has reactivated the agent", agent.label()),
         }
-        let next = next_poll(PAUSE, began);
-        collect_detached_runs(target, &view, agent).await;
-        sleep_until(next).await;
+        sleep_until(next_poll(PAUSE, began)).await;
     }
 }
 
-/// The tasks that keep an agent from being drained.
-fn remaining<'a>(view: &'a ClusterView, agent: &'a Agent) -> impl Iterator<Item = &'a Task> {
-    view.tasks.iter().filter(|task| task.slave_id == agent.id && !task.is_completed)
-}
-
-async fn collect_detached_runs(target: &Target, view: &ClusterView, agent: &Agent) {
-    for framework in remaining(view, agent).map(|task| task.framework_id.as_str()).collect::<BTreeSet<_>>() {
-        detached::collect(target, view, framework).await;
-    }
-}
-
-fn progress(target: &Target, view: &ClusterView, agent: &Agent) -> String {
-    let (ended, live): (Vec<&Task>, Vec<&Task>) = remaining(view, agent).partition(|task| task.has_ended());
+fn progress(view: &ClusterView, agent: &Agent) -> String {
+    let remaining = view.tasks.iter().filter(|task| task.slave_id == agent.id && !task.is_completed);
+    let (ended, live): (Vec<&Task>, Vec<&Task>) = remaining.partition(|task| task.has_ended());
     if !live.is_empty() {
         let names = first_few(live.iter().map(|task| &task.name));
         return format!("waiting for {} to end: {names}", count(live.len(), "task"));
     }
     let owners = view.frameworks.iter().filter(|it| ended.iter().any(|task| task.framework_id == it.id));
-    let owner = |it: &Framework| match detached::other_owner(target, it).filter(|_| it.is_detached_run()) {
-        Some(owner) => format!(
-            "{}, a detached run: {owner} can read its logs, or `mesarch teardown {}` ends all its tasks",
-            it.label(),
-            it.short_id
-        ),
-        None => format!("{}, {}", it.label(), it.condition.name()),
-    };
-    let owners = first_few(owners.map(owner));
+    let owners = first_few(owners.map(|it| format!("{}, {}", it.label(), it.condition.name())));
     format!("waiting for frameworks to acknowledge the end of {}: {owners}", count(ended.len(), "task"))
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::commands::admin_request::Target;
 use crate::commands::cluster_view::{ClusterView, Task, fetch::next_poll, state_name};
 use crate::commands::task_output::{Copier, Sandbox, Start, Stream, is_broken_pipe};
-use crate::commands::{command_logs, command_runtime, completion, detached, eprint, is_stdout_closed};
+use crate::commands::{command_logs, command_runtime, completion, eprint, is_stdout_closed};
 use crate::duration::PastTime;
 use crate::exit_status::usage;
 
@@ -95,12 +95,8 @@ async fn copy(arguments: &Arguments) -> Result<()> {
         }
         copiers.push(copier);
     }
-    if task.state != TaskState::TaskRunning {
-        detached::collect(target, &view, &task.framework_id).await;
-    }
     if arguments.follow && !task.has_ended() {
         follow(target, task, copiers).await?;
-        detached::collect_finally(target, view.framework(&task.framework_id)?).await;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use anyhow::Result;
 use serde::Serialize;
 
 use crate::commands::admin_request::{Output, Target};
-use crate::commands::cluster_view::{AgentCondition, Amounts, ClusterView, FrameworkCondition, state_name};
+use crate::commands::cluster_view::{AgentCondition, Amounts, ClusterView, state_name};
 use crate::commands::format::{amount, count, printable};
 use crate::commands::get::masters::Masters;
 use crate::commands::table::{Screen, Style, render};
@@ -136,7 +136,7 @@ impl Load {
         let mut failures: Vec<Failure> = failures.into_iter().map(failure).collect();
         failures.sort_by_key(|failure| std::cmp::Reverse(failure.tasks));
         failures.truncate(REASONS_MAX);
-        let frameworks = view.frameworks.iter().filter(|it| it.condition != FrameworkCondition::Removed);
+        let frameworks = view.frameworks.iter().filter(|it| !it.condition.is_over());
         Self {
             agents: counts(view.agents.iter().map(|agent| agent.condition.name())),
             frameworks: counts(frameworks.map(|framework| framework.condition.name())),

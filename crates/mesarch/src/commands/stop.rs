@@ -14,6 +14,7 @@ use crate::commands::cluster_view::{
     ClusterView, Framework, FrameworkCondition, Task, fetch::next_poll, state_name,
 };
 use crate::commands::format::first_few;
+use crate::commands::run::framework_name;
 use crate::commands::{command_logs, command_runtime, completion, detached, eprint, print};
 use crate::duration::Span;
 
@@ -60,7 +61,12 @@ async fn stop(arguments: &Arguments) -> Result<()> {
     let view = ClusterView::fetch(target).await?;
     // All names are checked before the first task is killed.
     let mut runs = BTreeMap::<&str, Vec<&Task>>::new();
+    let mut waiting = BTreeMap::<&str, &Framework>::new();
     for name in &arguments.tasks {
+        if let Some(run) = waiting_run(target, &view, name)? {
+            waiting.insert(&run.id, run);
+            continue;
+        }
         for task in select(target, &view, name)? {
             let tasks = runs.entry(&task.framework_id).or_default();
             if !tasks.iter().any(|known| known.id == task.id) {
@@ -70,10 +76,15 @@ async fn stop(arguments: &Arguments) -> Result<()> {
     }
     target.announce_change()?;
     for task in runs.values().flatten().filter(|task| task.has_ended()) {
-        eprint(&format!(
-            "{} had already ended; a run that still waits for offers needs `mesarch teardown`",
-            task.id
-        ));
+        eprint(&format!("{} had already ended", task.id));
+    }
+    for run in waiting.into_values() {
+        detached::remove(target, run).await.context("cannot remove the run")?;
+        print(&format!(
+            "{} removed before it started
+",
+            run.label()
+        ))?;
     }
     for (framework, tasks) in &runs {
         let live: Vec<&Task> = tasks.iter().copied().filter(|task| !task.has_ended()).collect();
@@ -81,15 +92,29 @@ async fn stop(arguments: &Arguments) -> Result<()> {
             kill(target, view.framework(framework)?, &live, grace).await?;
         }
     }
-    let tasks = runs.values().flatten().copied().collect();
-    // A connected `mesarch run` must get the updates itself.
-    let detached = view.frameworks.iter().filter(|it| it.condition == FrameworkCondition::Detached);
-    let detached: Vec<&Framework> = detached.filter(|it| runs.contains_key(it.id.as_str())).collect();
-    wait_for_ends(target, tasks, &detached, END_WITHIN + grace.unwrap_or_default()).await?;
-    for framework in detached {
-        detached::collect_finally(target, framework).await;
+    wait_for_ends(target, runs.into_values().flatten().collect(), END_WITHIN + grace.unwrap_or_default())
+        .await
+}
+
+/// Returns the run with this name that still waits for offers, unless the name also means a live task.
+fn waiting_run<'a>(target: &Target, view: &'a ClusterView, name: &str) -> Result<Option<&'a Framework>> {
+    if view.tasks_named(name, None).is_ok_and(|tasks| tasks.iter().any(|task| !task.has_ended())) {
+        return Ok(None);
     }
-    Ok(())
+    let name = framework_name(name);
+    let is_waiting = |it: &&Framework| {
+        let is_own = it.is_run() && detached::other_owner(target, it).is_none();
+        is_own && it.name == name && it.condition == FrameworkCondition::Active && it.tasks == 0
+    };
+    match view.frameworks.iter().filter(is_waiting).collect::<Vec<_>>()[..] {
+        [] => Ok(None),
+        [run] => Ok(Some(run)),
+        ref runs => bail!(
+            "{} runs with this name wait for offers; choose one for `mesarch teardown`: {}",
+            runs.len(),
+            first_few(runs.iter().map(|run| &run.short_id))
+        ),
+    }
 }
 
 /// Returns the tasks that a name means: several only if they belong to one run.
@@ -156,12 +181,7 @@ fn is_replaced(error: &anyhow::Error) -> bool {
         || matches!(error.downcast_ref(), Some(Ended::Refused(reason)) if reason.contains("failed over"))
 }
 
-async fn wait_for_ends(
-    target: &Target,
-    mut waiting: Vec<&Task>,
-    detached: &[&Framework],
-    within: Duration,
-) -> Result<()> {
+async fn wait_for_ends(target: &Target, mut waiting: Vec<&Task>, within: Duration) -> Result<()> {
     let (announce_at, deadline) = (Instant::now() + ANNOUNCE_AFTER, Instant::now() + within);
     let mut is_announced = false;
     loop {
@@ -169,9 +189,6 @@ async fn wait_for_ends(
         let view =
             ClusterView::fetch(target).await.context("the kills are stored, but their result is unknown")?;
         let next = next_poll(PAUSE, began);
-        for framework in detached {
-            detached::collect(target, &view, &framework.id).await;
-        }
         let mut live = Vec::new();
         for task in waiting {
             match view.tasks.iter().find(|it| (&it.id, &it.framework_id) == (&task.id, &task.framework_id)) {

@@ -3,12 +3,14 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
+use mesarch_client::v1::FrameworkId;
+use mesarch_client::v1::master::{Call, call};
 
-use crate::commands::admin_request::{Target, call_operator};
+use crate::commands::admin_request::{Target, call_operator, empty_call};
 use crate::commands::cluster_view::{ClusterView, FrameworkCondition};
 use crate::commands::confirmation::Confirmation;
 use crate::commands::format::printable;
-use crate::commands::{command_logs, command_runtime, completion, detached, print};
+use crate::commands::{command_logs, command_runtime, completion, print};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,7 +48,9 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
             framework.tasks
         ),
     )?;
-    runtime.block_on(call_operator(&arguments.target, detached::teardown(framework)))?;
+    let teardown = call::Teardown { framework_id: FrameworkId { value: framework.id.clone() } };
+    let call = Call { teardown: Some(teardown), ..empty_call(call::Type::Teardown) };
+    runtime.block_on(call_operator(&arguments.target, call))?;
     print(&format!("removed the framework {label}\n"))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -138,7 +138,7 @@ impl PageContext {
 
     pub(crate) fn has_problem(&self, row: &FrameworkRow) -> bool {
         let is_disconnected = row.removed.is_none() && !row.framework.is_active();
-        is_disconnected && !crate::fields::is_detached_run(&row.framework) || self.is_starving(row)
+        is_disconnected && !row.framework.is_detached_run() || self.is_starving(row)
     }
 
     pub(super) fn all_findings(&self) -> Vec<Finding> {

@@ -36,7 +36,7 @@ pub(super) fn recent_events(view: &View) -> Vec<Event> {
         let framework = &row.framework;
         let (at, tone, verb) = match (row.removed, &framework.connection, framework.reregistered) {
             (Some(at), ..) => (at, Tone::Plain, "ended"),
-            (_, Connection::Disconnected { at, .. }, _) if !crate::fields::is_detached_run(framework) => {
+            (_, Connection::Disconnected { at, .. }, _) if !framework.is_detached_run() => {
                 (view.wall_time(*at), Tone::Warn, "disconnected")
             }
             (.., Some(at)) => (at, Tone::Plain, "subscribed again"),

@@ -49,7 +49,7 @@ impl PageContext {
         let in_tab = |tab: &str| -> Vec<_> {
             let is_in_tab = |row: &&FrameworkRow| match tab {
                 "problems" => self.has_problem(row),
-                _ => row.removed.is_some() == (tab == "ended"),
+                _ => row.has_ended() == (tab == "ended"),
             };
             found.iter().copied().filter(is_in_tab).collect()
         };
@@ -105,9 +105,8 @@ impl PageContext {
     pub(super) fn framework_status(&self, row: &FrameworkRow) -> Markup {
         let (tone, label, since) = match (row.removed, &row.framework.connection) {
             (Some(at), _) => (Tone::Off, "Ended", Some(at)),
-            (_, Connection::Disconnected { .. }) if fields::is_detached_run(&row.framework) => {
-                (Tone::Run, "Detached", None)
-            }
+            _ if row.has_ended() => (Tone::Off, "Ended", None),
+            _ if row.framework.is_detached_run() => (Tone::Run, "Detached", None),
             (_, Connection::Disconnected { at, .. }) => {
                 (Tone::Lost, "Disconnected", Some(self.view.wall_time(*at)))
             }
@@ -137,7 +136,7 @@ impl PageContext {
             (object_head(Section::Frameworks, html! { (row.name()) " " (self.framework_status(row)) }, buttons))
             (self.framework_facts(row))
             @if row.removed.is_none() {
-                @if framework.is_active() { (self.explanation_section(row, explanation)) } @else if fields::is_detached_run(framework) {
+                @if framework.is_active() { (self.explanation_section(row, explanation)) } @else if framework.is_detached_run() {
                     p.note { "“mesarch run --detach” has started these tasks. They run without a scheduler until they end or “mesarch stop” stops them." }
                 } @else {
                     p.note.bad { b { "It gets no offers, because it is not connected. " } (self.failover_consequence(row)) "." }

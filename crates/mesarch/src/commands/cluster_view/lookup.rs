@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use anyhow::{Result, anyhow};
 
-use super::{Agent, ClusterView, Framework, FrameworkCondition, Task, state_name};
+use super::{Agent, ClusterView, Framework, Task, state_name};
 use crate::commands::format::first_few;
 use crate::exit_status::usage;
 
@@ -93,7 +93,7 @@ impl ClusterView {
             &[
                 &|framework| framework.id == text,
                 &|framework| without_cluster(&framework.id) == text,
-                &|framework| framework.name == text && framework.condition != FrameworkCondition::Removed,
+                &|framework| framework.name == text && !framework.condition.is_over(),
                 &|framework| framework.name == text,
             ],
         );

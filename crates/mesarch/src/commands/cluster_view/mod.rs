@@ -15,16 +15,12 @@ use std::collections::{BTreeMap, HashMap};
 use mesarch_client::v1::master::response::{GetState, get_agents, get_frameworks};
 use mesarch_client::v1::{self, DrainState, FrameworkInfo, Resource, TimeInfo, agent_info::capability};
 use mesarch_mesos_api::convert::attributes_from_v1;
+use mesarch_state::{DETACHED, RUN_LABEL};
 use serde::{Deserialize, Serialize};
 
 use crate::commands::format;
 
 pub(super) use task::{Task, state_name};
-
-/// Key of the label with which `mesarch run` marks its frameworks.
-pub(super) const RUN_LABEL: &str = "mesarch.run";
-/// Value of [`RUN_LABEL`] for a run that continues without a client.
-pub(super) const DETACHED: &str = "detached";
 
 /// All objects that the caller may see.
 #[derive(Debug, Default)]
@@ -196,6 +192,8 @@ pub(super) enum FrameworkCondition {
     Active,
     /// A run of `mesarch run --detach` without a client.
     Detached,
+    /// A detached run whose tasks have ended. It stays registered, so that the masters keep these tasks.
+    Ended,
     Disconnected,
     Removed,
 }
@@ -205,9 +203,14 @@ impl FrameworkCondition {
         match self {
             Self::Active => "active",
             Self::Detached => "detached",
+            Self::Ended => "ended",
             Self::Disconnected => "disconnected",
             Self::Removed => "removed",
         }
+    }
+
+    pub(super) fn is_over(self) -> bool {
+        matches!(self, Self::Ended | Self::Removed)
     }
 }
 
@@ -263,11 +266,6 @@ impl Framework {
     /// Returns true if `mesarch run` has created this framework.
     pub(super) fn is_run(&self) -> bool {
         run_label(&self.info).is_some()
-    }
-
-    /// Returns true if `mesarch run --detach` has created this framework, even if a command is connected for it.
-    pub(super) fn is_detached_run(&self) -> bool {
-        run_label(&self.info) == Some(DETACHED)
     }
 
     /// Name and short id, for messages.
@@ -377,7 +375,7 @@ impl ClusterView {
         });
     }
 
-    /// Copies names to the tasks, and counts the tasks of agents and frameworks.
+    /// Copies names to the tasks, counts the tasks of agents and frameworks, and finds the ended runs.
     fn link_tasks(&mut self) {
         let mut agents: HashMap<String, &mut Agent> =
             self.agents.iter_mut().map(|it| (it.id.clone(), it)).collect();
@@ -392,6 +390,12 @@ impl ClusterView {
             if let Some(framework) = frameworks.get_mut(&task.framework_id) {
                 task.framework_name.clone_from(&framework.name);
                 framework.tasks += is_live;
+            }
+        }
+        for run in self.frameworks.iter_mut().filter(|it| it.condition == FrameworkCondition::Detached) {
+            // The resources include those of tasks that the caller may not see.
+            if run.tasks == 0 && run.used_resources.names().next().is_none() {
+                run.condition = FrameworkCondition::Ended;
             }
         }
     }

@@ -12,7 +12,7 @@ use mesarch_proto::admin::ExplainRequest;
 use tokio::time::timeout;
 
 use crate::commands::admin_request::{Output, Target, ask};
-use crate::commands::cluster_view::{Agent, Amounts, ClusterView, Framework, FrameworkCondition, Task};
+use crate::commands::cluster_view::{Agent, Amounts, ClusterView, Framework, Task};
 use crate::commands::cluster_view::{fetch, history, state_name};
 use crate::commands::format::{count, duration, moment};
 use crate::commands::get::usage;
@@ -168,7 +168,7 @@ async fn framework(target: &Target, view: &ClusterView, framework: &Framework) -
     page.fact("Failover timeout", duration(framework.info.failover_timeout()));
     page.fact("Uses", framework.used_resources.summary());
     page.fact("Is offered", framework.offered_resources.summary());
-    if framework.condition != FrameworkCondition::Removed {
+    if !framework.condition.is_over() {
         let request = ExplainRequest { framework: framework.id.clone(), agent: None };
         match ask(target, async |mut client| client.explain(request.clone()).await).await {
             Ok(reply) => {

@@ -134,9 +134,9 @@ impl Arguments {
                     .map(|it| it.name().to_owned())
                     .into()
             }
-            Kind::Frameworks => {
-                [F::Active, F::Detached, F::Disconnected, F::Removed].map(|it| it.name().to_owned()).into()
-            }
+            Kind::Frameworks => [F::Active, F::Detached, F::Ended, F::Disconnected, F::Removed]
+                .map(|it| it.name().to_owned())
+                .into(),
             Kind::Tasks => {
                 (0..).map_while(|number| TaskState::try_from(number).ok()).map(state_name).collect()
             }
@@ -195,7 +195,7 @@ impl Arguments {
             Kind::Frameworks => {
                 let view = self.view().await?;
                 let frameworks = view.frameworks.iter().filter(|it| {
-                    let is_hidden = self.hides_ended() && it.condition == FrameworkCondition::Removed;
+                    let is_hidden = self.hides_ended() && it.condition.is_over();
                     !is_hidden && self.has_state(it.condition.name()) && self.finds(&[&it.short_id, &it.name])
                         || self.search.as_ref() == Some(&it.id)
                 });

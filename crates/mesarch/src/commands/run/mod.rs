@@ -13,14 +13,12 @@ use mesarch_client::builders::framework;
 use mesarch_client::scheduler::Options;
 use mesarch_client::v1::scheduler::OfferConstraints;
 use mesarch_client::v1::scheduler::offer_constraints::{RoleConstraints, role_constraints::Group};
-use mesarch_client::v1::{
-    FrameworkInfo, Label, Labels, OfferFilters, framework_info::capability, offer_filters, value,
-};
+use mesarch_client::v1::{FrameworkInfo, Label, Labels, OfferFilters, offer_filters, value};
+use mesarch_state::{DETACHED, RUN_LABEL};
 use mesarch_types::Role;
 use tokio::sync::oneshot;
 
 use crate::commands::admin_request::Target;
-use crate::commands::cluster_view::{DETACHED, RUN_LABEL};
 use crate::commands::{StopSignals, command_logs, command_runtime, eprint};
 use crate::duration::Span;
 use crate::exit_status::{status_of_signal, usage};
@@ -109,6 +107,11 @@ async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
     }
 }
 
+/// Name of the framework of a run whose tasks have this name.
+pub(super) fn framework_name(task_name: &str) -> String {
+    format!("run:{task_name}")
+}
+
 impl Arguments {
     /// Prints a status line, unless the user wants none.
     fn report(&self, text: &str) {
@@ -133,11 +136,7 @@ impl Arguments {
     }
 
     fn framework_info(&self) -> FrameworkInfo {
-        let mut usual = framework("mesarch-run");
-        if self.detach {
-            // Without a client to acknowledge it, TASK_KILLING would delay the report of the task's end.
-            usual.capabilities.retain(|it| it.r#type() != capability::Type::TaskKillingState);
-        }
+        let usual = framework(&framework_name(self.task.name()));
         let least = [("cpus", self.task.cpus), ("mem", self.task.mem)];
         let least = least.map(|(name, value)| (name.to_owned(), value::Scalar { value }));
         let least = offer_filters::ResourceQuantities { quantities: least.into() };

@@ -64,6 +64,12 @@ impl Task {
     }
 }
 
+/// Returns true if a reconciliation says that the masters do not have the task.
+fn is_absent(status: &TaskStatus) -> bool {
+    matches!(status.state(), TaskState::TaskGone | TaskState::TaskUnknown | TaskState::TaskLost)
+        && status.reason() == Reason::Reconciliation
+}
+
 /// A subscribed run.
 pub(super) struct Run<'a> {
     arguments: &'a Arguments,
@@ -118,20 +124,10 @@ impl<'a> Run<'a> {
         let mut handled = self.handle_events(interrupted).await;
         if handled.is_ok() && self.arguments.detach && self.interrupted.is_none() {
             let launched = self.tasks.iter().filter(|task| task.launch.is_some());
-            handled = print(
-                &launched
-                    .map(|task| {
-                        format!(
-                            "{}
-",
-                            task.id.value
-                        )
-                    })
-                    .collect::<String>(),
-            );
+            handled = print(&launched.map(|task| format!("{}\n", task.id.value)).collect::<String>());
             self.remove_old_runs().await;
         }
-        if handled.is_err() || self.interrupted.is_some() || !self.tasks.iter().any(Task::is_live) {
+        if handled.is_err() || self.interrupted.is_some() || !self.arguments.detach {
             let _ = timeout(TEARDOWN_TIMEOUT, self.scheduler.calls().teardown()).await;
         }
         handled?;
@@ -221,7 +217,8 @@ impl<'a> Run<'a> {
         match event {
             Event::Offers(offers) => self.take_offers(offers).await,
             Event::Update(status) => {
-                self.take_update(&status).await?;
+                let ended = self.missed_end(&status).await;
+                self.take_update(ended.as_ref().unwrap_or(&status)).await?;
                 // The master repeats an update whose acknowledgement is lost.
                 let _ = self.scheduler.calls().acknowledge(&status).await;
                 Ok(())
@@ -327,6 +324,23 @@ impl<'a> Run<'a> {
         if tasks.is_empty() { Ok(()) } else { self.scheduler.calls().reconcile(tasks).await }
     }
 
+    /// Looks up a task that a reconciliation reports as gone. While a detached run is disconnected, the leader acknowledges
+    /// its updates, so the task may have run to its end and must not start again.
+    async fn missed_end(&self, status: &TaskStatus) -> Option<TaskStatus> {
+        if !self.arguments.detach || !is_absent(status) {
+            return None;
+        }
+        let failed = |message| TaskStatus { reason: None, message, ..status.clone() };
+        let view = match ClusterView::fetch(&self.arguments.target).await {
+            Ok(view) => view,
+            Err(error) => return Some(failed(Some(format!("cannot tell whether it has run: {error:#}")))),
+        };
+        let framework = &self.options.framework.id.as_ref()?.value;
+        let task =
+            view.tasks.iter().rfind(|it| (&it.framework_id, &it.id) == (framework, &status.task_id.value))?;
+        Some(TaskStatus { state: task.state as i32, ..failed(task.reason.clone()) })
+    }
+
     async fn take_update(&mut self, status: &TaskStatus) -> Result<(), CallError> {
         let Some(index) = self.tasks.iter().position(|task| task.id == status.task_id && task.is_live())
         else {
@@ -335,10 +349,8 @@ impl<'a> Run<'a> {
         let task = &mut self.tasks[index];
         let was_uncertain =
             task.launch.as_mut().is_some_and(|launch| std::mem::take(&mut launch.is_uncertain));
-        let is_absent =
-            matches!(status.state(), TaskState::TaskGone | TaskState::TaskUnknown | TaskState::TaskLost);
         // The launch never happened, or its offer was rescinded. The task needs another offer.
-        if was_uncertain && is_absent && status.reason() == Reason::Reconciliation
+        if was_uncertain && is_absent(status)
             || status.state() == TaskState::TaskDropped && status.reason() == Reason::InvalidOffers
         {
             task.launch = None;

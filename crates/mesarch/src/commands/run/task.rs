@@ -50,6 +50,12 @@ pub(super) struct TaskArguments {
 }
 
 impl TaskArguments {
+    /// The value of `--name`, or else the program or the image.
+    pub(super) fn name(&self) -> &str {
+        let names = self.name.iter().chain(self.command.first()).chain(&self.docker).chain(&self.image);
+        names.map(String::as_str).next().unwrap_or_default()
+    }
+
     /// Builds a task without its agent and resources.
     pub(super) fn builder(&self, id: &str) -> Result<TaskBuilder> {
         for (flag, amount) in [("--cpus", self.cpus), ("--mem", self.mem)] {
@@ -59,18 +65,18 @@ impl TaskArguments {
         }
         self.check_ports()?;
         let (command, image) = (&self.command, self.docker.as_ref().or(self.image.as_ref()));
-        let (task, name) = match (image, command.first()) {
+        let task = match (image, command.first()) {
             (Some(image), _) if image.is_empty() => {
                 return Err(usage("--docker and --image need the name of an image"));
             }
-            (Some(image), program) => {
+            (Some(image), _) => {
                 let build = if self.docker.is_some() { TaskBuilder::docker } else { TaskBuilder::image };
-                (build(id, image, command), program.unwrap_or(image))
+                build(id, image, command)
             }
-            (None, Some(program)) => (TaskBuilder::program(id, program, command), program),
+            (None, Some(program)) => TaskBuilder::program(id, program, command),
             (None, None) => return Err(usage("missing command")),
         };
-        let mut task = task.name(self.name.as_deref().unwrap_or(name));
+        let mut task = task.name(self.name());
         for variable in &self.env {
             let (name, value) = variable
                 .split_once('=')
