@@ -190,7 +190,7 @@ impl PageContext {
 
     pub(crate) fn framework_link(&self, id: &FrameworkId) -> Markup {
         match self.view.framework(id.as_str()) {
-            Some(row) => html! { a href=(self.view.framework_path(id)) { (row.name()) } },
+            Some(row) => html! { a href=(self.view.framework_path(id)) { (row.name) } },
             None => html! { span.soft { (self.view.short(id)) } },
         }
     }

@@ -41,6 +41,11 @@ pub(crate) fn task_name(task: &Task) -> &str {
     text(&task.spec.info, &[1]).unwrap_or_default()
 }
 
+/// `TaskInfo.command.user`.
+pub(crate) fn task_user(task: &Task) -> Option<&str> {
+    whole_text(&task.spec.info, &[7, 5])
+}
+
 /// `command.user` of the task's executor. The executor of a command task has the user of the task's command.
 pub(crate) fn executor_user(task: &Task) -> Option<&str> {
     whole_text(task.spec.executor.as_ref().map_or(&task.spec.info, |executor| &executor.info), &[7, 5])

@@ -5,6 +5,9 @@ use mesarch_types::WallMillis;
 
 use crate::{PageContext, Section, Theme, format::count, view::AgentStatus};
 
+/// Age of a master's state above which pages say so although there is a leader.
+const STALE_AFTER_MS: u64 = 10_000;
+
 /// Interval at which the script requests a live page again, in seconds.
 const REFRESH_SECONDS: u32 = 5;
 /// Centers of the circles of the logo.
@@ -50,7 +53,12 @@ impl PageContext {
                     a.skip href="#main" { "Skip to content" }
                     (self.top_bar(document))
                     div #banner role="status" { (self.banner()) }
-                    main #main { (document.main) }
+                    main #main {
+                        (document.main)
+                        @if self.view.is_restricted {
+                            p.note { "The ACLs hide some objects from you. Lists and sums omit them, and their resources appear as free." }
+                        }
+                    }
                     (self.footer())
                 }
             }
@@ -119,6 +127,12 @@ impl PageContext {
                     }
                     a href=(Section::Masters.path()) { "Show the masters" }
                 }
+            } @else if let Some(known) = known.filter(|_| self.staleness_ms > Some(STALE_AFTER_MS)) {
+                p.banner {
+                    b { "This master lags behind the leader. " }
+                    span aria-live="off" { "The data of this page is from " (self.ago(known)) ". " }
+                    a href=(Section::Masters.path()) { "Show the masters" }
+                }
             }
         }
     }
@@ -135,7 +149,6 @@ impl PageContext {
                         (name, true) => { "Signed in as " (name) ", administrator" }
                         (name, false) => { "Signed in as " (name) }
                     }
-                    @if self.view.is_restricted { ". Lists and sums omit what the ACLs hide from you" }
                 }
                 a href="/help" { "HTTP endpoints" }
                 button type="button" data-keys hidden { "Keyboard shortcuts" }

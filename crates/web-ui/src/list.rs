@@ -52,9 +52,8 @@ pub(crate) struct Search<'a>(pub(crate) &'a str);
 
 impl Search<'_> {
     pub(crate) fn matches(self, text: &str) -> bool {
-        let wanted = self.0.as_bytes();
-        wanted.is_empty()
-            || text.as_bytes().windows(wanted.len()).any(|part| part.eq_ignore_ascii_case(wanted))
+        // `contains` takes linear time, also for texts that were chosen to be slow.
+        self.0.is_empty() || text.to_ascii_lowercase().contains(&self.0.to_ascii_lowercase())
     }
 }
 

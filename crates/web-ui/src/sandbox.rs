@@ -149,12 +149,12 @@ impl FilePart {
 
     /// Returns the content as text, without the control sequences with which terminals show colors.
     pub fn text(&self) -> String {
-        let text = String::from_utf8_lossy(&self.data);
+        let text = String::from_utf8_lossy(&self.data).replace("\x1b(B", "");
         let mut pieces = text.split("\x1b[");
         let first = pieces.next().unwrap_or_default();
         let rest = pieces.map(|piece| {
             let rest =
-                piece.trim_start_matches(|letter: char| letter.is_ascii_digit() || ";?".contains(letter));
+                piece.trim_start_matches(|letter: char| letter.is_ascii_digit() || ":;?".contains(letter));
             rest.strip_prefix(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(rest)
         });
         std::iter::once(first).chain(rest).collect()

@@ -19,7 +19,7 @@ use crate::{
     amounts::{Amounts, Kind, Usage},
     components::Tone,
     fields,
-    format::{HOUR_MS, words},
+    format::{HOUR_MS, shortened, words},
     pages::OverviewData,
     route::{Section, encode},
 };
@@ -88,6 +88,8 @@ pub(crate) struct AgentRow {
 #[derive(Debug)]
 pub(crate) struct FrameworkRow {
     pub(crate) framework: Arc<Framework>,
+    /// The name for display, or the id of a framework without a name.
+    pub(crate) name: String,
     pub(crate) removed: Option<WallMillis>,
     pub(crate) usage: Usage,
     /// Positions of the framework's tasks in [`View::tasks`].
@@ -98,15 +100,6 @@ pub(crate) struct FrameworkRow {
     pub(crate) failures: usize,
     /// True if the framework has declined resources for more than ten seconds.
     pub(crate) has_filters: bool,
-}
-
-impl FrameworkRow {
-    /// Returns true for a removed framework, and for a detached run whose tasks have ended.
-    pub(crate) fn has_ended(&self) -> bool {
-        let framework = &self.framework;
-        self.removed.is_some()
-            || framework.is_detached_run() && framework.tasks.is_empty() && framework.unreachable.is_empty()
-    }
 }
 
 #[derive(Debug)]
@@ -189,10 +182,9 @@ impl TaskRow {
 }
 
 impl FrameworkRow {
-    pub(crate) fn name(&self) -> String {
-        let framework = &self.framework;
-        let name = &framework.spec.name;
-        crate::format::shortened(if name.trim().is_empty() { framework.id.as_str() } else { name })
+    /// Returns true for a removed framework, and for a detached run whose tasks have ended.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.removed.is_some() || self.framework.is_ended_run()
     }
 
     /// Returns true if the state has dropped tasks that ended since `since`.
@@ -210,7 +202,7 @@ fn id_prefix(state: &State) -> String {
 
 /// Finds a present or removed framework by its id, with or without the cluster's prefix.
 pub(crate) fn find_framework<'a>(state: &'a State, id: &str) -> Option<&'a Framework> {
-    [format!("{}{id}", id_prefix(state)).into(), id.into()].iter().find_map(|id: &FrameworkId| {
+    [id.into(), format!("{}{id}", id_prefix(state)).into()].iter().find_map(|id: &FrameworkId| {
         state.framework(id).or_else(|| state.removed_framework(id)?.record.as_deref())
     })
 }
@@ -255,7 +247,9 @@ impl View {
             self.framework_positions.insert(framework.id.clone(), self.frameworks.len());
             let (has_filters, usage) = (filtering.contains(&framework.id), Usage::default());
             let (tasks, live_tasks, failures) = (0..0, 0, 0);
+            let name = Some(&*framework.spec.name).filter(|name| !name.trim().is_empty());
             self.frameworks.push(FrameworkRow {
+                name: shortened(name.unwrap_or(framework.id.as_str())),
                 framework,
                 removed,
                 usage,
@@ -382,25 +376,36 @@ impl View {
         WallMillis(self.state.wall().0.saturating_add(at.0).saturating_sub(self.state.now().0))
     }
 
-    /// Removes the cluster's prefix from an id.
+    /// Removes the cluster's prefix from an id that the cluster has assigned. Frameworks may also choose their ids, so the
+    /// rest can be the id of another one.
     pub(crate) fn short<'a>(&self, id: &'a (impl AsRef<str> + ?Sized)) -> &'a str {
-        id.as_ref().strip_prefix(&self.prefix).filter(|rest| !rest.is_empty()).unwrap_or(id.as_ref())
+        let is_short = |rest: &&str| {
+            rest.starts_with(|first: char| first.is_ascii_digit())
+                && self.framework(rest).is_none()
+                && self.agent(rest).is_none()
+        };
+        id.as_ref().strip_prefix(&self.prefix).filter(is_short).unwrap_or(id.as_ref())
     }
 
     /// Returns the ids that a short or a full id can stand for.
     pub(crate) fn full_ids(&self, id: &str) -> [String; 2] {
-        [format!("{}{id}", self.prefix), id.to_owned()]
+        [id.to_owned(), format!("{}{id}", self.prefix)]
     }
 
     pub(crate) fn agent(&self, id: &str) -> Option<&AgentRow> {
         self.agent_positions.get(id).map(|position| &self.agents[*position])
     }
 
-    /// Finds an agent by its id, or by a host name that no other agent has.
+    /// Finds an agent by its id, or by a host name that no other agent has. Unreachable agents count only if the host has no
+    /// other one.
     pub(crate) fn find_agent(&self, name: &str) -> Option<&AgentRow> {
         self.full_ids(name).iter().find_map(|id| self.agent(id)).or_else(|| {
             let mut named = self.agents.iter().filter(|row| &*row.agent.spec.hostname == name);
-            named.next().filter(|_| named.next().is_none())
+            let first = named.next()?;
+            named
+                .next()
+                .is_none_or(|second| second.status.is_away() && !first.status.is_away())
+                .then_some(first)
         })
     }
 

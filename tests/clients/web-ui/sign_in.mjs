@@ -8,7 +8,8 @@ const page = await profile.newPage();
 
 await page.goto("/ui/tasks/1-0000/of-ann");
 await shows(page, /output of ann/);
-assert.match(await textOf(page, "footer"), /Signed in as ann\. Lists and sums omit/);
+assert.match(await textOf(page, "footer"), /Signed in as ann/);
+assert.match(await textOf(page, "main"), /The ACLs hide some objects/);
 
 await page.goto("/ui/agents/1-S0");
 await page.click("a.denied:text-is('Drain…')");

@@ -89,9 +89,13 @@ impl Running {
         self.child.kill().await.context("cannot kill it")
     }
 
+    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
+        send(self.child.id().context("it has ended")?, signal)
+    }
+
     /// Sends a signal, waits for the end, and returns the exit status.
     pub(crate) async fn end(self, signal: Signal) -> Result<i32> {
-        send(self.child.id().context("it has ended")?, signal)?;
+        self.signal(signal)?;
         self.wait().await.with_context(|| format!("after {signal:?}"))
     }
 

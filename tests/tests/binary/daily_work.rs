@@ -104,11 +104,24 @@ async fn run_and_describe() -> Result<()> {
     let mut full = shell.command("run echo lost", "")?.stdout(std::fs::File::create("/dev/full")?).spawn()?;
     ensure!(timeout(WITHIN, full.wait()).await??.code() == Some(125));
 
+    let cleaning = shell.exits(125, "run", "sleep 0.3; echo result; rm stdout").await?;
+    ensure!(cleaning.err.contains("the end of stdout may be missing"), "{cleaning:?}");
+
+    // Nobody reads standard error, and the task fills the pipe.
+    let mut blocked = shell.command("run --name blocked", "seq 200000 >&2; echo full; exec sleep 600")?;
+    blocked.stderr(Stdio::piped());
+    let mut blocked = Running::start(blocked)?;
+    blocked.skip_to("full").await?;
+    sleep(Duration::from_millis(500)).await;
+    blocked.signal(Signal::TERM)?;
+    shell.shows("get tasks blocked --all", &["killed"]).await?;
+    ensure!(blocked.end(Signal::TERM).await? == 128 + 15);
+
     shell.out("quota set eng --limit cpus:0").await?;
     let waiting = Running::start(shell.command("run --role eng true", "")?)?;
     shell.shows("describe framework run:true", &["Why it gets no more offers", "limit"]).await?;
     shell.shows("describe role eng", &["At its limit  cpus", "run:true", "update_quota"]).await?;
-    ensure!(shell.out("stop true").await?.contains("removed before it started"));
+    ensure!(shell.out("stop true").await?.ends_with(" removed\n"));
     ensure!(waiting.wait().await? == 125);
     Ok(())
 }
@@ -220,6 +233,16 @@ async fn killed_client() -> Result<()> {
     shell.exits(2, "stop run-", "").await?;
     shell.out("stop queue").await?;
     ensure!(waiting.wait().await? == 128 + 15, "the second task must not start");
+
+    let waiting =
+        Running::start(shell.command("run --detach --tasks 2 --cpus 1 --name pair sleep 600", "")?)?;
+    shell.shows("get tasks pair", &["running"]).await?;
+    shell.out("stop pair").await?;
+    ensure!(waiting.wait().await? == 128 + 15);
+    ensure!(
+        shell.out("get tasks pair --all -o name").await?.lines().count() == 1,
+        "the second task must not start"
+    );
 
     let ids = shell.out("run --detach --tasks 3 sleep 600").await?;
     let stops: Vec<_> = ids

@@ -24,6 +24,12 @@ impl Operator<'_> {
     pub(crate) async fn add_window(&self, window: Window) -> Result<(), ApiError> {
         self.edit_schedule(|windows| {
             check_count("machines", window.machines.len(), ENTRIES_MAX)?;
+            let scheduled: BTreeSet<_> = windows.iter().flat_map(|window| &window.machines).collect();
+            if let Some(machine) = window.machines.iter().find(|machine| scheduled.contains(machine)) {
+                return Err(ApiError::Conflict(format!(
+                    "{machine} already has a window; cancel that one first"
+                )));
+            }
             windows.push(window);
             let all = windows.iter().flat_map(|window| &window.machines);
             let names: Vec<String> = all.map(ToString::to_string).collect();

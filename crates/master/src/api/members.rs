@@ -9,6 +9,10 @@ use mesarch_types::NodeId;
 use super::{ApiError, Operator, leader};
 use crate::{context::ServerContext, leadership::settled, security::authorization::require_admin};
 
+/// Time after which an unhealthy master cannot get the leadership, in milliseconds. A new leader does not know the health
+/// of the others at first.
+const UNHEALTHY_MS_MIN: u64 = 3000;
+
 /// Maximum time to wait for a new leader, so that the client can be redirected to it.
 const NEXT_LEADER_WAIT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts for a change while this master repeatedly loses and regains the leadership.
@@ -118,6 +122,13 @@ pub(crate) async fn transfer_leader(
     to: Option<NodeId>,
 ) -> Result<(), ApiError> {
     require_admin(&context.caller)?;
+    let has_failed = |to: &NodeId| {
+        server.consensus.health().get(to).is_some_and(|it| !it.healthy && it.for_ms >= UNHEALTHY_MS_MIN)
+    };
+    // The leader would step down all the same, and another master would win the election.
+    if let Some(to) = to.filter(has_failed) {
+        return Err(ApiError::Conflict(format!("master {to} is not healthy; choose another one")));
+    }
     // Afterwards this master cannot commit the note any more.
     let values = (
         format!("master {}", server.options.node_id),

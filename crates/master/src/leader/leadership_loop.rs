@@ -134,6 +134,7 @@ async fn lead(
         () = work.run(&mut entries) => {}
         () = feature_level::rise(deps, &leader) => {}
         () = detached_runs::acknowledge(&leader) => {}
+        () = detached_runs::remove_old(&leader) => {}
         () = &mut over => tracing::info!(term, "this master does not lead any more"),
         // Close all streams and links. If clients stayed connected to a leader without a quorum, the next leader would
         // treat them as disconnected.

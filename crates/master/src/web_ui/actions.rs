@@ -3,7 +3,7 @@
 //! A browser cannot follow the redirect of a form to another master, because that is another origin. A follower
 //! therefore forwards the form with the user's credential, and the leader authenticates and authorizes the user itself.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     api::{self, ApiError, ErrorKind, MemberChange, Operator, validation::invalid},
+    leadership::Leadership,
     operator_calls,
     protocol::{FRESHNESS, codes},
 };
@@ -39,6 +40,8 @@ const FORM_BYTES_MAX: usize = 1 << 20;
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
 /// Maximum time for the leader's answer.
 const LEADER_WAIT: Duration = Duration::from_secs(60);
+/// Maximum time for the answer of a leader that has been replaced. The action itself may be the cause.
+const REPLACED_WAIT: Duration = Duration::from_secs(5);
 /// Maximum time until this master has applied the change. The next page may otherwise show the earlier state.
 const APPLY_WAIT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts while the leader changes. Only attempts without an effect are repeated.
@@ -128,10 +131,13 @@ impl UiRequest<'_> {
             text: format!("This master cannot reach the leader {leader} ({error}); nothing was changed."),
         })?;
         let path = action.path();
-        let response =
-            timeout(LEADER_WAIT, connection.exchange(&path, self.forwarded_headers(), Some(form.clone())))
-                .await;
-        let response = response.map_err(Into::into).flatten().map_err(|error| Failure {
+        let exchange =
+            timeout(LEADER_WAIT, connection.exchange(&path, self.forwarded_headers(), Some(form.clone())));
+        let response = tokio::select! {
+            response = exchange => response.map_err(Into::into).flatten(),
+            () = self.replacement_of(leader) => Err(io::Error::other("another master leads now").into()),
+        };
+        let response = response.map_err(|error| Failure {
             status: StatusCode::SERVICE_UNAVAILABLE,
             text: format!("The leader has not answered ({error}). The change may have been made: check before you try again."),
         })?;
@@ -139,6 +145,18 @@ impl UiRequest<'_> {
         index
             .filter(|_| response.status().is_success())
             .ok_or_else(|| Failure { status: response.status(), text: reason(&response) })
+    }
+
+    /// Waits until `leader` has been replaced and has had time to answer.
+    async fn replacement_of(&self, leader: &str) {
+        let is_replaced = |now: &Leadership| match now {
+            Leadership::Following { leader: other, .. } => **other != *leader,
+            Leadership::Leading(_) => true,
+            Leadership::Electing { .. } => false,
+        };
+        // An error means that this master stops.
+        let _ = self.server.leadership.clone().wait_for(is_replaced).await.map(drop);
+        sleep(REPLACED_WAIT).await;
     }
 
     fn forwarded_headers(&self) -> HeaderMap {

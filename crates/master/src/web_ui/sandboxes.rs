@@ -4,7 +4,12 @@
 //! first, and limits the request to the Unix user that it has checked. The agent then refuses the sandboxes of other
 //! users, for example that of a later task with the same id.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -22,6 +27,7 @@ use mesarch_web_ui::{
     Content, FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, Problem, ProblemKind, SandboxContent,
     TaskAddress, TaskSandbox,
 };
+use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use prost::Message;
 use tokio::{
@@ -50,17 +56,46 @@ const FOLLOW_LAG_BYTES_MAX: u64 = 4 * PART_BYTES;
 
 #[derive(Debug)]
 pub(super) struct AgentRequestLimits {
-    reads: Arc<Semaphore>,
-    downloads: Arc<Semaphore>,
+    reads: SharedLimit,
+    downloads: SharedLimit,
 }
 
 impl Default for AgentRequestLimits {
     fn default() -> Self {
-        Self {
-            reads: Arc::new(Semaphore::new(READS_MAX)),
-            downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
-        }
+        Self { reads: SharedLimit::new(READS_MAX), downloads: SharedLimit::new(DOWNLOADS_MAX) }
     }
+}
+
+/// A limit of which one agent or user gets at most a quarter.
+#[derive(Debug)]
+struct SharedLimit {
+    all: Arc<Semaphore>,
+    share: usize,
+    by_holder: Mutex<HashMap<String, Weak<Semaphore>>>,
+}
+
+impl SharedLimit {
+    fn new(permits: usize) -> Self {
+        Self { all: Arc::new(Semaphore::new(permits)), share: permits / 4, by_holder: Mutex::default() }
+    }
+
+    fn try_acquire(&self, holder: &str) -> Option<[OwnedSemaphorePermit; 2]> {
+        let mut by_holder = self.by_holder.lock();
+        by_holder.retain(|_, share| share.strong_count() > 0);
+        let share = by_holder.get(holder).and_then(Weak::upgrade);
+        let share = share.unwrap_or_else(|| Arc::new(Semaphore::new(self.share)));
+        by_holder.insert(holder.to_owned(), Arc::downgrade(&share));
+        Some([share.try_acquire_owned().ok()?, self.all.clone().try_acquire_owned().ok()?])
+    }
+}
+
+/// The purpose of a connection to an agent.
+#[derive(Clone, Copy)]
+enum Purpose {
+    /// Lasts long only if the agent hangs.
+    Read,
+    /// Lasts as long as the user wants.
+    Download,
 }
 
 /// A connection to the agent of one task.
@@ -68,7 +103,7 @@ struct SandboxReader<'a> {
     sandbox: &'a TaskSandbox,
     connection: Connection,
     headers: HeaderMap,
-    permit: OwnedSemaphorePermit,
+    permit: [OwnedSemaphorePermit; 2],
 }
 
 fn silent(error: impl std::fmt::Display) -> Problem {
@@ -186,17 +221,19 @@ impl UiRequest<'_> {
     async fn open<'a>(
         &self,
         sandbox: &'a TaskSandbox,
-        limit: &Arc<Semaphore>,
+        purpose: Purpose,
     ) -> Result<SandboxReader<'a>, Problem> {
         let permissions = &self.context.caller.permissions;
         let (host, port) = sandbox.agent(permissions)?;
-        let permit = limit.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| {
+        let (limits, address) = (&self.server.web_ui.agent_requests, authority(host, port));
+        let permit = match purpose {
+            Purpose::Read => limits.reads.try_acquire(&address),
+            Purpose::Download => limits.downloads.try_acquire(self.context.caller.name()),
+        };
+        let permit = permit.ok_or_else(|| {
             Problem::new(ProblemKind::Unavailable, "This master reads too many files at once; try again")
         })?;
-        let connection = Connection::open(self.server, MachineRole::Agent, &authority(host, port))
-            .await
-            .map_err(silent)?;
+        let connection = Connection::open(self.server, MachineRole::Agent, &address).await.map_err(silent)?;
         let restriction = (!permissions.allows_all(Action::AccessSandbox))
             .then(|| SandboxUser(sandbox.user.clone()).header());
         let headers = restriction.map(|value| (header::AUTHORIZATION, value)).into_iter().collect();
@@ -205,14 +242,16 @@ impl UiRequest<'_> {
 
     pub(super) async fn sandbox_content(&self, sandbox: &TaskSandbox) -> Result<SandboxContent, Problem> {
         in_time(async {
-            let mut reader = self.open(sandbox, &self.server.web_ui.agent_requests.reads).await?;
+            let mut reader = self.open(sandbox, Purpose::Read).await?;
             let mut output = [FilePart::default(), FilePart::default()];
             let mut missing = Vec::new();
             for (file, part) in OUTPUT_FILES.into_iter().zip(&mut output) {
                 match reader.tail(file, TAIL_BYTES).await {
                     Ok(tail) => *part = tail,
-                    // A task can delete its output files.
-                    Err(problem) if problem.kind == ProblemKind::NotFound => missing.push(problem),
+                    // A task can delete its output files, or replace them by directories.
+                    Err(problem) if matches!(problem.kind, ProblemKind::NotFound | ProblemKind::Invalid) => {
+                        missing.push(problem)
+                    }
                     Err(problem) => return Err(problem),
                 }
             }
@@ -227,22 +266,22 @@ impl UiRequest<'_> {
     /// Responds with a part of a file as a page, with the next part as JSON for the script, or with the whole file.
     pub(super) async fn file(&self, address: &TaskAddress) -> Result<Response<Body>, Busy> {
         let (file, offset) = (self.parameters.get("file"), self.parameters.number("offset"));
-        let (limits, sandbox) = (&self.server.web_ui.agent_requests, self.find_task(address));
-        let open = async |limit| self.open(sandbox.as_ref().map_err(Problem::clone)?, limit).await;
+        let sandbox = self.find_task(address);
+        let open = async |purpose| self.open(sandbox.as_ref().map_err(Problem::clone)?, purpose).await;
         if !self.parameters.get("download").is_empty() {
-            return match in_time(async { open(&limits.downloads).await?.download(file).await }).await {
+            return match in_time(async { open(Purpose::Download).await?.download(file).await }).await {
                 Ok(response) => Ok(response),
-                Err(problem) => self.page(Content::Problem(problem)).await,
+                Err(problem) => self.page(Content::Problem(problem.without_retry())).await,
             };
         }
         if self.header(header::ACCEPT) == "application/json" {
             let part =
-                in_time(async { open(&limits.reads).await?.follow(file, offset.unwrap_or(0)).await }).await;
+                in_time(async { open(Purpose::Read).await?.follow(file, offset.unwrap_or(0)).await }).await;
             let fields = |it: FilePart| serde_json::json!({"data": it.text(), "start": it.offset, "offset": it.end(), "size": it.size});
             return Ok(json(part.map(fields)));
         }
         let part = in_time(async {
-            let mut reader = open(&limits.reads).await?;
+            let mut reader = open(Purpose::Read).await?;
             match offset {
                 Some(offset) => reader.read(file, offset, PART_BYTES).await,
                 None => reader.tail(file, PART_BYTES).await,
@@ -250,5 +289,18 @@ impl UiRequest<'_> {
         });
         let content = part.await.and_then(|part| Ok(Content::File(Box::new(sandbox.clone()?), part)));
         self.page(content.unwrap_or_else(Content::Problem)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn one_holder_gets_a_quarter_of_a_limit() {
+        let limit = super::SharedLimit::new(4);
+        let held = ["a", "b", "c", "d"].map(|holder| (limit.try_acquire(holder), limit.try_acquire(holder)));
+        assert!(held.iter().all(|(first, second)| first.is_some() && second.is_none()));
+        assert!(limit.try_acquire("e").is_none());
+        drop(held);
+        assert!(limit.try_acquire("a").is_some());
     }
 }

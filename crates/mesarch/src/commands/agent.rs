@@ -37,11 +37,11 @@ pub(crate) struct Arguments {
     /// Address to listen on, for executors and tools
     #[arg(long, default_value = "127.0.0.1:5051", value_name = "IP:PORT")]
     listen: SocketAddr,
-    /// Address under which executors and tools reach this agent, if it differs from --listen; required with --listen
+    /// Address under which executors reach this agent, if it differs from --listen; required with --listen
     /// 0.0.0.0
     #[arg(long, value_name = "HOST[:PORT]")]
     advertise: Option<String>,
-    /// Host name under which others reach this machine [default: the advertised address]
+    /// Host name under which masters, frameworks and commands reach this machine [default: the advertised address]
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
     /// Directory for checkpoints and sandboxes

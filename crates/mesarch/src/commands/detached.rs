@@ -6,12 +6,10 @@ use anyhow::Result;
 use mesarch_client::scheduler::{Options, Scheduler};
 
 use crate::commands::admin_request::Target;
-use crate::commands::cluster_view::{ClusterView, Framework, FrameworkCondition};
+use crate::commands::cluster_view::Framework;
 
 /// Timeout for subscribing, and for each call.
 const CALL_WITHIN: Duration = Duration::from_secs(5);
-/// Number of a user's ended detached runs that stay registered.
-const ENDED_RUNS_KEPT: usize = 100;
 
 /// Returns the principal of a run if it is not the caller. Masters reject a subscription for another principal.
 pub(super) fn other_owner<'a>(target: &Target, framework: &'a Framework) -> Option<&'a str> {
@@ -37,16 +35,4 @@ pub(super) async fn resume(target: &Target, framework: &Framework) -> Result<Sch
 /// Removes a run with all its tasks. Unlike the operator call, this needs no permission except that of the owner.
 pub(super) async fn remove(target: &Target, framework: &Framework) -> Result<()> {
     Ok(resume(target, framework).await?.calls().teardown().await?)
-}
-
-/// Removes the oldest ended runs of a principal, so that they never reach the limit of frameworks per user. Errors are only
-/// logged: another command may remove the same runs.
-pub(super) async fn remove_old_runs(target: &Target, view: &ClusterView, principal: Option<&str>) {
-    let own = view.frameworks.iter().filter(|it| it.principal.as_deref() == principal);
-    let ended = own.filter(|it| it.condition == FrameworkCondition::Ended);
-    for framework in ended.rev().skip(ENDED_RUNS_KEPT) {
-        if let Err(error) = remove(target, framework).await {
-            tracing::info!(framework = framework.id, "cannot remove an ended run: {error:#}");
-        }
-    }
 }

@@ -85,13 +85,16 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
 }
 
 async fn execute(target: &Target, action: &Action) -> Result<String> {
+    // This can take seconds. A change by another operator is lost if it falls between the read and the write below.
+    if let Action::Schedule { hosts, .. } = action {
+        check_hosts(&ClusterView::fetch(target).await?, hosts)?;
+    }
     let response = call_operator(target, empty_call(Type::GetMaintenanceSchedule)).await?;
     let mut schedule = response.get_maintenance_schedule.unwrap_or_default().schedule;
     let (hosts, call, result) = match action {
         Action::List { output } => return list(target, &schedule, *output).await,
         Action::Schedule { hosts, start, duration } => {
             let window = window(&schedule, hosts, *start, *duration)?;
-            check_hosts(&ClusterView::fetch(target).await?, hosts)?;
             remove(&mut schedule, &window.machine_ids);
             schedule.windows.push(window);
             target.announce_change()?;

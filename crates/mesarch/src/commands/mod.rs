@@ -27,6 +27,7 @@ pub(crate) mod maintenance;
 pub(crate) mod man;
 pub(crate) mod master;
 pub(crate) mod members;
+mod messages;
 pub(crate) mod policy;
 pub(crate) mod priority;
 pub(crate) mod quota;
@@ -56,6 +57,8 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::exit_status::{status_of_signal, usage};
+
+pub(crate) use messages::eprint;
 
 /// Default log level of short commands, if neither a flag nor the environment sets one.
 const QUIET: &str = "warn";
@@ -157,12 +160,4 @@ fn is_stdout_closed() -> bool {
     let stdout = std::io::stdout();
     let mut descriptors = [PollFd::new(&stdout, PollFlags::empty())];
     poll(&mut descriptors, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
-}
-
-/// Prints a message for the user on standard error.
-pub(crate) fn eprint(text: &str) {
-    // Messages quote untrusted texts, which must not control the terminal.
-    let text = text.replace(|letter: char| letter.is_control() && letter != '\n', "?");
-    // There is no other place to report a failed write.
-    let _ = writeln!(std::io::stderr(), "mesarch: {text}");
 }

@@ -80,11 +80,7 @@ async fn stop(arguments: &Arguments) -> Result<()> {
     }
     for run in waiting.into_values() {
         detached::remove(target, run).await.context("cannot remove the run")?;
-        print(&format!(
-            "{} removed before it started
-",
-            run.label()
-        ))?;
+        print(&format!("{} removed\n", run.label()))?;
     }
     for (framework, tasks) in &runs {
         let live: Vec<&Task> = tasks.iter().copied().filter(|task| !task.has_ended()).collect();
@@ -92,11 +88,31 @@ async fn stop(arguments: &Arguments) -> Result<()> {
             kill(target, view.framework(framework)?, &live, grace).await?;
         }
     }
-    wait_for_ends(target, runs.into_values().flatten().collect(), END_WITHIN + grace.unwrap_or_default())
-        .await
+    let mut tasks: Vec<&Task> = runs.values().flatten().copied().collect();
+    // A connected run launches tasks until the first kill has interrupted it.
+    let is_connected =
+        |id: &&str| view.framework(id).is_ok_and(|it| it.condition == FrameworkCondition::Active);
+    let later;
+    if runs.keys().any(is_connected) {
+        later =
+            ClusterView::fetch(target).await.context("the kills are stored, but their result is unknown")?;
+        for (framework, known) in &runs {
+            let is_new = |task: &&Task| {
+                let is_named = task.framework_id == *framework && arguments.tasks.contains(&task.name);
+                is_named && !task.has_ended() && known.iter().all(|it| it.id != task.id)
+            };
+            let new: Vec<&Task> = later.tasks.iter().filter(is_new).collect();
+            if !new.is_empty() {
+                kill(target, view.framework(framework)?, &new, grace).await?;
+            }
+            tasks.extend(new);
+        }
+    }
+    wait_for_ends(target, tasks, END_WITHIN + grace.unwrap_or_default()).await
 }
 
-/// Returns the run with this name that still waits for offers, unless the name also means a live task.
+/// Returns the connected run with this name, unless the name also means a live task. Such a run waits for offers, or for
+/// the reader of its output.
 fn waiting_run<'a>(target: &Target, view: &'a ClusterView, name: &str) -> Result<Option<&'a Framework>> {
     if view.tasks_named(name, None).is_ok_and(|tasks| tasks.iter().any(|task| !task.has_ended())) {
         return Ok(None);
@@ -104,13 +120,13 @@ fn waiting_run<'a>(target: &Target, view: &'a ClusterView, name: &str) -> Result
     let name = framework_name(name);
     let is_waiting = |it: &&Framework| {
         let is_own = it.is_run() && detached::other_owner(target, it).is_none();
-        is_own && it.name == name && it.condition == FrameworkCondition::Active && it.tasks == 0
+        is_own && it.name == name && it.condition == FrameworkCondition::Active
     };
     match view.frameworks.iter().filter(is_waiting).collect::<Vec<_>>()[..] {
         [] => Ok(None),
         [run] => Ok(Some(run)),
         ref runs => bail!(
-            "{} runs with this name wait for offers; choose one for `mesarch teardown`: {}",
+            "{} runs have this name and no live task; choose one for `mesarch teardown`: {}",
             runs.len(),
             first_few(runs.iter().map(|run| &run.short_id))
         ),

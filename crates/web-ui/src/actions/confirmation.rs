@@ -6,7 +6,8 @@ use mesarch_types::{Quantities, Role, WallMillis};
 
 use super::{
     Action, ActionKind,
-    form::{Form, shell_word},
+    form::{Form, last_argument, shell_word},
+    operation::quota_text,
 };
 use crate::{
     PageContext, Parameters, Problem, ProblemKind,
@@ -116,8 +117,14 @@ impl PageContext {
         match agents.iter().map(|row| row.tasks).sum() {
             0 if self.view.is_restricted => html! { "No task that you may see runs there" },
             0 => html! { "No task runs there" },
-            tasks => html! { b { (counted(tasks, "task")) } " " (effect) ": " (self.frameworks_on(agents)) },
+            tasks => {
+                html! { b { (counted(tasks, "task")) } " " (effect) ": " (self.frameworks_on(agents)) (self.hidden_tasks()) }
+            }
         }
+    }
+
+    fn hidden_tasks(&self) -> &'static str {
+        if self.view.is_restricted { ", and all tasks that you may not see" } else { "" }
     }
 
     fn agent_word(&self, row: &AgentRow) -> String {
@@ -211,11 +218,13 @@ impl PageContext {
         let row = self.view.find_framework(id).filter(|row| row.removed.is_none());
         let row = row.ok_or_else(|| Problem::not_found("Framework", id))?;
         Ok(Question {
-            title: format!("Tear down {}?", row.name()),
+            title: format!("Tear down {}?", row.name),
             explanation: "The framework is removed, and cannot subscribe again with its id. This cannot be undone.",
-            consequences: vec![html! { b { (counted(row.live_tasks, "task")) } " will be killed" }],
+            consequences: vec![
+                html! { b { (counted(row.live_tasks, "task")) } " will be killed" (self.hidden_tasks()) },
+            ],
             button: "Tear down",
-            command: html! { "teardown " (shell_word(self.view.short(&row.framework.id))) },
+            command: html! { "teardown " (last_argument(self.view.short(&row.framework.id))) },
             ..Question::default()
         })
     }
@@ -226,6 +235,10 @@ impl PageContext {
         let guarantee = form.field("guarantee", text(quota.map(|quota| quota.guarantees())));
         let limit = form.field("limit", text(quota.map(|quota| quota.limits())));
         let (role, force) = (form.field("role", name), form.field("force", ""));
+        let entered_role = Role::from(form.0.map_or(name, |entered| entered.get("role").trim_ascii()));
+        let present = Form(None).field("present", quota_text(&self.view, &entered_role));
+        let hidden = (self.view.is_restricted && quota.is_none())
+            .then(|| html! { "A quota that you may not see is replaced" });
         let consumed = Some(self.view.consumption(&Role::from(name))).filter(|consumed| !consumed.is_empty());
         let consumed =
             consumed.map(|it| html! { "It uses and reserves " span.mono { (shortened(&it.to_string())) } });
@@ -237,9 +250,10 @@ impl PageContext {
             },
             explanation: "A guarantee keeps resources free for the role, and a limit ends its offers. No task is killed. Memory \
                           and disk are in MB. Empty both fields to remove the quota.",
-            consequences: consumed.into_iter().collect(),
+            consequences: consumed.into_iter().chain(hidden).collect(),
             fields: html! {
                 @if name.is_empty() { (role.required("Role", "batch")) } @else { (role.hidden()) }
+                (present.hidden())
                 (guarantee.optional("Guarantee", "none; for example cpus:4;mem:8192"))
                 (limit.optional("Limit", "none; for example cpus:16;mem:65536"))
                 (force.checkbox("Save even if the role uses more, or the cluster has less"))
@@ -318,7 +332,10 @@ impl PageContext {
                 "Take machines down?",
                 "Their agents are stopped, and cannot connect until you bring the machines up.",
                 "Take down",
-                vec![self.affected_tasks(&self.hosts().agents_on(&group), "will be lost")],
+                vec![self.affected_tasks(
+                    &self.hosts().agents_on(&group),
+                    "on the machines of this window will be lost",
+                )],
             ),
             ActionKind::BringUp => (
                 "Bring machines up?",
@@ -348,7 +365,7 @@ impl PageContext {
                 "It then counts for the quorum.",
                 "Promote",
                 "promote",
-                voters + 1,
+                voters + usize::from(!member.is_voter),
             ),
             ActionKind::RemoveMaster => (
                 format!("Remove master {node}?"),

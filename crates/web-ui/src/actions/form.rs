@@ -14,6 +14,11 @@ pub(crate) fn shell_word(text: &str) -> String {
     }
 }
 
+/// Like [`shell_word`], for a name at the end of a command, where it could be taken for a flag.
+pub(crate) fn last_argument(text: &str) -> String {
+    format!("{}{}", if text.starts_with('-') { "-- " } else { "" }, shell_word(text))
+}
+
 /// Writes fields. After a failed attempt, they keep the values that the user has entered.
 #[derive(Clone, Copy)]
 pub(super) struct Form<'a>(pub(super) Option<&'a Parameters>);

@@ -1,6 +1,9 @@
 //! Parses the form of a confirmation.
 
-use std::{collections::BTreeMap, fmt::Display};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+};
 
 use mesarch_state::{
     command::{DrainAgent, Window},
@@ -63,7 +66,7 @@ impl Action {
         let agent_id = || agent().map(|agent| agent.id.clone());
         let node =
             || self.object.parse().ok().filter(|node| *node > 0).map(NodeId).ok_or_else(|| missing("master"));
-        let role = || Role::parse(form.get("role").trim()).map_err(in_field("Role"));
+        let role = || Role::parse(form.get("role").trim_ascii()).map_err(in_field("Role"));
         Ok(match self.kind {
             ActionKind::Drain => {
                 let grace = Some(form.get("grace")).filter(|grace| !grace.is_empty());
@@ -86,7 +89,16 @@ impl Action {
                 Operation::Teardown(view.present_framework(&self.object).ok_or_else(|| missing("framework"))?)
             }
             ActionKind::SetQuota => {
-                Operation::SetQuota { quota: quota(role()?, form)?, force: !form.get("force").is_empty() }
+                let quota = quota(role()?, form)?;
+                let present = quota_text(view, quota.role());
+                if present != form.get("present") {
+                    let present =
+                        if present.is_empty() { "no quota".to_owned() } else { shortened(&present) };
+                    return Err(FormError(format!(
+                        "The role now has {present}. Save again to replace this."
+                    )));
+                }
+                Operation::SetQuota { quota, force: !form.get("force").is_empty() }
             }
             ActionKind::SetWeight => {
                 let weight =
@@ -96,7 +108,7 @@ impl Action {
             ActionKind::SetPolicy => Operation::SetPolicy(form.get("policy").to_owned()),
             ActionKind::PlanWindow => Operation::AddWindow(window(form)?),
             ActionKind::CancelWindow => Operation::CancelMaintenance(scheduled_machines(view, form)),
-            ActionKind::TakeDown => Operation::StartMaintenance(scheduled_machines(view, form)),
+            ActionKind::TakeDown => Operation::StartMaintenance(self.machines_of_window(view, form)?),
             ActionKind::BringUp => Operation::StopMaintenance(scheduled_machines(view, form)),
             ActionKind::AddMaster => new_member(form.get("member").trim())
                 .ok_or_else(|| in_field("Master")("expected number=host:raftport/clientport"))?,
@@ -104,6 +116,20 @@ impl Action {
             ActionKind::TransferLeadership => Operation::TransferLeader(node()?),
             ActionKind::RemoveMaster => Operation::RemoveMember(node()?),
         })
+    }
+
+    /// Returns the machines of the form. The confirmation has counted only the tasks of one window.
+    fn machines_of_window(&self, view: &View, form: &Parameters) -> Result<Vec<MachineId>, FormError> {
+        let has_object = |window: &&Window| window.machines.iter().any(|it| it.to_string() == self.object);
+        let windows = view.state.schedule().iter().filter(has_object);
+        let allowed: BTreeSet<_> = windows.flat_map(|window| &window.machines).collect();
+        let machines = scheduled_machines(view, form);
+        match machines.iter().find(|machine| !allowed.contains(machine)) {
+            Some(other) => {
+                Err(in_field("Machines")(format!("{} is not in this window", shortened(&other.to_string()))))
+            }
+            None => Ok(machines),
+        }
     }
 }
 
@@ -116,6 +142,14 @@ fn reservation(text: &str) -> Result<Resources, FormError> {
         true => Ok(resources),
         false => Err(in_field("Resources")("expected name(role,principal):amount, such as cpus(web,):2")),
     }
+}
+
+/// Describes the quota of a role; empty without one. The form repeats the text, so that it replaces only what the user has
+/// seen.
+pub(super) fn quota_text(view: &View, role: &Role) -> String {
+    let text =
+        |quota: &Quota| format!("the guarantee “{}” and the limit “{}”", quota.guarantees(), quota.limits());
+    view.state.quota(role).map(text).unwrap_or_default()
 }
 
 fn quota(role: Role, form: &Parameters) -> Result<Quota, FormError> {

@@ -101,7 +101,7 @@ fn rising_failures(view: &View, failures: &Failures) -> Option<Finding> {
     Some(Finding {
         tone: Tone::Bad,
         title: format!("{} failed in {RECENT_MINUTES} minutes{usually}", counted(recent, "task")),
-        consequence: format!("{part} are from {}: {}", framework.name(), shortened(&reason)),
+        consequence: format!("{part} are from {}: {}", framework.name.clone(), shortened(&reason)),
         since: failed().filter_map(|row| row.ended()).min(),
         url: Section::Tasks.url(&[("state", "failed"), ("fw", view.short(&framework.framework.id))]),
     })
@@ -164,13 +164,13 @@ impl PageContext {
             let consequence = "It wants offers and holds no resources; its page has the reason".to_owned();
             return Finding {
                 tone,
-                title: format!("{} gets no offers", row.name()),
+                title: format!("{} gets no offers", row.name),
                 consequence,
                 since: None,
                 url,
             };
         };
-        let (title, since) = (format!("{} is disconnected", row.name()), Some(self.view.wall_time(at)));
+        let (title, since) = (format!("{} is disconnected", row.name), Some(self.view.wall_time(at)));
         Finding { tone, title, consequence: self.failover_consequence(row), since, url }
     }
 

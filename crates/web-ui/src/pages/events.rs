@@ -45,7 +45,7 @@ pub(super) fn recent_events(view: &View) -> Vec<Event> {
         events.push(Event {
             at,
             tone,
-            text: format!("{} {verb}", row.name()),
+            text: format!("{} {verb}", row.name),
             url: view.framework_path(&framework.id),
         });
     }
@@ -90,7 +90,7 @@ fn failure_events(view: &View) -> impl Iterator<Item = Event> {
         Some(Event {
             at,
             tone: Tone::Bad,
-            text: format!("{} of {} failed", counted(tasks, "task"), row.name()),
+            text: format!("{} of {} failed", counted(tasks, "task"), row.name),
             url,
         })
     })

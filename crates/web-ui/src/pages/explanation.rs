@@ -37,14 +37,17 @@ struct Exclusion {
     example: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// The effect of a reason, most important first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 enum Effect {
-    /// The agents are not offered.
-    Blocks,
     /// The agents are not offered because of the role's quota.
     BlocksByLimit,
-    /// The framework has asked not to be offered the agents, or gets them soon.
+    /// The agents are not offered.
+    Blocks,
+    /// The framework has declined the agents, or gets them soon.
     Harmless,
+    /// The framework wants no offers for the role.
+    Suppressed,
 }
 
 /// Returns the position of a reason among the allocator's checks, its effect, its title and the way out.
@@ -86,7 +89,7 @@ fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
         }
         Reason::Suppressed => fixed(
             4,
-            Harmless,
+            Effect::Suppressed,
             "The framework has suppressed its offers",
             "It gets offers again when it asks for them.",
         ),
@@ -173,6 +176,19 @@ impl Explanation {
         let surplus = merged.len().saturating_sub(REASONS_MAX);
         Self { reasons: merged.into_values().skip(surplus).collect() }
     }
+
+    /// Returns the reason that matters most. For each role, this is the suppression, or else the last reason, which applies
+    /// to the agents that all other checks have left. A role that is blocked comes before the others.
+    fn main_reason(&self) -> Option<&Exclusion> {
+        let mut by_role = BTreeMap::new();
+        for reason in &self.reasons {
+            let known = by_role.entry(&reason.role).or_insert(reason);
+            if known.effect != Effect::Suppressed {
+                *known = reason;
+            }
+        }
+        by_role.into_values().min_by_key(|reason| reason.effect)
+    }
 }
 
 impl PageContext {
@@ -196,22 +212,22 @@ impl PageContext {
         }
     }
 
-    /// Writes the last reason, which applies to the agents that all other checks have left.
     fn verdict(&self, row: &FrameworkRow, explanation: &Explanation) -> Markup {
-        let Some(last) = explanation.reasons.last() else { return html! {} };
-        let limited = last.role.as_deref().filter(|_| last.effect == Effect::BlocksByLimit).map(Role::from);
+        let Some(main) = explanation.main_reason() else { return html! {} };
+        let limited = main.role.as_deref().filter(|_| main.effect == Effect::BlocksByLimit).map(Role::from);
         let quota = limited.and_then(|role| self.view.state.quota(&role.top_level().into()));
         let offers = row.framework.offers.len();
         html! {
-            div.verdict.calm[last.effect == Effect::Harmless || offers > 0] {
+            div.verdict.calm[main.effect >= Effect::Harmless || offers > 0] {
                 p {
                     @if offers > 0 { "It has " (counted(offers, "open offer")) ". " }
                     @if let Some(quota) = quota {
                         b { "Role " (quota.role().as_str()) " is at its limit of " (shortened(&quota.limits().to_string())) "." }
                     } @else {
-                        b { (last.title) "." }
+                        @if let Some(role) = main.role.as_ref().filter(|_| row.framework.spec.roles.len() > 1) { "Role " (role) ": " }
+                        b { (main.title) "." }
                     }
-                    " " (last.advice)
+                    " " (main.advice)
                 }
                 @if let Some(quota) = quota {
                     (self.button(&ActionKind::SetQuota.on(quota.role().as_str()), "Change the limit", "primary"))
@@ -267,5 +283,13 @@ mod tests {
         ];
         let merged = Explanation::new(&reasons).reasons.into_iter().map(|it| (it.agents, it.effect));
         assert_eq!(Vec::from_iter(merged), [(8, Effect::Blocks), (3, Effect::Harmless)]);
+    }
+
+    #[test]
+    fn a_blocked_role_matters_more_than_a_suppressed_one() {
+        let why = |role: &str, reason| Why { role: Some(role.into()), agent: None, agents: 1, reason };
+        let reasons = [why("busy", Reason::NothingFree), why("idle", Reason::Suppressed)];
+        let explanation = Explanation::new(&reasons);
+        assert_eq!(explanation.main_reason().and_then(|it| it.role.as_deref()), Some("busy"));
     }
 }

@@ -22,7 +22,7 @@ use crate::{
 
 fn compare(column: &str, one: &FrameworkRow, other: &FrameworkRow) -> Ordering {
     let first = match column {
-        "name" => one.framework.spec.name.cmp(&other.framework.spec.name),
+        "name" => one.name.cmp(&other.name),
         "tasks" => one.live_tasks.cmp(&other.live_tasks),
         "failed" => one.failures.cmp(&other.failures),
         _ => Kind::named(column)
@@ -42,7 +42,7 @@ impl PageContext {
         let is_found = |row: &&FrameworkRow| {
             let (id, spec) = (&row.framework.id, &row.framework.spec);
             let mut texts =
-                [&*spec.name, view.short(id)].into_iter().chain(spec.roles.iter().map(|it| it.as_str()));
+                [&*row.name, view.short(id)].into_iter().chain(spec.roles.iter().map(|it| it.as_str()));
             search.0 == id.as_str() || texts.any(|text| search.matches(text))
         };
         let found: Vec<_> = view.frameworks.iter().filter(is_found).collect();
@@ -133,7 +133,7 @@ impl PageContext {
         };
         let offers: Vec<_> = framework.offers.iter().filter_map(|offer| view.state.offer(offer)).collect();
         let main = html! {
-            (object_head(Section::Frameworks, html! { (row.name()) " " (self.framework_status(row)) }, buttons))
+            (object_head(Section::Frameworks, html! { (row.name) " " (self.framework_status(row)) }, buttons))
             (self.framework_facts(row))
             @if row.removed.is_none() {
                 @if framework.is_active() { (self.explanation_section(row, explanation)) } @else if framework.is_detached_run() {
@@ -149,7 +149,7 @@ impl PageContext {
             (self.tasks_of_framework(row))
             (self.changes_of(framework.id.as_str()))
         };
-        Ok(Document::live(Section::Frameworks, row.name(), main))
+        Ok(Document::live(Section::Frameworks, &row.name, main))
     }
 
     fn framework_facts(&self, row: &FrameworkRow) -> Markup {

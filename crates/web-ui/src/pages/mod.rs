@@ -65,6 +65,8 @@ pub struct Problem {
     pub text: String,
     /// The kind and the name of a missing object.
     missing: Option<(&'static str, String)>,
+    /// True if the page repeats its request while the problem may be temporary.
+    may_retry: bool,
 }
 
 /// Kinds of problems.
@@ -83,7 +85,12 @@ pub enum ProblemKind {
 impl Problem {
     /// Creates a problem.
     pub fn new(kind: ProblemKind, text: impl Display) -> Self {
-        Self { kind, text: text.to_string(), missing: None }
+        Self { kind, text: text.to_string(), missing: None, may_retry: true }
+    }
+
+    /// Keeps the page from repeating a request whose result is not a page.
+    pub fn without_retry(self) -> Self {
+        Self { may_retry: false, ..self }
     }
 
     pub(crate) fn not_found(noun: &'static str, name: &str) -> Self {
@@ -156,6 +163,7 @@ fn problem_page(problem: &Problem) -> Document {
         }
     };
     // A follower may not have applied the creation of an object yet, and an agent may come back.
-    let is_live = problem.missing.is_some() || problem.kind == ProblemKind::Unavailable;
+    let is_live =
+        problem.may_retry && (problem.missing.is_some() || problem.kind == ProblemKind::Unavailable);
     Document { title: problem.title(), section: None, is_live, main }
 }

@@ -76,10 +76,8 @@ impl PageContext {
         let frameworks = results(
             (Section::Frameworks, "Framework"),
             search,
-            view.frameworks
-                .iter()
-                .filter(|row| is_found(row.framework.id.as_str(), &row.framework.spec.name)),
-            |row| (is_inexact(row.framework.id.as_str(), &row.framework.spec.name), row.removed.map(Reverse)),
+            view.frameworks.iter().filter(|row| is_found(row.framework.id.as_str(), &row.name)),
+            |row| (is_inexact(row.framework.id.as_str(), &row.name), row.removed.map(Reverse)),
             |row| {
                 (
                     self.framework_link(&row.framework.id),

@@ -7,7 +7,7 @@ use mesarch_types::{Reason, TaskState};
 use crate::{
     FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, PageContext, Problem, ProblemKind, SandboxContent,
     Section, TaskSandbox,
-    actions::shell_word,
+    actions::last_argument,
     amounts::Kind,
     components::{command, fact, headings, object_head, role_link, section, table, task_status},
     fields,
@@ -85,18 +85,19 @@ impl PageContext {
                 section #output {
                     header { h2 { "Output" } }
                     @for (name, part) in OUTPUT_FILES.iter().zip(&content.output) { (self.output_pane(task, name, part)) }
-                    (command(&format!("mesarch logs {}", shell_word(task.spec.id.as_str()))))
+                    (command(&format!("mesarch logs {}", last_argument(task.spec.id.as_str()))))
                 }
                 (self.directory(task, &content.entries))
             },
             Err(problem) => {
                 let is_early = task.statuses.is_empty() && problem.kind == ProblemKind::NotFound;
                 let text = if is_early { "The agent has not started the task yet" } else { &problem.text };
-                section(
-                    "Output",
-                    html! {},
-                    html! { div.empty { p { b { "Output and files are not available" } } p { (text) "." } } },
-                )
+                html! {
+                    section #output {
+                        header { h2 { "Output" } }
+                        div.empty #no-output { p { b { "Output and files are not available" } } p { (text) "." } }
+                    }
+                }
             }
         };
         let main = html! {
@@ -116,7 +117,7 @@ impl PageContext {
                 (fact("Framework", self.framework_link(&task.framework)))
                 (fact("Agent", self.agent_link(&task.agent)))
                 (fact("Role", role_link(&task.role)))
-                (fact("User", shortened(&sandbox.user)))
+                (fact("User", shortened(fields::task_user(task).unwrap_or(&sandbox.user))))
                 @if let Some((first, last)) = task.statuses.first().zip(task.statuses.last()) {
                     (fact("Started", self.ago(first.at)))
                     @if last.state.is_terminal() { (fact("Ran for", precise_duration(last.at.0.saturating_sub(first.at.0)))) }

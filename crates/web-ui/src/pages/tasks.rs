@@ -103,7 +103,7 @@ impl PageContext {
         let view = &self.view;
         let frameworks = view.frameworks.iter().filter(|row| !row.tasks.is_empty()).map(|row| {
             let id = view.short(&row.framework.id);
-            (id.to_owned(), format!("{} ({id})", row.name()))
+            (id.to_owned(), format!("{} ({id})", row.name))
         });
         let roles = view.role_usage.keys().map(|role| (role.to_string(), role.to_string()));
         let agent = self.parameters.get("agent");
@@ -116,7 +116,7 @@ impl PageContext {
     }
 
     fn compare_tasks(&self, column: &str, one: &TaskRow, other: &TaskRow) -> Ordering {
-        let framework = |row: &TaskRow| &self.view.frameworks[row.framework].framework.spec.name;
+        let framework = |row: &TaskRow| &self.view.frameworks[row.framework].name;
         let host = |row: &TaskRow| row.agent.map(|agent| &self.view.agents[agent].agent.spec.hostname);
         let amount = |row: &TaskRow, kind| Amounts::of(&row.task.spec.resources)[kind];
         let first = match column {

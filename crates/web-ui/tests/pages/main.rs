@@ -128,6 +128,29 @@ fn no_page_shows_what_the_acls_hide() {
 }
 
 #[test]
+fn a_framework_cannot_choose_the_address_of_another_one() {
+    let mut cluster = Cluster::new();
+    let first = cluster.framework("first", "ann", "web");
+    let spec =
+        FrameworkSpec { name: "second".into(), ..(*cluster.state.framework(&first).unwrap().spec).clone() };
+    let framework = Some("1-0000".into());
+    let (suppressed, stream) = (Default::default(), "other".into());
+    cluster.apply(Command::Subscribe(Subscribe { framework, spec, suppressed, stream, resume: None }));
+    let pages = cluster.browser(None).crawl();
+    for name in ["first", "second"] {
+        assert!(pages.iter().any(|(_, page)| page.html.contains(&format!("Tear down {name}?"))), "{name}");
+    }
+}
+
+#[test]
+fn a_master_that_lags_says_so() {
+    let mut browser = Cluster::new().browser(None);
+    assert!(!browser.open("/").html.contains("lags behind"));
+    browser.context.staleness_ms = Some(60_000);
+    assert!(browser.open("/").html.contains("lags behind"));
+}
+
+#[test]
 fn no_parameter_breaks_a_page() {
     let browser = cluster_named("").browser(None);
     let long = "ü".repeat(5000);
@@ -160,11 +183,20 @@ fn forms_are_checked() {
         drain,
         Ok(Operation::DrainAgent(DrainAgent { max_grace_ns: Some(300_000_000_000), .. }))
     ));
+    let weight = submit(ActionKind::SetWeight, "a\u{a0}", "role=a%C2%A0&weight=2");
+    assert!(matches!(weight, Ok(Operation::SetWeight(role, _)) if role.as_str() == "a\u{a0}"));
     for (kind, object, form, expect) in [
         (ActionKind::MarkGone, "1-S0", "confirm=host2", "Type “host1”"),
         (ActionKind::Teardown, "1-0000", "", "Type “framework”"),
         (ActionKind::RemoveMaster, "2", "confirm=master+1", "Type “master 2”"),
         (ActionKind::TakeDown, "host1", "machines=host1", "Type “down”"),
+        (ActionKind::TakeDown, "host1", "confirm=down&machines=host1%0Ahost3", "host3 is not in this window"),
+        (
+            ActionKind::SetQuota,
+            "",
+            "role=role&guarantee=cpus:1",
+            "now has the guarantee “” and the limit “cpus:8”",
+        ),
         (ActionKind::MarkGone, "1-S9", "", "There is no agent"),
         (ActionKind::Drain, "1-S0", "grace=-1s", "Grace period"),
         (ActionKind::Reserve, "1-S0", "resources=cpus:1", "Resources"),

@@ -10,7 +10,7 @@ mod lookup;
 pub(super) mod problems;
 mod task;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use mesarch_client::v1::master::response::{GetState, get_agents, get_frameworks};
 use mesarch_client::v1::{self, DrainState, FrameworkInfo, Resource, TimeInfo, agent_info::capability};
@@ -392,9 +392,10 @@ impl ClusterView {
                 framework.tasks += is_live;
             }
         }
+        let with_tasks: HashSet<&str> = self.tasks.iter().map(|task| task.framework_id.as_str()).collect();
         for run in self.frameworks.iter_mut().filter(|it| it.condition == FrameworkCondition::Detached) {
-            // The resources include those of tasks that the caller may not see.
-            if run.tasks == 0 && run.used_resources.names().next().is_none() {
+            // A caller who sees none of its tasks cannot tell.
+            if run.tasks == 0 && with_tasks.contains(run.id.as_str()) {
                 run.condition = FrameworkCondition::Ended;
             }
         }

@@ -17,8 +17,11 @@ use mesarch_client::v1::{FrameworkInfo, Label, Labels, OfferFilters, offer_filte
 use mesarch_state::{DETACHED, RUN_LABEL};
 use mesarch_types::Role;
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use crate::commands::admin_request::Target;
+use crate::commands::messages::BackgroundWriter;
 use crate::commands::{StopSignals, command_logs, command_runtime, eprint};
 use crate::duration::Span;
 use crate::exit_status::{status_of_signal, usage};
@@ -44,6 +47,8 @@ Ctrl-C kills the tasks, and a second Ctrl-C does not wait for their end. The com
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Failover timeout with `--detach`: ten years.
 const DETACHED_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// Time to write the message about a second signal. Standard error may be blocked.
+const LAST_MESSAGE_WITHIN: Duration = Duration::from_millis(50);
 /// Maximum time to search for a leader before the first subscription.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -70,7 +75,7 @@ pub(crate) struct Arguments {
     /// User as which the command runs on the agent [default: the current user]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Fail unless all tasks are launched within this time [default: no limit]
+    /// Fail unless all tasks have started within this time [default: no limit]
     #[arg(long, value_name = "TIME")]
     launch_timeout: Option<Span>,
     #[command(flatten)]
@@ -82,6 +87,9 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> {
     command_logs(log)?;
     Role::parse(&arguments.role).map_err(|error| usage(format!("--role: {error}")))?;
+    if arguments.launch_timeout.is_some_and(|timeout| timeout.0.is_zero()) {
+        return Err(usage("--launch-timeout: must be above 0"));
+    }
     let runtime = command_runtime()?;
     let status = runtime.block_on(launch_and_wait(arguments));
     // A write to a reader that has stopped must not delay the exit.
@@ -98,10 +106,17 @@ async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
         let _ = interrupt.send(signals.next().await);
         signals.next().await
     };
+    let messages = BackgroundWriter::start();
+    let finished = async {
+        let status = run.finish(interrupted).await;
+        messages.finish().await;
+        status
+    };
     tokio::select! {
-        status = run.finish(interrupted) => status,
+        status = finished => status,
         signal = signalled_twice => {
-            eprint("exiting without waiting; `mesarch get tasks` shows whether tasks still run");
+            spawn_blocking(|| eprint("exiting without waiting; `mesarch get tasks` shows whether tasks still run"));
+            sleep(LAST_MESSAGE_WITHIN).await;
             Ok(status_of_signal(signal))
         }
     }

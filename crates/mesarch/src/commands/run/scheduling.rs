@@ -19,14 +19,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::{Arguments, outcome, waiting};
 use crate::commands::cluster_view::ClusterView;
 use crate::commands::task_output::{self, Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
-use crate::commands::{detached, eprint, print};
+use crate::commands::{eprint, print};
 use crate::duration::Span;
 use crate::exit_status::status_of_signal;
 
 /// Filter duration for declined offers, which are too small or no longer needed.
 const REFUSE: Duration = Duration::from_secs(1);
-/// Timeout for the final TEARDOWN. If it fails, the failover timeout or a later command removes the framework.
+/// Timeout for the final TEARDOWN.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the TEARDOWN of a failed detached run with live tasks.
+const DETACHED_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to subscribe before a message is printed.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
 /// Time that `mesarch stop` gets with the framework before this process takes it back.
@@ -52,6 +54,8 @@ struct Launch {
     ports: Vec<u64>,
     /// True if the response to the launch was lost, so the task may not exist.
     is_uncertain: bool,
+    /// True after TASK_RUNNING.
+    has_started: bool,
 }
 
 impl Task {
@@ -125,10 +129,9 @@ impl<'a> Run<'a> {
         if handled.is_ok() && self.arguments.detach && self.interrupted.is_none() {
             let launched = self.tasks.iter().filter(|task| task.launch.is_some());
             handled = print(&launched.map(|task| format!("{}\n", task.id.value)).collect::<String>());
-            self.remove_old_runs().await;
         }
         if handled.is_err() || self.interrupted.is_some() || !self.arguments.detach {
-            let _ = timeout(TEARDOWN_TIMEOUT, self.scheduler.calls().teardown()).await;
+            self.tear_down().await;
         }
         handled?;
         if self.has_lost_output {
@@ -139,23 +142,30 @@ impl<'a> Run<'a> {
             Some(status) if is_terminal(status.state()) => {
                 outcome::exit_status(status, program, self.interrupted)
             }
+            None if self.is_stopped => status_of_signal(Signal::TERM),
             _ => self.interrupted.map_or(0, status_of_signal),
         };
         Ok(self.tasks.iter().map(status).find(|status| *status != 0).unwrap_or(0))
     }
 
-    async fn remove_old_runs(&self) {
-        let target = &self.arguments.target;
-        if let Some((id, _)) = self.scheduler.subscription()
-            && let Ok(view) = ClusterView::fetch_from_follower(target).await
-            && let Ok(own) = view.framework(&id.value)
-        {
-            detached::remove_old_runs(target, &view, own.principal.as_deref()).await;
+    /// Removes the framework. If this fails, the failover timeout ends the tasks, except those of a detached run.
+    async fn tear_down(&self) {
+        let leaves_tasks = self.arguments.detach && self.tasks.iter().any(Task::is_live);
+        let within = if leaves_tasks { DETACHED_TEARDOWN_TIMEOUT } else { TEARDOWN_TIMEOUT };
+        let is_removed = matches!(timeout(within, self.scheduler.calls().teardown()).await, Ok(Ok(())));
+        if let Some(id) = self.options.framework.id.as_ref().filter(|_| leaves_tasks && !is_removed) {
+            eprint(&format!("tasks of this run may still run; `mesarch teardown {}` ends them", id.value));
         }
     }
 
     fn wants_offers(&self) -> bool {
         self.interrupted.is_none() && !self.is_stopped && self.tasks.iter().any(|task| task.launch.is_none())
+    }
+
+    /// The place of a task that is launched and has not started yet.
+    fn starting_task(&self) -> Option<&Launch> {
+        let live = self.tasks.iter().filter(|task| task.is_live() && self.interrupted.is_none());
+        live.filter_map(|task| task.launch.as_ref()).find(|launch| !launch.has_started)
     }
 
     fn is_over(&self) -> bool {
@@ -172,7 +182,7 @@ impl<'a> Run<'a> {
 
     async fn handle_events(&mut self, mut interrupted: oneshot::Receiver<Signal>) -> Result<()> {
         while !self.is_over() {
-            let deadline = self.deadline.filter(|_| self.wants_offers());
+            let deadline = self.deadline.filter(|_| self.wants_offers() || self.starting_task().is_some());
             let handled = tokio::select! {
                 event = self.scheduler.next() => match event {
                     Ok(event) => self.handle(event).await,
@@ -185,6 +195,9 @@ impl<'a> Run<'a> {
                 Some(copied) = self.copiers.join_next() => self.end_copying(copied?).await,
                 signal = &mut interrupted, if self.interrupted.is_none() => self.interrupt(signal?).await,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    if let Some(launch) = self.starting_task().filter(|_| !self.wants_offers()) {
+                        bail!("a task has not started on {} within --launch-timeout", launch.host);
+                    }
                     let task = &self.arguments.task;
                     let ports = if task.port.is_empty() { "" } else { " with the ports" };
                     let agent = if self.arguments.constraint.is_empty() { "agent" } else { "agent that meets --constraint" };
@@ -203,13 +216,18 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Takes the framework back from `mesarch stop`. Fails if the framework was removed.
+    /// Takes the framework back from `mesarch stop`, and launches no further tasks. Fails if the framework was removed.
     async fn resubscribe(&mut self) -> Result<()> {
         sleep(RESUBSCRIBE_PAUSE).await;
-        let suppressed_roles =
-            if self.wants_offers() { Vec::new() } else { vec![self.arguments.role.clone()] };
-        let options = Options { suppressed_roles, ..self.options.clone() };
+        let options = Options { suppressed_roles: vec![self.arguments.role.clone()], ..self.options.clone() };
         self.scheduler = Scheduler::connect(options).await.context("the run was ended from outside")?;
+        if self.wants_offers() {
+            self.arguments.report("a task was stopped, so the waiting tasks are not launched");
+        }
+        (self.is_stopped, self.explanation) = (true, pending().boxed_local());
+        // The other command may have received the news that a launch was dropped.
+        let unconfirmed = self.tasks.iter_mut().filter(|task| task.status.is_none());
+        unconfirmed.filter_map(|task| task.launch.as_mut()).for_each(|launch| launch.is_uncertain = true);
         Ok(())
     }
 
@@ -308,6 +326,7 @@ impl<'a> Run<'a> {
                 address: authority(&offer.hostname, port),
                 ports: ports.map(|range| range.begin).collect(),
                 is_uncertain,
+                has_started: false,
             });
         }
         if is_uncertain { self.reconcile().await } else { Ok(()) }
@@ -353,7 +372,7 @@ impl<'a> Run<'a> {
         if was_uncertain && is_absent(status)
             || status.state() == TaskState::TaskDropped && status.reason() == Reason::InvalidOffers
         {
-            task.launch = None;
+            (task.launch, task.status) = (None, None);
             return self.scheduler.calls().revive(&[]).await;
         }
         // These updates of the masters have no exit status. The agent's own update follows.
@@ -366,11 +385,9 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         task.status = Some(status.clone());
-        let is_killed = matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled);
-        if is_killed && status.reason() != Reason::AgentDraining && self.wants_offers() {
-            self.arguments.report("a task was stopped, so the waiting tasks are not launched");
-            (self.is_stopped, self.explanation) = (true, pending().boxed_local());
-        }
+        task.launch
+            .iter_mut()
+            .for_each(|launch| launch.has_started |= status.state() == TaskState::TaskRunning);
         if matches!(
             status.state(),
             TaskState::TaskRunning | TaskState::TaskFinished | TaskState::TaskFailed | TaskState::TaskKilled
@@ -406,6 +423,8 @@ impl<'a> Run<'a> {
     }
 
     fn start_copying(&mut self, index: usize) {
+        let has_started =
+            matches!(self.tasks[index].state(), Some(TaskState::TaskRunning | TaskState::TaskFinished));
         let Task { id, launch: Some(launch), copying: copying @ None, .. } = &mut self.tasks[index] else {
             return;
         };
@@ -422,8 +441,11 @@ impl<'a> Run<'a> {
         let sandbox = Sandbox::of_executor(&launch.address, channel, &framework.value, &id.value);
         let prefix = (self.arguments.tasks > 1).then(|| format!("[{index}] "));
         let (end, has_ended) = watch::channel(false);
-        let [stdout, stderr] = [Stream::Stdout, Stream::Stderr]
-            .map(|stream| Copier::new(&sandbox, stream, stream, prefix.clone()).follow(has_ended.clone()));
+        let [stdout, stderr] = [Stream::Stdout, Stream::Stderr].map(|stream| {
+            Copier::new(&sandbox, stream, stream, prefix.clone())
+                .expecting_file(has_started)
+                .follow(has_ended.clone())
+        });
         self.copiers
             .spawn(async move { (index, tokio::try_join!(stdout, stderr).map(|(out, err)| out && err)) });
         *copying = Some(end);

@@ -18,7 +18,13 @@ pub(super) async fn explain(target: Target, framework: String) {
     let lasting: Vec<&Why> = reasons.iter().filter(|why| is_lasting(why)).collect();
     if lasting.is_empty() {
         sleep(ALL_REASONS_AFTER).await;
-        ask_reasons(&target, &framework).await.iter().for_each(print);
+        let reasons = ask_reasons(&target, &framework).await;
+        reasons.iter().for_each(print);
+        if reasons.is_empty() {
+            eprint(
+                "still waiting for an offer; an administrator can see why with `mesarch describe framework`",
+            );
+        }
     } else {
         lasting.into_iter().for_each(print);
     }

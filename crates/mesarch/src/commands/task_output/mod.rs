@@ -5,7 +5,7 @@ mod reader;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, bail};
 use mesarch_client::{Access, GrpcChannel};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -127,6 +127,10 @@ pub(crate) struct Copier {
     to: Stream,
     position: u64,
     has_gap: bool,
+    /// True if the file has existed.
+    has_existed: bool,
+    /// True if the file did not exist at the last read.
+    is_missing: bool,
     lines: Option<PrefixedLines>,
 }
 
@@ -139,14 +143,22 @@ impl Copier {
             to,
             position: 0,
             has_gap: false,
+            has_existed: false,
+            is_missing: false,
             lines: prefix.map(|prefix| PrefixedLines { prefix, unfinished: Vec::new() }),
         }
+    }
+
+    /// Says whether the task has started, so that its file must exist.
+    pub(crate) fn expecting_file(self, has_existed: bool) -> Self {
+        Self { has_existed, ..self }
     }
 
     /// Moves to `start`. Returns the current end of the output, or `None` if it does not exist.
     pub(crate) async fn seek(&mut self, start: Start) -> Result<Option<u64>> {
         let seek = async {
             let Some(end) = self.reader.end().await? else { return Ok(None) };
+            self.has_existed = true;
             if let Some(lines) = start.tail {
                 self.position = self.reader.tail(lines, end).await?;
             }
@@ -165,6 +177,9 @@ impl Copier {
         while self.position < end
             && self.copy_chunk().await?.map_err(|status| failure(&self.agent, &status))?
         {}
+        if self.position < end && self.is_missing {
+            bail!("the rest of {} is missing, because the file was deleted", self.reader.name);
+        }
         Ok(())
     }
 
@@ -207,7 +222,11 @@ impl Copier {
         if let Some(lines) = &mut self.lines {
             self.to.write(lines.finish()).await?;
         }
-        Ok(!self.has_gap)
+        let is_deleted = self.has_existed && self.is_missing;
+        if is_deleted {
+            eprint(&format!("the end of {} may be missing, because the file was deleted", self.reader.name));
+        }
+        Ok(!self.has_gap && !is_deleted)
     }
 
     /// Copies the next part. Returns false at the end of the output. The outer error is that of writing.
@@ -216,6 +235,8 @@ impl Copier {
             Ok(chunk) => chunk,
             Err(status) => return Ok(Err(status)),
         };
+        self.is_missing = chunk.is_missing;
+        self.has_existed |= !chunk.is_missing;
         if chunk.position > self.position {
             self.has_gap = true;
             let missing = chunk.position - self.position;

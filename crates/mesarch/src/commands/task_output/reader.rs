@@ -31,13 +31,15 @@ pub(super) struct Chunk {
     pub(super) position: u64,
     /// Empty at the end of the output.
     pub(super) data: Bytes,
+    /// True if the file does not exist.
+    pub(super) is_missing: bool,
 }
 
 /// Reader of one output file and its rotated predecessor.
 pub(super) struct Reader {
     client: AgentOperatorClient<GrpcChannel>,
     directory: String,
-    name: &'static str,
+    pub(super) name: &'static str,
     /// Position of the first byte of the current file.
     base: u64,
 }
@@ -64,7 +66,7 @@ impl Reader {
             let is_current = name == self.name;
             // An empty file has just been created or rotated, or the agent is recovering.
             if is_current && part.as_ref().is_none_or(|part| part.file_bytes == 0) {
-                return Ok(Chunk { position, data: Bytes::new() });
+                return Ok(Chunk { position, data: Bytes::new(), is_missing: part.is_none() });
             }
             let Part { file_bytes, data } = part.unwrap_or_default();
             if self.has_rotated().await? {
@@ -73,7 +75,7 @@ impl Reader {
                 // The task has truncated its file.
                 self.base = position;
             } else if is_current || !data.is_empty() {
-                return Ok(Chunk { position, data });
+                return Ok(Chunk { position, data, is_missing: false });
             } else {
                 position = self.base;
             }
