@@ -41,6 +41,8 @@ pub(crate) struct OutputFile {
     file: File,
     bytes: u64,
     bytes_max: u64,
+    /// Size of the failed writes since the last successful one.
+    lost_bytes: u64,
     /// The file's first byte.
     first: Entry,
     /// The open index. `None` until the output needs one.
@@ -70,6 +72,7 @@ impl OutputFile {
             file,
             bytes,
             bytes_max,
+            lost_bytes: 0,
             first,
             index: None,
             index_bytes: 0,
@@ -84,7 +87,24 @@ impl OutputFile {
 
     /// Appends data, and rotates the file if it is full. Blocking.
     pub(crate) fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        self.write_at(data, now())
+        let result = self.report_loss().and_then(|()| self.write_at(data, now()));
+        if result.is_err() {
+            self.lost_bytes += data.len() as u64;
+            // A part may have been written.
+            self.bytes = self.file.metadata().map_or(self.bytes, |facts| facts.len());
+        }
+        result
+    }
+
+    /// Marks the place at which output was lost, so that readers do not take the file for complete.
+    fn report_loss(&mut self) -> io::Result<()> {
+        if self.lost_bytes > 0 {
+            let line =
+                format!("\nmesarch: up to {} bytes of output could not be written here\n", self.lost_bytes);
+            self.write_at(line.as_bytes(), now())?;
+            self.lost_bytes = 0;
+        }
+        Ok(())
     }
 
     fn write_at(&mut self, data: &[u8], second: u64) -> io::Result<()> {
@@ -192,6 +212,10 @@ impl OutputWriter {
         Self { file: Some(file) }
     }
 
+    fn has_unreported_loss(&self) -> bool {
+        self.file.as_ref().is_some_and(|file| file.lost_bytes > 0)
+    }
+
     /// Appends data. After an error, for example because the disk is full, this data is lost and later data is written
     /// again if possible.
     pub(crate) async fn write(&mut self, data: Vec<u8>) {
@@ -233,6 +257,7 @@ impl OutputPipe {
             loop {
                 let mut data = Vec::with_capacity(CHUNK_BYTES);
                 match reader.read_buf(&mut data).await {
+                    Ok(0) | Err(_) if output.has_unreported_loss() => return output.write(data).await,
                     Ok(0) | Err(_) => return,
                     Ok(_) => output.write(data).await,
                 }
@@ -292,6 +317,18 @@ mod tests {
         let mut resumed = open();
         resumed.write_at(&[0; 1], start + 8).unwrap();
         assert_eq!(entries("stdout"), [(100, 7), (160, 8)]);
+    }
+
+    #[test]
+    fn lost_output_is_reported_in_its_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut output = OutputFile::open(dir.path(), "stdout", None, 100).unwrap();
+        let writable = std::mem::replace(&mut output.file, File::open(dir.path().join("stdout")).unwrap());
+        output.write(b"lost").unwrap_err();
+        output.file = writable;
+        output.write(b"kept").unwrap();
+        let expect = "\nmesarch: up to 4 bytes of output could not be written here\nkept";
+        assert_eq!(read_to_string(dir.path().join("stdout")).unwrap(), expect);
     }
 
     #[test]

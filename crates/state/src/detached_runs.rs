@@ -94,16 +94,20 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::{Command, command::Disconnect, testing::{World, task}};
+    use crate::{
+        Command,
+        command::Disconnect,
+        testing::{World, task},
+    };
 
     /// Adds a disconnected framework with one task, and with this value of the label.
     fn start(world: &mut World, agent: &AgentId, value: &str) -> FrameworkId {
         let labels = vec![Label { key: RUN_LABEL.to_owned(), value: Some(value.to_owned()) }];
         let info = FrameworkInfo { labels: Some(Labels { labels }), ..FrameworkInfo::default() };
         let framework = world.framework_with(|subscribe| subscribe.spec.info = info.encode_to_vec().into());
-        let epoch = world.state.framework(&framework).and_then(Framework::stream).expect("connected").1;
+        let stream = world.state.framework(&framework).and_then(Framework::stream).expect("connected").1;
         world.launch(&framework, agent, &task("t", "cpus:1"));
-        world.apply(Command::Disconnect(Disconnect { framework: framework.clone(), epoch }));
+        world.apply(Command::Disconnect(Disconnect { framework: framework.clone(), stream }));
         framework
     }
 
@@ -111,7 +115,8 @@ mod tests {
     fn only_detached_runs_are_acknowledged_and_the_one_that_ended_first_is_removed_first() {
         let mut world = World::new();
         let agent = world.agent(1);
-        let [long, short, other] = [DETACHED, DETACHED, "attached"].map(|value| start(&mut world, &agent, value));
+        let [long, short, other] =
+            [DETACHED, DETACHED, "attached"].map(|value| start(&mut world, &agent, value));
         world.record(&other, "t", TaskState::Finished, 1);
         assert_eq!(world.state.surplus_ended_runs(0), []);
         for run in [&short, &long] {

@@ -119,13 +119,19 @@ impl Masters {
 }
 
 impl PageContext {
+    pub(crate) fn is_stale(&self) -> bool {
+        /// Age of the state above which pages say so although there is a leader.
+        const STALE_AFTER_MS: u64 = 10_000;
+        self.staleness_ms > Some(STALE_AFTER_MS)
+    }
+
     /// Returns an entity tag for a page that depends only on this context and on `more`. The tag changes every minute,
     /// because pages show ages.
     pub fn entity_tag(&self, more: impl Hash) -> String {
         let mut hasher = DefaultHasher::new();
         let masters = &*self.masters;
         (self.view.index, self.now.0 / MINUTE_MS, self.own_node, self.assets.version()).hash(&mut hasher);
-        (&self.visitor, self.theme, more).hash(&mut hasher);
+        (&self.visitor, self.theme, self.is_stale(), more).hash(&mut hasher);
         (masters.term, masters.leader, masters.failures_tolerated, &masters.starving).hash(&mut hasher);
         masters.members.iter().for_each(|it| (it.node, it.is_voter, it.is_healthy).hash(&mut hasher));
         format!("W/\"{:016x}\"", hasher.finish())

@@ -5,9 +5,6 @@ use mesarch_types::WallMillis;
 
 use crate::{PageContext, Section, Theme, format::count, view::AgentStatus};
 
-/// Age of a master's state above which pages say so although there is a leader.
-const STALE_AFTER_MS: u64 = 10_000;
-
 /// Interval at which the script requests a live page again, in seconds.
 const REFRESH_SECONDS: u32 = 5;
 /// Centers of the circles of the logo.
@@ -127,7 +124,7 @@ impl PageContext {
                     }
                     a href=(Section::Masters.path()) { "Show the masters" }
                 }
-            } @else if let Some(known) = known.filter(|_| self.staleness_ms > Some(STALE_AFTER_MS)) {
+            } @else if let Some(known) = known.filter(|_| self.is_stale()) {
                 p.banner {
                     b { "This master lags behind the leader. " }
                     span aria-live="off" { "The data of this page is from " (self.ago(known)) ". " }

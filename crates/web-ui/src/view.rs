@@ -90,6 +90,8 @@ pub(crate) struct FrameworkRow {
     pub(crate) framework: Arc<Framework>,
     /// The name for display, or the id of a framework without a name.
     pub(crate) name: String,
+    /// The id after [`WHOLE_ID_MARK`], if it needs one.
+    marked_id: Option<String>,
     pub(crate) removed: Option<WallMillis>,
     pub(crate) usage: Usage,
     /// Positions of the framework's tasks in [`View::tasks`].
@@ -200,11 +202,30 @@ fn id_prefix(state: &State) -> String {
     state.cluster().map(|cluster| format!("{cluster}-")).unwrap_or_default()
 }
 
-/// Finds a present or removed framework by its id, with or without the cluster's prefix.
-pub(crate) fn find_framework<'a>(state: &'a State, id: &str) -> Option<&'a Framework> {
-    [id.into(), format!("{}{id}", id_prefix(state)).into()].iter().find_map(|id: &FrameworkId| {
-        state.framework(id).or_else(|| state.removed_framework(id)?.record.as_deref())
-    })
+/// Marks the whole id of a framework that has chosen an id in the form of a short one.
+const WHOLE_ID_MARK: char = '=';
+
+/// Returns true if a text has the form of an assigned id without the cluster's prefix, such as `1-0007` or `1-S7`.
+fn is_short_id(text: &str) -> bool {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    text.split_once('-')
+        .is_some_and(|(first, second)| is_number(first) && is_number(second.trim_start_matches('S')))
+}
+
+/// Returns the id that a name in a path stands for. The result does not depend on the other objects, so that no framework can
+/// take over the address of another one.
+fn full_id(prefix: &str, name: &str) -> String {
+    match name.strip_prefix(WHOLE_ID_MARK) {
+        Some(whole) => whole.to_owned(),
+        None if is_short_id(name) => format!("{prefix}{name}"),
+        None => name.to_owned(),
+    }
+}
+
+/// Finds a present or removed framework by its name in a path.
+pub(crate) fn find_framework<'a>(state: &'a State, name: &str) -> Option<&'a Framework> {
+    let id = full_id(&id_prefix(state), name).into();
+    state.framework(&id).or_else(|| state.removed_framework(&id)?.record.as_deref())
 }
 
 impl View {
@@ -248,8 +269,11 @@ impl View {
             let (has_filters, usage) = (filtering.contains(&framework.id), Usage::default());
             let (tasks, live_tasks, failures) = (0..0, 0, 0);
             let name = Some(&*framework.spec.name).filter(|name| !name.trim().is_empty());
+            let id = framework.id.as_str();
             self.frameworks.push(FrameworkRow {
-                name: shortened(name.unwrap_or(framework.id.as_str())),
+                marked_id: (is_short_id(id) || id.starts_with(WHOLE_ID_MARK))
+                    .then(|| format!("{WHOLE_ID_MARK}{id}")),
+                name: shortened(name.unwrap_or(id)),
                 framework,
                 removed,
                 usage,
@@ -340,9 +364,9 @@ impl View {
         self.frameworks[position].tasks = first..self.tasks.len();
     }
 
-    /// Returns the id of the framework that a path names, unless the framework was removed.
-    pub fn present_framework(&self, id: &str) -> Option<FrameworkId> {
-        self.find_framework(id).filter(|row| row.removed.is_none()).map(|row| row.framework.id.clone())
+    /// Returns the framework that a path names, unless it was removed.
+    pub fn present_framework(&self, id: &str) -> Option<&Framework> {
+        self.find_framework(id).filter(|row| row.removed.is_none()).map(|row| &*row.framework)
     }
 
     /// Number of agents, including unreachable ones.
@@ -376,20 +400,16 @@ impl View {
         WallMillis(self.state.wall().0.saturating_add(at.0).saturating_sub(self.state.now().0))
     }
 
-    /// Removes the cluster's prefix from an id that the cluster has assigned. Frameworks may also choose their ids, so the
-    /// rest can be the id of another one.
-    pub(crate) fn short<'a>(&self, id: &'a (impl AsRef<str> + ?Sized)) -> &'a str {
-        let is_short = |rest: &&str| {
-            rest.starts_with(|first: char| first.is_ascii_digit())
-                && self.framework(rest).is_none()
-                && self.agent(rest).is_none()
-        };
-        id.as_ref().strip_prefix(&self.prefix).filter(is_short).unwrap_or(id.as_ref())
+    /// Returns the name of an agent or framework in paths: its id, without the cluster's prefix if possible.
+    pub(crate) fn short<'a>(&'a self, id: &'a (impl AsRef<str> + ?Sized)) -> &'a str {
+        let id = id.as_ref();
+        let marked = || self.framework(id)?.marked_id.as_deref();
+        id.strip_prefix(&self.prefix).filter(|rest| is_short_id(rest)).or_else(marked).unwrap_or(id)
     }
 
-    /// Returns the ids that a short or a full id can stand for.
-    pub(crate) fn full_ids(&self, id: &str) -> [String; 2] {
-        [id.to_owned(), format!("{}{id}", self.prefix)]
+    /// The inverse of [`Self::short`].
+    pub(crate) fn full_id(&self, name: &str) -> String {
+        full_id(&self.prefix, name)
     }
 
     pub(crate) fn agent(&self, id: &str) -> Option<&AgentRow> {
@@ -399,7 +419,7 @@ impl View {
     /// Finds an agent by its id, or by a host name that no other agent has. Unreachable agents count only if the host has no
     /// other one.
     pub(crate) fn find_agent(&self, name: &str) -> Option<&AgentRow> {
-        self.full_ids(name).iter().find_map(|id| self.agent(id)).or_else(|| {
+        self.agent(&self.full_id(name)).or_else(|| {
             let mut named = self.agents.iter().filter(|row| &*row.agent.spec.hostname == name);
             let first = named.next()?;
             named
@@ -414,7 +434,7 @@ impl View {
     }
 
     pub(crate) fn find_framework(&self, id: &str) -> Option<&FrameworkRow> {
-        self.full_ids(id).iter().find_map(|id| self.framework(id))
+        self.framework(&self.full_id(id))
     }
 
     pub(crate) fn tasks_of(&self, row: &FrameworkRow) -> &[TaskRow] {

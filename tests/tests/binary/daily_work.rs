@@ -104,7 +104,7 @@ async fn run_and_describe() -> Result<()> {
     let mut full = shell.command("run echo lost", "")?.stdout(std::fs::File::create("/dev/full")?).spawn()?;
     ensure!(timeout(WITHIN, full.wait()).await??.code() == Some(125));
 
-    let cleaning = shell.exits(125, "run", "sleep 0.3; echo result; rm stdout").await?;
+    let cleaning = shell.exits(3, "run", "sleep 0.3; rm stdout; exit 3").await?;
     ensure!(cleaning.err.contains("the end of stdout may be missing"), "{cleaning:?}");
 
     // Nobody reads standard error, and the task fills the pipe.
@@ -119,10 +119,10 @@ async fn run_and_describe() -> Result<()> {
 
     shell.out("quota set eng --limit cpus:0").await?;
     let waiting = Running::start(shell.command("run --role eng true", "")?)?;
-    shell.shows("describe framework run:true", &["Why it gets no more offers", "limit"]).await?;
-    shell.shows("describe role eng", &["At its limit  cpus", "run:true", "update_quota"]).await?;
+    shell.shows("describe framework run/true", &["Why it gets no more offers", "limit"]).await?;
+    shell.shows("describe role eng", &["At its limit  cpus", "run/true", "update_quota"]).await?;
     ensure!(shell.out("stop true").await?.ends_with(" removed\n"));
-    ensure!(waiting.wait().await? == 125);
+    ensure!(waiting.wait().await? == 128 + 15);
     Ok(())
 }
 
@@ -169,7 +169,7 @@ async fn parts_of_the_output() -> Result<()> {
     ensure!(shell.out("logs timed --since 1h").await? == "early\nlate\n");
     ensure!(shell.out("logs timed --since 2200-01-01T00:00:00Z").await?.is_empty());
     ensure!(shell.out("get frameworks -o name").await?.is_empty(), "the ended runs are hidden");
-    shell.shows("get frameworks --all", &["run:timed", "ended"]).await?;
+    shell.shows("get frameworks --all", &["run/timed", "ended"]).await?;
     Ok(())
 }
 
@@ -223,7 +223,7 @@ async fn killed_client() -> Result<()> {
     let mut client = shell.command("run --detach --tasks 2 --cpus 1 --name lonely sleep 600", "")?.spawn()?;
     shell.shows("get tasks", &["running"]).await?;
     client.kill().await?;
-    shell.shows("describe framework run:lonely", &["detached", "Failover timeout  3650d", "running"]).await?;
+    shell.shows("describe framework run/lonely", &["detached", "Failover timeout  3650d", "running"]).await?;
     ensure!(shell.out("stop lonely").await?.ends_with(" killed\n"));
 
     let mut waiting =
@@ -315,6 +315,12 @@ async fn diagnosis() -> Result<()> {
         ensure!(check.is_some_and(|check| check["result"] == "ok"), "{name}: {checks}");
     }
     shell.shows("status", &["1 may fail", "1 active", "No problems"]).await?;
+    let frozen = cluster.wait_for_leader().await?;
+    cluster.masters[frozen].pause()?;
+    // A read must not wait for the frozen leader until its timeout, which is longer than that of this test.
+    shell.out("maintenance list").await?;
+    cluster.masters[frozen].resume()?;
+    shell.shows("status", &["1 may fail", "1 active"]).await?;
     let mut watched = Running::start(shell.command("get agents --watch", "")?)?;
     watched.skip_to("active").await?;
 

@@ -427,8 +427,8 @@ async fn rows_are_those_of_the_state(dev: &Dev) -> Result<()> {
     })
     .await?;
     ensure!(used_mb < 128, "the task uses {used_mb} MB");
-    check(tasks, &[&[&task_id, "sleeper", "run:sleeper", "running", "127.0.0.1", "0.1"]])?;
-    check(rows("frameworks").await?, &[&[&framework_id, "run:sleeper", "*", "active", "1", "0.1", "128M"]])?;
+    check(tasks, &[&[&task_id, "sleeper", "run/sleeper", "running", "127.0.0.1", "0.1"]])?;
+    check(rows("frameworks").await?, &[&[&framework_id, "run/sleeper", "*", "active", "1", "0.1", "128M"]])?;
     check(rows("roles").await?, &[&["*", "1", "1", "0.1", "128M"]])?;
     let masters = dev.list("masters");
     let role = |master: &String| if dev.ready["leader"] == master.as_str() { "leader" } else { "follower" };

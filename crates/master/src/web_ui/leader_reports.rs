@@ -42,6 +42,8 @@ const STARVING_MAX: usize = 1000;
 const EXPLANATION_WAIT: Duration = Duration::from_secs(3);
 /// Additional time for which an explanation is used, for each agent. The leader checks every agent for it.
 const EXPLANATION_LIFETIME_PER_AGENT: Duration = Duration::from_millis(3);
+/// Maximum product of agents and roles for an explanation. The leader's main loop checks each pair.
+const EXPLANATION_CHECKS_MAX: usize = 100_000;
 /// Maximum number of cached explanations. At this limit, all are dropped.
 const EXPLANATIONS_MAX: usize = 256;
 
@@ -150,7 +152,13 @@ impl UiRequest<'_> {
             let text = "The reasons name other roles and their quotas, so only users who may see the whole cluster get them";
             Problem::new(ProblemKind::NotAllowed, text)
         })?;
-        let id = view.present_framework(id).ok_or_else(|| unavailable("The framework was removed"))?;
+        let framework = view.present_framework(id).filter(|framework| framework.is_active());
+        let framework = framework.ok_or_else(|| unavailable("The framework is not connected"))?;
+        if view.agent_count().saturating_mul(framework.spec.roles.len()) > EXPLANATION_CHECKS_MAX {
+            let text = "With this many agents and roles, an open page would slow the leader. Use “mesarch allocator explain”";
+            return Err(unavailable(text));
+        }
+        let id = framework.id.clone();
         let lifetime = REPORT_LIFETIME
             + EXPLANATION_LIFETIME_PER_AGENT * view.agent_count().try_into().unwrap_or(u32::MAX);
         let explanation = timeout(EXPLANATION_WAIT, self.cached_explanation(id, lifetime)).await;

@@ -11,6 +11,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_client::master_discovery::{self, Masters};
 use mesarch_client::v1::master;
 use mesarch_client::{Access, GrpcChannel};
+use mesarch_client::{MachineRole, operator::Operator};
 use mesarch_proto::admin::{Quantity, admin_client::AdminClient};
 use mesarch_proto::api::operator_client::OperatorClient;
 use mesarch_proto::security::security_client::SecurityClient;
@@ -29,6 +30,8 @@ const LEADER_WITHIN: Duration = Duration::from_secs(10);
 const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
 /// Timeout for the leader's response. The leader answers a change after it is committed.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(75);
+/// Time without a sign of life after which a read gives up the leader. An election takes much less.
+const SILENT_AFTER: Duration = Duration::from_secs(7);
 /// Maximum number of redirects from former leaders.
 const REDIRECTS_MAX: usize = 5;
 /// Pause after a failed connection to the leader.
@@ -88,19 +91,30 @@ impl Target {
     }
 }
 
-/// Sends a request that changes the cluster to the leader, like [`ask`]. Prints first which cluster is changed.
+/// Says whether a request may be sent twice.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Repetition {
+    Harmless,
+    Forbidden,
+}
+
+/// Sends a request that changes the cluster to the leader. Prints first which cluster is changed.
+///
+/// A master that no longer leads has not executed the request and names the leader, so the request is sent there. After
+/// any other response or error there is no retry, because a change must be sent only once.
 pub(super) async fn change<T>(
     target: &Target,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     target.announce_change()?;
-    ask(target, call).await
+    ask_leader(target, LEADER_WITHIN, Repetition::Forbidden, async |channel| {
+        call(AdminClient::new(channel)).await
+    })
+    .await
 }
 
-/// Sends a request to the leader.
-///
-/// A master that no longer leads has not executed the request and names the leader, so the request is sent there. After
-/// any other response or error there is no retry, because a change must be sent only once.
+/// Sends a request that may be repeated to the leader. If another master becomes the leader before the response, the request
+/// goes there.
 pub(super) async fn ask<T>(
     target: &Target,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
@@ -114,7 +128,10 @@ pub(super) async fn ask_within<T>(
     leader_within: Duration,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    ask_leader(target, leader_within, async |channel| call(AdminClient::new(channel)).await).await
+    ask_leader(target, leader_within, Repetition::Harmless, async |channel| {
+        call(AdminClient::new(channel)).await
+    })
+    .await
 }
 
 /// Like [`change`], for users, ACLs, secrets and the CA.
@@ -123,7 +140,10 @@ pub(super) async fn change_security<T>(
     call: impl AsyncFn(SecurityClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     target.announce_change()?;
-    ask_security(target, call).await
+    ask_leader(target, LEADER_WITHIN, Repetition::Forbidden, async |channel| {
+        call(SecurityClient::new(channel)).await
+    })
+    .await
 }
 
 /// Like [`ask`], for users, ACLs, secrets and the CA.
@@ -133,7 +153,7 @@ pub(super) async fn ask_security<T>(
 ) -> Result<T> {
     // The whole audit trail is larger than the default limit.
     let client = |channel| SecurityClient::new(channel).max_decoding_message_size(64 << 20);
-    ask_leader(target, LEADER_WITHIN, async |channel| call(client(channel)).await).await
+    ask_leader(target, LEADER_WITHIN, Repetition::Harmless, async |channel| call(client(channel)).await).await
 }
 
 /// Creates a call of Mesos' operator API without arguments.
@@ -141,15 +161,20 @@ pub(super) fn empty_call(kind: master::call::Type) -> master::Call {
     master::Call { r#type: Some(kind as i32), ..master::Call::default() }
 }
 
-/// Like [`ask`], for a call of Mesos' operator API.
+/// Like [`ask`] or [`change`], for a call of Mesos' operator API.
 pub(super) async fn call_operator(target: &Target, call: master::Call) -> Result<master::Response> {
-    ask_leader(target, LEADER_WITHIN, async |channel| OperatorClient::new(channel).submit(call.clone()).await)
-        .await
+    let is_read = call.r#type().as_str_name().starts_with("GET_");
+    let repetition = if is_read { Repetition::Harmless } else { Repetition::Forbidden };
+    ask_leader(target, LEADER_WITHIN, repetition, async |channel| {
+        OperatorClient::new(channel).submit(call.clone()).await
+    })
+    .await
 }
 
 async fn ask_leader<T>(
     target: &Target,
     leader_within: Duration,
+    repetition: Repetition,
     call: impl AsyncFn(GrpcChannel) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     let masters = target.masters()?;
@@ -164,10 +189,19 @@ async fn ask_leader<T>(
             }
             leader = operator.leader().await?;
         };
-        let answer = tokio::time::timeout(ANSWERED_WITHIN, call(channel)).await;
+        let answer = tokio::select! {
+            answer = tokio::time::timeout(ANSWERED_WITHIN, call(channel)) => answer,
+            next = successor(&operator, &leader), if repetition == Repetition::Harmless => {
+                leader = next?;
+                continue;
+            }
+        };
         let status = match answer {
             Ok(Ok(reply)) => return Ok(reply.into_inner()),
             Ok(Err(status)) => status,
+            Err(_) if repetition == Repetition::Harmless => {
+                bail!("the leader {leader} did not answer in time")
+            }
             Err(_) => bail!("the leader {leader} did not answer in time; the change may have been made"),
         };
         match status.metadata().get(LEADER_METADATA).and_then(|value| value.to_str().ok()) {
@@ -176,6 +210,23 @@ async fn ask_leader<T>(
         }
     }
     bail!("the masters name different leaders; nothing was changed")
+}
+
+/// Waits until the masters name another leader. Fails if `leader` is silent and is not replaced, as after the loss of the quorum.
+pub(super) async fn successor(operator: &Operator, leader: &str) -> Result<String> {
+    let silence = async {
+        loop {
+            tokio::time::sleep(CONNECTED_WITHIN).await;
+            let health = operator.access().get(MachineRole::Master, leader, "/health");
+            if !matches!(tokio::time::timeout(SILENT_AFTER, health).await, Ok(Ok(_))) {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        next = operator.next_leader(leader) => Ok(next),
+        () = silence => bail!("the last leader {leader} does not answer, and no other master leads"),
+    }
 }
 
 /// Sends a request to all masters at once and returns the first successful response.

@@ -61,7 +61,9 @@ fn typed(flag: &str) -> Option<String> {
 /// Offers only words that need no quotes, because the shell inserts these untrusted names.
 fn candidates(names: impl IntoIterator<Item = String>) -> Vec<CompletionCandidate> {
     let is_plain = |name: &String| {
-        !name.is_empty() && name.chars().all(|it| it.is_alphanumeric() || "-_./".contains(it))
+        !name.is_empty()
+            && !name.starts_with('-')
+            && name.chars().all(|it| it.is_alphanumeric() || "-_./".contains(it))
     };
     names
         .into_iter()

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use mesarch_client::Ended;
 use mesarch_client::scheduler::{Options, Scheduler};
 
 use crate::commands::admin_request::Target;
@@ -10,6 +11,13 @@ use crate::commands::cluster_view::Framework;
 
 /// Timeout for subscribing, and for each call.
 const CALL_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent KILL calls. Each waits for a commit.
+pub(super) const KILLS_AT_ONCE: usize = 32;
+
+/// Returns true if a subscription has ended because another command has subscribed for the run.
+pub(super) fn is_takeover(ended: &Ended) -> bool {
+    matches!(ended, Ended::Refused(reason) if reason.contains("failed over"))
+}
 
 /// Returns the principal of a run if it is not the caller. Masters reject a subscription for another principal.
 pub(super) fn other_owner<'a>(target: &Target, framework: &'a Framework) -> Option<&'a str> {

@@ -193,6 +193,9 @@ fn progress(view: &ClusterView, agent: &Agent) -> String {
         let names = first_few(live.iter().map(|task| &task.name));
         return format!("waiting for {} to end: {names}", count(live.len(), "task"));
     }
+    if ended.is_empty() {
+        return "waiting for the agent, or for tasks that you may not see".to_owned();
+    }
     let owners = view.frameworks.iter().filter(|it| ended.iter().any(|task| task.framework_id == it.id));
     let owners = first_few(owners.map(|it| format!("{}, {}", it.label(), it.condition.name())));
     format!("waiting for frameworks to acknowledge the end of {}: {owners}", count(ended.len(), "task"))

@@ -74,7 +74,11 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> {
     command_logs(log)?;
-    command_runtime()?.block_on(execute(arguments))
+    let runtime = command_runtime()?;
+    let status = runtime.block_on(execute(arguments));
+    // A write to a reader that has stopped must not delay the exit.
+    runtime.shutdown_background();
+    status
 }
 
 async fn execute(arguments: &Arguments) -> Result<ExitCode> {
@@ -107,9 +111,14 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
             signal = signals.next() => return Ok(ExitCode::from(status_of_signal(signal))),
         };
         let Some(output) = output else { break };
-        let written = match output {
+        // The reader may be slow, and a signal must still end this process.
+        let written = tokio::task::spawn_blocking(move || match output {
             Output::Stdout(data) => write(io::stdout().lock(), &data),
             Output::Stderr(data) => write(io::stderr().lock(), &data),
+        });
+        let written = tokio::select! {
+            written = written => written?,
+            signal = signals.next() => return Ok(ExitCode::from(status_of_signal(signal))),
         };
         match written {
             // The reader of the output, such as `head`, has seen enough.

@@ -138,8 +138,13 @@ async fn wait_for_end(target: &Target, task: &Task) {
     let query = form_urlencoded::Serializer::new(String::new())
         .extend_pairs([("framework_id", &task.framework_id), ("task_id", &task.id)])
         .finish();
-    let is_live = |task: &serde_json::Value| {
-        !task["state"].as_str().and_then(TaskState::from_str_name).is_some_and(is_terminal)
+    let is_live = |listed: &serde_json::Value| {
+        let mut statuses = listed["statuses"].as_array().into_iter().flatten();
+        let container =
+            statuses.find_map(|status| status["container_status"]["container_id"]["value"].as_str());
+        // The framework may have used the id again.
+        let is_same = task.container.as_ref().zip(container).is_none_or(|(own, listed)| own.value == listed);
+        is_same && !listed["state"].as_str().and_then(TaskState::from_str_name).is_some_and(is_terminal)
     };
     loop {
         let began = Instant::now();

@@ -112,7 +112,10 @@ pub(super) async fn members_of_any_master(target: &Target) -> Result<MembersRepl
                 }
                 reply => Ok(reply),
             };
-            let Ok(reply) = ask_any_master(target, of_member).await else { return Err(error) };
+            let Ok(Ok(reply)) = tokio::time::timeout(LEADER_WITHIN, ask_any_master(target, of_member)).await
+            else {
+                return Err(error);
+            };
             eprint(&format!(
                 "{error:#}; this list comes from a master that is not the leader and may be out of date"
             ));

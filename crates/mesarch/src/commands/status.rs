@@ -20,7 +20,7 @@ Examples:
   mesarch status --watch
   mesarch status -o json | jq .problems
 
-The resources are those of the active agents. LARGEST FREE is the most that one task can get.
+The resources are those of the active agents. LARGEST FREE is the most that one agent has free, including reservations.
 `mesarch doctor` checks the machines themselves.";
 
 /// Number of characters of a bar.

@@ -5,18 +5,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use futures::future::try_join_all;
+use mesarch_client::CallError;
 use mesarch_client::v1::{AgentId, TaskId, TaskState};
-use mesarch_client::{CallError, Ended};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::commands::admin_request::Target;
 use crate::commands::cluster_view::{
     ClusterView, Framework, FrameworkCondition, Task, fetch::next_poll, state_name,
 };
-use crate::commands::format::first_few;
+use crate::commands::format::{first_few, printable};
 use crate::commands::run::framework_name;
 use crate::commands::{command_logs, command_runtime, completion, detached, eprint, print};
 use crate::duration::Span;
+use crate::exit_status::usage;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,7 +35,7 @@ const END_WITHIN: Duration = Duration::from_secs(60);
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
 /// Minimum pause between two polls of the tasks, and between two attempts to kill.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Time for attempts to kill. Other commands may take over the framework meanwhile.
+/// Time for attempts to kill without progress. Other commands may take over the framework meanwhile.
 const KILL_WITHIN: Duration = Duration::from_secs(30);
 
 /// Stops tasks that `mesarch run` has started
@@ -80,7 +82,7 @@ async fn stop(arguments: &Arguments) -> Result<()> {
     }
     for run in waiting.into_values() {
         detached::remove(target, run).await.context("cannot remove the run")?;
-        print(&format!("{} removed\n", run.label()))?;
+        print(&format!("{} removed\n", printable(&run.label())))?;
     }
     for (framework, tasks) in &runs {
         let live: Vec<&Task> = tasks.iter().copied().filter(|task| !task.has_ended()).collect();
@@ -111,25 +113,30 @@ async fn stop(arguments: &Arguments) -> Result<()> {
     wait_for_ends(target, tasks, END_WITHIN + grace.unwrap_or_default()).await
 }
 
-/// Returns the connected run with this name, unless the name also means a live task. Such a run waits for offers, or for
-/// the reader of its output.
+/// Returns the unfinished run with this name that has no live task. Such a run waits for offers or for the reader of its output,
+/// or the caller may not see its tasks.
 fn waiting_run<'a>(target: &Target, view: &'a ClusterView, name: &str) -> Result<Option<&'a Framework>> {
-    if view.tasks_named(name, None).is_ok_and(|tasks| tasks.iter().any(|task| !task.has_ended())) {
-        return Ok(None);
-    }
+    let has_live_tasks =
+        view.tasks_named(name, None).is_ok_and(|tasks| tasks.iter().any(|task| !task.has_ended()));
     let name = framework_name(name);
-    let is_waiting = |it: &&Framework| {
+    let is_named = |it: &&Framework| {
         let is_own = it.is_run() && detached::other_owner(target, it).is_none();
-        is_own && it.name == name && it.condition == FrameworkCondition::Active
+        let is_unfinished = match it.condition {
+            FrameworkCondition::Active => true,
+            FrameworkCondition::Detached => it.tasks > 0 || !has_live_tasks,
+            _ => false,
+        };
+        is_own && is_unfinished && it.name == name
     };
-    match view.frameworks.iter().filter(is_waiting).collect::<Vec<_>>()[..] {
-        [] => Ok(None),
-        [run] => Ok(Some(run)),
-        ref runs => bail!(
-            "{} runs have this name and no live task; choose one for `mesarch teardown`: {}",
+    let runs: Vec<&Framework> = view.frameworks.iter().filter(is_named).collect();
+    match runs[..] {
+        [run] if !has_live_tasks => Ok(Some(run)),
+        [_, _, ..] if runs.iter().any(|run| run.tasks == 0) => Err(usage(format!(
+            "{} runs have this name; name the id of a task, or choose one for `mesarch teardown`: {}",
             runs.len(),
             first_few(runs.iter().map(|run| &run.short_id))
-        ),
+        ))),
+        _ => Ok(None),
     }
 }
 
@@ -169,15 +176,19 @@ async fn kill(
     mut tasks: &[&Task],
     grace: Option<Duration>,
 ) -> Result<()> {
-    let deadline = Instant::now() + KILL_WITHIN;
+    let mut deadline = Instant::now() + KILL_WITHIN;
     loop {
         let killed = async {
             let scheduler = detached::resume(target, framework).await?;
-            while let [task, rest @ ..] = tasks {
+            let kill = async |task: &&Task| {
                 let (id, agent) =
                     (TaskId { value: task.id.clone() }, AgentId { value: task.slave_id.clone() });
-                scheduler.calls().kill(&id, Some(&agent), grace).await?;
-                tasks = rest;
+                scheduler.calls().kill(&id, Some(&agent), grace).await
+            };
+            while !tasks.is_empty() {
+                let (now, rest) = tasks.split_at(tasks.len().min(detached::KILLS_AT_ONCE));
+                try_join_all(now.iter().map(kill)).await?;
+                (tasks, deadline) = (rest, Instant::now() + KILL_WITHIN);
             }
             anyhow::Ok(())
         };
@@ -193,8 +204,7 @@ async fn kill(
 
 /// Returns true if another command may have subscribed for the framework.
 fn is_replaced(error: &anyhow::Error) -> bool {
-    error.is::<CallError>()
-        || matches!(error.downcast_ref(), Some(Ended::Refused(reason)) if reason.contains("failed over"))
+    error.is::<CallError>() || error.downcast_ref().is_some_and(detached::is_takeover)
 }
 
 async fn wait_for_ends(target: &Target, mut waiting: Vec<&Task>, within: Duration) -> Result<()> {

@@ -10,7 +10,7 @@ use super::{
     operation::quota_text,
 };
 use crate::{
-    PageContext, Parameters, Problem, ProblemKind,
+    PageContext, Parameters, Problem, ProblemKind, Section,
     format::{HOUR_MS, counted, shortened, utc},
     layout::Document,
     pages::releasable,
@@ -56,8 +56,15 @@ impl PageContext {
             }
         };
         let typed_name = action.typed_name(&self.view);
+        // A host name can mean another agent by the time of the answer.
+        let agent = self
+            .view
+            .find_agent(&action.object)
+            .filter(|_| action.kind.section_and_verb().0 == Section::Agents);
+        let path =
+            agent.map_or_else(|| action.path(), |row| action.kind.on(self.view.short(&row.agent.id)).path());
         let main = html! {
-            form.confirm #confirm method="post" action=(action.path()) {
+            form.confirm #confirm method="post" action=(path) {
                 h1 #question { (question.title) }
                 p { (question.explanation) }
                 @if !question.consequences.is_empty() { ul { @for item in &question.consequences { li { (item) } } } }
@@ -224,7 +231,7 @@ impl PageContext {
                 html! { b { (counted(row.live_tasks, "task")) } " will be killed" (self.hidden_tasks()) },
             ],
             button: "Tear down",
-            command: html! { "teardown " (last_argument(self.view.short(&row.framework.id))) },
+            command: html! { "teardown " (last_argument(row.framework.id.as_str())) },
             ..Question::default()
         })
     }
@@ -236,7 +243,10 @@ impl PageContext {
         let limit = form.field("limit", text(quota.map(|quota| quota.limits())));
         let (role, force) = (form.field("role", name), form.field("force", ""));
         let entered_role = Role::from(form.0.map_or(name, |entered| entered.get("role").trim_ascii()));
-        let present = Form(None).field("present", quota_text(&self.view, &entered_role));
+        let present = quota_text(&self.view, &entered_role);
+        let replaced = (form.0.is_some() && !present.is_empty())
+            .then(|| html! { "This replaces " (shortened(&present)) });
+        let present = Form(None).field("present", present);
         let hidden = (self.view.is_restricted && quota.is_none())
             .then(|| html! { "A quota that you may not see is replaced" });
         let consumed = Some(self.view.consumption(&Role::from(name))).filter(|consumed| !consumed.is_empty());
@@ -250,7 +260,7 @@ impl PageContext {
             },
             explanation: "A guarantee keeps resources free for the role, and a limit ends its offers. No task is killed. Memory \
                           and disk are in MB. Empty both fields to remove the quota.",
-            consequences: consumed.into_iter().chain(hidden).collect(),
+            consequences: consumed.into_iter().chain(replaced).chain(hidden).collect(),
             fields: html! {
                 @if name.is_empty() { (role.required("Role", "batch")) } @else { (role.hidden()) }
                 (present.hidden())
@@ -385,8 +395,14 @@ impl PageContext {
         let quorum = html! {
             "The cluster will have " b { (counted(voters, "voter")) } ", of which " (voters.saturating_sub(1) / 2) " may fail"
         };
-        let consequences =
-            (action.kind != ActionKind::TransferLeadership).then_some(quorum).into_iter().collect();
+        let own = (action.kind == ActionKind::RemoveMaster && node == self.own_node).then(
+            || html! { "This master serves the page, and stops. Open another master to see the result" },
+        );
+        let consequences = (action.kind != ActionKind::TransferLeadership)
+            .then_some(quorum)
+            .into_iter()
+            .chain(own)
+            .collect();
         let command = html! { "members " (verb) " " (node) };
         Ok(Question { title, explanation, consequences, button, command, ..Question::default() })
     }

@@ -69,6 +69,10 @@ impl Action {
         let role = || Role::parse(form.get("role").trim_ascii()).map_err(in_field("Role"));
         Ok(match self.kind {
             ActionKind::Drain => {
+                // A second drain would replace the settings of the first one.
+                if agent()?.administration.drain.is_some() {
+                    return Err(FormError("Somebody has already drained this agent.".to_owned()));
+                }
                 let grace = Some(form.get("grace")).filter(|grace| !grace.is_empty());
                 let max_grace_ns = grace.map(nanoseconds).transpose().map_err(in_field("Grace period"))?;
                 let max_grace_ns = max_grace_ns.map(i64::cast_unsigned);
@@ -85,9 +89,9 @@ impl Action {
                 }
                 Operation::Unreserve(agent_id()?, reserved)
             }
-            ActionKind::Teardown => {
-                Operation::Teardown(view.present_framework(&self.object).ok_or_else(|| missing("framework"))?)
-            }
+            ActionKind::Teardown => Operation::Teardown(
+                view.present_framework(&self.object).ok_or_else(|| missing("framework"))?.id.clone(),
+            ),
             ActionKind::SetQuota => {
                 let quota = quota(role()?, form)?;
                 let present = quota_text(view, quota.role());

@@ -56,7 +56,7 @@ impl PageContext {
 
     fn gone_agent_page(&self, name: &str) -> Result<Document, Problem> {
         let gone = |id: String| Some((self.view.state.gone_agent(&id.as_str().into())?, id));
-        let found = self.view.full_ids(name).into_iter().find_map(gone);
+        let found = gone(self.view.full_id(name));
         let (gone, id) = found.ok_or_else(|| Problem::not_found("Agent", name))?;
         let title = html! { (self.view.short(&id)) " " span.st.off { "Gone" } };
         let main = html! {

@@ -153,6 +153,15 @@ impl PageContext {
             since: member.health_changed_ms.map(WallMillis),
             url: Section::Masters.path().to_owned(),
         });
+        let is_silent = self.masters.leader.is_some() && self.masters.failures_tolerated.is_none();
+        let leader = is_silent.then(|| Finding {
+            tone: Tone::Warn,
+            title: "The leader does not answer this master".to_owned(),
+            consequence: "Unhealthy masters and frameworks without offers are not shown".to_owned(),
+            since: None,
+            url: Section::Masters.path().to_owned(),
+        });
+        let masters = leader.into_iter().chain(masters);
         let frameworks = self.view.frameworks.iter().filter(|row| self.has_problem(row));
         let frameworks = frameworks.map(|row| self.framework_finding(row));
         masters.chain(self.view.overview().findings.iter().cloned()).chain(frameworks).collect()

@@ -187,7 +187,8 @@ impl Explanation {
                 *known = reason;
             }
         }
-        by_role.into_values().min_by_key(|reason| reason.effect)
+        // Reasons for all roles exclude agents before the reasons of a role do.
+        by_role.into_values().min_by_key(|reason| (reason.role.is_none(), reason.effect))
     }
 }
 
@@ -288,7 +289,8 @@ mod tests {
     #[test]
     fn a_blocked_role_matters_more_than_a_suppressed_one() {
         let why = |role: &str, reason| Why { role: Some(role.into()), agent: None, agents: 1, reason };
-        let reasons = [why("busy", Reason::NothingFree), why("idle", Reason::Suppressed)];
+        let inactive = Why { role: None, ..why("", Reason::AgentInactive) };
+        let reasons = [inactive, why("busy", Reason::Constraint), why("idle", Reason::Suppressed)];
         let explanation = Explanation::new(&reasons);
         assert_eq!(explanation.main_reason().and_then(|it| it.role.as_deref()), Some("busy"));
     }

@@ -82,7 +82,7 @@ impl PageContext {
         let task = &sandbox.task;
         let files = match content {
             Ok(content) => html! {
-                section #output {
+                section #output data-launch=(task.launch.to_string()) {
                     header { h2 { "Output" } }
                     @for (name, part) in OUTPUT_FILES.iter().zip(&content.output) { (self.output_pane(task, name, part)) }
                     (command(&format!("mesarch logs {}", last_argument(task.spec.id.as_str()))))
@@ -93,7 +93,7 @@ impl PageContext {
                 let is_early = task.statuses.is_empty() && problem.kind == ProblemKind::NotFound;
                 let text = if is_early { "The agent has not started the task yet" } else { &problem.text };
                 html! {
-                    section #output {
+                    section #output data-launch=(task.launch.to_string()) {
                         header { h2 { "Output" } }
                         div.empty #no-output { p { b { "Output and files are not available" } } p { (text) "." } }
                     }

@@ -85,11 +85,10 @@ impl PageContext {
             id => view.find_framework(id).map_or(&[][..], |row| view.tasks_of(row)),
         };
         let (search, role, agent) = (parameters.search(), parameters.get("role"), parameters.get("agent"));
-        let agent_ids =
-            view.find_agent(agent).map_or(view.full_ids(agent).into(), |row| vec![row.agent.id.to_string()]);
+        let agent_id = view.find_agent(agent).map_or(view.full_id(agent), |row| row.agent.id.to_string());
         let is_wanted = |row: &&TaskRow| {
             let task = &row.task;
-            (agent.is_empty() || agent_ids.iter().any(|id| id == task.agent.as_str()))
+            (agent.is_empty() || agent_id == task.agent.as_str())
                 && (role.is_empty()
                     || task.role.as_str() == role
                     || task.role.ancestors().any(|it| it == role))

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, metadata::MetadataValue};
 
 use super::{Agent, AgentCondition, ClusterView, Role};
-use crate::commands::admin_request::{Target, ask_within, connect, failure};
+use crate::commands::admin_request::{Target, ask_within, connect, failure, successor};
 use crate::commands::format::now;
 
 /// Maximum time to search for a leader. It covers an election.
@@ -43,8 +43,8 @@ impl ClusterView {
                 view = timeout(READ_WITHIN, read(operator.access(), &leader, "lease")) => {
                     view.map_err(|_| anyhow!("the leader {leader} did not send its state in time"))?
                 }
-                next = operator.next_leader(&leader) => {
-                    leader = next;
+                next = successor(&operator, &leader) => {
+                    leader = next?;
                     continue;
                 }
             };

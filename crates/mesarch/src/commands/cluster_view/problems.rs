@@ -22,8 +22,8 @@ impl ClusterView {
 
     /// Returns the agents whose newest tasks have all failed, with these tasks, newest first.
     ///
-    /// A program that fails everywhere says nothing about its agent. The tasks must therefore have failed to start, or their
-    /// framework must have success on another agent.
+    /// A program that fails everywhere says nothing about its agent. Different programs must therefore have failed to start, or
+    /// the framework must have success on another agent.
     pub(crate) fn failing_agents(&self) -> Vec<(&Agent, Vec<&Task>)> {
         let is_good = |task: &Task| matches!(task.state, TaskState::TaskRunning | TaskState::TaskFinished);
         let mut by_agent = BTreeMap::<&str, Vec<&Task>>::new();
@@ -34,17 +34,18 @@ impl ClusterView {
                 successes.entry(&task.framework_id).or_default().insert(&task.slave_id);
             }
         }
-        let blames_agent = |task: &&Task| {
+        let blames_agent = |task: &&Task, are_different: bool| {
             let reason = task.statuses.last().and_then(|status| status.reason);
             let agents = successes.get(task.framework_id.as_str());
-            reason == Some(Reason::ContainerLaunchFailed.as_str_name())
+            are_different && reason == Some(Reason::ContainerLaunchFailed.as_str_name())
                 || agents.is_some_and(|agents| agents.iter().any(|agent| *agent != task.slave_id))
         };
         let is_recent = |task: &&Task| task.end_time.is_some_and(|end| self.now - end <= RECENT_SECONDS);
         let failing = self.agents.iter().filter_map(|agent| {
             let newest = by_agent.get(agent.id.as_str())?.iter().copied();
             let failed: Vec<&Task> = newest.take_while(|task| task.has_failed() && is_recent(task)).collect();
-            (failed.iter().copied().filter(blames_agent).count() >= FAILURES_IN_A_ROW)
+            let are_different = failed.iter().any(|task| task.name != failed[0].name);
+            (failed.iter().filter(|task| blames_agent(task, are_different)).count() >= FAILURES_IN_A_ROW)
                 .then_some((agent, failed))
         });
         failing.collect()

@@ -159,6 +159,13 @@ impl Task {
         self.container.as_ref().is_some_and(|container| container.parent.is_some())
     }
 
+    /// The container of the task's executor. The executor reports it, so it must not lead to another directory.
+    pub(crate) fn executor_container(&self) -> Option<&str> {
+        let container = self.container.as_ref()?;
+        Some(container.parent.as_deref().unwrap_or(container).value.as_str())
+            .filter(|id| !id.contains(['/', '.']))
+    }
+
     /// The host name of the agent, or its short id if the agent was removed.
     pub(crate) fn host(&self) -> &str {
         self.hostname.as_deref().unwrap_or_else(|| without_cluster(&self.slave_id))

@@ -7,10 +7,9 @@ use crate::commands::cluster_view::Task;
 
 /// Asks the agent for the absolute path of the task's directory. Returns `None` if it does not answer or know.
 pub(super) async fn find(access: &Access, agent: &str, task: &Task) -> Option<String> {
-    let container = task.container.as_ref()?;
+    let container = task.executor_container()?;
     let reply = access.get(MachineRole::Agent, agent, "/state").await.ok()?;
-    let executor = container.parent.as_deref().unwrap_or(container);
-    let directory = directory(&serde_json::from_slice(&reply.body).ok()?, &executor.value)?;
+    let directory = directory(&serde_json::from_slice(&reply.body).ok()?, container)?;
     Some(if task.is_nested() { format!("{directory}/tasks/{}", task.id) } else { directory })
 }
 

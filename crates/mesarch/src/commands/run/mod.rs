@@ -124,7 +124,7 @@ async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
 
 /// Name of the framework of a run whose tasks have this name.
 pub(super) fn framework_name(task_name: &str) -> String {
-    format!("run:{task_name}")
+    format!("run/{task_name}")
 }
 
 impl Arguments {

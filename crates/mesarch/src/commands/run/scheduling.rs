@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use futures::FutureExt;
 use futures::future::{LocalBoxFuture, pending};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use mesarch_client::builders::{TaskBuilder, is_terminal};
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
@@ -17,9 +17,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{Arguments, outcome, waiting};
-use crate::commands::cluster_view::ClusterView;
+use crate::commands::cluster_view::{self, ClusterView};
 use crate::commands::task_output::{self, Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
-use crate::commands::{eprint, print};
+use crate::commands::{detached, eprint, print};
 use crate::duration::Span;
 use crate::exit_status::status_of_signal;
 
@@ -92,6 +92,8 @@ pub(super) struct Run<'a> {
     has_reported_ports: bool,
     /// Each copier returns the index of its task, and whether the output was complete.
     copiers: JoinSet<(usize, Result<bool>)>,
+    /// The tasks of the run by id, as the masters listed them during this subscription. `None` until needed.
+    history: Option<HashMap<String, cluster_view::Task>>,
     /// By address of the agent.
     channels: HashMap<String, GrpcChannel>,
 }
@@ -119,6 +121,7 @@ impl<'a> Run<'a> {
             explanation: pending().boxed_local(),
             has_reported_ports: false,
             copiers: JoinSet::new(),
+            history: None,
             channels: HashMap::new(),
         })
     }
@@ -130,7 +133,9 @@ impl<'a> Run<'a> {
             let launched = self.tasks.iter().filter(|task| task.launch.is_some());
             handled = print(&launched.map(|task| format!("{}\n", task.id.value)).collect::<String>());
         }
-        if handled.is_err() || self.interrupted.is_some() || !self.arguments.detach {
+        // The masters do not keep tasks that they have refused, so nobody would find such a run.
+        let is_refused = self.tasks.iter().all(|task| task.state() == Some(TaskState::TaskError));
+        if handled.is_err() || self.interrupted.is_some() || !self.arguments.detach || is_refused {
             self.tear_down().await;
         }
         handled?;
@@ -152,7 +157,11 @@ impl<'a> Run<'a> {
     async fn tear_down(&self) {
         let leaves_tasks = self.arguments.detach && self.tasks.iter().any(Task::is_live);
         let within = if leaves_tasks { DETACHED_TEARDOWN_TIMEOUT } else { TEARDOWN_TIMEOUT };
-        let is_removed = matches!(timeout(within, self.scheduler.calls().teardown()).await, Ok(Ok(())));
+        let removed = timeout(within, self.scheduler.calls().teardown()).await;
+        let is_removed = match removed {
+            Ok(Err(CallError::Ended(Ended::Refused(reason)))) => reason.contains("has been removed"),
+            removed => matches!(removed, Ok(Ok(()))),
+        };
         if let Some(id) = self.options.framework.id.as_ref().filter(|_| leaves_tasks && !is_removed) {
             eprint(&format!("tasks of this run may still run; `mesarch teardown {}` ends them", id.value));
         }
@@ -205,7 +214,10 @@ impl<'a> Run<'a> {
                 }
             };
             match handled {
-                Err(CallError::Ended(Ended::Refused(_))) => self.resubscribe().await?,
+                Err(CallError::Ended(ended)) if detached::is_takeover(&ended) => self.resubscribe().await,
+                Err(CallError::Ended(ended @ Ended::Refused(_))) => {
+                    return Err(ended).context("the run was ended from outside");
+                }
                 // The tasks outlive an outage of the masters. The next subscription repeats what is needed.
                 Err(error @ (CallError::Unavailable { .. } | CallError::OutcomeUnknown { .. })) => {
                     self.arguments.report(&error.to_string());
@@ -216,11 +228,11 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Takes the framework back from `mesarch stop`, and launches no further tasks. Fails if the framework was removed.
-    async fn resubscribe(&mut self) -> Result<()> {
+    /// Takes the framework back from `mesarch stop`, and launches no further tasks.
+    async fn resubscribe(&mut self) {
         sleep(RESUBSCRIBE_PAUSE).await;
         let options = Options { suppressed_roles: vec![self.arguments.role.clone()], ..self.options.clone() };
-        self.scheduler = Scheduler::connect(options).await.context("the run was ended from outside")?;
+        self.scheduler = Scheduler::start(options);
         if self.wants_offers() {
             self.arguments.report("a task was stopped, so the waiting tasks are not launched");
         }
@@ -228,7 +240,6 @@ impl<'a> Run<'a> {
         // The other command may have received the news that a launch was dropped.
         let unconfirmed = self.tasks.iter_mut().filter(|task| task.status.is_none());
         unconfirmed.filter_map(|task| task.launch.as_mut()).for_each(|launch| launch.is_uncertain = true);
-        Ok(())
     }
 
     async fn handle(&mut self, event: Event) -> Result<(), CallError> {
@@ -247,6 +258,7 @@ impl<'a> Run<'a> {
                 Ok(())
             }
             Event::Subscribed { framework, .. } => {
+                self.history = None;
                 if self.wants_offers() && !self.arguments.quiet {
                     let target = self.arguments.target.clone();
                     self.explanation = waiting::explain(target, framework.value.clone()).boxed_local();
@@ -345,19 +357,23 @@ impl<'a> Run<'a> {
 
     /// Looks up a task that a reconciliation reports as gone. While a detached run is disconnected, the leader acknowledges
     /// its updates, so the task may have run to its end and must not start again.
-    async fn missed_end(&self, status: &TaskStatus) -> Option<TaskStatus> {
-        if !self.arguments.detach || !is_absent(status) {
-            return None;
+    async fn missed_end(&mut self, status: &TaskStatus) -> Option<TaskStatus> {
+        let framework =
+            &self.options.framework.id.as_ref().filter(|_| self.arguments.detach && is_absent(status))?.value;
+        let id = &status.task_id.value;
+        let with_message = |message| TaskStatus { reason: None, message, ..status.clone() };
+        if self.history.as_ref().is_none_or(|tasks| tasks.get(id).is_some_and(|task| !task.has_ended())) {
+            let view = match ClusterView::fetch(&self.arguments.target).await {
+                Ok(view) => view,
+                Err(error) => {
+                    return Some(with_message(Some(format!("cannot tell whether it has run: {error:#}"))));
+                }
+            };
+            let own = view.tasks.into_iter().filter(|task| task.framework_id == *framework);
+            self.history = Some(own.map(|task| (task.id.clone(), task)).collect());
         }
-        let failed = |message| TaskStatus { reason: None, message, ..status.clone() };
-        let view = match ClusterView::fetch(&self.arguments.target).await {
-            Ok(view) => view,
-            Err(error) => return Some(failed(Some(format!("cannot tell whether it has run: {error:#}")))),
-        };
-        let framework = &self.options.framework.id.as_ref()?.value;
-        let task =
-            view.tasks.iter().rfind(|it| (&it.framework_id, &it.id) == (framework, &status.task_id.value))?;
-        Some(TaskStatus { state: task.state as i32, ..failed(task.reason.clone()) })
+        let task = self.history.as_ref()?.get(id)?;
+        Some(TaskStatus { state: task.state as i32, ..with_message(task.reason.clone()) })
     }
 
     async fn take_update(&mut self, status: &TaskStatus) -> Result<(), CallError> {
@@ -415,7 +431,9 @@ impl<'a> Run<'a> {
                 launch.ports.iter().map(|port| authority(&launch.host, port)).collect();
             line += &format!(" at {}", addresses.join(", "));
         }
-        if outcome::needs_explanation(status) {
+        if outcome::needs_explanation(status)
+            || status.state() == TaskState::TaskKilled && self.interrupted.is_none()
+        {
             eprint(&line);
         } else if status.state() != TaskState::TaskStarting {
             self.arguments.report(&line);
@@ -438,7 +456,7 @@ impl<'a> Run<'a> {
                 Err(error) => return eprint(&format!("cannot read the output: {error:#}")),
             };
         self.channels.insert(launch.address.clone(), channel.clone());
-        let sandbox = Sandbox::of_executor(&launch.address, channel, &framework.value, &id.value);
+        let sandbox = Sandbox::of_executor(&launch.address, channel, &framework.value, &id.value, None);
         let prefix = (self.arguments.tasks > 1).then(|| format!("[{index}] "));
         let (end, has_ended) = watch::channel(false);
         let [stdout, stderr] = [Stream::Stdout, Stream::Stderr].map(|stream| {
@@ -480,10 +498,14 @@ impl<'a> Run<'a> {
     }
 
     async fn kill(&self) -> Result<(), CallError> {
-        for (task, agent) in self.live_tasks() {
-            self.scheduler.calls().kill(&task, agent.as_ref(), None).await?;
-        }
-        Ok(())
+        let calls = self.scheduler.calls();
+        let kill =
+            async |(task, agent): (TaskId, Option<AgentId>)| calls.kill(&task, agent.as_ref(), None).await;
+        stream::iter(self.live_tasks())
+            .map(kill)
+            .buffer_unordered(detached::KILLS_AT_ONCE)
+            .try_collect()
+            .await
     }
 }
 

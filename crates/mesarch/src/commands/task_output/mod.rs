@@ -66,15 +66,28 @@ pub(crate) fn connect(access: &Access, agent: &str) -> Result<GrpcChannel> {
 }
 
 impl Sandbox {
-    pub(crate) fn of_executor(agent: &str, channel: GrpcChannel, framework: &str, executor: &str) -> Self {
-        let directory = format!("/frameworks/{framework}/executors/{executor}/runs/latest");
+    /// Without the executor's `container`, this is the sandbox of the newest executor with the id.
+    pub(crate) fn of_executor(
+        agent: &str,
+        channel: GrpcChannel,
+        framework: &str,
+        executor: &str,
+        container: Option<&str>,
+    ) -> Self {
+        let directory =
+            format!("/frameworks/{framework}/executors/{executor}/runs/{}", container.unwrap_or("latest"));
         Self { agent: agent.to_owned(), channel, directory }
     }
 
     pub(crate) fn of_task(access: &Access, view: &ClusterView, task: &Task) -> Result<Self> {
         let agent = view.agent_address(task)?;
-        let mut sandbox =
-            Self::of_executor(agent, connect(access, agent)?, &task.framework_id, task.executor());
+        let mut sandbox = Self::of_executor(
+            agent,
+            connect(access, agent)?,
+            &task.framework_id,
+            task.executor(),
+            task.executor_container(),
+        );
         if task.is_nested() {
             sandbox.directory += &format!("/tasks/{}", task.id);
         }
@@ -127,8 +140,8 @@ pub(crate) struct Copier {
     to: Stream,
     position: u64,
     has_gap: bool,
-    /// True if the file has existed.
-    has_existed: bool,
+    /// The largest known end of the output; `None` unless the file has existed.
+    known_end: Option<u64>,
     /// True if the file did not exist at the last read.
     is_missing: bool,
     lines: Option<PrefixedLines>,
@@ -143,22 +156,22 @@ impl Copier {
             to,
             position: 0,
             has_gap: false,
-            has_existed: false,
+            known_end: None,
             is_missing: false,
             lines: prefix.map(|prefix| PrefixedLines { prefix, unfinished: Vec::new() }),
         }
     }
 
     /// Says whether the task has started, so that its file must exist.
-    pub(crate) fn expecting_file(self, has_existed: bool) -> Self {
-        Self { has_existed, ..self }
+    pub(crate) fn expecting_file(self, has_started: bool) -> Self {
+        Self { known_end: has_started.then_some(0), ..self }
     }
 
     /// Moves to `start`. Returns the current end of the output, or `None` if it does not exist.
     pub(crate) async fn seek(&mut self, start: Start) -> Result<Option<u64>> {
         let seek = async {
             let Some(end) = self.reader.end().await? else { return Ok(None) };
-            self.has_existed = true;
+            self.known_end = Some(end);
             if let Some(lines) = start.tail {
                 self.position = self.reader.tail(lines, end).await?;
             }
@@ -222,11 +235,12 @@ impl Copier {
         if let Some(lines) = &mut self.lines {
             self.to.write(lines.finish()).await?;
         }
-        let is_deleted = self.has_existed && self.is_missing;
+        let is_deleted = self.known_end.is_some() && self.is_missing;
         if is_deleted {
             eprint(&format!("the end of {} may be missing, because the file was deleted", self.reader.name));
         }
-        Ok(!self.has_gap && !is_deleted)
+        // A task may clean its own directory after its last output.
+        Ok(!(self.has_gap || is_deleted && self.known_end > Some(self.position)))
     }
 
     /// Copies the next part. Returns false at the end of the output. The outer error is that of writing.
@@ -235,8 +249,8 @@ impl Copier {
             Ok(chunk) => chunk,
             Err(status) => return Ok(Err(status)),
         };
-        self.is_missing = chunk.is_missing;
-        self.has_existed |= !chunk.is_missing;
+        self.is_missing = chunk.file_end.is_none();
+        self.known_end = self.known_end.max(chunk.file_end);
         if chunk.position > self.position {
             self.has_gap = true;
             let missing = chunk.position - self.position;

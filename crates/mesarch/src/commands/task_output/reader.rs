@@ -31,8 +31,8 @@ pub(super) struct Chunk {
     pub(super) position: u64,
     /// Empty at the end of the output.
     pub(super) data: Bytes,
-    /// True if the file does not exist.
-    pub(super) is_missing: bool,
+    /// Position after the last byte of the file that was read; `None` if there is no such file.
+    pub(super) file_end: Option<u64>,
 }
 
 /// Reader of one output file and its rotated predecessor.
@@ -66,7 +66,7 @@ impl Reader {
             let is_current = name == self.name;
             // An empty file has just been created or rotated, or the agent is recovering.
             if is_current && part.as_ref().is_none_or(|part| part.file_bytes == 0) {
-                return Ok(Chunk { position, data: Bytes::new(), is_missing: part.is_none() });
+                return Ok(Chunk { position, data: Bytes::new(), file_end: part.map(|_| position) });
             }
             let Part { file_bytes, data } = part.unwrap_or_default();
             if self.has_rotated().await? {
@@ -75,7 +75,11 @@ impl Reader {
                 // The task has truncated its file.
                 self.base = position;
             } else if is_current || !data.is_empty() {
-                return Ok(Chunk { position, data, is_missing: false });
+                return Ok(Chunk {
+                    position,
+                    data,
+                    file_end: Some(position.saturating_add(file_bytes.saturating_sub(offset))),
+                });
             } else {
                 position = self.base;
             }
