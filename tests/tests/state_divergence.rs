@@ -28,10 +28,15 @@ fn damage(data_dir: &std::path::Path) -> Result<()> {
     Ok(())
 }
 
-async fn stop_the_damaged() -> Result<()> {
+/// Starts three masters that compare their states often.
+pub(crate) async fn start() -> Result<Cluster> {
     let flags = ["--snapshot-entries=10".to_owned(), "--state-digest-interval=100ms".to_owned()];
     let settings = Settings { master_flags: flags.into(), ..Settings::default() };
-    let mut cluster = Cluster::start(3, 0, settings).await?;
+    Cluster::start(3, 0, settings).await
+}
+
+/// Damages the state of a follower, and checks that only this master stops.
+pub(crate) async fn stop_the_damaged(cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.wait_for_leader().await?;
     let wrong = (leader + 1) % 3;
     let address = cluster.masters[leader].address;
@@ -77,5 +82,5 @@ async fn stop_the_damaged() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_with_a_damaged_state_stops_and_logs_the_reason() {
-    stop_the_damaged().await.unwrap();
+    stop_the_damaged(&mut start().await.unwrap()).await.unwrap();
 }

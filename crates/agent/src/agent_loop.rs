@@ -129,6 +129,9 @@ impl AgentLoop {
     pub(crate) async fn run(mut self) -> Result<std::convert::Infallible, RunnerEnd> {
         // An alert on a missing counter would not notice the first failure.
         ::metrics::counter!(metrics::LAUNCH_FAILURES).increment(0);
+        for state in mesarch_types::TaskState::ALL.into_iter().filter(|state| state.is_terminal()) {
+            ::metrics::counter!(metrics::TASK_OUTCOMES, "state" => state.name()).increment(0);
+        }
         self.facts.set_id(self.core.id().cloned());
         self.progress.begin();
         self.flush().await?;
@@ -251,7 +254,7 @@ impl AgentLoop {
             let records: Vec<Record> = decided.iter().filter_map(stored).collect();
             if !records.is_empty() {
                 for record in &records {
-                    self.note_launch_failure(record);
+                    self.note_outcome(record);
                     self.history.apply(record);
                 }
                 self.store(records, &decided).await?;
@@ -272,11 +275,14 @@ impl AgentLoop {
         Ok(())
     }
 
-    /// Logs and counts a task whose container could not be started. The cause may be this machine and affect all tasks.
-    fn note_launch_failure(&mut self, record: &Record) {
-        if let Record::Update(key, update) = record
-            && let Some(why) = launch_failure(update)
-        {
+    /// Counts the end of a task. Logs a container that could not be started, because the cause may be this machine and affect
+    /// all tasks.
+    fn note_outcome(&mut self, record: &Record) {
+        let Record::Update(key, update) = record else { return };
+        if update.state.is_terminal() {
+            ::metrics::counter!(metrics::TASK_OUTCOMES, "state" => update.state.name()).increment(1);
+        }
+        if let Some(why) = launch_failure(update) {
             self.launch_failures += 1;
             ::metrics::counter!(metrics::LAUNCH_FAILURES).increment(1);
             tracing::warn!(framework = %key.framework, task = %key.task, why, "cannot start a task");

@@ -4,6 +4,8 @@
 pub const LAUNCHES: &str = "mesarch_agent_launches_total";
 /// Counter: tasks whose container could not be started.
 pub const LAUNCH_FAILURES: &str = "mesarch_agent_launch_failures_total";
+/// Counter by `state`: tasks that ended.
+pub const TASK_OUTCOMES: &str = "mesarch_agent_task_outcomes_total";
 /// Counter: status updates sent to the leader, including repetitions.
 pub const UPDATES_SENT: &str = "mesarch_agent_updates_sent_total";
 /// Counter: messages between schedulers and executors that were dropped because the receiver read too slowly.

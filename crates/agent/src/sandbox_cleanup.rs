@@ -54,6 +54,7 @@ pub(crate) async fn clean_up(
 }
 
 fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer) -> io::Result<()> {
+    mesarch_telemetry::metrics::record_disk(work_dir);
     let used = used_part(&statvfs(work_dir)?, work_dir);
     let age_max = age_max(settings, used);
     let (mut deleted, now) = (0_u32, SystemTime::now());

@@ -87,7 +87,11 @@ pub(crate) async fn watch_resources(
         }
         let checked = {
             let path = path.clone();
-            run_blocking(move || shortage(&path, reserve)).await
+            run_blocking(move || {
+                mesarch_telemetry::metrics::record_disk(&path);
+                shortage(&path, reserve)
+            })
+            .await
         };
         if let Ok(found) = checked {
             publish(&full, found);

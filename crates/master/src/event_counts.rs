@@ -35,7 +35,7 @@ impl EventCounts {
             match change {
                 Change::TaskOutcome { state, source, reason } => {
                     *self.0.lock().outcomes.entry((*state, *source, *reason)).or_default() += 1;
-                    metrics::task_outcome(*state);
+                    metrics::task_outcome(*state, *reason);
                 }
                 Change::AgentRemoved(id) => {
                     let away = state.unreachable_agent(id);

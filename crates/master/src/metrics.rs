@@ -2,12 +2,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mesarch_proto::mesos::v1::scheduler::call::Type;
+use mesarch_proto::mesos::v1::{scheduler::call::Type, task_status};
 use mesarch_state::{
     State,
     model::{DrainState, MachineMode},
 };
-use mesarch_types::TaskState;
+use mesarch_types::{Reason, TaskState};
 
 /// Gauge, 0 or 1: this master leads and has begun its term.
 pub const LEADING: &str = "mesarch_master_leading";
@@ -48,6 +48,9 @@ pub const PLAN_OFFERS: &str = "mesarch_allocator_plan_offers";
 /// Gauge: feature level of the cluster, according to the log entries that this master has applied.
 pub const FEATURE_LEVEL: &str = "mesarch_feature_level";
 
+/// Gauge: healthy voters that may still fail. NaN on masters that do not lead.
+pub const FAILURES_TOLERATED: &str = "mesarch_raft_failures_tolerated";
+
 /// Gauge: operators that are subscribed to state changes on this master.
 pub const SUBSCRIBERS: &str = "mesarch_operator_streams";
 /// Counter by `why`: operator streams that this master has closed.
@@ -55,6 +58,8 @@ pub const SUBSCRIBERS_ENDED: &str = "mesarch_operator_streams_ended_total";
 
 /// Counter by `state`: tasks that ended, were refused or became unreachable while this master led.
 pub const TASK_OUTCOMES: &str = "mesarch_task_outcomes_total";
+/// Counter by `state` and `reason`: the part of [`TASK_OUTCOMES`] that neither finished nor was killed.
+pub const TASK_FAILURES: &str = "mesarch_task_failures_total";
 /// Counter by `why` (`unreachable` or `operator`): agents that were removed while this master led.
 pub const AGENT_REMOVALS: &str = "mesarch_agent_removals_total";
 
@@ -83,13 +88,35 @@ pub(crate) fn begin() {
     {
         metrics::counter!(TASK_OUTCOMES, "state" => state.name()).increment(0);
     }
+    // Prometheus does not see the first increase of a counter that appears with it.
+    let usual =
+        [Reason::ContainerLaunchFailed, Reason::ContainerLimitationMemory, Reason::ContainerLimitationDisk];
+    for reason in usual.map(Some).into_iter().chain([None]) {
+        task_failures(TaskState::Failed, reason).increment(0);
+    }
+    metrics::counter!(BUSY).increment(0);
+    metrics::counter!(TERMS_BEGUN).increment(0);
     for why in ["unreachable", "operator"] {
         metrics::counter!(AGENT_REMOVALS, "reason" => why).increment(0);
     }
 }
 
-pub(crate) fn task_outcome(state: TaskState) {
+pub(crate) fn task_outcome(state: TaskState, reason: Option<Reason>) {
     metrics::counter!(TASK_OUTCOMES, "state" => state.name()).increment(1);
+    if !matches!(state, TaskState::Finished | TaskState::Killed) {
+        task_failures(state, reason).increment(1);
+    }
+}
+
+fn task_failures(state: TaskState, reason: Option<Reason>) -> metrics::Counter {
+    // The numbers are those of the API.
+    let reason = reason.and_then(|reason| task_status::Reason::try_from(reason as i32).ok());
+    let reason = reason.map_or("none", |reason| reason.as_str_name());
+    metrics::counter!(TASK_FAILURES, "state" => state.name(), "reason" => reason)
+}
+
+pub(crate) fn failures_tolerated(voters: Option<u32>) {
+    metrics::gauge!(FAILURES_TOLERATED).set(voters.map_or(f64::NAN, f64::from));
 }
 
 pub(crate) fn agent_removed(why: &'static str) {

@@ -1,5 +1,6 @@
 //! Process-wide metrics recorder with output in the Prometheus text format.
 
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
@@ -70,6 +71,28 @@ fn record_process() {
         metrics::gauge!(names::OPEN_FDS).set(descriptors.open as f64);
         metrics::gauge!(names::MAX_FDS).set(descriptors.limit as f64);
     }
+}
+
+/// Updates the gauges of the file system that has the data directory or the work directory. Waits for the disk.
+pub fn record_disk(directory: &Path) {
+    // Some file systems do not know their size.
+    if let Some(disk) = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0) {
+        metrics::gauge!(names::DISK_FREE_BYTES).set(disk.f_bavail as f64 * disk.f_frsize as f64);
+        metrics::gauge!(names::DISK_SIZE_BYTES).set(disk.f_blocks as f64 * disk.f_frsize as f64);
+    }
+}
+
+/// Renders only the gauges and counters that `record` sets on this thread.
+///
+/// The recorder of the process never forgets a series. Series of objects that come and go, such as roles, are therefore
+/// rendered with this function.
+pub fn render_separately(record: impl FnOnce()) -> String {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, || {
+        names::describe();
+        record();
+    });
+    recorder.handle().render()
 }
 
 /// Installs the metrics recorder of this process and registers the help texts of all metrics in [`names`]. Fails if a

@@ -39,8 +39,12 @@ pub const TIME_SECONDS: &str = "mesarch_process_time_seconds";
 pub const OPEN_FDS: &str = "mesarch_process_open_fds";
 /// Gauge: limit of open file descriptors.
 pub const MAX_FDS: &str = "mesarch_process_max_fds";
+/// Gauge: free space on the file system of the data directory or work directory, in bytes.
+pub const DISK_FREE_BYTES: &str = "mesarch_disk_free_bytes";
+/// Gauge: size of that file system, in bytes.
+pub const DISK_SIZE_BYTES: &str = "mesarch_disk_size_bytes";
 
-/// Metrics for dashboards and alerts. All names except the first two belong to the crates that write them.
+/// Metrics for dashboards and alerts. Names without a constant belong to the crates that write them.
 pub const METRICS: &[Metric] = &[
     metric(
         BUILD_INFO,
@@ -220,6 +224,109 @@ pub const METRICS: &[Metric] = &[
         Kind::Histogram,
         Unit::Seconds,
         "Time to write and sync a batch of checkpoint records.",
+    ),
+    metric(
+        "mesarch_agent_task_outcomes_total",
+        Kind::Counter,
+        Unit::Count,
+        "Tasks that ended on this agent, by state.",
+    ),
+    metric(
+        DISK_FREE_BYTES,
+        Kind::Gauge,
+        Unit::Bytes,
+        "Free space on the disk of the data directory or work directory.",
+    ),
+    metric(
+        DISK_SIZE_BYTES,
+        Kind::Gauge,
+        Unit::Bytes,
+        "Size of the disk of the data directory or work directory.",
+    ),
+    metric(
+        "mesarch_raft_failures_tolerated",
+        Kind::Gauge,
+        Unit::Count,
+        "Healthy voters that may still fail without the loss of the quorum; NaN on masters that are not the leader.",
+    ),
+    metric(
+        "mesarch_task_failures_total",
+        Kind::Counter,
+        Unit::Count,
+        "Tasks that failed, were refused or were lost while this master led, by state and reason.",
+    ),
+    metric(
+        "mesarch_cluster_capacity",
+        Kind::Gauge,
+        Unit::Count,
+        "Resources of all active agents; cpus in cores, mem and disk in bytes.",
+    ),
+    metric(
+        "mesarch_cluster_allocated",
+        Kind::Gauge,
+        Unit::Count,
+        "Resources of active agents that tasks and executors hold; cpus in cores, mem and disk in bytes.",
+    ),
+    metric(
+        "mesarch_cluster_offered",
+        Kind::Gauge,
+        Unit::Count,
+        "Resources of active agents in open offers; cpus in cores, mem and disk in bytes.",
+    ),
+    metric(
+        "mesarch_cluster_agents",
+        Kind::Gauge,
+        Unit::Count,
+        "Agents by state. An agent that an operator has taken out of service is never disconnected or unreachable.",
+    ),
+    metric(
+        "mesarch_cluster_agent_missing",
+        Kind::Gauge,
+        Unit::Count,
+        "1 for each of at most 100 disconnected or unreachable agents.",
+    ),
+    metric(
+        "mesarch_cluster_frameworks",
+        Kind::Gauge,
+        Unit::Count,
+        "Frameworks by state: active, detached or disconnected.",
+    ),
+    metric(
+        "mesarch_cluster_framework_missing",
+        Kind::Gauge,
+        Unit::Count,
+        "1 for each of at most 100 disconnected frameworks.",
+    ),
+    metric("mesarch_cluster_tasks", Kind::Gauge, Unit::Count, "Tasks that have not ended, by state."),
+    metric(
+        "mesarch_role_allocated",
+        Kind::Gauge,
+        Unit::Count,
+        "Resources that the tasks and executors of a role hold; cpus in cores, mem and disk in bytes.",
+    ),
+    metric(
+        "mesarch_role_quota_guarantee",
+        Kind::Gauge,
+        Unit::Count,
+        "Guarantee of a role; cpus in cores, mem and disk in bytes.",
+    ),
+    metric(
+        "mesarch_role_quota_limit",
+        Kind::Gauge,
+        Unit::Count,
+        "Limit of a role; cpus in cores, mem and disk in bytes.",
+    ),
+    metric(
+        "mesarch_role_quota_consumed",
+        Kind::Gauge,
+        Unit::Count,
+        "Allocated and reserved resources of a role with a quota, and of its subroles; cpus in cores, mem and disk in bytes.",
+    ),
+    metric(
+        "mesarch_role_starving_frameworks",
+        Kind::Gauge,
+        Unit::Count,
+        "Frameworks that want offers for a role, hold nothing, have declined nothing and get nothing.",
     ),
 ];
 

@@ -2,6 +2,5 @@
 
 mod interface;
 mod mesos_cli;
-mod prometheus;
 mod pymesos;
 pub(crate) mod script;

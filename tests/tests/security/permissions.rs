@@ -43,7 +43,10 @@ const OF_EVERY_USER: &str = "\
 const LISTS: &[(&str, &str)] = &[
     ("view_flags", "GET_FLAGS /flags"),
     ("get_endpoints", "GET_METRICS /metrics /metrics/snapshot /logging/toggle /files/debug"),
-    ("get_endpoints", "/containers /monitor/statistics /containerizer/debug"),
+    (
+        "get_endpoints",
+        "/containers /monitor/statistics /containerizer/debug /v1/service-discovery/prometheus",
+    ),
     ("set_log_level", "SET_LOGGING_LEVEL"),
     ("access_sandboxes", "LIST_FILES READ_FILE /files/browse /files/read /files/download"),
     ("update_weights", "UPDATE_WEIGHTS PUT/weights"),

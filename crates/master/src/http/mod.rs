@@ -3,6 +3,7 @@
 mod body;
 mod error_response;
 mod operator;
+mod prometheus;
 mod request_parsing;
 mod routes;
 mod scheduler;

@@ -84,6 +84,8 @@ pub(super) enum Local {
     MetricsSnapshot,
     /// Metrics for Prometheus.
     Metrics,
+    /// All masters and agents, for the service discovery of Prometheus.
+    PrometheusTargets,
     /// Settings of the master.
     Flags,
     /// Members of the cluster and their health. The leader responds, unless the client accepts stale data.
@@ -142,6 +144,11 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
         "members with role and health; consistency=stale",
     ),
     ("/master/v1/audit", Endpoint::Audit, "the newest changes of operators; search, limit"),
+    (
+        "/master/v1/service-discovery/prometheus",
+        Endpoint::Local(Local::PrometheusTargets),
+        "masters and agents, for http_sd",
+    ),
     ("/master/flags", Endpoint::Local(Local::Flags), "settings of this master"),
     (
         "/registrar(1)/registry",

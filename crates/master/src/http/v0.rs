@@ -31,13 +31,14 @@ use serde_json::value::RawValue;
 use super::{
     error_response::{self, Target},
     operator::{accepts_gzip, state_response},
+    prometheus,
     routes::{self, Change, Endpoint, Local},
 };
 use crate::{
     api::{ApiError, Invalid, Operator, reads, reads::ReadSource, validation::invalid},
     context::ServerContext,
     membership::MembershipReport,
-    metrics, metrics_snapshot,
+    metrics_snapshot,
     operator_calls::{Reply, execute, no_files},
     protocol::add_freshness,
 };
@@ -57,12 +58,8 @@ pub(super) async fn answer_locally(
         Local::Redirect => redirect_to_leader(server).await,
         Local::Health => empty(StatusCode::OK),
         Local::Version => node::version(query),
-        Local::Metrics => node::prometheus(server.exporter.as_ref().map(|exporter| {
-            || {
-                metrics::administration(&server.newest().state);
-                exporter.render()
-            }
-        })),
+        Local::Metrics => prometheus::metrics(server),
+        Local::PrometheusTargets => prometheus::targets(server).await,
         Local::MetricsSnapshot => match node::check_timeout(query) {
             Ok(()) => node::json(&metrics_snapshot::gather(server), query),
             Err(refused) => *refused,
@@ -91,7 +88,7 @@ pub(super) async fn answer_locally(
 fn authorize(local: Local, permissions: &Permissions) -> Result<(), Denied> {
     let path = match local {
         Local::Flags => return permissions.check(Action::ViewFlags, None),
-        Local::Metrics => "/metrics",
+        Local::Metrics | Local::PrometheusTargets => "/metrics",
         Local::MetricsSnapshot => "/metrics/snapshot",
         Local::Logging => "/logging/toggle",
         Local::FileNames => "/files/debug",

@@ -3,6 +3,7 @@
 //! `leadership_loop` follows Raft's elections, and `term` runs the leader's state machine ([`mesarch_leader_core`]) for one term.
 //! Request handlers use a [`LeaderHandle`] to propose commands and to send input to the leader task.
 
+mod cluster_metrics;
 mod detached_runs;
 mod feature_level;
 mod leadership_loop;
@@ -11,6 +12,7 @@ mod term;
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::{FutureExt, future::Shared};
 use mesarch_consensus::{Handle, ProposalError, ProposeError, ProposeOptions, ReserveUse, Ticket};
@@ -55,6 +57,8 @@ pub(crate) struct LeaderHandle {
     declines_wait: bool,
     /// Clients that this master refuses. The leader task then postpones the removal of absent agents and frameworks.
     pub(crate) refused_clients: RefusedClients,
+    /// The metrics about the whole cluster, in the format of Prometheus. Empty at the start of the term.
+    pub(crate) cluster_metrics: ArcSwap<String>,
 }
 
 /// Message to the leader task.
@@ -127,9 +131,17 @@ impl LeaderHandle {
     ) -> (Arc<Self>, mpsc::Receiver<LeaderInput>) {
         let (inbox, messages) = mpsc::channel(INBOX_MAX);
         let declines_wait = allocation_interval >= PATIENT_INTERVAL;
-        let refused_clients = RefusedClients::default();
-        let leader =
-            Self { term, since: wall_now(), inbox, consensus, handles, declines_wait, refused_clients };
+        let (refused_clients, cluster_metrics) = Default::default();
+        let leader = Self {
+            term,
+            since: wall_now(),
+            inbox,
+            consensus,
+            handles,
+            declines_wait,
+            refused_clients,
+            cluster_metrics,
+        };
         (Arc::new(leader), messages)
     }
 

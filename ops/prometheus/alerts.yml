@@ -1,0 +1,246 @@
+# Alert rules for Mesarch. They expect one job per cluster, with the labels of the masters' service discovery (prometheus.yml).
+# Severities: `critical` needs a person now, `warning` on the next working day, `info` nobody.
+groups:
+  - name: mesarch-masters
+    rules:
+      - alert: MesarchNotDiscovered
+        expr: absent(up{mesarch_component="master"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Prometheus knows no master of Mesarch'
+          runbook: ops/docs/alerts.md#mesarchnotdiscovered
+
+      - alert: MesarchNoLeader
+        expr: count by (job) (up{mesarch_component="master"}) unless on (job) mesarch_master_leading == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'No master of {{ $labels.job }} leads'
+          runbook: ops/docs/alerts.md#mesarchnoleader
+
+      - alert: MesarchQuorumAtRisk
+        expr: |
+          count by (job) (
+            mesarch_raft_failures_tolerated == 0 and on (job, instance) mesarch_raft_members{role="voter"} >= 3
+          )
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.job }} loses its quorum with the next master'
+          runbook: ops/docs/alerts.md#mesarchquorumatrisk
+
+      - alert: MesarchMasterDown
+        expr: up{mesarch_component="master"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The master {{ $labels.instance }} does not answer Prometheus'
+          runbook: ops/docs/alerts.md#mesarchmasterdown
+
+      - alert: MesarchMasterUnhealthy
+        expr: min by (job, node) (mesarch_raft_member_healthy == 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Master {{ $labels.node }} of {{ $labels.job }} is silent or lags behind the leader'
+          runbook: ops/docs/alerts.md#mesarchmasterunhealthy
+
+      - alert: MesarchMasterFull
+        expr: mesarch_raft_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The master {{ $labels.instance }} lacks disk space, memory or file descriptors'
+          runbook: ops/docs/alerts.md#mesarchmasterfull
+
+      - alert: MesarchMasterDiskLow
+        expr: mesarch_disk_free_bytes{mesarch_component="master"} / mesarch_disk_size_bytes < 0.15
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The master {{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left'
+          runbook: ops/docs/alerts.md#mesarchmasterdisklow
+
+      - alert: MesarchStateDiverged
+        expr: sum by (job) (increase(mesarch_state_digest_checks_total{result=~"other_differed|split"}[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'The masters of {{ $labels.job }} have different states'
+          runbook: ops/docs/alerts.md#mesarchstatediverged
+
+      - alert: MesarchLeaderChanges
+        expr: sum by (job) (increase(mesarch_master_terms_begun_total[15m])) >= 5
+        labels: {severity: warning}
+        annotations:
+          summary: 'The leader of {{ $labels.job }} has changed {{ $value | printf "%.0f" }} times in 15 minutes'
+          runbook: ops/docs/alerts.md#mesarchleaderchanges
+
+      - alert: MesarchSlowDisk
+        expr: histogram_quantile(0.99, rate(mesarch_raft_log_sync_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The master {{ $labels.instance }} needs {{ $value | humanizeDuration }} to sync its log'
+          runbook: ops/docs/alerts.md#mesarchslowdisk
+
+      - alert: MesarchSlowCommits
+        expr: histogram_quantile(0.99, sum by (job, le) (rate(mesarch_raft_commit_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Changes in {{ $labels.job }} take {{ $value | humanizeDuration }}'
+          runbook: ops/docs/alerts.md#mesarchslowcommits
+
+      - alert: MesarchCallsRejected
+        expr: sum by (job) (rate(mesarch_scheduler_calls_busy_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The leader of {{ $labels.job }} rejects calls'
+          runbook: ops/docs/alerts.md#mesarchcallsrejected
+
+  - name: mesarch-processes
+    rules:
+      - alert: MesarchRestarting
+        expr: changes(mesarch_process_start_time_seconds[30m]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes'
+          runbook: ops/docs/alerts.md#mesarchrestarting
+
+      - alert: MesarchDescriptorsLow
+        expr: mesarch_process_open_fds / mesarch_process_max_fds > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors'
+          runbook: ops/docs/alerts.md#mesarchdescriptorslow
+
+      - alert: MesarchClockSkew
+        expr: abs(mesarch_process_time_seconds - timestamp(mesarch_process_time_seconds)) > 10
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The clock of {{ $labels.instance }} differs from that of Prometheus by {{ $value | humanizeDuration }}'
+          runbook: ops/docs/alerts.md#mesarchclockskew
+
+  - name: mesarch-agents
+    rules:
+      - record: job:mesarch_agents_missing:sum
+        expr: sum by (job) (mesarch_cluster_agents{state=~"disconnected|unreachable"})
+      - record: instance:mesarch_agent_tasks_failed:increase15m
+        expr: sum by (job, instance, agent) (increase(mesarch_agent_task_outcomes_total{state=~"TASK_FAILED|TASK_ERROR|TASK_DROPPED"}[15m]))
+      - record: instance:mesarch_agent_tasks_ended:increase15m
+        expr: sum by (job, instance, agent) (increase(mesarch_agent_task_outcomes_total[15m]))
+
+      - alert: MesarchManyAgentsMissing
+        expr: |
+          job:mesarch_agents_missing:sum >= 2
+          and job:mesarch_agents_missing:sum > 0.2 * sum by (job) (mesarch_cluster_agents)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $value }} agents of {{ $labels.job }} are disconnected or unreachable'
+          runbook: ops/docs/alerts.md#mesarchmanyagentsmissing
+
+      - alert: MesarchAgentMissing
+        expr: max by (job, agent, hostname) (max_over_time(mesarch_cluster_agent_missing[1m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The agent on {{ $labels.hostname }} is disconnected or unreachable'
+          runbook: ops/docs/alerts.md#mesarchagentmissing
+
+      - alert: MesarchAgentNotScraped
+        expr: up{mesarch_component="agent"} == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The agent {{ $labels.instance }} does not answer Prometheus'
+          runbook: ops/docs/alerts.md#mesarchagentnotscraped
+
+      - alert: MesarchAgentStuck
+        expr: mesarch_agent_stuck == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The disk of the agent {{ $labels.instance }} hangs'
+          runbook: ops/docs/alerts.md#mesarchagentstuck
+
+      - alert: MesarchAgentDiskLow
+        expr: mesarch_disk_free_bytes{mesarch_component="agent"} / mesarch_disk_size_bytes < 0.05
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The agent {{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left'
+          runbook: ops/docs/alerts.md#mesarchagentdisklow
+
+      - alert: MesarchAgentFailsTasks
+        expr: |
+          instance:mesarch_agent_tasks_failed:increase15m >= 5
+          and instance:mesarch_agent_tasks_failed:increase15m / instance:mesarch_agent_tasks_ended:increase15m > 0.9
+          # If half of the tasks of the other agents fail too, the cause is not this agent.
+          unless
+            (sum by (job) (instance:mesarch_agent_tasks_failed:increase15m) - on (job) group_right instance:mesarch_agent_tasks_failed:increase15m)
+            / (sum by (job) (instance:mesarch_agent_tasks_ended:increase15m) - on (job) group_right instance:mesarch_agent_tasks_ended:increase15m)
+            >= 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Nearly all tasks fail on the agent {{ $labels.instance }}'
+          runbook: ops/docs/alerts.md#mesarchagentfailstasks
+
+  - name: mesarch-work
+    rules:
+      - record: job:mesarch_tasks_failed:increase10m
+        expr: sum by (job) (increase(mesarch_task_outcomes_total{state=~"TASK_FAILED|TASK_ERROR|TASK_DROPPED"}[10m]))
+
+      - alert: MesarchTasksFailing
+        expr: |
+          job:mesarch_tasks_failed:increase10m >= 10
+          unless job:mesarch_tasks_failed:increase10m <= 3 * avg_over_time(job:mesarch_tasks_failed:increase10m[1d] offset 1h)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value | printf "%.0f" }} tasks of {{ $labels.job }} failed in 10 minutes, over three times as many as usual'
+          runbook: ops/docs/alerts.md#mesarchtasksfailing
+
+      - alert: MesarchTasksLost
+        expr: sum by (job) (increase(mesarch_task_outcomes_total{state=~"TASK_LOST|TASK_GONE|TASK_UNREACHABLE"}[10m])) >= 10
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value | printf "%.0f" }} tasks of {{ $labels.job }} were lost in 10 minutes'
+          runbook: ops/docs/alerts.md#mesarchtaskslost
+
+      - alert: MesarchClusterFull
+        expr: sum by (job, resource) (mesarch_cluster_allocated) / sum by (job, resource) (mesarch_cluster_capacity) > 0.9
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of the {{ $labels.resource }} of {{ $labels.job }} are allocated'
+          runbook: ops/docs/alerts.md#mesarchclusterfull
+
+      - alert: MesarchRoleStarving
+        expr: max by (job, role) (max_over_time(mesarch_role_starving_frameworks[1m]))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A framework of the role {{ $labels.role }} gets no offers'
+          runbook: ops/docs/alerts.md#mesarchrolestarving
+
+      - alert: MesarchRoleAtLimit
+        expr: sum by (job, role, resource) (mesarch_role_quota_consumed / (mesarch_role_quota_limit > 0)) > 0.95
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: 'The role {{ $labels.role }} uses {{ $value | humanizePercentage }} of its limit of {{ $labels.resource }}'
+          runbook: ops/docs/alerts.md#mesarchroleatlimit
+
+      - alert: MesarchFrameworkMissing
+        expr: max by (job, framework, name) (max_over_time(mesarch_cluster_framework_missing[1m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The framework {{ $labels.name }} is disconnected'
+          runbook: ops/docs/alerts.md#mesarchframeworkmissing

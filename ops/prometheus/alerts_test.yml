@@ -1,0 +1,236 @@
+# Run with `promtool test rules alerts_test.yml`. Each case has one sample per minute. Its fault begins after an hour, or where
+# the values change.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: MesarchNotDiscovered
+    interval: 1m
+    input_series:
+      - {series: 'up{job="m",instance="a",mesarch_component="master"}', values: 1x59 stale}
+    alert_rule_test: [{alertname: MesarchNotDiscovered, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchNotDiscovered",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchNoLeader
+    interval: 1m
+    input_series:
+      - {series: 'up{job="m",instance="a",mesarch_component="master"}', values: 1x180}
+      - {series: 'mesarch_master_leading{job="m",instance="a",mesarch_component="master"}', values: 1x59 0x120}
+    alert_rule_test: [{alertname: MesarchNoLeader, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchNoLeader",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchQuorumAtRisk
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_raft_failures_tolerated{job="m",instance="a",mesarch_component="master"}', values: 1x59 0x120}
+      - {series: 'mesarch_raft_members{job="m",instance="a",mesarch_component="master",role="voter"}', values: 3x180}
+    alert_rule_test: [{alertname: MesarchQuorumAtRisk, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchQuorumAtRisk",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchMasterDown
+    interval: 1m
+    input_series:
+      - {series: 'up{job="m",instance="a",mesarch_component="master"}', values: 1x59 0x120}
+    alert_rule_test: [{alertname: MesarchMasterDown, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchMasterDown",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchMasterUnhealthy
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_raft_member_healthy{job="m",instance="a",mesarch_component="master",node="2"}', values: 1x59 0x120}
+    alert_rule_test: [{alertname: MesarchMasterUnhealthy, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchMasterUnhealthy",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchMasterFull
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_raft_full{job="m",instance="a",mesarch_component="master"}', values: 0x59 1x120}
+    alert_rule_test: [{alertname: MesarchMasterFull, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchMasterFull",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchMasterDiskLow
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_disk_free_bytes{job="m",instance="a",mesarch_component="master"}', values: 16x59 14x120}
+      - {series: 'mesarch_disk_size_bytes{job="m",instance="a",mesarch_component="master"}', values: 100x180}
+    alert_rule_test: [{alertname: MesarchMasterDiskLow, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchMasterDiskLow",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchStateDiverged
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_state_digest_checks_total{job="m",instance="a",mesarch_component="master",result="agreed"}', values: 0+1x180}
+      - {series: 'mesarch_state_digest_checks_total{job="m",instance="a",mesarch_component="master",result="other_differed"}', values: 0x59 1x120}
+    alert_rule_test: [{alertname: MesarchStateDiverged, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchStateDiverged",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchLeaderChanges
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_master_terms_begun_total{job="m",instance="a",mesarch_component="master"}', values: 0x49 3x9 4+1x120}
+    alert_rule_test: [{alertname: MesarchLeaderChanges, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchLeaderChanges",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchSlowDisk
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_raft_log_sync_seconds_bucket{job="m",instance="a",mesarch_component="master",le="0.25"}', values: 0+60x59 3540x120}
+      - {series: 'mesarch_raft_log_sync_seconds_bucket{job="m",instance="a",mesarch_component="master",le="1"}', values: 0+60x180}
+      - {series: 'mesarch_raft_log_sync_seconds_bucket{job="m",instance="a",mesarch_component="master",le="+Inf"}', values: 0+60x180}
+    alert_rule_test: [{alertname: MesarchSlowDisk, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchSlowDisk",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchSlowCommits
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_raft_commit_seconds_bucket{job="m",instance="a",mesarch_component="master",le="0.25"}', values: 0+60x59 3540x120}
+      - {series: 'mesarch_raft_commit_seconds_bucket{job="m",instance="a",mesarch_component="master",le="1"}', values: 0+60x180}
+      - {series: 'mesarch_raft_commit_seconds_bucket{job="m",instance="a",mesarch_component="master",le="+Inf"}', values: 0+60x180}
+    alert_rule_test: [{alertname: MesarchSlowCommits, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchSlowCommits",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchCallsRejected
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_scheduler_calls_busy_total{job="m",instance="a",mesarch_component="master"}', values: 0+0x59 5+5x120}
+    alert_rule_test: [{alertname: MesarchCallsRejected, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchCallsRejected",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchRestarting
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_process_start_time_seconds{job="m",instance="a",mesarch_component="master"}', values: 1x49 2x4 3x4 4+1x120}
+    alert_rule_test: [{alertname: MesarchRestarting, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchRestarting",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchDescriptorsLow
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_process_open_fds{job="m",instance="a",mesarch_component="master"}', values: 79x59 81x120}
+      - {series: 'mesarch_process_max_fds{job="m",instance="a",mesarch_component="master"}', values: 100x180}
+    alert_rule_test: [{alertname: MesarchDescriptorsLow, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchDescriptorsLow",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchClockSkew
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_process_time_seconds{job="m",instance="a",mesarch_component="master"}', values: 5+60x59 3570+60x120}
+    alert_rule_test: [{alertname: MesarchClockSkew, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchClockSkew",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchManyAgentsMissing
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="active"}', values: 8x59 7x120}
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="unreachable"}', values: 2x59 3x120}
+    alert_rule_test: [{alertname: MesarchManyAgentsMissing, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchManyAgentsMissing",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchAgentMissing
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_agent_missing{job="m",instance="a",mesarch_component="master",agent="S1",hostname="h"}', values: _x50 1x4 _x5 1x120}
+    alert_rule_test: [{alertname: MesarchAgentMissing, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchAgentMissing",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchAgentNotScraped
+    interval: 1m
+    input_series:
+      - {series: 'up{job="m",instance="a",mesarch_component="agent"}', values: 1x59 0x120}
+    alert_rule_test: [{alertname: MesarchAgentNotScraped, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchAgentNotScraped",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchAgentStuck
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_agent_stuck{job="m",instance="a",mesarch_component="agent"}', values: 0x59 1x120}
+    alert_rule_test: [{alertname: MesarchAgentStuck, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchAgentStuck",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchAgentDiskLow
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_disk_free_bytes{job="m",instance="a",mesarch_component="agent"}', values: 9x59 4x120}
+      - {series: 'mesarch_disk_size_bytes{job="m",instance="a",mesarch_component="agent"}', values: 100x180}
+    alert_rule_test: [{alertname: MesarchAgentDiskLow, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchAgentDiskLow",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchAgentFailsTasks
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_agent_task_outcomes_total{job="m",instance="a",state="TASK_FAILED"}', values: 0+2x180}
+      - {series: 'mesarch_agent_task_outcomes_total{job="m",instance="b",state="TASK_FAILED"}', values: 0+2x59 118x120}
+      - {series: 'mesarch_agent_task_outcomes_total{job="m",instance="b",state="TASK_FINISHED"}', values: 0+0x59 2+2x120}
+    alert_rule_test: [{alertname: MesarchAgentFailsTasks, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchAgentFailsTasks",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchTasksFailing
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_task_outcomes_total{job="m",instance="a",mesarch_component="master",state="TASK_FAILED"}', values: 0+2x149 318+20x30}
+    alert_rule_test: [{alertname: MesarchTasksFailing, eval_time: 145m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchTasksFailing",alertstate="firing"})', eval_time: 165m, exp_samples: [{value: 1}]}
+
+  - name: MesarchTasksLost
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_task_outcomes_total{job="m",instance="a",mesarch_component="master",state="TASK_FINISHED"}', values: 0+9x180}
+      - {series: 'mesarch_task_outcomes_total{job="m",instance="a",mesarch_component="master",state="TASK_LOST"}', values: 0+0x59 2+2x120}
+    alert_rule_test: [{alertname: MesarchTasksLost, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchTasksLost",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchClusterFull
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_allocated{job="m",instance="a",mesarch_component="master",resource="cpus"}', values: 89x59 91x120}
+      - {series: 'mesarch_cluster_capacity{job="m",instance="a",mesarch_component="master",resource="cpus"}', values: 100x180}
+    alert_rule_test: [{alertname: MesarchClusterFull, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchClusterFull",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchRoleStarving
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_role_starving_frameworks{job="m",instance="a",mesarch_component="master",role="web"}', values: _x50 1x4 _x5 1x120}
+    alert_rule_test: [{alertname: MesarchRoleStarving, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchRoleStarving",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchRoleAtLimit
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_role_quota_consumed{job="m",instance="a",mesarch_component="master",role="web",resource="cpus"}', values: 9x59 10x120}
+      - {series: 'mesarch_role_quota_limit{job="m",instance="a",mesarch_component="master",role="web",resource="cpus"}', values: 10x180}
+    alert_rule_test: [{alertname: MesarchRoleAtLimit, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchRoleAtLimit",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchFrameworkMissing
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_framework_missing{job="m",instance="a",mesarch_component="master",framework="1",name="f"}', values: _x50 1x4 _x5 1x120}
+    alert_rule_test: [{alertname: MesarchFrameworkMissing, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchFrameworkMissing",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}

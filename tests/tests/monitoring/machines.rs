@@ -1,0 +1,121 @@
+//! Alerts about the disks, clocks and limits of machines, and about a damaged state.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use mesarch_testkit::{Cluster, FaultyHost, Settings, skip};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+
+use super::prometheus::Prometheus;
+use crate::binary::command::{Running, mesarch};
+use crate::state_divergence;
+use crate::support::admin::set_weight;
+
+async fn faulty_hosts() -> Result<()> {
+    let folders = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let (of_master, of_agent) =
+        (FaultyHost::build(folders[0].path())?, FaultyHost::build(folders[1].path())?);
+    let hosts = [("master-1", &of_master), ("agent-1", &of_agent)].into_iter();
+    let node_environment = hosts
+        .flat_map(|(name, host)| host.environment().map(|variable| (name.to_owned(), variable)))
+        .collect();
+    let cluster = Cluster::start(1, 1, Settings { node_environment, ..Settings::default() }).await?;
+    let prometheus = Prometheus::watching(&cluster).await?;
+    let at_agent = |alert: &str| format!(r#"{alert},instance="{}""#, cluster.agents[0].address);
+
+    prometheus.expect(&[&at_agent("MesarchClockSkew")], async { of_agent.set(0, 60) }).await?;
+
+    let agent =
+        cluster.agents[0].pid().and_then(|pid| Pid::from_raw(pid.cast_signed())).context("it runs")?;
+    let open = prometheus.query(r#"mesarch_process_open_fds{mesarch_component="agent"}"#).await?;
+    let usual = getrlimit(Resource::Nofile);
+    let low = Rlimit { current: Some(*open.first().context("a value")? as u64 + 3), ..usual };
+    let lower = async { Ok(prlimit(Some(agent), Resource::Nofile, low)?) };
+    let before = prometheus.expect(&[&at_agent("MesarchDescriptorsLow")], lower).await?;
+    prlimit(Some(agent), Resource::Nofile, before)?;
+
+    // The disk of a busy test machine may be slow from the start.
+    set_weight(cluster.masters[0].address, "eng", 1).await?;
+    prometheus.shows("count(mesarch_raft_commit_seconds_count)", 1.0).await?;
+    of_master.set(700, 0)?;
+    for weight in 2..5 {
+        set_weight(cluster.masters[0].address, "eng", weight).await?;
+    }
+    for alert in ["MesarchSlowDisk", "MesarchSlowCommits"] {
+        prometheus.wait_for_alert(alert, true).await?;
+    }
+    of_master.set(0, 0)?;
+
+    let hang = async {
+        of_agent.set(600_000, 0)?;
+        Running::start(mesarch(&cluster.addresses()[0], &["run", "--quiet", "true"])?)
+    };
+    prometheus.expect(&[&at_agent("MesarchAgentStuck")], hang).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn alerts_name_wrong_clocks_low_limits_and_slow_disks() {
+    faulty_hosts().await.unwrap();
+}
+
+/// A file system of 300 MB. A master keeps 256 MB in reserve.
+struct SmallDisk<'a>(&'a Path);
+
+impl<'a> SmallDisk<'a> {
+    /// Only root can mount one.
+    fn mount(folder: &'a Path) -> Option<Self> {
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", "size=300m", "mesarch-test"]).arg(folder);
+        mount.output().is_ok_and(|output| output.status.success()).then(|| Self(folder))
+    }
+}
+
+impl Drop for SmallDisk<'_> {
+    fn drop(&mut self) {
+        // The unmount is lazy, because a failed test may still have open files.
+        let _ = Command::new("umount").arg("--lazy").arg(self.0).status();
+    }
+}
+
+async fn full_disk(disk: &Path) -> Result<()> {
+    let settings = Settings {
+        master_dirs: vec![disk.join("master")],
+        agent_dirs: vec![disk.join("agent")],
+        agent_flags: vec!["--disk-watch-interval=1s".to_owned()],
+        ..Settings::default()
+    };
+    let cluster = Cluster::start(1, 1, settings).await?;
+    let prometheus = Prometheus::watching(&cluster).await?;
+    let fill = async {
+        let space = rustix::fs::statvfs(disk)?;
+        let bytes = space.f_bavail * space.f_frsize - (10 << 20);
+        Ok(rustix::fs::fallocate(
+            fs::File::create(disk.join("ballast"))?,
+            rustix::fs::FallocateFlags::empty(),
+            0,
+            bytes,
+        )?)
+    };
+    prometheus.expect(&["MesarchMasterDiskLow", "MesarchAgentDiskLow", "MesarchMasterFull"], fill).await?;
+    let subscribe = async { Running::start(mesarch(&cluster.addresses()[0], &["run", "--quiet", "true"])?) };
+    prometheus.expect(&["MesarchCallsRejected"], subscribe).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn alerts_name_a_full_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    let Some(disk) = SmallDisk::mount(folder.path()) else {
+        return skip("only root may mount a file system");
+    };
+    full_disk(disk.0).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_alert_reports_a_damaged_state() {
+    let mut cluster = state_divergence::start().await.unwrap();
+    let prometheus = Prometheus::watching(&cluster).await.unwrap();
+    let damage = state_divergence::stop_the_damaged(&mut cluster);
+    prometheus.expect(&["MesarchStateDiverged"], damage).await.unwrap();
+}
