@@ -135,7 +135,7 @@ impl UiRequest<'_> {
             timeout(LEADER_WAIT, connection.exchange(&path, self.forwarded_headers(), Some(form.clone())));
         let response = tokio::select! {
             response = exchange => response.map_err(Into::into).flatten(),
-            () = self.replacement_of(leader) => Err(io::Error::other("another master leads now").into()),
+            () = self.replacement_of(leader) => Err(io::Error::other("another master leads now")),
         };
         let response = response.map_err(|error| Failure {
             status: StatusCode::SERVICE_UNAVAILABLE,

@@ -29,7 +29,7 @@ Examples:
 The command waits until the tasks have ended. It stops only tasks of `mesarch run`, because other frameworks would start
 theirs again: stop those with their own tools, or remove the framework with `mesarch teardown`.";
 
-/// Time to wait for the end of the tasks, in addition to the grace period.
+/// Time to wait for the end of the next task, in addition to the grace period.
 const END_WITHIN: Duration = Duration::from_secs(60);
 /// Time after which the command says what it waits for.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
@@ -208,7 +208,7 @@ fn is_replaced(error: &anyhow::Error) -> bool {
 }
 
 async fn wait_for_ends(target: &Target, mut waiting: Vec<&Task>, within: Duration) -> Result<()> {
-    let (announce_at, deadline) = (Instant::now() + ANNOUNCE_AFTER, Instant::now() + within);
+    let (announce_at, mut deadline) = (Instant::now() + ANNOUNCE_AFTER, Instant::now() + within);
     let mut is_announced = false;
     loop {
         let began = Instant::now();
@@ -216,7 +216,7 @@ async fn wait_for_ends(target: &Target, mut waiting: Vec<&Task>, within: Duratio
             ClusterView::fetch(target).await.context("the kills are stored, but their result is unknown")?;
         let next = next_poll(PAUSE, began);
         let mut live = Vec::new();
-        for task in waiting {
+        for task in waiting.iter().copied() {
             match view.tasks.iter().find(|it| (&it.id, &it.framework_id) == (&task.id, &task.framework_id)) {
                 Some(now) if now.state == TaskState::TaskUnreachable => {
                     bail!(
@@ -235,6 +235,9 @@ async fn wait_for_ends(target: &Target, mut waiting: Vec<&Task>, within: Duratio
         let names = first_few(live.iter().map(|task| &task.id));
         if live.is_empty() {
             return Ok(());
+        }
+        if live.len() < waiting.len() {
+            deadline = Instant::now() + within;
         }
         if Instant::now() >= deadline {
             bail!("the kill is stored, but {names} did not end within {}; check the agent", Span(within));

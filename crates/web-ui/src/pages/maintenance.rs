@@ -37,7 +37,9 @@ impl<'a> Hosts<'a> {
     /// Returns the agents on these machines.
     pub(crate) fn agents_on(&self, machines: &[&MachineId]) -> Vec<&'a AgentRow> {
         let names = machines.iter().map(|it| if it.hostname.is_empty() { &*it.ip } else { &*it.hostname });
-        names.filter_map(|name| self.0.get(name)).flatten().copied().collect()
+        // A host can be in the schedule with several addresses.
+        let names: std::collections::BTreeSet<_> = names.collect();
+        names.into_iter().filter_map(|name| self.0.get(name)).flatten().copied().collect()
     }
 }
 

@@ -225,6 +225,10 @@ impl<'a> Run<'a> {
                 handled => handled?,
             }
         }
+        // A signal may have arrived during the last step. The TEARDOWN then ends the tasks of a detached run.
+        if self.interrupted.is_none() {
+            self.interrupted = interrupted.try_recv().ok();
+        }
         Ok(())
     }
 
@@ -401,9 +405,9 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         task.status = Some(status.clone());
-        task.launch
-            .iter_mut()
-            .for_each(|launch| launch.has_started |= status.state() == TaskState::TaskRunning);
+        if let Some(launch) = &mut task.launch {
+            launch.has_started |= status.state() == TaskState::TaskRunning;
+        }
         if matches!(
             status.state(),
             TaskState::TaskRunning | TaskState::TaskFinished | TaskState::TaskFailed | TaskState::TaskKilled
