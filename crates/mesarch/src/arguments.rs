@@ -38,6 +38,21 @@ pub(crate) fn normalized(arguments: impl IntoIterator<Item = OsString>) -> Vec<O
     arguments
 }
 
+/// Appends the flags that a master or agent gets from its file and from the environment.
+pub(crate) fn with_settings(
+    mut arguments: Vec<OsString>,
+    cli: impl FnOnce() -> clap::Command,
+) -> anyhow::Result<Vec<OsString>> {
+    let wants_help = arguments.iter().any(|argument| argument == "--help" || argument == "-h");
+    if let Some(name @ ("master" | "agent")) = subcommand(&arguments).filter(|_| !wants_help)
+        && let Some(service) = cli().find_subcommand(name)
+    {
+        let further = crate::settings::further_arguments(service, &arguments)?;
+        arguments.extend(further.into_iter().map(OsString::from));
+    }
+    Ok(arguments)
+}
+
 fn dashed(argument: &str) -> Option<String> {
     let flag = argument.strip_prefix("--")?;
     let (name, value) = match flag.split_once('=') {
@@ -90,7 +105,7 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
 }
 
 /// Reduces clap's error to one line: removes the prefix and the usage text, and adds a reference to `--help`.
-fn one_line(text: &str) -> String {
+pub(crate) fn one_line(text: &str) -> String {
     let body = text.split("\n\nUsage:").next().unwrap_or(text);
     let body = body.split("\n\nFor more").next().unwrap_or(body);
     let words: Vec<&str> = body.trim_start_matches("error: ").split_whitespace().collect();

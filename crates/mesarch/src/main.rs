@@ -13,6 +13,7 @@ mod exit_status;
 mod mesos_flags;
 mod port_flags;
 mod security_flags;
+mod settings;
 
 use std::process::ExitCode;
 
@@ -82,6 +83,7 @@ enum Command {
     Debug(commands::debug::Arguments),
     Snapshot(commands::snapshot::Arguments),
     Recover(commands::recover::Arguments),
+    Config(commands::config::Arguments),
     Context(commands::context::Arguments),
     Completion(commands::completion::Arguments),
     Man(commands::man::Arguments),
@@ -97,7 +99,11 @@ fn main() -> ExitCode {
         return status;
     }
     commands::completion::answer_if_requested(Cli::command);
-    let cli = match Cli::try_parse_from(arguments::normalized(std::env::args_os())) {
+    let words = match arguments::with_settings(arguments::normalized(std::env::args_os()), Cli::command) {
+        Ok(words) => words,
+        Err(error) => return exit_status::report(&error, false),
+    };
+    let cli = match Cli::try_parse_from(words) {
         Ok(cli) => cli,
         Err(error) => return arguments::report(&error),
     };
@@ -147,6 +153,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Debug(arguments) => commands::debug::run(arguments, log),
         Command::Snapshot(arguments) => commands::snapshot::run(arguments, log),
         Command::Recover(arguments) => commands::recover::run(arguments, log),
+        Command::Config(arguments) => commands::config::run(&arguments, &Cli::command()),
         Command::Context(arguments) => commands::context::run(arguments),
         Command::Completion(arguments) => commands::completion::run(&arguments),
         Command::Man(arguments) => commands::man::run(&arguments, Cli::command()),

@@ -15,6 +15,7 @@ mod no_faults;
 mod restore;
 mod review;
 mod runbook;
+mod settings;
 
 use anyhow::{Result, ensure};
 

@@ -30,6 +30,9 @@ Examples:
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
+    /// File with further flags; see `mesarch config --help`. Variables such as MESARCH_AGENT_LISTEN also set flags
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     /// Addresses of the masters, separated by commas; the default port is 5050 [default: those in the token of --join, and
     /// those that the agent has known before]
     #[arg(long, value_parser = mesos_flags::text, value_name = "ADDRESSES")]
@@ -149,8 +152,7 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
     service_logs(log)?;
     let parent = arguments.exit_with_parent;
     exit_with_parent(parent)?;
-    let options = options(arguments)?;
-    options.validate().map_err(|error| usage(named_as_flags::<Arguments>(&error.to_string())))?;
+    let options = checked_options(arguments)?;
     if let Some(warning) = security_flags::warning(options.security.name()) {
         tracing::warn!("{warning}");
     }
@@ -193,6 +195,12 @@ fn executor_auth(text: &str) -> Result<ExecutorAuth, &'static str> {
         "optional" => Ok(ExecutorAuth::Optional),
         _ => Err("expected required or optional"),
     }
+}
+
+pub(super) fn checked_options(arguments: Arguments) -> Result<Options> {
+    let options = options(arguments)?;
+    options.validate().map_err(|error| usage(named_as_flags::<Arguments>(&error.to_string())))?;
+    Ok(options)
 }
 
 fn options(arguments: Arguments) -> Result<Options> {

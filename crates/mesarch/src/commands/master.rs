@@ -32,6 +32,9 @@ Examples:
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
+    /// File with further flags; see `mesarch config --help`. Variables such as MESARCH_MASTER_LISTEN also set flags
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     /// Number of this master, unique in the cluster and bound to its data directory; never reuse it with another disk
     #[arg(long, default_value_t = 1, value_name = "N")]
     node_id: u64,
@@ -164,8 +167,7 @@ struct Advanced {
 pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> anyhow::Result<ExitCode> {
     service_logs(log)?;
     exit_with_parent(arguments.exit_with_parent)?;
-    let options = options(arguments)?;
-    options.validate().map_err(|error| usage(named_as_flags::<Arguments>(&error.to_string())))?;
+    let options = checked_options(arguments)?;
     if let Some(warning) = warning_of_even(options.initial_masters.len()) {
         tracing::warn!("{warning}");
     }
@@ -196,6 +198,12 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
     }
     upkeep.abort();
     Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn checked_options(arguments: Arguments) -> anyhow::Result<Options> {
+    let options = options(arguments)?;
+    options.validate().map_err(|error| usage(named_as_flags::<Arguments>(&error.to_string())))?;
+    Ok(options)
 }
 
 fn options(arguments: Arguments) -> anyhow::Result<Options> {

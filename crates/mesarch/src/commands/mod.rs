@@ -9,6 +9,7 @@ pub(crate) mod ca;
 mod cluster_restore;
 mod cluster_view;
 pub(crate) mod completion;
+pub(crate) mod config;
 mod confirmation;
 pub(crate) mod context;
 pub(crate) mod debug;

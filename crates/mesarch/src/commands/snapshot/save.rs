@@ -1,7 +1,7 @@
 //! `mesarch snapshot save`: saves a backup while the cluster runs.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tonic::Streaming;
 
 use crate::commands::admin_request::{Target, ask, ask_any_master};
-use crate::commands::{command_runtime, print};
+use crate::commands::{command_runtime, eprint, print};
 use crate::exit_status::usage;
 
 /// Timeout for the next chunk of the file.
@@ -26,7 +26,7 @@ const PIECE_WITHIN: Duration = Duration::from_secs(60);
 /// gets its final name.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
-    /// File to write; it must not exist
+    /// File to write; it must not exist. With `-`, the checked backup goes to standard output, through a temporary file
     file: PathBuf,
     /// Read from the first master of --master that answers, even without a leader; the state may be out of date
     #[arg(long)]
@@ -37,30 +37,46 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let file = &arguments.file;
+    if file == Path::new("-") {
+        return write_to_stdout(arguments);
+    }
     if file.exists() {
         return Err(usage(format!("{} already exists; use a new file name", file.display())));
     }
-    let (header, complete) = command_runtime()?.block_on(save(arguments))?;
+    let (header, complete) = command_runtime()?.block_on(save(arguments, file))?;
     rename_complete(complete, file)?;
-    print(&format!(
-        "{}: {} bytes, all up to log entry {} of term {}, from master {}\n",
-        file.display(),
-        header.bytes,
-        header.index,
-        header.term,
-        header.node
-    ))?;
+    print(&format!("{}: {}\n", file.display(), describe(&header)))?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn save(arguments: &Arguments) -> Result<(SnapshotHeader, NamedTempFile)> {
+fn write_to_stdout(arguments: &Arguments) -> Result<ExitCode> {
+    if io::stdout().is_terminal() {
+        return Err(usage("a backup is not text; redirect the output, or name a file"));
+    }
+    let beside = std::env::temp_dir().join("mesarch-backup");
+    let (header, complete) = command_runtime()?.block_on(save(arguments, &beside))?;
+    // A slow reader must not leave the file behind if this process is killed.
+    let mut file = complete.into_file();
+    let mut stdout = io::stdout().lock();
+    let copied = file.rewind().and_then(|()| io::copy(&mut file, &mut stdout)).and_then(|_| stdout.flush());
+    copied.context("cannot write the backup to standard output")?;
+    eprint(&describe(&header));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn describe(header: &SnapshotHeader) -> String {
+    let SnapshotHeader { bytes, index, term, node, .. } = header;
+    format!("{bytes} bytes, all up to log entry {index} of term {term}, from master {node}")
+}
+
+async fn save(arguments: &Arguments, file: &Path) -> Result<(SnapshotHeader, NamedTempFile)> {
     let request = SaveSnapshotRequest { stale: arguments.stale };
     let pieces = if arguments.stale {
         ask_any_master(&arguments.target, async |mut client| client.save_snapshot(request).await).await?
     } else {
         ask(&arguments.target, async |mut client| client.save_snapshot(request).await).await?
     };
-    let (header, complete) = receive(pieces, &arguments.file).await?;
+    let (header, complete) = receive(pieces, file).await?;
     let checked = SnapshotFile::read(complete.path())?;
     let index = checked.meta().last_log_id.map_or(0, |last| last.index);
     ensure!(

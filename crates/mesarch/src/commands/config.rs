@@ -1,0 +1,114 @@
+//! `mesarch config check`: checks a file with the settings of masters and agents.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Command, FromArgMatches};
+
+use crate::arguments::one_line;
+use crate::commands::admin_request::table;
+use crate::commands::{agent, master, print};
+use crate::exit_status::usage;
+use crate::settings::{Settings, SettingsFile, add_variables, check_values, host_name};
+
+const EXAMPLES: &str = r#"Examples:
+  mesarch config check /etc/mesarch/mesarch.toml
+  mesarch config check mesarch.toml --host m2      what would the machine m2 get?
+  mesarch master --config /etc/mesarch/mesarch.toml
+
+The keys are the flags of `mesarch master` and `mesarch agent`. One file can serve all machines:
+  [master]
+  data-dir = "/var/lib/mesarch/master"
+  [hosts.m1.master]
+  node-id = 1
+  listen = "10.0.0.1:5050"
+
+A flag overrides a variable such as MESARCH_MASTER_NODE_ID, a variable the table of the host, and that table the common one."#;
+
+/// Checks the settings of masters and agents in a file
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Checks a file like the start of a master or agent does, and prints the settings of one machine
+    #[command(after_help = EXAMPLES)]
+    Check {
+        /// The file for --config
+        file: PathBuf,
+        /// Host name of the machine [default: this machine, with the variables of this command]
+        #[arg(long, value_name = "NAME")]
+        host: Option<String>,
+    },
+}
+
+/// `cli` is the description of all commands.
+pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
+    let Action::Check { file: path, host } = &arguments.action;
+    let file = SettingsFile::read(path)?;
+    let mut rows = Vec::new();
+    for service in cli.get_subcommands().filter(|command| matches!(command.get_name(), "master" | "agent")) {
+        let name = service.get_name();
+        check_all_hosts(&file, service)?;
+        let machine = host.clone().unwrap_or_else(host_name);
+        // If the file names the masters, other machines are not masters.
+        let is_other = name == "master" && file.hosts(name).next().is_some();
+        if file.of_host(name, &machine).is_none() && (is_other || file.common(name).is_none()) {
+            continue;
+        }
+        let mut settings = file.settings(service, &machine)?;
+        if host.is_none() {
+            add_variables(&mut settings, service)?;
+        }
+        check_together(&settings, service)?;
+        rows.extend(settings.into_iter().map(|(flag, setting)| {
+            let is_token = flag == "join" && !setting.words.concat().contains("=file://");
+            let words = if is_token { "--join=(hidden)".to_owned() } else { setting.words.join(" ") };
+            vec![
+                name.to_owned(),
+                if words.is_empty() { format!("no --{flag}") } else { words },
+                setting.source,
+            ]
+        }));
+    }
+    match rows.is_empty() {
+        true => print(&format!("{} is valid, and has no settings for this machine\n", path.display()))?,
+        false => print(&table(&["COMMAND", "FLAG", "FROM"], &[], &rows))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Checks the names in all tables, and that no two masters have the same number. Values may name files on other machines.
+fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
+    file.settings(service, "")?;
+    let mut numbers = BTreeMap::new();
+    for (host, _) in file.hosts(service.get_name()) {
+        if let Some(number) = file.settings(service, host)?.remove("node-id")
+            && let Some(other) = numbers.insert(number.words.concat(), host)
+        {
+            return Err(usage(format!(
+                "the masters on {other} and {host} both have {}",
+                number.words.concat()
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn check_together(settings: &Settings, service: &Command) -> Result<()> {
+    check_values(settings, service)?;
+    let words = settings.values().flat_map(|setting| &setting.words);
+    let invalid =
+        |error: clap::Error| usage(format!("{}: {}", service.get_name(), one_line(&error.to_string())));
+    let matches = service.clone().no_binary_name(true).try_get_matches_from(words).map_err(invalid)?;
+    match service.get_name() {
+        "master" => master::checked_options(FromArgMatches::from_arg_matches(&matches)?).map(drop),
+        _ => agent::checked_options(FromArgMatches::from_arg_matches(&matches)?).map(drop),
+    }
+}

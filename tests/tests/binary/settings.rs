@@ -1,0 +1,87 @@
+//! Settings of masters and agents from a file and from the environment.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use mesarch_client::operator;
+use mesarch_testkit::{free_addresses, slot, wait_for};
+use serde_json::Value;
+
+use super::command::{Running, finish, mesarch, run};
+
+fn host() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+async fn each_source_overrides_the_next() -> Result<()> {
+    let _slot = slot().await;
+    let (folder, addresses) = (tempfile::tempdir()?, free_addresses(2)?);
+    let file = folder.path().join("mesarch.toml").display().to_string();
+    let (data, listen, raft) = (folder.path().join("data"), addresses[0], addresses[1]);
+    let text = format!(
+        "[master]\ndata_dir = {data:?}\nraft-listen = '{raft}'\ninsecure = true\nbootstrap = true\ncluster = 'common'\n\
+         [hosts.'{}'.master]\nnode-id = 7\nlisten = '{listen}'\ncluster = 'host'\n\
+         [hosts.other.master]\nnode-id = 8\ncluster = 'other'\n",
+        host()
+    );
+    fs::write(&file, text)?;
+    for (variable, flags, expect) in
+        [("", &[][..], "host"), ("variable", &[], "variable"), ("variable", &["--cluster", "flag"], "flag")]
+    {
+        let mut command = mesarch("", &[&["master", "--log=error", "--config", &file], flags].concat())?;
+        command.env("MESARCH_MASTER_CLUSTER", variable);
+        let master = Running::start(command)?;
+        let state = wait_for("a leader", async || {
+            operator::get(&listen.to_string(), "/state").await.ok().filter(|reply| reply.status == 200)
+        });
+        let state: Value = serde_json::from_slice(&state.await?.body)?;
+        ensure!(state["cluster"] == expect, "{}", state["cluster"]);
+        master.kill().await?;
+    }
+    let checked = run("", &["config", "check", &file]).await?;
+    let line = checked.out.lines().find(|line| line.contains("--node-id=7")).context(checked.err)?;
+    ensure!(line.ends_with(&format!("[hosts.{}.master]", host())), "{line}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flag_overrides_a_variable_and_a_variable_the_file() {
+    each_source_overrides_the_next().await.unwrap();
+}
+
+async fn wrong_settings() -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    let path = file.path().display().to_string();
+    let (check, start) = (&["config", "check", &path][..], &["master", "--config", &path][..]);
+    for (command, text, expect) in [
+        (check, "[master]\n\njoin = 'secret", "line 3"),
+        (check, "[masters]", "unknown field `masters`"),
+        (
+            check,
+            "[hosts.other.agent]\nworkdir = 'a'",
+            "workdir in [hosts.other.agent]: `mesarch agent --help` has no",
+        ),
+        (check, "[master]\nheartbeat = '1h'", "--heartbeat"),
+        (
+            check,
+            "[hosts.a.master]\nnode-id = 1\n[hosts.b.master]\nnode-id = 1",
+            "a and b both have --node-id=1",
+        ),
+        (start, "[master]\nbootstrap = 'yes'", "expected true or false"),
+        (start, "[master]\nlisten = 'here'", "[master]: invalid value 'here' for '--listen"),
+        (start, "[hosts.other.master]\nnode-id = 1", "this machine has no node-id"),
+    ] {
+        fs::write(&file, text)?;
+        let ended = finish(mesarch("", command)?).await?;
+        ensure!(
+            ended.status == 2 && ended.err.contains(expect) && !ended.err.contains("secret"),
+            "{text}: {ended:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn errors_name_the_setting_and_its_place() {
+    wrong_settings().await.unwrap();
+}
