@@ -116,17 +116,17 @@ async fn stop(arguments: &Arguments) -> Result<()> {
 /// Returns the unfinished run with this name that has no live task. Such a run waits for offers or for the reader of its output,
 /// or the caller may not see its tasks.
 fn waiting_run<'a>(target: &Target, view: &'a ClusterView, name: &str) -> Result<Option<&'a Framework>> {
-    let has_live_tasks =
-        view.tasks_named(name, None).is_ok_and(|tasks| tasks.iter().any(|task| !task.has_ended()));
+    let is_own = |it: &Framework| it.is_run() && detached::other_owner(target, it).is_none();
+    let is_live = |task: &&Task| !task.has_ended() && view.framework(&task.framework_id).is_ok_and(is_own);
+    let has_live_tasks = view.tasks_named(name, None).is_ok_and(|tasks| tasks.iter().any(is_live));
     let name = framework_name(name);
     let is_named = |it: &&Framework| {
-        let is_own = it.is_run() && detached::other_owner(target, it).is_none();
         let is_unfinished = match it.condition {
             FrameworkCondition::Active => true,
             FrameworkCondition::Detached => it.tasks > 0 || !has_live_tasks,
             _ => false,
         };
-        is_own && is_unfinished && it.name == name
+        is_own(it) && is_unfinished && it.name == name
     };
     let runs: Vec<&Framework> = view.frameworks.iter().filter(is_named).collect();
     match runs[..] {

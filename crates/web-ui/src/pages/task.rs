@@ -133,7 +133,14 @@ impl PageContext {
                     @let (message, next) = (fields::message(report), task.statuses.get(position + 1));
                     li {
                         (task_status(report.state))
-                        span.soft { @if let Some(next) = next { "for " (precise_duration(next.at.0.saturating_sub(report.at.0))) } }
+                        // Each result of a health check replaces the status RUNNING, so its time is not the start.
+                        span.soft {
+                            @if report.state == TaskState::Running {
+                                "last report"
+                            } @else if let Some(next) = next.filter(|next| next.state != TaskState::Running) {
+                                "for " (precise_duration(next.at.0.saturating_sub(report.at.0)))
+                            }
+                        }
                         (format::time(report.at, self.now, TimeForm::Clock))
                         @if !message.is_empty() { p { (shortened(&message)) } }
                     }

@@ -218,6 +218,9 @@ impl<'a> Run<'a> {
                 Err(CallError::Ended(ended @ Ended::Refused(_))) => {
                     return Err(ended).context("the run was ended from outside");
                 }
+                Err(error @ CallError::Unavailable { .. }) if self.interrupted.is_some() => {
+                    return Err(error).context("cannot kill the tasks");
+                }
                 // The tasks outlive an outage of the masters. The next subscription repeats what is needed.
                 Err(error @ (CallError::Unavailable { .. } | CallError::OutcomeUnknown { .. })) => {
                     self.arguments.report(&error.to_string());
