@@ -28,7 +28,7 @@ fn write(text: &str) {
     let _ = writeln!(std::io::stderr(), "mesarch: {text}");
 }
 
-/// Writes the messages on another thread, so that a slow reader of standard error does not block the caller of [`eprint`].
+/// Writes the messages on another thread, so that a slow reader of standard error does not block the caller of [`eprint()`].
 pub(super) struct BackgroundWriter(JoinHandle<()>);
 
 impl BackgroundWriter {
