@@ -53,14 +53,14 @@ pub const FAILURES_TOLERATED: &str = "mesarch_raft_failures_tolerated";
 
 /// Gauge: operators that are subscribed to state changes on this master.
 pub const SUBSCRIBERS: &str = "mesarch_operator_streams";
-/// Counter by `why`: operator streams that this master has closed.
+/// Counter by `reason`: operator streams that this master has closed.
 pub const SUBSCRIBERS_ENDED: &str = "mesarch_operator_streams_ended_total";
 
 /// Counter by `state`: tasks that ended, were refused or became unreachable while this master led.
 pub const TASK_OUTCOMES: &str = "mesarch_task_outcomes_total";
 /// Counter by `state` and `reason`: the part of [`TASK_OUTCOMES`] that neither finished nor was killed.
 pub const TASK_FAILURES: &str = "mesarch_task_failures_total";
-/// Counter by `why` (`unreachable` or `operator`): agents that were removed while this master led.
+/// Counter by `reason` (`unreachable` or `operator`): agents that were removed while this master led.
 pub const AGENT_REMOVALS: &str = "mesarch_agent_removals_total";
 
 /// Gauge: agents that are being drained.

@@ -30,7 +30,7 @@ const LEADER_WITHIN: Duration = Duration::from_secs(10);
 const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
 /// Timeout for the leader's response. The leader answers a change after it is committed.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(75);
-/// Time without a sign of life after which a read gives up the leader. An election takes much less.
+/// Timeout for the health check of a leader that has not answered a read. An election takes much less.
 const SILENT_AFTER: Duration = Duration::from_secs(7);
 /// Maximum number of redirects from former leaders.
 const REDIRECTS_MAX: usize = 5;
@@ -91,11 +91,11 @@ impl Target {
     }
 }
 
-/// Says whether a request may be sent twice.
+/// Retry rule of a request. Only an idempotent one is sent again to a new leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Repetition {
-    Harmless,
-    Forbidden,
+enum Retry {
+    Idempotent,
+    Never,
 }
 
 /// Sends a request that changes the cluster to the leader. Prints first which cluster is changed.
@@ -107,13 +107,11 @@ pub(super) async fn change<T>(
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     target.announce_change()?;
-    ask_leader(target, LEADER_WITHIN, Repetition::Forbidden, async |channel| {
-        call(AdminClient::new(channel)).await
-    })
-    .await
+    ask_leader(target, LEADER_WITHIN, Retry::Never, async |channel| call(AdminClient::new(channel)).await)
+        .await
 }
 
-/// Sends a request that may be repeated to the leader. If another master becomes the leader before the response, the request
+/// Sends an idempotent request to the leader. If another master becomes the leader before the response, the request
 /// goes there.
 pub(super) async fn ask<T>(
     target: &Target,
@@ -128,7 +126,7 @@ pub(super) async fn ask_within<T>(
     leader_within: Duration,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    ask_leader(target, leader_within, Repetition::Harmless, async |channel| {
+    ask_leader(target, leader_within, Retry::Idempotent, async |channel| {
         call(AdminClient::new(channel)).await
     })
     .await
@@ -140,10 +138,8 @@ pub(super) async fn change_security<T>(
     call: impl AsyncFn(SecurityClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     target.announce_change()?;
-    ask_leader(target, LEADER_WITHIN, Repetition::Forbidden, async |channel| {
-        call(SecurityClient::new(channel)).await
-    })
-    .await
+    ask_leader(target, LEADER_WITHIN, Retry::Never, async |channel| call(SecurityClient::new(channel)).await)
+        .await
 }
 
 /// Like [`ask`], for users, ACLs, secrets and the CA.
@@ -153,7 +149,7 @@ pub(super) async fn ask_security<T>(
 ) -> Result<T> {
     // The whole audit trail is larger than the default limit.
     let client = |channel| SecurityClient::new(channel).max_decoding_message_size(64 << 20);
-    ask_leader(target, LEADER_WITHIN, Repetition::Harmless, async |channel| call(client(channel)).await).await
+    ask_leader(target, LEADER_WITHIN, Retry::Idempotent, async |channel| call(client(channel)).await).await
 }
 
 /// Creates a call of Mesos' operator API without arguments.
@@ -164,8 +160,8 @@ pub(super) fn empty_call(kind: master::call::Type) -> master::Call {
 /// Like [`ask`] or [`change`], for a call of Mesos' operator API.
 pub(super) async fn call_operator(target: &Target, call: master::Call) -> Result<master::Response> {
     let is_read = call.r#type().as_str_name().starts_with("GET_");
-    let repetition = if is_read { Repetition::Harmless } else { Repetition::Forbidden };
-    ask_leader(target, LEADER_WITHIN, repetition, async |channel| {
+    let retry = if is_read { Retry::Idempotent } else { Retry::Never };
+    ask_leader(target, LEADER_WITHIN, retry, async |channel| {
         OperatorClient::new(channel).submit(call.clone()).await
     })
     .await
@@ -174,7 +170,7 @@ pub(super) async fn call_operator(target: &Target, call: master::Call) -> Result
 async fn ask_leader<T>(
     target: &Target,
     leader_within: Duration,
-    repetition: Repetition,
+    retry: Retry,
     call: impl AsyncFn(GrpcChannel) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     let masters = target.masters()?;
@@ -191,7 +187,7 @@ async fn ask_leader<T>(
         };
         let answer = tokio::select! {
             answer = tokio::time::timeout(ANSWERED_WITHIN, call(channel)) => answer,
-            next = successor(&operator, &leader), if repetition == Repetition::Harmless => {
+            next = successor(&operator, &leader), if retry == Retry::Idempotent => {
                 leader = next?;
                 continue;
             }
@@ -199,7 +195,7 @@ async fn ask_leader<T>(
         let status = match answer {
             Ok(Ok(reply)) => return Ok(reply.into_inner()),
             Ok(Err(status)) => status,
-            Err(_) if repetition == Repetition::Harmless => {
+            Err(_) if retry == Retry::Idempotent => {
                 bail!("the leader {leader} did not answer in time")
             }
             Err(_) => bail!("the leader {leader} did not answer in time; the change may have been made"),

@@ -58,8 +58,8 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
         check_all_hosts(&file, service)?;
         let machine = host.clone().unwrap_or_else(host_name);
         // If the file names the masters, other machines are not masters.
-        let is_other = name == "master" && file.hosts(name).next().is_some();
-        if file.of_host(name, &machine).is_none() && (is_other || file.common(name).is_none()) {
+        let lists_masters = name == "master" && file.hosts(name).next().is_some();
+        if file.of_host(name, &machine).is_none() && (lists_masters || file.common(name).is_none()) {
             continue;
         }
         let mut settings = file.settings(service, &machine)?;

@@ -244,7 +244,7 @@ impl<'a> Run<'a> {
             self.arguments.report("a task was stopped, so the waiting tasks are not launched");
         }
         (self.is_stopped, self.explanation) = (true, pending().boxed_local());
-        // The other command may have received the news that a launch was dropped.
+        // The other command may have received the TASK_DROPPED of a launch.
         let unconfirmed = self.tasks.iter_mut().filter(|task| task.status.is_none());
         unconfirmed.filter_map(|task| task.launch.as_mut()).for_each(|launch| launch.is_uncertain = true);
     }

@@ -162,7 +162,7 @@ impl Copier {
         }
     }
 
-    /// Says whether the task has started, so that its file must exist.
+    /// Treats a missing file as deleted if the task has started.
     pub(crate) fn expecting_file(self, has_started: bool) -> Self {
         Self { known_end: has_started.then_some(0), ..self }
     }
