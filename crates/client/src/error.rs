@@ -177,6 +177,11 @@ pub enum ResolveError {
         /// The flag or variable that contains the address.
         origin: &'static str,
     },
+    /// The address is a URL of ZooKeeper. Contains the name of the flag or variable, and not the URL, which may have a password.
+    #[error(
+        "{0} names ZooKeeper, which Mesarch does not use; list the masters as host:port, separated by commas"
+    )]
+    ZooKeeper(&'static str),
     /// The configuration file cannot be read or is invalid.
     #[error("{}: {reason}", path.display())]
     Config {

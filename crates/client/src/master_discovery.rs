@@ -134,6 +134,9 @@ pub fn parse(text: &str, origin: &'static str) -> Result<Vec<String>, ResolveErr
 }
 
 fn parse_one(piece: &str, origin: &'static str) -> Result<String, ResolveError> {
+    if piece.starts_with("zk://") {
+        return Err(ResolveError::ZooKeeper(origin));
+    }
     let wrong = || ResolveError::Address { text: piece.to_owned(), origin };
     let address = piece
         .strip_prefix("http://")
@@ -230,7 +233,7 @@ mod tests {
             ("a:x", Err("\"a:x\"")),
             ("a:0", Err("\"a:0\"")),
             (":5050", Err("\":5050\"")),
-            ("zk://a:2181/mesos", Err("\"zk://a:2181/mesos\"")),
+            ("zk://a:2181/mesos", Err("--master names ZooKeeper")),
         ];
         for (text, expect) in table {
             match (parse(text, "--master"), expect) {

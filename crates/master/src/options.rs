@@ -146,7 +146,7 @@ impl Default for Options {
             listen: SocketAddr::from(([127, 0, 0, 1], 5050)),
             raft_listen: SocketAddr::from(([127, 0, 0, 1], 5052)),
             advertise: None,
-            data_dir: PathBuf::from("mesarch-master"),
+            data_dir: PathBuf::from("/var/lib/mesarch/master"),
             cluster: String::new(),
             ui_color: None,
             initial_masters: BTreeMap::new(),

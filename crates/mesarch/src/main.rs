@@ -14,6 +14,7 @@ mod mesos_flags;
 mod port_flags;
 mod security_flags;
 mod settings;
+mod systemd;
 
 use std::process::ExitCode;
 

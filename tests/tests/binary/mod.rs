@@ -16,6 +16,7 @@ mod restore;
 mod review;
 mod runbook;
 mod settings;
+mod systemd;
 
 use anyhow::{Result, ensure};
 

@@ -17,6 +17,7 @@ use crate::exit_status::usage;
 use crate::mesos_flags;
 use crate::port_flags::Port;
 use crate::security_flags::{self, Security};
+use crate::systemd;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -24,7 +25,8 @@ Examples:
   mesarch agent --join file:///etc/mesarch/token --master m1,m2,m3 --listen 0.0.0.0:5051 --advertise node7.example.org
   mesarch agent --insecure --resources 'cpus:4;mem:8192;ports:[31000-32000]' --attributes 'rack:b2;ssd:1'
 
-`mesarch token create agent` prints a token. Tasks continue to run while the agent restarts. Restart it with the same --work-dir.";
+`mesarch token create agent` prints a token. Tasks continue to run while the agent restarts. Restart it with the same --work-dir.
+ops/docs/moving-from-mesos.md translates the flags of Mesos.";
 
 /// Runs an agent, which offers this machine's resources and runs tasks
 #[derive(clap::Args)]
@@ -175,6 +177,7 @@ async fn serve(options: Options) -> Result<ExitCode> {
     let mut signals = StopSignals::new()?;
     let agent = Agent::new(options).context("cannot start the agent")?;
     let agent = agent.with_metrics(Arc::new(move || exporter.render()));
+    systemd::report_ready();
     let (stop, stopped) = oneshot::channel::<()>();
     let stopping = tokio::spawn(async move {
         let signal = signals.next().await;

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context;
 use mesarch_master::{Domain, Master, MasterAddress, Options, Registry};
+use mesarch_security::{Identity, SecurityMode};
 use mesarch_types::FaultDomain;
 
 use crate::arguments::named_as_flags;
@@ -15,17 +17,23 @@ use crate::duration::Span;
 use crate::exit_status::usage;
 use crate::port_flags::Port;
 use crate::security_flags::{self, Security};
+use crate::systemd;
+
+/// Interval at which a new master looks for its first certificate.
+const CERTIFICATE_POLL: Duration = Duration::from_millis(50);
 
 const EXAMPLES: &str = "\
 Examples:
-  The first master creates the cluster, its CA, and /var/lib/mesarch/security/admin.toml for MESARCH_CONFIG:
-    mesarch master --data-dir /var/lib/mesarch --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 --bootstrap
+  The first master creates the cluster, its CA, and /var/lib/mesarch/master/security/admin.toml for MESARCH_CONFIG:
+    mesarch master --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 --bootstrap
   Each further master needs a number that was never used, and a token from `mesarch token create master`:
-    mesarch master --node-id 2 --data-dir /var/lib/mesarch --listen 10.0.0.2:5050 --raft-listen 10.0.0.2:5052 --join file:///etc/mesarch/token
+    mesarch master --node-id 2 --listen 10.0.0.2:5050 --raft-listen 10.0.0.2:5052 --join file:///etc/mesarch/token
   Remove --bootstrap after the first start: with a lost disk, it would create a second cluster.
   Without security, masters can also start together, each with its own --node-id and addresses:
-    mesarch master --insecure --node-id 1 --data-dir /var/lib/mesarch --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 \\
-      --initial-masters '1=10.0.0.1:5052/5050,2=10.0.0.2:5052/5050,3=10.0.0.3:5052/5050'";
+    mesarch master --insecure --node-id 1 --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 \\
+      --initial-masters '1=10.0.0.1:5052/5050,2=10.0.0.2:5052/5050,3=10.0.0.3:5052/5050'
+
+ops/docs/moving-from-mesos.md translates the flags of Mesos.";
 
 /// Runs a master, which serves agents, frameworks and operators while it leads, and otherwise redirects them to the
 /// leader
@@ -48,7 +56,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
     /// Directory for the Raft log, snapshots and this master's identity
-    #[arg(long, alias = "work-dir", default_value = "mesarch-master", value_name = "DIR")]
+    #[arg(long, alias = "work-dir", default_value_os_t = Options::default().data_dir, value_name = "DIR")]
     data_dir: PathBuf,
     /// Name of the cluster, for display
     #[arg(long, default_value = "", value_name = "NAME")]
@@ -182,6 +190,8 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
     mesarch_telemetry::names::record_start("master", env!("CARGO_PKG_VERSION"));
     let upkeep = exporter.run_upkeep();
     let mut signals = StopSignals::new()?;
+    let needs_certificate = options.security == SecurityMode::Required;
+    let keys = needs_certificate.then(|| options.data_dir.join(mesarch_storage::SECURITY_FOLDER));
     let mut master = tokio::select! {
         started = Master::start(options, exporter) => started.context("cannot start the master")?,
         signal = signals.next() => {
@@ -189,6 +199,7 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
     };
+    tokio::spawn(report_ready(keys));
     tokio::select! {
         ended = master.wait() => ended.context("the master failed")?,
         signal = signals.next() => {
@@ -198,6 +209,15 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
     }
     upkeep.abort();
     Ok(ExitCode::SUCCESS)
+}
+
+/// Reports readiness as soon as the folder `keys` has a certificate. The first master gets it only after it has created the
+/// cluster and the configuration of the administrator.
+async fn report_ready(keys: Option<PathBuf>) {
+    while keys.as_deref().is_some_and(|keys| !Identity::exists(keys)) {
+        tokio::time::sleep(CERTIFICATE_POLL).await;
+    }
+    systemd::report_ready();
 }
 
 pub(super) fn checked_options(arguments: Arguments) -> anyhow::Result<Options> {
