@@ -1,6 +1,7 @@
 //! `mesarch snapshot`: saves, inspects and restores backups of the masters' state.
 
 mod restore;
+mod retention;
 mod save;
 
 use std::path::PathBuf;
@@ -18,7 +19,8 @@ use crate::commands::{command_logs, eprint, print};
 const EXAMPLES: &str = "\
 Examples:
   mesarch snapshot save mesarch-2026-01-31.snapshot
-  mesarch snapshot inspect --data-dir /var/lib/mesarch      inspect the snapshots of a stopped master
+  mesarch snapshot save /backups --keep 48                      add a backup to a directory, and delete old ones
+  mesarch snapshot inspect --data-dir /var/lib/mesarch/master   inspect the snapshots of a stopped master
   mesarch snapshot inspect FILE -o json";
 
 /// Saves, inspects and restores snapshots of the masters' state

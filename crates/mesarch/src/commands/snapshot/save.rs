@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Seek, Write};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use tempfile::NamedTempFile;
 use tokio::time::timeout;
 use tonic::Streaming;
 
+use super::retention;
 use crate::commands::admin_request::{Target, ask, ask_any_master};
 use crate::commands::{command_runtime, eprint, print};
 use crate::exit_status::usage;
@@ -28,6 +30,9 @@ const PIECE_WITHIN: Duration = Duration::from_secs(60);
 pub(super) struct Arguments {
     /// File to write; it must not exist. With `-`, the checked backup goes to standard output, through a temporary file
     file: PathBuf,
+    /// Treat FILE as a directory: add a backup with the time in its name, and then delete all but the newest N of these
+    #[arg(long, value_name = "N")]
+    keep: Option<NonZeroUsize>,
     /// Read from the first master of --master that answers, even without a leader; the state may be out of date
     #[arg(long)]
     stale: bool,
@@ -36,20 +41,33 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let file = &arguments.file;
-    if file == Path::new("-") {
-        return write_to_stdout(arguments);
+    let place = &arguments.file;
+    match arguments.keep {
+        None if place == Path::new("-") => write_to_stdout(arguments)?,
+        None => write_to_file(arguments, place)?,
+        Some(_) if !place.is_dir() => {
+            return Err(usage(format!("--keep: {} is not a directory", place.display())));
+        }
+        Some(keep) => {
+            retention::delete_abandoned(place)?;
+            let file = retention::new_path(place);
+            write_to_file(arguments, &file)?;
+            retention::delete_old(&file, keep.get())?;
+        }
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn write_to_file(arguments: &Arguments, file: &Path) -> Result<()> {
     if file.exists() {
         return Err(usage(format!("{} already exists; use a new file name", file.display())));
     }
     let (header, complete) = command_runtime()?.block_on(save(arguments, file))?;
     rename_complete(complete, file)?;
-    print(&format!("{}: {}\n", file.display(), describe(&header)))?;
-    Ok(ExitCode::SUCCESS)
+    print(&format!("{}: {}\n", file.display(), describe(&header)))
 }
 
-fn write_to_stdout(arguments: &Arguments) -> Result<ExitCode> {
+fn write_to_stdout(arguments: &Arguments) -> Result<()> {
     if io::stdout().is_terminal() {
         return Err(usage("a backup is not text; redirect the output, or name a file"));
     }
@@ -61,7 +79,7 @@ fn write_to_stdout(arguments: &Arguments) -> Result<ExitCode> {
     let copied = file.rewind().and_then(|()| io::copy(&mut file, &mut stdout)).and_then(|_| stdout.flush());
     copied.context("cannot write the backup to standard output")?;
     eprint(&describe(&header));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn describe(header: &SnapshotHeader) -> String {
@@ -116,7 +134,7 @@ async fn next(pieces: &mut Streaming<SnapshotPiece>) -> Result<Option<Piece>> {
 /// backup.
 fn create_beside(file: &Path) -> io::Result<NamedTempFile> {
     let name = file.file_name().unwrap_or_default();
-    tempfile::Builder::new().prefix(name).suffix(".unfinished").tempfile_in(folder_of(file))
+    tempfile::Builder::new().prefix(name).suffix(retention::UNFINISHED).tempfile_in(folder_of(file))
 }
 
 /// Renames the complete backup to its final name and syncs the directory. Fails if the file exists meanwhile.

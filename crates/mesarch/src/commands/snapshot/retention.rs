@@ -1,0 +1,86 @@
+//! Names the backups in a directory, and deletes old ones.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use chrono::{NaiveDateTime, Utc};
+
+/// Name of a backup. The alphabetical order is that of the times.
+const NAME: &str = "mesarch-%Y%m%dT%H%M%SZ.snapshot";
+/// End of the name of a backup that is being written.
+pub(super) const UNFINISHED: &str = ".unfinished";
+/// Time without a change after which the command that wrote an unfinished backup has certainly ended.
+const ABANDONED_AFTER: Duration = Duration::from_secs(60 * 60);
+
+/// The path for a backup that is saved now.
+pub(super) fn new_path(directory: &Path) -> PathBuf {
+    directory.join(Utc::now().format(NAME).to_string())
+}
+
+/// Deletes the backups beside `saved` until `keep` are left, oldest first. `saved` stays even if the clock is wrong.
+pub(super) fn delete_old(saved: &Path, keep: usize) -> Result<()> {
+    let mut others = files(saved.parent().context("a backup is in a directory")?, str::is_empty)?;
+    others.retain(|path| path != saved);
+    others.sort();
+    others.iter().rev().skip(keep.saturating_sub(1)).try_for_each(|path| delete(path))
+}
+
+/// Deletes the files of commands that were killed.
+pub(super) fn delete_abandoned(directory: &Path) -> Result<()> {
+    let age = |path: &Path| path.metadata().ok()?.modified().ok()?.elapsed().ok();
+    let unfinished = files(directory, |rest| rest.ends_with(UNFINISHED))?;
+    unfinished.iter().filter(|path| age(path) > Some(ABANDONED_AFTER)).try_for_each(|path| delete(path))
+}
+
+/// The files whose names begin like [`NAME`], and continue with a text that `is_wanted` accepts.
+fn files(directory: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(directory)
+        .with_context(|| format!("cannot list the directory {}", directory.display()))?;
+    let matching = entries.flatten().filter(|entry| {
+        NaiveDateTime::parse_and_remainder(&entry.file_name().to_string_lossy(), NAME)
+            .is_ok_and(|(_, rest)| is_wanted(rest))
+    });
+    Ok(matching.map(|entry| entry.path()).collect())
+}
+
+fn delete(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        // Another command was faster.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        deleted => deleted.with_context(|| format!("cannot delete {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    #[test]
+    fn only_old_backups_and_abandoned_files_are_deleted() {
+        let directory = tempfile::tempdir().unwrap();
+        let saved = new_path(directory.path());
+        let (now, long_ago) = (SystemTime::now(), SystemTime::UNIX_EPOCH);
+        let table = [
+            (saved.to_str().unwrap(), now, true),
+            ("mesarch-29990101T000000Z.snapshot", now, true),
+            ("mesarch-29980101T000000Z.snapshot", now, false),
+            ("mesarch-20200101T000000Z.snapshot", long_ago, false),
+            ("mesarch-20200101T000000Z.snapshot.gz", long_ago, true),
+            ("mesarch-before-upgrade.snapshot", long_ago, true),
+            ("mesarch-20200101T000000Z.snapshotAb3.unfinished", long_ago, false),
+            ("mesarch-20200102T000000Z.snapshotAb3.unfinished", now, true),
+        ];
+        for (name, modified, _) in table {
+            fs::File::create(directory.path().join(name)).unwrap().set_modified(modified).unwrap();
+        }
+        delete_abandoned(directory.path()).unwrap();
+        delete_old(&saved, 2).unwrap();
+        for (name, _, stays) in table {
+            assert_eq!(directory.path().join(name).exists(), stays, "{name}");
+        }
+    }
+}
