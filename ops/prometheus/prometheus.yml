@@ -5,6 +5,10 @@ global:
 
 rule_files: [alerts.yml]
 
+alerting:
+  alertmanagers:
+    - static_configs: [{targets: ["localhost:9093"]}]
+
 scrape_configs:
   # The name of the job is the name of the cluster in alerts and dashboards.
   - job_name: mesarch

@@ -1,7 +1,7 @@
 //! Commands for developers and the CI, started with `cargo xtask`.
 //!
-//! The CI runs `verify`, which runs all checks and tests. `fix` formats the code. The other commands run more random
-//! test cases, an upgrade test, or a test of the chaos suite itself. Each variant of `Command` describes one command.
+//! The CI runs `verify`, which runs all checks and tests. `fix` formats the code, and `dist` builds the packages. The other
+//! commands run more random test cases, an upgrade test, or a test of the chaos suite itself. Each variant of `Command` describes one command.
 //!
 //! `verify` writes only to `target/`, so it checks the source tree as it is. As root, it also installs Debian packages
 //! that the tests need.
@@ -29,6 +29,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Runs all checks and tests.
+    ///
     /// Installs missing Debian packages first (only as root). While the tests run, parsers are tested with random input
     /// for one minute. The summary shows the time of each step, the slowest tests, and the tests that did not run, with
     /// the reason. Never changes a source file.
@@ -40,6 +42,8 @@ enum Command {
     },
     /// Formats the code and applies the suggestions of clippy.
     Fix,
+    /// Builds the release programs, and writes an archive and a Debian package to `target/dist`.
+    Dist,
     /// Tests parsers and servers with random input.
     ///
     /// Parses random resource strings, scenarios and requests. Input that causes a failure is saved in `target/fuzz`.
@@ -98,6 +102,8 @@ enum Command {
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
         seeds: u64,
     },
+    /// Upgrades a cluster under load from an older version.
+    ///
     /// Builds the older version first. During the upgrade, one master and one agent return to the older version for a
     /// while.
     UpgradeTest {
@@ -111,6 +117,7 @@ fn main() -> anyhow::Result<ExitCode> {
     match Arguments::parse().command {
         Command::Verify { full } => verify::verify(full),
         Command::Fix => steps::fix(),
+        Command::Dist => steps::dist(),
         Command::Fuzz { seconds, minutes: None, seed } => steps::fuzz(seconds, seed),
         Command::Fuzz { minutes: Some(minutes), seed, .. } => steps::fuzz_all(minutes, seed),
         Command::Laws { cases, packages, seed } => steps::laws(cases, &packages, seed),

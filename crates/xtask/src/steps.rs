@@ -7,6 +7,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 
+use crate::profile::Profile;
+
 /// Applies the suggestions of clippy and formats the code.
 pub(crate) fn fix() -> Result<ExitCode> {
     let mut good = true;
@@ -18,6 +20,19 @@ pub(crate) fn fix() -> Result<ExitCode> {
         good &= finish(cargo(arguments)?)? == ExitCode::SUCCESS;
     }
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Builds the release programs and packs them.
+pub(crate) fn dist() -> Result<ExitCode> {
+    let built = finish(cargo(&["build", "--release", "--locked"])?)?;
+    if built != ExitCode::SUCCESS {
+        return Ok(built);
+    }
+    let program = Profile::Release.program("mesarch")?;
+    let programs = program.parent().context("a program lies in a folder")?;
+    let mut pack = Command::new("bash");
+    pack.arg(root()?.join("ops/package/pack.sh")).arg(programs).arg(programs.with_file_name("dist"));
+    finish(pack)
 }
 
 /// Tests parsers with random input for this number of seconds.
@@ -95,8 +110,11 @@ pub(crate) fn seed_from_clock() -> Result<u64> {
 }
 
 /// Runs a command and converts its result to an exit code.
-pub(crate) fn finish(mut cargo: Command) -> Result<ExitCode> {
-    let good = cargo.status().context("cannot start cargo")?.success();
+pub(crate) fn finish(mut command: Command) -> Result<ExitCode> {
+    let good = command
+        .status()
+        .with_context(|| format!("cannot start {}", command.get_program().display()))?
+        .success();
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

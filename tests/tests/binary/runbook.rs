@@ -1,5 +1,4 @@
-//! A cluster is started with the commands of the runbook and of the shipped systemd units. Every command of the runbook
-//! must be run by some test. Another cluster is started with the commands of the page about its setup.
+//! Every command of the runbook must be run by some test. A cluster is started with the commands of the page about its setup.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -7,7 +6,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_client::{MachineRole, config::Config};
 use mesarch_testkit::{Node, cluster::binary, secure::admin_config, slot, wait_for};
 use tokio::process::Command;
 
@@ -29,7 +27,7 @@ const FOLLOWED: [&str; 6] = [
 ];
 
 /// Commands that this test runs.
-const HERE: [&str; 4] = ["get masters", "get agents", "token create", "ca update"];
+const HERE: [&str; 2] = ["get masters", "get agents"];
 
 /// Commands that are only mentioned in the text. The sections above run them with arguments.
 const NAMED: [&str; 1] = ["members add"];
@@ -41,26 +39,16 @@ fn commands(text: &str) -> Vec<&str> {
     lines.chain(quoted.filter(|words| !words.contains('\n'))).collect()
 }
 
-/// The text between two other texts.
-fn between<'a>(text: &'a str, before: &str, after: &str) -> Result<&'a str> {
-    let rest = text.split_once(before).with_context(|| format!("{before:?} is there"))?.1;
-    Ok(rest.split(after).next().unwrap_or_default())
+/// The directory that systemd creates for a unit.
+fn directory(unit: &str) -> Option<String> {
+    unit.lines().find_map(|line| line.strip_prefix("StateDirectory=")).map(|name| format!("/var/lib/{name}"))
 }
 
-/// Prefix of the addresses that replace those of the runbook. The process id makes it unique, and all addresses in
+/// Prefix of the addresses that replace those of the page. The process id makes it unique, and all addresses in
 /// 127.0.0.0/8 belong to this host.
 fn network() -> String {
     let own = std::process::id();
     format!("127.{}.{}.", 1 + own % 250, own / 250 % 250)
-}
-
-/// The command line of a unit with the flags of its environment file. All paths are moved below `folder`.
-fn words(unit: &str, flags: &str, folder: &Path) -> Result<Vec<String>> {
-    let line = between(unit, "ExecStart=/usr/local/bin/mesarch ", "\n")?;
-    let (command, _) = line.split_once(" $MESARCH_").context("the flags come last")?;
-    let command = command.replace("/var/lib", &folder.display().to_string());
-    let flags = flags.replace("10.0.0.", &network());
-    Ok(command.split_whitespace().chain(flags.split_whitespace()).map(str::to_owned).collect())
 }
 
 fn node(name: &str, host: usize, port: u16, words: Vec<String>, folder: &Path) -> Result<Node> {
@@ -87,50 +75,6 @@ async fn is_complete(config: &Path, agents: usize) -> Result<()> {
     output("get agents", config, |out| out.matches("active").count() == agents).await.map(drop)
 }
 
-async fn start_by_the_runbook() -> Result<()> {
-    let _slot = slot().await;
-    let place = tempfile::tempdir()?;
-    let section = between(RUNBOOK, "## Start a cluster\n", "\n## ")?;
-    let mut flags = section.lines().filter_map(|line| line.trim().strip_prefix("MESARCH_MASTER_FLAGS="));
-    let (first, others) =
-        flags.next().zip(flags.next()).context("flags for the first master and the others")?;
-    let start = |unit, flags: &str, (host, port), token: Option<&String>| {
-        let folder = place.path().join(format!("machine-{host}"));
-        let flags = flags.replace("=N", &format!("={host}")).replace("IP", &format!("10.0.0.{host}"));
-        let mut node = node("machine", host, port, words(unit, &flags, &folder)?, &folder)?;
-        node.add_environment(token.map(|token| ("MESARCH_JOIN".to_owned(), token.clone())));
-        node.start().map(|()| node)
-    };
-    let mut masters = vec![start(MASTER, first, (1, 5050), None)?];
-    let (config, mut tokens) = (admin_config(&place.path().join("machine-1/mesarch/master")), Vec::new());
-    for command in commands(section).into_iter().filter(|command| command.starts_with("token create")) {
-        tokens.push(output(command, &config, |_| true).await?);
-    }
-    for host in [2, 3] {
-        masters.push(start(MASTER, others, (host, 5050), tokens.first())?);
-    }
-    let agent = start(AGENT, between(AGENT, "MESARCH_AGENT_FLAGS=", "\n")?, (7, 5051), tokens.get(1))?;
-    is_complete(&config, 1).await?;
-    output("ca update", &config, |_| true).await?;
-
-    // Restarted masters must come back with the same flags.
-    for master in &mut masters[..2] {
-        ensure!(master.terminate().await?.success(), "SIGTERM is a good end");
-        output("get agents", &config, |_| true).await?;
-        master.start()?;
-        is_complete(&config, 1).await?;
-    }
-    let access = Config::read(&config)?.access()?;
-    let masters = masters.iter().map(|master| (MachineRole::Master, master));
-    for (role, node) in masters.chain([(MachineRole::Agent, &agent)]) {
-        for path in ["/health", "/metrics"] {
-            let reply = access.get(role, &node.address.to_string(), path).await?;
-            ensure!(reply.status == 200, "{}{path}: {reply:?}", node.address);
-        }
-    }
-    Ok(())
-}
-
 /// Runs the blocks of the page. Each master and agent has its own address and directory.
 async fn start_by_the_page() -> Result<()> {
     let _slot = slot().await;
@@ -141,8 +85,7 @@ async fn start_by_the_page() -> Result<()> {
     let (config, mut nodes) = (admin_config(&root(1).join("mesarch/master")), Vec::new());
     let path = format!("{}:{}", binary()?.parent().context("a folder")?.display(), std::env::var("PATH")?);
     for block in SETUP.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()) {
-        // The other test uses the host numbers below 10.
-        let block = block.replace("\\\n", " ").replace("10.0.0.", &format!("{}1", network()));
+        let block = block.replace("\\\n", " ").replace("10.0.0.", &network());
         let block = block.replace("/etc/", &format!("{}/", place.path().display()));
         if !block.contains("--listen") {
             let mut shell = Command::new("bash");
@@ -160,7 +103,7 @@ async fn start_by_the_page() -> Result<()> {
             let machine = nodes.len() + 1;
             let command = command.replace("/var/lib", &root(machine).display().to_string());
             let words = command.split_whitespace().skip(1).map(str::to_owned).collect();
-            nodes.push(node("machine", 10 + machine, 5050, words, &root(machine))?);
+            nodes.push(node("machine", machine, 5050, words, &root(machine))?);
             nodes[machine - 1].start()?;
         }
         match nodes.len() {
@@ -185,14 +128,9 @@ async fn a_cluster_starts_by_the_commands_of_the_page_about_its_setup() {
     start_by_the_page().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_runbook_and_the_systemd_units_start_a_cluster() {
-    start_by_the_runbook().await.unwrap();
-}
-
 #[test]
 fn the_runbook_restores_to_the_directory_of_the_systemd_unit() {
-    let place = format!(" --data-dir {} ", between(MASTER, "--data-dir=", " ").unwrap());
+    let place = format!(" --data-dir {} ", directory(MASTER).unwrap());
     let made: Vec<&str> = RUNBOOK.lines().filter(|line| line.contains(" --member NEW=")).collect();
     assert!(made.len() == 2 && made.iter().all(|line| line.contains(&place)), "{place:?}: {made:?}");
 }
@@ -212,13 +150,10 @@ fn every_runbook_command_is_tested() {
 }
 
 #[test]
-fn the_docs_use_the_directories_of_the_units_and_create_their_user() {
+fn the_setup_uses_the_directories_of_the_units() {
     for (unit, flag) in [(MASTER, "--data-dir="), (AGENT, "--work-dir=")] {
-        let values = |text: &'static str| {
-            text.split_whitespace().filter_map(|word| word.strip_prefix(flag)).collect::<BTreeSet<_>>()
-        };
-        assert_eq!((values(SETUP), values(unit).len()), (values(unit), 1));
+        let values: BTreeSet<_> =
+            SETUP.split_whitespace().filter_map(|word| word.strip_prefix(flag)).collect();
+        assert_eq!(values, [directory(unit).unwrap().as_str()].into());
     }
-    let user = MASTER.lines().find_map(|line| line.strip_prefix("User=")).unwrap();
-    assert!(RUNBOOK.split('`').any(|command| command.starts_with("useradd ") && command.ends_with(user)));
 }

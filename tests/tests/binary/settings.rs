@@ -85,3 +85,24 @@ async fn wrong_settings() -> Result<()> {
 async fn errors_name_the_setting_and_its_place() {
     wrong_settings().await.unwrap();
 }
+
+async fn flags_of_the_page() -> Result<()> {
+    let page = include_str!("../../../ops/docs/moving-from-mesos.md");
+    for (command, title) in [("master", "### Masters\n"), ("agent", "### Agents\n")] {
+        let section = page.split(title).nth(1).and_then(|rest| rest.split("\n#").next()).context(title)?;
+        let help = run("", &[command, "--help"]).await?.out;
+        let flags: Vec<_> = section.split(['`', ' ']).filter(|word| word.starts_with("--")).collect();
+        ensure!(flags.len() > 20, "{flags:?}");
+        for flag in flags {
+            let flag = flag.replace('_', "-");
+            let is_described = |line: &str| line.split_whitespace().next() == Some(&flag);
+            ensure!(help.lines().any(is_described), "`mesarch {command}` has no flag {flag}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_flags_that_replace_those_of_mesos_exist() {
+    flags_of_the_page().await.unwrap();
+}

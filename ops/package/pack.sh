@@ -1,0 +1,77 @@
+#!/usr/bin/env bash
+# Packs the programs into an archive and a Debian package. `cargo xtask dist` builds the programs and runs this script.
+#
+#   pack.sh PROGRAMS OUT     PROGRAMS is a folder with mesarch and mesarch-executor; OUT gets the result
+set -euo pipefail
+umask 022
+
+programs=$(realpath "$1") out=$(realpath --canonicalize-missing "$2")
+source=$(realpath "$(dirname "$0")/../..")
+version=$("$programs/mesarch" --version | cut -d' ' -f2)
+work=$(mktemp --directory)
+trap 'rm -rf "$work"' EXIT
+# All files get the time of the last commit, so that the same programs give the same result.
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$source" log -1 --format=%ct 2>/dev/null || date +%s)}
+export SOURCE_DATE_EPOCH
+
+# Fills the folder $1 with the files that belong below /usr or /usr/local.
+install_files() {
+  local share=$1/share
+  mkdir -p "$1"/{bin,lib/systemd/system} "$share"/{mesarch,doc/mesarch/ops}
+  mkdir -p "$share"/{bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
+  # The names of functions stay, for backtraces and for perf.
+  strip --strip-debug -o "$1/bin/mesarch" "$programs/mesarch"
+  cp "$source"/ops/systemd/* "$1/lib/systemd/system"
+  "$programs/mesarch" completion bash >"$share/bash-completion/completions/mesarch"
+  "$programs/mesarch" completion zsh >"$share/zsh/vendor-completions/_mesarch"
+  "$programs/mesarch" completion fish >"$share/fish/vendor_completions.d/mesarch.fish"
+  "$programs/mesarch" man "$share/man/man1" >/dev/null
+  gzip --best --no-name "$share"/man/man1/*
+  cp -r "$source"/{grafana,ops/prometheus,ops/package/mesarch.toml} "$share/mesarch"
+  rm "$share/mesarch/prometheus/alerts_test.yml"
+  cp -r "$source"/ops/{docs,*.md} "$share/doc/mesarch/ops"
+  cp "$source/LICENSE" "$share/doc/mesarch/copyright"
+  chmod -R u=rwX,go=rX "$1"
+}
+
+write_archive() {
+  local name
+  name=mesarch-$version-$(uname -m)-linux
+  cp -al "$work/usr" "$work/$name"
+  # The package lacks this program: an upgrade would replace it while an agent of the previous version still starts it.
+  mkdir "$work/$name/libexec"
+  strip --strip-debug -o "$work/$name/libexec/mesarch-executor-$version" "$programs/mesarch-executor"
+  tar --create --directory "$work" --sort=name --owner=0 --group=0 --mtime="@$SOURCE_DATE_EPOCH" "$name" |
+    xz --threads=0 >"$work/out/$name.tar.xz"
+}
+
+write_package() {
+  local root=$work/debian/mesarch libraries
+  mkdir -p "$root"/{DEBIAN,etc/mesarch}
+  mv "$work/usr" "$root"
+  mv "$root/usr/share/mesarch/mesarch.toml" "$root/etc/mesarch"
+  install -m 755 "$source"/ops/package/debian/{postinst,prerm,postrm} "$root/DEBIAN"
+  install -m 644 "$source/ops/package/debian/conffiles" "$root/DEBIAN"
+  # dpkg-shlibdeps expects the layout of a source package.
+  touch "$work/debian/control"
+  libraries=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/mesarch")
+  sed -e "s/@VERSION@/${version/-/\~}/" -e "s/@ARCHITECTURE@/$(dpkg --print-architecture)/" \
+    -e "s/@SIZE@/$(du -sk --apparent-size "$root" | cut -f1)/" -e "s/@LIBRARIES@/${libraries#*=}/" \
+    "$source/ops/package/debian/control" >"$root/DEBIAN/control"
+  (cd "$root" && find usr -type f | sort | xargs md5sum) >"$root/DEBIAN/md5sums"
+  dpkg-deb --root-owner-group -Zxz --build "$root" "$work/out" >/dev/null
+}
+
+mkdir -p "$work/out" "$out"
+install_files "$work/usr"
+write_archive
+if command -v dpkg-shlibdeps >/dev/null; then
+  write_package
+else
+  echo "no Debian package: dpkg-shlibdeps is missing; install dpkg-dev" >&2
+fi
+cd "$work/out"
+sha256sum mesarch* >SHA256SUMS
+rm -f "$out"/mesarch_*.deb "$out"/mesarch-*.tar.xz
+mv ./* "$out"
+du -h "$out"/mesarch*

@@ -1,0 +1,42 @@
+#!/usr/bin/env bash
+# Boots Debian in a virtual machine with control groups of version 2, and runs `package_inside.sh` there.
+#
+#   package.sh ROOT DIST     ROOT is from debian.sh, DIST from ops/package/pack.sh
+set -euo pipefail
+source "$(dirname "$0")/functions.sh"
+
+root=$1 dist=$2
+work=$(mktemp --directory)
+trap 'rm -rf "$work"' EXIT
+cd "$work"
+cp -a "$root" root
+dpkg-deb --extract root/var/cache/apt/archives/linux-image-[0-9]*.deb kernel
+
+# Emulation is slow, so these packages are not compressed. The second one has a higher version.
+dpkg-deb --raw-extract "$dist"/mesarch_*.deb package
+dpkg-deb -Znone --build package root/root/old.deb
+sed -i 's/^Version: .*/&+next/' package/DEBIAN/control
+dpkg-deb -Znone --build package root/root/new.deb
+chroot root apt-get -qq install --yes --no-install-recommends ca-certificates curl >/dev/null
+
+cp "$here"/{functions.sh,package_inside.sh} root/root/
+echo vm >root/etc/hostname
+cat >root/etc/systemd/system/check.service <<'EOF'
+[Unit]
+After=multi-user.target
+SuccessAction=reboot
+FailureAction=poweroff
+
+[Service]
+ExecStart=bash /root/package_inside.sh
+User=root
+StandardOutput=file:/dev/console
+EOF
+ln -s ../check.service root/etc/systemd/system/multi-user.target.wants/
+mkfs.ext4 -q -d root disk 3G
+
+# Software emulation works on every machine.
+timeout 900 qemu-system-x86_64 -machine accel=tcg -cpu max -smp 2 -m 2048 -nographic -nic none \
+  -drive file=disk,format=raw,if=none,id=disk,cache=unsafe -device nvme,drive=disk,serial=disk -kernel kernel/boot/vmlinuz-* \
+  -append 'root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet systemd.getty_auto=no' </dev/null | tee console
+grep -q ^PASSED console

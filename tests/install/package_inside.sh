@@ -1,0 +1,90 @@
+# shellcheck shell=bash
+# Checks the package and its units. The machine reboots once, and the last line is PASSED.
+set -euxo pipefail
+source /root/functions.sh
+cd /root
+trap '[[ $? = 0 ]] || journalctl --no-pager -n 40 -u "mesarch-*"' EXIT
+
+pid() { systemctl show --property=MainPID --value "$1"; }
+has_task() { mesarch get tasks | grep -i running; }
+has_watchdog_restarted() { [[ $(systemctl show --property=NRestarts --value "$1") = 1 ]] && systemctl is-active "$1"; }
+
+install_and_start() {
+  dpkg --install old.deb
+  test -s /usr/share/man/man1/mesarch-snapshot-save.1.gz -a -s /usr/share/bash-completion/completions/mesarch
+  [[ $(systemctl is-enabled mesarch-master) = disabled ]]
+  systemd-analyze verify --man=no /usr/lib/systemd/system/mesarch-*
+  systemd-analyze security --threshold=20 mesarch-master | tail -1
+
+  echo MESARCH_MASTER_BOOTSTRAP=true >/etc/mesarch/master.env
+  systemctl enable --now mesarch-master
+  rm /etc/mesarch/master.env
+  install -D -m 600 /var/lib/mesarch/master/security/admin.toml ~/.config/mesarch/config.toml
+  echo "MESARCH_JOIN=$(mesarch token create agent)" >/etc/mesarch/agent.env
+  systemctl enable --now mesarch-agent
+  mesarch weights set kept=3
+  mesarch run --detach --user nobody --mem 48 sleep 1000
+  eventually has_task
+}
+
+check_upgrade() {
+  local task master group
+  task=$(pgrep -x sleep) master=$(pid mesarch-master) group=$(cut -d: -f3 "/proc/$task/cgroup")
+  echo '# changed' >>/etc/mesarch/mesarch.toml
+  dpkg --install new.deb
+  [[ $(pid mesarch-master) = "$master" ]]
+  grep changed /etc/mesarch/mesarch.toml
+  # The running agent needs its replaced program for this.
+  mesarch run true
+  systemctl restart mesarch-master mesarch-agent
+  mesarch run true
+  [[ $(cut -d: -f3 "/proc/$task/cgroup") = "$group" && $(cat "/sys/fs/cgroup$group/../../memory.max") = $((48 << 20)) ]]
+  test -e "/sys/fs/cgroup$group/../../../cpu.weight"
+}
+
+check_watchdog() {
+  local unit
+  for unit in mesarch-master mesarch-agent; do
+    mkdir "/run/systemd/system/$unit.service.d"
+    printf '[Service]\nWatchdogSec=10\n' >"/run/systemd/system/$unit.service.d/short.conf"
+  done
+  systemctl daemon-reload
+  systemctl restart mesarch-master mesarch-agent
+  # The master would be restarted twice if the watchdog also ended healthy ones.
+  for unit in mesarch-master mesarch-agent; do
+    kill -STOP "$(pid $unit)"
+    eventually has_watchdog_restarted $unit
+  done
+  has_watchdog_restarted mesarch-master
+  eventually has_task
+}
+
+check_backups() {
+  printf 'MESARCH_MASTER=127.0.0.1\nMESARCH_BACKUPS_KEPT=2\n' >/etc/mesarch/backup.env
+  systemctl enable --now mesarch-backup.timer
+  for _ in 1 2 3; do systemctl start mesarch-backup && sleep 1; done
+  [[ $(find /var/lib/mesarch/backups -type f | wc -l) = 2 ]]
+}
+
+check_removal() {
+  dpkg --purge mesarch
+  [[ -z $(pgrep -x mesarch) && ! -e /etc/mesarch && -z $(find /etc/systemd -name 'mesarch*') ]]
+  dpkg --install old.deb
+  systemctl start mesarch-master mesarch-agent
+  mesarch weights get | grep kept
+  mesarch run true
+}
+
+if [[ ! -e rebooted ]]; then
+  install_and_start
+  check_upgrade
+  check_watchdog
+  check_backups
+  touch rebooted
+else
+  systemctl is-active mesarch-master mesarch-agent mesarch-backup.timer
+  mesarch run true
+  check_removal
+  echo PASSED
+  systemctl poweroff
+fi

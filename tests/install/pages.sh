@@ -1,0 +1,62 @@
+#!/usr/bin/env bash
+# Follows the pages about the installation and about the move from Mesos, and checks the results.
+#
+#   pages.sh ROOT DIST     ROOT is from debian.sh, DIST from ops/package/pack.sh
+set -euo pipefail
+source "$(dirname "$0")/functions.sh"
+
+if [[ ${3:-} != inside ]]; then
+  exec bash "$here/machines.sh" "$1" m1=1 m2=2 m3=3 a1=4 a2=5 mesos1=11 node7=17 -- bash "$0" "$@" inside
+fi
+dist=$2
+install=$repository/ops/docs/install.md moving=$repository/ops/docs/moving-from-mesos.md
+trap '[[ $? = 0 ]] || for host in m1 m2 m3 a1 a2 mesos1 node7; do ssh -n $host journalctl -n 15 -t mesarch -t prometheus; done' EXIT
+
+# Runs the script on standard input on the machine $1.
+follow() { ssh "$1" 'cat >/tmp/script && DEBIAN_FRONTEND=noninteractive timeout 600 bash -exo pipefail /tmp/script </dev/null'; }
+# Copies a file from DIST to the machine $1.
+upload() { ssh "$1" "cat >${2##*/}" <"$2"; }
+
+upload m1 "$dist"/mesarch_*.deb
+sed '/^## Without the package/,$d' "$install" | blocks | follow m1
+follow m1 <<'EOF'
+[ "$(mesarch get masters | grep -c 'leader\|follower')" = 3 ]
+mesarch snapshot inspect /var/lib/mesarch/backups/*.snapshot
+ssh m2 systemctl start mesarch-backup
+EOF
+
+# Another cluster answers for Mesos. It is installed from the archive.
+for host in mesos1 node7; do
+  upload $host "$dist"/mesarch-*.tar.xz
+  { echo apt-get install --yes xz-utils; sed -n '/^## Without the package/,$p' "$install" | blocks; } | follow $host
+done
+follow mesos1 <<'EOF'
+printf '[master]\nlisten = "10.0.0.11:5050"\nraft-listen = "10.0.0.11:5052"\ninsecure = true\nbootstrap = true\n' >/etc/mesarch/mesarch.toml
+systemctl start mesarch-master
+export MESARCH_MASTER=mesos1
+mesarch quota set web --limit cpus:7
+mesarch weights set web=2.5
+mkdir /etc/mesos
+echo 'shop old-password' >/etc/mesos/credentials
+echo '{"register_frameworks": [{"principals": {"values": ["shop"]}, "roles": {"values": ["web"]}}],
+  "run_tasks": [{"principals": {"values": ["shop"]}, "users": {"values": ["nobody"]}}]}' >/etc/mesos/acls.json
+EOF
+follow node7 <<'EOF'
+mv /usr/local/bin/mesarch /opt/mesos
+rm /usr/local/lib/systemd/system/mesarch-*
+printf '[Service]\nExecStart=/opt/mesos agent --insecure --master=mesos1 --listen=10.0.0.17:5051 --hostname=node7 --work-dir=/var/lib/mesos
+[Install]\nWantedBy=multi-user.target\n' >/etc/systemd/system/mesos-slave.service
+systemctl daemon-reload
+systemctl enable --now mesos-slave
+/opt/mesos run --master=mesos1 --detach sleep 1000
+EOF
+
+blocks <"$moving" | follow m1
+ssh -n mesos1 mesarch run --master=mesos1 true
+follow m1 <<'EOF'
+mesarch quota get | grep 'web.*7'
+mesarch weights get | grep 'web.*2.5'
+MESARCH_USER=shop MESARCH_SECRET=old-password mesarch run --role=web --user=nobody true
+EOF
+scrapes_all() { ssh -n a2 promtool query instant http://localhost:9090 "'sum(2 * up - 1)'" | grep '=> 5 '; }
+eventually scrapes_all
