@@ -1,14 +1,17 @@
 # Alert rules for Mesarch. They expect one job per cluster, with the labels of the masters' service discovery (prometheus.yml).
 # Severities: `critical` needs a person now, `warning` on the next working day, `info` nobody.
+# Only the leader has some metrics. A range of one minute bridges their gap at a failover, which would reset an alert.
 groups:
   - name: mesarch-masters
     rules:
       - alert: MesarchNotDiscovered
-        expr: absent(up{mesarch_component="master"})
+        expr: |
+          (count by (job) (last_over_time(up{mesarch_component="master"}[1d])) unless count by (job) (up{mesarch_component="master"}))
+          or absent(last_over_time(up{mesarch_component="master"}[1d]))
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: 'Prometheus knows no master of Mesarch'
+          summary: 'Prometheus knows no master of {{ or $labels.job "Mesarch" }}'
           runbook: ops/docs/alerts.md#mesarchnotdiscovered
 
       - alert: MesarchNoLeader
@@ -21,9 +24,8 @@ groups:
 
       - alert: MesarchQuorumAtRisk
         expr: |
-          count by (job) (
-            mesarch_raft_failures_tolerated == 0 and on (job, instance) mesarch_raft_members{role="voter"} >= 3
-          )
+          min by (job) (min_over_time(mesarch_raft_failures_tolerated[1m])) == 0
+          and max by (job) (mesarch_raft_members{role="voter"}) >= 2
         for: 30m
         labels: {severity: critical}
         annotations:
@@ -39,7 +41,7 @@ groups:
           runbook: ops/docs/alerts.md#mesarchmasterdown
 
       - alert: MesarchMasterUnhealthy
-        expr: min by (job, node) (mesarch_raft_member_healthy == 0)
+        expr: min by (job, node) (min_over_time(mesarch_raft_member_healthy[1m])) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -92,6 +94,14 @@ groups:
           summary: 'Changes in {{ $labels.job }} take {{ $value | humanizeDuration }}'
           runbook: ops/docs/alerts.md#mesarchslowcommits
 
+      - alert: MesarchCommitsStalled
+        expr: min_over_time(mesarch_raft_commands_open[1m]) > 0 and changes(mesarch_raft_applied_index[1m]) == 0 and mesarch_master_leading == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The leader {{ $labels.instance }} commits nothing'
+          runbook: ops/docs/alerts.md#mesarchcommitsstalled
+
       - alert: MesarchCallsRejected
         expr: sum by (job) (rate(mesarch_scheduler_calls_busy_total[5m])) > 0
         for: 10m
@@ -99,6 +109,13 @@ groups:
         annotations:
           summary: 'The leader of {{ $labels.job }} rejects calls'
           runbook: ops/docs/alerts.md#mesarchcallsrejected
+
+      - alert: MesarchBackupsStopped
+        expr: time() - max by (job) (last_over_time(mesarch_cluster_backup_time_seconds[1m])) > 25 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: 'The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old'
+          runbook: ops/docs/alerts.md#mesarchbackupsstopped
 
   - name: mesarch-processes
     rules:
@@ -127,21 +144,39 @@ groups:
 
   - name: mesarch-agents
     rules:
+      - record: job_state:mesarch_cluster_agents:last
+        expr: max by (job, state) (last_over_time(mesarch_cluster_agents[1m]))
       - record: job:mesarch_agents_missing:sum
-        expr: sum by (job) (mesarch_cluster_agents{state=~"disconnected|unreachable"})
+        expr: sum by (job) (job_state:mesarch_cluster_agents:last{state=~"disconnected|unreachable"})
+      # Agents that were lost one by one on earlier days are no outage.
+      - record: job:mesarch_agents_missing:increase1d
+        expr: job:mesarch_agents_missing:sum - min_over_time(job:mesarch_agents_missing:sum[1d])
       - record: instance:mesarch_agent_tasks_failed:increase15m
         expr: sum by (job, instance, agent) (increase(mesarch_agent_task_outcomes_total{state=~"TASK_FAILED|TASK_ERROR|TASK_DROPPED"}[15m]))
       - record: instance:mesarch_agent_tasks_ended:increase15m
         expr: sum by (job, instance, agent) (increase(mesarch_agent_task_outcomes_total[15m]))
 
+      - alert: MesarchNoActiveAgents
+        expr: |
+          (
+            sum by (job) (job_state:mesarch_cluster_agents:last{state="active"}) == 0
+            and sum by (job) (job_state:mesarch_cluster_agents:last) > 0
+          )
+          or min by (job) (mesarch_agent_refuses_launches) == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: 'No agent of {{ $labels.job }} can start tasks'
+          runbook: ops/docs/alerts.md#mesarchnoactiveagents
+
       - alert: MesarchManyAgentsMissing
         expr: |
-          job:mesarch_agents_missing:sum >= 2
-          and job:mesarch_agents_missing:sum > 0.2 * sum by (job) (mesarch_cluster_agents)
+          job:mesarch_agents_missing:increase1d >= 2
+          and 4 * job:mesarch_agents_missing:increase1d > sum by (job) (job_state:mesarch_cluster_agents:last{state=~"active|draining"})
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $value }} agents of {{ $labels.job }} are disconnected or unreachable'
+          summary: '{{ $value }} agents of {{ $labels.job }} have become disconnected or unreachable'
           runbook: ops/docs/alerts.md#mesarchmanyagentsmissing
 
       - alert: MesarchAgentMissing
@@ -153,7 +188,7 @@ groups:
           runbook: ops/docs/alerts.md#mesarchagentmissing
 
       - alert: MesarchAgentNotScraped
-        expr: up{mesarch_component="agent"} == 0
+        expr: up{mesarch_component="agent"} == 0 and on (job) max_over_time(mesarch_master_leading[1m]) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -168,6 +203,14 @@ groups:
           summary: 'The disk of the agent {{ $labels.instance }} hangs'
           runbook: ops/docs/alerts.md#mesarchagentstuck
 
+      - alert: MesarchAgentRefusesTasks
+        expr: mesarch_agent_refuses_launches == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The agent {{ $labels.instance }} starts no tasks'
+          runbook: ops/docs/alerts.md#mesarchagentrefusestasks
+
       - alert: MesarchAgentDiskLow
         expr: mesarch_disk_free_bytes{mesarch_component="agent"} / mesarch_disk_size_bytes < 0.05
         for: 15m
@@ -180,10 +223,10 @@ groups:
         expr: |
           instance:mesarch_agent_tasks_failed:increase15m >= 5
           and instance:mesarch_agent_tasks_failed:increase15m / instance:mesarch_agent_tasks_ended:increase15m > 0.9
-          # If half of the tasks of the other agents fail too, the cause is not this agent.
-          unless
-            (sum by (job) (instance:mesarch_agent_tasks_failed:increase15m) - on (job) group_right instance:mesarch_agent_tasks_failed:increase15m)
-            / (sum by (job) (instance:mesarch_agent_tasks_ended:increase15m) - on (job) group_right instance:mesarch_agent_tasks_ended:increase15m)
+          # If half of the other agents fail half of their tasks too, the cause is not this agent.
+          unless on (job)
+            (count by (job) (instance:mesarch_agent_tasks_failed:increase15m / instance:mesarch_agent_tasks_ended:increase15m >= 0.5) - 1)
+            / (count by (job) (instance:mesarch_agent_tasks_ended:increase15m > 0) - 1)
             >= 0.5
         for: 5m
         labels: {severity: warning}
@@ -214,7 +257,7 @@ groups:
           runbook: ops/docs/alerts.md#mesarchtaskslost
 
       - alert: MesarchClusterFull
-        expr: sum by (job, resource) (mesarch_cluster_allocated) / sum by (job, resource) (mesarch_cluster_capacity) > 0.9
+        expr: max by (job, resource) (last_over_time(mesarch_cluster_allocated[1m]) / last_over_time(mesarch_cluster_capacity[1m])) > 0.9
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -230,7 +273,10 @@ groups:
           runbook: ops/docs/alerts.md#mesarchrolestarving
 
       - alert: MesarchRoleAtLimit
-        expr: sum by (job, role, resource) (mesarch_role_quota_consumed / (mesarch_role_quota_limit > 0)) > 0.95
+        expr: |
+          max by (job, role, resource) (
+            last_over_time(mesarch_role_quota_consumed[1m]) / (last_over_time(mesarch_role_quota_limit[1m]) > 0)
+          ) > 0.95
         for: 30m
         labels: {severity: info}
         annotations:

@@ -135,8 +135,8 @@ tests:
   - name: MesarchManyAgentsMissing
     interval: 1m
     input_series:
-      - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="active"}', values: 8x59 7x120}
-      - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="unreachable"}', values: 2x59 3x120}
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="active"}', values: 8x59 5x120}
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="unreachable"}', values: 2x59 5x120}
     alert_rule_test: [{alertname: MesarchManyAgentsMissing, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchManyAgentsMissing",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
@@ -153,6 +153,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="m",instance="a",mesarch_component="agent"}', values: 1x59 0x120}
+      - {series: 'mesarch_master_leading{job="m",instance="b"}', values: 1x180}
     alert_rule_test: [{alertname: MesarchAgentNotScraped, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchAgentNotScraped",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
@@ -234,3 +235,79 @@ tests:
     alert_rule_test: [{alertname: MesarchFrameworkMissing, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchFrameworkMissing",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchBackupsStopped
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_backup_time_seconds{job="m",instance="a"}', values: -86400x180}
+    alert_rule_test: [{alertname: MesarchBackupsStopped, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchBackupsStopped",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchNoActiveAgents
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",state="active"}', values: 1x59 0x120}
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",state="deactivated"}', values: 0x59 1x120}
+    alert_rule_test: [{alertname: MesarchNoActiveAgents, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchNoActiveAgents",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: Agents that were lost or drained long ago do not count
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",state="active"}', values: 10x59 7x120}
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",state="unreachable"}', values: 3x59 6x120}
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",state="drained"}', values: 45x180}
+    alert_rule_test: [{alertname: MesarchManyAgentsMissing, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchManyAgentsMissing",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: Another cluster does not hide one that is not discovered
+    interval: 1m
+    input_series:
+      - {series: 'up{job="m",instance="a",mesarch_component="master"}', values: 1x59 stale}
+      - {series: 'up{job="n",instance="b",mesarch_component="master"}', values: 1x180}
+    alert_rule_test: [{alertname: MesarchNotDiscovered, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchNotDiscovered",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: A failover does not reset an alert, and two voters are at risk
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_raft_failures_tolerated{job="m",instance="a"}', values: 1x59 0x29 stale}
+      - {series: 'mesarch_raft_failures_tolerated{job="m",instance="b"}', values: _x91 0x60}
+      - {series: 'mesarch_raft_members{job="m",instance="b",role="voter"}', values: 2x180}
+    alert_rule_test: [{alertname: MesarchQuorumAtRisk, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchQuorumAtRisk",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: Two agents that fail everything do not hide each other
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_agent_task_outcomes_total{job="m",instance="a",state="TASK_FAILED"}', values: 0+0x59 40+40x120}
+      - {series: 'mesarch_agent_task_outcomes_total{job="m",instance="b",state="TASK_FAILED"}', values: 0+0x59 40+40x120}
+      - {series: 'mesarch_agent_task_outcomes_total{job="m",instance="c",state="TASK_FINISHED"}', values: 0+1x180}
+      - {series: 'mesarch_agent_task_outcomes_total{job="m",instance="d",state="TASK_FINISHED"}', values: 0+1x180}
+      - {series: 'mesarch_agent_task_outcomes_total{job="m",instance="e",state="TASK_FINISHED"}', values: 0+1x180}
+    alert_rule_test: [{alertname: MesarchAgentFailsTasks, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchAgentFailsTasks",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 2}]}
+
+  - name: MesarchCommitsStalled
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_raft_commands_open{job="m",instance="a"}', values: 2x180}
+      - {series: 'mesarch_raft_applied_index{job="m",instance="a"}', values: 0+1x59 59x120}
+      - {series: 'mesarch_master_leading{job="m",instance="a"}', values: 1x180}
+    alert_rule_test: [{alertname: MesarchCommitsStalled, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchCommitsStalled",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchAgentRefusesTasks
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_agent_refuses_launches{job="m",instance="a"}', values: 0x59 1x120}
+    alert_rule_test: [{alertname: MesarchAgentRefusesTasks, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchAgentRefusesTasks",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}

@@ -596,6 +596,7 @@ impl Session {
             _ => {}
         }
         self.refuses_launches = refuses_launches;
+        metrics::gauge!(crate::metrics::REFUSES_LAUNCHES).set(f64::from(u8::from(refuses_launches)));
         let pong = FromAgent { kind: Some(from_agent::Kind::Pong(Pong { number, refuses_launches })) };
         let sender = pongs.upgrade().ok_or(LinkEnd::GivenUp)?;
         sender.try_send(pong).map_err(|_| LinkEnd::GivenUp)

@@ -18,6 +18,8 @@ pub const TASKS: &str = "mesarch_agent_tasks";
 pub const ATTACHED: &str = "mesarch_agent_attached";
 /// Gauge: 1 while the main loop waits for the disk of the work directory, so that the agent answers no pings.
 pub const STUCK: &str = "mesarch_agent_stuck";
+/// Gauge: 1 while the agent tells the leader that it lacks the files or descriptors to start tasks.
+pub const REFUSES_LAUNCHES: &str = "mesarch_agent_refuses_launches";
 /// Counter: links opened to a leader.
 pub const LINKS: &str = "mesarch_agent_links_total";
 /// Histogram: seconds from the loss of a leader, or from the start, until the agent is attached.

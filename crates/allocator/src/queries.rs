@@ -86,16 +86,16 @@ impl Allocator {
     /// ticks, for example because a whitelist excludes all agents. Under strict priority, clients of low priority can
     /// starve as well. `now` is cluster time.
     pub fn starving(&self, now: Millis) -> u32 {
-        self.starving_frameworks(now).count() as u32
+        self.starving_clients(now).count() as u32
     }
 
-    /// Returns the framework of each client that [`starving`](Self::starving) counts.
-    pub fn starving_frameworks(&self, now: Millis) -> impl Iterator<Item = &FrameworkId> {
+    /// Returns the framework and the role of each client that [`starving`](Self::starving) counts.
+    pub fn starving_clients(&self, now: Millis) -> impl Iterator<Item = (&FrameworkId, &Role)> {
         let round = self.config.round(now);
         let wanting = self.clients.wanting.ones().map(|number| self.clients.get(ClientIx(number)));
         let starving = wanting.filter(move |client| {
             client.holds_on == 0 && round.saturating_sub(client.unserved_since) >= STARVING_TICKS
         });
-        starving.map(|client| &self.clients.frameworks[client.framework].id)
+        starving.map(|client| (&self.clients.frameworks[client.framework].id, &client.role))
     }
 }

@@ -4,7 +4,7 @@ use mesarch_allocator::Why;
 use mesarch_state::{
     Change, Effect, Outcome, State, command::ExecutorKey, model::Attachment, open_work_of_framework,
 };
-use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis};
+use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis, Role};
 
 use crate::{
     ack_batcher::AckBatcher,
@@ -120,9 +120,10 @@ impl Leader {
         self.parts.index.allocator.starving(now)
     }
 
-    /// The frameworks that [`starving`](Self::starving) counts.
-    pub fn starving_frameworks(&self, now: Millis) -> std::collections::BTreeSet<FrameworkId> {
-        self.parts.index.allocator.starving_frameworks(now).cloned().collect()
+    /// The frameworks that [`starving`](Self::starving) counts, each with the role in which it starves.
+    pub fn starving_clients(&self, now: Millis) -> Vec<(FrameworkId, Role)> {
+        let clients = self.parts.index.allocator.starving_clients(now);
+        clients.map(|(framework, role)| (framework.clone(), role.clone())).collect()
     }
 
     /// The offer plan in flight, if any. One step may end a plan and start the next one.

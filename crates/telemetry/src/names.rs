@@ -323,10 +323,16 @@ pub const METRICS: &[Metric] = &[
         "Allocated and reserved resources of a role with a quota, and of its subroles; cpus in cores, mem and disk in bytes.",
     ),
     metric(
+        "mesarch_cluster_backup_time_seconds",
+        Kind::Gauge,
+        Unit::Seconds,
+        "Unix time at which the last backup was requested from a leader; missing if the audit log has none.",
+    ),
+    metric(
         "mesarch_role_starving_frameworks",
         Kind::Gauge,
         Unit::Count,
-        "Frameworks that want offers for a role, hold nothing, have declined nothing and get nothing.",
+        "Frameworks that want offers for a role, and in this role hold nothing, have declined nothing and get nothing.",
     ),
 ];
 
@@ -357,6 +363,12 @@ pub const FURTHER: &[Metric] = &[
         Kind::Counter,
         Unit::Seconds,
         "CPU time of all tasks and executors on this agent's machine.",
+    ),
+    metric(
+        "mesarch_agent_refuses_launches",
+        Kind::Gauge,
+        Unit::Count,
+        "1 while this agent cannot start tasks, for example for lack of inodes. Its resources are then not offered.",
     ),
     metric("mesarch_raft_commands_open", Kind::Gauge, Unit::Count, "Proposed commands without a result yet."),
     metric("mesarch_raft_entry_commands", Kind::Histogram, Unit::Count, "Commands in a log entry."),

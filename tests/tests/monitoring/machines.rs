@@ -21,7 +21,9 @@ async fn faulty_hosts() -> Result<()> {
     let node_environment = hosts
         .flat_map(|(name, host)| host.environment().map(|variable| (name.to_owned(), variable)))
         .collect();
-    let cluster = Cluster::start(1, 1, Settings { node_environment, ..Settings::default() }).await?;
+    let master_flags = ["--agent-ping-timeout=2s", "--max-agent-ping-timeouts=100"].map(str::to_owned).into();
+    let cluster =
+        Cluster::start(1, 1, Settings { node_environment, master_flags, ..Settings::default() }).await?;
     let prometheus = Prometheus::watching(&cluster).await?;
     let at_agent = |alert: &str| format!(r#"{alert},instance="{}""#, cluster.agents[0].address);
 
@@ -33,8 +35,10 @@ async fn faulty_hosts() -> Result<()> {
     let usual = getrlimit(Resource::Nofile);
     let low = Rlimit { current: Some(*open.first().context("a value")? as u64 + 3), ..usual };
     let lower = async { Ok(prlimit(Some(agent), Resource::Nofile, low)?) };
-    let before = prometheus.expect(&[&at_agent("MesarchDescriptorsLow")], lower).await?;
+    let before =
+        prometheus.expect(&[&at_agent("MesarchDescriptorsLow"), "MesarchAgentRefusesTasks"], lower).await?;
     prlimit(Some(agent), Resource::Nofile, before)?;
+    prometheus.wait_for_alert("MesarchAgentRefusesTasks", false).await?;
 
     // The disk of a busy test machine may be slow from the start.
     set_weight(cluster.masters[0].address, "eng", 1).await?;
@@ -52,7 +56,13 @@ async fn faulty_hosts() -> Result<()> {
         of_agent.set(600_000, 0)?;
         Running::start(mesarch(&cluster.addresses()[0], &["run", "--quiet", "true"])?)
     };
-    prometheus.expect(&[&at_agent("MesarchAgentStuck")], hang).await.map(drop)
+    let _waiting = prometheus.expect(&[&at_agent("MesarchAgentStuck")], hang).await?;
+
+    let hang = async {
+        of_master.set(600_000, 0)?;
+        Running::start(mesarch(&cluster.addresses()[0], &["weights", "set", "eng=9"])?)
+    };
+    prometheus.expect(&["MesarchCommitsStalled"], hang).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

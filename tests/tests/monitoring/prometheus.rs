@@ -35,7 +35,7 @@ pub(super) struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts Prometheus for a cluster. With a `ca`, it has no token yet. Alerts fire as soon as their condition holds; the tests of
+    /// Starts Prometheus for a cluster. With a `ca`, it has no token yet. Alerts wait for seconds at most; the tests of
     /// `promtool` check their delays.
     pub(super) async fn start(cluster: &Cluster, ca: Option<&str>) -> Result<Self> {
         let folder = cluster.dir().join("prometheus");
@@ -50,7 +50,10 @@ impl Prometheus {
         }
         let rules = RULES.lines().filter(|line| !line.trim_start().starts_with("for: "));
         fs::write(folder.join("prometheus.yml"), config)?;
-        fs::write(folder.join("alerts.yml"), rules.collect::<Vec<_>>().join("\n"))?;
+        fs::write(
+            folder.join("alerts.yml"),
+            rules.collect::<Vec<_>>().join("\n").replace("[1m]", "[5s]").replace("25 * 3600", "5"),
+        )?;
         fs::write(folder.join("mesarch-ca.pem"), ca.unwrap_or_default())?;
 
         let address = free_address()?;

@@ -116,6 +116,14 @@ async fn lose_masters(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<
 
 async fn lose_agents(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<()> {
     prometheus.shows("sum(mesarch_agent_links)", 2.0).await?;
+    let deactivate = async {
+        for agent in succeed(cluster, "get agents -o name").await?.lines() {
+            succeed(cluster, &format!("deactivate {agent}")).await?;
+        }
+        Ok(())
+    };
+    prometheus.expect(&["MesarchNoActiveAgents"], deactivate).await?;
+    // The agents are missed all the same, because they have tasks.
     let alerts =
         ["MesarchAgentNotScraped", "MesarchAgentMissing", "MesarchManyAgentsMissing", "MesarchTasksLost"];
     prometheus.expect(&alerts, async { cluster.agents.iter_mut().try_for_each(|agent| agent.kill()) }).await
@@ -159,6 +167,8 @@ async fn watch_a_cluster() -> Result<()> {
     admit(&cluster, &prometheus).await?;
     prometheus.wait_for_alert("MesarchNotDiscovered", false).await?;
 
+    let backup = format!("snapshot save {}", cluster.dir().join("backup").display());
+    prometheus.expect(&["MesarchBackupsStopped"], succeed(&cluster, &backup)).await?;
     let _waiting = fill(&cluster, &prometheus).await?;
     check_metrics(&cluster, &prometheus).await?;
     lose_masters(&mut cluster, &prometheus).await?;

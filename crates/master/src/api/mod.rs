@@ -33,7 +33,7 @@ pub(crate) use error::{ApiError, ErrorKind, Invalid};
 pub(crate) use frameworks::check_may_explain;
 pub(crate) use machines::{JoinRequest, Machine};
 pub(crate) use members::{MemberChange, transfer_leader};
-pub(crate) use snapshots::backup;
+pub(crate) use snapshots::{BACKUP_ACTION, backup};
 pub(crate) use state_subscription::{StateSubscription, subscribe};
 
 use crate::{

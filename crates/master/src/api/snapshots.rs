@@ -6,6 +6,9 @@ use mesarch_http_server::RequestContext;
 use super::{ApiError, Operator};
 use crate::{context::ServerContext, security::authorization::require_admin};
 
+/// The action of a backup in the audit log.
+pub(crate) const BACKUP_ACTION: &str = "save_snapshot";
+
 /// Returns a snapshot file. Unless `stale` is set, it contains everything that was committed before the call.
 pub(crate) async fn backup(
     server: &ServerContext,
@@ -19,7 +22,7 @@ pub(crate) async fn backup(
     } else {
         Operator::at_leader(server, context)
             .await?
-            .note("save_snapshot", "state".to_owned(), Default::default())
+            .note(BACKUP_ACTION, "state".to_owned(), Default::default())
             .await;
         consensus.read_barrier().await.map_err(|error| ApiError::Unavailable(error.to_string()))?;
     }

@@ -4,7 +4,7 @@
 //! leader renders them in the background, and a scrape only copies the text. `mesarch_telemetry::names` describes them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    collections::{BTreeMap, HashSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -18,6 +18,7 @@ use metrics::gauge;
 use tokio::{sync::oneshot, task::spawn_blocking, time::sleep};
 
 use super::{LeaderHandle, LeaderInput};
+use crate::api::BACKUP_ACTION;
 
 /// Minimum time between two renderings. It also keeps the first one out of the failover.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -71,7 +72,7 @@ pub(super) async fn refresh(leader: &LeaderHandle) {
     }
 }
 
-fn render(state: &State, starving: &BTreeSet<FrameworkId>) -> String {
+fn render(state: &State, starving: &[(FrameworkId, Role)]) -> String {
     mesarch_telemetry::metrics::render_separately(|| {
         record_resources(state);
         record_agents(state);
@@ -79,11 +80,13 @@ fn render(state: &State, starving: &BTreeSet<FrameworkId>) -> String {
         record_tasks(state);
         record_quotas(state);
         record_starving(state, starving);
+        record_backup(state);
     })
 }
 
+/// The exporter takes a backslash before a quote or another backslash for an escape, so two names could get the same label.
 fn label(name: &str) -> String {
-    name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned()
+    name[..name.floor_char_boundary(NAME_BYTES_MAX)].replace('\\', "\\\\")
 }
 
 fn record_resources(state: &State) {
@@ -117,12 +120,14 @@ fn record_resources(state: &State) {
 const AGENT_STATES: [&str; 7] =
     ["active", "draining", "drained", "deactivated", "down", "disconnected", "unreachable"];
 
-/// `absence` is the state of an agent without a link. It does not count if an operator has taken the agent out of service.
-fn agent_state(state: &State, agent: &Agent, absence: Option<&'static str>) -> &'static str {
+/// `absence` is the state of an agent without a link. It does not count if an operator has taken the agent out of service,
+/// and it has no tasks.
+fn agent_state(state: &State, agent: &Agent, absence: Option<&'static str>, has_tasks: bool) -> &'static str {
     match (agent.administration.drain.map(|drain| drain.state), absence) {
         (_, Some(_)) if state.is_down(&agent.spec.hostname) => "down",
         (Some(DrainState::Draining), _) => absence.unwrap_or("draining"),
         (Some(DrainState::Drained), _) => "drained",
+        (None, Some(absence)) if has_tasks => absence,
         (None, _) if agent.administration.deactivated => "deactivated",
         (None, _) => absence.unwrap_or("active"),
     }
@@ -130,11 +135,14 @@ fn agent_state(state: &State, agent: &Agent, absence: Option<&'static str>) -> &
 
 fn record_agents(state: &State) {
     let is_detached = |agent| matches!(state.attachment(agent), Attachment::Detached { .. });
-    let present = state.agents().map(|agent| (agent, is_detached(agent).then_some("disconnected")));
-    let unreachable = state.unreachable_agents().map(|away| (&*away.agent, Some("unreachable")));
+    let present = state
+        .agents()
+        .map(|agent| (agent, is_detached(agent).then_some("disconnected"), !agent.ledger.used().is_empty()));
+    let unreachable =
+        state.unreachable_agents().map(|away| (&*away.agent, Some("unreachable"), !away.tasks.is_empty()));
     let (mut counts, mut named) = (BTreeMap::from(AGENT_STATES.map(|name| (name, 0_u32))), 0);
-    for (agent, absence) in present.chain(unreachable) {
-        let name = agent_state(state, agent, absence);
+    for (agent, absence, has_tasks) in present.chain(unreachable) {
+        let name = agent_state(state, agent, absence, has_tasks);
         *counts.entry(name).or_default() += 1;
         if absence == Some(name) && named < NAMED_MAX {
             let (id, hostname) = (label(agent.id.as_str()), label(&agent.spec.hostname));
@@ -201,18 +209,20 @@ fn record_quotas(state: &State) {
     }
 }
 
-fn record_starving(state: &State, starving: &BTreeSet<FrameworkId>) {
+fn record_starving(state: &State, starving: &[(FrameworkId, Role)]) {
     // An idle framework that declines all offers for a long time does not starve.
-    let declining: HashSet<_> = state.filters().map(|filter| filter.framework).collect();
+    let declining: HashSet<_> = state.filters().map(|filter| (filter.framework, filter.role)).collect();
     let mut by_role = BTreeMap::<&Role, u32>::new();
-    for framework in
-        starving.iter().filter(|id| !declining.contains(*id)).filter_map(|id| state.framework(id))
-    {
-        for role in framework.spec.roles.iter().filter(|role| framework.wants(role)) {
-            *by_role.entry(role).or_default() += 1;
-        }
+    for (_, role) in starving.iter().filter(|client| !declining.contains(*client)) {
+        *by_role.entry(role).or_default() += 1;
     }
     for (role, count) in by_role.into_iter().take(ROLES_MAX) {
         gauge!("mesarch_role_starving_frameworks", "role" => label(role.as_str())).set(count);
+    }
+}
+
+fn record_backup(state: &State) {
+    if let Some(record) = state.audit().rfind(|record| record.action == BACKUP_ACTION) {
+        gauge!("mesarch_cluster_backup_time_seconds").set(record.at.0 as f64 / 1000.0);
     }
 }

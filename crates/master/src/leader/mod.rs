@@ -10,7 +10,7 @@ mod leadership_loop;
 mod refused_clients;
 mod term;
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use mesarch_consensus::{Handle, ProposalError, ProposeError, ProposeOptions, Res
 use mesarch_leader_core::{Input, Why};
 use mesarch_proto::mesos::v1::scheduler::Event;
 use mesarch_state::Command;
-use mesarch_types::{AgentId, FrameworkId, Millis, WallMillis};
+use mesarch_types::{AgentId, FrameworkId, Millis, Role, WallMillis};
 use tokio::sync::{mpsc, oneshot};
 
 pub(crate) use leadership_loop::{Deps, run};
@@ -78,8 +78,8 @@ pub(crate) enum LeaderInput {
     },
     /// Asks for the frameworks that want offers, hold nothing and get nothing.
     Starving {
-        /// Receives the ids.
-        answer: oneshot::Sender<BTreeSet<FrameworkId>>,
+        /// Receives each framework with the role in which it starves.
+        answer: oneshot::Sender<Vec<(FrameworkId, Role)>>,
     },
     /// Opens the event stream of a subscription that has been applied.
     Open {

@@ -238,7 +238,7 @@ impl Term {
                 drop(answer.send(why));
             }
             Event::Input(LeaderInput::Starving { answer }) => {
-                drop(answer.send(self.core.starving_frameworks(self.clock.now())));
+                drop(answer.send(self.core.starving_clients(self.clock.now())));
             }
             Event::Input(LeaderInput::Open { stream, subscribed }) => self.open_stream(stream, subscribed),
             Event::Room => self.send_works(),

@@ -3,6 +3,7 @@
 //! Each master caches them, so the load on the leader does not grow with the number of open pages.
 
 use std::{
+    collections::BTreeSet,
     collections::HashMap,
     sync::Arc,
     time::{Duration, Instant},
@@ -87,9 +88,9 @@ fn local_report(server: &ServerContext) -> Masters {
 }
 
 async fn report_of_leader(server: &ServerContext, leader: &LeaderHandle) -> Masters {
-    let (answer, frameworks) = oneshot::channel();
+    let (answer, clients) = oneshot::channel();
     leader.send(LeaderInput::Starving { answer }).await;
-    let frameworks = frameworks.await.unwrap_or_default();
+    let frameworks: BTreeSet<_> = clients.await.into_iter().flatten().map(|(id, _)| id).collect();
     let starving = frameworks.iter().take(STARVING_MAX).map(ToString::to_string).collect();
     Masters { starving, ..local_report(server) }
 }
