@@ -48,6 +48,17 @@ pub enum MembershipRefusal {
         /// The member that uses this address.
         node: NodeId,
     },
+    /// A member has a loopback address, which the new node on another machine cannot reach.
+    #[error(
+        "rule \"address\": node {node} has the loopback address {address}, and a member keeps its addresses; create the cluster \
+         again, or restore a backup with another address"
+    )]
+    Loopback {
+        /// The Raft address of the member.
+        address: String,
+        /// The member.
+        node: NodeId,
+    },
     /// The node is already a member with a different address.
     #[error("rule \"address\": node {0} is a member under another address; a member keeps its addresses")]
     OtherAddress(NodeId),
@@ -183,11 +194,19 @@ fn vitals(status: &Status, node: NodeId) -> (Option<u64>, Option<u64>) {
     (replication.and_then(|it| it.silent_ms), lag)
 }
 
+/// `None` if the Raft address has a host name.
+fn is_loopback(info: &NodeInfo) -> Option<bool> {
+    info.raft.parse().ok().map(|address: std::net::SocketAddr| address.ip().is_loopback())
+}
+
 /// Checks whether `node` may become a member with these addresses. Returns true if the node is already a member.
 pub(crate) fn may_add(members: &Members, node: NodeId, info: &NodeInfo) -> Result<bool, MembershipRefusal> {
     for (other, known) in members.all() {
         if *other == node {
             return if known == info { Ok(true) } else { Err(MembershipRefusal::OtherAddress(node)) };
+        }
+        if is_loopback(known) == Some(true) && is_loopback(info) == Some(false) {
+            return Err(MembershipRefusal::Loopback { address: known.raft.clone(), node: *other });
         }
         for (address, taken) in [(&info.raft, &known.raft), (&info.client, &known.client)] {
             if address == taken {

@@ -102,6 +102,14 @@ fn a_new_member_needs_an_unused_id_and_unused_addresses() {
 }
 
 #[test]
+fn a_cluster_on_loopback_admits_no_other_machine() {
+    let at = |host: &str| NodeInfo { raft: format!("{host}:5052"), client: format!("{host}:5050") };
+    let known = Members { voters: [(LEADER, at("127.0.0.1"))].into(), learners: BTreeMap::new() };
+    assert_eq!(may_add(&known, NodeId(2), &at("127.0.0.2")), Ok(false));
+    assert!(matches!(may_add(&known, NodeId(2), &at("10.0.0.2")), Err(MembershipRefusal::Loopback { .. })));
+}
+
+#[test]
 fn only_a_leader_reports_health_and_its_duration() {
     let (health_tracker, began) = (health_tracker(), Instant::now());
     let at = |ms: u64| began + Duration::from_millis(ms);

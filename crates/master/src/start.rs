@@ -198,6 +198,7 @@ impl Master {
         let started = start_consensus(raft_options, replica, raft, keys.transport(), stamps(clock.clone()));
         let (handle, consensus) =
             raft_threads.run(started).await.map_err(StartError::Threads)?.map_err(StartError::Consensus)?;
+        warn_of_other_address(&options, &handle, &advertise);
         let client = client.open()?;
         let (streams, links) = (Arc::new(SchedulerStreams::default()), Arc::new(Links::default()));
         let performer = EffectExecutor {
@@ -272,6 +273,19 @@ impl Master {
             stop_serving: stop_serving.drop_guard(),
             raft_threads,
         })
+    }
+}
+
+/// A member keeps the addresses with which it was added, whatever its options say later.
+fn warn_of_other_address(options: &Options, consensus: &Handle<CommandResult>, advertise: &NodeInfo) {
+    let members = consensus.membership();
+    let stored = members.all().find(|(node, _)| node.0 == options.node_id).map(|(_, stored)| stored);
+    // The list of the first masters can name other addresses on purpose, such as those of a proxy.
+    if let Some(stored) = stored.filter(|stored| *stored != advertise && options.initial_masters.is_empty()) {
+        tracing::warn!(
+            "the cluster knows this master as {stored}, and not as {advertise}; to change the addresses, replace this master \
+             by one with a new node id, or create the cluster again"
+        );
     }
 }
 

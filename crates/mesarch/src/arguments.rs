@@ -45,12 +45,18 @@ pub(crate) fn with_settings(
 ) -> anyhow::Result<Vec<OsString>> {
     let wants_help = arguments.iter().any(|argument| argument == "--help" || argument == "-h");
     if let Some(name @ ("master" | "agent")) = subcommand(&arguments).filter(|_| !wants_help)
-        && let Some(service) = cli().find_subcommand(name)
+        && let Some(service) = built(cli()).find_subcommand(name)
     {
         let further = crate::settings::further_arguments(service, &arguments)?;
         arguments.extend(further.into_iter().map(OsString::from));
     }
     Ok(arguments)
+}
+
+/// Adds the global flags to all subcommands.
+pub(crate) fn built(mut cli: clap::Command) -> clap::Command {
+    cli.build();
+    cli
 }
 
 fn dashed(argument: &str) -> Option<String> {

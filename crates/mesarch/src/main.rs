@@ -154,7 +154,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Debug(arguments) => commands::debug::run(arguments, log),
         Command::Snapshot(arguments) => commands::snapshot::run(arguments, log),
         Command::Recover(arguments) => commands::recover::run(arguments, log),
-        Command::Config(arguments) => commands::config::run(&arguments, &Cli::command()),
+        Command::Config(arguments) => commands::config::run(&arguments, &arguments::built(Cli::command())),
         Command::Context(arguments) => commands::context::run(arguments),
         Command::Completion(arguments) => commands::completion::run(&arguments),
         Command::Man(arguments) => commands::man::run(&arguments, Cli::command()),

@@ -13,10 +13,13 @@ use clap::{Arg, ArgAction, Command};
 use serde::Deserialize;
 use toml::{Table, Value};
 
+use crate::commands::eprint;
 use crate::exit_status::usage;
 
 /// Name of the flag for the file.
 const FILE_FLAG: &str = "config";
+/// A variable of clients, which looks like one of a master.
+const MASTER_KEYS_VARIABLE: &str = "MESARCH_MASTER_KEYS";
 
 /// The content of a file.
 #[derive(Debug, Default, Deserialize)]
@@ -80,6 +83,26 @@ impl SettingsFile {
         named(host).or_else(|| named(host.split('.').next()?))
     }
 
+    /// Fails if other hosts have tables, and this one lacks the flag that tells machines apart. Its table is then probably missing
+    /// or misspelled. The default number would belong to another master, and the default address is loopback.
+    pub(crate) fn check_identity(
+        &self,
+        service: &str,
+        host: &str,
+        is_set: impl Fn(&str) -> bool,
+    ) -> Result<()> {
+        let flag = if service == "master" { "node-id" } else { "listen" };
+        let is_expected =
+            self.hosts(service).any(|(_, table)| service == "master" || table.contains_key(flag));
+        if is_expected && !is_set(flag) {
+            return Err(usage(format!(
+                "{}: the host {host} has no {flag} in [hosts.{host}.{service}]",
+                self.path.display()
+            )));
+        }
+        Ok(())
+    }
+
     /// The settings of the subcommand `service` on a host.
     pub(crate) fn settings(&self, service: &Command, host: &str) -> Result<Settings> {
         let name = service.get_name();
@@ -103,7 +126,9 @@ impl SettingsFile {
 /// The flags that can be set, with their names.
 fn flags(service: &Command) -> impl Iterator<Item = (&str, &Arg)> {
     let visible = service.get_arguments().filter(|argument| !argument.is_hide_set());
-    visible.filter_map(|argument| Some((argument.get_long().filter(|flag| *flag != FILE_FLAG)?, argument)))
+    visible.filter_map(|argument| {
+        Some((argument.get_long().filter(|flag| ![FILE_FLAG, "help"].contains(flag))?, argument))
+    })
 }
 
 fn words(flag: &str, argument: &Arg, value: &Value) -> Result<Vec<String>, String> {
@@ -124,21 +149,33 @@ fn words(flag: &str, argument: &Arg, value: &Value) -> Result<Vec<String>, Strin
     }
 }
 
-/// Adds the variables such as `MESARCH_MASTER_NODE_ID`. Empty ones count as absent.
+/// Adds the variables such as `MESARCH_MASTER_NODE_ID`, and the shorter ones that some flags have. Empty ones count as absent.
 pub(crate) fn add_variables(settings: &mut Settings, service: &Command) -> Result<()> {
+    let prefix = format!("MESARCH_{}_", service.get_name()).to_uppercase();
+    let mut known = vec![MASTER_KEYS_VARIABLE.to_owned()];
     for (flag, argument) in flags(service) {
-        let variable = format!("MESARCH_{}_{flag}", service.get_name()).to_uppercase().replace('-', "_");
-        let Some(text) = std::env::var_os(&variable).filter(|text| !text.is_empty()) else {
-            // clap reads the variable of a flag that has its own.
-            if argument.get_env().and_then(std::env::var_os).is_some() {
-                settings.remove(flag);
+        let long = format!("{prefix}{}", flag.to_uppercase().replace('-', "_"));
+        let short = argument.get_env().map(|name| name.to_string_lossy().into_owned());
+        known.push(long.clone());
+        let mut earlier = None;
+        for variable in short.into_iter().chain([long]) {
+            let Some(text) = std::env::var_os(&variable).filter(|text| !text.is_empty()) else { continue };
+            let text = text.into_string().map_err(|_| usage(format!("{variable}: not UTF-8")))?;
+            if let Some((other, _)) =
+                earlier.replace((variable.clone(), text.clone())).filter(|it| it.1 != text)
+            {
+                return Err(usage(format!("{variable} and {other} differ; set only one of them")));
             }
-            continue;
-        };
-        let text = text.into_string().map_err(|_| usage(format!("{variable}: not UTF-8")))?;
-        let value = text.parse().map_or(Value::String(text), Value::Boolean);
-        let words = words(flag, argument, &value).map_err(|error| usage(format!("{variable}: {error}")))?;
-        settings.insert(flag.to_owned(), Setting { words, source: variable });
+            let value = text.parse().map_or(Value::String(text), Value::Boolean);
+            let words =
+                words(flag, argument, &value).map_err(|error| usage(format!("{variable}: {error}")))?;
+            settings.insert(flag.to_owned(), Setting { words, source: variable });
+        }
+    }
+    // This is no error, because container platforms set variables that begin with the name of a service.
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for name in names.filter(|name| name.starts_with(&prefix) && !known.contains(name)) {
+        eprint(&format!("{name} is ignored: `mesarch {} --help` has no such flag", service.get_name()));
     }
     Ok(())
 }
@@ -176,14 +213,9 @@ pub(crate) fn further_arguments(service: &Command, arguments: &[OsString]) -> Re
     let host = host_name();
     let mut settings = file.settings(service, &host)?;
     add_variables(&mut settings, service)?;
-    // The default number would belong to another master.
-    let lacks_id = value_of("node-id").is_none() && !settings.contains_key("node-id");
-    if service.get_name() == "master" && lacks_id && file.hosts("master").next().is_some() {
-        return Err(usage(format!(
-            "{}: this machine has no node-id in [hosts.{host}.master]",
-            file.path.display()
-        )));
-    }
+    file.check_identity(service.get_name(), &host, |flag| {
+        value_of(flag).is_some() || settings.contains_key(flag)
+    })?;
     for (flag, argument) in flags(service) {
         let mut names = argument.get_all_aliases().into_iter().flatten().chain([flag]);
         if names.any(|name| value_of(name).is_some()) {

@@ -38,7 +38,13 @@ async fn each_source_overrides_the_next() -> Result<()> {
         ensure!(state["cluster"] == expect, "{}", state["cluster"]);
         master.kill().await?;
     }
-    let checked = run("", &["config", "check", &file]).await?;
+    let mut check = mesarch("", &["config", "check", &file])?;
+    check.env("MESARCH_MASTER_ZK", "zk://a").env("MESARCH_INSECURE", "true");
+    let checked = finish(check).await?;
+    ensure!(
+        checked.err.contains("MESARCH_MASTER_ZK is ignored") && checked.out.contains("MESARCH_INSECURE"),
+        "{checked:?}"
+    );
     let line = checked.out.lines().find(|line| line.contains("--node-id=7")).context(checked.err)?;
     ensure!(line.ends_with(&format!("[hosts.{}.master]", host())), "{line}");
     Ok(())
@@ -67,9 +73,18 @@ async fn wrong_settings() -> Result<()> {
             "[hosts.a.master]\nnode-id = 1\n[hosts.b.master]\nnode-id = 1",
             "a and b both have --node-id=1",
         ),
+        (check, "[hosts.other.agent]\nlisten = '10.0.0.4'", "other: [hosts.other.agent]: invalid value"),
+        (check, "[hosts.other.master]\ncluster = 'a'", "other has no node-id"),
+        (
+            check,
+            "[hosts]\na.agent.listen = '10.0.0.4:1'\nb.agent.listen = '10.0.0.4:1'",
+            "a and b both have --listen",
+        ),
+        (&["agent", "--config", &path], "[hosts.other.agent]\nlisten = '10.0.0.4:1'", "has no listen"),
+        (start, "[master]\nlog = 'a=b=c'", "a=b=c"),
         (start, "[master]\nbootstrap = 'yes'", "expected true or false"),
         (start, "[master]\nlisten = 'here'", "[master]: invalid value 'here' for '--listen"),
-        (start, "[hosts.other.master]\nnode-id = 1", "this machine has no node-id"),
+        (start, "[hosts.other.master]\nnode-id = 1", "has no node-id"),
     ] {
         fs::write(&file, text)?;
         let ended = finish(mesarch("", command)?).await?;

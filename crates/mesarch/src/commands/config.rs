@@ -1,6 +1,7 @@
 //! `mesarch config check`: checks a file with the settings of masters and agents.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -37,7 +38,7 @@ pub(crate) struct Arguments {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Checks a file like the start of a master or agent does, and prints the settings of one machine
+    /// Checks the tables of all hosts, and prints the settings of one machine. Does not read master.env and agent.env of the units
     #[command(after_help = EXAMPLES)]
     Check {
         /// The file for --config
@@ -57,14 +58,20 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
         let name = service.get_name();
         check_all_hosts(&file, service)?;
         let machine = host.clone().unwrap_or_else(host_name);
-        // If the file names the masters, other machines are not masters.
-        let lists_masters = name == "master" && file.hosts(name).next().is_some();
-        if file.of_host(name, &machine).is_none() && (lists_masters || file.common(name).is_none()) {
+        if file.of_host(name, &machine).is_none() && file.common(name).is_none() {
             continue;
         }
         let mut settings = file.settings(service, &machine)?;
         if host.is_none() {
             add_variables(&mut settings, service)?;
+        }
+        if file.check_identity(name, &machine, |flag| settings.contains_key(flag)).is_err() {
+            rows.push(vec![
+                name.to_owned(),
+                "(does not start)".to_owned(),
+                format!("no [hosts.{machine}.{name}]"),
+            ]);
+            continue;
         }
         check_together(&settings, service)?;
         rows.extend(settings.into_iter().map(|(flag, setting)| {
@@ -84,18 +91,30 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Checks the names in all tables, and that no two masters have the same number. Values may name files on other machines.
+/// Checks the tables of all hosts, and that no two of them have the same number or address.
 fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     file.settings(service, "")?;
-    let mut numbers = BTreeMap::new();
+    let mut owners = BTreeMap::new();
     for (host, _) in file.hosts(service.get_name()) {
-        if let Some(number) = file.settings(service, host)?.remove("node-id")
-            && let Some(other) = numbers.insert(number.words.concat(), host)
-        {
-            return Err(usage(format!(
-                "the masters on {other} and {host} both have {}",
-                number.words.concat()
-            )));
+        let mut settings = file.settings(service, host)?;
+        // These files may exist only on that host.
+        settings.retain(|flag, setting| {
+            flag != "executor-program" && !setting.words.concat().contains("=file://")
+        });
+        check_together(&settings, service).map_err(|error| usage(format!("{host}: {error}")))?;
+        if service.get_name() == "master" {
+            file.check_identity("master", host, |flag| settings.contains_key(flag))?;
+        }
+        for flag in ["node-id", "listen", "raft-listen"] {
+            let Some(word) = settings.remove(flag).map(|setting| setting.words.concat()) else { continue };
+            let address = word.split_once('=').and_then(|(_, value)| value.parse::<SocketAddr>().ok());
+            let is_shared = address.is_some_and(|it| it.ip().is_unspecified() || it.ip().is_loopback());
+            if let Some(other) = owners.insert(word.clone(), host).filter(|_| !is_shared) {
+                return Err(usage(format!(
+                    "the {}s on {other} and {host} both have {word}",
+                    service.get_name()
+                )));
+            }
         }
     }
     Ok(())

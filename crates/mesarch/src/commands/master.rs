@@ -25,12 +25,12 @@ const CERTIFICATE_POLL: Duration = Duration::from_millis(50);
 const EXAMPLES: &str = "\
 Examples:
   The first master creates the cluster, its CA, and /var/lib/mesarch/master/security/admin.toml for MESARCH_CONFIG:
-    mesarch master --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 --bootstrap
+    mesarch master --listen 10.0.0.1:5050 --bootstrap
   Each further master needs a number that was never used, and a token from `mesarch token create master`:
-    mesarch master --node-id 2 --listen 10.0.0.2:5050 --raft-listen 10.0.0.2:5052 --join file:///etc/mesarch/token
+    mesarch master --node-id 2 --listen 10.0.0.2:5050 --join file:///etc/mesarch/token
   Remove --bootstrap after the first start: with a lost disk, it would create a second cluster.
   Without security, masters can also start together, each with its own --node-id and addresses:
-    mesarch master --insecure --node-id 1 --listen 10.0.0.1:5050 --raft-listen 10.0.0.1:5052 \\
+    mesarch master --insecure --node-id 1 --listen 10.0.0.1:5050 \\
       --initial-masters '1=10.0.0.1:5052/5050,2=10.0.0.2:5052/5050,3=10.0.0.3:5052/5050'
 
 ops/docs/moving-from-mesos.md translates the flags of Mesos.";
@@ -49,9 +49,9 @@ pub(crate) struct Arguments {
     /// Address to listen on, for agents, frameworks and operators
     #[arg(long, default_value = "127.0.0.1:5050", value_name = "IP:PORT")]
     listen: SocketAddr,
-    /// Address to listen on, for other masters
-    #[arg(long, default_value = "127.0.0.1:5052", value_name = "IP:PORT")]
-    raft_listen: SocketAddr,
+    /// Address to listen on, for other masters [default: port 5052 at the address of --listen]
+    #[arg(long, value_name = "IP:PORT")]
+    raft_listen: Option<SocketAddr>,
     /// Host name or address under which other machines reach this master
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
@@ -233,7 +233,9 @@ fn options(arguments: Arguments) -> anyhow::Result<Options> {
     Ok(Options {
         node_id: arguments.node_id,
         listen: arguments.listen,
-        raft_listen: arguments.raft_listen,
+        raft_listen: arguments
+            .raft_listen
+            .unwrap_or((arguments.listen.ip(), Options::default().raft_listen.port()).into()),
         advertise: arguments.advertise,
         data_dir: arguments.data_dir,
         cluster: arguments.cluster,
