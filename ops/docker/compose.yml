@@ -15,7 +15,6 @@ x-master: &master
     MESARCH_MASTER: master1,master2,master3
     MESARCH_MASTER_CLUSTER: compose
     MESARCH_MASTER_LISTEN: 0.0.0.0:5050
-    MESARCH_MASTER_RAFT_LISTEN: 0.0.0.0:5052
     MESARCH_MASTER_INITIAL_MASTERS: 1=master1:5052/5050,2=master2:5052/5050,3=master3:5052/5050
 
 x-agent: &agent
@@ -38,12 +37,12 @@ services:
   master2:
     <<: *master
     command: master --node-id=2 --advertise=master2
-    ports: ["127.0.0.1:5060:5050"]
+    ports: ["127.0.0.1:5150:5050"]
     volumes: ["master2:/var/lib/mesarch/master"]
   master3:
     <<: *master
     command: master --node-id=3 --advertise=master3
-    ports: ["127.0.0.1:5070:5050"]
+    ports: ["127.0.0.1:5250:5050"]
     volumes: ["master3:/var/lib/mesarch/master"]
   agent1:
     <<: *agent
@@ -60,6 +59,7 @@ services:
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ../prometheus/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - prometheus:/prometheus
   grafana:
     image: grafana/grafana:11.1.0
     restart: unless-stopped
@@ -77,3 +77,4 @@ volumes:
   master3:
   agent1:
   agent2:
+  prometheus:

@@ -29,7 +29,10 @@ install_files() {
   gzip --best --no-name "$share"/man/man1/*
   cp -r "$source"/{grafana,ops/prometheus,ops/package/mesarch.toml} "$share/mesarch"
   rm "$share/mesarch/prometheus/alerts_test.yml"
-  cp -r "$source"/ops/{docs,*.md} "$share/doc/mesarch/ops"
+  cp -r "$source"/ops/{docs,images,*.md} "$share/doc/mesarch/ops"
+  cp "$source/README.md" "$share/doc/mesarch"
+  ln -s ../../mesarch/grafana "$share/doc/mesarch"
+  ln -s ../../../mesarch/prometheus "$share/doc/mesarch/ops"
   cp "$source/LICENSE" "$share/doc/mesarch/copyright"
   chmod -R u=rwX,go=rX "$1"
 }
@@ -38,6 +41,7 @@ write_archive() {
   local name
   name=mesarch-$version-$(uname -m)-linux
   cp -al "$work/usr" "$work/$name"
+  sed -i 's|=/usr/bin/|=/usr/local/bin/|' "$work/$name"/lib/systemd/system/*
   # The package lacks this program: an upgrade would replace it while an agent of the previous version still starts it.
   mkdir "$work/$name/libexec"
   strip --strip-debug -o "$work/$name/libexec/mesarch-executor-$version" "$programs/mesarch-executor"
@@ -47,15 +51,18 @@ write_archive() {
 
 write_package() {
   local root=$work/debian/mesarch libraries
-  mkdir -p "$root"/{DEBIAN,etc/mesarch}
+  # Commits can have the same version, and apt would take their packages for the same one.
+  local revision
+  revision=$(date --utc --date="@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)
+  mkdir -p "$root/DEBIAN"
   mv "$work/usr" "$root"
-  mv "$root/usr/share/mesarch/mesarch.toml" "$root/etc/mesarch"
   install -m 755 "$source"/ops/package/debian/{postinst,prerm,postrm} "$root/DEBIAN"
-  install -m 644 "$source/ops/package/debian/conffiles" "$root/DEBIAN"
+  install -D -m 644 "$source/ops/package/debian/needrestart.conf" "$root/etc/needrestart/conf.d/mesarch.conf"
+  echo /etc/needrestart/conf.d/mesarch.conf >"$root/DEBIAN/conffiles"
   # dpkg-shlibdeps expects the layout of a source package.
   touch "$work/debian/control"
   libraries=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/mesarch")
-  sed -e "s/@VERSION@/${version/-/\~}/" -e "s/@ARCHITECTURE@/$(dpkg --print-architecture)/" \
+  sed -e "s/@VERSION@/${version/-/\~}+$revision/" -e "s/@ARCHITECTURE@/$(dpkg --print-architecture)/" \
     -e "s/@SIZE@/$(du -sk --apparent-size "$root" | cut -f1)/" -e "s/@LIBRARIES@/${libraries#*=}/" \
     "$source/ops/package/debian/control" >"$root/DEBIAN/control"
   (cd "$root" && find usr -type f | sort | xargs md5sum) >"$root/DEBIAN/md5sums"

@@ -17,15 +17,15 @@ mount -t tmpfs run /run
 ip link set lo up
 dockerd --data-root="$work/data" --iptables=false --ip6tables=false >"$work/log" 2>&1 &
 unset DOCKER_HOST
-eventually docker version >/dev/null 2>&1 || { cat "$work/log"; exit 1; }
+eventually command docker version >/dev/null 2>&1 || { cat "$work/log"; exit 1; }
 
 mkdir -p "$work/source/target"
 cp -r "$repository"/{ops,grafana} "$work/source"
 cp -r "$dist" "$work/source/target/dist"
 cd "$work/source"
 base=$(sed -n 's/^ARG BASE=//p' ops/docker/Dockerfile)
-tar --create --directory "$root" . | docker import - "$base"
-docker build --quiet --tag "$(grep -o 'prom/prometheus:.*' ops/docker/compose.yml)" - <<EOF
+tar --create --directory "$root" . | command docker import - "$base"
+command docker build --quiet --tag "$(grep -o 'prom/prometheus:.*' ops/docker/compose.yml)" - <<EOF
 FROM $base
 RUN apt-get install --yes --no-install-recommends prometheus
 USER prometheus
@@ -44,7 +44,7 @@ docker() {
 shows() { curl --silent --noproxy '*' "http://127.0.0.1:$1" | grep "$2" >/dev/null; }
 check_monitoring() {
   eventually shows '9090/api/v1/query?query=sum(up)' '"5"' && shows 9090/api/v1/rules MesarchNoLeader &&
-    shows 5050/ agent1 && shows 5060/ agent2 && shows 5070/ agent1
+    shows 5050/ agent1 && shows 5150/ agent2 && shows 5250/ agent1
 }
 
 blocks <ops/docs/docker.md >"$work/page"

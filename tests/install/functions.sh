@@ -7,7 +7,7 @@ repository=$(realpath "$here/../..")
 # Prints the blocks of the page on standard input that the running script is to run.
 blocks() {
   awk -v mark="<!-- run by tests/install/$(basename "$0") -->" \
-    '/^```/ { inside = above == mark; found += inside; above = $0; next } inside { print } { above = $0 } END { exit !found }'
+    '{ sub(/^   /, "") } /^```/ { inside = above == mark; found += inside; above = $0; next } inside { print } { above = $0 } END { exit !found }'
 }
 
 # Repeats a command for at most two minutes until it succeeds.

@@ -62,7 +62,7 @@ check_watchdog() {
 check_backups() {
   printf 'MESARCH_MASTER=127.0.0.1\nMESARCH_BACKUPS_KEPT=2\n' >/etc/mesarch/backup.env
   systemctl enable --now mesarch-backup.timer
-  for _ in 1 2 3; do systemctl start mesarch-backup && sleep 1; done
+  for _ in 1 2 3; do systemctl start mesarch-backup; done
   [[ $(find /var/lib/mesarch/backups -type f | wc -l) = 2 ]]
 }
 
@@ -71,6 +71,18 @@ check_removal() {
   [[ -z $(pgrep -x mesarch) && ! -e /etc/mesarch && -z $(find /etc/systemd -name 'mesarch*') ]]
   dpkg --install old.deb
   systemctl start mesarch-master mesarch-agent
+  mesarch weights get | grep kept
+  mesarch run true
+}
+
+check_restore() {
+  systemctl disable --now mesarch-master
+  mv /var/lib/mesarch/master lost
+  cp lost/security/cluster.key .
+  local backups=(/var/lib/mesarch/backups/*)
+  mesarch snapshot restore "${backups[-1]}" --data-dir /var/lib/mesarch/master --member 4=127.0.0.1:5052/5050
+  echo MESARCH_MASTER_NODE_ID=4 >/etc/mesarch/master.env
+  bash -e restore.sh
   mesarch weights get | grep kept
   mesarch run true
 }
@@ -85,6 +97,7 @@ else
   systemctl is-active mesarch-master mesarch-agent mesarch-backup.timer
   mesarch run true
   check_removal
+  check_restore
   echo PASSED
   systemctl poweroff
 fi

@@ -13,7 +13,7 @@ install=$repository/ops/docs/install.md moving=$repository/ops/docs/moving-from-
 trap '[[ $? = 0 ]] || for host in m1 m2 m3 a1 a2 mesos1 node7; do ssh -n $host journalctl -n 15 -t mesarch -t prometheus; done' EXIT
 
 # Runs the script on standard input on the machine $1.
-follow() { ssh "$1" 'cat >/tmp/script && DEBIAN_FRONTEND=noninteractive timeout 600 bash -exo pipefail /tmp/script </dev/null'; }
+follow() { ssh "$1" 'cat >/tmp/script && DEBIAN_FRONTEND=noninteractive timeout 600 bash -ex /tmp/script </dev/null'; }
 # Copies a file from DIST to the machine $1.
 upload() { ssh "$1" "cat >${2##*/}" <"$2"; }
 

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use crate::commands::admin_request::Output;
 use crate::commands::debug;
 use crate::commands::{command_logs, eprint, print};
+use crate::exit_status::usage;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -60,6 +61,12 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
 
 fn inspect_all(file: Option<PathBuf>, data_dir: Option<PathBuf>, output: Output) -> Result<ExitCode> {
     let files = match (&file, &data_dir) {
+        (Some(file), _) if file.metadata().is_ok_and(|found| !found.is_file()) => {
+            return Err(usage(format!(
+                "{} is not a regular file; write the backup to one first",
+                file.display()
+            )));
+        }
         (Some(file), _) => vec![SnapshotFile::read(file)],
         (None, Some(dir)) => debug::open(dir, "--data-dir")?.snapshots()?,
         (None, None) => Vec::new(),

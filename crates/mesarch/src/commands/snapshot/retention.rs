@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use chrono::{NaiveDateTime, Utc};
 
 /// Name of a backup. The alphabetical order is that of the times.
-const NAME: &str = "mesarch-%Y%m%dT%H%M%SZ.snapshot";
+const NAME: &str = "mesarch-%Y%m%dT%H%M%S%.3fZ.snapshot";
 /// End of the name of a backup that is being written.
 pub(super) const UNFINISHED: &str = ".unfinished";
 /// Time without a change after which the command that wrote an unfinished backup has certainly ended.
@@ -19,12 +19,12 @@ pub(super) fn new_path(directory: &Path) -> PathBuf {
     directory.join(Utc::now().format(NAME).to_string())
 }
 
-/// Deletes the backups beside `saved` until `keep` are left, oldest first. `saved` stays even if the clock is wrong.
-pub(super) fn delete_old(saved: &Path, keep: usize) -> Result<()> {
-    let mut others = files(saved.parent().context("a backup is in a directory")?, str::is_empty)?;
-    others.retain(|path| path != saved);
+/// Deletes the backups beside `new` until `keep` are left, oldest first. `new` stays even if the clock is wrong.
+pub(super) fn delete_others(new: &Path, keep: usize) -> Result<()> {
+    let mut others = files(new.parent().context("a backup is in a directory")?, str::is_empty)?;
+    others.retain(|path| path != new);
     others.sort();
-    others.iter().rev().skip(keep.saturating_sub(1)).try_for_each(|path| delete(path))
+    others.iter().rev().skip(keep).try_for_each(|path| delete(path))
 }
 
 /// Deletes the files of commands that were killed.
@@ -66,19 +66,19 @@ mod tests {
         let (now, long_ago) = (SystemTime::now(), SystemTime::UNIX_EPOCH);
         let table = [
             (saved.to_str().unwrap(), now, true),
-            ("mesarch-29990101T000000Z.snapshot", now, true),
-            ("mesarch-29980101T000000Z.snapshot", now, false),
-            ("mesarch-20200101T000000Z.snapshot", long_ago, false),
-            ("mesarch-20200101T000000Z.snapshot.gz", long_ago, true),
+            ("mesarch-29990101T000000.000Z.snapshot", now, true),
+            ("mesarch-29980101T000000.000Z.snapshot", now, false),
+            ("mesarch-20200101T000000.000Z.snapshot", long_ago, false),
+            ("mesarch-20200101T000000.000Z.snapshot.gz", long_ago, true),
             ("mesarch-before-upgrade.snapshot", long_ago, true),
-            ("mesarch-20200101T000000Z.snapshotAb3.unfinished", long_ago, false),
-            ("mesarch-20200102T000000Z.snapshotAb3.unfinished", now, true),
+            ("mesarch-20200101T000000.000Z.snapshotAb3.unfinished", long_ago, false),
+            ("mesarch-20200102T000000.000Z.snapshotAb3.unfinished", now, true),
         ];
         for (name, modified, _) in table {
             fs::File::create(directory.path().join(name)).unwrap().set_modified(modified).unwrap();
         }
         delete_abandoned(directory.path()).unwrap();
-        delete_old(&saved, 2).unwrap();
+        delete_others(&saved, 1).unwrap();
         for (name, _, stays) in table {
             assert_eq!(directory.path().join(name).exists(), stays, "{name}");
         }

@@ -44,6 +44,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let place = &arguments.file;
     match arguments.keep {
         None if place == Path::new("-") => write_to_stdout(arguments)?,
+        None if place.is_dir() => {
+            return Err(usage(format!("{} is a directory; name a file, or add --keep", place.display())));
+        }
         None => write_to_file(arguments, place)?,
         Some(_) if !place.is_dir() => {
             return Err(usage(format!("--keep: {} is not a directory", place.display())));
@@ -51,8 +54,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Some(keep) => {
             retention::delete_abandoned(place)?;
             let file = retention::new_path(place);
+            // A lower number must free a full disk, but a failed backup must not cost a good one.
+            retention::delete_others(&file, keep.get())?;
             write_to_file(arguments, &file)?;
-            retention::delete_old(&file, keep.get())?;
+            retention::delete_others(&file, keep.get() - 1)?;
         }
     }
     Ok(ExitCode::SUCCESS)
