@@ -285,7 +285,7 @@ groups:
 
       - alert: MesarchFrameworkMissing
         expr: max by (job, framework, name) (max_over_time(mesarch_cluster_framework_missing[1m]))
-        for: 10m
+        for: 15m
         labels: {severity: warning}
         annotations:
           summary: 'The framework {{ $labels.name }} is disconnected'

@@ -136,6 +136,10 @@ async fn check_dashboards(prometheus: &Prometheus, has_control_groups: bool) -> 
         let dashboard: Value = serde_json::from_slice(&fs::read(file?.path())?)?;
         for panel in dashboard["panels"].as_array().context("panels")? {
             let name = format!("{} {}", dashboard["title"], panel["title"]);
+            ensure!(
+                panel["fieldConfig"]["overrides"].is_array(),
+                "{name}: Grafana 12 fails without overrides"
+            );
             for target in panel["targets"].as_array().with_context(|| format!("{name} has no query"))? {
                 let query = target["expr"].as_str().context("a query")?;
                 let query = query.replace("$job", "mesarch").replace("$__rate_interval", "1m");
