@@ -4,6 +4,12 @@
 groups:
   - name: mesarch-masters
     rules:
+      # A former leader that is cut off continues to report all others as unhealthy.
+      - record: job:mesarch_raft_failures_tolerated:min
+        expr: min by (job) (mesarch_raft_failures_tolerated and on (job, instance) mesarch_master_leading == 1)
+      - record: job_node:mesarch_raft_member_healthy:min
+        expr: min by (job, node) (mesarch_raft_member_healthy and on (job, instance) mesarch_master_leading == 1)
+
       - alert: MesarchNotDiscovered
         expr: |
           (count by (job) (last_over_time(up{mesarch_component="master"}[1d])) unless count by (job) (up{mesarch_component="master"}))
@@ -24,7 +30,7 @@ groups:
 
       - alert: MesarchQuorumAtRisk
         expr: |
-          min by (job) (min_over_time(mesarch_raft_failures_tolerated[1m])) == 0
+          last_over_time(job:mesarch_raft_failures_tolerated:min[1m]) == 0
           and max by (job) (mesarch_raft_members{role="voter"}) >= 2
         for: 30m
         labels: {severity: critical}
@@ -41,7 +47,7 @@ groups:
           runbook: ops/docs/alerts.md#mesarchmasterdown
 
       - alert: MesarchMasterUnhealthy
-        expr: min by (job, node) (min_over_time(mesarch_raft_member_healthy[1m])) == 0
+        expr: last_over_time(job_node:mesarch_raft_member_healthy:min[1m]) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -111,7 +117,7 @@ groups:
           runbook: ops/docs/alerts.md#mesarchcallsrejected
 
       - alert: MesarchBackupsStopped
-        expr: time() - max by (job) (last_over_time(mesarch_cluster_backup_time_seconds[1m])) > 25 * 3600
+        expr: time() - max by (job) (max_over_time(mesarch_cluster_backup_time_seconds[7d])) > 25 * 3600
         labels: {severity: warning}
         annotations:
           summary: 'The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old'
@@ -162,7 +168,7 @@ groups:
             sum by (job) (job_state:mesarch_cluster_agents:last{state="active"}) == 0
             and sum by (job) (job_state:mesarch_cluster_agents:last) > 0
           )
-          or min by (job) (mesarch_agent_refuses_launches) == 1
+          or count by (job) (mesarch_agent_refuses_launches == 1) >= sum by (job) (job_state:mesarch_cluster_agents:last{state="active"})
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -226,7 +232,7 @@ groups:
           # If half of the other agents fail half of their tasks too, the cause is not this agent.
           unless on (job)
             (count by (job) (instance:mesarch_agent_tasks_failed:increase15m / instance:mesarch_agent_tasks_ended:increase15m >= 0.5) - 1)
-            / (count by (job) (instance:mesarch_agent_tasks_ended:increase15m > 0) - 1)
+            / (count by (job) (instance:mesarch_agent_tasks_ended:increase15m > 0 or on (job, instance) mesarch_agent_tasks > 0) - 1)
             >= 0.5
         for: 5m
         labels: {severity: warning}

@@ -25,6 +25,7 @@ tests:
     input_series:
       - {series: 'mesarch_raft_failures_tolerated{job="m",instance="a",mesarch_component="master"}', values: 1x59 0x120}
       - {series: 'mesarch_raft_members{job="m",instance="a",mesarch_component="master",role="voter"}', values: 3x180}
+      - {series: 'mesarch_master_leading{job="m",instance="a"}', values: 1x180}
     alert_rule_test: [{alertname: MesarchQuorumAtRisk, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchQuorumAtRisk",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
@@ -41,6 +42,9 @@ tests:
     interval: 1m
     input_series:
       - {series: 'mesarch_raft_member_healthy{job="m",instance="a",mesarch_component="master",node="2"}', values: 1x59 0x120}
+      - {series: 'mesarch_master_leading{job="m",instance="a"}', values: 1x180}
+      - {series: 'mesarch_raft_member_healthy{job="m",instance="former leader",node="3"}', values: 0x180}
+      - {series: 'mesarch_master_leading{job="m",instance="former leader"}', values: 0x180}
     alert_rule_test: [{alertname: MesarchMasterUnhealthy, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchMasterUnhealthy",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
@@ -278,6 +282,8 @@ tests:
       - {series: 'mesarch_raft_failures_tolerated{job="m",instance="a"}', values: 1x59 0x29 stale}
       - {series: 'mesarch_raft_failures_tolerated{job="m",instance="b"}', values: _x91 0x60}
       - {series: 'mesarch_raft_members{job="m",instance="b",role="voter"}', values: 2x180}
+      - {series: 'mesarch_master_leading{job="m",instance="a"}', values: 1x89 stale}
+      - {series: 'mesarch_master_leading{job="m",instance="b"}', values: _x90 1x60}
     alert_rule_test: [{alertname: MesarchQuorumAtRisk, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchQuorumAtRisk",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}

@@ -97,9 +97,9 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     let mut owners = BTreeMap::new();
     for (host, _) in file.hosts(service.get_name()) {
         let mut settings = file.settings(service, host)?;
-        // These files may exist only on that host.
-        settings.retain(|flag, setting| {
-            flag != "executor-program" && !setting.words.concat().contains("=file://")
+        // Files and directories may exist only on that host.
+        settings.retain(|_, setting| {
+            !["=/", "=file://"].iter().any(|path| setting.words.concat().contains(path))
         });
         check_together(&settings, service).map_err(|error| usage(format!("{host}: {error}")))?;
         if service.get_name() == "master" {
