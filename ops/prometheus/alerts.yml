@@ -202,7 +202,8 @@ groups:
           runbook: ops/docs/alerts.md#mesarchagentnotscraped
 
       - alert: MesarchAgentStuck
-        expr: mesarch_agent_stuck == 1
+        # The agent soon becomes unreachable, and is then no longer scraped.
+        expr: last_over_time(mesarch_agent_stuck[1h]) == 1
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -165,7 +165,7 @@ tests:
   - name: MesarchAgentStuck
     interval: 1m
     input_series:
-      - {series: 'mesarch_agent_stuck{job="m",instance="a",mesarch_component="agent"}', values: 0x59 1x120}
+      - {series: 'mesarch_agent_stuck{job="m",instance="a",mesarch_component="agent"}', values: 0x59 1 stale}
     alert_rule_test: [{alertname: MesarchAgentStuck, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchAgentStuck",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}

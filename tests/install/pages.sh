@@ -39,7 +39,7 @@ mesarch weights set web=2.5
 mkdir /etc/mesos
 echo 'shop old-password' >/etc/mesos/credentials
 echo '{"register_frameworks": [{"principals": {"values": ["shop"]}, "roles": {"values": ["web"]}}],
-  "run_tasks": [{"principals": {"values": ["shop"]}, "users": {"values": ["nobody"]}}]}' >/etc/mesos/acls.json
+  "run_tasks": [{"principals": {"type": "ANY"}, "users": {"values": ["nobody"]}}]}' >/etc/mesos/acls.json
 EOF
 follow node7 <<'EOF'
 mv /usr/local/bin/mesarch /opt/mesos
@@ -54,6 +54,7 @@ EOF
 blocks <"$moving" | follow m1
 ssh -n mesos1 mesarch run --master=mesos1 true
 follow m1 <<'EOF'
+mesarch acl test prometheus run_tasks nobody | grep denied
 mesarch quota get | grep 'web.*7'
 mesarch weights get | grep 'web.*2.5'
 MESARCH_USER=shop MESARCH_SECRET=old-password mesarch run --role=web --user=nobody true

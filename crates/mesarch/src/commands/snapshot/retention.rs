@@ -19,12 +19,16 @@ pub(super) fn new_path(directory: &Path) -> PathBuf {
     directory.join(Utc::now().format(NAME).to_string())
 }
 
-/// Deletes the backups beside `new` until `keep` are left, oldest first. `new` stays even if the clock is wrong.
-pub(super) fn delete_others(new: &Path, keep: usize) -> Result<()> {
-    let mut others = files(new.parent().context("a backup is in a directory")?, str::is_empty)?;
-    others.retain(|path| path != new);
-    others.sort();
-    others.iter().rev().skip(keep).try_for_each(|path| delete(path))
+/// The backups in a directory, oldest first.
+pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mut backups = files(directory, str::is_empty)?;
+    backups.sort();
+    Ok(backups)
+}
+
+/// Deletes all but the last `keep` of these backups.
+pub(super) fn delete_oldest(backups: &[PathBuf], keep: usize) -> Result<()> {
+    backups.iter().rev().skip(keep).try_for_each(|path| delete(path))
 }
 
 /// Deletes the files of commands that were killed.
@@ -67,7 +71,6 @@ mod tests {
         let table = [
             (saved.to_str().unwrap(), now, true),
             ("mesarch-29990101T000000.000Z.snapshot", now, true),
-            ("mesarch-29980101T000000.000Z.snapshot", now, false),
             ("mesarch-20200101T000000.000Z.snapshot", long_ago, false),
             ("mesarch-20200101T000000.000Z.snapshot.gz", long_ago, true),
             ("mesarch-before-upgrade.snapshot", long_ago, true),
@@ -78,7 +81,7 @@ mod tests {
             fs::File::create(directory.path().join(name)).unwrap().set_modified(modified).unwrap();
         }
         delete_abandoned(directory.path()).unwrap();
-        delete_others(&saved, 1).unwrap();
+        delete_oldest(&list(directory.path()).unwrap(), 2).unwrap();
         for (name, _, stays) in table {
             assert_eq!(directory.path().join(name).exists(), stays, "{name}");
         }

@@ -53,11 +53,12 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         }
         Some(keep) => {
             retention::delete_abandoned(place)?;
-            let file = retention::new_path(place);
+            // Later files stay, so that concurrent commands do not delete each other's backups.
+            let earlier = retention::list(place)?;
             // A lower number must free a full disk, but a failed backup must not cost a good one.
-            retention::delete_others(&file, keep.get())?;
-            write_to_file(arguments, &file)?;
-            retention::delete_others(&file, keep.get() - 1)?;
+            retention::delete_oldest(&earlier, keep.get())?;
+            write_to_file(arguments, &retention::new_path(place))?;
+            retention::delete_oldest(&earlier, keep.get() - 1)?;
         }
     }
     Ok(ExitCode::SUCCESS)
