@@ -32,7 +32,8 @@ USER prometheus
 ENTRYPOINT ["prometheus", "--config.file=/etc/prometheus/prometheus.yml"]
 EOF
 
-# Debian 12 has Compose as a program of its own.
+# Replaces `docker compose` in the page, because Debian 12 has Compose as a separate program. It also leaves Grafana out, and
+# checks the monitoring while all masters still run.
 docker() {
   [[ $1 = compose ]] || { command docker "$@"; return; }
   case $2 in

@@ -22,6 +22,7 @@ mmdebstrap --quiet --variant=minbase --include=systemd-sysv,udev,dbus,iproute2,p
   bookworm "$folder/root" 'deb http://deb.debian.org/debian bookworm main'
 
 cd "$folder/root"
+# All test machines share one new SSH key, so that they can log in to each other as root.
 mkdir -p root/.ssh
 chroot . ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519
 cp root/.ssh/id_ed25519.pub root/.ssh/authorized_keys

@@ -4,7 +4,8 @@
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
 repository=$(realpath "$here/../..")
 
-# Prints the blocks of the page on standard input that the running script is to run.
+# Reads a Markdown page from standard input, and prints the code blocks that are marked "run by" the calling script.
+# Fails if there is none. Blocks in numbered lists lose their indentation.
 blocks() {
   awk -v mark="<!-- run by tests/install/$(basename "$0") -->" \
     '{ sub(/^   /, "") } /^```/ { inside = above == mark; found += inside; above = $0; next } inside { print } { above = $0 } END { exit !found }'

@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Checks the package and its units. The machine reboots once, and the last line is PASSED.
+# Runs in the virtual machine of package.sh, and checks the package and its units.
+# The machine reboots once, and the last line is PASSED.
 set -euxo pipefail
 source /root/functions.sh
 cd /root
