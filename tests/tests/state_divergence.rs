@@ -68,6 +68,9 @@ pub(crate) async fn stop_the_damaged(cluster: &mut Cluster) -> Result<()> {
     ensure!(ended.code() == Some(1), "it ends with {ended}");
     let log = cluster.masters[wrong].log();
     ensure!(log.contains("on a majority of the masters: this one is damaged"), "{log}");
+    let names_it = |log: String| log.contains("differs from the majority, which includes this one");
+    let is_named = async || cluster.masters.iter().any(|master| names_it(master.log())).then_some(());
+    wait_for("another master to name the damaged one", is_named).await?;
     let leader = wait_for("another leader", async || {
         let leader = cluster.wait_for_leader().await.ok()?;
         (leader != wrong).then_some(leader)

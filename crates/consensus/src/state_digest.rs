@@ -5,11 +5,11 @@
 //! at a time, and exchanges them with the other members. Digests that other members send arrive through the Raft
 //! service.
 //!
-//! A node whose state differs from a majority stops and records this in its data directory. At the next start,
-//! [`refuse_damage`] allows the node to run only from a state before the difference.
+//! A node whose state differs from a majority records this in its data directory, sends its digests once more, and stops.
+//! At the next start, [`refuse_damage`] allows the node to run only from a state before the difference.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -17,7 +17,7 @@ use mesarch_state::digest_comparison::{Checkpoint, DigestComparison, DigestVerdi
 use mesarch_storage::{DataDir, DivergenceMarker, Fatal, NodeInfo, SnapshotStore};
 use mesarch_types::NodeId;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{SetOnce, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
@@ -51,9 +51,11 @@ struct Shared {
     agreed: AtomicU64,
     /// Data directory, which stores the [`DivergenceMarker`] for the next start.
     dir: Arc<DataDir>,
-    /// True if this process has written a marker. More verdicts of this kind may follow until the process ends, and
-    /// must not change the marker.
-    damaged: AtomicBool,
+    /// True once this process has found its state damaged. More verdicts may follow until the process ends, and must
+    /// not change the marker.
+    damaged: Mutex<bool>,
+    /// The reason to stop. It is set after the marker is on disk.
+    damage: SetOnce<String>,
     fatal: Fatal,
     metrics: DigestMetrics,
 }
@@ -62,8 +64,8 @@ impl DigestExchange {
     pub(crate) fn new(dir: Arc<DataDir>, fatal: Fatal) -> Self {
         let me = dir.identity().node;
         let (known, agreed) = (Mutex::new(DigestComparison::new(me)), AtomicU64::new(0));
-        let (damaged, metrics) = (AtomicBool::new(false), DigestMetrics::new());
-        Self(Arc::new(Shared { me, known, agreed, dir, damaged, fatal, metrics }))
+        let (damaged, metrics) = (Mutex::new(false), DigestMetrics::new());
+        Self(Arc::new(Shared { me, known, agreed, dir, damaged, damage: SetOnce::new(), fatal, metrics }))
     }
 
     /// Processes the digests of another node, and returns the digests of this node.
@@ -115,7 +117,8 @@ impl DigestExchange {
     /// Handles a checkpoint on which a majority agrees with this node. The first one in a process clears the marker of
     /// an earlier process.
     fn agrees(&self, index: u64) {
-        if self.0.agreed.fetch_max(index, Ordering::Relaxed) > 0 {
+        let damaged = self.0.damaged.lock();
+        if *damaged || self.0.agreed.fetch_max(index, Ordering::Relaxed) > 0 {
             return;
         }
         match self.0.dir.damage() {
@@ -129,12 +132,10 @@ impl DigestExchange {
         }
     }
 
-    /// Records that the state of this node differs from the majority, and reports a fatal error.
-    ///
-    /// The report ends the process, so the marker must be on disk before. Blocking on the disk is acceptable, because
-    /// this node stops anyway.
+    /// Records that the state of this node differs from the majority. Blocking on the disk is acceptable, because this
+    /// node stops anyway.
     fn damaged(&self, differs: u64, ours: u128, theirs: u128) {
-        if self.0.damaged.swap(true, Ordering::Relaxed) {
+        if std::mem::replace(&mut *self.0.damaged.lock(), true) {
             return;
         }
         let agreed = Some(self.0.agreed.load(Ordering::Relaxed)).filter(|agreed| *agreed > 0);
@@ -142,10 +143,20 @@ impl DigestExchange {
         if let Err(error) = self.0.dir.record_damage(&DivergenceMarker { agreed, differs, again }) {
             tracing::error!(%error, "cannot store that the state of this master diverged");
         }
-        self.0.fatal.report(format_args!(
+        drop(self.0.damage.set(format!(
             "the state after log entry {differs} has digest {ours:032x} here and {theirs:032x} on a majority of the \
              masters: this one is damaged"
-        ));
+        )));
+    }
+
+    /// Waits until this node is damaged, runs `send_digests`, and reports a fatal error.
+    ///
+    /// The slowest node has the digests of the others before its own. If it stopped at once, the others would never see
+    /// the difference, and their metrics are the only source of the alert.
+    async fn stop_if_damaged(&self, send_digests: impl Future<Output = ()>) {
+        let reason = self.0.damage.wait().await;
+        send_digests.await;
+        self.0.fatal.report(format_args!("{reason}"));
     }
 }
 
@@ -195,32 +206,39 @@ impl Checkpoints {
     }
 }
 
-/// Computes digests and exchanges them with the other members until `stop`.
+/// Compares the states until `stop`, or until this node turns out to be damaged.
 pub(crate) async fn compare(
-    mut taken: mpsc::Receiver<FrozenState>,
+    taken: mpsc::Receiver<FrozenState>,
     digests: DigestExchange,
     control: Arc<RaftControl>,
     dialer: Dialer,
     stop: CancellationToken,
 ) {
+    tokio::select! {
+        () = stop.cancelled() => {}
+        () = compute_and_exchange(taken, &digests, &control, &dialer) => {}
+        () = digests.stop_if_damaged(exchange(&digests, &control, &dialer)) => {}
+    }
+}
+
+/// Computes digests and exchanges them with the other members until the apply path ends.
+async fn compute_and_exchange(
+    mut taken: mpsc::Receiver<FrozenState>,
+    digests: &DigestExchange,
+    control: &RaftControl,
+    dialer: &Dialer,
+) {
     let mut ticks = tokio::time::interval(ASK_AGAIN);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        let next = tokio::select! {
-            () = stop.cancelled() => return,
+        tokio::select! {
             next = taken.recv() => match next {
-                Some(next) => Some(next),
+                Some(next) => digest(next, digests).await,
                 None => return,
             },
-            _ = ticks.tick(), if digests.is_open() => None,
-        };
-        if let Some(next) = next {
-            digest(next, &digests).await;
+            _ = ticks.tick(), if digests.is_open() => {}
         }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = exchange(&digests, &control, &dialer) => {}
-        }
+        exchange(digests, control, dialer).await;
     }
 }
 

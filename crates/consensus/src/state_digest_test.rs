@@ -3,6 +3,7 @@ use std::io::{self, Read, Write};
 use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
+use futures::FutureExt;
 
 use super::*;
 use crate::erased::Frozen;
@@ -70,6 +71,10 @@ fn said(index: u64, digest: u128) -> [Checkpoint; 1] {
     [Checkpoint { index, digest }]
 }
 
+fn stops(digests: &DigestExchange) -> bool {
+    digests.stop_if_damaged(async {}).now_or_never().is_some()
+}
+
 #[tokio::test]
 async fn the_frozen_state_is_dropped_on_another_thread() {
     let (sender, dropped) = std::sync::mpsc::channel();
@@ -97,8 +102,9 @@ fn a_majority_with_another_digest_stops_the_node() {
     let Fixture { digests, fatal, dir, _folder } = fixture();
     digests.computed(Checkpoint { index: 5, digest: 0xa }, voters());
     assert_eq!(digests.exchange(NodeId(2), &said(5, 0xb)), said(5, 0xa));
-    assert_eq!(fatal.reason(), None, "one against one");
+    assert!(!stops(&digests), "one against one");
     digests.exchange(NodeId(3), &said(5, 0xb));
+    assert!(stops(&digests));
     let reason = fatal.reason().unwrap();
     let zeros = "0".repeat(31);
     for part in ["log entry 5", &format!("{zeros}a here"), &format!("{zeros}b on a majority")] {
@@ -112,16 +118,39 @@ fn a_majority_with_another_digest_stops_the_node() {
     assert_eq!(dir.damage().unwrap(), damage, "the same process finds the same damage");
 }
 
+#[tokio::test]
+async fn the_slowest_node_sends_its_digest_before_it_stops() {
+    let Fixture { digests, fatal, dir, _folder } = fixture();
+    digests.exchange(NodeId(2), &said(5, 0xb));
+    digests.exchange(NodeId(3), &said(5, 0xb));
+    digests.computed(Checkpoint { index: 5, digest: 0xa }, voters());
+    let mut sent = None;
+    digests.stop_if_damaged(async { sent = Some((fatal.reason(), dir.damage().unwrap().is_some())) }).await;
+    assert_eq!(sent, Some((None, true)), "first the marker, then the digests");
+    assert!(fatal.reason().is_some());
+}
+
+#[test]
+fn a_late_agreement_keeps_the_marker_of_this_process() {
+    let Fixture { digests, dir, _folder, .. } = fixture();
+    digests.computed(Checkpoint { index: 5, digest: 0xa }, voters());
+    digests.computed(Checkpoint { index: 6, digest: 0xa }, voters());
+    digests.exchange(NodeId(2), &said(6, 0xb));
+    digests.exchange(NodeId(3), &said(6, 0xb));
+    digests.exchange(NodeId(2), &said(5, 0xa));
+    assert!(dir.damage().unwrap().is_some());
+}
+
 #[test]
 fn a_divergence_is_stored_with_the_last_agreed_entry() {
-    let Fixture { digests, dir, fatal, _folder } = fixture();
+    let Fixture { digests, dir, _folder, .. } = fixture();
     for (index, here, there) in [(5, 0xa, 0xa), (6, 0xa, 0xa), (7, 0xa, 0xb)] {
-        assert_eq!((fatal.reason(), dir.damage().unwrap()), (None, None));
+        assert_eq!((stops(&digests), dir.damage().unwrap()), (false, None));
         digests.computed(Checkpoint { index, digest: here }, voters());
         digests.exchange(NodeId(2), &said(index, there));
         digests.exchange(NodeId(3), &said(index, there));
     }
-    assert!(fatal.reason().is_some());
+    assert!(stops(&digests));
     assert_eq!(dir.damage().unwrap(), Some(DivergenceMarker { agreed: Some(6), differs: 7, again: false }));
 }
 
