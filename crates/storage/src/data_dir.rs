@@ -223,7 +223,8 @@ fn refuse_foreign(path: &Path) -> Result<(), DataDirError> {
     for entry in fs::read_dir(path).map_err(cannot("list", path))? {
         let entry = entry.map_err(cannot("list", path))?;
         let name = entry.file_name();
-        let file = name == "lock" || name == "identity.tmp" || name == SECURITY_FOLDER;
+        let file =
+            name == "lock" || name == "identity.tmp" || name == SECURITY_FOLDER || name == LOST_AND_FOUND;
         // Our folders are empty as long as there is no identity.
         let folder = || FOLDERS.iter().any(|folder| name == **folder) && is_empty_folder(&entry.path());
         if !file && !folder() {
@@ -268,6 +269,9 @@ fn remove_unfinished(path: &Path) -> Result<(), DataDirError> {
 
 /// Folder for the keys and certificates of the master. It may exist before the rest of the data directory.
 pub const SECURITY_FOLDER: &str = "security";
+
+/// A folder that the root of a new file system has. It stays unchanged.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 pub(crate) const FOLDERS: [&str; 2] = ["log", "snapshots"];
 

@@ -32,6 +32,13 @@ fn a_directory_with_other_files_is_not_changed() {
 }
 
 #[test]
+fn the_root_of_a_new_file_system_becomes_a_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("lost+found")).unwrap();
+    open(dir.path()).unwrap();
+}
+
+#[test]
 fn an_interrupted_creation_is_finished_and_a_lost_log_detected() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("log")).unwrap();

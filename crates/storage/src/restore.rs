@@ -14,7 +14,7 @@ use mesarch_types::{ClusterId, NodeId};
 
 use crate::backend::{LogBackend, MetaKey};
 use crate::codec::{encode_log_id, encode_vote};
-use crate::data_dir::{FOLDERS, write_identity};
+use crate::data_dir::{FOLDERS, LOST_AND_FOUND, write_identity};
 use crate::disk::{cannot, create_dir, sync_dir};
 use crate::types::{LogId, Membership, SnapshotMeta, StoredMembership, log_id, vote};
 use crate::{DiskError, Identity, NodeInfo, SledLog, SnapshotStore, unique_bytes};
@@ -95,8 +95,10 @@ pub fn write(
     encode: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<u64, SeedError> {
     create_dir(path)?;
-    if fs::read_dir(path).map_err(cannot("list", path))?.next().is_some() {
-        return Err(SeedError::NotEmpty { path: path.to_path_buf() });
+    for entry in fs::read_dir(path).map_err(cannot("list", path))? {
+        if entry.map_err(cannot("list", path))?.file_name() != LOST_AND_FOUND {
+            return Err(SeedError::NotEmpty { path: path.to_path_buf() });
+        }
     }
     for folder in FOLDERS {
         create_dir(&path.join(folder))?;
@@ -196,6 +198,13 @@ mod tests {
         // The position of a command is its index times 4096 and must fit into 64 bits.
         let century = 36_525 * day;
         assert!(first_index(5000, NUMBERING_BEGAN_MS + century, 0) < 1 << 52);
+    }
+
+    #[test]
+    fn a_restore_accepts_the_root_of_a_new_file_system() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("lost+found")).unwrap();
+        write(folder.path(), &seed(), |_| Ok(())).unwrap();
     }
 
     #[test]
