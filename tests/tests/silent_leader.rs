@@ -10,6 +10,7 @@ use mesarch_client::v1::Offer;
 use mesarch_testkit::{Cluster, DEADLINE, RawHttp, Settings, wait_for, wait_for_within};
 use tokio::time::{sleep, timeout};
 
+use crate::binary::command::run;
 use crate::support::admin::status;
 use crate::support::long_running_task::LongRunningTask;
 
@@ -150,4 +151,30 @@ async fn next_offers(scheduler: &mut Scheduler) -> Result<Vec<Offer>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn declines_and_revives_without_quorum_are_applied_later() {
     revive_while_no_quorum_answers().await.unwrap();
+}
+
+/// Longer than the time after which a leader without a quorum rejects the changes that wait.
+const LONG_SILENCE: Duration = Duration::from_secs(6);
+
+/// The leader still names itself when the command starts, and then answers that it does not lead any more.
+async fn change_while_no_quorum_answers() -> Result<()> {
+    let cluster = Cluster::start(3, 0, Settings::default()).await?;
+    let leader = cluster.wait_for_leader().await?;
+    let others = || cluster.masters.iter().enumerate().filter(|(other, _)| *other != leader);
+    others().try_for_each(|(_, other)| other.pause())?;
+    sleep(SHORT_SILENCE / 2).await;
+    let resume = async {
+        sleep(LONG_SILENCE).await;
+        others().try_for_each(|(_, other)| other.resume())
+    };
+    let address = cluster.masters[leader].address.to_string();
+    let (ended, resumed) = tokio::join!(run(&address, &["weights", "set", "eng=2"]), resume);
+    let ended = resumed.and(ended)?;
+    ensure!(ended.status == 0, "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_waits_until_the_leader_has_a_quorum_again() {
+    change_while_no_quorum_answers().await.unwrap();
 }

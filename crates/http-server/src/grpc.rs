@@ -34,6 +34,8 @@ pub type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Metadata key for the leader's client address (`host:port`), in responses of masters that do not lead.
 pub const LEADER: &str = "mesarch-leader";
+/// Metadata key in responses of masters that know no leader. The call had no effect, so the client may repeat it.
+pub const NO_LEADER: &str = "mesarch-no-leader";
 
 /// Path prefixes of all gRPC services.
 const PREFIXES: [&str; 3] = ["/mesarch.", "/grpc.health.", "/grpc.reflection."];

@@ -9,7 +9,7 @@ mod security;
 
 use std::sync::Arc;
 
-use mesarch_http_server::grpc::{self, LEADER, Service, Services, context};
+use mesarch_http_server::grpc::{self, LEADER, NO_LEADER, Service, Services, context};
 use mesarch_mesos_api::recordio::RECORD_BYTES_MAX;
 use mesarch_proto::{
     FILE_DESCRIPTOR_SET,
@@ -21,7 +21,7 @@ use mesarch_proto::{
         security_server::{self, SecurityServer},
     },
 };
-use tonic::Status;
+use tonic::{Status, metadata::MetadataValue};
 use tonic_health::pb::health_server::HealthServer;
 
 use crate::{
@@ -79,6 +79,9 @@ fn status(error: &ApiError) -> Status {
         && let Ok(leader) = leader.parse()
     {
         status.metadata_mut().insert(LEADER, leader);
+    }
+    if matches!(error, ApiError::NoLeader | ApiError::Call(CallError::NotLeader)) {
+        status.metadata_mut().insert(NO_LEADER, MetadataValue::from_static("true"));
     }
     status
 }

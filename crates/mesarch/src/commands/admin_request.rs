@@ -34,10 +34,12 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(75);
 const SILENT_AFTER: Duration = Duration::from_secs(7);
 /// Maximum number of redirects from former leaders.
 const REDIRECTS_MAX: usize = 5;
-/// Pause after a failed connection to the leader.
+/// Pause after a failed connection to the leader, and after the response that there is no leader.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// gRPC metadata in which a master that does not lead names the leader.
 const LEADER_METADATA: &str = "mesarch-leader";
+/// gRPC metadata of a master that has not executed the request, because it knows no leader.
+const NO_LEADER_METADATA: &str = "mesarch-no-leader";
 
 /// The leader rejected a valid request because of its current state.
 #[derive(Debug, thiserror::Error)]
@@ -100,8 +102,9 @@ enum Retry {
 
 /// Sends a request that changes the cluster to the leader. Prints first which cluster is changed.
 ///
-/// A master that no longer leads has not executed the request and names the leader, so the request is sent there. After
-/// any other response or error there is no retry, because a change must be sent only once.
+/// A master that no longer leads has not executed the request and names the leader, so the request is sent there. If it
+/// knows no leader, the search starts again. After any other response or error there is no retry, because a change must be
+/// sent only once.
 pub(super) async fn change<T>(
     target: &Target,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
@@ -176,7 +179,8 @@ async fn ask_leader<T>(
     let masters = target.masters()?;
     let (operator, deadline) = (masters.operator().patient(leader_within), Instant::now() + leader_within);
     let mut leader = operator.leader().await?;
-    for _ in 0..REDIRECTS_MAX {
+    let mut redirects = 0;
+    while redirects < REDIRECTS_MAX {
         // Until they have elected another one, the masters name a leader that has just died. Nothing was sent to it.
         let channel = loop {
             match connect(&masters.access, &leader).await {
@@ -189,6 +193,7 @@ async fn ask_leader<T>(
             answer = tokio::time::timeout(ANSWERED_WITHIN, call(channel)) => answer,
             next = successor(&operator, &leader), if retry == Retry::Idempotent => {
                 leader = next?;
+                redirects += 1;
                 continue;
             }
         };
@@ -201,7 +206,11 @@ async fn ask_leader<T>(
             Err(_) => bail!("the leader {leader} did not answer in time; the change may have been made"),
         };
         match status.metadata().get(LEADER_METADATA).and_then(|value| value.to_str().ok()) {
-            Some(other) => leader = other.to_owned(),
+            Some(other) => (leader, redirects) = (other.to_owned(), redirects + 1),
+            None if status.metadata().contains_key(NO_LEADER_METADATA) && Instant::now() < deadline => {
+                tokio::time::sleep(RECONNECT_PAUSE).await;
+                leader = operator.leader().await?;
+            }
             None => return Err(failure(&leader, &status)),
         }
     }
