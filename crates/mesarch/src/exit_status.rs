@@ -3,12 +3,16 @@
 use std::process::ExitCode;
 
 use mesarch_client::{Ended, OperatorError};
+use mesarch_consensus::StartError::{Damaged, Removed};
+use mesarch_master::StartError;
 use rustix::process::Signal;
 
 /// Exit status for a failure.
 const STATUS_FAILED: u8 = 1;
 /// Exit status for wrong usage or invalid input.
 pub(crate) const STATUS_USAGE: u8 = 2;
+/// Exit status of a master that can never start on its data directory again. The systemd unit does not restart it.
+const STATUS_REPLACE: u8 = 3;
 /// Exit status of `run` if Mesarch failed or the usage was wrong. Any other status is the task's own.
 pub(crate) const STATUS_RUN: u8 = 125;
 
@@ -33,11 +37,17 @@ pub(crate) const NO_LEADER_HINT: &str = "check that the cluster runs and that --
 /// Prints the error with its causes and returns the exit status.
 pub(crate) fn report(error: &anyhow::Error, runs_command: bool) -> ExitCode {
     crate::commands::eprint(&line(error));
-    ExitCode::from(match error.downcast_ref::<Usage>() {
-        _ if runs_command => STATUS_RUN,
-        Some(_) => STATUS_USAGE,
-        None => STATUS_FAILED,
-    })
+    ExitCode::from(if runs_command { STATUS_RUN } else { status(error) })
+}
+
+/// Only a marker in the data directory proves that a restart is useless. A log that looks corrupt, or a missing
+/// certificate, may be a failed read or a disk that is not mounted yet.
+fn status(error: &anyhow::Error) -> u8 {
+    match error.downcast_ref() {
+        Some(StartError::Consensus(Damaged { .. } | Removed { .. })) => STATUS_REPLACE,
+        _ if error.is::<Usage>() => STATUS_USAGE,
+        _ => STATUS_FAILED,
+    }
 }
 
 fn line(error: &anyhow::Error) -> String {
@@ -64,6 +74,20 @@ mod tests {
     fn causes_follow_on_the_same_line() {
         let error = anyhow::anyhow!("no such\nfile").context("cannot start");
         assert_eq!(line(&error), "cannot start: no such file");
+    }
+
+    #[test]
+    fn failures_that_a_restart_cannot_repair_have_their_own_status() {
+        let damaged = Damaged { path: "master".into(), differs: 9, covered: 12 };
+        let corrupt =
+            mesarch_consensus::StartError::Corrupt { path: "log".into(), what: "checksum".to_owned() };
+        for (error, expected) in [
+            (anyhow::Error::from(StartError::Consensus(damaged)), 3),
+            (StartError::Consensus(corrupt).into(), 1),
+            (usage("no such flag"), 2),
+        ] {
+            assert_eq!(status(&error.context("cannot start")), expected);
+        }
     }
 
     #[test]

@@ -84,7 +84,7 @@ async fn grow_and_shrink() -> Result<()> {
     cluster.masters[leader].kill()?;
     cluster.masters[leader].start()?;
     let again = wait_for("its end at the next start", async || cluster.masters[leader].ended()).await?;
-    ensure!(again.code() == Some(1), "it does not come back: {again}");
+    ensure!(again.code() == Some(3), "it does not come back: {again}");
     cluster.masters[leader].kill()?;
 
     let dead = cluster.kill_leader().await?;
