@@ -295,9 +295,10 @@ fn require_folder(path: &Path) -> Result<(), DiskError> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => Ok(()),
         Ok(_) => Err(DiskError::corrupt(path, "it is not a folder")),
-        Err(_) => {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             Err(DiskError::corrupt(path, "the log is missing; give the node a new id and an empty directory"))
         }
+        Err(error) => Err(DiskError::io(path, "inspect", error)),
     }
 }
 

@@ -25,7 +25,7 @@ use mesarch_fault_injection::{Fault, on};
 
 use crate::DiskError;
 use crate::backend::{Loaded, LogBackend, MetaKey, Record};
-use crate::disk::{cannot, create_dir, sync_dir};
+use crate::disk::{cannot, create_dir, fill_page_cache, sync_dir};
 
 /// Maximum size of a value, in bytes. Must stay well below sled's limit of 16 KB for inline values.
 pub const CHUNK_BYTES: usize = 8 << 10;
@@ -104,6 +104,8 @@ impl SledLog {
     pub(crate) fn open_with(path: &Path, syncer: impl FnOnce(File) -> Syncer) -> Result<Self, DiskError> {
         create_dir(path)?;
         remove_unfinished_snapshots(path)?;
+        // sled takes a failed read for the end of its log, and overwrites the rest with zeros.
+        fill_page_cache(path)?;
         let db = as_damage(path, || open_db(path))?;
         let tree = |name: &str| {
             as_damage(path, || db.open_tree(name).map_err(|error| sled_error(path, "open the log", error)))

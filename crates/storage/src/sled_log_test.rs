@@ -233,3 +233,14 @@ fn a_newer_log_format_is_rejected() {
     drop(log);
     assert!(matches!(SledLog::open(dir.path()), Err(DiskError::Version { found: 9, .. })));
 }
+
+#[test]
+fn a_failed_read_is_reported_before_sled_opens_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(SledLog::open(dir.path()).unwrap());
+    // Reading this file from its start fails with EIO.
+    let unreadable = dir.path().join("blobs/1");
+    std::os::unix::fs::symlink("/proc/self/mem", &unreadable).unwrap();
+    let error = SledLog::open(dir.path()).err().unwrap();
+    assert!(matches!(&error, DiskError::Io { path, action: "read", .. } if *path == unreadable), "{error}");
+}
