@@ -7,11 +7,11 @@ use anyhow::{Context, Result, ensure};
 use mesarch_client::builders::framework;
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::Offer;
-use mesarch_testkit::{Cluster, DEADLINE, RawHttp, Settings, wait_for, wait_for_within};
+use mesarch_testkit::{Cluster, DEADLINE, FaultyHost, RawHttp, Settings, wait_for, wait_for_within};
 use tokio::time::{sleep, timeout};
 
 use crate::binary::command::run;
-use crate::support::admin::status;
+use crate::support::admin::{metric, set_weight, status};
 use crate::support::long_running_task::LongRunningTask;
 
 /// Maximum time until the framework has changed to the next leader. This is far below the 45 s after which missing
@@ -177,4 +177,32 @@ async fn change_while_no_quorum_answers() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_waits_until_the_leader_has_a_quorum_again() {
     change_while_no_quorum_answers().await.unwrap();
+}
+
+/// The disk of the only master hangs, so the master cannot answer before it is killed.
+async fn kill_the_leader_during_a_change() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let host = FaultyHost::build(folder.path())?;
+    let node_environment = host.environment().map(|variable| ("master-1".to_owned(), variable)).into();
+    let mut cluster = Cluster::start(1, 0, Settings { node_environment, ..Settings::default() }).await?;
+    let address = cluster.masters[0].address;
+    set_weight(address, "eng", 1).await?;
+    let has_open =
+        async |open| (metric(address, "mesarch_raft_commands_open").await.ok()? == open).then_some(());
+    wait_for("an idle leader", async || has_open(0.0).await).await?;
+    host.set(600_000, 0)?;
+    let kill = async {
+        wait_for("the change to reach the leader", async || has_open(1.0).await).await?;
+        cluster.masters[0].kill()
+    };
+    let address = address.to_string();
+    let (ended, killed) = tokio::join!(run(&address, &["weights", "set", "eng=2"]), kill);
+    let ended = killed.and(ended)?;
+    ensure!(ended.status == 1 && ended.err.contains("the change may have been made"), "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_says_that_its_outcome_is_unknown_if_the_leader_dies() {
+    kill_the_leader_during_a_change().await.unwrap();
 }

@@ -34,7 +34,7 @@ pub type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Metadata key for the leader's client address (`host:port`), in responses of masters that do not lead.
 pub const LEADER: &str = "mesarch-leader";
-/// Metadata key in responses of masters that know no leader. The call had no effect, so the client may repeat it.
+/// Metadata key in responses of masters that know no leader. The client may repeat the call after the election.
 pub const NO_LEADER: &str = "mesarch-no-leader";
 
 /// Path prefixes of all gRPC services.

@@ -1,5 +1,6 @@
 //! Shared code of the commands that change a cluster: they find the leader, send one request and print the response.
 
+use std::error::Error;
 use std::io::IsTerminal;
 use std::path::Path;
 use std::str::FromStr;
@@ -210,6 +211,10 @@ async fn ask_leader<T>(
             None if status.metadata().contains_key(NO_LEADER_METADATA) && Instant::now() < deadline => {
                 tokio::time::sleep(RECONNECT_PAUSE).await;
                 leader = operator.leader().await?;
+            }
+            // Only a status that the client has created for a broken connection has a source.
+            None if retry == Retry::Never && status.source().is_some() => {
+                bail!("the connection to the leader {leader} broke; the change may have been made")
             }
             None => return Err(failure(&leader, &status)),
         }
