@@ -19,9 +19,12 @@ pub(super) fn new_path(directory: &Path) -> PathBuf {
     directory.join(Utc::now().format(NAME).to_string())
 }
 
-/// The backups in a directory, oldest first.
+/// The backups in a directory, oldest first. Omits those with a time in the future: a wrong clock has named them, and they
+/// would displace newer ones.
 pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut backups = files(directory, str::is_empty)?;
+    let now = new_path(directory);
+    backups.retain(|backup| *backup <= now);
     backups.sort();
     Ok(backups)
 }
@@ -81,7 +84,7 @@ mod tests {
             fs::File::create(directory.path().join(name)).unwrap().set_modified(modified).unwrap();
         }
         delete_abandoned(directory.path()).unwrap();
-        delete_oldest(&list(directory.path()).unwrap(), 2).unwrap();
+        delete_oldest(&list(directory.path()).unwrap(), 1).unwrap();
         for (name, _, stays) in table {
             assert_eq!(directory.path().join(name).exists(), stays, "{name}");
         }
