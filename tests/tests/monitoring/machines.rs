@@ -31,7 +31,9 @@ async fn faulty_hosts() -> Result<()> {
 
     let agent =
         cluster.agents[0].pid().and_then(|pid| Pid::from_raw(pid.cast_signed())).context("it runs")?;
-    let open = prometheus.query(r#"mesarch_process_open_fds{mesarch_component="agent"}"#).await?;
+    // A single sample may include a descriptor that is open only for a moment.
+    let open =
+        prometheus.query(r#"min_over_time(mesarch_process_open_fds{mesarch_component="agent"}[1m])"#).await?;
     let usual = getrlimit(Resource::Nofile);
     let low = Rlimit { current: Some(*open.first().context("a value")? as u64 + 3), ..usual };
     let lower = async { Ok(prlimit(Some(agent), Resource::Nofile, low)?) };
@@ -70,14 +72,14 @@ async fn alerts_name_wrong_clocks_low_limits_and_slow_disks() {
     faulty_hosts().await.unwrap();
 }
 
-/// A file system of 300 MB. A master keeps 256 MB in reserve.
+/// A file system of 350 MB. A master keeps 256 MB in reserve, and an agent allocates 35 MB.
 struct SmallDisk<'a>(&'a Path);
 
 impl<'a> SmallDisk<'a> {
     /// Only root can mount one.
     fn mount(folder: &'a Path) -> Option<Self> {
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", "size=300m", "mesarch-test"]).arg(folder);
+        mount.args(["-t", "tmpfs", "-o", "size=350m", "mesarch-test"]).arg(folder);
         mount.output().is_ok_and(|output| output.status.success()).then(|| Self(folder))
     }
 }

@@ -17,6 +17,8 @@ const CONFIG: &str = include_str!("../../../ops/prometheus/prometheus.yml");
 pub(super) const RULES: &str = include_str!("../../../ops/prometheus/alerts.yml");
 /// Maximum time until an alert fires or ends.
 const ALERT_WITHIN: Duration = Duration::from_secs(60);
+/// Pause before each check of a query. Each check starts a process, and samples change only once a second.
+const QUERY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The path of `prometheus` or `promtool`.
 pub(super) async fn program(name: &str) -> Result<PathBuf> {
@@ -126,6 +128,7 @@ impl Prometheus {
     pub(super) async fn shows(&self, query: &str, value: f64) -> Result<()> {
         let mut last = Vec::new();
         let shown = wait_for_within(ALERT_WITHIN, query, async || {
+            tokio::time::sleep(QUERY_PAUSE).await;
             last = self.query(query).await.ok()?;
             (last == [value]).then_some(())
         });

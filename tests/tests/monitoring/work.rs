@@ -63,9 +63,10 @@ async fn fill(cluster: &Cluster, prometheus: &Prometheus) -> Result<Running> {
 
 /// Checks the values for the work of [`fill`], and the form of all metrics.
 async fn check_metrics(cluster: &Cluster, prometheus: &Prometheus) -> Result<()> {
-    let leader = cluster.masters[cluster.wait_for_leader().await?].address;
+    let instances = cluster.addresses().join("|");
     for (query, value) in [
-        (&*format!(r#"mesarch_master_leading{{instance="{leader}"}}"#), 1.0),
+        (&*format!(r#"count(mesarch_master_leading{{instance=~"{instances}"}})"#), 3.0),
+        ("mesarch_master_leading == 1 and mesarch_raft_is_leader == 1", 1.0),
         ("sum(mesarch_master_leading) + sum(mesarch_raft_is_leader)", 2.0),
         ("mesarch_raft_failures_tolerated >= 0", 1.0),
         (r#"mesarch_cluster_agents{state="active"}"#, 2.0),
@@ -108,6 +109,8 @@ async fn lose_masters(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<
     prometheus.expect(&[&format!("MesarchRestarting,{of_first}")], restart).await?;
     for _ in 0..5 {
         prometheus.shows("sum(mesarch_raft_member_healthy == 1)", 3.0).await?;
+        // An agent that misses several leaders in a row becomes unreachable.
+        prometheus.shows("sum(mesarch_agent_links)", 2.0).await?;
         let transfer = async || succeed(cluster, "members transfer").await.ok();
         wait_for("a transfer of the leadership", transfer).await?;
     }
