@@ -51,7 +51,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'Master {{ $labels.node }} of {{ $labels.job }} is silent or lags behind the leader'
+          summary: 'Master {{ $labels.node }} of {{ $labels.job }} is silent, lags behind the leader, or has a disk that hangs'
           runbook: ops/docs/alerts.md#mesarchmasterunhealthy
 
       - alert: MesarchMasterFull

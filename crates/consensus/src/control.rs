@@ -281,6 +281,7 @@ impl RaftControl {
         }
         status.log_bytes = self.log.bytes();
         status.log_entries = self.log.entries();
+        status.log_write_ms = self.log.write_duration().as_millis() as u64;
         status
     }
 

@@ -29,6 +29,9 @@ pub const LAG_ENTRIES_MAX: u64 = 1_000;
 /// Minimum time without a response after which a member counts as unhealthy. Four heartbeat intervals apply if they are
 /// longer.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
+/// Duration of one write to its log, in ms, after which the leader counts as unhealthy. It continues to commit through the
+/// followers, but its own disk no longer counts for a quorum.
+const LEADER_WRITE_MS_MAX: u64 = 5_000;
 /// Interval between two checks of the members.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Time after which a leader completes a membership change that an earlier leader left unfinished.
@@ -119,7 +122,8 @@ pub enum MembershipRefusal {
 /// Health of a member, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Health {
-    /// True if the member has responded recently and is missing at most [`LAG_ENTRIES_MAX`] log entries.
+    /// True if the member has responded recently and is missing at most [`LAG_ENTRIES_MAX`] log entries. The leader is
+    /// healthy unless a write to its log has been running for more than 5 s.
     pub healthy: bool,
     /// Time in ms since `healthy` last changed under the current leader.
     pub for_ms: u64,
@@ -170,7 +174,8 @@ impl HealthTracker {
         let members = status.members.all().map(|(node, _)| {
             let (silent_ms, lag) = vitals(status, *node);
             let is_responding = silent_ms.is_some_and(|silent_ms| silent_ms <= self.silence_max_ms);
-            let healthy = is_responding && lag.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
+            let hangs = *node == status.node && status.log_write_ms > LEADER_WRITE_MS_MAX;
+            let healthy = is_responding && !hangs && lag.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
             let since = known.since.entry(*node).or_insert((healthy, now));
             if since.0 != healthy {
                 *since = (healthy, now);

@@ -113,6 +113,8 @@ pub struct Status {
     pub log_bytes: u64,
     /// Number of entries in the log.
     pub log_entries: usize,
+    /// Time in ms for which the current write to the log has been running; 0 if there is none.
+    pub log_write_ms: u64,
     /// Time in ms since a quorum last responded. Set only on the leader.
     pub quorum_silent_ms: Option<u64>,
     /// Members of the cluster.
@@ -148,6 +150,7 @@ impl Status {
             purged: index(&metrics.purged),
             log_bytes: 0,
             log_entries: 0,
+            log_write_ms: 0,
             quorum_silent_ms: metrics.last_quorum_acked.as_ref().map(|at| at.elapsed().as_millis() as u64),
             members: Members::of(metrics),
             replication: replication(metrics),

@@ -6,6 +6,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
@@ -14,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::backend::{LogBackend, MetaKey};
 use crate::codec::{decode_entry, decode_log_id, decode_vote, encode_log_id, encode_vote, entry_bytes};
-use crate::log_thread::{self, Op, QUEUE_OPS, Running, gone};
+use crate::log_thread::{self, BusySince, Op, QUEUE_OPS, Running, gone};
 use crate::metrics::LogGauges;
 use crate::types::{Entry, LogId, Types, Vote};
 use crate::{DiskError, Fatal, SledLog};
@@ -32,6 +33,7 @@ pub struct Log {
 struct Shared {
     held: Mutex<InMemoryLog>,
     gauges: LogGauges,
+    busy_since: BusySince,
     thread: Mutex<Option<Running>>,
 }
 
@@ -51,10 +53,11 @@ impl Log {
     pub fn open(path: &Path, mut backend: Box<dyn LogBackend>, fatal: Fatal) -> Result<Self, DiskError> {
         let held = InMemoryLog::load(path, &mut *backend)?;
         let (ops, queue) = mpsc::channel(QUEUE_OPS);
-        let thread = log_thread::spawn(backend, queue, fatal)
+        let busy_since = BusySince::default();
+        let thread = log_thread::spawn(backend, queue, busy_since.clone(), fatal)
             .map_err(|source| DiskError::io(path, "start the storage thread", source))?;
         let thread = Mutex::new(Some(thread));
-        let shared = Shared { held: Mutex::new(held), gauges: LogGauges::new(), thread };
+        let shared = Shared { held: Mutex::new(held), gauges: LogGauges::new(), busy_since, thread };
         let log = Self { shared: Arc::new(shared), ops };
         log.gauge();
         Ok(log)
@@ -80,6 +83,11 @@ impl Log {
     /// Number of entries in the log.
     pub fn entries(&self) -> usize {
         self.held().entries.len()
+    }
+
+    /// Time for which the current write or sync has been running. Zero if there is none.
+    pub fn write_duration(&self) -> Duration {
+        self.shared.busy_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Log id of the last purged entry, or `None` if nothing was purged.

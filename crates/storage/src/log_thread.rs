@@ -10,6 +10,7 @@ use std::{io, thread};
 
 use mesarch_fault_injection::{Fault, on};
 use openraft::storage::IOFlushed;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::backend::{LogBackend, MetaKey, Record};
@@ -30,6 +31,9 @@ const UNWRITTEN_MAX: usize = 64;
 
 /// Receives the result when an operation is on disk.
 pub(crate) type SyncCallback = oneshot::Sender<io::Result<()>>;
+
+/// Start of the storage thread's current write; `None` while the thread is idle.
+pub(crate) type BusySince = Arc<Mutex<Option<tokio::time::Instant>>>;
 
 /// An operation on the log.
 pub(crate) enum Op {
@@ -57,11 +61,12 @@ const SIMULATED_SYNC: Duration = Duration::from_millis(1);
 pub(crate) fn spawn(
     backend: Box<dyn LogBackend>,
     queue: mpsc::Receiver<Op>,
+    busy_since: BusySince,
     fatal: Fatal,
 ) -> io::Result<Running> {
     let metrics = LogMetrics::new();
     let (group, unwritten) = (SyncBatch::default(), Vec::new());
-    let worker = Worker { backend, queue, fatal, metrics, failed: None, group, unwritten };
+    let worker = Worker { backend, queue, busy_since, fatal, metrics, failed: None, group, unwritten };
     #[cfg(not(feature = "turmoil"))]
     {
         thread::Builder::new().name("raft-log".into()).spawn(move || worker.run())
@@ -103,6 +108,7 @@ struct SyncBatch {
 struct Worker {
     backend: Box<dyn LogBackend>,
     queue: mpsc::Receiver<Op>,
+    busy_since: BusySince,
     fatal: Fatal,
     metrics: LogMetrics,
     /// The first write error. Nothing is written after an error, so that the disk holds a prefix of the log.
@@ -154,10 +160,16 @@ impl Worker {
         if !close {
             self.housekeep_while_idle();
         }
+        *self.busy_since.lock() = None;
         close
     }
 
+    fn begin_write(&self) {
+        *self.busy_since.lock() = Some(tokio::time::Instant::now());
+    }
+
     fn fill_group(&mut self, first: Op) {
+        self.begin_write();
         self.group.records.append(&mut self.unwritten);
         let mut next = Some(first);
         while let Some(op) = next {
@@ -286,6 +298,7 @@ impl Worker {
 
     fn housekeep_while_idle(&mut self) {
         while self.failed.is_none() && self.queue.is_empty() {
+            self.begin_write();
             match self.backend.housekeep() {
                 Ok(true) => {}
                 Ok(false) => return,

@@ -64,7 +64,8 @@ async fn faulty_hosts() -> Result<()> {
         of_master.set(600_000, 0)?;
         Running::start(mesarch(&cluster.addresses()[0], &["weights", "set", "eng=9"])?)
     };
-    prometheus.expect(&["MesarchCommitsStalled"], hang).await.map(drop)
+    let _stalled = prometheus.expect(&["MesarchCommitsStalled"], hang).await?;
+    prometheus.wait_for_alert("MesarchMasterUnhealthy", true).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -94,6 +94,21 @@ async fn a_leader_with_a_hanging_disk_loses_no_commands() {
     cluster.halt_all().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_with_a_hanging_disk_is_not_healthy() {
+    let mut cluster = Cluster::start(3, slow_timers).await;
+    cluster.commit(0).await;
+    let (leader, _) = cluster.leader().await;
+    let is_healthy = || Some(cluster.handle(leader).health().get(&NodeId(leader))?.healthy);
+    assert_eq!(is_healthy(), Some(true));
+    set(&cluster, leader, Fault::Hangs);
+    cluster.commit(1).await;
+    until(|| is_healthy().filter(|healthy| !healthy)).await;
+    set(&cluster, leader, Fault::None);
+    until(|| is_healthy().filter(|healthy| *healthy)).await;
+    cluster.halt_all().await;
+}
+
 async fn broken_disk(kind: ErrorKind, word: &str) {
     let mut cluster = Cluster::start(3, plain).await;
     cluster.commit(1).await;

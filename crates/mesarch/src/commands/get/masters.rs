@@ -23,6 +23,8 @@ pub(crate) struct Master {
     pub(crate) node: u64,
     pub(crate) address: String,
     pub(crate) role: &'static str,
+    /// The leader's assessment; `None` without a leader.
+    pub(crate) healthy: Option<bool>,
     /// The response to `/version`.
     pub(crate) version: Value,
     pub(crate) security: Option<String>,
@@ -60,6 +62,7 @@ impl Masters {
                 } else {
                     "refused"
                 },
+                healthy: health.healthy,
                 version: version
                     .and_then(|reply| serde_json::from_slice(&reply.body).ok())
                     .unwrap_or_default(),
@@ -90,9 +93,13 @@ impl Masters {
         let no_leader = self.leader().is_none().then(|| {
             "no leader: tasks keep running, but nothing can start or change until a majority of the masters works".to_owned()
         });
+        let hanging = self.leader().filter(|leader| leader.healthy == Some(false)).map(|leader| {
+            format!("the disk of the leader {} hangs: stop this master, and no other", leader.address)
+        });
         let sick = self.members.iter().filter(|master| matches!(master.role, "unreachable" | "catching up"));
         no_leader
             .into_iter()
+            .chain(hanging)
             .chain(sick.map(|master| format!("master {} is {}", master.address, master.role)))
             .collect()
     }
@@ -147,6 +154,16 @@ mod tests {
             "the clock of m2:5050 is 3600 s behind the one of this machine",
         ];
         assert_eq!(master.warnings(), expect);
+    }
+
+    #[test]
+    fn an_unhealthy_leader_is_a_problem() {
+        let problems = |healthy| {
+            let leader = Master { role: "leader", healthy: Some(healthy), ..Master::default() };
+            Masters { members: vec![leader], failures_tolerated: Some(0) }.problems()
+        };
+        assert!(problems(true).is_empty());
+        assert!(problems(false)[0].contains("hangs"));
     }
 
     #[test]
