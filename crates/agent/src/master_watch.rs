@@ -6,6 +6,8 @@
 //! lost data after pauses that double, and newer data waits behind it. A caller that misses an answer can therefore
 //! [probe](MasterStatus::doubt) the connection.
 //!
+//! The agent also checks in at every master. A leader that most agents do not reach learns this from the others, and hands over.
+//!
 //! This module is public because simulated agents use it to find their leader too.
 
 use std::{
@@ -14,7 +16,7 @@ use std::{
     fmt,
     future::pending,
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -22,7 +24,9 @@ use std::{
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use mesarch_client::{backoff::Backoff, with_causes};
-use mesarch_proto::link::{LeaderChange, WatchLeaderRequest, agent_link_client::AgentLinkClient};
+use mesarch_proto::link::{
+    CheckInRequest, LeaderChange, WatchLeaderRequest, agent_link_client::AgentLinkClient,
+};
 use mesarch_security::Connector;
 use tokio::{
     sync::{Notify, watch},
@@ -53,6 +57,9 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout is long, because an agent that gets no CPU time processes the answer late and would close a working
 /// link. It does not delay a failover: if the leader's host dies, the other masters report the next leader.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Pause after a check-in that failed. A master that has just started may not know the agent's key yet.
+const CHECK_IN_RETRY: Duration = Duration::from_secs(1);
 
 /// Error text for a master that has closed the watch in an orderly way.
 const ENDED: &str = "the master closed the watch";
@@ -210,7 +217,10 @@ async fn follow_for_ever(
     loop {
         let watched = async {
             let channel = endpoint(master)?.connect_with_connector(connector.clone()).await?;
-            watch_once(channel, &blank, standing).await
+            tokio::select! {
+                ended = watch_once(channel.clone(), &blank, standing) => ended,
+                never = check_in(channel) => match never {},
+            }
         };
         let Err(ended) = watched.await;
         let trouble = with_causes(&*ended);
@@ -268,6 +278,16 @@ async fn watch_once(
             next = changes.message() => now = next?.ok_or(ENDED)?,
             answer = again => (changes, now) = answer?,
         }
+    }
+}
+
+/// Checks in at a master as often as the master asks for it.
+async fn check_in(channel: Channel) -> Infallible {
+    static PROCESS: LazyLock<u64> = LazyLock::new(rand::random);
+    let mut client = AgentLinkClient::new(channel);
+    loop {
+        let reply = client.check_in(CheckInRequest { process: *PROCESS }).await;
+        sleep(reply.map_or(CHECK_IN_RETRY, |reply| Duration::from_millis(reply.get_ref().next_ms))).await;
     }
 }
 

@@ -1,32 +1,30 @@
-//! Requests of a [`Handle`](crate::Handle) to Raft: reads, leadership transfers, snapshots and membership changes.
+//! Requests of a [`Handle`](crate::Handle) to Raft: reads, snapshots and membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use mesarch_fault_injection::{Fault, on};
+use mesarch_leader_core::DELAY_MAX;
 use mesarch_storage::{Log, NodeInfo, SnapshotFile, SnapshotStore, Types};
 use mesarch_types::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics, ReadPolicy};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::crash_detector::is_gone;
+use crate::election::Election;
 use crate::leadership::RaftLeadership;
 use crate::membership_health::{Health, HealthTracker, MembershipRefusal, may_add, may_promote, may_remove};
 use crate::network::client::Dialer;
 use crate::network::leader_lease::LeaseRequest;
-use crate::start::Route;
 use crate::state_machine::Raft;
 use crate::status::{Members, Status};
 
 /// Timeout for a read.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
-/// Timeout for a leadership transfer.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
-/// Interval for checking the node that takes over the leadership, or that is being removed.
+/// Interval for checking the node that is being removed.
 const TARGET_LOOK_EVERY: Duration = Duration::from_millis(10);
 /// Maximum time for which a new member may fail to respond. Its process may still be starting.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
@@ -38,6 +36,8 @@ const RULE_LOOK_EVERY: Duration = Duration::from_millis(50);
 const FAREWELL_DEADLINE: Duration = Duration::from_secs(2);
 /// Timeout for a requested snapshot.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(300);
+/// Duration of one write to the log after which a request for a snapshot fails.
+const DISK_HANGS_AFTER: Duration = Duration::from_secs(10);
 /// Interval for checking whether the snapshot is written.
 const SNAPSHOT_LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Timeout for a membership change.
@@ -55,26 +55,6 @@ pub enum ReadError {
     /// No quorum confirmed the leadership in time.
     #[error("no quorum confirmed the leadership in time")]
     NoQuorum,
-    /// The node is stopping.
-    #[error("this node is stopping")]
-    Stopped,
-}
-
-/// Reason why the leadership was not transferred.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransferError {
-    /// This node is not the leader.
-    #[error("this node is not the leader")]
-    NotLeader,
-    /// No other voter is available.
-    #[error("no other voter could take over")]
-    NoTarget,
-    /// The target is not another voter of the cluster.
-    #[error("node {0} is not another voter")]
-    NotAVoter(NodeId),
-    /// No other node took over in time. This node may still be the leader.
-    #[error("no other node became leader in time")]
-    TimedOut,
     /// The node is stopping.
     #[error("this node is stopping")]
     Stopped,
@@ -109,6 +89,9 @@ pub enum SnapshotError {
     /// This node has not applied any entry yet.
     #[error("this node has applied nothing yet")]
     Empty,
+    /// The disk does not respond, so no snapshot can be written.
+    #[error("the disk of this master has not responded for {} s; ask another master", DISK_HANGS_AFTER.as_secs())]
+    DiskHangs,
     /// The snapshot was not written in time.
     #[error("the snapshot was not written in time")]
     TimedOut,
@@ -117,8 +100,8 @@ pub enum SnapshotError {
     Stopped,
 }
 
-/// Number of lease periods after which a leader without a quorum counts as replaced. An election takes one lease
-/// period, or two if the vote is split. With slow disks, both take longer.
+/// Number of lease periods after which a leader without a quorum counts as replaced. An election begins after about
+/// two lease periods.
 const ABANDONED_AFTER_LEASES: u32 = 5;
 
 /// Returns the time after which a leader without responses from a quorum counts as replaced, for a given lease
@@ -140,8 +123,9 @@ pub(crate) struct RaftControl {
     pub(crate) health_tracker: HealthTracker,
     /// Duration of the leader lease. A quorum that granted the lease elects no other leader during this time.
     pub(crate) lease: Duration,
-    /// Returns the address of a peer.
-    pub(crate) route: Route,
+    pub(crate) election: Election,
+    /// Held during a transfer of the leadership.
+    pub(crate) transferring: tokio::sync::Mutex<()>,
     pub(crate) dialer: Dialer,
     /// The highest feature level that this node supports.
     pub(crate) level: u32,
@@ -160,59 +144,55 @@ impl RaftControl {
                 return Ok(());
             }
             let (from, deadline) = (self.dialer.lease.next(), Instant::now() + READ_DEADLINE);
-            let (lease, mut policy) = (matches!(policy, ReadPolicy::LeaseRead).then_some(self.lease), policy);
+            let (uses_lease, mut policy) = (matches!(policy, ReadPolicy::LeaseRead), policy);
             while Instant::now() < deadline {
-                self.read_as_raft_sees_it(policy, deadline).await?;
-                let is_granted = self.granted().is_some_and(|granted| {
-                    granted.number >= from || lease.is_some_and(|lease| granted.at.elapsed() < lease)
-                });
-                if is_granted {
+                tokio::select! {
+                    biased;
+                    read = self.read_as_raft_sees_it(policy, deadline) => read?,
+                    error = self.lost_quorum() => return Err(error),
+                }
+                if (uses_lease && self.has_lease())
+                    || self.granted().is_some_and(|granted| granted.number >= from)
+                {
                     return Ok(());
                 }
-                // Raft counted an old response as a new one. Ask the other nodes again.
+                // The lease has ended, or Raft counted an old response as a new one. Ask the other nodes again.
                 policy = ReadPolicy::ReadIndex;
             }
             Err(ReadError::NoQuorum)
         })
     }
 
-    /// Returns true if no quorum has granted this node a lease for so long that another node leads by now, provided
-    /// that a quorum exists.
+    /// Returns true if no quorum has answered this leader for so long that another node leads by now, provided that a
+    /// quorum exists.
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.granted().is_some_and(|granted| granted.at.elapsed() > abandoned_after(self.lease))
+        let silence = self.election.borrow().quorum_silence(Instant::now());
+        silence.is_some_and(|silence| silence > abandoned_after(self.lease))
     }
 
-    pub(crate) fn transfer(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<(), TransferError>> {
-        Box::pin(async move {
-            let (me, mut leadership) = (self.metrics().id, self.leadership.clone());
-            let deadline = Instant::now() + TRANSFER_DEADLINE;
-            let mut gone = BTreeSet::new();
-            loop {
-                let target = self.target(to, &gone)?;
-                self.raft.trigger().transfer_leader(target).await.map_err(|_| TransferError::Stopped)?;
-                tokio::select! {
-                    taken_over = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(id, _)| id.0 != me)) => {
-                        return taken_over.map(drop).map_err(|_| TransferError::Stopped);
-                    }
-                    // Masters that shut down at the same time must not wait for each other. Try the next voter, if there is
-                    // one.
-                    () = self.gone(target) => drop(gone.insert(target)),
-                    () = sleep_until(deadline) => return Err(TransferError::TimedOut),
-                }
+    /// Waits until this node does not lead, or no quorum answers its heartbeats. Returns the error of a read.
+    async fn lost_quorum(&self) -> ReadError {
+        loop {
+            sleep(self.lease).await;
+            let leadership = self.leadership.borrow().clone();
+            if !leadership.is_self {
+                return ReadError::NotLeader { leader: leadership.leader.map(|(node, _)| node) };
             }
-        })
+            if !self.election.borrow().has_quorum(Instant::now()) {
+                return ReadError::NoQuorum;
+            }
+        }
     }
 
-    /// Returns the voter with the longest log among the other voters that have enough resources to lead.
-    pub(crate) async fn successor(&self) -> Option<NodeId> {
-        let (metrics, members) = (self.metrics(), self.members());
-        let others = members.voters.iter().filter(|(node, _)| node.0 != metrics.id);
-        let calls = others.map(async |(node, info)| {
-            let has_resources = self.dialer.peer(*node, info).has_resources().await;
-            has_resources.is_ok_and(|has_resources| has_resources).then_some(node.0)
-        });
-        let able = join_all(calls.collect::<Vec<_>>()).await.into_iter().flatten().collect();
-        furthest(&metrics, &able).map(NodeId)
+    /// Returns true if a quorum, including this node, has promised to elect no other leader at this time.
+    fn has_lease(&self) -> bool {
+        let (is_valid, term) = {
+            let watch = self.raft.metrics();
+            let metrics = watch.borrow_watched();
+            let voters = metrics.membership_config.membership().get_joint_config();
+            (self.dialer.lease.is_valid(metrics.id, metrics.current_term, voters), metrics.current_term)
+        };
+        is_valid && self.election.borrow().trusts_lease(term)
     }
 
     pub(crate) fn add_learner(
@@ -247,7 +227,8 @@ impl RaftControl {
             if NodeId(self.metrics().id) == node {
                 let handed_over = self.transfer(None).await;
                 handed_over.map_err(|error| MembershipError::Refused(error.to_string()))?;
-                return Err(MembershipError::NotLeader { leader: self.metrics().current_leader.map(NodeId) });
+                let leader = self.leadership.borrow().leader.as_ref().map(|(node, _)| *node);
+                return Err(MembershipError::NotLeader { leader });
             }
             let removed = BTreeSet::from([node.0]);
             if self.members().voters.contains_key(&node) {
@@ -274,10 +255,15 @@ impl RaftControl {
 
     pub(crate) fn status(&self) -> Status {
         let mut status = Status::of(&self.metrics());
+        status.follow(&self.leadership.borrow());
         let silent = |granted: LeaseRequest| granted.at.elapsed().as_millis() as u64;
         status.quorum_silent_ms = status.quorum_silent_ms.and(self.granted().map(silent));
         for (node, replication) in &mut status.replication {
             replication.snapshot = self.dialer.transfers.progress(*node);
+            let answer = self.election.borrow().responsive(node.0, Instant::now());
+            let working = answer.filter(|answer| answer.vitals.delay <= DELAY_MAX);
+            replication.round_ms =
+                working.map_or(0, |answer| (answer.round_trip + answer.vitals.delay).as_millis() as u64);
         }
         status.log_bytes = self.log.bytes();
         status.log_entries = self.log.entries();
@@ -299,9 +285,16 @@ impl RaftControl {
                 if let Some(newest) = newest.filter(covers) {
                     return Ok(newest);
                 }
+                if self.log.write_duration() > DISK_HANGS_AFTER {
+                    return Err(SnapshotError::DiskHangs);
+                }
                 // A snapshot in progress may have started before `goal` was applied. Request snapshots until one covers
                 // `goal`.
-                self.raft.trigger().snapshot().await.map_err(|_| SnapshotError::Stopped)?;
+                if let Ok(Err(_)) =
+                    tokio::time::timeout(DISK_HANGS_AFTER, self.raft.trigger().snapshot()).await
+                {
+                    return Err(SnapshotError::Stopped);
+                }
                 sleep(SNAPSHOT_LOOK_EVERY).await;
             }
             Err(SnapshotError::TimedOut)
@@ -382,11 +375,11 @@ impl RaftControl {
     }
 
     fn require_leadership(&self) -> Result<(), MembershipError> {
-        let metrics = self.metrics();
-        if metrics.state.is_leader() && metrics.current_leader == Some(metrics.id) {
+        let leadership = self.leadership.borrow();
+        if leadership.is_self {
             return Ok(());
         }
-        Err(MembershipError::NotLeader { leader: metrics.current_leader.map(NodeId) })
+        Err(MembershipError::NotLeader { leader: leadership.leader.as_ref().map(|(node, _)| *node) })
     }
 
     /// Checks a rule against the current health of the members. Repeats a failed check for [`RULE_PATIENCE`], because a
@@ -398,7 +391,7 @@ impl RaftControl {
         let deadline = Instant::now() + RULE_PATIENCE;
         loop {
             self.require_leadership()?;
-            let status = Status::of(&self.metrics());
+            let status = self.status();
             match rule(&status.members, &self.health_tracker.health(&status)) {
                 Ok(()) => return Ok(()),
                 Err(rule) if Instant::now() >= deadline => return Err(rule.into()),
@@ -458,44 +451,6 @@ impl RaftControl {
             sleep(TARGET_LOOK_EVERY).await;
         }
     }
-
-    /// Selects the node that takes over the leadership: `to`, or by default the voter with the longest log. Voters in
-    /// `gone` are skipped.
-    fn target(&self, to: Option<NodeId>, gone: &BTreeSet<u64>) -> Result<u64, TransferError> {
-        let metrics = self.metrics();
-        if metrics.current_leader != Some(metrics.id) {
-            return Err(TransferError::NotLeader);
-        }
-        let others: BTreeSet<u64> =
-            metrics.membership_config.voter_ids().filter(|id| *id != metrics.id).collect();
-        let left = &others - gone;
-        match to {
-            Some(to) if left.contains(&to.0) => Ok(to.0),
-            Some(to) if others.contains(&to.0) => Err(TransferError::NoTarget),
-            Some(to) => Err(TransferError::NotAVoter(to)),
-            None => furthest(&metrics, &left).ok_or(TransferError::NoTarget),
-        }
-    }
-
-    /// Returns when the process of `node` has provably ended.
-    async fn gone(&self, node: u64) {
-        let address = self.metrics().membership_config.get_node(&node).map(|info| (self.route)(info));
-        let Some(address) = address else {
-            return;
-        };
-        while !is_gone(&address).await {
-            sleep(TARGET_LOOK_EVERY).await;
-        }
-    }
-}
-
-/// Returns the voter with the longest log among those that responded within the last second.
-fn furthest(metrics: &RaftMetrics<Types>, others: &BTreeSet<u64>) -> Option<u64> {
-    let replication = Status::of(metrics).replication;
-    let alive = replication.into_iter().filter(|(id, other)| {
-        others.contains(&id.0) && other.silent_ms.is_some_and(|silent_ms| silent_ms < 1_000)
-    });
-    alive.max_by_key(|(_, other)| other.matched).map(|(id, _)| id.0)
 }
 
 fn membership_error(error: RaftError<Types, ClientWriteError<Types>>) -> MembershipError {

@@ -12,7 +12,8 @@ use mesarch_storage::{Fatal, NodeInfo, SnapshotFile};
 use mesarch_types::{ClusterId, NodeId};
 use tokio::sync::{oneshot, watch};
 
-use crate::control::{MembershipError, RaftControl, ReadError, SnapshotError, TransferError};
+use crate::control::{MembershipError, RaftControl, ReadError, SnapshotError};
+use crate::election::handover::TransferError;
 use crate::erased::Proposals;
 use crate::leadership::RaftLeadership;
 use crate::membership_health::Health;
@@ -199,7 +200,8 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Like [`read_barrier`](Handle::read_barrier), but relies on the leader lease instead of asking a quorum.
     ///
-    /// This is cheaper. If the other nodes replace a leader that still runs, its state may be stale by up to one lease.
+    /// This is cheaper. The state can be stale, by at most 500 ms, only if this running leader refuses the connections of a
+    /// quorum, or if its clock stops.
     pub async fn lease_read(&self) -> Result<(), ReadError> {
         self.shared.control.read(openraft::ReadPolicy::LeaseRead).await
     }
@@ -227,8 +229,8 @@ impl<O: Send + 'static> Handle<O> {
         losses
     }
 
-    /// Transfers the leadership to `to`, or by default to the follower with the longest log. Returns when another node
-    /// leads. Times out after 2 s.
+    /// Transfers the leadership to `to`, or by default to a healthy follower with the longest log. Returns when another
+    /// node leads. Times out after 2.5 s, or later with slow disks and networks; this node then continues to lead.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<(), TransferError> {
         self.shared.control.transfer(to).await
     }
@@ -284,10 +286,10 @@ impl<O: Send + 'static> Handle<O> {
     /// Network latency is not included. If the other nodes have replaced a leader that still runs, changes by the new
     /// leader are not accounted for.
     pub fn staleness(&self) -> Option<Duration> {
-        let silent = match self.shared.control.leadership.borrow().is_self {
-            true => self.shared.control.status().quorum_silent_ms.map(Duration::from_millis),
-            false => None,
-        };
+        // Release the lock at once: `status` takes it again, and would wait forever behind a writer.
+        let is_leader = self.shared.control.leadership.borrow().is_self;
+        let silent_ms = if is_leader { self.shared.control.status().quorum_silent_ms } else { None };
+        let silent = silent_ms.map(Duration::from_millis);
         // A new leader that has not reached a quorum yet knows as much as before its election.
         silent.or_else(|| self.shared.staleness.staleness())
     }
@@ -341,7 +343,7 @@ impl<O: Send + 'static> Handle<O> {
     }
 
     /// Asks all members, including learners, for the highest feature level that they support. The value is `None` if a
-    /// member does not respond within two seconds or runs a version without this request.
+    /// member does not respond within five seconds.
     pub async fn known_levels(&self) -> BTreeMap<NodeId, Option<u32>> {
         self.shared.control.known_levels().await
     }

@@ -1,4 +1,4 @@
-//! Publishes the current leader and the members of the cluster, derived from Raft's metrics.
+//! Publishes the current leader and the members of the cluster, derived from Raft's metrics and from heartbeats.
 
 use mesarch_storage::types::StoredMembership;
 use mesarch_storage::{Fatal, NodeInfo, Types};
@@ -7,8 +7,11 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::election::Election;
+use crate::election::state::RaftView;
 use crate::metrics::{IS_LEADER, LEADER_CHANGES, TERM};
 use crate::status::Members;
 
@@ -30,15 +33,26 @@ pub(crate) type RaftWatch = WatchReceiverOf<Types, RaftMetrics<Types>>;
 /// Publishes changes of leader and members until Raft ends. If Raft fails, the node stops with a fatal error.
 pub(crate) async fn follow(
     mut raft: RaftWatch,
+    election: Election,
     (leadership, members): (watch::Sender<RaftLeadership>, watch::Sender<Members>),
     stop: CancellationToken,
     fatal: Fatal,
 ) {
+    let mut claims = election.subscribe();
     loop {
-        let (now, belong, failed) = {
+        let claim = claims.borrow().newest_claim();
+        let (now, view, belong, failed) = {
             let metrics = raft.borrow_watched();
-            (leadership_of(&metrics), Members::of(&metrics), metrics.running_state.clone().err())
+            (
+                leadership_of(&metrics, claim),
+                view_of(&metrics),
+                Members::of(&metrics),
+                metrics.running_state.clone().err(),
+            )
         };
+        if *election.borrow().raft() != view {
+            election.send_modify(|state| state.observe(view, Instant::now()));
+        }
         members.send_if_modified(|known| {
             let news = *known != belong;
             *known = belong;
@@ -59,12 +73,34 @@ pub(crate) async fn follow(
                     return;
                 }
             }
+            _ = claims.wait_for(|state| state.newest_claim() != claim) => {}
             () = stop.cancelled(), if !stopping => {}
         }
     }
 }
 
-fn leadership_of(metrics: &RaftMetrics<Types>) -> RaftLeadership {
+fn view_of(metrics: &RaftMetrics<Types>) -> RaftView {
+    let votes_in = |members: &StoredMembership| members.voter_ids().any(|voter| voter == metrics.id);
+    let runs = metrics.running_state.is_ok();
+    RaftView {
+        term: metrics.current_term,
+        leader: metrics
+            .current_leader
+            .filter(|leader| runs && (*leader != metrics.id || metrics.state.is_leader())),
+        voters: metrics.membership_config.membership().get_joint_config().clone(),
+        is_voter: runs
+            && (votes_in(&metrics.membership_config) || votes_in(&metrics.committed_membership_config)),
+    }
+}
+
+/// `claim` has the newest term in which another node has claimed to lead, and this node. Raft does not learn of it while it
+/// waits for the disk, but this node must still send its clients to the new leader.
+fn leadership_of(metrics: &RaftMetrics<Types>, claim: Option<(u64, u64)>) -> RaftLeadership {
+    let known = (metrics.current_term, metrics.current_leader.is_some());
+    if let Some((term, node)) = claim.filter(|(term, _)| (*term, true) > known) {
+        let leader = info(&metrics.membership_config, node).map(|info| (NodeId(node), info));
+        return RaftLeadership { term, leader, is_self: false };
+    }
     let leader =
         metrics.current_leader.and_then(|id| Some((NodeId(id), info(&metrics.membership_config, id)?)));
     let is_self = metrics.state.is_leader() && metrics.current_leader == Some(metrics.id);

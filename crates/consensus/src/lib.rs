@@ -10,7 +10,7 @@
 //! - [`Ticket`] resolves to the outcome of one command.
 //!
 //! For the implementation, start reading at `proposer` (write path) and `state_machine` (apply path). Then see
-//! `network`, `crash_detector` (detects a dead leader within milliseconds) and `membership_health` (rules for
+//! `network`, `election` (replaces a dead or sick leader) and `membership_health` (rules for
 //! membership changes).
 //!
 //! Invariants:
@@ -30,8 +30,8 @@ mod backpressure;
 mod blocking;
 mod compaction;
 mod control;
-mod crash_detector;
 mod disk_exchange;
+mod election;
 mod envelope;
 mod erased;
 mod first_start;
@@ -55,7 +55,8 @@ mod state_machine;
 mod status;
 
 pub use blocking::lower_thread_priority;
-pub use control::{MembershipError, ReadError, SnapshotError, TransferError};
+pub use control::{MembershipError, ReadError, SnapshotError};
+pub use election::handover::{CountAgents, TransferError};
 pub use envelope::{Envelope, Origin};
 pub use handle::{Handle, ProposalError, ProposeError, ProposeOptions, Ticket};
 pub use leadership::RaftLeadership;

@@ -29,6 +29,8 @@ pub const LAG_ENTRIES_MAX: u64 = 1_000;
 /// Minimum time without a response after which a member counts as unhealthy. Four heartbeat intervals apply if they are
 /// longer.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
+/// Number of replication rounds by which the silence of a slow or distant member may be longer. Its answers wait for its disk.
+const SILENCE_ROUNDS: u64 = 4;
 /// Duration of one write to its log, in ms, after which the leader counts as unhealthy. It continues to commit through the
 /// followers, but its own disk no longer counts for a quorum.
 const LEADER_WRITE_MS_MAX: u64 = 5_000;
@@ -173,7 +175,9 @@ impl HealthTracker {
         known.since.retain(|node, _| status.members.contains(*node));
         let members = status.members.all().map(|(node, _)| {
             let (silent_ms, lag) = vitals(status, *node);
-            let is_responding = silent_ms.is_some_and(|silent_ms| silent_ms <= self.silence_max_ms);
+            let round_ms = status.replication.get(node).map_or(0, |replication| replication.round_ms);
+            let is_responding = silent_ms
+                .is_some_and(|silent_ms| silent_ms <= self.silence_max_ms + SILENCE_ROUNDS * round_ms);
             let hangs = *node == status.node && status.log_write_ms > LEADER_WRITE_MS_MAX;
             let healthy = is_responding && !hangs && lag.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
             let since = known.since.entry(*node).or_insert((healthy, now));

@@ -20,7 +20,7 @@ fn members(voters: &[u64], learners: &[u64]) -> Members {
 fn status(members: Members, others: &[(u64, u64, u64)]) -> Status {
     let replication = others.iter().map(|(node, matched, silent_ms)| {
         let (matched, silent_ms) = (Some(*matched), Some(*silent_ms));
-        (NodeId(*node), Replication { matched, silent_ms, snapshot: None })
+        (NodeId(*node), Replication { matched, silent_ms, round_ms: 0, snapshot: None })
     });
     let replication = replication.collect();
     Status { role: Role::Leader, last_log: Some(5_000), members, replication, ..Status::blank(LEADER) }

@@ -25,6 +25,8 @@ pub const COMMANDS_OPEN: &str = "mesarch_raft_commands_open";
 pub const NEAREST_BEHIND: &str = "mesarch_raft_nearest_voter_behind_seconds";
 /// Counter: elections that this node started because the leader's process had provably ended.
 pub const CRASH_ELECTIONS: &str = "mesarch_raft_crash_elections_total";
+/// Counter by `trouble`: times that this node handed its leadership over because it could not work.
+pub const HANDOVERS: &str = "mesarch_raft_handovers_total";
 /// Counter: refused requests from a different cluster, incarnation, node or disk.
 pub const REFUSED_PEERS: &str = "mesarch_raft_refused_peers_total";
 /// Gauge, 0 or 1: proposals are refused because a resource is nearly exhausted.

@@ -10,7 +10,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::control::{RaftControl, TransferError};
+use crate::control::RaftControl;
+use crate::election::handover::TransferError;
 use crate::erased::DynProposals;
 
 /// Maximum wait for each background task to end.

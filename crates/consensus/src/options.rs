@@ -24,8 +24,8 @@ pub struct Options {
     pub bootstrap: Option<BTreeMap<NodeId, NodeInfo>>,
     /// Heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// Treats a refused connection as proof that the leader's process has ended. Disable this if a proxy or firewall
-    /// between the masters may refuse connections to a running master.
+    /// Replaces a leader at once if it refuses the connections of a quorum. Disable this if a proxy or firewall between the
+    /// masters may refuse connections to a running master, and reads must never be stale.
     pub crash_detector: bool,
     /// Thresholds for snapshots and for purging the log.
     pub compaction: Compaction,
@@ -74,15 +74,16 @@ impl Options {
     }
 }
 
-/// Heartbeat interval and election timeouts.
+/// Heartbeat interval and election timeouts on a fast network. Measured round trips and syncs extend the timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Interval between two heartbeats of the leader.
+    /// Interval between two heartbeats.
     pub heartbeat: Duration,
     /// Minimum time between the end of an unresponsive leader's lease and an election. Each election uses a random time
     /// between the minimum and the maximum.
     pub election_min: Duration,
-    /// Maximum time between the end of the lease and an election. Also the duration of the leader lease.
+    /// Maximum time between the end of the lease and an election. Also the time after a heartbeat of the leader for which
+    /// this node refuses all candidates.
     pub election_max: Duration,
 }
 

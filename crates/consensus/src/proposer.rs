@@ -3,7 +3,7 @@
 //! Packing allows 100,000 commands per second on a log that syncs a few thousand times per second. Each entry names the
 //! term for which it was packed, and Raft appends the entry in this term or not at all.
 //!
-//! Raft may refuse an entry *before* appending it, because the leader has no lease yet or is transferring its
+//! An entry may be refused *before* it is appended, because the leader has no quorum or is transferring its
 //! leadership. The proposer then retries the entry, in order and for a limited time. After any other result, the entry
 //! may have been appended and is not sent again. The outcomes of its commands come from the local apply path.
 
@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::backpressure::{ApplyLagThrottle, pause};
+use crate::election::Election;
 use crate::envelope::Envelope;
 use crate::erased::{DynProposals, Packed};
 use crate::leadership::RaftLeadership;
@@ -90,6 +91,7 @@ enum AppendResult {
 /// Dependencies of the proposer.
 pub(crate) struct ProposerDeps {
     pub(crate) raft: Raft,
+    pub(crate) election: Election,
     pub(crate) proposals: Arc<dyn DynProposals>,
     pub(crate) leadership: watch::Receiver<RaftLeadership>,
     pub(crate) members: watch::Receiver<Members>,
@@ -197,6 +199,9 @@ impl Proposer {
 
     /// Sends an entry to Raft. Raft appends entries in the order of these calls.
     async fn launch(&mut self, flight: InFlightEntry) {
+        if !self.refused.is_empty() || !self.parts.election.borrow().accepts_entries(Instant::now()) {
+            return self.finish_append(flight, AppendResult::Refused);
+        }
         self.sent = Instant::now();
         self.pause = pause(self.behind(), self.pause);
         let (responder, answer) = ProgressResponder::<Types, _>::complete_only();

@@ -2,27 +2,19 @@
 //! operator.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use mesarch_telemetry::host::Descriptors;
-use mesarch_types::NodeId;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::run_blocking;
-use crate::control::RaftControl;
 use crate::free_memory::free_memory;
 use crate::metrics::FULL;
 use crate::options::Reserve;
 
 /// Interval between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a successful leadership transfer. If the leadership returns within this time, the node keeps it.
-/// Otherwise, nodes whose free resources vary around the reserve would pass the leadership around continuously.
-const STEP_ASIDE_PAUSE: Duration = Duration::from_secs(10);
-/// Pause before the node looks for a successor again. The other nodes may still be starting.
-const STEP_ASIDE_RETRY: Duration = Duration::from_secs(1);
 
 /// A monitored resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,61 +87,6 @@ pub(crate) async fn watch_resources(
         };
         if let Ok(found) = checked {
             publish(&full, found);
-        }
-    }
-}
-
-/// Transfers the leadership to another node while a resource of this node is exhausted.
-///
-/// The node keeps the leadership while all other nodes lack resources as well. Each transfer disconnects all clients,
-/// and a leader without resources can still serve them from its reserve.
-pub(crate) async fn step_aside(
-    control: Arc<RaftControl>,
-    mut full: watch::Receiver<Option<ResourceExhausted>>,
-    stop: CancellationToken,
-) {
-    let mut leadership = control.leadership.clone();
-    let mut is_stuck = false;
-    loop {
-        let short_leader = async {
-            loop {
-                full.wait_for(Option::is_some).await.ok()?;
-                leadership.wait_for(|now| now.is_self).await.ok()?;
-                if full.borrow().is_some() {
-                    return Some(());
-                }
-            }
-        };
-        tokio::select! {
-            () = stop.cancelled() => return,
-            short = short_leader => if short.is_none() { return },
-        }
-        let successor = control.successor().await;
-        if successor.is_none() && !is_stuck {
-            tracing::warn!("this node keeps the leadership without enough resources: no other node has more");
-        }
-        is_stuck = successor.is_none();
-        let pause = match successor {
-            Some(node) => transfer_to(&control, node).await,
-            None => STEP_ASIDE_RETRY,
-        };
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
-        }
-    }
-}
-
-/// Transfers the leadership to `node`. Returns the pause before the next transfer.
-async fn transfer_to(control: &RaftControl, node: NodeId) -> Duration {
-    match control.transfer(Some(node)).await {
-        Ok(()) => {
-            tracing::warn!(%node, "transferred the leadership, because this node lacks resources");
-            STEP_ASIDE_PAUSE
-        }
-        Err(error) => {
-            tracing::warn!(%node, %error, "cannot transfer the leadership, although this node lacks resources");
-            STEP_ASIDE_RETRY
         }
     }
 }

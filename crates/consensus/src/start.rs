@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use mesarch_storage::{
     DataDir, DataDirError, DiskError, Fatal, Log, LogBackend, NodeInfo, RemovalMarker, SledLog,
     SnapshotStore, unique_bytes,
 };
+use mesarch_types::NodeId;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -18,8 +19,12 @@ use crate::address_check::check_address;
 use crate::blocking::run_blocking;
 use crate::compaction::compact;
 use crate::control::{RaftControl, abandoned_after};
-use crate::crash_detector::detect;
 use crate::disk_exchange::complete_disk_ids;
+use crate::election::Election;
+use crate::election::campaign::Campaign;
+use crate::election::handover::{CountAgents, Supervisor};
+use crate::election::heartbeats::Heartbeats;
+use crate::election::state::{ELECTION_TIME_MAX, ElectionState};
 use crate::envelope::Origin;
 use crate::erased::{DynMachine, DynProposals, Proposals, Replicated};
 use crate::first_start::{FirstStart, finish};
@@ -40,7 +45,7 @@ use crate::pending_proposals::PendingProposals;
 use crate::proposal_queue::Queue;
 use crate::proposer::{Proposer, ProposerDeps, QUEUE};
 use crate::removal_watcher::RemovalWatcher;
-use crate::resource_guard::{ResourceExhausted, shortage, step_aside, watch_resources};
+use crate::resource_guard::{ResourceExhausted, shortage, watch_resources};
 use crate::state_digest::{Checkpoints, DigestExchange, FrozenState, compare, refuse_damage};
 use crate::state_machine::{Applier, Raft};
 use crate::status::Members;
@@ -61,12 +66,15 @@ pub struct Deps {
     pub disk: Option<Disk>,
     /// TLS between the masters.
     pub transport: Transport,
+    /// Counts the agents that reach this master, so that a leader notices when they reach only the others.
+    pub count_agents: CountAgents,
 }
 
 impl Deps {
     /// Creates dependencies with the given clock and default values for everything else.
     pub fn new(clock: Clock) -> Self {
-        Self { clock, listener: None, route: None, disk: None, transport: Transport::default() }
+        let count_agents = Arc::new(Default::default);
+        Self { clock, listener: None, route: None, disk: None, transport: Transport::default(), count_agents }
     }
 }
 
@@ -209,7 +217,7 @@ fn start(
             drop(node.raft.shutdown().await);
             return Err(error);
         }
-        Ok(node.run(options, stored, door, proposals, deps.clock))
+        Ok(node.run(options, stored, door, proposals, deps.clock, deps.count_agents))
     })
 }
 
@@ -218,11 +226,9 @@ struct Node {
     raft: Raft,
     verifier: PeerVerifier,
     dialer: Dialer,
-    route: Route,
     applied: watch::Receiver<u64>,
     staleness: StalenessTracker,
-    /// The newest term in which this node refused its vote because the candidate had a shorter log.
-    outrun: watch::Sender<u64>,
+    election: Election,
     digests: DigestExchange,
     /// Frozen states that need a digest.
     taken: mpsc::Receiver<FrozenState>,
@@ -249,22 +255,23 @@ impl Node {
         let applier = Applier::new(machine, stored.snapshots.clone(), applied_sender, fatal.clone());
         let applier = applier.comparing(checkpoints);
         let verifier = PeerVerifier::new(stored.dir.clone());
-        let dialer =
-            Dialer::new(verifier.clone(), route.clone(), transport, VoterLogEnds::new(stored.log.clone()));
+        let dialer = Dialer::new(verifier.clone(), route, transport, VoterLogEnds::new(stored.log.clone()));
         let config = Arc::new(config(options)?);
         let raft = Raft::new(node, config, dialer.clone(), stored.log.clone(), applier).await;
         let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
         let (level, client) = (options.feature_level, options.advertise.client.clone());
         let staleness = StalenessTracker::new(applied.clone());
-        let outrun = watch::Sender::new(0);
+        let vote = stored.log.vote().map(|vote| (vote.leader_id.term, vote.leader_id.voted_for));
+        let now = tokio::time::Instant::now();
+        let election =
+            Election::new(ElectionState::new(node, options.timing, options.crash_detector, vote, now));
         Ok(Self {
             raft,
             verifier,
             dialer,
-            route,
             applied,
             staleness,
-            outrun,
+            election,
             digests,
             taken,
             level,
@@ -280,6 +287,7 @@ impl Node {
         door: RaftListener,
         proposals: Arc<dyn DynProposals>,
         clock: Clock,
+        count_agents: CountAgents,
     ) -> (Shared, RunningNode) {
         let stop = CancellationToken::new();
         let (leadership_sender, leadership) = watch::channel(RaftLeadership::default());
@@ -292,30 +300,33 @@ impl Node {
             applied: self.applied.clone(),
             health_tracker: HealthTracker::new(options.timing),
             lease: options.timing.election_max,
-            route: self.route.clone(),
+            election: self.election.clone(),
+            transferring: Default::default(),
             dialer: self.dialer.clone(),
             level: self.level,
         });
         let (full_sender, full) = watch::channel(shortage(&options.data_dir, options.reserve));
-        let mut running =
-            self.serve(&stored, door, stop.clone(), proposals.clone(), control.clone(), full.clone());
+        let mut running = self.serve(&stored, door, stop.clone(), proposals.clone(), control.clone());
         if stored.dir.identity().cluster.is_none() {
             running.spawn("first start", self.create_cluster(&options, &stored, stop.clone()));
         }
         let watch = self.raft.metrics();
-        let following = follow(watch, (leadership_sender, members_sender), stop.clone(), self.fatal.clone());
+        let following = follow(
+            watch,
+            self.election.clone(),
+            (leadership_sender, members_sender),
+            stop.clone(),
+            self.fatal.clone(),
+        );
         running.spawn("leadership", following);
         self.watch_disk(&mut running, &options, &stored, full_sender, &stop);
-        if options.crash_detector {
-            let (raft, route, outrun) = (self.raft.clone(), self.route.clone(), self.outrun.subscribe());
-            let detecting = detect(raft, leadership.clone(), route, full.clone(), outrun, stop.clone());
-            running.spawn("detector", detecting);
-        }
-        let aside = step_aside(control.clone(), full.clone(), stop.clone());
-        running.spawn("step aside", aside);
+        let heartbeat = options.timing.heartbeat;
+        let supervisor = Supervisor { control: control.clone(), full: full.clone(), count_agents, heartbeat };
+        self.hold_elections(&mut running, supervisor, members.clone(), &stop);
         let (losses_sender, losses) = watch::channel(0);
         let parts = ProposerDeps {
             raft: self.raft.clone(),
+            election: self.election.clone(),
             proposals: proposals.clone(),
             leadership: leadership.clone(),
             members: members.clone(),
@@ -339,6 +350,28 @@ impl Node {
         (shared, running)
     }
 
+    /// Starts the tasks that replace a dead or sick leader.
+    fn hold_elections(
+        &self,
+        running: &mut RunningNode,
+        supervisor: Supervisor,
+        members: watch::Receiver<Members>,
+        stop: &CancellationToken,
+    ) {
+        let (raft, log) = (self.raft.clone(), supervisor.control.log.clone());
+        let (me, interval) = (NodeId(*raft.node_id()), supervisor.heartbeat);
+        let heartbeats =
+            Heartbeats { me, election: self.election.clone(), dialer: self.dialer.clone(), interval };
+        let campaign = Campaign { raft, log, election: self.election.clone(), dialer: self.dialer.clone() };
+        for (name, task) in [
+            ("heartbeats", heartbeats.run(members).boxed()),
+            ("campaign", campaign.run().boxed()),
+            ("supervisor", supervisor.run().boxed()),
+        ] {
+            running.spawn(name, stop.clone().run_until_cancelled_owned(task).map(drop));
+        }
+    }
+
     /// Starts the server for requests of the other masters.
     fn serve(
         &self,
@@ -347,7 +380,6 @@ impl Node {
         stop: CancellationToken,
         proposals: Arc<dyn DynProposals>,
         control: Arc<RaftControl>,
-        full: watch::Receiver<Option<ResourceExhausted>>,
     ) -> RunningNode {
         let stop_serving = CancellationToken::new();
         let service = Service {
@@ -357,8 +389,8 @@ impl Node {
             digests: self.digests.clone(),
             staleness: self.staleness.clone(),
             applied: self.applied.clone(),
-            outrun: self.outrun.clone(),
-            full,
+            log: stored.log.clone(),
+            election: self.election.clone(),
             level: self.level,
             client: self.client.clone(),
         };
@@ -489,17 +521,15 @@ async fn listen(options: &Options, bound: Option<TcpListener>) -> Result<RaftLis
 }
 
 fn config(options: &Options) -> Result<Config, StartError> {
-    let ms = |duration: std::time::Duration| duration.as_millis() as u64;
-    let (timing, compaction) = (options.timing, options.compaction);
+    let (compaction, request_timeout) = (options.compaction, ELECTION_TIME_MAX.as_millis() as u64);
     let config = Config {
         cluster_name: "mesarch".into(),
-        heartbeat_interval: ms(timing.heartbeat),
-        election_timeout_min: ms(timing.election_min),
-        election_timeout_max: ms(timing.election_max),
-        enable_pre_vote: Some(true),
-        // A leader without a quorum stops its heartbeats for a while, so that nodes that still reach each other can
-        // elect a new leader.
-        quorum_loss_probe_interval: Some(2 * ms(timing.election_max)),
+        // The module `election` has the timers. openraft uses these three times only as the timeouts of empty appends and of
+        // votes, and as an upper bound of the lease.
+        enable_tick: false,
+        heartbeat_interval: request_timeout,
+        election_timeout_min: request_timeout + 1,
+        election_timeout_max: request_timeout + 2,
         // A leader sends entries to followers before its own disk has synced them. After a crash and restart, it may
         // lack entries that the followers have, or that are committed. If it continued to lead in the same term, it
         // would assign the log ids of these entries to new ones.

@@ -6,6 +6,7 @@ use mesarch_storage::{NodeInfo, Types};
 use mesarch_types::{ClusterId, NodeId};
 use openraft::{Instant, RaftMetrics, ServerState};
 
+use crate::leadership::RaftLeadership;
 use crate::resource_guard::ResourceExhausted;
 
 /// The members of the cluster.
@@ -80,6 +81,9 @@ pub struct Replication {
     pub matched: Option<u64>,
     /// Time in ms since the node last responded; `None` if the node has never responded.
     pub silent_ms: Option<u64>,
+    /// Time in ms that the node needs to store an entry: one round trip and one sync. 0 if the node is sick or does not
+    /// answer heartbeats.
+    pub round_ms: u64,
     /// The snapshot transfer in progress, if any.
     pub snapshot: Option<SnapshotProgress>,
 }
@@ -134,6 +138,20 @@ impl Status {
         Self::of(&RaftMetrics::new_initial(node.0))
     }
 
+    /// Adopts a later leader that Raft does not know yet, for example because it waits for the disk.
+    pub(crate) fn follow(&mut self, leadership: &RaftLeadership) {
+        if (leadership.term, leadership.leader.is_some()) <= (self.term, self.leader.is_some())
+            || leadership.is_self
+        {
+            return;
+        }
+        (self.term, self.leader) = (leadership.term, leadership.leader.as_ref().map(|(node, _)| *node));
+        if matches!(self.role, Role::Leader | Role::Candidate) {
+            (self.role, self.quorum_silent_ms) = (Role::Follower, None);
+            self.replication.clear();
+        }
+    }
+
     pub(crate) fn of(metrics: &RaftMetrics<Types>) -> Self {
         let index = |id: &Option<mesarch_storage::types::LogId>| id.as_ref().map(|id| id.index);
         Self {
@@ -168,7 +186,7 @@ fn replication(metrics: &RaftMetrics<Types>) -> BTreeMap<NodeId, Replication> {
                 metrics.heartbeat.as_ref().and_then(|heartbeats| heartbeats.get(id)).and_then(Option::as_ref);
             let silent_ms = last_response.map(|at| at.elapsed().as_millis() as u64);
             let matched = matched.as_ref().map(|id| id.index);
-            (NodeId(*id), Replication { matched, silent_ms, snapshot: None })
+            (NodeId(*id), Replication { matched, silent_ms, round_ms: 0, snapshot: None })
         })
         .collect()
 }

@@ -21,6 +21,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::{
     Options,
+    agent_check_ins::AgentCheckIns,
     agent_links::Links,
     blocking_pool::BlockingPool,
     clock::Clock,
@@ -61,6 +62,7 @@ pub(crate) struct ServerContext {
     /// Memory of the queued events of all schedulers.
     pub(crate) stream_memory: QueueMemory,
     pub(crate) links: Arc<Links>,
+    pub(crate) check_ins: Arc<AgentCheckIns>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) consensus: Handle<CommandResult>,
     pub(crate) exporter: Option<Exporter>,

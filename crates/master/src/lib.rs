@@ -27,6 +27,7 @@
 //!   `mesarch_leader_core` and `mesarch_state` decide that.
 //! - Everything that must survive a restart is in the log.
 
+mod agent_check_ins;
 mod agent_link_codec;
 mod agent_links;
 mod agent_resource_limits;

@@ -33,6 +33,7 @@ use tokio_util::{
 
 use crate::{
     Options, OptionsError,
+    agent_check_ins::AgentCheckIns,
     agent_links::Links,
     blocking_pool::BlockingPool,
     clock::{Clock, wall_now},
@@ -195,7 +196,15 @@ impl Master {
         let (replica, handles) = MasterStateMachine::new(Millis(options.state_digest_interval_ms));
         let raft_threads = RaftRuntime::new().map_err(StartError::Threads)?;
         let raft_options = consensus_options(&options, advertise.clone());
-        let started = start_consensus(raft_options, replica, raft, keys.transport(), stamps(clock.clone()));
+        let check_ins = Arc::<AgentCheckIns>::default();
+        let started = start_consensus(
+            raft_options,
+            replica,
+            raft,
+            keys.transport(),
+            stamps(clock.clone()),
+            check_ins.clone(),
+        );
         let (handle, consensus) =
             raft_threads.run(started).await.map_err(StartError::Threads)?.map_err(StartError::Consensus)?;
         warn_of_other_address(&options, &handle, &advertise);
@@ -245,6 +254,7 @@ impl Master {
             streams,
             stream_memory: QueueMemory::new(ALL_STREAMS_BYTES_MAX),
             links,
+            check_ins,
             leadership,
             consensus: handle,
             exporter: deps.exporter,
@@ -296,6 +306,7 @@ async fn start_consensus(
     listener: TcpListener,
     transport: Transport,
     clock: mesarch_consensus::Clock,
+    check_ins: Arc<AgentCheckIns>,
 ) -> Result<(Handle<CommandResult>, mesarch_consensus::RunningNode), mesarch_consensus::StartError> {
     let address = options.raft_listen;
     // Register the listener with this runtime. Otherwise a busy client runtime would delay new Raft connections.
@@ -304,6 +315,7 @@ async fn start_consensus(
     let deps = mesarch_consensus::Deps {
         listener: Some(listener),
         transport,
+        count_agents: Arc::new(move || check_ins.count(Instant::now())),
         ..mesarch_consensus::Deps::new(clock)
     };
     Consensus::start(options, replica, deps).await

@@ -19,12 +19,13 @@
 //!
 //! The network between masters is not simulated here. The tests of consensus and storage cover it with real sockets,
 //! disks and faults, because a simulated network stack for hundreds of agents and frameworks would cost too much. The
-//! exception is the comparison of the masters' states, which is in `comparison.rs`.
+//! exceptions are the comparison of the masters' states (`comparison.rs`) and the rule for sick leaders (`handover.rs`).
 
 mod chaos;
 mod comparison;
 mod convert;
 mod event;
+mod handover;
 mod host;
 mod invariants;
 mod master;

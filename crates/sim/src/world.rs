@@ -9,6 +9,7 @@ use mesarch_types::Millis;
 use crate::{
     comparison,
     event::Event,
+    handover,
     host::Host,
     invariants::{Violation, Watch, check_executors, check_liveness, check_replicas, check_resources},
     master::Master,
@@ -355,6 +356,7 @@ impl World {
     fn finish(mut self) -> Report {
         if self.watch.violation.is_none() {
             let replicas = check_replicas(&self.master.state, &self.master.log).and_then(|()| self.compare());
+            let replicas = replicas.and_then(|()| handover::play(self.options.seed));
             let live = check_liveness(&self)
                 .and_then(|()| check_executors(&self))
                 .and_then(|()| check_resources(&self));

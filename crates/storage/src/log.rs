@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::backend::{LogBackend, MetaKey};
 use crate::codec::{decode_entry, decode_log_id, decode_vote, encode_log_id, encode_vote, entry_bytes};
-use crate::log_thread::{self, BusySince, Op, QUEUE_OPS, Running, gone};
+use crate::log_thread::{self, Op, QUEUE_OPS, Running, WriteTimes, gone};
 use crate::metrics::LogGauges;
 use crate::types::{Entry, LogId, Types, Vote};
 use crate::{DiskError, Fatal, SledLog};
@@ -33,7 +33,7 @@ pub struct Log {
 struct Shared {
     held: Mutex<InMemoryLog>,
     gauges: LogGauges,
-    busy_since: BusySince,
+    times: Arc<Mutex<WriteTimes>>,
     thread: Mutex<Option<Running>>,
 }
 
@@ -53,11 +53,11 @@ impl Log {
     pub fn open(path: &Path, mut backend: Box<dyn LogBackend>, fatal: Fatal) -> Result<Self, DiskError> {
         let held = InMemoryLog::load(path, &mut *backend)?;
         let (ops, queue) = mpsc::channel(QUEUE_OPS);
-        let busy_since = BusySince::default();
-        let thread = log_thread::spawn(backend, queue, busy_since.clone(), fatal)
+        let times = Arc::<Mutex<WriteTimes>>::default();
+        let thread = log_thread::spawn(backend, queue, times.clone(), fatal)
             .map_err(|source| DiskError::io(path, "start the storage thread", source))?;
         let thread = Mutex::new(Some(thread));
-        let shared = Shared { held: Mutex::new(held), gauges: LogGauges::new(), busy_since, thread };
+        let shared = Shared { held: Mutex::new(held), gauges: LogGauges::new(), times, thread };
         let log = Self { shared: Arc::new(shared), ops };
         log.gauge();
         Ok(log)
@@ -87,7 +87,24 @@ impl Log {
 
     /// Time for which the current write or sync has been running. Zero if there is none.
     pub fn write_duration(&self) -> Duration {
-        self.shared.busy_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
+        self.shared.times.lock().busy_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Time that a write takes at present: that of the last synced write, or of the current one if that is longer.
+    pub fn write_latency(&self) -> Duration {
+        let last = self.shared.times.lock().last_synced;
+        last.max(self.write_duration())
+    }
+
+    /// Log id of the last entry, which may be purged or not yet on disk. `None` if there never was one.
+    pub fn last(&self) -> Option<LogId> {
+        let held = self.held();
+        held.entries.back().map(|entry| entry.log_id).or(held.purged)
+    }
+
+    /// The stored vote.
+    pub fn vote(&self) -> Option<Vote> {
+        self.held().vote
     }
 
     /// Log id of the last purged entry, or `None` if nothing was purged.
@@ -269,9 +286,7 @@ impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let held = self.held();
-        let last = held.entries.back().map(|entry| entry.log_id);
-        Ok(LogState { last_purged_log_id: held.purged, last_log_id: last.or(held.purged) })
+        Ok(LogState { last_purged_log_id: self.purged(), last_log_id: self.last() })
     }
 
     async fn get_log_reader(&mut self) -> Self {

@@ -32,8 +32,14 @@ const UNWRITTEN_MAX: usize = 64;
 /// Receives the result when an operation is on disk.
 pub(crate) type SyncCallback = oneshot::Sender<io::Result<()>>;
 
-/// Start of the storage thread's current write; `None` while the thread is idle.
-pub(crate) type BusySince = Arc<Mutex<Option<tokio::time::Instant>>>;
+/// Durations of the storage thread's writes.
+#[derive(Default)]
+pub(crate) struct WriteTimes {
+    /// Start of the current write; `None` while the thread is idle.
+    pub(crate) busy_since: Option<tokio::time::Instant>,
+    /// Duration of the last write that ended with a sync.
+    pub(crate) last_synced: Duration,
+}
 
 /// An operation on the log.
 pub(crate) enum Op {
@@ -61,12 +67,12 @@ const SIMULATED_SYNC: Duration = Duration::from_millis(1);
 pub(crate) fn spawn(
     backend: Box<dyn LogBackend>,
     queue: mpsc::Receiver<Op>,
-    busy_since: BusySince,
+    times: Arc<Mutex<WriteTimes>>,
     fatal: Fatal,
 ) -> io::Result<Running> {
     let metrics = LogMetrics::new();
     let (group, unwritten) = (SyncBatch::default(), Vec::new());
-    let worker = Worker { backend, queue, busy_since, fatal, metrics, failed: None, group, unwritten };
+    let worker = Worker { backend, queue, times, fatal, metrics, failed: None, group, unwritten };
     #[cfg(not(feature = "turmoil"))]
     {
         thread::Builder::new().name("raft-log".into()).spawn(move || worker.run())
@@ -108,7 +114,7 @@ struct SyncBatch {
 struct Worker {
     backend: Box<dyn LogBackend>,
     queue: mpsc::Receiver<Op>,
-    busy_since: BusySince,
+    times: Arc<Mutex<WriteTimes>>,
     fatal: Fatal,
     metrics: LogMetrics,
     /// The first write error. Nothing is written after an error, so that the disk holds a prefix of the log.
@@ -160,12 +166,12 @@ impl Worker {
         if !close {
             self.housekeep_while_idle();
         }
-        *self.busy_since.lock() = None;
+        self.times.lock().busy_since = None;
         close
     }
 
     fn begin_write(&self) {
-        *self.busy_since.lock() = Some(tokio::time::Instant::now());
+        self.times.lock().busy_since = Some(tokio::time::Instant::now());
     }
 
     fn fill_group(&mut self, first: Op) {
@@ -269,6 +275,8 @@ impl Worker {
             let result = self.backend.sync();
             self.note(result);
             self.measure(&group, started.elapsed());
+            let mut times = self.times.lock();
+            times.last_synced = times.busy_since.map_or(Duration::ZERO, |since| since.elapsed());
         }
         for flushed in group.flushed {
             flushed.io_completed(self.outcome());

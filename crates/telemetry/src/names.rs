@@ -95,6 +95,12 @@ pub const METRICS: &[Metric] = &[
         "Time from the proposal of a log entry to its result, on the leader.",
     ),
     metric(
+        "mesarch_raft_handovers_total",
+        Kind::Counter,
+        Unit::Count,
+        "Handovers of the leadership because this master could not work, by trouble: slow, stalled, cut_off or lacks_resources.",
+    ),
+    metric(
         "mesarch_raft_crash_elections_total",
         Kind::Counter,
         Unit::Count,

@@ -25,7 +25,10 @@ const TABLE: &[(&str, &[&str])] = &[
     ("render", &["types", "proto", "state", "mesos-api"]),
     ("web-ui", &["types", "proto", "allocator", "state"]),
     ("storage", &["fault-injection", "types", "telemetry"]),
-    ("consensus", &["fault-injection", "storage", "state", "proto", "types", "security", "telemetry"]),
+    (
+        "consensus",
+        &["fault-injection", "storage", "state", "leader-core", "proto", "types", "security", "telemetry"],
+    ),
     ("containers", &["types", "proto", "mesos-api"]),
     ("client", &["types", "proto", "security", "mesos-api"]),
     (

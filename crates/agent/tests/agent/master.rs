@@ -5,8 +5,8 @@ use std::{net::SocketAddr, pin::Pin, time::Duration};
 use bytes::Bytes;
 use mesarch_proto::{
     link::{
-        Acknowledged, Attached, FromAgent, KillTask, LaunchId, LeaderChange, ResourceVersion, Resources,
-        RunTask, RunTaskGroup, TaskKey, ToAgent, Update, WatchLeaderRequest,
+        Acknowledged, Attached, CheckInReply, CheckInRequest, FromAgent, KillTask, LaunchId, LeaderChange,
+        ResourceVersion, Resources, RunTask, RunTaskGroup, TaskKey, ToAgent, Update, WatchLeaderRequest,
         agent_link_server::{AgentLink, AgentLinkServer},
         from_agent, to_agent,
     },
@@ -57,6 +57,10 @@ impl AgentLink for Service {
         let opened = Opened { incoming: request.into_inner(), outgoing };
         self.opened.send(opened).await.map_err(|_| Status::unavailable("the test is over"))?;
         Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    async fn check_in(&self, _: Request<CheckInRequest>) -> Result<Response<CheckInReply>, Status> {
+        Ok(Response::new(CheckInReply { next_ms: 60_000 }))
     }
 
     async fn watch_leader(

@@ -449,6 +449,13 @@ impl AgentLink for Teller {
         Err(tonic::Status::unimplemented("it only tells who leads"))
     }
 
+    async fn check_in(
+        &self,
+        _: tonic::Request<link::CheckInRequest>,
+    ) -> Result<tonic::Response<link::CheckInReply>, tonic::Status> {
+        Err(tonic::Status::unimplemented("it only tells who leads"))
+    }
+
     async fn watch_leader(
         &self,
         _: tonic::Request<link::WatchLeaderRequest>,

@@ -1,6 +1,7 @@
-//! Client for the Raft service of the other masters. [`Dialer`] creates a [`Peer`] for each connection that openraft
-//! needs.
+//! Client for the Raft service of the other masters. [`Dialer`] keeps the links to them, and creates a [`Peer`] for each
+//! user of a link.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,52 +19,51 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable}
 use openraft::network::RPCOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::append_timeouts::InFlightAppends;
 use super::convert::{
-    MessageError, append_reply_of, digests_of, disks_of, level_of, stream_reply_of, to_append, to_digests,
-    to_disks, to_transfer, to_vote, to_vote_request, transfer_reply_of, vote_of, vote_reply_of,
+    MessageError, append_reply_of, digests_of, disks_of, heartbeat_of, level_of, ms_of, stream_reply_of,
+    to_append, to_digests, to_disks, to_heartbeat, to_vote, to_vote_request, vote_of, vote_reply_of,
 };
 use super::leader_lease::QuorumLease;
+use super::link::Link;
 use super::peer_verifier::{PeerVerifier, Refusal};
 use super::snapshot_transfers::{SnapshotTransfers, next_part};
-use super::tcp::lazily;
 use super::transport::Transport;
 use super::voter_log_ends::VoterLogEnds;
-use super::{
-    APPEND_DEADLINE, KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, SNAPSHOT_DEADLINE,
-    SNAPSHOT_RATE, WINDOW_BYTES,
-};
+use super::{APPEND_DEADLINE, MESSAGE_BYTES_MAX, SNAPSHOT_DEADLINE, SNAPSHOT_RATE};
 use crate::backpressure::ApplyLagThrottle;
+use crate::election::state::Heartbeat;
 use crate::removal_watcher::MembershipStatus;
 use crate::start::Route;
 use crate::state_machine::Snapshot;
+use crate::status::Members;
 
 /// Pause after a stream of appends has failed.
 ///
 /// openraft waits between attempts only while it polls the stream of requests, which never happens if the connection is
 /// refused. Without this pause, a leader with one dead follower would retry in a busy loop.
 const FAILED_STREAM_PAUSE: Duration = Duration::from_millis(50);
-/// Minimum timeout for opening a stream. openraft's own timeout is one heartbeat interval.
-const STREAM_SETUP_DEADLINE: Duration = Duration::from_millis(500);
 
-/// Timeout for requests that are not part of the Raft protocol.
-const ASK_DEADLINE: Duration = Duration::from_secs(2);
+/// Timeout for requests that are not part of the Raft protocol. It leaves time for a new connection to a distant master, and
+/// for a slow sync there.
+const ASK_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Error of a call to another master. openraft treats every variant as "unreachable, try again later".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    #[error("the address {0:?} is not valid")]
-    Address(String),
+    #[error("the stream has ended")]
+    Ended,
     #[error("no answer in time")]
     Deadline,
-    #[error("the call failed: {0}")]
+    #[error("the call failed: {}", root_cause(.0))]
     Call(Status),
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -71,6 +71,11 @@ pub(crate) enum CallError {
     Message(#[from] MessageError),
     #[error("the snapshot cannot be read")]
     Snapshot(#[source] std::io::Error),
+}
+
+fn root_cause(status: &Status) -> String {
+    let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 impl From<CallError> for RPCError<Types> {
@@ -85,7 +90,10 @@ pub(crate) struct Dialer {
     verifier: PeerVerifier,
     route: Route,
     pub(crate) transport: Transport,
-    append_deadline: Duration,
+    /// The links by node id and dialed address.
+    links: Arc<Mutex<BTreeMap<(NodeId, String), Link>>>,
+    /// Runs the tasks of all connections, whichever thread uses a link first.
+    runtime: tokio::runtime::Handle,
     pub(crate) lease: QuorumLease,
     voters: VoterLogEnds,
     pub(crate) transfers: SnapshotTransfers,
@@ -104,7 +112,8 @@ impl Dialer {
             verifier,
             route,
             transport,
-            append_deadline: APPEND_DEADLINE,
+            links: Arc::default(),
+            runtime: tokio::runtime::Handle::current(),
             lease,
             voters,
             transfers,
@@ -112,21 +121,46 @@ impl Dialer {
         }
     }
 
-    fn dial(&self, node: u64, info: &NodeInfo) -> Peer {
-        let peer = Peer::new(
-            node,
-            &(self.route)(info),
-            &self.transport,
-            self.verifier.clone(),
-            self.append_deadline,
-        );
-        let (lease, voters, transfers) = (self.lease.clone(), self.voters.clone(), self.transfers.clone());
-        Peer { lease, voters, transfers, throttle: self.throttle.clone(), ..peer }
+    /// Returns the link to a member.
+    pub(crate) fn link(&self, node: NodeId, info: &NodeInfo) -> Link {
+        let (address, _runtime) = ((self.route)(info), self.runtime.enter());
+        let mut links = self.links.lock();
+        let link = links
+            .entry((node, address.clone()))
+            .or_insert_with(|| Link::new(&address, self.transport.clone()));
+        link.clone()
     }
 
-    /// Creates a separate connection to a member.
+    /// Closes the links to all other nodes than `members`, as soon as no call uses them.
+    pub(crate) fn retain_links(&self, members: &Members) {
+        let is_used = |node: &NodeId, address: &str| {
+            members.all().any(|(id, info)| id == node && (self.route)(info) == address)
+        };
+        self.links.lock().retain(|(node, address), _| is_used(node, address));
+    }
+
+    /// Returns a client for small messages to a member.
     pub(crate) fn peer(&self, node: NodeId, info: &NodeInfo) -> Peer {
-        self.dial(node.0, info)
+        self.peer_on(node, info, |link| link.control)
+    }
+
+    /// Opens the connection for log entries to a member, if it is not open. After a failure, its next use opens it.
+    pub(crate) async fn open_replication(&self, node: NodeId, info: &NodeInfo) {
+        drop(self.peer_on(node, info, |link| link.replication).known_level().await);
+    }
+
+    fn peer_on(&self, node: NodeId, info: &NodeInfo, channel: impl FnOnce(Link) -> Channel) -> Peer {
+        let link = self.link(node, info);
+        Peer {
+            id: node.0,
+            verifier: self.verifier.clone(),
+            control: link.control.clone(),
+            channel: channel(link),
+            lease: self.lease.clone(),
+            voters: self.voters.clone(),
+            transfers: self.transfers.clone(),
+            throttle: self.throttle.clone(),
+        }
     }
 }
 
@@ -134,17 +168,26 @@ impl RaftNetworkFactory<Types> for Dialer {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, node: &NodeInfo) -> Peer {
-        self.dial(target, node)
+        self.peer_on(NodeId(target), node, |link| link.replication)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &NodeInfo) -> Peer {
+        self.peer(NodeId(target), node)
+    }
+
+    async fn new_snapshot_client(&mut self, target: u64, node: &NodeInfo) -> Peer {
+        self.peer_on(NodeId(target), node, |link| link.separate_channel())
     }
 }
 
-/// A connection to one master. It opens when it is first used, and again after it broke.
+/// A client for one master.
 pub(crate) struct Peer {
     id: u64,
     verifier: PeerVerifier,
-    /// The channel, or the address if the address is invalid.
-    channel: Result<Channel, String>,
-    append_deadline: Duration,
+    /// The connection for all calls except votes.
+    channel: Channel,
+    /// The connection for votes.
+    control: Channel,
     lease: QuorumLease,
     voters: VoterLogEnds,
     transfers: SnapshotTransfers,
@@ -152,22 +195,9 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    fn new(
-        id: u64,
-        address: &str,
-        transport: &Transport,
-        verifier: PeerVerifier,
-        append_deadline: Duration,
-    ) -> Self {
-        let channel = channel(address, transport).map_err(|_| address.to_owned());
-        let (lease, voters, transfers, throttle) = Default::default();
-        Self { id, verifier, channel, append_deadline, lease, voters, transfers, throttle }
-    }
-
-    fn client(&self) -> Result<RaftClient<Channel>, CallError> {
-        let channel = self.channel.clone().map_err(CallError::Address)?;
-        let client = RaftClient::new(channel);
-        Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+    fn client(&self) -> RaftClient<Channel> {
+        let client = RaftClient::new(self.channel.clone());
+        client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Waits for the answer to a call, at most for `deadline`, and verifies the header of the answer.
@@ -182,17 +212,38 @@ impl Peer {
         Ok(response.into_inner())
     }
 
+    /// Asks whether the peer would grant this vote.
+    pub(crate) async fn pre_vote(
+        &self,
+        request: &VoteRequest<Types>,
+        deadline: Duration,
+    ) -> Result<bool, CallError> {
+        let message = self.verifier.request(self.id, to_vote_request(request))?;
+        Ok(self.answer(deadline, RaftClient::new(self.control.clone()).pre_vote(message)).await?.granted)
+    }
+
     async fn ask_vote(
         &self,
         request: &VoteRequest<Types>,
-        pre_vote: bool,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, CallError> {
-        let mut client = self.client()?;
         let message = self.verifier.request(self.id, to_vote_request(request))?;
-        let call =
-            async { if pre_vote { client.pre_vote(message).await } else { client.vote(message).await } };
-        Ok(vote_reply_of(self.answer(option.hard_ttl(), call).await?)?)
+        let mut client = RaftClient::new(self.control.clone());
+        Ok(vote_reply_of(self.answer(option.hard_ttl(), client.vote(message)).await?)?)
+    }
+
+    /// Sends heartbeats, and returns their answers. Keepalive pings end the stream if the peer does not respond.
+    pub(crate) async fn heartbeats<S>(
+        &self,
+        heartbeats: S,
+    ) -> Result<impl Stream<Item = Result<Heartbeat, CallError>> + use<S>, CallError>
+    where
+        S: Stream<Item = Heartbeat> + Send + 'static,
+    {
+        let mut client = self.client();
+        let message = self.verifier.request(self.id, heartbeats.map(to_heartbeat))?;
+        let answers = self.answer(APPEND_DEADLINE, client.heartbeats(message)).await?;
+        Ok(answers.map(|answer| answer.map(heartbeat_of).map_err(CallError::Call)))
     }
 
     async fn append_once(
@@ -200,12 +251,13 @@ impl Peer {
         request: &AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, CallError> {
-        let mut client = self.client()?;
+        let mut client = self.client();
         let message = self.verifier.request(self.id, to_append(request))?;
         let lease_request = self.lease.ask(request.vote.leader_id.term);
-        let reply = append_reply_of(self.answer(option.hard_ttl(), client.append(message)).await?)?;
+        let reply = self.answer(option.hard_ttl(), client.append(message)).await?;
+        let (lease, reply) = (ms_of(reply.lease_ms), append_reply_of(reply)?);
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-            self.lease.grant(self.id, lease_request);
+            self.lease.grant(self.id, lease_request, lease);
         }
         Ok(reply)
     }
@@ -238,59 +290,38 @@ impl Peer {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let unanswered = Arc::new(InFlightAppends::new(self.append_deadline));
+        let unanswered = Arc::new(InFlightAppends::new(APPEND_DEADLINE));
         let (sending, asking) = (unanswered.clone(), self.lease.clone());
         let requests = input.map(move |request| {
             let lease_request = asking.ask(request.vote.leader_id.term);
             sending.sent(lease_request, request.entries.iter().map(entry_bytes).sum());
             to_append(&request)
         });
-        let mut client = self.client()?;
+        let mut client = self.client();
         let message = self.verifier.request(self.id, requests)?;
-        let deadline = option.hard_ttl().max(STREAM_SETUP_DEADLINE);
-        let replies = self.answer(deadline, client.stream_append(message)).await?;
+        let replies = self.answer(option.hard_ttl(), client.stream_append(message)).await?;
         let (lease, throttle) = (self.lease.clone(), self.throttle.clone());
         let answers = Answers { replies, unanswered, from: self.id, lease, throttle };
         Ok(Box::pin(stream::unfold(Some(answers), next_reply)))
     }
 
-    async fn hand_over(
-        &self,
-        request: &TransferLeaderRequest<Types>,
-        option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types>, CallError> {
-        let mut client = self.client()?;
-        let message = self.verifier.request(self.id, to_transfer(request))?;
-        let reply = self.answer(option.hard_ttl(), client.transfer(message)).await?;
-        Ok(transfer_reply_of(request, reply)?)
-    }
-
     /// Sends this node's state digests to the peer, and returns the peer's digests.
     pub(crate) async fn compare_digests(&self, ours: &[Checkpoint]) -> Result<Vec<Checkpoint>, CallError> {
-        let mut client = self.client()?;
+        let mut client = self.client();
         let message = self.verifier.request(self.id, to_digests(ours))?;
         Ok(digests_of(self.answer(ASK_DEADLINE, client.compare_digests(message)).await?)?)
     }
 
     /// Asks the peer for the highest feature level that it supports.
     pub(crate) async fn known_level(&self) -> Result<u32, CallError> {
-        Ok(level_of(self.describe().await?)?)
-    }
-
-    /// Asks the peer whether it has enough disk space, memory and file descriptors to lead.
-    pub(crate) async fn has_resources(&self) -> Result<bool, CallError> {
-        Ok(!self.describe().await?.lacks_resources)
-    }
-
-    async fn describe(&self) -> Result<pb::KnownLevelReply, CallError> {
-        let mut client = self.client()?;
+        let mut client = self.client();
         let message = self.verifier.request(self.id, pb::KnownLevelRequest {})?;
-        self.answer(ASK_DEADLINE, client.known_level(message)).await
+        Ok(level_of(self.answer(ASK_DEADLINE, client.known_level(message)).await?)?)
     }
 
     /// Asks the peer whether this node is still a member of the cluster.
     pub(crate) async fn standing(&self) -> Result<MembershipStatus, CallError> {
-        let mut client = self.client()?;
+        let mut client = self.client();
         let message = self.verifier.request(self.id, pb::StandingRequest {})?;
         let pb::StandingReply { member, decided } =
             self.answer(ASK_DEADLINE, client.standing(message)).await?;
@@ -299,7 +330,7 @@ impl Peer {
 
     /// Asks the peer to which cluster it belongs, and at which address it serves clients. Works without a cluster.
     pub(crate) async fn cluster(&self) -> Result<(Option<ClusterId>, String), CallError> {
-        let mut client = self.client()?;
+        let mut client = self.client();
         let reply = timeout(ASK_DEADLINE, client.cluster(pb::ClusterRequest {})).await;
         let pb::ClusterReply { node, cluster, client } =
             reply.map_err(|_| CallError::Deadline)?.map_err(CallError::Call)?.into_inner();
@@ -311,7 +342,7 @@ impl Peer {
 
     /// Exchanges the known disk ids of all masters with the peer.
     pub(crate) async fn exchange_disks(&self) -> Result<(), CallError> {
-        let mut client = self.client()?;
+        let mut client = self.client();
         let message = self.verifier.request(self.id, to_disks(&self.verifier.disks()))?;
         let told = disks_of(self.answer(ASK_DEADLINE, client.exchange_disks(message)).await?)?;
         Ok(self.verifier.learn_disks(told).await?)
@@ -322,7 +353,7 @@ impl Peer {
         vote: Vote,
         file: SnapshotFile,
     ) -> Result<SnapshotResponse<Types>, CallError> {
-        let mut client = self.client()?;
+        let mut client = self.client();
         let deadline = SNAPSHOT_DEADLINE + Duration::from_secs(file.bytes() / SNAPSHOT_RATE);
         let begin = pb::SnapshotBegin { vote: Some(to_vote(&vote)), bytes: file.bytes() };
         // Return an error here if the snapshot cannot be read. A later read error only ends the stream, and the
@@ -358,14 +389,15 @@ async fn next_reply(
     };
     let lease_request = answers.unanswered.answered();
     if let Ok(reply) = &reply {
-        answers.throttle.note(answers.from, Duration::from_millis(reply.behind_ms.into()));
+        answers.throttle.note(answers.from, ms_of(reply.behind_ms));
     }
+    let lease = reply.as_ref().map_or(Duration::ZERO, |reply| ms_of(reply.lease_ms));
     match reply.and_then(|reply| Ok(stream_reply_of(reply)?)) {
         Ok(result) => {
             if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
                 lease_request
                     .into_iter()
-                    .for_each(|lease_request| answers.lease.grant(answers.from, lease_request));
+                    .for_each(|lease_request| answers.lease.grant(answers.from, lease_request, lease));
             }
             Some((Ok(result), Some(answers)))
         }
@@ -418,19 +450,11 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let reply = self.ask_vote(&request, false, option).await?;
+        let reply = self.ask_vote(&request, option).await?;
         if reply.vote_granted {
             self.voters.note(self.id, request.vote.leader_id.term, reply.last_log_id);
         }
         Ok(reply)
-    }
-
-    async fn pre_vote(
-        &mut self,
-        request: VoteRequest<Types>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        Ok(self.ask_vote(&request, true, option).await?)
     }
 
     async fn full_snapshot(
@@ -447,26 +471,6 @@ impl RaftNetworkV2<Types> for Peer {
             }
         }
     }
-
-    async fn transfer_leader(
-        &mut self,
-        request: TransferLeaderRequest<Types>,
-        option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        Ok(self.hand_over(&request, option).await?)
-    }
-}
-
-/// Creates a channel that connects when it is first used.
-fn channel(address: &str, transport: &Transport) -> Result<Channel, tonic::transport::Error> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    let endpoint = endpoint
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_DEADLINE)
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(2 * WINDOW_BYTES);
-    Ok(lazily(endpoint, transport))
 }
 
 #[cfg(test)]

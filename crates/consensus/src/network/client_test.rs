@@ -21,6 +21,12 @@ fn verifier() -> (tempfile::TempDir, PeerVerifier) {
     (folder, PeerVerifier::new(Arc::new(dir)))
 }
 
+fn peer(address: &str, verifier: PeerVerifier) -> Peer {
+    let route = Arc::new(|info: &NodeInfo| info.raft.clone());
+    let dialer = Dialer::new(verifier, route, Transport::default(), VoterLogEnds::default());
+    dialer.peer(NodeId(2), &NodeInfo { raft: address.to_owned(), client: String::new() })
+}
+
 fn append() -> AppendEntriesRequest<Types> {
     AppendEntriesRequest { vote: vote(1, 1, true), prev_log_id: None, entries: vec![], leader_commit: None }
 }
@@ -36,7 +42,7 @@ async fn a_refused_connection_is_retried_after_a_pause() {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap().to_string();
     let (_folder, verifier) = verifier();
-    let mut peer = Peer::new(2, &address, &Transport::default(), verifier, SHORT);
+    let mut peer = peer(&address, verifier);
     let started = Instant::now();
     for _ in 0..3 {
         assert!(peer.stream_append(stream::pending(), option()).await.is_err());
@@ -49,13 +55,11 @@ async fn calls_to_an_unresponsive_peer_time_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (_folder, verifier) = verifier();
-    let mut peer = Peer::new(2, &address, &Transport::default(), verifier, SHORT);
+    let mut peer = peer(&address, verifier);
     let calls = async {
         assert!(peer.append_entries(append(), option()).await.is_err());
         assert!(peer.vote(VoteRequest::new(vote(2, 1, false), None), option()).await.is_err());
-        assert!(peer.pre_vote(VoteRequest::new(vote(2, 1, false), None), option()).await.is_err());
-        let transfer = TransferLeaderRequest::new(vote(1, 1, true), 2, Some(log_id(1, 1)));
-        assert!(peer.transfer_leader(transfer, option()).await.is_err());
+        assert!(Peer::pre_vote(&peer, &VoteRequest::new(vote(2, 1, false), None), SHORT).await.is_err());
         assert!(peer.stream_append(stream::pending(), option()).await.is_err());
     };
     timeout(Duration::from_secs(10), calls).await.expect("every call has a deadline");
@@ -87,7 +91,7 @@ async fn append_timeouts_grow_with_the_bytes_in_flight() {
 #[tokio::test]
 async fn an_invalid_address_is_reported_as_unreachable() {
     let (_folder, verifier) = verifier();
-    let mut peer = Peer::new(2, "not an address", &Transport::default(), verifier, SHORT);
+    let mut peer = peer("not an address", verifier);
     assert!(matches!(peer.append_entries(append(), option()).await, Err(RPCError::Unreachable(_))));
 }
 
@@ -100,7 +104,7 @@ async fn a_stream_is_not_polled_after_its_end() {
     writing.append([entry], IOFlushed::noop()).await.unwrap();
     let voters = VoterLogEnds::new(log);
     voters.note(2, 2, Some(log_id(1, 0)));
-    let peer = Peer { voters, ..Peer::new(2, "127.0.0.1:1", &Transport::default(), verifier, SHORT) };
+    let peer = Peer { voters, ..peer("127.0.0.1:1", verifier) };
     // Like the streams of openraft, this stream panics if it is polled after its end.
     let ended = Box::pin(stream::unfold((), async |()| None));
     let (answer, mut rest) = peer.first_of(ended).await;

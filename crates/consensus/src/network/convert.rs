@@ -5,15 +5,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mesarch_leader_core::{AgentContacts, Vitals};
 use mesarch_proto::raft as pb;
 use mesarch_state::digest_comparison::{CHECKPOINTS_KEPT, Checkpoint};
 use mesarch_storage::DiskId;
 use mesarch_storage::codec::{CodecError, EntryKind, entry_of, payload_parts};
 use mesarch_storage::types::{Entry, LogId, Types, Vote, log_id, vote};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, VoteRequest,
+    VoteResponse,
 };
+
+use crate::election::state::{Claim, Heartbeat};
 
 /// Error for a message that a master of this version never sends.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,7 +88,7 @@ pub(crate) fn to_append_reply(response: &AppendEntriesResponse<Types>) -> pb::Ap
         status: status.into(),
         last: last.map(to_log_id),
         vote: vote.map(to_vote),
-        behind_ms: 0,
+        ..Default::default()
     };
     match response {
         AppendEntriesResponse::Success => reply(pb::AppendStatus::Stored, None, None),
@@ -121,7 +124,8 @@ pub(crate) fn to_stream_reply(result: &StreamAppendResult<Types>, behind: Durati
         status: status.into(),
         last: last.map(to_log_id),
         vote: vote.map(to_vote),
-        behind_ms: u32::try_from(behind.as_millis()).unwrap_or(u32::MAX),
+        behind_ms: to_ms(behind),
+        ..Default::default()
     }
 }
 
@@ -138,17 +142,11 @@ pub(crate) fn stream_reply_of(reply: pb::AppendReply) -> Result<StreamAppendResu
 }
 
 pub(crate) fn to_vote_request(request: &VoteRequest<Types>) -> pb::VoteRequest {
-    pb::VoteRequest {
-        vote: Some(to_vote(&request.vote)),
-        last: request.last_log_id.as_ref().map(to_log_id),
-        leadership_transfer: request.leadership_transfer,
-    }
+    pb::VoteRequest { vote: Some(to_vote(&request.vote)), last: request.last_log_id.as_ref().map(to_log_id) }
 }
 
 pub(crate) fn vote_request_of(message: pb::VoteRequest) -> Result<VoteRequest<Types>, MessageError> {
-    let mut request = VoteRequest::new(vote_of(message.vote)?, message.last.map(log_id_of));
-    request.leadership_transfer = message.leadership_transfer;
-    Ok(request)
+    Ok(VoteRequest::new(vote_of(message.vote)?, message.last.map(log_id_of)))
 }
 
 pub(crate) fn to_vote_reply(response: &VoteResponse<Types>) -> pb::VoteReply {
@@ -163,49 +161,46 @@ pub(crate) fn vote_reply_of(reply: pb::VoteReply) -> Result<VoteResponse<Types>,
     Ok(VoteResponse::new(vote_of(reply.vote)?, reply.last.map(log_id_of), reply.granted))
 }
 
-pub(crate) fn to_transfer(request: &TransferLeaderRequest<Types>) -> pb::TransferRequest {
-    pb::TransferRequest {
-        leader: Some(to_vote(request.from_leader())),
-        to: *request.to_node_id(),
-        last: request.last_log_id().map(to_log_id),
-    }
+pub(crate) fn to_ms(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }
 
-pub(crate) fn transfer_of(
-    message: pb::TransferRequest,
-) -> Result<TransferLeaderRequest<Types>, MessageError> {
-    Ok(TransferLeaderRequest::new(vote_of(message.leader)?, message.to, message.last.map(log_id_of)))
+pub(crate) fn ms_of(ms: u32) -> Duration {
+    Duration::from_millis(ms.into())
 }
 
-pub(crate) fn to_transfer_reply(response: &TransferLeaderResponse<Types>) -> pb::TransferReply {
-    use openraft::raft::TransferLeaderError::{LogNotFlushed, VoteChanged};
-    let (status, vote, last) = match response {
-        Ok(()) => (pb::TransferStatus::Accepted, None, None),
-        Err(VoteChanged { actual, .. }) => (pb::TransferStatus::VoteChanged, Some(to_vote(actual)), None),
-        Err(LogNotFlushed { actual, .. }) => {
-            (pb::TransferStatus::LogBehind, None, actual.as_ref().map(to_log_id))
-        }
+pub(crate) fn to_heartbeat(Heartbeat { term, claim, vitals }: Heartbeat) -> pb::Heartbeat {
+    let claim = match claim {
+        Claim::None => None,
+        Claim::Leads => Some(pb::heartbeat::Claim::Leads(true)),
+        Claim::Resigns(successor) => Some(pb::heartbeat::Claim::Successor(successor)),
     };
-    pb::TransferReply { status: status.into(), vote, last }
+    pb::Heartbeat {
+        term,
+        claim,
+        delay_ms: to_ms(vitals.delay),
+        stall_ms: to_ms(vitals.stall),
+        lacks_resources: vitals.lacks_resources,
+        recent_agents: vitals.agents.recent,
+        steady_agents: vitals.agents.steady,
+        is_on_probation: vitals.is_on_probation,
+    }
 }
 
-/// Converts a reply to `request`, which contains the expected values for the errors.
-pub(crate) fn transfer_reply_of(
-    request: &TransferLeaderRequest<Types>,
-    reply: pb::TransferReply,
-) -> Result<TransferLeaderResponse<Types>, MessageError> {
-    use openraft::raft::TransferLeaderError::{LogNotFlushed, VoteChanged};
-    match reply.status() {
-        pb::TransferStatus::Accepted => Ok(Ok(())),
-        pb::TransferStatus::VoteChanged => {
-            Ok(Err(VoteChanged { expected: *request.from_leader(), actual: vote_of(reply.vote)? }))
-        }
-        pb::TransferStatus::LogBehind => {
-            let expected = request.last_log_id().copied();
-            Ok(Err(LogNotFlushed { expected, actual: reply.last.map(log_id_of) }))
-        }
-        pb::TransferStatus::Unspecified => Err(MessageError::Missing("status")),
-    }
+pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
+    let claim = match message.claim {
+        None | Some(pb::heartbeat::Claim::Leads(false)) => Claim::None,
+        Some(pb::heartbeat::Claim::Leads(true)) => Claim::Leads,
+        Some(pb::heartbeat::Claim::Successor(successor)) => Claim::Resigns(successor),
+    };
+    let vitals = Vitals {
+        delay: ms_of(message.delay_ms),
+        stall: ms_of(message.stall_ms),
+        lacks_resources: message.lacks_resources,
+        agents: AgentContacts { recent: message.recent_agents, steady: message.steady_agents },
+        is_on_probation: message.is_on_probation,
+    };
+    Heartbeat { term: message.term, claim, vitals }
 }
 
 pub(crate) fn to_digests(checkpoints: &[Checkpoint]) -> pb::Digests {
@@ -252,7 +247,6 @@ mod tests {
     use mesarch_storage::types::Membership;
     use mesarch_storage::{NodeInfo, Payload};
     use openraft::EntryPayload;
-    use openraft::raft::TransferLeaderError;
 
     use super::*;
 
@@ -297,22 +291,27 @@ mod tests {
         ] {
             assert_eq!(stream_reply_of(to_stream_reply(&result, Duration::MAX)).unwrap(), result);
         }
-        let request = TransferLeaderRequest::<Types>::new(vote(3, 1, true), 2, Some(log_id(3, 7)));
-        let (expected, actual) = (*request.from_leader(), vote(4, 2, false));
-        for response in [
-            Ok(()),
-            Err(TransferLeaderError::VoteChanged { expected, actual }),
-            Err(TransferLeaderError::LogNotFlushed { expected: Some(log_id(3, 7)), actual: None }),
-        ] {
-            assert_eq!(transfer_reply_of(&request, to_transfer_reply(&response)).unwrap(), response);
-        }
-        assert_eq!(transfer_of(to_transfer(&request)).unwrap(), request);
     }
 
     #[test]
-    fn votes_survive_encoding_with_the_transfer_flag() {
-        let mut request = VoteRequest::<Types>::new(vote(3, 1, false), Some(log_id(2, 2)));
-        request.leadership_transfer = true;
+    fn heartbeats_survive_encoding() {
+        let agents = AgentContacts { recent: 4, steady: 3 };
+        let vitals = Vitals {
+            delay: ms_of(1),
+            stall: ms_of(2),
+            lacks_resources: true,
+            agents,
+            is_on_probation: false,
+        };
+        for claim in [Claim::None, Claim::Leads, Claim::Resigns(2)] {
+            let heartbeat = Heartbeat { term: 7, claim, vitals };
+            assert_eq!(heartbeat_of(to_heartbeat(heartbeat)), heartbeat);
+        }
+    }
+
+    #[test]
+    fn votes_survive_encoding() {
+        let request = VoteRequest::<Types>::new(vote(3, 1, false), Some(log_id(2, 2)));
         assert_eq!(vote_request_of(to_vote_request(&request)).unwrap(), request);
         let response = VoteResponse::<Types>::new(vote(3, 1, false), None, true);
         assert_eq!(vote_reply_of(to_vote_reply(&response)).unwrap(), response);
@@ -341,7 +340,6 @@ mod tests {
         assert!(append_of(append).is_ok());
         assert!(vote_request_of(pb::VoteRequest::default()).is_err());
         assert!(vote_reply_of(pb::VoteReply::default()).is_err());
-        assert!(transfer_of(pb::TransferRequest::default()).is_err());
         assert!(append_reply_of(pb::AppendReply::default()).is_err());
         assert!(stream_reply_of(pb::AppendReply::default()).is_err());
         assert!(digests_of(pb::Digests { digests: vec![pb::StateDigest::default()] }).is_err());

@@ -5,6 +5,9 @@
 //! append that ends with the same entry, for example an append that only reports the commit index. A delayed answer
 //! could confirm a leader that the other nodes have already replaced, and this leader would serve stale reads. This
 //! module matches each answer to its own request. A read must pass both checks, openraft's and this one.
+//!
+//! Each answer says for how long the voter refuses all candidates. The lease counts this time from the moment at which the
+//! request was sent, which is earlier than its arrival.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +18,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
+
+use crate::election::peers::is_quorum;
 
 /// A point in time on the two clocks that measure a lease and the age of a state.
 ///
@@ -74,7 +79,8 @@ pub(crate) struct QuorumLease(Arc<Inner>);
 #[derive(Default)]
 struct Inner {
     next: AtomicU64,
-    newest: Mutex<BTreeMap<u64, LeaseRequest>>,
+    /// The requests, each with the lease that its answer has promised.
+    newest: Mutex<BTreeMap<u64, (LeaseRequest, Duration)>>,
 }
 
 impl QuorumLease {
@@ -88,14 +94,23 @@ impl QuorumLease {
         self.0.next.load(Ordering::SeqCst)
     }
 
-    /// Records that `node` has answered `lease_request` and accepts this leader. An answer to an older request than
-    /// the newest answered one changes nothing.
-    pub(crate) fn grant(&self, node: u64, lease_request: LeaseRequest) {
+    /// Records that `node` has answered `lease_request`, accepts this leader, and has promised `lease`. An answer to an
+    /// older request than the newest answered one changes nothing.
+    pub(crate) fn grant(&self, node: u64, lease_request: LeaseRequest, lease: Duration) {
         let mut newest = self.0.newest.lock();
-        let known = newest.entry(node).or_insert(lease_request);
-        if lease_request.number > known.number {
-            *known = lease_request;
+        let known = newest.entry(node).or_insert((lease_request, lease));
+        if lease_request.number > known.0.number {
+            *known = (lease_request, lease);
         }
+    }
+
+    /// Returns true if a quorum of every set in `voters` still keeps its promise to this node (`me`), the leader of `term`.
+    pub(crate) fn is_valid(&self, me: u64, term: u64, voters: &[BTreeSet<u64>]) -> bool {
+        let (newest, now) = (self.0.newest.lock(), LeaseTime::now());
+        let holds = |(request, lease): &(LeaseRequest, Duration)| {
+            request.term == term && now.since(request.at) < *lease
+        };
+        is_quorum(voters, |voter| voter == me || newest.get(&voter).is_some_and(holds))
     }
 
     /// Returns the newest request that a quorum of every set in `voters` has answered, with this node (`me`) as the
@@ -107,7 +122,7 @@ impl QuorumLease {
         let myself = LeaseRequest { term, number: u64::MAX, at: LeaseTime::now() };
         let granted = |voter: &u64| match *voter == me {
             true => Some(myself),
-            false => newest.get(voter).copied().filter(|lease_request| lease_request.term == term),
+            false => newest.get(voter).map(|(request, _)| *request).filter(|request| request.term == term),
         };
         let of_set = |set: &BTreeSet<u64>| {
             let mut all: Vec<LeaseRequest> = set.iter().filter_map(granted).collect();
@@ -131,6 +146,16 @@ mod tests {
     }
 
     #[test]
+    fn the_lease_lasts_as_long_as_the_voters_have_promised() {
+        let (lease, hour) = (QuorumLease::default(), Duration::from_secs(3600));
+        let is_valid = |term| lease.is_valid(1, term, &[BTreeSet::from([1, 2, 3])]);
+        lease.grant(2, lease.ask(7), Duration::ZERO);
+        assert!(!is_valid(7), "an answer without a promise");
+        lease.grant(3, lease.ask(7), hour);
+        assert!(is_valid(7) && !is_valid(8));
+    }
+
+    #[test]
     fn the_slowest_member_of_the_fastest_quorum_sets_the_lease() {
         let lease = QuorumLease::default();
         let number = |voters: &[&[u64]]| {
@@ -140,15 +165,15 @@ mod tests {
         assert_eq!(number(&[&[1]]), Some(u64::MAX), "alone it needs nobody");
         assert_eq!(number(&[&[1, 2, 3]]), None);
         let requests: Vec<LeaseRequest> = (0..4).map(|_| lease.ask(7)).collect();
-        lease.grant(2, requests[3]);
-        lease.grant(3, requests[1]);
-        lease.grant(3, requests[0]);
+        lease.grant(2, requests[3], Duration::ZERO);
+        lease.grant(3, requests[1], Duration::ZERO);
+        lease.grant(3, requests[0], Duration::ZERO);
         assert_eq!(number(&[&[1, 2, 3]]), Some(3), "one other is enough");
         assert_eq!(number(&[&[1, 2, 3, 4, 5]]), Some(1), "an older answer takes nothing back");
         assert_eq!(number(&[&[2, 3]]), Some(1), "it does not vote itself");
         assert_eq!(number(&[&[1, 2, 3], &[1, 3, 4]]), Some(1), "both sets have to grant it");
         assert_eq!(number(&[&[1, 2, 3], &[1, 4, 5]]), None);
-        lease.grant(2, lease.ask(6));
+        lease.grant(2, lease.ask(6), Duration::ZERO);
         assert_eq!(number(&[&[1, 2, 3]]), Some(1), "what was granted in another term does not count");
         assert_eq!(lease.next(), 5);
     }

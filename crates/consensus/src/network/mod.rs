@@ -7,8 +7,7 @@
 //! [`transport`] admits only peers with the certificate of a master.
 //!
 //! Every call has a timeout and every connection has keepalive pings, so a network partition never blocks a call or a
-//! stream forever. Large log entries do not delay heartbeats and votes: openraft uses a separate client, with its own
-//! connection, for each of them.
+//! stream forever. Each [`link`] to a member has two connections, which stay open.
 
 mod admission;
 mod append_timeouts;
@@ -17,9 +16,11 @@ mod connection;
 pub(crate) mod convert;
 mod handshakes;
 pub(crate) mod leader_lease;
+pub(crate) mod link;
 #[cfg(not(feature = "turmoil"))]
 mod listener;
 pub(crate) mod peer_verifier;
+mod resolver;
 pub(crate) mod server;
 mod snapshot_transfers;
 pub(crate) mod staleness;
@@ -37,16 +38,14 @@ use crate::proposer::ENTRY_BYTES_MAX;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for the answer to a keepalive ping. The connection is closed after it.
 const KEEPALIVE_DEADLINE: Duration = Duration::from_secs(2);
-/// Timeout for opening a connection.
-const CONNECT_DEADLINE: Duration = Duration::from_millis(200);
 /// Timeout for the answer to an append in a stream. The time to transfer its entries, and those sent before it, at
-/// [`APPEND_RATE`] is added. A slow disk answers within this timeout.
-const APPEND_DEADLINE: Duration = Duration::from_secs(3);
+/// [`APPEND_RATE`] is added. A slow disk answers within this timeout. Keepalive pings detect a dead connection earlier.
+const APPEND_DEADLINE: Duration = Duration::from_secs(10);
 /// Minimum throughput that is assumed for the network and for disks, in bytes of entries per second.
 ///
 /// A slower connection still replicates small entries, but breaks while it transfers a large one: data in the socket
 /// buffers also delays the answers to keepalive pings.
-const APPEND_RATE: u64 = 4 << 20;
+pub(crate) const APPEND_RATE: u64 = 4 << 20;
 /// Timeout for the next part of a snapshot. It is also the timeout for a whole transfer, after adding the time that the
 /// transfer takes at [`SNAPSHOT_RATE`].
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(15);

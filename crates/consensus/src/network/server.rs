@@ -11,19 +11,20 @@ use mesarch_proto::raft::raft_server::Raft as RaftService;
 use mesarch_storage::restore::TERMS_SKIPPED;
 use mesarch_storage::snapshot::IncomingSnapshot;
 use mesarch_storage::types::Vote;
-use mesarch_storage::{SnapshotFile, SnapshotStore, Types};
+use mesarch_storage::{Log, SnapshotFile, SnapshotStore, Types};
 use mesarch_types::NodeId;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{Admission, Sender};
 use super::connection::Connection;
 use super::convert::{
-    MessageError, append_of, digests_of, disks_of, to_append_reply, to_digests, to_disks, to_stream_reply,
-    to_transfer_reply, to_vote, to_vote_reply, transfer_of, vote_of, vote_request_of,
+    MessageError, append_of, digests_of, disks_of, heartbeat_of, to_append_reply, to_digests, to_disks,
+    to_heartbeat, to_ms, to_stream_reply, to_vote, to_vote_reply, vote_of, vote_request_of,
 };
 use super::handshakes::{HANDSHAKES_MAX, Handshakes};
 use super::leader_lease::LeaseTime;
@@ -33,13 +34,16 @@ use super::tcp::{AcceptedConnections, TcpStream};
 use super::transport::Transport;
 use super::{KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, SNAPSHOT_DEADLINE, WINDOW_BYTES};
 use crate::blocking::run_blocking;
+use crate::election::{Election, update};
 use crate::removal_watcher::{MembershipStatus, standing_of};
-use crate::resource_guard::ResourceExhausted;
 use crate::state_digest::DigestExchange;
 use crate::state_machine::{Raft, Snapshot};
 
 /// Timeout for openraft's answer to one message. openraft answers from memory, after at most one disk sync.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
+/// Maximum time for which a candidate's request waits while this node has a leader. The candidate may have noticed the
+/// leader's end or its resignation a moment earlier.
+const VOTE_WAIT: Duration = Duration::from_millis(100);
 
 /// Maximum number of unanswered appends in a stream. The stream ends at this limit, which openraft does not reach.
 const UNANSWERED_MAX: usize = 4096;
@@ -115,21 +119,35 @@ pub(crate) struct Service {
     pub(crate) staleness: StalenessTracker,
     /// Index of the last entry that this node has applied.
     pub(crate) applied: watch::Receiver<u64>,
-    /// The newest term in which this node refused a candidate because the candidate's log was shorter.
-    pub(crate) outrun: watch::Sender<u64>,
-    /// The exhausted resource of this node, if there is one.
-    pub(crate) full: watch::Receiver<Option<ResourceExhausted>>,
+    pub(crate) log: Log,
+    pub(crate) election: Election,
     /// The highest feature level that this node supports.
     pub(crate) level: u32,
     /// `host:port` at which this node serves clients.
     pub(crate) client: String,
 }
 
-type Replies = Pin<Box<dyn Stream<Item = Result<pb::AppendReply, Status>> + Send>>;
+type Replies<T = pb::AppendReply> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl RaftService for Service {
     type StreamAppendStream = Replies;
+    type HeartbeatsStream = Replies<pb::Heartbeat>;
+
+    async fn heartbeats(
+        &self,
+        request: Request<Streaming<pb::Heartbeat>>,
+    ) -> Result<Response<Self::HeartbeatsStream>, Status> {
+        let from = sender(&request)?;
+        let (raft, verifier, election) = (self.raft.clone(), self.verifier.clone(), self.election.clone());
+        let answers = request.into_inner().map(move |message| {
+            let (heartbeat, now) = (heartbeat_of(message?), Instant::now());
+            check_term(&raft, &verifier, heartbeat.term)?;
+            election.send_modify(|state| state.heard(from, &heartbeat, now));
+            Ok(to_heartbeat(election.borrow().heartbeat(now)))
+        });
+        Ok(Response::new(Box::pin(answers)))
+    }
 
     async fn stream_append(
         &self,
@@ -138,25 +156,29 @@ impl RaftService for Service {
         let from = sender(&request)?;
         // Answers arrive in the order of the appends, so a queue matches them.
         let (notices, mut answered) = mpsc::channel(UNANSWERED_MAX);
-        let (raft, verifier) = (self.raft.clone(), self.verifier.clone());
+        let (raft, verifier, election) = (self.raft.clone(), self.verifier.clone(), self.election.clone());
         let appends = request.into_inner().scan((), move |(), message| {
             let append = message.and_then(|message| append_of(message).map_err(invalid));
-            let append =
-                append.and_then(|append| check_term(&raft, &verifier, &append.vote).map(|()| append));
+            let append = append
+                .and_then(|append| check_term(&raft, &verifier, append.vote.leader_id.term).map(|()| append));
             let append =
                 append.inspect_err(|status| tracing::debug!(from, %status, "an append stream ended")).ok();
             // End the stream if its answers are no longer read, or if there are more than `UNANSWERED_MAX` unanswered
             // appends.
-            future::ready(append.filter(|append| notices.try_send(commit_notice(append)).is_ok()))
+            future::ready(append.filter(|append| notices.try_send(Arrival::of(append, &election)).is_ok()))
         });
         let staleness = self.staleness.clone();
         let replies =
             self.raft.stream_append(appends).map(move |answer| -> Result<pb::AppendReply, Status> {
                 let result = answer.map_err(unavailable)?;
-                if let (Ok((committed, at)), Ok(_)) = (answered.try_recv(), &result) {
-                    staleness.note(committed, at);
+                let arrival = answered.try_recv().map_err(unavailable)?;
+                if result.is_ok() {
+                    staleness.note(arrival.committed, arrival.at);
                 }
-                Ok(to_stream_reply(&result, staleness.behind()))
+                Ok(pb::AppendReply {
+                    lease_ms: arrival.lease_ms,
+                    ..to_stream_reply(&result, staleness.behind())
+                })
             });
         Ok(Response::new(Box::pin(replies) as Replies))
     }
@@ -164,40 +186,31 @@ impl RaftService for Service {
     async fn append(&self, request: Request<pb::AppendRequest>) -> Result<Response<pb::AppendReply>, Status> {
         let append = append_of(request.into_inner()).map_err(invalid)?;
         self.check_term(&append.vote)?;
-        let (committed, at) = commit_notice(&append);
+        let Arrival { committed, at, lease_ms } = Arrival::of(&append, &self.election);
         let answer = within(self.raft.append_entries(append)).await?.map_err(unavailable)?;
         if matches!(answer, AppendEntriesResponse::Success) {
             self.staleness.note(committed, at);
         }
-        Ok(Response::new(to_append_reply(&answer)))
+        Ok(Response::new(pb::AppendReply { lease_ms, ..to_append_reply(&answer) }))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
-        let vote = vote_request_of(request.into_inner()).map_err(invalid)?;
-        self.check_term(&vote.vote)?;
-        let (term, last_log_id) = (vote.vote.leader_id.term, vote.last_log_id);
-        let answer = within(self.raft.vote(vote)).await?.map_err(unavailable)?;
-        if !answer.vote_granted && answer.last_log_id > last_log_id {
-            self.outrun.send_if_modified(|newest| term > std::mem::replace(newest, term.max(*newest)));
+        let mut vote = self.candidate_request(request).await?;
+        if !update(&self.election, |state| state.admit_vote(vote.vote.leader_id.term, Instant::now())) {
+            return Ok(self.vote_reply(false));
         }
+        // The lease is checked above. The flag keeps openraft from applying its own, which is much longer.
+        vote.leadership_transfer = true;
+        let answer = within(self.raft.vote(vote)).await?.map_err(unavailable)?;
         Ok(Response::new(to_vote_reply(&answer)))
     }
 
     async fn pre_vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
-        let vote = vote_request_of(request.into_inner()).map_err(invalid)?;
-        self.check_term(&vote.vote)?;
-        let answer = within(self.raft.pre_vote(vote)).await?.map_err(unavailable)?;
-        Ok(Response::new(to_vote_reply(&answer)))
-    }
-
-    async fn transfer(
-        &self,
-        request: Request<pb::TransferRequest>,
-    ) -> Result<Response<pb::TransferReply>, Status> {
-        let transfer = transfer_of(request.into_inner()).map_err(invalid)?;
-        self.check_term(transfer.from_leader())?;
-        let answer = within(self.raft.handle_transfer_leader(transfer)).await?.map_err(unavailable)?;
-        Ok(Response::new(to_transfer_reply(&answer)))
+        let from = sender(&request)?;
+        let (theirs, ours) = (self.candidate_request(request).await?.last_log_id, self.log.last());
+        Ok(self.vote_reply(update(&self.election, |state| {
+            state.grant_pre_vote(from, theirs, ours, Instant::now())
+        })))
     }
 
     async fn install_snapshot(
@@ -222,8 +235,7 @@ impl RaftService for Service {
         &self,
         _: Request<pb::KnownLevelRequest>,
     ) -> Result<Response<pb::KnownLevelReply>, Status> {
-        let lacks_resources = self.full.borrow().is_some();
-        Ok(Response::new(pb::KnownLevelReply { level: self.level, lacks_resources }))
+        Ok(Response::new(pb::KnownLevelReply { level: self.level }))
     }
 
     async fn standing(
@@ -253,9 +265,20 @@ impl RaftService for Service {
     }
 }
 
-/// Returns the commit index of an append, and the current time as its arrival time.
-fn commit_notice(append: &AppendEntriesRequest<Types>) -> (u64, LeaseTime) {
-    (append.leader_commit.map_or(0, |id| id.index), LeaseTime::now())
+/// Facts from the arrival of an append that are needed for its answer.
+struct Arrival {
+    /// The leader's commit index.
+    committed: u64,
+    at: LeaseTime,
+    /// The lease that this node promises.
+    lease_ms: u32,
+}
+
+impl Arrival {
+    fn of(append: &AppendEntriesRequest<Types>, election: &Election) -> Self {
+        let lease_ms = to_ms(election.borrow().promise(append.vote.leader_id.term, Instant::now()));
+        Self { committed: append.leader_commit.map_or(0, |id| id.index), at: LeaseTime::now(), lease_ms }
+    }
 }
 
 /// Returns the node id of the sender of an admitted request.
@@ -266,13 +289,12 @@ fn sender<T>(request: &Request<T>) -> Result<u64, Status> {
 
 /// Rejects a term that neither elections nor a restore can have reached. Terms are stored and never fall, so the highest
 /// possible term would end all elections for good. A node without a log has no term to compare with.
-fn check_term(raft: &Raft, verifier: &PeerVerifier, vote: &Vote) -> Result<(), Status> {
+fn check_term(raft: &Raft, verifier: &PeerVerifier, theirs: u64) -> Result<(), Status> {
     let metrics = raft.metrics();
     let (ours, has_log) = {
         let metrics = metrics.borrow_watched();
         (metrics.current_term, metrics.last_log_index.is_some())
     };
-    let theirs = vote.leader_id.term;
     if has_log && theirs.saturating_sub(ours) > TERMS_SKIPPED {
         return Err(verifier.refuse(&Refusal::TermTooHigh { theirs, ours }));
     }
@@ -281,7 +303,25 @@ fn check_term(raft: &Raft, verifier: &PeerVerifier, vote: &Vote) -> Result<(), S
 
 impl Service {
     fn check_term(&self, vote: &Vote) -> Result<(), Status> {
-        check_term(&self.raft, &self.verifier, vote)
+        check_term(&self.raft, &self.verifier, vote.leader_id.term)
+    }
+
+    /// Checks the request of a candidate, and waits up to [`VOTE_WAIT`] while this node has a leader.
+    async fn candidate_request(
+        &self,
+        request: Request<pb::VoteRequest>,
+    ) -> Result<VoteRequest<Types>, Status> {
+        let vote = vote_request_of(request.into_inner()).map_err(invalid)?;
+        self.check_term(&vote.vote)?;
+        let mut election = self.election.subscribe();
+        drop(timeout(VOTE_WAIT, election.wait_for(|state| !state.has_leader(Instant::now()))).await);
+        Ok(vote)
+    }
+
+    /// Returns an answer to a candidate without asking Raft, which may be waiting for the disk.
+    fn vote_reply(&self, is_granted: bool) -> Response<pb::VoteReply> {
+        let vote = self.raft.metrics().borrow_watched().vote;
+        Response::new(to_vote_reply(&VoteResponse::new(vote, self.log.last(), is_granted)))
     }
 
     /// Receives a snapshot and stores it in a file.
@@ -311,7 +351,7 @@ impl Service {
 async fn next_part(
     parts: &mut Streaming<pb::SnapshotPart>,
 ) -> Result<Option<pb::snapshot_part::Part>, Status> {
-    let next = tokio::time::timeout(SNAPSHOT_DEADLINE, parts.message()).await;
+    let next = timeout(SNAPSHOT_DEADLINE, parts.message()).await;
     match next
         .map_err(|_| Status::deadline_exceeded("the next part of the snapshot did not arrive in time"))??
     {
@@ -334,7 +374,7 @@ async fn blocking<T: Send + 'static>(
 
 /// Waits for an answer of openraft, at most for [`ANSWER_DEADLINE`].
 async fn within<T>(answer: impl Future<Output = T>) -> Result<T, Status> {
-    let answered = tokio::time::timeout(ANSWER_DEADLINE, answer).await;
+    let answered = timeout(ANSWER_DEADLINE, answer).await;
     answered.map_err(|_| Status::deadline_exceeded("Raft did not answer in time"))
 }
 

@@ -1,24 +1,17 @@
 //! TCP connections between masters: of the kernel, or of a simulated network with the feature `turmoil`.
 
 #[cfg(not(feature = "turmoil"))]
-pub(crate) use kernel::{AcceptedConnections, TcpListener, TcpStream, accept, lazily};
+pub(crate) use kernel::{AcceptedConnections, TcpListener, TcpStream, accept};
 #[cfg(feature = "turmoil")]
-pub(crate) use simulated::{AcceptedConnections, TcpListener, TcpStream, accept, lazily, timeless};
+pub(crate) use simulated::{AcceptedConnections, TcpListener, TcpStream, accept, timeless};
 
 #[cfg(not(feature = "turmoil"))]
 mod kernel {
     use std::io;
 
     pub(crate) use tokio::net::{TcpListener, TcpStream};
-    use tonic::transport::{Channel, Endpoint};
 
     pub(crate) use crate::network::listener::AcceptedConnections;
-    use crate::network::transport::Transport;
-
-    /// Creates a channel that connects when it is first used.
-    pub(crate) fn lazily(endpoint: Endpoint, transport: &Transport) -> Channel {
-        endpoint.connect_with_connector_lazy(transport.connector())
-    }
 
     /// Starts to accept connections.
     pub(crate) fn accept(listener: TcpListener) -> io::Result<AcceptedConnections> {
@@ -32,23 +25,10 @@ mod simulated {
     use std::pin::Pin;
 
     use futures::{Stream, stream};
-    use hyper_util::rt::TokioIo;
     use tonic::body::Body;
-    use tonic::codegen::http::{HeaderValue, Response, Uri, header::DATE};
-    use tonic::transport::{Channel, Endpoint};
+    use tonic::codegen::http::{HeaderValue, Response, header::DATE};
     use tower::util::MapResponseLayer;
     pub(crate) use turmoil::net::{TcpListener, TcpStream};
-
-    use crate::network::{CONNECT_DEADLINE, transport::Transport};
-
-    pub(crate) fn lazily(endpoint: Endpoint, _: &Transport) -> Channel {
-        endpoint.connect_timeout(CONNECT_DEADLINE).connect_with_connector_lazy(tower::service_fn(
-            async |uri: Uri| {
-                let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-                TcpStream::connect(address).await.map(TokioIo::new)
-            },
-        ))
-    }
 
     /// Replaces the `Date` header of every response with a constant. The original header contains the time of the real
     /// clock, and its encoded length varies, so that runs with the same seed would differ.

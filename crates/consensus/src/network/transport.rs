@@ -6,10 +6,11 @@ use futures::future::{BoxFuture, FutureExt};
 use mesarch_security::{Connector, Identity, Io, MachineRole, SecurityMode, Stream};
 use tokio::time::timeout;
 
-use super::CONNECT_DEADLINE;
+use super::link::CONNECT_DEADLINE;
+use super::tcp::TcpStream;
 
 /// Timeout for a TLS handshake, on both sides.
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(2);
+const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(3);
 
 /// The way in which a master connects to the others. The default is without TLS.
 #[derive(Clone, Debug, Default)]
@@ -22,10 +23,18 @@ impl Transport {
         Self(Some((identity, mode)))
     }
 
-    #[cfg_attr(feature = "turmoil", expect(dead_code, reason = "the simulated network has no TLS"))]
-    pub(super) fn connector(&self) -> Connector {
+    /// Connects to the master at `address`.
+    pub(super) async fn connect(&self, address: String) -> io::Result<Stream> {
+        // The simulated network has its own sockets, and no TLS.
+        if cfg!(feature = "turmoil") {
+            return Ok(Box::new(timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await??));
+        }
         let connector = self.0.as_ref().map(|(identity, mode)| Connector::of_machine(identity, *mode));
-        connector.unwrap_or_default().connect_timeout(CONNECT_DEADLINE).handshake_timeout(HANDSHAKE_DEADLINE)
+        let connector = connector
+            .unwrap_or_default()
+            .connect_timeout(CONNECT_DEADLINE)
+            .handshake_timeout(HANDSHAKE_DEADLINE);
+        Ok(connector.connect(&address).await?.0)
     }
 
     /// Authenticates the peer of a new connection. The returned future completes when the peer is not trusted any more.

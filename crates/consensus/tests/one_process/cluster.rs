@@ -490,3 +490,21 @@ async fn a_leader_with_low_disk_space_transfers_its_leadership() {
     cluster.commit_but(Some(1), 2).await;
     cluster.halt_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_of_the_staleness_do_not_block_commits() {
+    let mut cluster = Cluster::start(1, plain).await;
+    cluster.commit(0).await;
+    let (handle, (finish, finished)) = (cluster.handle(1).clone(), std::sync::mpsc::channel::<()>());
+    let reader = std::thread::spawn(move || {
+        while finished.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+            assert!(handle.staleness().is_some());
+        }
+    });
+    for number in 1..300 {
+        cluster.commit(number).await;
+    }
+    drop(finish);
+    reader.join().unwrap();
+    cluster.halt_all().await;
+}

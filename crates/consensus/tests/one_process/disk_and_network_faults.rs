@@ -81,7 +81,7 @@ async fn a_leader_with_a_hanging_disk_loses_no_commands() {
     cluster.commit(0).await;
     let (old, term) = cluster.leader().await;
     set(&cluster, old, Fault::Hangs);
-    // The other two disks form a majority, so the leader continues until its queue of unwritten entries is full.
+    // The other two disks form a majority, so the leader continues until it hands over.
     let committed = commit_until_replaced(&cluster, old, term).await;
     assert!(!committed.is_empty(), "it led on for a while");
     cluster.commit_but(Some(old), u64::MAX).await;
@@ -96,13 +96,14 @@ async fn a_leader_with_a_hanging_disk_loses_no_commands() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_hanging_disk_is_not_healthy() {
-    let mut cluster = Cluster::start(3, slow_timers).await;
+    // One of two voters cannot be elected without the other, so this leader stays.
+    let mut cluster = Cluster::start(2, slow_timers).await;
     cluster.commit(0).await;
-    let (leader, _) = cluster.leader().await;
+    let (leader, term) = cluster.leader().await;
     let is_healthy = || Some(cluster.handle(leader).health().get(&NodeId(leader))?.healthy);
     assert_eq!(is_healthy(), Some(true));
     set(&cluster, leader, Fault::Hangs);
-    cluster.commit(1).await;
+    let _waits = cluster.handle(leader).propose(term, command(1)).await.unwrap();
     until(|| is_healthy().filter(|healthy| !healthy)).await;
     set(&cluster, leader, Fault::None);
     until(|| is_healthy().filter(|healthy| *healthy)).await;

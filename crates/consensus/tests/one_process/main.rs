@@ -11,5 +11,6 @@ mod disk_and_network_faults;
 mod faults;
 mod large;
 mod members;
+mod sick_nodes;
 mod support;
 mod wire;

@@ -16,19 +16,27 @@ pub(crate) async fn backup(
     stale: bool,
 ) -> Result<SnapshotFile, ApiError> {
     require_admin(&context.caller)?;
-    let consensus = &server.consensus;
     if stale {
         tracing::info!(principal = context.caller.name(), address = %context.client.address, "sending a snapshot");
-    } else {
-        Operator::at_leader(server, context)
-            .await?
-            .note(BACKUP_ACTION, "state".to_owned(), Default::default())
-            .await;
-        consensus.read_barrier().await.map_err(|error| ApiError::Unavailable(error.to_string()))?;
+        return snapshot(server).await;
     }
-    consensus.snapshot().await.map_err(|error| match error {
+    let operator = Operator::at_leader(server, context).await?;
+    operator.note(BACKUP_ACTION, "state".to_owned(), Default::default()).await;
+    let newest = async {
+        server.consensus.read_barrier().await.map_err(|error| ApiError::Unavailable(error.to_string()))?;
+        snapshot(server).await
+    };
+    // A leader whose disk hangs hands over. The client then repeats its request at the next one.
+    tokio::select! {
+        snapshot = newest => snapshot,
+        () = operator.leader.ended() => Err(ApiError::NoLeader),
+    }
+}
+
+async fn snapshot(server: &ServerContext) -> Result<SnapshotFile, ApiError> {
+    server.consensus.snapshot().await.map_err(|error| match error {
         SnapshotError::Empty => ApiError::Conflict(error.to_string()),
         SnapshotError::TimedOut => ApiError::Late(error.to_string()),
-        SnapshotError::Stopped => ApiError::Unavailable(error.to_string()),
+        SnapshotError::Stopped | SnapshotError::DiskHangs => ApiError::Unavailable(error.to_string()),
     })
 }

@@ -1,6 +1,10 @@
 //! The gRPC service for agents: their links to the leader, and a stream that announces the current leader.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
@@ -11,7 +15,8 @@ use mesarch_http_server::{
 };
 use mesarch_leader_core::{Input, LinkHandshake};
 use mesarch_proto::link::{
-    ExecutorMessage, FromAgent, LeaderChange, ToAgent, agent_link_server::SERVICE_NAME, from_agent::Kind,
+    CheckInReply, CheckInRequest, ExecutorMessage, FromAgent, LeaderChange, ToAgent,
+    agent_link_server::SERVICE_NAME, from_agent::Kind,
 };
 use mesarch_proto::wire::Records;
 use mesarch_security::{Fingerprint, SecurityMode};
@@ -66,6 +71,9 @@ impl BytesService for Service {
             "WatchLeader" => {
                 Some(Method::Streaming(|service, _| async move { Ok(service.watch_leader()) }.boxed()))
             }
+            "CheckIn" => {
+                Some(Method::Unary(|service, request| async move { service.check_in(request) }.boxed()))
+            }
             _ => None,
         }
     }
@@ -105,6 +113,21 @@ impl Service {
             Reader { server: self.server.clone(), leader, link, key, agent: None, _keyless: keyless };
         tokio::spawn(reader.run(Messages { stream, bodies: self.bodies, last: None }));
         Ok(encoded(outgoing(queue)))
+    }
+
+    fn check_in(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+        let client = context(&request)?.client;
+        let peer = &client.peer;
+        let key = peer.fingerprint().and_then(|key| stored_key(&self.server, key));
+        let nonce = key.filter(|key| key.revocation.is_none()).map(|key| key.nonce);
+        if nonce.is_none() && self.server.keys.mode == SecurityMode::Required {
+            return Err(unknown_key(peer.is_encrypted));
+        }
+        let request = CheckInRequest::decode(request.into_inner())
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let agents = self.server.newest().state.counts().agents;
+        let next = self.server.check_ins.check_in(nonce.ok_or(request.process), agents, Instant::now());
+        Ok(Response::new(CheckInReply { next_ms: next.as_millis() as u64 }.encode_to_vec().into()))
     }
 
     fn watch_leader(&self) -> Response<Outgoing<Bytes>> {

@@ -106,13 +106,15 @@ pub(crate) struct Arguments {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Times, such as 500ms, 5secs or 10mins")]
 struct Timing {
-    /// Interval between the leader's heartbeats
+    /// Interval between the heartbeats of a master
     #[arg(long, default_value_t = Span::from_ms(Options::default().heartbeat_ms), value_name = "TIME")]
     heartbeat: Span,
-    /// Minimum delay between the end of the leader's lease and an election
+    /// Minimum delay between the end of the leader's lease and an election. Slow networks and disks extend all timeouts
+    /// of elections by themselves
     #[arg(long, default_value_t = Span::from_ms(Options::default().election_min_ms), value_name = "TIME")]
     election_min: Span,
-    /// Maximum delay between the end of the leader's lease and an election; also the duration of the lease
+    /// Maximum delay between the end of the leader's lease and an election; also the time after the leader's heartbeat for
+    /// which this master refuses all candidates
     #[arg(long, default_value_t = Span::from_ms(Options::default().election_max_ms), value_name = "TIME")]
     election_max: Span,
     /// Minimum time for frameworks to subscribe again after a change of leader, before any of them expires

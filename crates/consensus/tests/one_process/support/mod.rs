@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,13 +17,14 @@ use mesarch_consensus::{
     Compaction, Consensus, Deps, Handle, NodeId, NodeInfo, Options, ProposalError, RunningNode, StartError,
     Timing,
 };
+use mesarch_leader_core::AgentContacts;
 use mesarch_storage::{DiskError, LogBackend, MemoryLog, SledLog};
 use parking_lot::Mutex;
 pub(crate) use register::{CHECKPOINT_EVERY, EntryMs, History, Register, clock, command};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -35,6 +37,8 @@ pub(crate) struct Node {
     pub(crate) running: RunningNode,
     pub(crate) history: History,
     pub(crate) entry_ms: EntryMs,
+    /// Number of the agents that reach the node.
+    pub(crate) agents: Arc<AtomicU32>,
 }
 
 /// A proxy for connections from one node to another, which can interrupt them.
@@ -42,6 +46,9 @@ struct Cable {
     address: String,
     whole: watch::Sender<bool>,
     carrier: JoinHandle<()>,
+    lanes: Lanes,
+    /// Number of all accepted connections.
+    accepted: Arc<AtomicU32>,
     _port: TcpSocket,
 }
 
@@ -57,11 +64,20 @@ const RETRANSMITTED_AFTER: Duration = Duration::from_millis(200);
 /// be far too low.
 const MADE_UP_FOR: Duration = Duration::from_millis(200);
 
-/// Bandwidth and losses of a proxy.
+/// Size above which a piece of data counts as a large packet.
+const MTU_BYTES: usize = 1200;
+
+/// Bandwidth, delay and losses of a proxy.
 #[derive(Clone, Copy)]
 pub(crate) struct Speed {
-    bytes_per_second: u64,
-    loses: bool,
+    pub(crate) bytes_per_second: u64,
+    /// Delay in each direction.
+    pub(crate) delay: Duration,
+    pub(crate) loses: bool,
+}
+
+impl Speed {
+    pub(crate) const FAST: Self = Self { bytes_per_second: 1 << 30, delay: Duration::ZERO, loses: false };
 }
 
 /// One direction of a proxy. All its connections share the bandwidth.
@@ -69,12 +85,21 @@ struct Lane {
     bytes_per_second: u64,
     /// Time at which the direction is free again, and the number of pieces forwarded so far.
     free: Mutex<(Instant, u64)>,
+    delay: Duration,
     loses: bool,
+    /// If set, a connection carries nothing more after its first large packet.
+    loses_large: AtomicBool,
 }
 
 impl Lane {
-    fn new(Speed { bytes_per_second, loses }: Speed) -> Arc<Self> {
-        Arc::new(Self { bytes_per_second, free: Mutex::new((Instant::now(), 0)), loses })
+    fn new(Speed { bytes_per_second, delay, loses }: Speed) -> Arc<Self> {
+        Arc::new(Self {
+            bytes_per_second,
+            free: Mutex::new((Instant::now(), 0)),
+            delay,
+            loses,
+            loses_large: AtomicBool::new(false),
+        })
     }
 
     async fn carry(&self, bytes: usize) {
@@ -96,15 +121,33 @@ impl Lane {
         mut from: impl AsyncRead + Unpin,
         mut to: impl AsyncWrite + Unpin,
     ) -> io::Result<()> {
-        let mut piece = vec![0; PIECE_BYTES];
-        loop {
-            let count = from.read(&mut piece).await?;
-            if count == 0 {
-                return to.shutdown().await;
+        // A delayed direction holds many pieces. Any other one must not hide its bandwidth behind a buffer.
+        let (sent, mut under_way) = mpsc::channel(if self.delay.is_zero() { 1 } else { 1024 });
+        let send = async move {
+            let mut piece = vec![0; PIECE_BYTES];
+            loop {
+                let count = from.read(&mut piece).await?;
+                if count > MTU_BYTES && self.loses_large.load(Ordering::Relaxed) {
+                    std::future::pending::<()>().await;
+                }
+                self.carry(count).await;
+                if count == 0
+                    || sent.send((Instant::now() + self.delay, piece[..count].to_vec())).await.is_err()
+                {
+                    return Ok(());
+                }
             }
-            self.carry(count).await;
-            to.write_all(&piece[..count]).await?;
-        }
+        };
+        let deliver = async {
+            while let Some((arrives, piece)) = under_way.recv().await {
+                if arrives > Instant::now() {
+                    tokio::time::sleep_until(arrives).await;
+                }
+                to.write_all(&piece).await?;
+            }
+            to.shutdown().await
+        };
+        tokio::try_join!(send, deliver).map(drop)
     }
 }
 
@@ -114,8 +157,9 @@ impl Cable {
         let address = listener.local_addr().unwrap().to_string();
         let whole = watch::Sender::new(true);
         let lanes = speed.map(|speed| (Lane::new(speed), Lane::new(speed)));
-        let carrier = tokio::spawn(carry(listener, to, whole.clone(), lanes));
-        Self { address, whole, carrier, _port: port }
+        let accepted = Arc::<AtomicU32>::default();
+        let carrier = tokio::spawn(carry(listener, to, whole.clone(), lanes.clone(), accepted.clone()));
+        Self { address, whole, carrier, lanes, accepted, _port: port }
     }
 
     /// Ends the proxy like a crashed process: connections break, and new ones are refused.
@@ -147,8 +191,15 @@ async fn reserved_port() -> (TcpSocket, TcpListener) {
 
 type Lanes = Option<(Arc<Lane>, Arc<Lane>)>;
 
-async fn carry(listener: TcpListener, to: String, whole: watch::Sender<bool>, lanes: Lanes) {
+async fn carry(
+    listener: TcpListener,
+    to: String,
+    whole: watch::Sender<bool>,
+    lanes: Lanes,
+    accepted: Arc<AtomicU32>,
+) {
     while let Ok((mut near, _)) = listener.accept().await {
+        accepted.fetch_add(1, Ordering::Relaxed);
         let (mut whole, to, lanes) = (whole.subscribe(), to.clone(), lanes.clone());
         tokio::spawn(async move {
             if !*whole.borrow() {
@@ -240,13 +291,13 @@ impl Cluster {
 
     /// Like [`Cluster::start_wired`], with this bandwidth in each direction.
     pub(crate) async fn start_slow(count: u64, tune: fn(&mut Options), bytes_per_second: u64) -> Self {
-        let speed = Speed { bytes_per_second, loses: false };
+        let speed = Speed { bytes_per_second, ..Speed::FAST };
         Self::plan(count, tune).await.boot_over(Some(speed)).await
     }
 
     /// Like [`Cluster::start_wired`], but every hundredth piece of data is delayed as if it were lost and sent again.
     pub(crate) async fn start_lossy(count: u64, tune: fn(&mut Options)) -> Self {
-        let speed = Speed { bytes_per_second: 1 << 30, loses: true };
+        let speed = Speed { loses: true, ..Speed::FAST };
         Self::plan(count, tune).await.boot_over(Some(speed)).await
     }
 
@@ -313,7 +364,14 @@ impl Cluster {
             };
             Ok(Box::new(Faulty { log, fault }))
         };
+        let agents = Arc::<AtomicU32>::default();
+        let counted = agents.clone();
+        let count_agents = move || {
+            let count = counted.load(Ordering::Relaxed);
+            AgentContacts { recent: count, steady: count }
+        };
         let deps = Deps {
+            count_agents: Arc::new(count_agents),
             listener: self.bound.remove(&id),
             route: self.route(id),
             disk: Some(Box::new(open)),
@@ -321,7 +379,7 @@ impl Cluster {
         };
         let (handle, running) =
             Consensus::start(options, Register(history.clone(), entry_ms.clone()), deps).await?;
-        self.nodes.insert(id, Node { handle, running, history, entry_ms });
+        self.nodes.insert(id, Node { handle, running, history, entry_ms, agents });
         Ok(())
     }
 
@@ -360,6 +418,29 @@ impl Cluster {
                 cable.refuse().await;
             }
         }
+    }
+
+    /// Refuses the connections of one node to another one, like a firewall. The opposite direction still works.
+    pub(crate) async fn refuse_from(&self, from: u64, to: u64) {
+        self.cables.as_ref().expect("the cluster is wired")[&(from, to)].refuse().await;
+    }
+
+    /// Lets the large packets of a node disappear, as on a path with a wrong MTU.
+    pub(crate) fn lose_large_packets(&self, id: u64) {
+        for (_, cable) in self.cables.iter().flatten().filter(|((from, _), _)| *from == id) {
+            cable
+                .lanes
+                .as_ref()
+                .expect("the proxies have a speed")
+                .0
+                .loses_large
+                .store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the number of all connections that one node has opened to another one.
+    pub(crate) fn connections(&self, from: u64, to: u64) -> u32 {
+        self.cables.as_ref().expect("the cluster is wired")[&(from, to)].accepted.load(Ordering::Relaxed)
     }
 
     /// Waits until a node stops because of an error, and returns the reason.

@@ -1,0 +1,115 @@
+//! Runs for election when the [rules](super::state) say so.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use mesarch_storage::types::vote;
+use mesarch_storage::{Log, Types};
+use mesarch_types::NodeId;
+use openraft::RaftMetrics;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
+use openraft::raft::VoteRequest;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::peers::is_quorum;
+use super::{Election, update};
+use crate::metrics::CRASH_ELECTIONS;
+use crate::network::client::Dialer;
+use crate::state_machine::Raft;
+
+/// Maximum number of unapplied committed entries with which a node starts an election. Under load, some entries are
+/// always unapplied.
+const LEFT_TO_APPLY: u64 = 32;
+/// Maximum time that a node waits to apply committed entries before it starts an election.
+const APPLY_WAIT: Duration = Duration::from_millis(500);
+/// Timeout for a pre-vote, in addition to two round trips. Voters answer it from memory.
+const PRE_VOTE_DEADLINE: Duration = Duration::from_secs(1);
+
+/// The candidate of this node.
+pub(crate) struct Campaign {
+    pub(crate) raft: Raft,
+    pub(crate) log: Log,
+    pub(crate) election: Election,
+    pub(crate) dialer: Dialer,
+}
+
+impl Campaign {
+    /// Runs until Raft ends.
+    pub(crate) async fn run(self) {
+        while self.attempt().await.is_ok() {}
+    }
+
+    async fn attempt(&self) -> Result<(), Fatal<Types>> {
+        self.wait_until_due().await;
+        // This node could not serve clients before it has applied the log, and another node may be ready sooner.
+        let mut metrics = self.raft.metrics();
+        drop(timeout(APPLY_WAIT, metrics.wait_until(|now| left_to_apply(now) <= LEFT_TO_APPLY)).await);
+        // Raft does not respond while it waits for the disk. It would start the election much later, and depose a leader.
+        self.raft.with_raft_state(|_| ()).await?;
+        let now = Instant::now();
+        if self.election.borrow().campaign_at(now).is_none_or(|at| at > now) {
+            return Ok(());
+        }
+        let is_won = match update(&self.election, |state| state.begin_pre_vote(now)) {
+            Some(voters) => self.pre_vote(&voters).await,
+            None => false,
+        };
+        if !update(&self.election, |state| state.end_pre_vote(is_won, Instant::now())) {
+            return Ok(());
+        }
+        self.report();
+        self.raft.trigger().elect(false).await
+    }
+
+    async fn wait_until_due(&self) {
+        let mut election = self.election.subscribe();
+        loop {
+            let now = Instant::now();
+            let due = election.borrow_and_update().campaign_at(now);
+            // The channel stays open, because `self` holds a sender.
+            match due {
+                Some(at) if at <= now => return,
+                Some(at) => drop(timeout_at(at, election.changed()).await),
+                None => drop(election.changed().await),
+            }
+        }
+    }
+
+    /// Asks `others` whether they would vote for this node. Returns true if a quorum would.
+    async fn pre_vote(&self, others: &[u64]) -> bool {
+        let (me, members) =
+            (*self.raft.node_id(), self.raft.metrics().borrow_watched().membership_config.clone());
+        let raft = self.election.borrow().raft().clone();
+        let request = VoteRequest::new(vote(raft.term + 1, me, false), self.log.last());
+        let ask = async |node: &u64| {
+            let peer = self.dialer.peer(NodeId(*node), members.get_node(node)?);
+            let deadline = PRE_VOTE_DEADLINE + 2 * self.election.borrow().peers.round_trip(*node);
+            peer.pre_vote(&request, deadline).await.ok()?.then_some(*node)
+        };
+        let mut answers: FuturesUnordered<_> = others.iter().map(ask).collect();
+        let mut granted = BTreeSet::from([me]);
+        while !is_quorum(&raft.voters, |node| granted.contains(&node)) {
+            let Some(answer) = answers.next().await else { return false };
+            granted.extend(answer);
+        }
+        true
+    }
+
+    fn report(&self) {
+        let state = self.election.borrow();
+        let (term, round, has_leader_crashed) =
+            (state.raft().term + 1, state.round(Instant::now()), state.has_leader_crashed());
+        drop(state);
+        metrics::counter!(CRASH_ELECTIONS).increment(u64::from(has_leader_crashed));
+        tracing::info!(term, has_leader_crashed, ?round, "starting an election");
+    }
+}
+
+fn left_to_apply(metrics: &RaftMetrics<Types>) -> u64 {
+    let [committed, applied] =
+        [&metrics.local_committed, &metrics.last_applied].map(|id| id.as_ref().map_or(0, |id| id.index));
+    committed.saturating_sub(applied)
+}

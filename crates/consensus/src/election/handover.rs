@@ -1,0 +1,279 @@
+//! Moves the leadership to another voter: on request, or because the [`HandoverRule`] says that this node cannot work.
+//!
+//! The leader stops appending, lets the successor catch up, and then resigns in its heartbeats. The successor runs for
+//! election at once. None of this needs the old leader's disk or its Raft. If no node takes over, the leader continues.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt, OptionFuture};
+use mesarch_leader_core::{AgentContacts, HandoverDecision, HandoverRule, LeaderView, Trouble, Vitals};
+use mesarch_storage::Types;
+use mesarch_types::NodeId;
+use openraft::RaftMetrics;
+use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+use super::Election;
+use super::state::Handover;
+use crate::control::RaftControl;
+use crate::metrics::HANDOVERS;
+use crate::network::APPEND_RATE;
+use crate::resource_guard::ResourceExhausted;
+
+/// Maximum wait for the successor to receive the whole log, in addition to two replication rounds.
+const CATCH_UP_DEADLINE: Duration = Duration::from_millis(500);
+/// Timeout for the successor's election, in addition to [`TRANSFER_ROUNDS`] replication rounds.
+const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
+const TRANSFER_ROUNDS: u32 = 5;
+/// Maximum replication round that these timeouts take into account.
+const ROUND_MAX: Duration = Duration::from_secs(3);
+/// Interval between two measurements of the vitals.
+const MEASURE_EVERY: Duration = Duration::from_millis(100);
+
+/// Returns the numbers of the agents that reach this master. Must not block.
+pub type CountAgents = Arc<dyn Fn() -> AgentContacts + Send + Sync>;
+
+/// Reason why the leadership was not transferred.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TransferError {
+    /// This node is not the leader.
+    #[error("this node is not the leader")]
+    NotLeader,
+    /// No other voter is available.
+    #[error("no other voter could take over")]
+    NoTarget,
+    /// The target is not another voter of the cluster.
+    #[error("node {0} is not another voter")]
+    NotAVoter(NodeId),
+    /// No other node took over in time. This node may still be the leader.
+    #[error("no other node became leader in time")]
+    TimedOut,
+    /// The node is stopping.
+    #[error("this node is stopping")]
+    Stopped,
+}
+
+/// Lets the leader of a term continue when a transfer ends or is cancelled.
+struct ResumeOnDrop<'a>(&'a Election, u64);
+
+impl Drop for ResumeOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|state| state.set_handover(self.1, None));
+    }
+}
+
+impl RaftControl {
+    pub(crate) fn transfer(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<(), TransferError>> {
+        Box::pin(async move {
+            let mut leadership = self.leadership.clone();
+            let began = leadership.borrow().clone();
+            if !began.is_self {
+                return Err(TransferError::NotLeader);
+            }
+            let taken_over = leadership.wait_for(|now| now.leader.is_some() && now.leader != began.leader);
+            tokio::select! {
+                biased;
+                taken_over = taken_over => taken_over.map(drop).map_err(|_| TransferError::Stopped),
+                error = self.resign(began.term, to) => Err(error),
+            }
+        })
+    }
+
+    /// Asks a successor to take over. Returns only if none does.
+    async fn resign(&self, term: u64, to: Option<NodeId>) -> TransferError {
+        let _one_at_a_time = self.transferring.lock().await;
+        let _resume = ResumeOnDrop(&self.election, term);
+        let round = self.election.borrow().round(Instant::now()).min(ROUND_MAX);
+        let (mut election, mut metrics, mut ended) =
+            (self.election.subscribe(), self.raft.metrics(), BTreeSet::new());
+        loop {
+            let target = match self.target(to, &ended) {
+                Ok(target) => target,
+                Err(error) => return error,
+            };
+            let hand_over = async {
+                self.election.send_modify(|state| state.set_handover(term, Some(Handover::Preparing)));
+                let has_all =
+                    metrics.wait_until(|now| matched(now, target) >= self.log.last().map(|id| id.index));
+                drop(timeout(CATCH_UP_DEADLINE + 2 * round, has_all).await);
+                self.election.send_modify(|state| state.set_handover(term, Some(Handover::Resigned(target))));
+                sleep(TRANSFER_DEADLINE + TRANSFER_ROUNDS * round).await;
+            };
+            // Masters that shut down at the same time must not wait for each other.
+            let has_ended = election.wait_for(|state| state.peers.dead_since(target).is_some()).map(drop);
+            tokio::select! {
+                () = hand_over => return TransferError::TimedOut,
+                () = has_ended => drop(ended.insert(target)),
+            }
+        }
+    }
+
+    /// Selects the successor: `to`, or by default a fit voter with the longest log. Voters in `ended` are skipped.
+    fn target(&self, to: Option<NodeId>, ended: &BTreeSet<u64>) -> Result<u64, TransferError> {
+        if let Some(to) = to {
+            if to.0 == *self.raft.node_id() || !self.members().voters.contains_key(&to) {
+                return Err(TransferError::NotAVoter(to));
+            }
+            let has_ended = ended.contains(&to.0) || self.election.borrow().peers.dead_since(to.0).is_some();
+            return if has_ended { Err(TransferError::NoTarget) } else { Ok(to.0) };
+        }
+        let own = self.election.borrow().vitals;
+        let voters = self.other_voters();
+        let all = || voters.iter().map(|(_, vitals)| vitals).chain([&own]);
+        let left = voters.iter().filter(|(node, _)| !ended.contains(&node.0));
+        left.min_by_key(|(_, vitals)| !vitals.is_fit(all()))
+            .map(|(node, _)| node.0)
+            .ok_or(TransferError::NoTarget)
+    }
+
+    /// Returns the other voters that respond, the one with the longest log first.
+    fn other_voters(&self) -> Vec<(NodeId, Vitals)> {
+        let mut voters: Vec<_> = {
+            let state = self.election.borrow();
+            state
+                .responsive_voters(Instant::now())
+                .map(|(node, answer)| (NodeId(node), answer.vitals))
+                .collect()
+        };
+        let metrics = self.raft.metrics();
+        voters.sort_by_cached_key(|(node, _)| Reverse(matched(&metrics.borrow_watched(), node.0)));
+        voters
+    }
+}
+
+fn matched(metrics: &RaftMetrics<Types>, node: u64) -> Option<u64> {
+    metrics.replication.as_ref()?.get(&node)?.map(|id| id.index)
+}
+
+/// Measures for how long work has waited while a position did not advance.
+#[derive(Default)]
+struct StallTimer(Option<(u64, Instant)>);
+
+impl StallTimer {
+    fn measure(&mut self, position: u64, goal: u64, now: Instant) -> Duration {
+        let since = self.0.filter(|(last, _)| *last == position).map_or(now, |(_, since)| since);
+        self.0 = (position < goal).then_some((position, since));
+        self.0.map_or(Duration::ZERO, |_| now.duration_since(since))
+    }
+}
+
+/// Measures this node's vitals, and applies the handover rule.
+pub(crate) struct Supervisor {
+    pub(crate) control: Arc<RaftControl>,
+    pub(crate) full: watch::Receiver<Option<ResourceExhausted>>,
+    pub(crate) count_agents: CountAgents,
+    pub(crate) heartbeat: Duration,
+}
+
+impl Supervisor {
+    /// Runs until Raft ends.
+    pub(crate) async fn run(self) {
+        let asked_at = Mutex::new(None);
+        tokio::select! {
+            () = self.tick_raft(&asked_at) => {}
+            () = self.supervise(&asked_at) => {}
+        }
+    }
+
+    /// Lets the leader send an empty append after each heartbeat interval, for its lease and the commit index. `asked_at`
+    /// has the time since which Raft has not responded.
+    async fn tick_raft(&self, asked_at: &Mutex<Option<Instant>>) {
+        let RaftControl { raft, election, .. } = &*self.control;
+        loop {
+            sleep(self.heartbeat).await;
+            let now = Instant::now();
+            *asked_at.lock() = Some(now);
+            // Without a quorum, appends would only make the state of followers look fresh. But they also tell Raft about a
+            // higher term.
+            let sends = {
+                let state = election.borrow();
+                state.has_quorum(now)
+                    || state.responsive_voters(now).any(|(_, answer)| answer.term > state.raft().term)
+            };
+            if (sends && raft.trigger().heartbeat().await.is_err())
+                || raft.with_raft_state(|_| ()).await.is_err()
+            {
+                return;
+            }
+            *asked_at.lock() = None;
+        }
+    }
+
+    async fn supervise(&self, asked_at: &Mutex<Option<Instant>>) {
+        let (began, mut rule, mut timers) = (Instant::now(), HandoverRule::default(), Default::default());
+        let (mut transfer, mut last) = (None, HandoverDecision::Lead);
+        let mut ticks = interval(MEASURE_EVERY);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                Some(()) = OptionFuture::from(transfer.as_mut()) => transfer = None,
+            }
+            let now = Instant::now();
+            let raft_delay = asked_at.lock().map_or(Duration::ZERO, |at| now.duration_since(at));
+            let vitals = Vitals {
+                delay: self.control.log.write_latency().max(raft_delay),
+                stall: self.stall(&mut timers, now),
+                lacks_resources: self.full.borrow().is_some(),
+                agents: (self.count_agents)(),
+                is_on_probation: rule.is_on_probation(now - began),
+            };
+            self.control.election.send_modify(|state| state.vitals = vitals);
+            if transfer.is_some() {
+                continue;
+            }
+            let decision = self.decide(&mut rule, now - began, vitals);
+            match decision {
+                HandoverDecision::HandOver(trouble, to) => {
+                    transfer = Some(self.hand_over(trouble, to).boxed())
+                }
+                HandoverDecision::NoSuccessor(trouble) if decision != last => {
+                    tracing::warn!(
+                        "keeping the leadership, although {trouble}: no other master would do better"
+                    );
+                }
+                _ => {}
+            }
+            last = decision;
+        }
+    }
+
+    fn stall(&self, [commit, apply]: &mut [StallTimer; 2], now: Instant) -> Duration {
+        let RaftControl { raft, log, applied, leadership, .. } = &*self.control;
+        let committed = raft.metrics().borrow_watched().local_committed.map_or(0, |id| id.index);
+        let appended = if leadership.borrow().is_self { log.last().map_or(0, |id| id.index) } else { 0 };
+        let mut uncommitted = commit.measure(committed, appended, now);
+        if !uncommitted.is_zero() {
+            let transfer = Duration::from_millis(log.bytes_after(committed) * 1000 / APPEND_RATE);
+            uncommitted = uncommitted.saturating_sub(transfer);
+        }
+        uncommitted.max(apply.measure(*applied.borrow(), committed, now))
+    }
+
+    fn decide(&self, rule: &mut HandoverRule, uptime: Duration, own: Vitals) -> HandoverDecision {
+        let (term_age, round) = {
+            let (state, now) = (self.control.election.borrow(), Instant::now());
+            (state.term_age(now), state.round(now))
+        };
+        let Some(term_age) = term_age else { return rule.decide(uptime, None) };
+        let (others, voters) = (self.control.other_voters(), self.control.members().voters.len());
+        rule.decide(uptime, Some(&LeaderView { term_age, own, others: &others, voters, round }))
+    }
+
+    async fn hand_over(&self, trouble: Trouble, to: NodeId) {
+        match self.control.transfer(Some(to)).await {
+            Ok(()) => {
+                metrics::counter!(HANDOVERS, "trouble" => trouble.label()).increment(1);
+                tracing::warn!(node = %to, "transferred the leadership, because {trouble}");
+            }
+            Err(error) => {
+                tracing::warn!(node = %to, %error, "cannot transfer the leadership, although {trouble}")
+            }
+        }
+    }
+}

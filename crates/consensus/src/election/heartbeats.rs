@@ -1,0 +1,113 @@
+//! Sends heartbeats to all other members, and keeps the connections to them open.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures::future::{self, BoxFuture, FutureExt};
+use futures::{StreamExt, stream};
+use mesarch_storage::NodeInfo;
+use mesarch_types::NodeId;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::state::{ElectionState, Heartbeat};
+use super::{Election, crash_detector};
+use crate::network::client::{CallError, Dialer};
+use crate::status::Members;
+
+/// Maximum number of unanswered heartbeats. The stream is opened again at this limit.
+const UNANSWERED_MAX: usize = 256;
+/// Pause before a stream is opened again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Time without a connection to a member until a warning is logged. There is one warning for each outage.
+const WARN_AFTER: Duration = Duration::from_secs(5);
+
+/// Sends heartbeats and watches for crashes.
+pub(crate) struct Heartbeats {
+    pub(crate) me: NodeId,
+    pub(crate) election: Election,
+    pub(crate) dialer: Dialer,
+    pub(crate) interval: Duration,
+}
+
+impl Heartbeats {
+    /// Serves the current members until `members` closes.
+    pub(crate) async fn run(self, mut members: watch::Receiver<Members>) {
+        let mut served: BTreeMap<(NodeId, String), BoxFuture<'_, ()>> = BTreeMap::new();
+        loop {
+            let now = members.borrow_and_update().clone();
+            served
+                .retain(|(node, address), _| now.all().any(|(id, info)| id == node && info.raft == *address));
+            self.dialer.retain_links(&now);
+            self.election.send_modify(|state| state.peers.retain(|node| now.contains(NodeId(node))));
+            for (node, info) in now.all().filter(|(node, _)| **node != self.me) {
+                served
+                    .entry((*node, info.raft.clone()))
+                    .or_insert_with(|| self.serve(*node, info.clone()).boxed());
+            }
+            // No member is served to an end, but there may be none.
+            let serving = future::join_all(served.values_mut()).then(|_| future::pending::<()>());
+            tokio::select! {
+                changed = members.changed() => if changed.is_err() { return },
+                () = serving => {}
+            }
+        }
+    }
+
+    async fn serve(&self, node: NodeId, info: NodeInfo) {
+        let link = self.dialer.link(node, &info);
+        tokio::join!(self.keep_stream(node, &info), crash_detector::watch(&self.election, node.0, &link));
+    }
+
+    async fn keep_stream(&self, node: NodeId, info: &NodeInfo) {
+        let (began, mut warned_for) = (Instant::now(), None);
+        loop {
+            let Err(error) = self.exchange(node, info).await;
+            let answered = self.election.borrow().peers.answer(node.0).map_or(began, |answer| answer.at);
+            if answered.elapsed() > WARN_AFTER && warned_for.replace(answered) != Some(answered) {
+                tracing::warn!(%node, address = info.raft, %error, "cannot reach a master");
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Sends heartbeats on one stream, and records the answers, until the stream fails.
+    async fn exchange(&self, node: NodeId, info: &NodeInfo) -> Result<Infallible, CallError> {
+        let (sent, mut unanswered) = mpsc::channel(UNANSWERED_MAX);
+        let heartbeats =
+            self.heartbeats().take_while(move |_| future::ready(sent.try_send(Instant::now()).is_ok()));
+        let mut answers = std::pin::pin!(self.dialer.peer(node, info).heartbeats(heartbeats).await?);
+        let receive = async {
+            loop {
+                let answer = answers.next().await.ok_or(CallError::Ended)??;
+                let sent = unanswered.try_recv().map_err(|_| CallError::Ended)?;
+                self.election
+                    .send_modify(|state| state.peers.answered(node.0, &answer, sent, Instant::now()));
+            }
+        };
+        // Open the connection for log entries now, so that a new leader need not wait for it.
+        let prepare = self.dialer.open_replication(node, info).then(|()| future::pending());
+        tokio::select! {
+            ended = receive => ended,
+            never = prepare => never,
+        }
+    }
+
+    /// Returns this node's heartbeats: one after each interval, and one at once when its term or claim changes.
+    fn heartbeats(&self) -> impl futures::Stream<Item = Heartbeat> + Send + use<> {
+        let interval = self.interval;
+        let next = move |(mut election, last): (watch::Receiver<ElectionState>, Option<Heartbeat>)| async move {
+            if let Some(last) = last {
+                let is_news = |now: Heartbeat| (now.term, now.claim) != (last.term, last.claim);
+                let news = election.wait_for(|state| is_news(state.heartbeat(Instant::now())));
+                if matches!(timeout(interval, news).await, Ok(Err(_))) {
+                    return None;
+                }
+            }
+            let heartbeat = election.borrow().heartbeat(Instant::now());
+            Some((heartbeat, (election, Some(heartbeat))))
+        };
+        stream::unfold((self.election.subscribe(), None), next)
+    }
+}

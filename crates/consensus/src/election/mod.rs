@@ -1,0 +1,39 @@
+//! Decides when a leader is replaced, and by whom. openraft only counts the votes and replicates the log.
+//!
+//! openraft's own timers are fixed at its start. They also limit its requests, and its heartbeats wait for the disk of the
+//! follower. No setting is therefore both fast on a local network and safe with a slow disk or a long round trip. This
+//! module replaces them:
+//!
+//! | part | task |
+//! |---|---|
+//! | [`heartbeats`] | Every member sends heartbeats to every other one, on a connection that stays open. They never wait for a disk. They measure the round trip, and carry the sender's [`Vitals`](mesarch_leader_core::Vitals) and its claim to lead |
+//! | [`crash_detector`] | Notices within milliseconds that the process of a member has ended |
+//! | [`state`] | The rules, without I/O: when this node votes, when it runs for election, and which lease it promises |
+//! | [`campaign`] | Runs for election: first a pre-vote, then Raft's vote |
+//! | [`handover`] | Measures the vitals, and hands the leadership over if this node cannot work |
+//!
+//! The safety of the log depends on none of this: openraft applies its rules for terms and logs to every vote. Reads that
+//! use the leader lease do depend on it. A voter states in its answer to each append for how long it will refuse all
+//! candidates, and the leader trusts its lease no longer. Masters can therefore have different timeouts.
+
+pub(crate) mod campaign;
+pub(crate) mod crash_detector;
+pub(crate) mod handover;
+pub(crate) mod heartbeats;
+pub(crate) mod peers;
+pub(crate) mod state;
+
+use tokio::sync::watch;
+
+/// The election state of this node, shared by the tasks that change it and wait for changes.
+pub(crate) type Election = watch::Sender<state::ElectionState>;
+
+/// Changes the state, and returns the result of `change`.
+pub(crate) fn update<T: Default>(
+    election: &Election,
+    change: impl FnOnce(&mut state::ElectionState) -> T,
+) -> T {
+    let mut result = T::default();
+    election.send_modify(|state| result = change(state));
+    result
+}

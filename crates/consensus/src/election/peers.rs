@@ -1,0 +1,107 @@
+//! The other members, as their heartbeats and the crash detector show them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use mesarch_leader_core::Vitals;
+use tokio::time::Instant;
+
+use super::state::Heartbeat;
+
+/// Time for which heartbeats can still arrive from a process that has ended.
+const LATE_HEARTBEAT_MAX: Duration = Duration::from_millis(500);
+/// The estimate of a round trip rises by at most this time plus a quarter for each answer, and falls at once. Answers that
+/// were held up together therefore change it little.
+const ROUND_TRIP_STEP: Duration = Duration::from_millis(10);
+
+/// Sets of voters. There are two during a membership change, and a quorum needs a majority of each.
+pub(crate) type Voters = Vec<BTreeSet<u64>>;
+
+/// Returns true if the nodes for which `agrees` is true form a quorum.
+pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], agrees: impl Fn(u64) -> bool) -> bool {
+    lowest_of_quorum(voters, |node| agrees(node).then_some(())).is_some()
+}
+
+/// Returns the lowest value that is at least as high as those of a quorum; `None` if no quorum has values.
+pub(super) fn lowest_of_quorum<T: Ord + Copy>(
+    voters: &[BTreeSet<u64>],
+    value: impl Fn(u64) -> Option<T>,
+) -> Option<T> {
+    let of_set = |set: &BTreeSet<u64>| {
+        let mut values: Vec<T> = set.iter().filter_map(|node| value(*node)).collect();
+        values.sort();
+        values.get(set.len() / 2).copied()
+    };
+    voters.iter().map(of_set).collect::<Option<Vec<T>>>()?.into_iter().max()
+}
+
+/// The newest answer of a member to a heartbeat of this node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Answer {
+    pub(crate) at: Instant,
+    pub(crate) round_trip: Duration,
+    pub(crate) term: u64,
+    pub(crate) vitals: Vitals,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Peer {
+    answer: Option<Answer>,
+    /// Arrival of the member's newest heartbeat.
+    heard_at: Option<Instant>,
+    /// Time since which the member's port refuses connections.
+    refused_since: Option<Instant>,
+}
+
+/// The members that this node watches.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Peers(BTreeMap<u64, Peer>);
+
+impl Peers {
+    /// Forgets the nodes that are no members.
+    pub(crate) fn retain(&mut self, is_member: impl Fn(u64) -> bool) {
+        self.0.retain(|node, _| is_member(*node));
+    }
+
+    /// Records an answer to a heartbeat that was sent at `sent`.
+    pub(crate) fn answered(&mut self, node: u64, heartbeat: &Heartbeat, sent: Instant, now: Instant) {
+        let peer = self.0.entry(node).or_default();
+        let highest = peer.answer.map_or(Duration::MAX, |last| last.round_trip * 5 / 4 + ROUND_TRIP_STEP);
+        let round_trip = now.duration_since(sent).min(highest);
+        peer.answer = Some(Answer { at: now, round_trip, term: heartbeat.term, vitals: heartbeat.vitals });
+    }
+
+    pub(super) fn heard(&mut self, node: u64, now: Instant) {
+        if let Some(peer) = self.0.get_mut(&node) {
+            peer.heard_at = Some(now);
+        }
+    }
+
+    /// Records that the member's port has refused a connection.
+    pub(crate) fn refused(&mut self, node: u64, now: Instant) {
+        self.0.entry(node).or_default().refused_since.get_or_insert(now);
+    }
+
+    /// Records that the member's port has accepted a connection, or has not answered.
+    pub(crate) fn not_refused(&mut self, node: u64) {
+        self.0.entry(node).or_default().refused_since = None;
+    }
+
+    /// Returns the time since which the member's process seems to have ended. A member that refuses connections but still
+    /// sends heartbeats runs behind a firewall.
+    pub(crate) fn dead_since(&self, node: u64) -> Option<Instant> {
+        let peer = self.0.get(&node)?;
+        let since = peer.refused_since?;
+        let runs = |at: Instant| at > since + LATE_HEARTBEAT_MAX;
+        let is_alive = peer.heard_at.is_some_and(runs) || peer.answer.is_some_and(|answer| runs(answer.at));
+        (!is_alive).then_some(since)
+    }
+
+    pub(crate) fn answer(&self, node: u64) -> Option<Answer> {
+        self.0.get(&node)?.answer
+    }
+
+    pub(super) fn round_trip(&self, node: u64) -> Duration {
+        self.answer(node).map_or(Duration::ZERO, |answer| answer.round_trip)
+    }
+}

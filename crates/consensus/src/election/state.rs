@@ -1,0 +1,466 @@
+//! The rules of elections on one node, without I/O. The current time is an argument.
+//!
+//! - A voter refuses all candidates for one lease after each heartbeat of a leader. It stops earlier if this leader resigns,
+//!   or if its process has ended.
+//! - A leader claims its leadership in heartbeats only while a quorum answers them.
+//! - Every election begins with a pre-vote, which changes no term. One node alone can therefore not depose a leader.
+//! - An election that is under way gets the time that the network and the disks need. Each failed one doubles the time.
+
+use std::time::Duration;
+
+use mesarch_leader_core::Vitals;
+use mesarch_storage::types::LogId;
+use tokio::time::Instant;
+
+use super::peers::{Answer, Peers, Voters, is_quorum, lowest_of_quorum};
+use crate::options::Timing;
+
+/// Longest lease that a voter promises. A voter refuses all candidates for this time after its start, so that the promises
+/// of its last process hold even if its settings have changed.
+const PROMISE_MAX: Duration = Duration::from_millis(500);
+/// Time between the candidacies of two followers of a crashed leader, in addition to one round trip.
+///
+/// A pre-vote rarely takes longer, even while the clients and agents of the dead leader reconnect and load the processors.
+const RANK_WAIT: Duration = Duration::from_millis(80);
+/// Additional wait of a node that would not keep the leadership. It still runs for election, because it may be the only
+/// one with all entries.
+const UNFIT_WAIT: Duration = Duration::from_secs(1);
+/// Pause after a lost pre-vote.
+const RETRY_PAUSE: Duration = Duration::from_millis(80);
+/// Time for an election on a fast network with fast disks.
+const ELECTION_TIME: Duration = Duration::from_millis(250);
+/// Maximum number of failed elections that each double [`ELECTION_TIME`].
+const DOUBLINGS_MAX: u32 = 3;
+/// Replication rounds that an election may take in addition. The candidate and then its voters store their votes, each
+/// after the write that is already running.
+const ELECTION_ROUNDS: u32 = 4;
+/// Maximum time for an election.
+pub(crate) const ELECTION_TIME_MAX: Duration = Duration::from_secs(15);
+/// Minimum time without an answer after which a member does not count as responsive.
+const RESPONSIVE_MIN: Duration = Duration::from_secs(1);
+
+/// The position of a heartbeat's sender on the leadership of its term.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Claim {
+    /// The sender does not lead, or no quorum answers it.
+    #[default]
+    None,
+    Leads,
+    /// The sender has given up its lease, and asks this voter to run for election.
+    Resigns(u64),
+}
+
+/// A heartbeat, or the answer to one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Heartbeat {
+    pub(crate) term: u64,
+    pub(crate) claim: Claim,
+    pub(crate) vitals: Vitals,
+}
+
+/// The part of Raft's state that elections depend on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RaftView {
+    pub(crate) term: u64,
+    pub(crate) leader: Option<u64>,
+    pub(crate) voters: Voters,
+    /// True if this node votes. A voter that is being removed does so until its removal is committed.
+    pub(crate) is_voter: bool,
+}
+
+/// Another node that leads, or did so last.
+#[derive(Clone, Copy, Debug)]
+struct Leader {
+    term: u64,
+    node: u64,
+    /// End of the time in which this node refuses candidates.
+    lease_ends: Instant,
+    /// The successor of a leader that has resigned at `lease_ends`.
+    successor: Option<u64>,
+}
+
+/// Progress of this node's own candidacy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Candidacy {
+    None,
+    PreVote,
+    /// During its pre-vote, this node has granted one to a better candidate.
+    Withdrawn,
+    Vote,
+}
+
+/// Progress of a handover on the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Handover {
+    /// No new entries are appended, so that the successor can catch up.
+    Preparing,
+    Resigned(u64),
+}
+
+/// The election state of one node.
+#[derive(Clone, Debug)]
+pub(crate) struct ElectionState {
+    me: u64,
+    timing: Timing,
+    detects_crashes: bool,
+    pub(crate) peers: Peers,
+    pub(crate) vitals: Vitals,
+    raft: RaftView,
+    /// Time of the last change of the term or its leader, or of becoming a voter.
+    changed_at: Instant,
+    leader: Option<Leader>,
+    /// The newest term in which another node has claimed to lead, and this node.
+    newest_claim: Option<(u64, u64)>,
+    handover: Option<Handover>,
+    /// Leases of lower terms are neither promised nor trusted: this node may have voted for a later leader, or has resigned.
+    leases_from: u64,
+    candidacy: Candidacy,
+    /// Start of the election, of any node, that may still be under way.
+    election_began: Option<Instant>,
+    /// True if a pre-vote of another node has postponed this node's candidacy. This happens once between two own attempts,
+    /// so that a node that cannot win does not block one that can.
+    has_deferred: bool,
+    /// True if a candidate with a shorter log needed this node's vote, so that only this node can win.
+    is_outrun: bool,
+    /// Number of terms that have begun since the last known leader.
+    failed_elections: u32,
+    attempts: u64,
+    retry_at: Instant,
+}
+
+impl ElectionState {
+    /// Creates the state at the start of a process. `vote` has the term and the node of the stored vote.
+    pub(crate) fn new(
+        me: u64,
+        timing: Timing,
+        detects_crashes: bool,
+        vote: Option<(u64, u64)>,
+        now: Instant,
+    ) -> Self {
+        let lease_ends = now + timing.election_max.max(PROMISE_MAX);
+        let leader = vote.filter(|(_, node)| *node != me);
+        Self {
+            me,
+            timing,
+            detects_crashes,
+            peers: Peers::default(),
+            vitals: Vitals::default(),
+            raft: RaftView::default(),
+            changed_at: now,
+            leader: leader.map(|(term, node)| Leader { term, node, lease_ends, successor: None }),
+            newest_claim: None,
+            handover: None,
+            leases_from: 0,
+            candidacy: Candidacy::None,
+            election_began: None,
+            has_deferred: false,
+            is_outrun: false,
+            failed_elections: 0,
+            attempts: 0,
+            retry_at: now,
+        }
+    }
+
+    pub(crate) fn raft(&self) -> &RaftView {
+        &self.raft
+    }
+
+    /// Handles a change in Raft.
+    pub(crate) fn observe(&mut self, raft: RaftView, now: Instant) {
+        let old = std::mem::replace(&mut self.raft, raft);
+        let RaftView { term, leader, is_voter, .. } = self.raft;
+        if is_voter && !old.is_voter {
+            self.changed_at = now;
+        }
+        if (term, leader) == (old.term, old.leader) {
+            return;
+        }
+        (self.changed_at, self.handover) = (now, None);
+        match leader {
+            Some(node) if node == self.me => {
+                self.leader = None;
+                self.end_election();
+            }
+            // The first append of a leader can arrive before its first heartbeat.
+            Some(node) if self.leader.is_none_or(|known| known.term < term) => self.follow(term, node, now),
+            Some(_) => {}
+            None if self.leader.is_some_and(|known| known.term >= term) => {}
+            None => {
+                self.failed_elections += 1;
+                self.election_began = Some(now);
+            }
+        }
+    }
+
+    /// Handles a heartbeat of `node`.
+    pub(crate) fn heard(&mut self, node: u64, heartbeat: &Heartbeat, now: Instant) {
+        self.peers.heard(node, now);
+        let term = heartbeat.term;
+        if term < self.raft.term || self.newest_claim.is_some_and(|(newest, _)| term < newest) {
+            return;
+        }
+        match (heartbeat.claim, &mut self.leader) {
+            (Claim::Leads, _) => {
+                self.newest_claim = Some((term, node));
+                self.follow(term, node, now);
+            }
+            (Claim::Resigns(successor), Some(leader))
+                if leader.term == term && leader.successor != Some(successor) =>
+            {
+                (leader.lease_ends, leader.successor) = (now, Some(successor));
+            }
+            _ => {}
+        }
+    }
+
+    fn follow(&mut self, term: u64, node: u64, now: Instant) {
+        let promised = self.leader.filter(|known| known.term == term).map_or(now, |known| known.lease_ends);
+        let lease_ends = promised.max(now + self.timing.election_max);
+        self.leader = Some(Leader { term, node, lease_ends, successor: None });
+        self.end_election();
+    }
+
+    fn end_election(&mut self) {
+        (self.candidacy, self.election_began, self.failed_elections) = (Candidacy::None, None, 0);
+        (self.has_deferred, self.is_outrun) = (false, false);
+    }
+
+    /// Returns the newest term in which another node has claimed to lead, and this node. Raft learns it later, or not at all
+    /// while the disk hangs.
+    pub(crate) fn newest_claim(&self) -> Option<(u64, u64)> {
+        self.newest_claim
+    }
+
+    /// Returns the heartbeat that this node sends now.
+    pub(crate) fn heartbeat(&self, now: Instant) -> Heartbeat {
+        let claim = match self.handover {
+            Some(Handover::Resigned(successor)) => Claim::Resigns(successor),
+            _ if self.has_quorum(now) => Claim::Leads,
+            _ => Claim::None,
+        };
+        Heartbeat { term: self.raft.term, claim, vitals: self.vitals }
+    }
+
+    // The leader.
+
+    /// Returns the time since the election, if this node leads and knows of no later leader.
+    pub(crate) fn term_age(&self, now: Instant) -> Option<Duration> {
+        let is_replaced = self.newest_claim.is_some_and(|(term, _)| term > self.raft.term);
+        (self.raft.leader == Some(self.me) && !is_replaced).then(|| now.duration_since(self.changed_at))
+    }
+
+    /// Returns the time by which the answers of a quorum are overdue, if this node leads.
+    pub(crate) fn quorum_silence(&self, now: Instant) -> Option<Duration> {
+        let age = self.term_age(now)?;
+        let silence = |node| match self.peers.answer(node) {
+            _ if node == self.me => Some(Duration::ZERO),
+            Some(answer) if answer.term <= self.raft.term => {
+                Some(now.duration_since(answer.at).saturating_sub(2 * answer.round_trip))
+            }
+            _ => None,
+        };
+        Some(lowest_of_quorum(&self.raft.voters, silence).map_or(age, |silence| silence.min(age)))
+    }
+
+    /// Returns true if this node leads, and a quorum answers its heartbeats.
+    pub(crate) fn has_quorum(&self, now: Instant) -> bool {
+        self.quorum_silence(now).is_some_and(|silence| silence < self.timing.election_max)
+    }
+
+    /// Returns true if this node may append new entries.
+    pub(crate) fn accepts_entries(&self, now: Instant) -> bool {
+        self.handover.is_none() && self.has_quorum(now)
+    }
+
+    /// Returns true if this node may rely on the leases that voters have promised in `term`.
+    pub(crate) fn trusts_lease(&self, term: u64) -> bool {
+        term >= self.leases_from
+    }
+
+    /// Advances a handover of the leadership in `term`, or ends it. Has no effect if this term is over.
+    pub(crate) fn set_handover(&mut self, term: u64, handover: Option<Handover>) {
+        if (self.raft.term, self.raft.leader) != (term, Some(self.me)) {
+            return;
+        }
+        if matches!(handover, Some(Handover::Resigned(_))) {
+            // The resignation can reach a voter at any later time, so this also holds if the handover fails.
+            self.leases_from = self.leases_from.max(term + 1);
+        }
+        self.handover = handover;
+    }
+
+    // The voter.
+
+    /// Returns the time for which this node promises the leader of `term` to refuse all candidates.
+    pub(crate) fn promise(&self, term: u64, now: Instant) -> Duration {
+        let leader = self
+            .leader
+            .filter(|leader| leader.term == term && self.trusts_lease(term) && self.has_leader(now));
+        leader.map_or(Duration::ZERO, |leader| leader.lease_ends.duration_since(now).min(PROMISE_MAX))
+    }
+
+    /// Returns true if this node refuses all candidates, because it has a leader or is one.
+    pub(crate) fn has_leader(&self, now: Instant) -> bool {
+        match self.leader {
+            Some(leader) => now < leader.lease_ends && self.crashed_at(leader).is_none(),
+            None => self.heartbeat(now).claim == Claim::Leads,
+        }
+    }
+
+    fn crashed_at(&self, leader: Leader) -> Option<Instant> {
+        self.peers.dead_since(leader.node).filter(|_| self.detects_crashes)
+    }
+
+    /// Answers the pre-vote of `candidate`. The log ids are those of the last entries of both nodes.
+    pub(crate) fn grant_pre_vote(
+        &mut self,
+        candidate: u64,
+        theirs: Option<LogId>,
+        ours: Option<LogId>,
+        now: Instant,
+    ) -> bool {
+        let is_candidate =
+            self.candidacy == Candidacy::Vote && self.election_ends(now).is_some_and(|end| now < end);
+        if self.has_leader(now) || is_candidate {
+            return false;
+        }
+        if theirs < ours {
+            // With five voters, the candidate may win all the same. A second candidate could then split the vote.
+            let is_other = |node| node != self.me && self.leader.is_none_or(|leader| leader.node != node);
+            self.is_outrun = !is_quorum(&self.raft.voters, is_other);
+            return false;
+        }
+        if self.candidacy == Candidacy::PreVote {
+            // Both nodes grant each other's pre-vote, and exactly one of them continues.
+            if theirs == ours && candidate > self.me {
+                return true;
+            }
+            self.candidacy = Candidacy::Withdrawn;
+        }
+        if !std::mem::replace(&mut self.has_deferred, true) {
+            self.election_began = Some(now);
+        }
+        true
+    }
+
+    /// Returns true if Raft may decide about a vote in `term`.
+    pub(crate) fn admit_vote(&mut self, term: u64, now: Instant) -> bool {
+        if self.has_leader(now) {
+            return false;
+        }
+        self.leases_from = self.leases_from.max(term);
+        if term > self.raft.term {
+            self.election_began = Some(now);
+        }
+        true
+    }
+
+    // The candidate.
+
+    /// Returns the time at which this node runs for election, unless something happens before; `None` if it does not.
+    pub(crate) fn campaign_at(&self, now: Instant) -> Option<Instant> {
+        if !self.raft.is_voter || self.raft.leader == Some(self.me) {
+            return None;
+        }
+        let is_alone = is_quorum(&self.raft.voters, |node| node == self.me);
+        let timeout = if is_alone { Duration::ZERO } else { self.election_timeout(now) };
+        let due = match self.leader {
+            _ if self.is_outrun => now,
+            None => self.changed_at + timeout,
+            Some(leader) if leader.successor == Some(self.me) => leader.lease_ends,
+            Some(leader) => {
+                let round_trip = self.peers.round_trip(leader.node);
+                let after_crash = self.crashed_at(leader).map(|at| at + self.rank_wait(round_trip, now));
+                let after_silence = leader.lease_ends + timeout + 2 * round_trip;
+                after_crash.map_or(after_silence, |after_crash| after_crash.min(after_silence))
+            }
+        };
+        let is_first = is_alone && self.candidacy == Candidacy::None;
+        let election_ends = self.election_ends(now).filter(|_| !is_first);
+        Some(due.max(self.retry_at).max(election_ends.unwrap_or(due)))
+    }
+
+    /// Starts a pre-vote. Returns the voters to ask, or `None` if they are too few.
+    pub(crate) fn begin_pre_vote(&mut self, now: Instant) -> Option<Vec<u64>> {
+        self.attempts += 1;
+        (self.candidacy, self.has_deferred, self.is_outrun) = (Candidacy::PreVote, false, false);
+        let others: Vec<u64> = self.responsive_voters(now).map(|(node, _)| node).collect();
+        is_quorum(&self.raft.voters, |node| node == self.me || others.contains(&node)).then_some(others)
+    }
+
+    /// Ends a pre-vote. Returns true if this node starts an election.
+    pub(crate) fn end_pre_vote(&mut self, is_won: bool, now: Instant) -> bool {
+        let stands =
+            is_won && self.candidacy == Candidacy::PreVote && self.admit_vote(self.raft.term + 1, now);
+        self.candidacy = if stands { Candidacy::Vote } else { Candidacy::None };
+        self.retry_at = now + RETRY_PAUSE + self.jitter(RETRY_PAUSE);
+        stands
+    }
+
+    /// Returns true if the process of the last leader has ended.
+    pub(crate) fn has_leader_crashed(&self) -> bool {
+        self.leader.is_some_and(|leader| self.crashed_at(leader).is_some())
+    }
+
+    fn election_timeout(&self, now: Instant) -> Duration {
+        let Timing { election_min, election_max, .. } = self.timing;
+        let unfit = if self.is_fit(&self.vitals, now) { Duration::ZERO } else { UNFIT_WAIT };
+        election_min + self.jitter(election_max - election_min) + unfit
+    }
+
+    /// Returns the wait after a crash of the leader. Fit voters run first, in the order of their ids.
+    fn rank_wait(&self, round_trip: Duration, now: Instant) -> Duration {
+        let place = |node, vitals: &Vitals| (!self.is_fit(vitals, now), node);
+        let own = place(self.me, &self.vitals);
+        let ahead = self.responsive_voters(now).filter(|(node, answer)| place(*node, &answer.vitals) < own);
+        (RANK_WAIT + round_trip) * ahead.count() as u32
+    }
+
+    fn is_fit(&self, vitals: &Vitals, now: Instant) -> bool {
+        let all: Vec<Vitals> = self.responsive_voters(now).map(|(_, answer)| answer.vitals).collect();
+        vitals.is_fit(all.iter().chain([&self.vitals]))
+    }
+
+    /// Returns the time at which the election that is under way counts as failed.
+    fn election_ends(&self, now: Instant) -> Option<Instant> {
+        let base = ELECTION_TIME + self.jitter(ELECTION_TIME);
+        let doubled = base * (1 << self.failed_elections.saturating_sub(1).min(DOUBLINGS_MAX));
+        let round = self.round(now).max(self.vitals.delay);
+        Some(self.election_began? + ELECTION_TIME_MAX.min(doubled + ELECTION_ROUNDS * round))
+    }
+
+    /// Returns a time below `range` that differs between nodes and between attempts (multiplication with 2^64/φ).
+    fn jitter(&self, range: Duration) -> Duration {
+        let mixed =
+            self.me.wrapping_mul(self.attempts + self.raft.term + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        range * (mixed >> 56) as u32 / 256
+    }
+
+    // Measurements.
+
+    /// Returns the newest answer of a member that runs and responds.
+    pub(crate) fn responsive(&self, node: u64, now: Instant) -> Option<Answer> {
+        let silence_max = RESPONSIVE_MIN.max(4 * self.timing.heartbeat);
+        let is_recent = |answer: &Answer| now < answer.at + silence_max + 2 * answer.round_trip;
+        self.peers.answer(node).filter(|answer| is_recent(answer) && self.peers.dead_since(node).is_none())
+    }
+
+    /// Returns the other voters that run and respond.
+    pub(crate) fn responsive_voters(&self, now: Instant) -> impl Iterator<Item = (u64, Answer)> {
+        let voters: std::collections::BTreeSet<u64> = self.raft.voters.iter().flatten().copied().collect();
+        voters.into_iter().filter_map(move |node| Some((node, self.responsive(node, now)?)))
+    }
+
+    /// Returns the expected time to store something on a quorum: one round trip and one sync. Zero without a quorum.
+    pub(crate) fn round(&self, now: Instant) -> Duration {
+        let time = |node| match self.responsive(node, now) {
+            _ if node == self.me => Some(self.vitals.delay),
+            answer => answer.map(|answer| answer.round_trip + answer.vitals.delay),
+        };
+        lowest_of_quorum(&self.raft.voters, time).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+#[path = "state_test.rs"]
+mod tests;

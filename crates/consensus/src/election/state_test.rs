@@ -1,0 +1,205 @@
+use std::collections::BTreeSet;
+
+use mesarch_storage::types::log_id;
+
+use super::*;
+
+/// A node of a cluster with three voters, and a clock in ms.
+struct Node {
+    state: ElectionState,
+    began: Instant,
+}
+
+fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+fn view(term: u64, leader: Option<u64>) -> RaftView {
+    RaftView { term, leader, voters: vec![BTreeSet::from([1, 2, 3])], is_voter: true }
+}
+
+fn last(index: u64) -> Option<LogId> {
+    Some(log_id(1, index))
+}
+
+impl Node {
+    /// Creates node `me`. Node 1 leads in term 1, and all nodes have answered at the time 0.
+    fn new(me: u64, timing: Timing) -> Self {
+        let began = Instant::now();
+        let mut node = Self { state: ElectionState::new(me, timing, true, None, began), began };
+        node.state.observe(view(1, Some(1)), began);
+        (1..=3).filter(|other| *other != me).for_each(|other| node.answer(other, 0, Duration::ZERO));
+        node
+    }
+
+    /// Creates a follower whose leader has crashed at the time 10.
+    fn after_crash(me: u64) -> Self {
+        let mut node = Self::new(me, Timing::default());
+        node.state.peers.refused(1, node.at(10));
+        node
+    }
+
+    fn at(&self, time: u64) -> Instant {
+        self.began + ms(time)
+    }
+
+    fn answer(&mut self, node: u64, time: u64, delay: Duration) {
+        let heartbeat =
+            Heartbeat { term: 1, claim: Claim::None, vitals: Vitals { delay, ..Vitals::default() } };
+        self.state.peers.answered(node, &heartbeat, self.at(time), self.at(time));
+    }
+
+    fn hear(&mut self, claim: Claim, time: u64) {
+        self.state.heard(1, &Heartbeat { term: 1, claim, vitals: Vitals::default() }, self.at(time));
+    }
+
+    fn campaigns_at(&self, time: u64) -> u128 {
+        (self.state.campaign_at(self.at(time)).unwrap() - self.began).as_millis()
+    }
+
+    fn grants(&mut self, candidate: u64, time: u64) -> bool {
+        self.state.grant_pre_vote(candidate, last(5), last(5), self.at(time))
+    }
+}
+
+#[test]
+fn a_voter_promises_no_longer_than_it_refuses_candidates() {
+    for lease in [250, 500, 4000] {
+        let mut node =
+            Node::new(2, Timing { election_min: ms(200), election_max: ms(lease), ..Timing::default() });
+        node.hear(Claim::Leads, 100);
+        let refuses_until = (100..).find(|time| node.state.clone().admit_vote(2, node.at(*time))).unwrap();
+        assert_eq!(refuses_until, 100 + lease);
+        for time in [100, 300, 5000] {
+            let left = ms(refuses_until.saturating_sub(time));
+            assert_eq!(node.state.promise(1, node.at(time)), left.min(PROMISE_MAX));
+        }
+        assert_eq!(node.state.promise(2, node.at(100)), Duration::ZERO, "another leader");
+    }
+}
+
+#[test]
+fn a_voter_promises_nothing_after_it_has_admitted_a_later_vote() {
+    let mut node = Node::new(2, Timing::default());
+    assert!(node.state.admit_vote(2, node.at(600)));
+    // Raft has not handled the vote yet.
+    node.hear(Claim::Leads, 601);
+    assert_eq!(node.state.promise(1, node.at(601)), Duration::ZERO);
+}
+
+#[test]
+fn a_restarted_voter_keeps_the_promises_of_its_last_process() {
+    let short = Timing { heartbeat: ms(10), election_min: ms(20), election_max: ms(30) };
+    let now = Instant::now();
+    let mut state = ElectionState::new(2, short, true, Some((1, 1)), now);
+    state.observe(view(1, Some(1)), now);
+    assert!(!state.admit_vote(2, now + PROMISE_MAX - ms(1)));
+    assert!(state.admit_vote(2, now + PROMISE_MAX));
+}
+
+#[test]
+fn followers_of_a_crashed_leader_run_in_order_and_sick_ones_last() {
+    assert_eq!([2, 3].map(|me| Node::after_crash(me).campaigns_at(10)), [10, 90]);
+    let (mut sick, mut other) = (Node::after_crash(2), Node::after_crash(3));
+    sick.state.vitals.delay = ms(3000);
+    other.answer(2, 0, ms(3000));
+    assert_eq!([sick.campaigns_at(10), other.campaigns_at(10)], [90, 10]);
+}
+
+#[test]
+fn a_leader_that_refuses_connections_but_sends_heartbeats_is_alive() {
+    let mut node = Node::after_crash(2);
+    node.hear(Claim::Leads, 20);
+    assert!(node.state.has_leader_crashed(), "this heartbeat was on its way");
+    node.hear(Claim::Leads, 600);
+    node.state.peers.refused(1, node.at(610));
+    assert!(!node.state.has_leader_crashed() && !node.grants(3, 610));
+}
+
+#[test]
+fn a_voter_needs_its_own_sign_of_the_crash() {
+    assert!(!Node::new(3, Timing::default()).grants(2, 10));
+    assert!(Node::after_crash(3).grants(2, 10));
+    let mut disabled = Node::after_crash(3);
+    disabled.state.detects_crashes = false;
+    assert!(!disabled.grants(2, 10));
+}
+
+#[test]
+fn of_two_simultaneous_candidates_one_continues() {
+    let stands = [(2, 3), (3, 2)].map(|(me, other)| {
+        let mut node = Node::after_crash(me);
+        assert_eq!(node.state.begin_pre_vote(node.at(10)), Some(vec![other]));
+        assert!(node.grants(other, 11));
+        let stands = node.state.end_pre_vote(true, node.at(12));
+        assert_eq!(node.grants(other, 13), !stands, "a candidate grants no pre-vote");
+        stands
+    });
+    assert_eq!(stands, [true, false]);
+}
+
+#[test]
+fn a_voter_with_a_longer_log_runs_at_once_if_it_is_needed() {
+    let mut node = Node::after_crash(3);
+    assert!(!node.state.grant_pre_vote(2, last(4), last(5), node.at(11)));
+    assert_eq!(node.campaigns_at(11), 11);
+    let mut of_five = Node::after_crash(3);
+    of_five.state.observe(RaftView { voters: vec![(1..=5).collect()], ..view(1, Some(1)) }, of_five.began);
+    assert!(!of_five.state.grant_pre_vote(2, last(4), last(5), of_five.at(11)));
+    assert_eq!(of_five.campaigns_at(11), 90);
+}
+
+#[test]
+fn a_candidate_that_never_wins_postpones_another_one_only_once() {
+    let mut node = Node::after_crash(3);
+    assert!(node.grants(2, 10));
+    let postponed = node.campaigns_at(10);
+    assert!(postponed >= 260);
+    assert!(node.grants(2, 200));
+    assert_eq!(node.campaigns_at(200), postponed);
+}
+
+#[test]
+fn an_election_gets_more_time_with_slow_disks_and_after_failures() {
+    let mut node = Node::after_crash(3);
+    node.grants(2, 10);
+    let fast = node.campaigns_at(10);
+    node.answer(2, 10, ms(600));
+    assert_eq!(node.campaigns_at(10), fast + 4 * 600);
+    node.answer(2, 10, Duration::ZERO);
+    for (term, at_least) in (2..).zip([250, 500, 1000, 2000, 2000]) {
+        node.state.observe(view(term, None), node.at(10));
+        assert!((at_least..2 * at_least).contains(&(node.campaigns_at(10) - 10)), "term {term}");
+    }
+}
+
+#[test]
+fn a_leader_without_a_quorum_stops_its_claim_and_its_appends() {
+    let mut leader = Node::new(1, Timing::default());
+    let leads = |leader: &Node, time| {
+        let (claim, now) = (leader.state.heartbeat(leader.at(time)).claim, leader.at(time));
+        assert_eq!(
+            [leader.state.accepts_entries(now), leader.state.has_leader(now)],
+            [claim == Claim::Leads; 2]
+        );
+        claim == Claim::Leads
+    };
+    assert!(leads(&leader, 499) && !leads(&leader, 500));
+    leader.answer(3, 600, Duration::ZERO);
+    assert!(leads(&leader, 600));
+}
+
+#[test]
+fn a_resignation_ends_the_lease_for_the_whole_term() {
+    let mut leader = Node::new(1, Timing::default());
+    leader.state.set_handover(1, Some(Handover::Preparing));
+    assert!(leader.state.trusts_lease(1) && !leader.state.accepts_entries(leader.at(0)));
+    leader.state.set_handover(1, Some(Handover::Resigned(3)));
+    let claim = leader.state.heartbeat(leader.at(0)).claim;
+    let [mut other, mut successor] = [2, 3].map(|me| Node::new(me, Timing::default()));
+    other.hear(claim, 50);
+    successor.hear(claim, 50);
+    assert!(successor.campaigns_at(50) == 50 && other.campaigns_at(50) >= 350 && other.grants(3, 51));
+    leader.state.set_handover(1, None);
+    assert!(leader.state.accepts_entries(leader.at(0)) && !leader.state.trusts_lease(1));
+}

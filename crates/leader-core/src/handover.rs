@@ -1,0 +1,237 @@
+//! Decides when a leader that runs, but cannot work, hands its leadership over.
+//!
+//! The rule looks at progress, not at causes. Each master measures its [`Vitals`] and sends them to the others. A leader
+//! hands over if it has a [`Trouble`], and another voter would do better:
+//!
+//! - Most troubles can be compared between the masters. If all have the same one, no master is better, and the leader stays.
+//! - Some troubles appear only while a master leads. A master that handed over because of one is *on probation*, and is
+//!   no successor for such a trouble. If all masters have it, each leads once, and the last one stays until a probation
+//!   ends. Probations grow, so the attempts become rare.
+//!
+//! Unlike the rest of this crate, a [`HandoverRule`] lives as long as the process.
+
+use std::time::Duration;
+
+use mesarch_types::NodeId;
+
+/// Delay above which a master counts as sick. An fsync of one second stays below it.
+pub const DELAY_MAX: Duration = Duration::from_secs(2);
+/// Factor by which a successor must be faster than a leader with a long delay.
+const FASTER_BY: u32 = 3;
+/// Maximum time without a commit while entries wait, on a fast network with fast disks.
+const STALL_MAX: Duration = Duration::from_millis(2500);
+/// Number of replication rounds by which [`STALL_MAX`] is extended.
+const STALL_ROUNDS: u32 = 3;
+/// Minimum number of agents that reach another master but not this one. One agent alone must not move the leadership.
+const MISSING_AGENTS_MIN: u32 = 2;
+/// Time for which a trouble must last. After a pause of the process, all measurements are wrong for a moment.
+const CONFIRM_AFTER: Duration = Duration::from_millis(500);
+/// Time for agents to connect to a new leader.
+const AGENTS_GRACE: Duration = Duration::from_millis(2500);
+/// Minimum time between two attempts of a master to hand over. The leader accepts no commands during an attempt.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// The same time for a lack of resources, which may vary around the reserve on all masters.
+const RETRY_RESOURCES_AFTER: Duration = Duration::from_secs(10);
+/// A trouble that begins within this time after the election has probably come with the leadership.
+const YOUNG_TERM: Duration = Duration::from_secs(5);
+/// Probation of a master that had worked as the leader.
+const PROBATION: Duration = Duration::from_secs(15);
+/// First and longest probation of a master whose trouble began in a young term. It doubles each time.
+const REPEATED_PROBATION: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(600));
+
+/// Measurements of one master that show whether it could lead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Vitals {
+    /// Time that local work takes: the running or the last write to the log, or a request to Raft, whichever is longest.
+    pub delay: Duration,
+    /// Time for which log entries have waited to be committed or applied, while none was. Followers count only entries
+    /// that they know to be committed.
+    pub stall: Duration,
+    /// True if disk space, memory or file descriptors have reached their reserve.
+    pub lacks_resources: bool,
+    /// The agents that reach this master.
+    pub agents: AgentContacts,
+    /// True if this master has recently handed over because of a trouble that only a leader can notice.
+    pub is_on_probation: bool,
+}
+
+/// Numbers of the agents that reach a master. In a large cluster, all masters count the same sample of the agents.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AgentContacts {
+    /// Agents that have reached the master in the last seconds.
+    pub recent: u32,
+    /// Those of them that have done so for some seconds. They have had the time to reach the other masters too.
+    pub steady: u32,
+}
+
+impl Vitals {
+    /// Returns true if this master would probably keep the leadership. Other masters run for election first.
+    pub fn is_fit<'a>(&self, mut others: impl Iterator<Item = &'a Self>) -> bool {
+        self.works()
+            && !self.lacks_resources
+            && !self.is_on_probation
+            && !others.any(|other| self.misses_agents_of(other))
+    }
+
+    fn works(&self) -> bool {
+        self.delay <= DELAY_MAX && self.stall <= DELAY_MAX
+    }
+
+    /// Returns true if most of the agents that reach `other` do not reach this master.
+    fn misses_agents_of(&self, other: &Self) -> bool {
+        let missing = other.agents.steady.saturating_sub(self.agents.recent);
+        missing >= MISSING_AGENTS_MIN && missing > self.agents.recent
+    }
+}
+
+/// Reason for a handover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Trouble {
+    /// [`Vitals::delay`] is too long.
+    #[error("this node takes more than {} s for a write to its disk, or for a step of Raft", DELAY_MAX.as_secs())]
+    Slow,
+    /// [`Vitals::stall`] is too long.
+    #[error("log entries wait, and this node commits or applies none")]
+    Stalled,
+    /// Most agents reach another master, but not the leader.
+    #[error("most agents reach another master, but not this node")]
+    CutOff,
+    /// See [`Vitals::lacks_resources`].
+    #[error("this node lacks resources")]
+    LacksResources,
+}
+
+impl Trouble {
+    /// Returns the label of the trouble in metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Slow => "slow",
+            Self::Stalled => "stalled",
+            Self::CutOff => "cut_off",
+            Self::LacksResources => "lacks_resources",
+        }
+    }
+
+    /// Returns true if leading itself can cause the trouble, so that a successor may get it too. Agents also fail to reach
+    /// a leader that is overloaded.
+    fn can_follow_leadership(self) -> bool {
+        matches!(self, Self::Stalled | Self::CutOff)
+    }
+}
+
+/// The cluster as its leader sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaderView<'a> {
+    /// Time since the election of this leader.
+    pub term_age: Duration,
+    /// The leader's vitals.
+    pub own: Vitals,
+    /// The other voters that respond, the one with the longest log first.
+    pub others: &'a [(NodeId, Vitals)],
+    /// Number of all voters.
+    pub voters: usize,
+    /// Expected time to replicate an entry to a quorum: one round trip and one sync.
+    pub round: Duration,
+}
+
+/// Decision of the [`HandoverRule`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandoverDecision {
+    /// The leader works, or it is too early to say.
+    Lead,
+    /// The leader has a trouble, but no other master would do better.
+    NoSuccessor(Trouble),
+    /// The leader hands over to this voter.
+    HandOver(Trouble, NodeId),
+}
+
+/// The handover rule of one master. All times count from any fixed point, such as the start of the process.
+#[derive(Clone, Debug, Default)]
+pub struct HandoverRule {
+    troubled_since: Option<Duration>,
+    retry_at: Duration,
+    probation_ends: Duration,
+    /// Length of the last probation that followed a young term; zero if the last one did not.
+    repeated_probation: Duration,
+}
+
+impl HandoverRule {
+    /// Returns the value of [`Vitals::is_on_probation`].
+    pub fn is_on_probation(&self, now: Duration) -> bool {
+        now < self.probation_ends
+    }
+
+    /// Decides whether to hand over. Call it several times per second; `view` is `None` while this master does not lead.
+    pub fn decide(&mut self, now: Duration, view: Option<&LeaderView<'_>>) -> HandoverDecision {
+        let troubles = view.map(LeaderView::troubles).unwrap_or_default();
+        let (Some(view), Some(first)) = (view, troubles.first()) else {
+            self.troubled_since = None;
+            return HandoverDecision::Lead;
+        };
+        let troubled_for = now.saturating_sub(*self.troubled_since.get_or_insert(now));
+        if troubled_for < CONFIRM_AFTER || now < self.retry_at {
+            return HandoverDecision::Lead;
+        }
+        let Some((trouble, successor)) =
+            troubles.iter().find_map(|trouble| Some((*trouble, view.successor(*trouble)?)))
+        else {
+            return HandoverDecision::NoSuccessor(*first);
+        };
+        self.retry_at =
+            now + if trouble == Trouble::LacksResources { RETRY_RESOURCES_AFTER } else { RETRY_AFTER };
+        if trouble.can_follow_leadership() {
+            self.begin_probation(now, view.term_age.saturating_sub(troubled_for));
+        }
+        HandoverDecision::HandOver(trouble, successor)
+    }
+
+    fn begin_probation(&mut self, now: Duration, worked_for: Duration) {
+        let (first, longest) = REPEATED_PROBATION;
+        self.repeated_probation = if worked_for < YOUNG_TERM {
+            (2 * self.repeated_probation).clamp(first, longest)
+        } else {
+            Duration::ZERO
+        };
+        self.probation_ends = now + PROBATION.max(self.repeated_probation);
+    }
+}
+
+impl LeaderView<'_> {
+    /// Returns the leader's troubles, the most serious one first.
+    fn troubles(&self) -> Vec<Trouble> {
+        let misses_agents = self.others.iter().any(|(_, other)| self.own.misses_agents_of(other));
+        let all = [
+            (Trouble::Slow, self.own.delay > DELAY_MAX),
+            (Trouble::Stalled, self.own.stall > STALL_MAX + STALL_ROUNDS * self.round),
+            (Trouble::CutOff, misses_agents && self.term_age > AGENTS_GRACE),
+            (Trouble::LacksResources, self.own.lacks_resources),
+        ];
+        all.into_iter().filter_map(|(trouble, is_present)| is_present.then_some(trouble)).collect()
+    }
+
+    /// Returns the best voter without this trouble, if a working quorum exists that can elect it.
+    fn successor(&self, trouble: Trouble) -> Option<NodeId> {
+        let works = |other: &Vitals| match trouble {
+            Trouble::Slow => FASTER_BY * other.delay.max(other.stall) <= self.own.delay,
+            _ => other.works(),
+        };
+        let working: Vec<_> = self.others.iter().filter(|(_, other)| works(other)).collect();
+        if working.len() + usize::from(trouble != Trouble::Slow) <= self.voters / 2 {
+            return None;
+        }
+        let is_better = |other: &Vitals| match trouble {
+            Trouble::Slow => true,
+            Trouble::Stalled => !other.is_on_probation,
+            Trouble::CutOff => !other.is_on_probation && self.own.misses_agents_of(other),
+            // A leader without resources still serves its clients from the reserve.
+            Trouble::LacksResources => !other.lacks_resources && !other.misses_agents_of(&self.own),
+        };
+        let all = || self.others.iter().map(|(_, other)| other).chain([&self.own]);
+        let better = working.into_iter().filter(|(_, other)| is_better(other));
+        better.min_by_key(|(_, other)| !other.is_fit(all())).map(|(node, _)| *node)
+    }
+}
+
+#[cfg(test)]
+#[path = "handover_test.rs"]
+mod tests;

@@ -1,0 +1,108 @@
+use HandoverDecision::{HandOver, Lead, NoSuccessor};
+
+use super::*;
+
+fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+fn well() -> Vitals {
+    reached_by(10)
+}
+
+fn reached_by(agents: u32) -> Vitals {
+    Vitals { agents: AgentContacts { recent: agents, steady: agents }, ..Vitals::default() }
+}
+
+fn slow(delay_ms: u64) -> Vitals {
+    Vitals { delay: ms(delay_ms), ..well() }
+}
+
+fn stalled(stall_ms: u64) -> Vitals {
+    Vitals { stall: ms(stall_ms), ..well() }
+}
+
+fn view(own: Vitals, others: &[(NodeId, Vitals)]) -> LeaderView<'_> {
+    LeaderView { term_age: ms(60_000), own, others, voters: 3, round: Duration::ZERO }
+}
+
+/// Returns the decision after the view has stayed the same for a second.
+fn confirmed(view: &LeaderView<'_>) -> HandoverDecision {
+    let mut rule = HandoverRule::default();
+    assert_eq!(rule.decide(ms(0), Some(view)), Lead, "one measurement is not enough");
+    rule.decide(ms(1000), Some(view))
+}
+
+/// Returns the decision of master 1 of three. The others are the masters 2 and 3.
+fn decision(own: Vitals, others: &[Vitals]) -> HandoverDecision {
+    confirmed(&view(own, &(2..).map(NodeId).zip(others.iter().copied()).collect::<Vec<_>>()))
+}
+
+#[test]
+fn a_slow_leader_hands_over_only_to_a_much_faster_quorum() {
+    assert_eq!(decision(slow(1900), &[well(), well()]), Lead);
+    assert_eq!(decision(slow(2100), &[well(), well()]), HandOver(Trouble::Slow, NodeId(2)));
+    assert_eq!(decision(slow(3100), &[slow(1000), slow(1000)]), HandOver(Trouble::Slow, NodeId(2)));
+    for others in [&[slow(2000), slow(2000)][..], &[well(), slow(2000)], &[well(), stalled(2000)], &[well()]]
+    {
+        assert_eq!(decision(slow(3000), others), NoSuccessor(Trouble::Slow), "{others:?}");
+    }
+}
+
+#[test]
+fn a_stall_is_measured_in_rounds_of_the_quorum() {
+    assert_eq!(decision(stalled(2400), &[well(), well()]), Lead);
+    assert_eq!(decision(stalled(2600), &[well(), well()]), HandOver(Trouble::Stalled, NodeId(2)));
+    assert_eq!(decision(stalled(2600), &[stalled(2600), stalled(2600)]), NoSuccessor(Trouble::Stalled));
+    let others = [(NodeId(2), slow(1000)), (NodeId(3), slow(1000))];
+    assert_eq!(confirmed(&LeaderView { round: ms(1300), ..view(stalled(5000), &others) }), Lead);
+}
+
+#[test]
+fn a_leader_that_most_agents_miss_hands_over_to_a_master_that_they_reach() {
+    assert_eq!(decision(reached_by(4), &[reached_by(4), well()]), HandOver(Trouble::CutOff, NodeId(3)));
+    assert_eq!(decision(reached_by(0), &[reached_by(2)]), HandOver(Trouble::CutOff, NodeId(2)));
+    assert_eq!(decision(reached_by(5), &[well(), well()]), Lead, "half is not most");
+    assert_eq!(decision(reached_by(0), &[reached_by(1), reached_by(1)]), Lead, "one agent");
+    assert_eq!(decision(reached_by(0), &[reached_by(0), reached_by(0)]), Lead, "all masters are cut off");
+    let arriving = Vitals { agents: AgentContacts { recent: 10, steady: 0 }, ..well() };
+    assert_eq!(decision(reached_by(0), &[arriving, arriving]), Lead, "the agents have just started");
+    let others = [(NodeId(2), well())];
+    assert_eq!(confirmed(&LeaderView { term_age: ms(2000), ..view(reached_by(0), &others) }), Lead);
+}
+
+#[test]
+fn a_leader_without_resources_needs_a_successor_that_can_serve() {
+    let full = Vitals { lacks_resources: true, ..well() };
+    assert_eq!(decision(full, &[full, well()]), HandOver(Trouble::LacksResources, NodeId(3)));
+    for other in [full, slow(3000), reached_by(0)] {
+        assert_eq!(decision(full, &[other, other]), NoSuccessor(Trouble::LacksResources), "{other:?}");
+    }
+}
+
+#[test]
+fn a_master_on_probation_succeeds_only_a_leader_with_a_local_trouble() {
+    let tried = Vitals { is_on_probation: true, ..well() };
+    assert_eq!(decision(stalled(3000), &[tried, tried]), NoSuccessor(Trouble::Stalled));
+    assert_eq!(decision(reached_by(0), &[tried, tried]), NoSuccessor(Trouble::CutOff));
+    assert_eq!(decision(slow(3000), &[tried, well()]), HandOver(Trouble::Slow, NodeId(3)));
+    assert_eq!(decision(slow(3000), &[tried, tried]), HandOver(Trouble::Slow, NodeId(2)));
+}
+
+#[test]
+fn attempts_are_spaced_and_probations_grow_while_terms_stay_young() {
+    let others = [(NodeId(2), well()), (NodeId(3), well())];
+    let (mut rule, mut now) = (HandoverRule::default(), Duration::ZERO);
+    let probations = [3, 3, 3, 3, 3, 60, 3].map(|term_age| {
+        let view = LeaderView { term_age: Duration::from_secs(term_age), ..view(stalled(3000), &others) };
+        rule.decide(now, Some(&view));
+        now += ms(1000);
+        assert_eq!(rule.decide(now, Some(&view)), HandOver(Trouble::Stalled, NodeId(2)));
+        assert_eq!(rule.decide(now + ms(4000), Some(&view)), Lead, "too early for another attempt");
+        let seconds = (0..1000).find(|seconds| !rule.is_on_probation(now + Duration::from_secs(*seconds)));
+        now += Duration::from_secs(1000);
+        rule.decide(now, None);
+        seconds.unwrap()
+    });
+    assert_eq!(probations, [60, 120, 240, 480, 600, 15, 60]);
+}
