@@ -113,7 +113,10 @@ impl Trust {
 
 #[expect(deprecated, reason = "only aws-lc-rs has post-quantum key exchange, and it takes minutes to build")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    // With P-384 in this list, a server would prefer it to the group for which the client has sent a key. That costs a second
+    // round trip, and `ring` computes P-384 three times slower. Among these two groups, the client's order decides.
+    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
+    Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
 }
 
 fn algorithms() -> &'static WebPkiSupportedAlgorithms {
@@ -203,4 +206,32 @@ impl ClientCertVerifier for AnyClient {
     }
 
     signature_methods!();
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{HandshakeKind, NamedGroup};
+    use tokio_rustls::TlsConnector;
+
+    use crate::{Authority, Certificates, Identity, MachineRole::Master, identity::server_name};
+
+    #[tokio::test]
+    async fn a_handshake_takes_one_round_trip_and_a_fast_group() {
+        let (authority, master) = (Authority::generate().unwrap(), Identity::in_memory(Master).unwrap());
+        let chain = authority.issue(Master, &master.as_peer(), &[]).unwrap();
+        master
+            .install(&Certificates { generation: 1, chain, roots: authority.certify(&authority).unwrap() })
+            .unwrap();
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let connect =
+            TlsConnector::from(master.client_config(None).unwrap()).connect(server_name(Master), near);
+        let (connected, _accepted) = tokio::try_join!(connect, master.accept(far)).unwrap();
+        let (_, connection) = connected.get_ref();
+        assert_eq!(
+            connection.handshake_kind(),
+            Some(HandshakeKind::Full),
+            "the server has asked for another key"
+        );
+        assert_ne!(connection.negotiated_key_exchange_group().unwrap().name(), NamedGroup::secp384r1);
+    }
 }
