@@ -1,5 +1,6 @@
 //! Clusters with TLS and credentials: who gets in, and what each caller may do.
 
+mod backups;
 mod machines;
 mod matrix;
 mod permissions;

@@ -48,8 +48,8 @@ impl Admin for Service {
         let file = api::backup(&self.server, &context(&request)?, request.get_ref().stale)
             .await
             .map_err(|error| status(&error))?;
-        let node = self.server.consensus.status().node.0;
-        Ok(Response::new(snapshot_download::stream_file(node, file)))
+        let known = self.server.consensus.status();
+        Ok(Response::new(snapshot_download::stream_file(known.node.0, known.cluster, file)))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {

@@ -1,4 +1,7 @@
 //! Names the backups in a directory, and deletes old ones.
+//!
+//! The name of a backup contains its cluster, and a backup displaces only those of the same cluster. A new cluster that was
+//! created by mistake must not delete the backups from which the real one can be restored.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,24 +9,29 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use chrono::{NaiveDateTime, Utc};
+use mesarch_types::ClusterId;
 
-/// Name of a backup. The alphabetical order is that of the times.
-const NAME: &str = "mesarch-%Y%m%dT%H%M%S%.3fZ.snapshot";
+/// Beginning of the name of a backup. The alphabetical order is that of the times.
+const NAME: &str = "mesarch-%Y%m%dT%H%M%S%.3fZ";
 /// End of the name of a backup that is being written.
 pub(super) const UNFINISHED: &str = ".unfinished";
 /// Time without a change after which the command that wrote an unfinished backup has certainly ended.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60 * 60);
 
-/// The path for a backup that is saved now.
-pub(super) fn new_path(directory: &Path) -> PathBuf {
-    directory.join(Utc::now().format(NAME).to_string())
+/// The path for a backup of `cluster` that is saved now.
+pub(super) fn new_path(directory: &Path, cluster: ClusterId) -> PathBuf {
+    directory.join(format!("{}{}", Utc::now().format(NAME), suffix(cluster)))
 }
 
-/// The backups in a directory, oldest first. Omits those with a time in the future: a wrong clock has named them, and they
-/// would displace newer ones.
-pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>> {
-    let mut backups = files(directory, str::is_empty)?;
-    let now = new_path(directory);
+fn suffix(cluster: ClusterId) -> String {
+    format!("-{cluster}.snapshot")
+}
+
+/// The backups of `cluster` in a directory, oldest first. Omits those with a time in the future: a wrong clock has named them,
+/// and they would displace newer ones.
+pub(super) fn list(directory: &Path, cluster: ClusterId) -> Result<Vec<PathBuf>> {
+    let mut backups = files(directory, |rest| rest == suffix(cluster))?;
+    let now = new_path(directory, cluster);
     backups.retain(|backup| *backup <= now);
     backups.sort();
     Ok(backups)
@@ -42,7 +50,7 @@ pub(super) fn delete_abandoned(directory: &Path) -> Result<()> {
 }
 
 /// The files whose names begin like [`NAME`], and continue with a text that `is_wanted` accepts.
-fn files(directory: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<PathBuf>> {
+fn files(directory: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory)
         .with_context(|| format!("cannot list the directory {}", directory.display()))?;
     let matching = entries.flatten().filter(|entry| {
@@ -69,24 +77,27 @@ mod tests {
     #[test]
     fn only_old_backups_and_abandoned_files_are_deleted() {
         let directory = tempfile::tempdir().unwrap();
-        let saved = new_path(directory.path());
+        let (ours, theirs) = (ClusterId([1; 16]), ClusterId([2; 16]));
+        let name =
+            |day: &str, cluster, end: &str| format!("mesarch-{day}T000000.000Z{}{end}", suffix(cluster));
         let (now, long_ago) = (SystemTime::now(), SystemTime::UNIX_EPOCH);
         let table = [
-            (saved.to_str().unwrap(), now, true),
-            ("mesarch-29990101T000000.000Z.snapshot", now, true),
-            ("mesarch-20200101T000000.000Z.snapshot", long_ago, false),
-            ("mesarch-20200101T000000.000Z.snapshot.gz", long_ago, true),
-            ("mesarch-before-upgrade.snapshot", long_ago, true),
-            ("mesarch-20200101T000000.000Z.snapshotAb3.unfinished", long_ago, false),
-            ("mesarch-20200102T000000.000Z.snapshotAb3.unfinished", now, true),
+            (new_path(directory.path(), ours).display().to_string(), now, true),
+            (name("29990101", ours, ""), now, true),
+            (name("20200101", ours, ""), long_ago, false),
+            (name("20200101", theirs, ""), long_ago, true),
+            (name("20200101", ours, ".gz"), long_ago, true),
+            ("mesarch-before-upgrade.snapshot".to_owned(), long_ago, true),
+            (name("20200101", ours, "Ab3.unfinished"), long_ago, false),
+            (name("20200102", ours, "Ab3.unfinished"), now, true),
         ];
-        for (name, modified, _) in table {
-            fs::File::create(directory.path().join(name)).unwrap().set_modified(modified).unwrap();
+        for (name, modified, _) in &table {
+            fs::File::create(directory.path().join(name)).unwrap().set_modified(*modified).unwrap();
         }
         delete_abandoned(directory.path()).unwrap();
-        delete_oldest(&list(directory.path()).unwrap(), 1).unwrap();
+        delete_oldest(&list(directory.path(), ours).unwrap(), 1).unwrap();
         for (name, _, stays) in table {
-            assert_eq!(directory.path().join(name).exists(), stays, "{name}");
+            assert_eq!(directory.path().join(&name).exists(), stays, "{name}");
         }
     }
 }

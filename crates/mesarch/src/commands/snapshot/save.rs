@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use mesarch_proto::admin::{SaveSnapshotRequest, SnapshotHeader, SnapshotPiece, snapshot_piece::Piece};
 use mesarch_storage::SnapshotFile;
+use mesarch_types::ClusterId;
 use tempfile::NamedTempFile;
 use tokio::time::timeout;
 use tonic::Streaming;
@@ -30,7 +31,8 @@ const PIECE_WITHIN: Duration = Duration::from_secs(60);
 pub(super) struct Arguments {
     /// File to write; it must not exist. With `-`, the checked backup goes to standard output, through a temporary file
     file: PathBuf,
-    /// Treat FILE as a directory: add a backup with the time in its name, and then delete all but the newest N of these
+    /// Treat FILE as a directory: add a backup with the time and the cluster in its name, and then delete all but the
+    /// newest N of this cluster
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
     /// Read from the first master of --master that answers, even without a leader; the state may be out of date
@@ -51,26 +53,29 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Some(_) if !place.is_dir() => {
             return Err(usage(format!("--keep: {} is not a directory", place.display())));
         }
-        Some(keep) => {
-            retention::delete_abandoned(place)?;
-            // Later files stay, so that concurrent commands do not delete each other's backups.
-            let earlier = retention::list(place)?;
-            // A lower number must free a full disk, but a failed backup must not cost a good one.
-            retention::delete_oldest(&earlier, keep.get())?;
-            write_to_file(arguments, &retention::new_path(place))?;
-            retention::delete_oldest(&earlier, keep.get() - 1)?;
-        }
+        Some(keep) => command_runtime()?.block_on(add_to_directory(arguments, place, keep))?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn add_to_directory(arguments: &Arguments, directory: &Path, keep: NonZeroUsize) -> Result<()> {
+    retention::delete_abandoned(directory)?;
+    let download = Download::begin(arguments).await?;
+    let cluster = ClusterId::try_from(&download.header.cluster[..]).ok();
+    let cluster = cluster.context("the master did not name its cluster; nothing was saved")?;
+    // Later files stay, so that concurrent commands do not delete each other's backups.
+    let earlier = retention::list(directory, cluster)?;
+    // A lower number must free a full disk, but a failed backup must not cost a good one.
+    retention::delete_oldest(&earlier, keep.get())?;
+    download.write_to(&retention::new_path(directory, cluster)).await?;
+    retention::delete_oldest(&earlier, keep.get() - 1)
 }
 
 fn write_to_file(arguments: &Arguments, file: &Path) -> Result<()> {
     if file.exists() {
         return Err(usage(format!("{} already exists; use a new file name", file.display())));
     }
-    let (header, complete) = command_runtime()?.block_on(save(arguments, file))?;
-    rename_complete(complete, file)?;
-    print(&format!("{}: {}\n", file.display(), describe(&header)))
+    command_runtime()?.block_on(async { Download::begin(arguments).await?.write_to(file).await })
 }
 
 fn write_to_stdout(arguments: &Arguments) -> Result<()> {
@@ -78,7 +83,8 @@ fn write_to_stdout(arguments: &Arguments) -> Result<()> {
         return Err(usage("a backup is not text; redirect the output, or name a file"));
     }
     let beside = std::env::temp_dir().join("mesarch-backup");
-    let (header, complete) = command_runtime()?.block_on(save(arguments, &beside))?;
+    let (header, complete) =
+        command_runtime()?.block_on(async { Download::begin(arguments).await?.receive(&beside).await })?;
     // A slow reader must not leave the file behind if this process is killed.
     let mut file = complete.into_file();
     let mut stdout = io::stdout().lock();
@@ -93,38 +99,50 @@ fn describe(header: &SnapshotHeader) -> String {
     format!("{bytes} bytes, all up to log entry {index} of term {term}, from master {node}")
 }
 
-async fn save(arguments: &Arguments, file: &Path) -> Result<(SnapshotHeader, NamedTempFile)> {
-    let request = SaveSnapshotRequest { stale: arguments.stale };
-    let pieces = if arguments.stale {
-        ask_any_master(&arguments.target, async |mut client| client.save_snapshot(request).await).await?
-    } else {
-        ask(&arguments.target, async |mut client| client.save_snapshot(request).await).await?
-    };
-    let (header, complete) = receive(pieces, file).await?;
-    let checked = SnapshotFile::read(complete.path())?;
-    let index = checked.meta().last_log_id.map_or(0, |last| last.index);
-    ensure!(
-        checked.bytes() == header.bytes && index == header.index,
-        "the size or the last entry of the received snapshot differs from its header"
-    );
-    Ok((header, complete))
+/// A snapshot of which only the header has arrived.
+struct Download {
+    header: SnapshotHeader,
+    pieces: Streaming<SnapshotPiece>,
 }
 
-async fn receive(
-    mut pieces: Streaming<SnapshotPiece>,
-    file: &Path,
-) -> Result<(SnapshotHeader, NamedTempFile)> {
-    let Some(Piece::Header(header)) = next(&mut pieces).await? else {
-        bail!("the master sent no snapshot header");
-    };
-    let about = || format!("cannot write {}", file.display());
-    let mut unfinished = create_beside(file).with_context(about)?;
-    while let Some(piece) = next(&mut pieces).await? {
-        let Piece::Data(data) = piece else { bail!("the master sent a second snapshot header") };
-        unfinished.write_all(&data).with_context(about)?;
+impl Download {
+    async fn begin(arguments: &Arguments) -> Result<Self> {
+        let request = SaveSnapshotRequest { stale: arguments.stale };
+        let mut pieces = if arguments.stale {
+            ask_any_master(&arguments.target, async |mut client| client.save_snapshot(request).await).await?
+        } else {
+            ask(&arguments.target, async |mut client| client.save_snapshot(request).await).await?
+        };
+        let Some(Piece::Header(header)) = next(&mut pieces).await? else {
+            bail!("the master sent no snapshot header");
+        };
+        Ok(Self { header, pieces })
     }
-    unfinished.as_file().sync_all().with_context(about)?;
-    Ok((header, unfinished))
+
+    async fn write_to(self, file: &Path) -> Result<()> {
+        let (header, complete) = self.receive(file).await?;
+        rename_complete(complete, file)?;
+        print(&format!("{}: {}\n", file.display(), describe(&header)))
+    }
+
+    /// Writes the snapshot to a temporary file next to `file`, and verifies it.
+    async fn receive(self, file: &Path) -> Result<(SnapshotHeader, NamedTempFile)> {
+        let Self { header, mut pieces } = self;
+        let about = || format!("cannot write {}", file.display());
+        let mut unfinished = create_beside(file).with_context(about)?;
+        while let Some(piece) = next(&mut pieces).await? {
+            let Piece::Data(data) = piece else { bail!("the master sent a second snapshot header") };
+            unfinished.write_all(&data).with_context(about)?;
+        }
+        unfinished.as_file().sync_all().with_context(about)?;
+        let checked = SnapshotFile::read(unfinished.path())?;
+        let index = checked.meta().last_log_id.map_or(0, |last| last.index);
+        ensure!(
+            checked.bytes() == header.bytes && index == header.index,
+            "the size or the last entry of the received snapshot differs from its header"
+        );
+        Ok((header, unfinished))
+    }
 }
 
 async fn next(pieces: &mut Streaming<SnapshotPiece>) -> Result<Option<Piece>> {
