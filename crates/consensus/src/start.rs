@@ -475,7 +475,7 @@ async fn open(options: &Options, disk: Option<Disk>, fatal: Fatal) -> Result<Ope
         let folder = dir.log_folder();
         let backend = match disk {
             Some(open) => open(&folder)?,
-            None => Box::new(SledLog::open(&folder)?),
+            None => Box::new(SledLog::recover(&folder)?),
         };
         let log = Log::open(&folder, backend, fatal)?;
         require_continuity(&dir, &log, &snapshots)?;

@@ -135,18 +135,9 @@ pub(crate) fn drop_page_cache(folder: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Reads all files below `folder`, so that the next reads come from the page cache.
-pub(crate) fn fill_page_cache(folder: &Path) -> Result<(), DiskError> {
-    for entry in fs::read_dir(folder).map_err(cannot("list", folder))? {
-        let path = entry.map_err(cannot("list", folder))?.path();
-        if path.is_dir() {
-            fill_page_cache(&path)?;
-        } else if path.is_file() {
-            let read = File::open(&path).and_then(|mut file| io::copy(&mut file, &mut io::sink()));
-            read.map_err(cannot("read", &path))?;
-        }
-    }
-    Ok(())
+/// Returns true if `path` exists. Unlike [`Path::exists`], does not take an error for absence.
+pub(crate) fn exists(path: &Path) -> Result<bool, DiskError> {
+    path.try_exists().map_err(cannot("inspect", path))
 }
 
 /// Creates a directory that only its owner can access (mode 0700), and its parents with default permissions. Syncs the

@@ -22,6 +22,7 @@
 //! - A failed write stops the node. The error is reported to Raft and through [`Fatal`].
 //! - [`DataDir::open`] drops the page cache of all files, because after a failed write the cache can hold data that is
 //!   not on disk.
+//! - A failed read never changes the log: [`SledLog::recover`] keeps a copy until sled has read everything.
 
 pub mod backend;
 pub mod codec;

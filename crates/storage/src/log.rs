@@ -347,7 +347,7 @@ impl RaftLogStorage<Types> for Log {
 
 /// Opens the Raft log of a data directory.
 pub fn open_in(folder: &Path, fatal: Fatal) -> Result<Log, DiskError> {
-    Log::open(folder, Box::new(SledLog::open(folder)?), fatal)
+    Log::open(folder, Box::new(SledLog::recover(folder)?), fatal)
 }
 
 #[cfg(test)]

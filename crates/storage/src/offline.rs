@@ -80,7 +80,7 @@ impl OfflineDataDir {
     /// Fails if the log cannot be opened at all. Damaged entries are returned as items of the iterator.
     pub fn log(&self, from: u64, scratch: &Path) -> Result<StoredLog, DiskError> {
         let folder = self.path.join("log");
-        copy_files(&folder, scratch)?;
+        copy_files(&sled_log::valid_files(&folder)?, scratch)?;
         let opened = SledLog::open(scratch).map_err(|error| error.moved(scratch, &folder))?;
         StoredLog::new(&folder, from, sled_log::Scan::new(opened, &folder, from)?)
     }

@@ -12,6 +12,7 @@
 //! - Value: checksum of the rest, kind, then either length-prefixed entries or one part of a large entry.
 //!
 //! After damage to its file, sled can silently lose data. The modules `sync_marker` and `log_checksum` detect this.
+//! The module `recovery` prevents that a failed read causes such damage.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
@@ -25,7 +26,7 @@ use mesarch_fault_injection::{Fault, on};
 
 use crate::DiskError;
 use crate::backend::{Loaded, LogBackend, MetaKey, Record};
-use crate::disk::{cannot, create_dir, fill_page_cache, sync_dir};
+use crate::disk::{cannot, create_dir, sync_dir};
 
 /// Maximum size of a value, in bytes. Must stay well below sled's limit of 16 KB for inline values.
 pub const CHUNK_BYTES: usize = 8 << 10;
@@ -55,11 +56,13 @@ const KIND_PART: u8 = 2;
 
 mod log_checksum;
 mod panics;
+mod recovery;
 mod scan;
 mod sync_marker;
 
 use log_checksum::{LogRange, RunningChecksums};
 use panics::as_damage;
+pub(crate) use recovery::valid_files;
 pub(crate) use scan::Scan;
 use sync_marker::SyncMarker;
 
@@ -92,10 +95,13 @@ pub struct SledLog {
     recorded: Option<LogRange>,
     sums: RunningChecksums,
     doomed: VecDeque<Key>,
+    /// The content that [`SledLog::recover`] has read, until it is loaded.
+    recovered: Option<Loaded>,
 }
 
 impl SledLog {
-    /// Opens or creates the database in the directory `path`.
+    /// Opens or creates the database in the directory `path`. A failed read can destroy it, so use [`SledLog::recover`] for
+    /// the only copy of a log.
     pub fn open(path: &Path) -> Result<Self, DiskError> {
         Self::open_with(path, |file| Box::new(move || file.sync_data()))
     }
@@ -104,8 +110,6 @@ impl SledLog {
     pub(crate) fn open_with(path: &Path, syncer: impl FnOnce(File) -> Syncer) -> Result<Self, DiskError> {
         create_dir(path)?;
         remove_unfinished_snapshots(path)?;
-        // sled takes a failed read for the end of its log, and overwrites the rest with zeros.
-        fill_page_cache(path)?;
         let db = as_damage(path, || open_db(path))?;
         let tree = |name: &str| {
             as_damage(path, || db.open_tree(name).map_err(|error| sled_error(path, "open the log", error)))
@@ -117,8 +121,20 @@ impl SledLog {
         let file = File::open(&file_path).map_err(cannot("open", &file_path))?;
         let (syncer, path) = (syncer(file), path.to_path_buf());
         let (chunks, sums, doomed) = (BTreeMap::new(), RunningChecksums::default(), VecDeque::new());
-        let mut opened =
-            Self { db, log, meta, syncer, witness, path, chunks, floor: None, recorded, sums, doomed };
+        let mut opened = Self {
+            db,
+            log,
+            meta,
+            syncer,
+            witness,
+            path,
+            chunks,
+            floor: None,
+            recorded,
+            sums,
+            doomed,
+            recovered: None,
+        };
         opened.guarded(|log| log.check_format().and_then(|()| log.sync()))?;
         // sled writes this file in two steps and never syncs it. sled cannot open a database with an incomplete `conf`
         // file.
@@ -358,7 +374,7 @@ impl Drop for SledLog {
 
 impl LogBackend for SledLog {
     fn load(&mut self) -> Result<Loaded, DiskError> {
-        self.guarded(Self::load_all)
+        self.recovered.take().map_or_else(|| self.guarded(Self::load_all), Ok)
     }
 
     fn append(&mut self, records: &[Record]) -> Result<(), DiskError> {

@@ -25,6 +25,7 @@ pub(super) struct SyncMarker {
     file: File,
     path: PathBuf,
     newest: u64,
+    confirms_log: bool,
 }
 
 impl SyncMarker {
@@ -41,7 +42,14 @@ impl SyncMarker {
             );
             return Err(DiskError::corrupt(folder, what));
         }
-        Ok(Self { file, path, newest: in_sled })
+        // The process may have crashed between a sync and the write of its number.
+        let confirms_log = acknowledged > 0 && in_sled <= acknowledged + 1;
+        Ok(Self { file, path, newest: in_sled, confirms_log })
+    }
+
+    /// Returns false if the file was out of date when it was opened, and so cannot show that the log is complete.
+    pub(super) fn confirms_log(&self) -> bool {
+        self.confirms_log
     }
 
     pub(super) fn newest(&self) -> u64 {

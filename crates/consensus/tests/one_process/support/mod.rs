@@ -360,7 +360,7 @@ impl Cluster {
         let open = move |folder: &Path| -> Result<Box<dyn LogBackend>, DiskError> {
             let log: Box<dyn LogBackend> = match memory {
                 Some(log) => Box::new(log),
-                None => Box::new(SledLog::open(folder)?),
+                None => Box::new(SledLog::recover(folder)?),
             };
             Ok(Box::new(Faulty { log, fault }))
         };
