@@ -33,6 +33,7 @@ mod agent_links;
 mod agent_resource_limits;
 mod api;
 mod blocking_pool;
+mod bootstrap_guard;
 mod calls;
 mod clock;
 mod context;

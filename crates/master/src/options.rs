@@ -74,6 +74,8 @@ pub struct Options {
     pub initial_masters: BTreeMap<u64, MasterAddress>,
     /// Creates a cluster of this master alone, unless it already belongs to a cluster or `initial_masters` is set.
     pub bootstrap: bool,
+    /// Time for which a master listens for the members of an earlier cluster before it creates one alone, in ms.
+    pub bootstrap_wait_ms: u64,
     /// Interval between heartbeats of the leader, in ms.
     pub heartbeat_ms: u64,
     /// Minimum time between the end of a silent leader's lease and the next election, in ms.
@@ -151,6 +153,7 @@ impl Default for Options {
             ui_color: None,
             initial_masters: BTreeMap::new(),
             bootstrap: false,
+            bootstrap_wait_ms: 3000,
             heartbeat_ms: ms(timing.heartbeat),
             election_min_ms: ms(timing.election_min),
             election_max_ms: ms(timing.election_max),

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     convert::Infallible,
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, atomic::AtomicU64},
     time::Instant,
 };
@@ -36,6 +36,7 @@ use crate::{
     agent_check_ins::AgentCheckIns,
     agent_links::Links,
     blocking_pool::BlockingPool,
+    bootstrap_guard::calling_master,
     clock::{Clock, wall_now},
     context::{ServerContext, state_source},
     effect_executor::EffectExecutor,
@@ -116,6 +117,13 @@ pub enum StartError {
         #[source]
         source: io::Error,
     },
+    /// This master was told to create a cluster, but its address belongs to a member of an existing one.
+    #[error(
+        "a master at {0} connects to this one, so a cluster exists, and no second one is created; remove --bootstrap or \
+         --initial-masters, and follow \"When a master's machine is lost\" in the runbook. To create a new cluster, stop the old \
+         masters first"
+    )]
+    ClusterExists(IpAddr),
     /// The keys or certificates cannot be used, or the cluster has not admitted this master.
     #[error(transparent)]
     Security(#[from] SecurityError),
@@ -182,6 +190,7 @@ impl Master {
         let advertise =
             NodeInfo { raft: options.advertised(raft_address), client: options.advertised(client_address) };
         let identity = MasterIdentity::new(NodeId(options.node_id), &advertise.client);
+        let raft = refuse_second_cluster(&options, raft).await?;
         let keys = MasterKeys::open(&options, &advertise.client).await?;
         if options.waits_to_be_added() && matches!(belongs_to_cluster(&options.data_dir), Ok(false)) {
             tracing::warn!(
@@ -283,6 +292,23 @@ impl Master {
             stop_serving: stop_serving.drop_guard(),
             raft_threads,
         })
+    }
+}
+
+/// Fails if this master would create a cluster although the members of another one connect to it. Writes nothing, so that
+/// the master can still join that cluster.
+async fn refuse_second_cluster(options: &Options, raft: ReservedPort) -> Result<ReservedPort, StartError> {
+    let is_new = || belongs_to_cluster(&options.data_dir).map(|belongs| !belongs);
+    let must_listen = options.creates_cluster_alone() && options.bootstrap_wait_ms > 0;
+    if !must_listen || !is_new().map_err(mesarch_consensus::StartError::from)? {
+        return Ok(raft);
+    }
+    let (setting, address, wait_ms) = (raft.setting, raft.address, options.bootstrap_wait_ms);
+    let listener = raft.open()?;
+    tracing::info!(wait_ms, "listening for the masters of an existing cluster before a new one is created");
+    match calling_master(&listener, std::time::Duration::from_millis(wait_ms)).await {
+        Some(master) => Err(StartError::ClusterExists(master)),
+        None => ReservedPort::take(setting, address, Some(listener)),
     }
 }
 

@@ -45,6 +45,8 @@ pub(crate) fn report(error: &anyhow::Error, runs_command: bool) -> ExitCode {
 fn status(error: &anyhow::Error) -> u8 {
     match error.downcast_ref() {
         Some(StartError::Consensus(Damaged { .. } | Removed { .. })) => STATUS_REPLACE,
+        // A restart would create the second cluster as soon as the other masters are down.
+        Some(StartError::ClusterExists(_)) => STATUS_USAGE,
         _ if error.is::<Usage>() => STATUS_USAGE,
         _ => STATUS_FAILED,
     }

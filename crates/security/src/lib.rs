@@ -81,7 +81,7 @@ pub enum MachineRole {
 
 impl MachineRole {
     /// The DNS name that every certificate of this role contains. The domain `invalid` is reserved, so no host has it.
-    const fn dns_name(self) -> &'static str {
+    pub const fn dns_name(self) -> &'static str {
         match self {
             Self::Master => "master.mesarch.invalid",
             Self::Agent => "agent.mesarch.invalid",

@@ -495,7 +495,10 @@ impl NodeTemplate<'_> {
             "--cluster=test".to_owned(),
         ];
         arguments.extend(self.settings.master_flags.iter().cloned());
-        self.node(master_name(seat.number), seat.client, arguments, host)
+        let mut node = self.node(master_name(seat.number), seat.client, arguments, host);
+        // The wait would delay every test.
+        node.add_environment([("MESARCH_MASTER_BOOTSTRAP_WAIT".to_owned(), "0s".to_owned())]);
+        node
     }
 
     /// Creates an agent with this name and work directory without starting it. `masters` are the client addresses of its

@@ -1,6 +1,7 @@
 //! Clusters with TLS and credentials: who gets in, and what each caller may do.
 
 mod backups;
+mod bootstrap;
 mod machines;
 mod matrix;
 mod permissions;

@@ -66,6 +66,7 @@ impl Cluster {
                 raft_listen: address(&raft),
                 data_dir: data.path().join(node.to_string()),
                 initial_masters: members.clone(),
+                bootstrap_wait_ms: 0,
                 allocation_interval_ms: 50,
                 ..Options::default()
             };

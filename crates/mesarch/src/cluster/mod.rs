@@ -98,6 +98,7 @@ impl Cluster {
                 format!("--raft-listen={}", master.raft),
                 format!("--data-dir={}", cluster.dir().join(&name).display()),
                 "--cluster=dev".to_owned(),
+                "--bootstrap-wait=0s".to_owned(),
             ];
             arguments.extend(cluster.config.is_none().then(|| format!("--initial-masters={members}")));
             cluster.masters.push(cluster.node(name, master.client, arguments));

@@ -28,7 +28,7 @@ Examples:
     mesarch master --listen 10.0.0.1:5050 --bootstrap
   Each further master needs a number that was never used, and a token from `mesarch token create master`:
     mesarch master --node-id 2 --listen 10.0.0.2:5050 --join file:///etc/mesarch/token
-  Remove --bootstrap after the first start: with a lost disk, it would create a second cluster.
+  Remove --bootstrap after the first start: with a lost disk, it creates a second cluster if the other masters are down.
   Without security, masters can also start together, each with its own --node-id and addresses:
     mesarch master --insecure --node-id 1 --listen 10.0.0.1:5050 \\
       --initial-masters '1=10.0.0.1:5052/5050,2=10.0.0.2:5052/5050,3=10.0.0.3:5052/5050'
@@ -71,6 +71,10 @@ pub(crate) struct Arguments {
     /// Create a cluster of this master alone, unless it already belongs to a cluster or --initial-masters is given
     #[arg(long)]
     bootstrap: bool,
+    /// Time to listen for other masters before a cluster is created; if one connects, the start fails, because this master
+    /// has probably lost its disk
+    #[arg(long, default_value_t = Span::from_ms(Options::default().bootstrap_wait_ms), value_name = "TIME")]
+    bootstrap_wait: Span,
     #[command(flatten)]
     timing: Timing,
     /// Maximum number of agents that are marked unreachable per second
@@ -244,6 +248,7 @@ fn options(arguments: Arguments) -> anyhow::Result<Options> {
         ui_color: arguments.ui_color,
         initial_masters: parse_masters(&arguments.initial_masters, "--initial-masters")?,
         bootstrap: arguments.bootstrap,
+        bootstrap_wait_ms: arguments.bootstrap_wait.as_ms(),
         heartbeat_ms: timing.heartbeat.as_ms(),
         election_min_ms: timing.election_min.as_ms(),
         election_max_ms: timing.election_max.as_ms(),
