@@ -43,8 +43,6 @@ const NUMBERS: usize = 1000;
 const CATCH_UP: &str = "--timeout=10s";
 /// Maximum time for a membership change. A change that takes longer counts as stuck.
 const STEP_WITHIN: Duration = Duration::from_secs(60);
-/// Part of the error for a master that was already removed.
-const NO_MEMBER: &str = "is not a member";
 const REST: Duration = Duration::from_millis(300);
 /// Interval between reads of the member list.
 const READ_EVERY: Duration = Duration::from_millis(50);
@@ -132,7 +130,7 @@ impl Operator {
             Step::Remove => vec!["remove", &number],
         };
         let (began, event) = (Instant::now(), Event::Member { node, step });
-        let (mut said, mut tries) = (String::new(), 0);
+        let mut said = String::new();
         while began.elapsed() < STEP_WITHIN {
             self.recorder.record(Kind::Invoke, event.clone());
             self.begun.notify_waiters();
@@ -140,14 +138,11 @@ impl Operator {
             command.arg("members").args(&words).args(["--master", &self.masters]).kill_on_drop(true);
             let ended = command.output().await.context("cannot run the program")?;
             said = String::from_utf8_lossy(&ended.stderr).into_owned();
-            // Repeated additions and promotions have no effect, but a repeated removal is refused.
-            let was_removed = step == Step::Remove && tries > 0 && said.contains(NO_MEMBER);
-            if ended.status.success() || was_removed {
+            if ended.status.success() {
                 self.recorder.record(Kind::Ok, event);
                 return Ok(true);
             }
             self.recorder.record(Kind::Unknown, event.clone());
-            tries += 1;
             sleep(REST).await;
         }
         let what = format!("mesarch members {} never succeeded: {}", words.join(" "), said.trim());

@@ -16,7 +16,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::election::Election;
 use crate::leadership::RaftLeadership;
-use crate::membership_health::{Health, HealthTracker, MembershipRefusal, may_add, may_promote, may_remove};
+use crate::membership_health::{
+    Health, HealthTracker, MembershipRefusal, may_add, may_promote, may_remove, may_replace,
+};
 use crate::network::client::Dialer;
 use crate::network::leader_lease::LeaseRequest;
 use crate::state_machine::Raft;
@@ -211,6 +213,27 @@ impl RaftControl {
             // From now on, the new node refuses the same disks as the other members.
             self.exchange_disks_with(node, &info).await;
             self.change(ChangeMembers::AddNodes(BTreeMap::from([(node.0, info)]))).await
+        })
+    }
+
+    pub(crate) fn predecessor(
+        &self,
+        node: NodeId,
+        info: NodeInfo,
+        level: u32,
+    ) -> BoxFuture<'_, Result<Option<NodeId>, MembershipError>> {
+        Box::pin(async move {
+            self.require_leadership()?;
+            let Some(old) = may_replace(&self.members(), node, &info)? else { return Ok(None) };
+            self.exchange_disks().await;
+            let Err(refusal) = self.probe(node, &info, level).await else { return Ok(Some(old)) };
+            let runs = self.health_tracker.health(&self.status()).get(&old).is_some_and(|old| old.healthy);
+            Err(if runs {
+                MembershipRefusal::AddressTaken { address: info.raft, node: old }
+            } else {
+                refusal
+            }
+            .into())
         })
     }
 

@@ -323,6 +323,20 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.add_learner(node, info, level).await
     }
 
+    /// Returns the member whose Raft address the new `node` has taken over, if there is one. That member cannot run any more,
+    /// because `node` has answered at its address. Changes nothing.
+    ///
+    /// # Errors
+    /// `node` could not be added even after the removal of that member, or this node does not lead.
+    pub async fn predecessor(
+        &self,
+        node: NodeId,
+        info: NodeInfo,
+        level: u32,
+    ) -> Result<Option<NodeId>, MembershipError> {
+        self.shared.control.predecessor(node, info, level).await
+    }
+
     /// Makes a healthy learner a voter. Has no effect if the node is already a voter. Takes at most 35 s.
     ///
     /// # Errors
@@ -331,7 +345,7 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.promote(node).await
     }
 
-    /// Removes a learner, or a voter if the remaining voters keep a quorum. The id of the node is never used again.
+    /// Removes a learner, or a voter if the remaining voters keep a quorum. The caller must not use its id again.
     ///
     /// A leader that is asked to remove itself transfers the leadership instead and returns `NotLeader`. Takes at most
     /// 70 s.

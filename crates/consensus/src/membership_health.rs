@@ -226,6 +226,23 @@ pub(crate) fn may_add(members: &Members, node: NodeId, info: &NodeInfo) -> Resul
     Ok(false)
 }
 
+/// Returns the other member at the Raft address of the new `node`, if there is one. Checks that `node` may become a member in
+/// its place.
+pub(crate) fn may_replace(
+    members: &Members,
+    node: NodeId,
+    info: &NodeInfo,
+) -> Result<Option<NodeId>, MembershipRefusal> {
+    let Some((&old, _)) = members.all().find(|(other, known)| **other != node && known.raft == info.raft)
+    else {
+        return Ok(None);
+    };
+    let mut remaining = members.clone();
+    remaining.voters.remove(&old);
+    remaining.learners.remove(&old);
+    may_add(&remaining, node, info).map(|_| Some(old))
+}
+
 /// Checks whether `node` may become a voter.
 pub(crate) fn may_promote(
     members: &Members,

@@ -143,3 +143,15 @@ fn gauges_report_the_known_health_of_a_member() {
     assert_eq!(told, expect);
     assert!(gauges(None).iter().all(|(_, value)| value.is_nan()));
 }
+
+#[test]
+fn a_node_replaces_only_the_member_at_its_raft_address() {
+    let members =
+        Members { voters: [1, 2].map(|node| (NodeId(node), info(node))).into(), ..Members::default() };
+    let replaced = |node, info| may_replace(&members, NodeId(node), &info);
+    assert_eq!(replaced(3, info(2)), Ok(Some(NodeId(2))));
+    assert_eq!([replaced(3, info(3)), replaced(2, info(2))], [Ok(None), Ok(None)]);
+    assert_eq!(replaced(3, NodeInfo { client: info(2).client, ..info(3) }), Ok(None));
+    assert_eq!(replaced(1, info(2)), Err(MembershipRefusal::OtherAddress(NodeId(1))));
+    assert!(replaced(3, NodeInfo { client: info(1).client, ..info(2) }).is_err());
+}

@@ -81,6 +81,8 @@ pub(crate) struct ServerContext {
     /// Limits the number of large calls that are processed concurrently.
     pub(crate) large: BlockingPool,
     pub(crate) holds: AtomicU64,
+    /// Held during a change of the members.
+    pub(crate) member_change: tokio::sync::Mutex<()>,
     pub(crate) reserve_shares: crate::calls::reserve_shares::ReserveShares,
     /// Operators that are subscribed to state changes.
     pub(crate) subscribers: Subscribers,

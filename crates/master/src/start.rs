@@ -252,6 +252,7 @@ impl Master {
         let server = Arc::new(ServerContext {
             web_ui: crate::web_ui::WebUi::new(&options),
             schedule_edit: Default::default(),
+            member_change: Default::default(),
             options,
             identity,
             raft_address: advertise.raft,

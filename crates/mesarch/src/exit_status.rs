@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use mesarch_client::{Ended, OperatorError};
 use mesarch_consensus::StartError::{Damaged, Removed};
-use mesarch_master::StartError;
+use mesarch_master::{SecurityError, StartError, StopError};
 use rustix::process::Signal;
 
 /// Exit status for a failure.
@@ -40,13 +40,16 @@ pub(crate) fn report(error: &anyhow::Error, runs_command: bool) -> ExitCode {
     ExitCode::from(if runs_command { STATUS_RUN } else { status(error) })
 }
 
-/// Only a marker in the data directory proves that a restart is useless. A log that looks corrupt, or a missing
+/// Only a marker in the data directory, or the leader, proves that a restart is useless. A log that looks corrupt, or a missing
 /// certificate, may be a failed read or a disk that is not mounted yet.
 fn status(error: &anyhow::Error) -> u8 {
     match error.downcast_ref() {
         Some(StartError::Consensus(Damaged { .. } | Removed { .. })) => STATUS_REPLACE,
         // A restart would create the second cluster as soon as the other masters are down.
         Some(StartError::ClusterExists(_)) => STATUS_USAGE,
+        _ if matches!(error.downcast_ref(), Some(StopError::Security(SecurityError::Removed(_)))) => {
+            STATUS_REPLACE
+        }
         _ if error.is::<Usage>() => STATUS_USAGE,
         _ => STATUS_FAILED,
     }

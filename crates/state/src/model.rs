@@ -30,8 +30,8 @@ pub(crate) use operation::unnamed;
 pub use operation::{OPERATIONS_MAX, Operation};
 pub use provider::{PROVIDERS_MAX, Provider, ProviderOperation, ReportSequence};
 pub use security::{
-    AGENT_KEYS_MAX, AgentKey, JOIN_TOKENS_MAX, KeyFingerprint, Revocation, SECRETS_MAX, Security,
-    StoredAuthority, StoredJoinToken, StoredSecret, USERS_MAX, User, Verifier,
+    AGENT_KEYS_MAX, AgentKey, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX, NodeIdStatus, Revocation,
+    SECRETS_MAX, Security, StoredAuthority, StoredJoinToken, StoredSecret, USERS_MAX, User, Verifier,
 };
 pub(crate) use task::Undelivered;
 pub use task::{Executor, Kill, Offer, Report, STATUSES_PER_TASK_MAX, Task, TaskGroup};

@@ -107,6 +107,10 @@ pub enum SecurityError {
          token create agent`"
     )]
     TokenNeeded,
+    #[error(
+        "master {0} was removed, and its id is never used again; a new master needs a new node id and an empty data directory"
+    )]
+    NodeIdRetired(u64),
 }
 
 /// Result of launching one task of an ACCEPT.

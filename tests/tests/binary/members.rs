@@ -77,7 +77,10 @@ async fn grow_and_shrink() -> Result<()> {
 
     let leader = cluster.wait_for_leader().await?;
     let number = (leader + 1).to_string();
-    good(&first, &["members", "remove", &number]).await?;
+    for _ in 0..2 {
+        good(&first, &["members", "remove", &number]).await?;
+    }
+    refused(&first, &["members", "remove", "9"], "rule \"member\"").await?;
     let ended = wait_for("the removed master to stop", async || cluster.masters[leader].ended()).await?;
     ensure!(ended.code() == Some(1), "it ends with {ended}");
     ensure!(cluster.masters[leader].log().contains("removed this master from the cluster"), "it says why");
@@ -101,7 +104,6 @@ async fn grow_and_shrink() -> Result<()> {
 async fn refuse_lost(cluster: &mut Cluster, lost: usize, first: &str) -> Result<()> {
     cluster.masters[lost].start()?;
     refused(first, &["members", "add", &cluster.member(lost)], "needs a new node id").await?;
-    ensure!(cluster.masters[lost].log().contains("this master cannot join"), "its own log says so");
     cluster.masters[lost].kill()
 }
 

@@ -108,6 +108,9 @@ async fn restore() -> Result<()> {
     let (member, place) = (renumbered(&cluster, 0, 4)?, dir.display().to_string());
     let backup = file.display().to_string();
     let names = [("NEW=HOST:5052/5050", member.as_str()), ("FILE", &backup), (DATA_DIR, &place)];
+    let used = renumbered(&cluster, 0, 2)?;
+    let reused = run("", &["snapshot", "restore", &backup, "--data-dir", &place, "--member", &used]).await?;
+    ensure!(reused.status == 2 && reused.err.contains("has used the node id 2"), "{reused:?}");
     by_the_runbook("", "Restore a backup", &names).await?;
     let again = follow("", &commands("Restore a backup")?[0], &names).await?;
     ensure!(again.status == 2 && again.err.contains("not empty"), "{again:?}");

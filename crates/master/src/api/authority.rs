@@ -1,6 +1,6 @@
 //! Manages the CA and join tokens. Only for administrators.
 
-use std::{ops::RangeInclusive, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use mesarch_proto::admin::{StatusRequest, admin_client::AdminClient};
@@ -8,10 +8,10 @@ use mesarch_security::{Connector, Fingerprint, JoinToken, MachineRole, SecurityM
 use mesarch_state::{
     Command,
     command::SecurityChange,
-    model::{Security, StoredAuthority},
+    model::{NodeIdStatus, Security, StoredAuthority},
     outcome::SecurityError,
 };
-use mesarch_types::Millis;
+use mesarch_types::{Millis, NodeId};
 use tonic::transport::Endpoint;
 
 use super::{ApiError, Operator, validation::invalid};
@@ -63,6 +63,18 @@ impl Operator<'_> {
         self.secure(SecurityChange::CreateJoinToken { id, is_for_masters, hash, lifetime, uses })
             .await
             .map(|()| token)
+    }
+
+    /// Returns the ids of the tokens on which masters depend that are admitted, but do not vote yet.
+    pub(crate) fn tokens_of_joining_masters<'s>(&self, security: &'s Security) -> BTreeSet<&'s str> {
+        let voters = self.server.consensus.membership().voters;
+        let tokens = security.node_ids.iter().filter_map(|(node, status)| match &**status {
+            NodeIdStatus::Admitted { token, .. } if !voters.contains_key(&NodeId(*node)) => {
+                Some(token.as_str())
+            }
+            _ => None,
+        });
+        tokens.collect()
     }
 
     pub(crate) async fn remove_token(&self, id: String) -> Result<(), ApiError> {

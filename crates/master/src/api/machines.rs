@@ -88,30 +88,33 @@ impl Operator<'_> {
             Some(_) => return Err(denied(SecurityError::InvalidToken)),
             None => return Err(denied(SecurityError::TokenNeeded)),
         };
+        let node = if let Machine::Master(node) = machine { Some(node.0) } else { None };
+        let earlier_token = node.and_then(|node| security.admitting_token(node, &key.0));
         if let Some(stored) = token.as_ref().and_then(|id| security.join_tokens.get(id)) {
             if stored.expires <= self.server.newest().state.now() {
                 return Err(denied(SecurityError::TokenExpired));
             }
-            if stored.uses_left == 0 && stored.last_key != Some(key.0) {
+            if stored.uses_left == 0 && stored.last_key != Some(key.0) && earlier_token != token.as_deref() {
                 return Err(denied(SecurityError::TokenUsed));
             }
         }
-        if let Machine::Master(node) = machine {
-            self.check_free(node)?;
+        if let Some(node) = node.filter(|_| earlier_token.is_none()) {
+            self.check_free(security, NodeId(node))?;
         }
-        let change = SecurityChange::Join { token, key: key.0, nonce, name: name.to_owned() };
+        let change = SecurityChange::Join { token, key: key.0, nonce, name: name.to_owned(), node };
         self.record(AuditSubject::Command(Box::new(Command::Secure(change)))).await.map(drop)
     }
 
-    fn check_free(&self, node: NodeId) -> Result<(), ApiError> {
+    fn check_free(&self, security: &Security, node: NodeId) -> Result<(), ApiError> {
         let members = self.server.consensus.membership();
-        let Some((_, member)) = members.all().find(|(id, _)| **id == node) else { return Ok(()) };
-        let free = members.all().map(|(id, _)| id.0).max().unwrap_or(0).saturating_add(1);
-        Err(invalid(format!(
-            "the master at {} has the node id {node}; use another one, such as --node-id {free}",
-            member.client
-        ))
-        .into())
+        let problem = match members.all().find(|(id, _)| **id == node) {
+            Some((_, member)) => format!("the master at {} has the node id {node}", member.client),
+            None if security.is_retired(node.0) => format!("a removed master had the node id {node}"),
+            None => return Ok(()),
+        };
+        let used = members.all().map(|(id, _)| id.0).chain(security.node_ids.keys().copied());
+        let free = used.max().unwrap_or(0).saturating_add(1);
+        Err(invalid(format!("{problem}; use another one, such as --node-id {free}")).into())
     }
 
     /// Keeps the names that lead to the caller. With any other name, an agent could collect the credentials of browsers and

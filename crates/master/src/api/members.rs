@@ -1,9 +1,13 @@
 //! Changes the members of the cluster.
+//!
+//! Raft forgets a removed member. The state therefore retires its node id first, so that the master cannot add itself again,
+//! and so that a repeated removal can be told from a wrong id.
 
 use std::time::Duration;
 
 use mesarch_consensus::{MembershipError, MembershipRefusal, NodeInfo};
 use mesarch_http_server::RequestContext;
+use mesarch_state::{Command, LEVEL_SECURITY, command::SecurityChange, outcome::SecurityError};
 use mesarch_types::NodeId;
 
 use super::{ApiError, Operator, leader};
@@ -22,7 +26,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A change of the members. Repeating a completed change has no effect.
 pub(crate) enum MemberChange {
+    /// Adds a learner. Removes the member whose Raft address it has taken over.
     Add(NodeId, NodeInfo),
+    /// Adds and promotes the caller, which was admitted with a join token.
+    Join(NodeId, NodeInfo),
     Promote(NodeId),
     Remove(NodeId),
 }
@@ -35,66 +42,132 @@ impl MemberChange {
         context: &RequestContext,
     ) -> Result<(), ApiError> {
         require_admin(&context.caller)?;
-        let (action, node) = match &self {
-            Self::Add(node, _) => ("add_member", node),
-            Self::Promote(node) => ("promote_member", node),
-            Self::Remove(node) => ("remove_member", node),
-        };
-        let before = member_role(server, *node);
+        // A removal must not fall between the check of a node id and its addition.
+        let _changing = server.member_change.lock().await;
         let operator = Operator::at_leader(server, context).await?;
-        if matches!(self, Self::Remove(_)) && node.0 == server.options.node_id {
-            // The next leader completes the removal, and records it when the client repeats the request there.
-            return self.apply_with_retries(server).await;
+        match self {
+            Self::Add(node, info) => operator.add_member(node, info).await,
+            Self::Join(node, info) => {
+                operator.check_admitted(node)?;
+                operator.add_member(node, info).await?;
+                operator.promote_member(node).await
+            }
+            Self::Promote(node) => operator.promote_member(node).await,
+            Self::Remove(node) => operator.remove_member(node).await,
         }
-        self.apply_with_retries(server).await?;
-        let after = member_role(server, *node);
-        if before != after {
-            operator.note(action, format!("master {node}"), (before, after)).await;
+    }
+}
+
+impl Operator<'_> {
+    /// Checks that the caller is a voter already, or was admitted as `node` with a token that is still valid.
+    fn check_admitted(&self, node: NodeId) -> Result<(), ApiError> {
+        if self.server.consensus.membership().voters.contains_key(&node) {
+            return Ok(());
+        }
+        let published = self.server.newest();
+        let security = published.state.security();
+        if security.is_retired(node.0) {
+            return Err(ApiError::NotFound(SecurityError::NodeIdRetired(node.0).to_string()));
+        }
+        let key = self.context.client.peer.fingerprint();
+        let token = key.and_then(|key| security.join_tokens.get(security.admitting_token(node.0, &key.0)?));
+        if token.is_none_or(|token| token.expires <= published.state.now()) {
+            return Err(ApiError::NotAdmitted(SecurityError::InvalidToken));
         }
         Ok(())
     }
 
-    /// Executes the change, with retries.
-    ///
-    /// The change itself can interrupt the leadership for a moment, because a slow voter may now be needed for the
-    /// majority. After that, this method retries if this master leads again. Otherwise it redirects the client to the
-    /// new leader.
-    async fn apply_with_retries(&self, server: &ServerContext) -> Result<(), ApiError> {
-        let members = server.consensus.membership();
-        for _ in 0..TRIES_MAX {
-            leader(server).await?;
-            match self.try_once(server).await {
-                // The node was a member at the start of this request, so an earlier attempt has removed it before the
-                // leadership was interrupted.
-                Err(MembershipError::Rule(MembershipRefusal::NotAMember(node)))
-                    if matches!(self, Self::Remove(_)) && members.contains(node) =>
-                {
-                    return Ok(());
-                }
-                Err(MembershipError::NotLeader { .. }) => {
-                    // `server.leadership` is slightly behind Raft, so wait before reading it.
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                    settled(&server.leadership, NEXT_LEADER_WAIT).await;
-                }
-                outcome => return outcome.map_err(ApiError::from),
-            }
+    fn check_not_retired(&self, node: NodeId) -> Result<(), ApiError> {
+        // A voter whose removal was refused keeps its place.
+        let is_voter = self.server.consensus.membership().voters.contains_key(&node);
+        if self.server.newest().state.security().is_retired(node.0) && !is_voter {
+            return Err(ApiError::Conflict(format!(
+                "rule \"new id\": {}",
+                SecurityError::NodeIdRetired(node.0)
+            )));
         }
-        leader(server).await?;
-        Err(ApiError::Unavailable(
-            "the leader changed repeatedly; the change may have taken effect".to_owned(),
-        ))
+        Ok(())
     }
 
-    async fn try_once(&self, server: &ServerContext) -> Result<(), MembershipError> {
-        let consensus = &server.consensus;
-        match self {
-            Self::Add(node, info) => {
-                consensus.add_learner(*node, info.clone(), server.newest().state.level()).await
+    async fn add_member(&self, node: NodeId, info: NodeInfo) -> Result<(), ApiError> {
+        self.check_not_retired(node)?;
+        let (consensus, level) = (&self.server.consensus, self.server.newest().state.level());
+        if let Some(old) =
+            with_retries(self.server, || consensus.predecessor(node, info.clone(), level)).await?
+        {
+            self.remove_member(old).await?;
+        }
+        self.change_member("add_member", node, || consensus.add_learner(node, info.clone(), level)).await
+    }
+
+    async fn promote_member(&self, node: NodeId) -> Result<(), ApiError> {
+        self.check_not_retired(node)?;
+        self.change_member("promote_member", node, || self.server.consensus.promote(node)).await
+    }
+
+    /// Removes a member, or withdraws the admission of a master that is not one yet. If this master is removed, the next
+    /// leader completes the removal when the client repeats the request there.
+    async fn remove_member(&self, node: NodeId) -> Result<(), ApiError> {
+        let (consensus, published) = (&self.server.consensus, self.server.newest());
+        let is_member = consensus.membership().contains(node);
+        if !is_member && !published.state.security().node_ids.contains_key(&node.0) {
+            return Err(MembershipError::from(MembershipRefusal::NotAMember(node)).into());
+        }
+        // Also in a repetition: this commit proves that an earlier removal in the log is committed.
+        if published.state.level() >= LEVEL_SECURITY {
+            self.propose(&Command::Secure(SecurityChange::RetireNodeId(node.0))).await?;
+        }
+        if !is_member && !published.state.security().is_retired(node.0) {
+            self.note("remove_member", format!("master {node}"), ("admitted".to_owned(), "none".to_owned()))
+                .await;
+        }
+        let remove = || async {
+            match consensus.remove(node).await {
+                Err(MembershipError::Rule(MembershipRefusal::NotAMember(_))) => Ok(()),
+                outcome => outcome,
             }
-            Self::Promote(node) => consensus.promote(*node).await,
-            Self::Remove(node) => consensus.remove(*node).await,
+        };
+        if is_member { self.change_member("remove_member", node, remove).await } else { Ok(()) }
+    }
+
+    /// Executes a change in Raft, and records it in the audit trail if it has an effect.
+    async fn change_member<F: Future<Output = Result<(), MembershipError>>>(
+        &self,
+        action: &str,
+        node: NodeId,
+        change: impl Fn() -> F,
+    ) -> Result<(), ApiError> {
+        let before = member_role(self.server, node);
+        with_retries(self.server, change).await?;
+        let after = member_role(self.server, node);
+        if before != after {
+            self.note(action, format!("master {node}"), (before, after)).await;
+        }
+        Ok(())
+    }
+}
+
+/// Executes a request to Raft, with retries.
+///
+/// A change can interrupt the leadership for a moment, because a slow voter may now be needed for the majority. After that,
+/// this function retries if this master leads again. Otherwise it redirects the client to the new leader.
+async fn with_retries<T, F: Future<Output = Result<T, MembershipError>>>(
+    server: &ServerContext,
+    attempt: impl Fn() -> F,
+) -> Result<T, ApiError> {
+    for _ in 0..TRIES_MAX {
+        leader(server).await?;
+        match attempt().await {
+            Err(MembershipError::NotLeader { .. }) => {
+                // `server.leadership` is slightly behind Raft, so wait before reading it.
+                tokio::time::sleep(RETRY_PAUSE).await;
+                settled(&server.leadership, NEXT_LEADER_WAIT).await;
+            }
+            outcome => return outcome.map_err(ApiError::from),
         }
     }
+    leader(server).await?;
+    Err(ApiError::Unavailable("the leader changed repeatedly; the change may have taken effect".to_owned()))
 }
 
 fn member_role(server: &ServerContext, node: NodeId) -> String {

@@ -67,8 +67,10 @@ impl Security for Service {
     async fn list_tokens(&self, request: Request<Empty>) -> Reply<ListTokensReply> {
         self.operate(request, async |operator, _| {
             let (security, now) = (operator.security()?, operator.server.clock.now());
-            let usable =
-                security.join_tokens.iter().filter(|(_, token)| token.expires > now && token.uses_left > 0);
+            let needed = operator.tokens_of_joining_masters(&security);
+            let usable = (security.join_tokens.iter()).filter(|(id, token)| {
+                token.expires > now && (token.uses_left > 0 || needed.contains(id.as_str()))
+            });
             let tokens = usable.map(|(id, token)| list_tokens_reply::JoinToken {
                 id: id.clone(),
                 is_for_masters: token.is_for_masters,

@@ -1,12 +1,12 @@
 //! Joins a new master to its cluster: it gets a certificate and the cluster key, and then adds itself as a member.
 
-use std::{path::Path, time::Duration};
+use std::{collections::BTreeSet, io::ErrorKind, path::Path, time::Duration};
 
 use mesarch_client::join::{self, JoinRefused};
 use mesarch_consensus::SECURITY_FOLDER;
 use mesarch_proto::{
-    admin::{AddMemberRequest, Member, PromoteMemberRequest, admin_client::AdminClient},
-    security::{JoinRequest, join_request::Machine},
+    admin::{AddMemberRequest, Member, admin_client::AdminClient},
+    security::{JoinReply, JoinRequest, join_request::Machine},
 };
 use mesarch_security::{Connector, FileError, Identity, JoinToken, SealingKey, SecurityMode, write_private};
 use mesarch_types::NodeId;
@@ -33,9 +33,7 @@ pub(super) async fn join(
     identity: &Identity,
     key_path: &Path,
 ) -> Result<SealingKey, SecurityError> {
-    let machine = Some(Machine::MasterNode(options.node_id));
-    let request = JoinRequest { names: own_names(options, address), machine, ..JoinRequest::default() };
-    let reply = join::join(identity, token, &[], request).await?;
+    let reply = request_admission(options, address, token, identity).await?;
     let key = SealingKey::from_bytes(&reply.cluster_key)
         .ok_or_else(|| JoinRefused("the leader sent no key".to_owned()))?;
     if SealingKey::read(key_path)?.as_ref() != Some(&key) {
@@ -47,31 +45,46 @@ pub(super) async fn join(
     Ok(key)
 }
 
-/// Adds this master as a learner and promotes it, unless that is done. Continues after a restart.
+async fn request_admission(
+    options: &Options,
+    address: &str,
+    token: &JoinToken,
+    identity: &Identity,
+) -> Result<JoinReply, JoinRefused> {
+    let machine = Some(Machine::MasterNode(options.node_id));
+    let request = JoinRequest { names: own_names(options, address), machine, ..JoinRequest::default() };
+    join::join(identity, token, &[], request).await
+}
+
+/// Asks the leader to make this master a voter, unless that is done. Continues after a restart.
+///
+/// # Errors
+/// This master was removed, or its token is not valid any more.
 pub(super) async fn become_voter(server: &ServerContext, identity: &Identity) -> Result<(), SecurityError> {
     let path = server.keys.dir.join(JOINING_FILE);
-    let Ok(listed) = std::fs::read_to_string(&path) else { return Ok(()) };
+    let listed = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        read => read.map_err(FileError::at(&path))?,
+    };
     let connector = Connector::of_machine(identity, SecurityMode::Required);
+    // The operator may have given this start a newer token.
+    let mut unused_token = server.options.join.as_ref();
     let mut masters: Vec<String> = listed.lines().map(str::to_owned).collect();
+    masters.extend(unused_token.into_iter().flat_map(|token| token.masters.clone()));
     let mut warn_at = Instant::now() + WARN_INTERVAL;
     while !server.consensus.membership().voters.contains_key(&NodeId(server.options.node_id)) {
-        let mut reasons = Vec::new();
-        for master in masters.clone() {
-            let result = timeout(ATTEMPT_WITHIN, add_self(server, &connector, &master)).await;
-            let Err(status) = result.unwrap_or_else(|_| Err(Status::unavailable("no answer in time"))) else {
-                break;
-            };
-            if status.code() == Code::Unauthenticated {
-                reasons.push("if the CA was replaced since this master joined, empty its data directory and use a new token".to_owned());
+        match ask_masters(server, &connector, &mut masters).await {
+            Ok(()) => {}
+            Err(JoinFailure::Removed) => return Err(SecurityError::Removed(server.options.node_id)),
+            Err(JoinFailure::NotAdmitted(refusal)) => {
+                let token = unused_token.take().ok_or(refusal)?;
+                request_admission(&server.options, server.identity.address(), token, identity).await?;
             }
-            let leader =
-                mesarch_http_server::grpc::text(status.metadata(), mesarch_http_server::grpc::LEADER);
-            masters.extend(leader.map(str::to_owned).filter(|leader| !masters.contains(leader)));
-            reasons.push(format!("{master}: {}", status.message()));
-        }
-        if Instant::now() >= warn_at {
-            tracing::warn!(reasons = %reasons.join("; "), "this master is not a voter yet; still trying");
-            warn_at = Instant::now() + WARN_INTERVAL;
+            Err(JoinFailure::NotYet(reasons)) if Instant::now() >= warn_at => {
+                tracing::warn!(reasons = %reasons.join("; "), "this master is not a voter yet; still trying");
+                warn_at = Instant::now() + WARN_INTERVAL;
+            }
+            Err(JoinFailure::NotYet(_)) => {}
         }
         sleep(RETRY_PAUSE).await;
     }
@@ -79,20 +92,56 @@ pub(super) async fn become_voter(server: &ServerContext, identity: &Identity) ->
     Ok(std::fs::remove_file(&path).map_err(FileError::at(&path))?)
 }
 
+/// Reason why no master has made this one a voter.
+enum JoinFailure {
+    Removed,
+    NotAdmitted(JoinRefused),
+    /// A later attempt may succeed. Contains the answer of each master.
+    NotYet(Vec<String>),
+}
+
+/// Asks each of the other `masters` until the leader has decided. Adds the leaders that they name to the list.
+async fn ask_masters(
+    server: &ServerContext,
+    connector: &Connector,
+    masters: &mut Vec<String>,
+) -> Result<(), JoinFailure> {
+    let mut asked = BTreeSet::from([server.identity.address().to_owned()]);
+    let mut reasons = Vec::new();
+    while let Some(master) = masters.iter().find(|master| !asked.contains(*master)).cloned() {
+        let result = timeout(ATTEMPT_WITHIN, add_self(server, connector, &master)).await;
+        let Err(status) = result.unwrap_or_else(|_| Err(Status::unavailable("no answer in time"))) else {
+            return Ok(());
+        };
+        match status.code() {
+            Code::NotFound => return Err(JoinFailure::Removed),
+            Code::PermissionDenied => return Err(JoinFailure::NotAdmitted(JoinRefused(status.message().to_owned()))),
+            Code::Unauthenticated => reasons.push(
+                "if the CA was replaced since this master joined, empty its data directory and use a new token".to_owned(),
+            ),
+            _ => {}
+        }
+        let leader = mesarch_http_server::grpc::text(status.metadata(), mesarch_http_server::grpc::LEADER);
+        masters.extend(leader.map(str::to_owned).filter(|leader| !masters.contains(leader)));
+        reasons.push(format!("{master}: {}", status.message()));
+        asked.insert(master);
+    }
+    Err(JoinFailure::NotYet(reasons))
+}
+
 async fn add_self(server: &ServerContext, connector: &Connector, master: &str) -> Result<(), Status> {
     let channel = async {
         Endpoint::from_shared(format!("http://{master}"))?.connect_with_connector(connector.clone()).await
     };
     let channel = channel.await.map_err(|error| Status::unavailable(mesarch_client::with_causes(&error)))?;
-    let (mut admin, node) = (AdminClient::new(channel), server.options.node_id);
-    if !server.consensus.membership().contains(NodeId(node)) {
-        let member = Member {
-            node,
-            raft: server.raft_address.clone(),
-            client: server.identity.address().to_owned(),
-            voter: false,
-        };
-        admin.add_member(AddMemberRequest { member: Some(member) }).await?;
-    }
-    admin.promote_member(PromoteMemberRequest { node }).await.map(drop)
+    let member = Member {
+        node: server.options.node_id,
+        raft: server.raft_address.clone(),
+        client: server.identity.address().to_owned(),
+        voter: false,
+    };
+    AdminClient::new(channel)
+        .add_member(AddMemberRequest { member: Some(member), is_join: true })
+        .await
+        .map(drop)
 }

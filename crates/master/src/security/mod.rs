@@ -45,6 +45,12 @@ pub enum SecurityError {
     /// The cluster has rejected the join token.
     #[error(transparent)]
     Join(#[from] mesarch_client::join::JoinRefused),
+    /// An operator has removed this master before it became a voter.
+    #[error(
+        "master {0} was removed from the cluster while it joined; start a new one with a new node id, an empty data directory and \
+         a new token"
+    )]
+    Removed(u64),
     /// A new master has no way to get a certificate.
     #[error(
         "a new master needs a certificate: start the first master of a cluster with --bootstrap, and the others with --join \

@@ -36,12 +36,22 @@ pub(super) struct Target {
 pub(super) struct Beginning {
     pub(super) state: State,
     pub(super) last: LogId,
+    /// Node ids of the old masters.
+    pub(super) members: Vec<u64>,
 }
 
 /// Creates the data directory and prints the next steps.
 pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
-    let Beginning { mut state, last } = beginning;
+    let Beginning { mut state, last, members: old_members } = beginning;
     let member = members::parse(&target.member, "--member")?;
+    state.retire_node_ids(old_members);
+    if state.security().is_retired(member.node) {
+        let highest = state.security().node_ids.keys().max().unwrap_or(&member.node);
+        return Err(usage(format!(
+            "--member: this cluster has used the node id {}; choose one that was never used, above {highest}",
+            member.node
+        )));
+    }
     let cluster = state.cluster().context("the state has no cluster id, so there is nothing to restore")?;
     let incarnation = incarnation(target.incarnation, state.incarnation())?;
     let seed = RestoreImage {

@@ -24,8 +24,8 @@ Examples:
   mesarch members remove 2                          remove it permanently; its number cannot be used again
   mesarch members transfer --to 3                   make master 3 the leader
 
-Changes that would endanger the quorum are rejected with a reason. To replace a master that lost its disk, add and promote
-a master with a new number, and then remove the old one.";
+Changes that would endanger the quorum are rejected with a reason. To replace a master that lost its disk, start a
+master with a new number and a join token. At the old address, it also removes the old one; otherwise remove that yourself.";
 
 /// Time to search for a leader before the members are read from another master.
 const LEADER_WITHIN: Duration = Duration::from_secs(2);
@@ -54,7 +54,8 @@ enum Action {
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
-    /// Adds a running master as a learner, which receives the log but does not vote; returns when it has caught up
+    /// Adds a running master as a learner, which receives the log but does not vote; returns when it has caught up.
+    /// Removes the member whose Raft address the new master has taken over
     Add {
         /// The new master, as number=host:raftport/clientport
         #[arg(id = "new", value_name = "MASTER")]
@@ -131,7 +132,7 @@ async fn members(target: &Target) -> Result<MembersReply> {
 async fn add(target: &Target, text: &str, timeout: Span) -> Result<()> {
     let member = parse(text, "master")?;
     let node = member.node;
-    let request = AddMemberRequest { member: Some(member) };
+    let request = AddMemberRequest { member: Some(member), is_join: false };
     change(target, async |mut client| client.add_member(request.clone()).await).await?;
     let deadline = Instant::now() + Duration::from_millis(timeout.as_ms());
     let mut report_at = Instant::now() + REPORT_EVERY;

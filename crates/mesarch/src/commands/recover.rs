@@ -67,7 +67,9 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
             "nothing was changed; confirm the loss with --i-accept-losing-what-only-others-had",
         ));
     }
-    begin(&target, Beginning { state: past.into_state(), last })?;
+    // The directory knows the disk of each master that was a member together with its own.
+    let members = dir.identity().peers.keys().copied().chain([dir.identity().node.0]).collect();
+    begin(&target, Beginning { state: past.into_state(), last, members })?;
     Ok(ExitCode::SUCCESS)
 }
 

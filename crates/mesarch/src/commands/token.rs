@@ -44,13 +44,13 @@ enum Action {
         #[arg(long, default_value = "1days", value_name = "TIME")]
         lifetime: Span,
     },
-    /// Lists the tokens that can still be used
+    /// Lists the tokens that can still be used, or with which a master is joining
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
-    /// Removes a token; machines that have joined stay
+    /// Removes a token; machines that have joined stay, but a master that does not vote yet exits
     Remove {
         /// Id from `mesarch token list`
         id: String,

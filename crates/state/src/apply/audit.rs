@@ -191,6 +191,11 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
             let value = id.as_ref().map_or("certificate from before a restore".to_owned(), token);
             Description::new("join", format!("{name} ({})", role(nonce.is_none())), value)
         }
+        SecurityChange::RetireNodeId(node) => Description::new(
+            "retire_node_id",
+            node,
+            if security.is_retired(*node) { "retired" } else { "usable" },
+        ),
         SecurityChange::SetSecret(name, _) => Description::new("set_secret", name, secret(name)),
         SecurityChange::RemoveSecret(name) => Description::new("remove_secret", name, secret(name)),
     }

@@ -40,6 +40,15 @@ pub struct DroppedRequests {
 }
 
 impl State {
+    /// Retires the node ids of `members`, and of all masters that were admitted. Only for a state from which a cluster is
+    /// restored.
+    pub fn retire_node_ids(&mut self, members: impl IntoIterator<Item = u64>) {
+        let admitted: Vec<u64> = self.security.node_ids.keys().copied().collect();
+        for node in members.into_iter().chain(admitted) {
+            Arc::make_mut(&mut self.security).retire(node);
+        }
+    }
+
     /// Drops drains, deactivations and the maintenance schedule, and returns what was dropped. Also drops join
     /// tokens, and marks pending launches as sent. Only for a state from which a cluster is restored.
     pub fn drop_outdated_requests(&mut self) -> DroppedRequests {

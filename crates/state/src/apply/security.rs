@@ -8,8 +8,8 @@ use crate::{
     apply_context::ApplyContext,
     command::SecurityChange,
     model::{
-        AGENT_KEYS_MAX, AgentKey, JOIN_TOKENS_MAX, KeyFingerprint, Revocation, SECRETS_MAX, Security,
-        StoredJoinToken, StoredSecret, USERS_MAX, User,
+        AGENT_KEYS_MAX, AgentKey, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX, NodeIdStatus, Revocation,
+        SECRETS_MAX, Security, StoredJoinToken, StoredSecret, USERS_MAX, User,
     },
     outcome::{Outcome, SecurityError},
 };
@@ -68,7 +68,11 @@ impl ApplyContext<'_> {
             SecurityChange::RemoveJoinToken(id) => {
                 security.join_tokens.remove(&id).ok_or(SecurityError::Unknown("join token", id))?;
             }
-            SecurityChange::Join { token, key, nonce, name: _ } => self.join(security, token, key, nonce)?,
+            SecurityChange::Join { token: Some(token), key, node: Some(node), .. } => {
+                security.admit_master(node, key, token, self.at.now)?;
+            }
+            SecurityChange::Join { token, key, nonce, .. } => self.join(security, token, key, nonce)?,
+            SecurityChange::RetireNodeId(node) => security.retire(node),
             SecurityChange::SetSecret(name, value) => {
                 let version =
                     security.secrets.get(&name).map_or(0, |secret| secret.version).saturating_add(1);
@@ -146,6 +150,24 @@ impl Security {
         }
         self.join_tokens.insert(id, Arc::new(token));
         check_count("join tokens", self.join_tokens.len(), JOIN_TOKENS_MAX)
+    }
+
+    fn admit_master(
+        &mut self,
+        node: u64,
+        key: KeyFingerprint,
+        token: String,
+        now: Millis,
+    ) -> Result<(), SecurityError> {
+        if self.is_retired(node) {
+            return Err(SecurityError::NodeIdRetired(node));
+        }
+        if self.admitting_token(node, &key) == Some(&token) && self.join_tokens.contains_key(&token) {
+            return Ok(());
+        }
+        self.use_join_token(&token, key, true, now)?;
+        self.node_ids.insert(node, Arc::new(NodeIdStatus::Admitted { key, token }));
+        check_count("node ids", self.node_ids.len(), NODE_IDS_MAX)
     }
 
     fn use_join_token(

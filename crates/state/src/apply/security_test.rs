@@ -59,7 +59,7 @@ fn secured() -> World {
 
 fn join(token: Option<&str>, key: u8, nonce: Option<u8>) -> SecurityChange {
     let (token, nonce) = (token.map(str::to_owned), nonce.map(|nonce| [nonce; 16]));
-    SecurityChange::Join { token, key: [key; 32], nonce, name: "host".into() }
+    SecurityChange::Join { token, key: [key; 32], nonce, name: "host".into(), node: None }
 }
 
 fn audited(command: Command) -> Command {
@@ -163,4 +163,40 @@ fn audited_commands_cannot_be_nested() {
     let once = audited(Command::Secure(initialize()));
     assert_eq!(Command::decode(&once.encode()), Ok(once.clone()));
     assert!(Command::decode(&audited(once).encode()).is_err());
+}
+
+#[test]
+fn a_master_is_admitted_under_a_node_id_that_is_not_retired() {
+    let mut world = secured();
+    let (id, hash) = ("m".to_owned(), [0; 32]);
+    let create = SecurityChange::CreateJoinToken {
+        id,
+        is_for_masters: true,
+        hash,
+        lifetime: Millis::FOREVER,
+        uses: 2,
+    };
+    secure(&mut world, create).unwrap();
+    let admit = |world: &mut World, node: u8| {
+        let (token, name) = (Some("m".to_owned()), "host".to_owned());
+        secure(
+            world,
+            SecurityChange::Join { token, key: [node; 32], nonce: None, name, node: Some(node.into()) },
+        )
+    };
+    for node in [2, 3, 2] {
+        assert_eq!(admit(&mut world, node), Ok(()), "a repetition needs no use of the token");
+    }
+    assert_eq!(admit(&mut world, 4), Err(SecurityError::TokenUsed));
+    assert_eq!(world.state.security().admitting_token(2, &[2; 32]), Some("m"));
+    assert_eq!(world.state.security().admitting_token(2, &[3; 32]), None);
+
+    secure(&mut world, SecurityChange::RetireNodeId(2)).unwrap();
+    assert_eq!(admit(&mut world, 2), Err(SecurityError::NodeIdRetired(2)));
+    let mut bytes = Vec::new();
+    snapshot::encode(&world.state, &mut bytes).unwrap();
+    let mut restored = snapshot::decode(&mut &bytes[..]).unwrap();
+    assert_eq!([1, 2, 3].map(|node| restored.security().is_retired(node)), [false, true, false]);
+    restored.retire_node_ids([1]);
+    assert_eq!([1, 3, 4].map(|node| restored.security().is_retired(node)), [true, true, false]);
 }

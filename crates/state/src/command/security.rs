@@ -87,6 +87,9 @@ pub enum SecurityChange {
         /// Host name of the machine, for the audit trail.
         #[n(3)]
         name: String,
+        /// The node id of a master; `None` for an agent.
+        #[n(4)]
+        node: Option<u64>,
     },
     /// Adds or replaces the secret with this name. The value is sealed.
     #[n(9)]
@@ -99,6 +102,9 @@ pub enum SecurityChange {
     /// Removes the secret with this name.
     #[n(10)]
     RemoveSecret(#[n(0)] String),
+    /// Forbids a node id for all masters that are not voters yet. Precedes the removal of a member.
+    #[n(11)]
+    RetireNodeId(#[n(0)] u64),
 }
 
 /// See [`Command::Audited`].

@@ -19,6 +19,9 @@ pub const SECRETS_MAX: usize = 1000;
 /// Maximum number of keys of agents, including revoked ones.
 pub const AGENT_KEYS_MAX: usize = 200_000;
 
+/// Number of recorded node ids from which no further master is admitted.
+pub const NODE_IDS_MAX: usize = 10_000;
+
 /// SHA-256 hash of a machine's public key.
 pub type KeyFingerprint = [u8; 32];
 
@@ -40,6 +43,9 @@ pub struct Security {
     /// Secrets by name.
     #[cbor(n(4), with = "cbor")]
     pub secrets: OrdMap<String, Arc<StoredSecret>>,
+    /// Node ids of the masters that were admitted or removed.
+    #[cbor(n(5), with = "cbor", skip_if = "cbor::is_default")]
+    pub node_ids: OrdMap<u64, Arc<NodeIdStatus>>,
     /// Keys of the agents that have joined. Each is a separate record of a snapshot.
     #[cbor(skip)]
     pub agent_keys: OrdMap<KeyFingerprint, AgentKey>,
@@ -126,6 +132,24 @@ pub struct StoredJoinToken {
     pub last_key: Option<KeyFingerprint>,
 }
 
+/// The right of a master to become a member under a node id. Only the Raft log says whether it is one.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum NodeIdStatus {
+    /// A machine may add itself as long as its join token is valid.
+    #[n(0)]
+    Admitted {
+        /// The machine's key.
+        #[cbor(n(0), with = "cbor")]
+        key: KeyFingerprint,
+        /// Id of the token.
+        #[n(1)]
+        token: String,
+    },
+    /// No master is added or promoted under this id again.
+    #[n(1)]
+    Retired,
+}
+
 /// A value that tasks can request by name.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StoredSecret {
@@ -163,6 +187,23 @@ pub enum Revocation {
 }
 
 impl Security {
+    /// Returns true if no master may be added or promoted under this node id.
+    pub fn is_retired(&self, node: u64) -> bool {
+        self.node_ids.get(&node).is_some_and(|status| **status == NodeIdStatus::Retired)
+    }
+
+    /// Returns the id of the token with which the machine with this key was admitted as master `node`.
+    pub fn admitting_token(&self, node: u64, machine: &KeyFingerprint) -> Option<&str> {
+        match &**self.node_ids.get(&node)? {
+            NodeIdStatus::Admitted { key, token } if key == machine => Some(token),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn retire(&mut self, node: u64) {
+        self.node_ids.insert(node, Arc::new(NodeIdStatus::Retired));
+    }
+
     /// Returns true if the agent with this nonce has joined with a key.
     pub fn has_key_for(&self, nonce: &[u8; 16]) -> bool {
         self.keys_by_nonce.contains_key(nonce)

@@ -49,7 +49,13 @@ impl Driver {
             7 => SecurityChange::RemoveJoinToken(name),
             8 => SecurityChange::SetSecret(name, vec![b].into()),
             9 => SecurityChange::RemoveSecret(name),
-            _ => SecurityChange::Join { token: Some(name), key: [b % 8; 32], nonce, name: "host".into() },
+            _ => SecurityChange::Join {
+                token: Some(name),
+                key: [b % 8; 32],
+                nonce,
+                name: "host".into(),
+                node: None,
+            },
         })
     }
 

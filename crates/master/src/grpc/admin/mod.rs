@@ -107,7 +107,8 @@ impl Admin for Service {
         request: Request<AddMemberRequest>,
     ) -> Result<Response<AddMemberReply>, Status> {
         let (node, info) = valid(request::member(request.get_ref().member.clone()))?;
-        self.change_members(&context(&request)?, MemberChange::Add(node, info)).await?;
+        let change = if request.get_ref().is_join { MemberChange::Join } else { MemberChange::Add };
+        self.change_members(&context(&request)?, change(node, info)).await?;
         Ok(Response::new(AddMemberReply {}))
     }
 

@@ -30,6 +30,8 @@ pub(crate) struct Master {
     pub(crate) security: Option<String>,
     /// Reason why the master cannot join.
     pub(crate) obstacle: Option<String>,
+    /// Node id of another master that answers at the address.
+    pub(crate) successor: Option<u64>,
     pub(crate) clock_ahead_seconds: Option<i64>,
 }
 
@@ -53,12 +55,13 @@ impl Masters {
                 ask_master(&access, &member.client, status)
             );
             let version = version.ok().and_then(Result::ok);
+            let successor = status.as_ref().map(|status| status.node).filter(|node| *node != member.node);
             let StatusReply { obstacle, wall_ms, security, .. } = status.unwrap_or_default();
             Master {
                 node: member.node,
                 address: member.client.clone(),
                 role: if obstacle.is_empty() {
-                    role(reply.leader, health, member, version.is_some())
+                    role(reply.leader, health, member, version.is_some() && successor.is_none())
                 } else {
                     "refused"
                 },
@@ -68,6 +71,7 @@ impl Masters {
                     .unwrap_or_default(),
                 security: (!security.is_empty()).then_some(security),
                 obstacle: (!obstacle.is_empty()).then_some(obstacle),
+                successor,
                 clock_ahead_seconds: (wall_ms > 0).then(|| seconds_ahead(wall_ms)),
             }
         });
@@ -114,7 +118,10 @@ impl Master {
         let clock = (ahead.abs() >= CLOCK_DIFFERENCE_SECONDS).then(|| {
             format!("the clock of {address} is {} s {direction} the one of this machine", ahead.abs())
         });
-        obstacle.into_iter().chain(clock).collect()
+        let successor = self.successor.map(|new| {
+            format!("master {new} runs at {address} instead of master {}; see \"When a master's machine is lost\" in the runbook", self.node)
+        });
+        obstacle.into_iter().chain(successor).chain(clock).collect()
     }
 }
 

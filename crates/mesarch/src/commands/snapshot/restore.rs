@@ -25,6 +25,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let file = SnapshotFile::read(&arguments.file)?;
     let state = decode(&file).with_context(|| arguments.file.display().to_string())?;
     let last = file.meta().last_log_id.context("the snapshot contains no log entry")?;
-    begin(&arguments.target, Beginning { state, last })?;
+    let members = file.meta().last_membership.nodes().map(|(node, _)| *node).collect();
+    begin(&arguments.target, Beginning { state, last, members })?;
     Ok(ExitCode::SUCCESS)
 }
