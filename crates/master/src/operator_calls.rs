@@ -78,7 +78,7 @@ pub(crate) async fn execute(
     if let Some(response) = about_server(server, &leader, &call, kind)? {
         return Ok(Reply::Message(Box::new(response)));
     }
-    change(&Operator { server, context, leader }, call, kind).await
+    change(&Operator { server, context, leader, once: false }, call, kind).await
 }
 
 /// Returns the read of the state that a call asks for.

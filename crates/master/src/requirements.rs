@@ -87,7 +87,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::StopMaintenance(_) => (FEATURE_LEVEL_MIN, ReserveUse::All),
         Command::Secure(_) => (LEVEL_SECURITY, ReserveUse::All),
         Command::Audited(audited) => match &audited.subject {
-            AuditSubject::Command(command) => {
+            AuditSubject::Command(command) | AuditSubject::Once(command) => {
                 (requirements(command).level.max(LEVEL_SECURITY), ReserveUse::All)
             }
             AuditSubject::Note { .. } => (LEVEL_SECURITY, ReserveUse::All),

@@ -293,7 +293,7 @@ async fn maintenance() -> Result<()> {
     ensure!(list[1]["state"] == "down" && list[1]["end"] == "2100-01-01T02:00:00Z", "{list}");
     admin.out("maintenance up other").await?;
     admin.out(&format!("maintenance cancel {host}")).await?;
-    admin.exits(1, "maintenance cancel other", "").await?;
+    ensure!(admin.exits(0, "maintenance cancel other", "").await?.err.contains("not in the schedule"));
 
     admin.out(&format!("gone {id} --yes")).await?;
     ensure!(!admin.out("get agents").await?.contains(id));

@@ -6,6 +6,7 @@ pub(crate) mod joining;
 mod machines;
 mod matrix;
 mod permissions;
+mod repetition;
 mod secrets;
 mod users;
 

@@ -9,7 +9,7 @@ use mesarch_state::{
     Command,
     command::SecurityChange,
     model::{NodeIdStatus, Security, StoredAuthority},
-    outcome::SecurityError,
+    outcome::{OperatorError, SecurityError},
 };
 use mesarch_types::{Millis, NodeId};
 use tonic::transport::Endpoint;
@@ -38,6 +38,22 @@ impl Operator<'_> {
 
     pub(super) async fn secure(&self, change: SecurityChange) -> Result<(), ApiError> {
         self.commit(Command::Secure(change)).await.map(drop)
+    }
+
+    /// Removes a user, a token or a secret. One that does not exist is an error, unless the audit trail has its removal under
+    /// the name `action`: the request is then a repetition, and not a typing error.
+    pub(super) async fn remove(&self, action: &str, change: SecurityChange) -> Result<(), ApiError> {
+        let was_removed = |name: &str| {
+            self.server.newest().state.audit().any(|record| record.action == action && record.object == name)
+        };
+        match self.secure(change).await {
+            Err(ApiError::Denied(OperatorError::Security(SecurityError::Unknown(_, name))))
+                if was_removed(&name) =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Creates a token with which `uses` machines can join.
@@ -79,7 +95,7 @@ impl Operator<'_> {
 
     pub(crate) async fn remove_token(&self, id: String) -> Result<(), ApiError> {
         match id.len() <= 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            true => self.secure(SecurityChange::RemoveJoinToken(id)).await,
+            true => self.remove("remove_token", SecurityChange::RemoveJoinToken(id)).await,
             false => Err(invalid("id: must be the 12 digits that `mesarch token list` shows").into()),
         }
     }

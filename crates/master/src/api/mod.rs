@@ -49,6 +49,8 @@ pub(crate) struct Operator<'a> {
     pub(crate) server: &'a ServerContext,
     pub(crate) context: &'a RequestContext,
     pub(crate) leader: Arc<LeaderHandle>,
+    /// True if the request may be a repetition of an earlier one with the same id.
+    pub(crate) once: bool,
 }
 
 impl<'a> Operator<'a> {
@@ -57,7 +59,12 @@ impl<'a> Operator<'a> {
         server: &'a ServerContext,
         context: &'a RequestContext,
     ) -> Result<Self, ApiError> {
-        Ok(Self { server, context, leader: leader(server).await? })
+        Ok(Self { server, context, leader: leader(server).await?, once: false })
+    }
+
+    /// If `once` is true, a change has no effect if an earlier request with the same id has made it.
+    pub(crate) fn once(self, once: bool) -> Self {
+        Self { once, ..self }
     }
 
     /// Commits a command if the caller may do so. Returns the number of offers that were rescinded for it.
@@ -66,8 +73,9 @@ impl<'a> Operator<'a> {
         check_command(caller, &published.state, &command).inspect_err(|denied| {
             tracing::info!(principal = caller.name(), address = %self.context.client.address, %denied, "rejected a change");
         })?;
+        let subject = if self.once { AuditSubject::Once } else { AuditSubject::Command };
         match published.state.level() >= LEVEL_SECURITY {
-            true => self.record(AuditSubject::Command(Box::new(command))).await,
+            true => self.record(subject(Box::new(command))).await,
             false => self.propose(&command).await,
         }
     }

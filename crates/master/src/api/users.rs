@@ -71,7 +71,7 @@ impl Operator<'_> {
 
     pub(crate) async fn remove_user(&self, name: String) -> Result<(), ApiError> {
         check_principal(&name)?;
-        self.secure(SecurityChange::RemoveUser(name)).await
+        self.remove("remove_user", SecurityChange::RemoveUser(name)).await
     }
 
     /// Replaces all ACLs by those in the JSON text.
@@ -94,7 +94,7 @@ impl Operator<'_> {
 
     pub(crate) async fn remove_secret(&self, name: String) -> Result<(), ApiError> {
         check_secret_name(&name)?;
-        self.secure(SecurityChange::RemoveSecret(name)).await
+        self.remove("remove_secret", SecurityChange::RemoveSecret(name)).await
     }
 }
 

@@ -47,7 +47,7 @@ fn reservation(agent: &str, role: &str, cpus: f64) -> ConvertRequest {
         reservations: vec![reserved],
         ..Default::default()
     };
-    ConvertRequest { agent: agent.into(), resources: vec![resource] }
+    ConvertRequest { agent: agent.into(), resources: vec![resource], once: false }
 }
 
 /// Returns how much of a resource an offer contains.

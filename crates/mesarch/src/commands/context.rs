@@ -90,8 +90,11 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
             config.context = None;
             "using no context".to_owned()
         }
+        Action::Remove { name } if !config.contexts.contains_key(&name) => {
+            return print(&format!("there is no context {name:?}\n")).map(|()| ExitCode::SUCCESS);
+        }
         Action::Remove { name } => {
-            config.contexts.remove(&name).ok_or_else(|| usage(format!("there is no context {name:?}")))?;
+            config.contexts.remove(&name);
             config.context.take_if(|current| *current == name);
             format!("removed the context {name}")
         }

@@ -6,14 +6,19 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use mesarch_client::v1::AgentId;
 use mesarch_client::v1::master::{Call, call, call::Type};
+use mesarch_proto::security::ListAuditRequest;
+use mesarch_state::outcome::OperatorError;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::commands::admin_request::{Target, call_operator, empty_call};
-use crate::commands::cluster_view::{Agent, AgentCondition, ClusterView, Task, fetch::next_poll};
+use crate::commands::admin_request::{Target, ask_security, call_operator, empty_call};
+use crate::commands::cluster_view::{
+    Agent, AgentCondition, ClusterView, Task, fetch::next_poll, without_cluster,
+};
 use crate::commands::confirmation::Confirmation;
-use crate::commands::format::{count, first_few};
+use crate::commands::format::{count, first_few, printable};
 use crate::commands::{command_logs, command_runtime, completion, eprint, print};
 use crate::duration::Span;
+use crate::exit_status::Usage;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -73,24 +78,48 @@ pub(crate) struct GoneArguments {
     confirmation: Confirmation,
 }
 
-/// Finds the agent and runs `action` with it.
+/// Finds the agent and runs `action` with it. If `action` removes the agent, `removal` is its name in the audit trail.
 fn with_agent(
     selection: &AgentArguments,
+    removal: Option<&str>,
     log: Option<&str>,
     action: impl AsyncFnOnce(&Target, &Agent, AgentId) -> Result<String>,
 ) -> Result<ExitCode> {
     command_logs(log)?;
     command_runtime()?.block_on(async {
         let view = ClusterView::fetch(&selection.target).await?;
-        let agent = view.agent(&selection.agent)?;
+        let agent = match (view.agent(&selection.agent), removal) {
+            (Err(error), Some(removal))
+                if !error.is::<Usage>() && is_in_audit_trail(selection, removal).await =>
+            {
+                return print(&format!("{} is gone\n", printable(&selection.agent)));
+            }
+            (found, _) => found?,
+        };
         let result = action(&selection.target, agent, AgentId { value: agent.id.clone() }).await?;
         print(&format!("{} {result}\n", agent.label()))
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
+/// Tells a repeated command from a typing error. Returns false if the caller may not read the audit trail.
+async fn is_in_audit_trail(selection: &AgentArguments, action: &str) -> bool {
+    let request = ListAuditRequest { search: action.to_owned(), limit: 0 };
+    let reply = ask_security(&selection.target, async |mut client| client.list_audit(request.clone()).await);
+    let records = reply.await.unwrap_or_default().records;
+    records.iter().any(|record| record.action == action && names_agent(&record.object, &selection.agent))
+}
+
+/// Returns true if `text` is the id, the short id or the host name in `object`, which has the form `ID (HOST)`.
+fn names_agent(object: &str, text: &str) -> bool {
+    let Some((id, host)) = object.strip_suffix(')').and_then(|rest| rest.split_once(" (")) else {
+        return false;
+    };
+    id == text || without_cluster(id) == text || host.eq_ignore_ascii_case(text)
+}
+
 pub(crate) fn deactivate(arguments: &AgentArguments, log: Option<&str>) -> Result<ExitCode> {
-    with_agent(arguments, log, async |target, agent, agent_id| {
+    with_agent(arguments, None, log, async |target, agent, agent_id| {
         target.announce_change()?;
         let deactivate_agent = Some(call::DeactivateAgent { agent_id });
         call_operator(target, Call { deactivate_agent, ..empty_call(Type::DeactivateAgent) }).await?;
@@ -99,16 +128,20 @@ pub(crate) fn deactivate(arguments: &AgentArguments, log: Option<&str>) -> Resul
 }
 
 pub(crate) fn reactivate(arguments: &AgentArguments, log: Option<&str>) -> Result<ExitCode> {
-    with_agent(arguments, log, async |target, _, agent_id| {
+    with_agent(arguments, None, log, async |target, _, agent_id| {
         target.announce_change()?;
+        // Mesos' API treats a repetition as an error.
+        let repetition = OperatorError::NotDeactivated(agent_id.value.as_str().into()).to_string();
         let reactivate_agent = Some(call::ReactivateAgent { agent_id });
-        call_operator(target, Call { reactivate_agent, ..empty_call(Type::ReactivateAgent) }).await?;
-        Ok("is reactivated".to_owned())
+        match call_operator(target, Call { reactivate_agent, ..empty_call(Type::ReactivateAgent) }).await {
+            Err(error) if error.to_string().contains(&repetition) => Ok("is not deactivated".to_owned()),
+            reply => reply.map(|_| "is reactivated".to_owned()),
+        }
     })
 }
 
 pub(crate) fn gone(arguments: &GoneArguments, log: Option<&str>) -> Result<ExitCode> {
-    with_agent(&arguments.selection, log, async |target, agent, agent_id| {
+    with_agent(&arguments.selection, Some("mark_agent_gone"), log, async |target, agent, agent_id| {
         let (label, condition, tasks) = (agent.label(), agent.condition.name(), agent.tasks);
         let consequence = format!(
             "removes the {condition} agent {label} for good, with its persistent volumes and all tasks (you see {tasks})"
@@ -121,35 +154,49 @@ pub(crate) fn gone(arguments: &GoneArguments, log: Option<&str>) -> Result<ExitC
 }
 
 pub(crate) fn drain(arguments: &DrainArguments, log: Option<&str>) -> Result<ExitCode> {
-    with_agent(&arguments.selection, log, async |target, agent, agent_id| {
-        let has_options = arguments.mark_gone || arguments.max_grace_period.is_some();
-        // A repeated command only waits.
-        if has_options || !matches!(agent.condition, AgentCondition::Draining | AgentCondition::Drained) {
-            let when =
-                if agent.condition == AgentCondition::Unreachable { " as soon as it returns" } else { "" };
-            let then = if arguments.mark_gone { ", and then removes the agent for good" } else { "" };
-            let consequence =
-                format!("kills all tasks on {} (you see {}){when}{then}", agent.label(), agent.tasks);
-            arguments.confirmation.ask(target, &consequence)?;
-            let max_grace_period = arguments.max_grace_period.map(|span| span.0.try_into()).transpose()?;
-            let drain_agent =
-                Some(call::DrainAgent { agent_id, max_grace_period, mark_gone: Some(arguments.mark_gone) });
-            call_operator(target, Call { drain_agent, ..empty_call(Type::DrainAgent) }).await?;
-        }
-        match (arguments.wait, arguments.timeout) {
-            (false, _) if agent.condition == AgentCondition::Drained => Ok("is drained".to_owned()),
-            (false, _) => {
-                Ok(format!("is draining; `mesarch drain {} --wait` waits for the end", agent.short_id))
+    with_agent(
+        &arguments.selection,
+        arguments.mark_gone.then_some("drain_agent"),
+        log,
+        async |target, agent, agent_id| {
+            let has_options = arguments.mark_gone || arguments.max_grace_period.is_some();
+            // A repeated command only waits.
+            if has_options || !matches!(agent.condition, AgentCondition::Draining | AgentCondition::Drained) {
+                let when = if agent.condition == AgentCondition::Unreachable {
+                    " as soon as it returns"
+                } else {
+                    ""
+                };
+                let then = if arguments.mark_gone { ", and then removes the agent for good" } else { "" };
+                let consequence =
+                    format!("kills all tasks on {} (you see {}){when}{then}", agent.label(), agent.tasks);
+                arguments.confirmation.ask(target, &consequence)?;
+                let max_grace_period =
+                    arguments.max_grace_period.map(|span| span.0.try_into()).transpose()?;
+                let drain_agent = Some(call::DrainAgent {
+                    agent_id,
+                    max_grace_period,
+                    mark_gone: Some(arguments.mark_gone),
+                });
+                call_operator(target, Call { drain_agent, ..empty_call(Type::DrainAgent) }).await?;
             }
-            (true, None) => wait_until_drained(target, agent).await,
-            (true, Some(limit)) => {
-                match tokio::time::timeout(limit.0, wait_until_drained(target, agent)).await {
-                    Ok(result) => result,
-                    Err(_) => bail!("{} is not drained after {limit}; the drain continues", agent.label()),
+            match (arguments.wait, arguments.timeout) {
+                (false, _) if agent.condition == AgentCondition::Drained => Ok("is drained".to_owned()),
+                (false, _) => {
+                    Ok(format!("is draining; `mesarch drain {} --wait` waits for the end", agent.short_id))
+                }
+                (true, None) => wait_until_drained(target, agent).await,
+                (true, Some(limit)) => {
+                    match tokio::time::timeout(limit.0, wait_until_drained(target, agent)).await {
+                        Ok(result) => result,
+                        Err(_) => {
+                            bail!("{} is not drained after {limit}; the drain continues", agent.label())
+                        }
+                    }
                 }
             }
-        }
-    })
+        },
+    )
 }
 
 async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {

@@ -28,6 +28,8 @@ Examples:
 A window tells frameworks to leave the machines, but nothing happens by itself at its start. To empty an agent now, use
 `mesarch drain`. Mesos' API replaces the schedule as a whole, so of two changes at the same moment one may be lost.";
 
+const NO_CHANGE: &str = "nothing was changed\n";
+
 /// Plans, starts and ends the maintenance of machines
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -101,13 +103,20 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             (hosts, update(schedule), format!("scheduled for {}", utc_seconds(start.0)))
         }
         Action::Cancel(hosts) => {
-            let machines = scheduled(&schedule, hosts)?;
+            let machines = still_scheduled(&schedule, hosts);
+            if machines.is_empty() {
+                return Ok(NO_CHANGE.to_owned());
+            }
             remove(&mut schedule, &machines);
             target.announce_change()?;
             (hosts, update(schedule), "no longer scheduled".to_owned())
         }
         Action::Down { hosts, confirmation } => {
-            let machines = scheduled(&schedule, hosts)?;
+            let (mut machines, down) = (scheduled(&schedule, hosts)?, down_machines(target).await?);
+            machines.retain(|machine| !down.contains(machine));
+            if machines.is_empty() {
+                return Ok(format!("{}: already down\n", first_few(&hosts.hosts)));
+            }
             let (agents, tasks) = load(&ClusterView::fetch(target).await?, &machines);
             confirmation.ask(
                 target,
@@ -117,7 +126,11 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             (hosts, Call { start_maintenance, ..empty_call(Type::StartMaintenance) }, "down".to_owned())
         }
         Action::Up(hosts) => {
-            let stop_maintenance = Some(call::StopMaintenance { machines: scheduled(&schedule, hosts)? });
+            let machines = still_scheduled(&schedule, hosts);
+            if machines.is_empty() {
+                return Ok(NO_CHANGE.to_owned());
+            }
+            let stop_maintenance = Some(call::StopMaintenance { machines });
             target.announce_change()?;
             (hosts, Call { stop_maintenance, ..empty_call(Type::StopMaintenance) }, "up".to_owned())
         }
@@ -144,6 +157,19 @@ fn scheduled(schedule: &Schedule, hosts: &Hosts) -> Result<Vec<MachineId>> {
         bail!("{host:?} is not in the schedule; `mesarch maintenance schedule` adds it");
     }
     Ok(hosts.hosts.iter().flat_map(|host| entries(schedule, host)).collect())
+}
+
+/// Like [`scheduled`], but only reports other hosts: an earlier run of the command may have removed them from the schedule.
+fn still_scheduled(schedule: &Schedule, hosts: &Hosts) -> Vec<MachineId> {
+    for host in hosts.hosts.iter().filter(|host| entries(schedule, host).next().is_none()) {
+        eprint(&format!("{host:?} is not in the schedule"));
+    }
+    hosts.hosts.iter().flat_map(|host| entries(schedule, host)).collect()
+}
+
+async fn down_machines(target: &Target) -> Result<Vec<MachineId>> {
+    let status = call_operator(target, empty_call(Type::GetMaintenanceStatus)).await?;
+    Ok(status.get_maintenance_status.unwrap_or_default().status.down_machines)
 }
 
 fn window(schedule: &Schedule, hosts: &Hosts, start: FutureTime, duration: Option<Span>) -> Result<Window> {
@@ -191,8 +217,7 @@ fn load(view: &ClusterView, machines: &[MachineId]) -> (usize, usize) {
 }
 
 async fn list(target: &Target, schedule: &Schedule, output: Output) -> Result<String> {
-    let status = call_operator(target, empty_call(Type::GetMaintenanceStatus)).await?;
-    let down = status.get_maintenance_status.unwrap_or_default().status.down_machines;
+    let down = down_machines(target).await?;
     let view = ClusterView::fetch(target).await?;
     let machines =
         schedule.windows.iter().flat_map(|it| it.machine_ids.iter().map(|id| (id, &it.unavailability)));

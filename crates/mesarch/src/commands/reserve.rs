@@ -6,11 +6,12 @@ use anyhow::Result;
 use mesarch_mesos_api::convert::{ResourceForm, resources_to_v1};
 use mesarch_proto::admin::ConvertRequest;
 use mesarch_types::{ReservationKind, Resource, Role, parse_resources};
+use tonic::metadata::AsciiMetadataValue;
 
-use crate::commands::admin_request::{Target, change, rescinded};
+use crate::commands::admin_request::{Refused, Target, change, rescinded};
 use crate::commands::cluster_view::fetch::agent_id;
 use crate::commands::{command_logs, command_runtime, completion, print};
-use crate::exit_status::usage;
+use crate::exit_status::{Usage, usage};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -18,7 +19,11 @@ Examples:
   mesarch unreserve --agent node7 'cpus(eng,ops):2'
 
 Resources are written name(role,principal):amount; the principal may be empty. Offers that contain the
-resources are rescinded. Resources that tasks use cannot be changed.";
+resources are rescinded. Resources that tasks use cannot be changed.
+Each command adds to the earlier ones, unless it has the --request-id of one of them.";
+
+/// Maximum length of a request id, in bytes.
+const REQUEST_ID_BYTES_MAX: usize = 64;
 
 /// Agent and resources
 #[derive(clap::Args)]
@@ -29,8 +34,19 @@ pub(crate) struct Arguments {
     agent: String,
     /// Resources with their reservation
     resources: String,
+    /// Makes the command safe to repeat: it changes nothing if an earlier one with this id has taken effect [default: a new id]
+    #[arg(long, value_name = "ID", value_parser = request_id)]
+    request_id: Option<String>,
     #[command(flatten)]
     target: Target,
+}
+
+fn request_id(text: &str) -> Result<String, String> {
+    let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it));
+    if !is_plain || !(1..=REQUEST_ID_BYTES_MAX).contains(&text.len()) {
+        return Err(format!("must have 1 to {REQUEST_ID_BYTES_MAX} letters, digits, `-`, `_` and `.`"));
+    }
+    Ok(text.to_owned())
 }
 
 /// Direction of the change.
@@ -57,19 +73,28 @@ pub(crate) fn run(arguments: &Arguments, direction: Direction, log: Option<&str>
             "resources: {bare} has no reservation; expected name(role,principal):amount"
         )));
     }
+    let id = arguments.request_id.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
+    let header = AsciiMetadataValue::try_from(&id)?;
     let call = async {
-        let request = ConvertRequest {
+        let message = ConvertRequest {
             agent: agent_id(&arguments.target, &arguments.agent).await?,
             resources: resources_to_v1(&resources, ResourceForm::New),
+            once: true,
         };
-        match direction {
-            Direction::Reserve => {
-                change(&arguments.target, async |mut client| client.reserve(request.clone()).await).await
+        let reply = change(&arguments.target, async |mut client| {
+            let mut request = tonic::Request::new(message.clone());
+            request.metadata_mut().insert("x-request-id", header.clone());
+            match direction {
+                Direction::Reserve => client.reserve(request).await,
+                Direction::Unreserve => client.unreserve(request).await,
             }
-            Direction::Unreserve => {
-                change(&arguments.target, async |mut client| client.unreserve(request.clone()).await).await
+        });
+        reply.await.map_err(|error| {
+            if error.is::<Refused>() || error.is::<Usage>() {
+                return error;
             }
-        }
+            error.context(format!("to repeat this command safely, add --request-id={id}"))
+        })
     };
     let offers = command_runtime()?.block_on(call)?.rescinded;
     let done = if direction == Direction::Reserve { "reserved" } else { "unreserved" };

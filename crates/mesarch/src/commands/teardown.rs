@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use mesarch_client::v1::FrameworkId;
 use mesarch_client::v1::master::{Call, call};
 
@@ -39,7 +39,8 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
     let framework = view.framework(&arguments.framework)?;
     let label = printable(&framework.label());
     if framework.condition == FrameworkCondition::Removed {
-        bail!("the framework {label} is already removed");
+        print(&format!("the framework {label} is already removed\n"))?;
+        return Ok(ExitCode::SUCCESS);
     }
     arguments.confirmation.ask(
         &arguments.target,

@@ -11,7 +11,9 @@ use crate::{
     change::Change,
     command::{AuditSubject, Audited, Command, SecurityChange},
     machine::State,
-    model::{AUDIT_RECORDS_MAX, AuditRecord, DrainState, MachineId, MachineMode, Security, User, Verifier},
+    model::{
+        AUDIT_RECORDS_MAX, AuditRecord, DrainState, MachineId, MachineMode, Origin, Security, User, Verifier,
+    },
     outcome::{CommandRejection, Outcome},
 };
 
@@ -24,7 +26,10 @@ impl ApplyContext<'_> {
     pub(crate) fn audited(&mut self, c: Audited) -> Result<Outcome, CommandRejection> {
         let (action, object, (before, after), outcome) = match c.subject {
             AuditSubject::Note { action, object, values } => (action, object, values, Outcome::Done),
-            AuditSubject::Command(command) => {
+            AuditSubject::Once(command) if is_recorded(self.state, &c.origin, &command) => {
+                return Ok(Outcome::Done);
+            }
+            AuditSubject::Command(command) | AuditSubject::Once(command) => {
                 let before = describe(self.state, &command);
                 let outcome = self.dispatch(Command::clone(&command))?;
                 if matches!(outcome, Outcome::Denied(_) | Outcome::Refused(_)) {
@@ -45,6 +50,16 @@ impl ApplyContext<'_> {
         self.change(Change::Audited(record));
         Ok(outcome)
     }
+}
+
+fn is_recorded(state: &State, origin: &Origin, command: &Command) -> bool {
+    let Description { action, object, .. } = describe(state, command);
+    let object = shortened(object);
+    state.audit.iter().any(|record| {
+        let is_same_request =
+            record.origin.request == origin.request && record.origin.principal == origin.principal;
+        is_same_request && record.action == action && record.object == object
+    })
 }
 
 /// Removes the common beginning of two long values, so that their difference survives [`shortened`].

@@ -124,6 +124,10 @@ pub enum AuditSubject {
     /// A command other than [`Command::Audited`]. Recorded unless it is rejected.
     #[n(0)]
     Command(#[cbor(n(0), decode_with = "unaudited")] Box<Command>),
+    /// Like [`AuditSubject::Command`], but without effect if the audit trail already has this change with the same principal
+    /// and request id. For commands that would take effect twice.
+    #[n(2)]
+    Once(#[cbor(n(0), decode_with = "unaudited")] Box<Command>),
     /// Something that has happened outside of the state, such as a change of the masters.
     #[n(1)]
     Note {

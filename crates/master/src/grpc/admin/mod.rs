@@ -267,11 +267,11 @@ impl Service {
         request: Request<ConvertRequest>,
         conversion: fn(Resources) -> Conversion,
     ) -> Result<Response<ConvertReply>, Status> {
-        let (context, ConvertRequest { agent, resources }) = (context(&request)?, request.into_inner());
+        let (context, ConvertRequest { agent, resources, once }) = (context(&request)?, request.into_inner());
         let resources =
             valid(requested_resources_from_v1(&resources).map_err(Invalid::from))?.without_allocation();
         let convert = async |operator: Operator<'_>, conversion| {
-            operator.convert_resources(agent.into(), conversion, "resources").await
+            operator.once(once).convert_resources(agent.into(), conversion, "resources").await
         };
         let rescinded = self.operate(&context, conversion(resources), convert).await?;
         Ok(Response::new(ConvertReply { rescinded }))

@@ -14,7 +14,7 @@ use crate::exit_status::usage;
 const TASK_ID_BYTES: usize = 24;
 
 /// Removes the cluster's UUID from the beginning of an id.
-pub(super) fn without_cluster(id: &str) -> &str {
+pub(crate) fn without_cluster(id: &str) -> &str {
     let parts = id.split_at_checked(uuid::fmt::Hyphenated::LENGTH);
     let rest = parts.filter(|(cluster, _)| uuid::Uuid::try_parse(cluster).is_ok());
     rest.and_then(|(_, rest)| rest.strip_prefix('-')).filter(|rest| !rest.is_empty()).unwrap_or(id)

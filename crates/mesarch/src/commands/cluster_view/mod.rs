@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::commands::format;
 
+pub(super) use lookup::without_cluster;
 pub(super) use task::{Task, state_name};
 
 /// All objects that the caller may see.

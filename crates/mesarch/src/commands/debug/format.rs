@@ -53,7 +53,11 @@ pub(super) struct FormattedCommand {
 
 impl FormattedCommand {
     pub(super) fn new(command: &Command) -> Result<Self> {
-        if let Command::Audited(Audited { origin, subject: AuditSubject::Command(inner) }) = command {
+        if let Command::Audited(Audited {
+            origin,
+            subject: AuditSubject::Command(inner) | AuditSubject::Once(inner),
+        }) = command
+        {
             let mut formatted = Self::new(inner)?;
             if let Some(fields) = formatted.fields.as_object_mut() {
                 fields.insert("origin".to_owned(), serde_json::to_value(origin)?);
