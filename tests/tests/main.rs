@@ -27,6 +27,7 @@ mod security;
 mod silent_leader;
 mod slow_disk_clock_skew;
 mod snapshot;
+mod start_faults;
 mod state_divergence;
 mod support;
 mod task_lifecycle;

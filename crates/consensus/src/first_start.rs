@@ -13,9 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use mesarch_storage::{DataDir, NodeInfo};
+use mesarch_storage::types::{Entry, Membership, log_id};
+use mesarch_storage::{DataDir, Log, NodeInfo};
 use mesarch_types::{ClusterId, NodeId};
+use openraft::EntryPayload;
 use openraft::errors::{InitializeError, RaftError};
+use openraft::storage::RaftLogStorageExt;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep};
 
@@ -104,7 +107,11 @@ impl FirstStart {
         let dir = self.dir.clone();
         let began = run_blocking(move || dir.begin_bootstrap(&members)).await;
         began.map_err(|error| StartError::Raft(error.to_string()))??;
-        finish(&self.raft, &self.dir).await
+        finish(&self.raft, &self.dir).await?;
+        let committed =
+            self.raft.wait(None).metrics(|metrics| metrics.last_applied.is_some(), "first commit").await;
+        // If Raft has stopped, it reports the reason itself.
+        if committed.is_ok() { finish(&self.raft, &self.dir).await } else { Ok(()) }
     }
 }
 
@@ -136,14 +143,29 @@ fn obstacle(
     Some(format!("master {id} at {} {why}", info.raft))
 }
 
+/// Writes the first log entry of a cluster whose creation an earlier process began. Must run before Raft starts.
+///
+/// Raft writes this entry and its first vote at the same time. After a crash that has left only the vote, Raft would
+/// refuse to write the entry, and have no members for ever. The vote must stay, because other masters may have seen it.
+pub(crate) async fn restore_first_entry(dir: &DataDir, log: &Log) -> Result<(), StartError> {
+    let has_only_vote = !log.is_blank() && log.entries() == 0 && log.purged().is_none();
+    let Some(members) = dir.identity().bootstrap.filter(|_| has_only_vote) else {
+        return Ok(());
+    };
+    let entry = Entry { log_id: log_id(0, 0), payload: EntryPayload::Membership(Membership::from(members)) };
+    log.clone().blocking_append([entry]).await.map_err(|error| StartError::Raft(error.to_string()))
+}
+
 /// Completes the creation of a cluster that this process or an earlier one began.
 pub(crate) async fn finish(raft: &Raft, dir: &Arc<DataDir>) -> Result<(), StartError> {
     let Some(members) = dir.identity().bootstrap else {
         return Ok(());
     };
     match raft.initialize(members).await {
-        // The log already contains the members: an earlier process crashed after this step.
-        Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+        // Raft answers before the entry is on disk, so the identity must keep the members until a later call.
+        Ok(()) => return Ok(()),
+        // The log already contains the members.
+        Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(error) => return Err(StartError::Raft(error.to_string())),
     }
     let dir = dir.clone();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, FutureExt};
 use mesarch_storage::{
     DataDir, DataDirError, DiskError, Fatal, Log, LogBackend, NodeInfo, RemovalMarker, SledLog,
-    SnapshotStore, unique_bytes,
+    SnapshotStore, unique_bytes, with_causes,
 };
 use mesarch_types::NodeId;
 use openraft::{Config, ConfigError, SnapshotPolicy};
@@ -27,7 +27,7 @@ use crate::election::heartbeats::Heartbeats;
 use crate::election::state::{ELECTION_TIME_MAX, ElectionState};
 use crate::envelope::Origin;
 use crate::erased::{DynMachine, DynProposals, Proposals, Replicated};
-use crate::first_start::{FirstStart, finish};
+use crate::first_start::{FirstStart, finish, restore_first_entry};
 use crate::handle::{Handle, Shared};
 use crate::leadership::{RaftLeadership, follow};
 use crate::machine::{Machine, Stamp};
@@ -210,6 +210,7 @@ fn start(
         options.validate()?;
         let fatal = Fatal::default();
         let stored = open(&options, deps.disk, fatal.clone()).await?;
+        restore_first_entry(&stored.dir, &stored.log).await?;
         let door = listen(&options, deps.listener).await?;
         let route = deps.route.unwrap_or_else(|| Arc::new(|info: &NodeInfo| info.raft.clone()));
         let node = Node::build(&options, machine, &stored, route, deps.transport, fatal).await?;
@@ -421,7 +422,7 @@ impl Node {
         let fatal = self.fatal.clone();
         async move {
             if let Some(Err(error)) = stop.run_until_cancelled(first_start.run()).await {
-                fatal.report(format!("cannot create the cluster: {error}"));
+                fatal.report(format!("cannot create the cluster: {}", with_causes(&error)));
             }
         }
     }
@@ -503,7 +504,7 @@ fn require_continuity(dir: &DataDir, log: &Log, snapshots: &SnapshotStore) -> Re
     match log.purged() {
         Some(purged) if covered.is_none_or(|covered| covered.index < purged.index) => {
             let what = format!("the log begins after {purged} and no valid snapshot reaches that far");
-            Err(DiskError::corrupt(dir.path(), what))
+            Err(snapshots.take_read_error().unwrap_or_else(|| DiskError::corrupt(dir.path(), what)))
         }
         _ => Ok(()),
     }

@@ -6,7 +6,7 @@ use std::io;
 use futures::{Stream, StreamExt};
 use mesarch_state::digest_comparison::Voters;
 use mesarch_storage::types::{Entry, LogId, SnapshotMeta, StoredMembership};
-use mesarch_storage::{Fatal, SnapshotFile, SnapshotStore, Types};
+use mesarch_storage::{Fatal, SnapshotFile, SnapshotStore, Types, with_causes};
 use mesarch_types::NodeId;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::SnapshotOf;
@@ -112,7 +112,9 @@ impl Applier {
                 Ok(mut state) => machine.restore(&mut state, at).map_err(io::Error::other),
                 Err(error) => Err(error),
             };
-            (machine, result)
+            // The machine takes a failed read for corruption.
+            let failed_read = snapshot.take_read_error().map(|error| io::Error::other(with_causes(&error)));
+            (machine, failed_read.map_or(result, Err))
         });
         let (machine, result) = restored.await?;
         self.machine = Some(machine);
@@ -128,7 +130,7 @@ impl Applier {
         // Adopt the snapshot only after it was restored, because a restart begins from the adopted snapshot.
         let store = self.snapshots.clone();
         let adopted = run_blocking(move || store.adopt(&snapshot)).await?;
-        adopted.map_err(io::Error::other)?;
+        adopted.map_err(|error| io::Error::other(with_causes(&error)))?;
         self.last = Some(last);
         self.membership = meta.last_membership.clone();
         self.applied.send_replace(last.index);
@@ -220,7 +222,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
         // delayed.
         let write = move || store.write(&meta, |out| frozen.encode(out));
         let file = blocking::run("snapshot", write).await?.map_err(|error| {
-            self.fatal.report(format_args!("cannot write a snapshot: {error}"));
+            self.fatal.report(format_args!("cannot write a snapshot: {}", with_causes(&error)));
             io::Error::other(error)
         })?;
         Ok(Snapshot { meta: file.meta().clone(), snapshot: file })

@@ -34,6 +34,10 @@ pub(crate) fn usage(text: impl Into<String>) -> anyhow::Error {
 /// Hint for errors without a reachable leader.
 pub(crate) const NO_LEADER_HINT: &str = "check that the cluster runs and that --master or $MESARCH_MASTER names its masters; `mesarch dev` starts a local cluster";
 
+/// Hint for EIO. A file system can keep a block whose write has failed unreadable for as long as it is mounted.
+const IO_ERROR_HINT: &str = "after a failed write, this error can last until the file system is mounted again, although the \
+    data is intact; check the disk with `dmesg`, and mount it again or reboot";
+
 /// Prints the error with its causes and returns the exit status.
 pub(crate) fn report(error: &anyhow::Error, runs_command: bool) -> ExitCode {
     crate::commands::eprint(&line(error));
@@ -58,7 +62,9 @@ fn status(error: &anyhow::Error) -> u8 {
 fn line(error: &anyhow::Error) -> String {
     let parts = error.chain().map(|cause| cause.to_string().replace('\n', " "));
     let advice = has_no_leader(error).then(|| NO_LEADER_HINT.to_owned());
-    parts.chain(advice).collect::<Vec<_>>().join(": ")
+    let line = parts.chain(advice).collect::<Vec<_>>().join(": ");
+    // Raft and sled pass errors on only as text.
+    if line.contains("Input/output error") { format!("{line}; {IO_ERROR_HINT}") } else { line }
 }
 
 /// Returns true if the error means that no leader was found.

@@ -143,7 +143,10 @@ impl Identity {
     /// Fails if the directory cannot be changed.
     pub fn forget_cluster(dir: &Path) -> Result<(), FileError> {
         let path = dir.join(ROOTS_FILE);
-        if Self::exists(dir) { std::fs::remove_file(&path).map_err(FileError::at(&path)) } else { Ok(()) }
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.map_err(FileError::at(&path)),
+        }
     }
 
     /// Creates an identity with a new key that is not stored.

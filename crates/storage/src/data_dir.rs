@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use mesarch_types::{ClusterId, NodeId};
 use parking_lot::Mutex;
 
-use crate::disk::{cannot, create_dir, drop_page_cache, replace, sync_dir};
+use crate::disk::{cannot, create_dir, drop_page_cache, exists, replace, sync_dir};
 use crate::divergence_marker::DivergenceMarker;
 use crate::identity::{DiskId, Identity, unique_bytes};
 use crate::removal_marker::RemovalMarker;
@@ -76,7 +76,7 @@ impl DataDir {
         remove_unfinished(path)?;
         // An earlier process may have had a failed write, see `drop_page_cache`.
         for folder in FOLDERS.map(|folder| path.join(folder)) {
-            if folder.is_dir() {
+            if exists(&folder)? {
                 drop_page_cache(&folder)?;
             }
         }
@@ -226,8 +226,8 @@ fn refuse_foreign(path: &Path) -> Result<(), DataDirError> {
         let file =
             name == "lock" || name == "identity.tmp" || name == SECURITY_FOLDER || name == LOST_AND_FOUND;
         // Our folders are empty as long as there is no identity.
-        let folder = || FOLDERS.iter().any(|folder| name == **folder) && is_empty_folder(&entry.path());
-        if !file && !folder() {
+        let is_folder = FOLDERS.iter().any(|folder| name == **folder) && is_empty_folder(&entry.path())?;
+        if !file && !is_folder {
             return Err(DataDirError::Foreign { path: path.to_path_buf() });
         }
     }
@@ -246,8 +246,11 @@ pub fn belongs_to_cluster(path: &Path) -> Result<bool, DataDirError> {
     Ok(read_identity(path)?.is_some_and(|identity| identity.cluster.is_some()))
 }
 
-fn is_empty_folder(path: &Path) -> bool {
-    fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
+fn is_empty_folder(path: &Path) -> Result<bool, DiskError> {
+    match fs::read_dir(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(false),
+        listed => Ok(listed.map_err(cannot("list", path))?.next().is_none()),
+    }
 }
 
 /// Removes the empty folders that an interrupted `create` has left, so that they can be created again.
@@ -261,7 +264,15 @@ fn remove_unfinished(path: &Path) -> Result<(), DataDirError> {
         match fs::remove_dir(path.join(folder)) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(_) => return Err(DataDirError::Foreign { path: path.to_path_buf() }),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::NotADirectory
+                ) =>
+            {
+                return Err(DataDirError::Foreign { path: path.to_path_buf() });
+            }
+            Err(error) => return Err(DiskError::io(&path.join(folder), "remove", error).into()),
         }
     }
     Ok(())

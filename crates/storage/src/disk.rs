@@ -99,6 +99,12 @@ impl DiskError {
     }
 }
 
+/// Formats an error with its causes, such as the error of the operating system.
+pub fn with_causes(error: &dyn std::error::Error) -> String {
+    let chain = std::iter::successors(Some(error), |error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
 /// Returns a function for `map_err` that adds the failed action and its path to an error.
 pub(crate) fn cannot(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
     move |source| DiskError::io(path, action, source)
@@ -138,6 +144,14 @@ pub(crate) fn drop_page_cache(folder: &Path) -> Result<(), DiskError> {
 /// Returns true if `path` exists. Unlike [`Path::exists`], does not take an error for absence.
 pub(crate) fn exists(path: &Path) -> Result<bool, DiskError> {
     path.try_exists().map_err(cannot("inspect", path))
+}
+
+/// Removes a folder with its content, if it exists.
+pub(crate) fn remove_folder(folder: &Path) -> Result<(), DiskError> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(cannot("remove", folder)),
+    }
 }
 
 /// Creates a directory that only its owner can access (mode 0700), and its parents with default permissions. Syncs the

@@ -17,7 +17,7 @@ use crate::backend::{LogBackend, MetaKey, Record};
 use crate::codec::encode_entry;
 use crate::metrics::LogMetrics;
 use crate::types::{Entry, Types};
-use crate::{DiskError, Fatal};
+use crate::{DiskError, Fatal, with_causes};
 
 /// Maximum number of operations in the queue of the storage thread. Further operations wait in Raft.
 pub(crate) const QUEUE_OPS: usize = 1024;
@@ -263,7 +263,7 @@ impl Worker {
         if let Err(error) = result
             && self.failed.is_none()
         {
-            self.fatal.report(format_args!("the Raft log cannot be written: {}", with_cause(&error)));
+            self.fatal.report(format_args!("the Raft log cannot be written: {}", with_causes(&error)));
             self.failed = Some(Arc::new(error));
         }
     }
@@ -313,12 +313,5 @@ impl Worker {
                 Err(error) => self.note(Err(error)),
             }
         }
-    }
-}
-
-fn with_cause(error: &DiskError) -> String {
-    match std::error::Error::source(error) {
-        Some(cause) => format!("{error}: {cause}"),
-        None => error.to_string(),
     }
 }

@@ -3,9 +3,10 @@
 //!
 //! The new directory has a snapshot of the state and an empty log that starts after the snapshot. The only voter is the
 //! node that owns the directory. The identity is written last, so a master does not start in an incomplete directory.
+//! A restore that was interrupted can be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -15,9 +16,12 @@ use mesarch_types::{ClusterId, NodeId};
 use crate::backend::{LogBackend, MetaKey};
 use crate::codec::{encode_log_id, encode_vote};
 use crate::data_dir::{FOLDERS, LOST_AND_FOUND, write_identity};
-use crate::disk::{cannot, create_dir, sync_dir};
+use crate::disk::{cannot, create_dir, exists, remove_folder, sync_dir};
 use crate::types::{LogId, Membership, SnapshotMeta, StoredMembership, log_id, vote};
 use crate::{DiskError, Identity, NodeInfo, SledLog, SnapshotStore, unique_bytes};
+
+/// File that marks an incomplete directory. The process that writes the directory locks it.
+const MARKER: &str = "restoring";
 
 /// Log indexes reserved for each millisecond since [`NUMBERING_BEGAN_MS`], see [`first_index`]. This allows a million
 /// entries per second, 100 times more than a cluster writes.
@@ -60,7 +64,7 @@ pub enum SeedError {
         /// The directory.
         path: PathBuf,
     },
-    /// Writing a file failed. The incomplete directory must be deleted.
+    /// Writing a file failed. The restore can be repeated.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// Raft rejects the membership.
@@ -95,11 +99,7 @@ pub fn write(
     encode: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<u64, SeedError> {
     create_dir(path)?;
-    for entry in fs::read_dir(path).map_err(cannot("list", path))? {
-        if entry.map_err(cannot("list", path))?.file_name() != LOST_AND_FOUND {
-            return Err(SeedError::NotEmpty { path: path.to_path_buf() });
-        }
-    }
+    let _marker = claim(path)?;
     for folder in FOLDERS {
         create_dir(&path.join(folder))?;
     }
@@ -118,8 +118,33 @@ pub fn write(
     identity.cluster = Some(seed.cluster);
     identity.incarnation = seed.incarnation;
     write_identity(path, &identity)?;
+    let marker = path.join(MARKER);
+    fs::remove_file(&marker).map_err(cannot("remove", &marker))?;
     sync_dir(path)?;
     Ok(last.index)
+}
+
+/// Marks an empty directory, or removes the data of an interrupted restore from it. Returns the locked marker.
+fn claim(path: &Path) -> Result<File, SeedError> {
+    let not_empty = || SeedError::NotEmpty { path: path.to_path_buf() };
+    let marker_path = path.join(MARKER);
+    let was_interrupted = exists(&marker_path)?;
+    for entry in fs::read_dir(path).map_err(cannot("list", path))? {
+        let name = entry.map_err(cannot("list", path))?.file_name();
+        let is_ours = [MARKER, "identity.tmp"].iter().chain(&FOLDERS).any(|ours| name == **ours);
+        if name != LOST_AND_FOUND && !(was_interrupted && is_ours) {
+            return Err(not_empty());
+        }
+    }
+    let marker = File::create(&marker_path).map_err(cannot("create", &marker_path))?;
+    marker.try_lock().map_err(io::Error::from).map_err(cannot("lock", &marker_path))?;
+    // Another restore may have finished meanwhile.
+    if exists(&path.join("identity"))? {
+        return Err(not_empty());
+    }
+    sync_dir(path)?;
+    FOLDERS.iter().try_for_each(|folder| remove_folder(&path.join(folder)))?;
+    Ok(marker)
 }
 
 /// Writes a log whose entries up to `last` are purged, and a vote for its term.
@@ -220,7 +245,8 @@ mod tests {
     fn an_incomplete_restore_is_not_a_data_directory() {
         let folder = tempfile::tempdir().unwrap();
         write(folder.path(), &seed(), |_| Err(io::Error::other("the disk is gone"))).unwrap_err();
-        fs::write(folder.path().join("snapshots/left"), "").unwrap();
         assert!(DataDir::open(folder.path(), NodeId(4)).is_err());
+        write(folder.path(), &seed(), |_| Ok(())).expect("it can be repeated");
+        assert!(matches!(write(folder.path(), &seed(), |_| Ok(())), Err(SeedError::NotEmpty { .. })));
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::DiskError;
 use crate::codec::{from_bytes, to_bytes};
-use crate::disk::{cannot, create_dir, sync_dir};
+use crate::disk::{cannot, create_dir, sync_dir, with_causes};
 use crate::metrics::{SNAPSHOT_BYTES, SNAPSHOT_SECONDS};
 use crate::types::SnapshotMeta;
 
@@ -48,6 +48,8 @@ struct Open {
     meta: SnapshotMeta,
     /// Set for a file that is not part of the store yet. Such a file is deleted when its last handle is dropped.
     temporary: AtomicBool,
+    /// The last error of a reader of the state.
+    read_error: Mutex<Option<DiskError>>,
 }
 
 impl Drop for Open {
@@ -85,6 +87,11 @@ impl SnapshotFile {
         zstd::stream::read::Decoder::new(BufReader::with_capacity(BUFFER_BYTES, body))
     }
 
+    /// Returns the error if a reader from [`SnapshotFile::state`] could not read the file. Its content may be intact.
+    pub fn take_read_error(&self) -> Option<DiskError> {
+        self.0.read_error.lock().take()
+    }
+
     /// Opens a snapshot file in place and checks all of its content. Blocks.
     ///
     /// # Errors
@@ -110,6 +117,7 @@ impl SnapshotFile {
             body_from: *body_from,
             meta: meta.clone(),
             temporary,
+            read_error: Mutex::default(),
         })))
     }
 
@@ -118,7 +126,15 @@ impl SnapshotFile {
         let bytes = file.metadata().map_err(cannot("inspect", path))?.len();
         let (meta, body_from) = check(path, &file, bytes)?;
         let temporary = AtomicBool::new(temporary);
-        Ok(Self(Arc::new(Open { path: path.to_path_buf(), file, bytes, body_from, meta, temporary })))
+        Ok(Self(Arc::new(Open {
+            path: path.to_path_buf(),
+            file,
+            bytes,
+            body_from,
+            meta,
+            temporary,
+            read_error: Mutex::default(),
+        })))
     }
 }
 
@@ -132,9 +148,13 @@ struct Section {
 impl Read for Section {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = (self.to - self.at).min(buffer.len() as u64) as usize;
-        let count = self.open.file.read_at(&mut buffer[..length], self.at)?;
-        self.at += count as u64;
-        Ok(count)
+        if let Err(error) = self.open.file.read_exact_at(&mut buffer[..length], self.at) {
+            let copy = io::Error::new(error.kind(), error.to_string());
+            *self.open.read_error.lock() = Some(DiskError::io(&self.open.path, "read", error));
+            return Err(copy);
+        }
+        self.at += length as u64;
+        Ok(length)
     }
 }
 
@@ -147,11 +167,13 @@ struct Store {
     kept: Mutex<RetainedSnapshots>,
     /// Counter for the names of unfinished files.
     unfinished: AtomicU64,
+    /// The error of the newest snapshot that could not be read when the folder was opened.
+    read_error: Mutex<Option<DiskError>>,
 }
 
 impl SnapshotStore {
-    /// Opens the folder, removes unfinished files and selects the newest valid snapshot. A damaged snapshot is logged
-    /// and skipped, and its file stays. A snapshot of a newer format version is an error.
+    /// Opens the folder, removes unfinished files and selects the newest valid snapshot. A damaged or unreadable
+    /// snapshot is logged and skipped, and its file stays. A snapshot of a newer format version is an error.
     pub fn open(folder: &Path) -> Result<Self, DiskError> {
         create_dir(folder)?;
         let mut names = Vec::new();
@@ -164,11 +186,23 @@ impl SnapshotStore {
             }
         }
         names.sort();
-        let newest = names.iter().rev().find_map(|path| open_or_log(path).transpose()).transpose()?;
+        let mut read_error = None;
+        let newest =
+            names.iter().rev().find_map(|path| open_or_log(path, &mut read_error).transpose()).transpose()?;
         metrics::gauge!(SNAPSHOT_BYTES).set(newest.as_ref().map_or(0.0, |newest| newest.bytes() as f64));
         let kept = Mutex::new(RetainedSnapshots { newest, former: None });
-        let store = Store { folder: folder.to_path_buf(), kept, unfinished: AtomicU64::new(0) };
+        let store = Store {
+            folder: folder.to_path_buf(),
+            kept,
+            unfinished: AtomicU64::new(0),
+            read_error: Mutex::new(read_error),
+        };
         Ok(Self(Arc::new(store)))
+    }
+
+    /// Returns the error if [`SnapshotStore::open`] has skipped a snapshot that it could not read. That one may be intact.
+    pub fn take_read_error(&self) -> Option<DiskError> {
+        self.0.read_error.lock().take()
     }
 
     /// The newest snapshot, if there is one.
@@ -307,17 +341,21 @@ impl Drop for IncomingSnapshot {
     }
 }
 
-/// Opens a snapshot, or logs the error and returns `None` if it is damaged.
+/// Opens a snapshot, or logs the error and returns `None` if it is damaged or unreadable. Stores the first
+/// failed read in `read_error`.
 ///
 /// Skipping a damaged snapshot loses nothing. The caller compares the older snapshot with the purged part of the log,
 /// and stops if entries between them are missing. If no entry is missing, the older state and the log lead to the same
 /// state as the damaged snapshot.
-fn open_or_log(path: &Path) -> Result<Option<SnapshotFile>, DiskError> {
+fn open_or_log(path: &Path, read_error: &mut Option<DiskError>) -> Result<Option<SnapshotFile>, DiskError> {
     match SnapshotFile::open(path, false) {
         Ok(snapshot) => Ok(Some(snapshot)),
         Err(error @ DiskError::Version { .. }) => Err(error),
         Err(error) => {
-            tracing::error!(path = %path.display(), %error, "this snapshot cannot be used");
+            tracing::error!(path = %path.display(), error = with_causes(&error), "this snapshot cannot be used");
+            if !matches!(error, DiskError::Corrupt { .. }) {
+                read_error.get_or_insert(error);
+            }
             Ok(None)
         }
     }

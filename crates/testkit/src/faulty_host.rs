@@ -21,17 +21,8 @@ impl FaultyHost {
     /// # Errors
     /// Fails if there is no C compiler or the files cannot be written.
     pub fn build(folder: &Path) -> Result<Self> {
-        let in_folder = |name| folder.join(name);
-        let (source, library) = (in_folder("odd_machine.c"), in_folder("odd_machine.so"));
-        fs::write(&source, SOURCE)?;
-        let built = Command::new("cc")
-            .args(["-shared", "-fPIC", "-O1", "-o"])
-            .args([&library, &source])
-            .arg("-ldl")
-            .status()
-            .context("cannot run the C compiler cc")?;
-        ensure!(built.success(), "cannot build {}: {built}", source.display());
-        let state = in_folder("odd_machine");
+        let library = compile(folder, "odd_machine", SOURCE)?;
+        let state = folder.join("odd_machine");
         fs::write(&state, [0; 32])?;
         Ok(Self { library, state })
     }
@@ -64,4 +55,18 @@ impl FaultyHost {
         let felt = bytes.get(16..24).context("three numbers")?;
         Ok(i64::from_ne_bytes(felt.try_into()?))
     }
+}
+
+/// Compiles the C source `text` to a shared library in `folder`, and returns its path.
+pub(crate) fn compile(folder: &Path, name: &str, text: &str) -> Result<PathBuf> {
+    let (source, library) = (folder.join(format!("{name}.c")), folder.join(format!("{name}.so")));
+    fs::write(&source, text)?;
+    let built = Command::new("cc")
+        .args(["-shared", "-fPIC", "-O1", "-o"])
+        .args([&library, &source])
+        .arg("-ldl")
+        .status()
+        .context("cannot run the C compiler cc")?;
+    ensure!(built.success(), "cannot build {}: {built}", source.display());
+    Ok(library)
 }

@@ -16,6 +16,7 @@
 pub mod cluster;
 mod cluster_permits;
 pub mod faulty_host;
+pub mod file_fault;
 pub mod node;
 mod ports;
 pub mod raw_http;

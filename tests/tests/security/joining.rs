@@ -8,7 +8,7 @@ use super::{administer, run_as, secure};
 use crate::binary::command::run;
 
 /// Waits until exactly these masters are members, and all of them are healthy voters.
-pub(crate) async fn wait_for_voters(cluster: &Cluster, expected: &[u64]) -> Result<()> {
+async fn wait_for_voters(cluster: &Cluster, expected: &[u64]) -> Result<()> {
     wait_for(&format!("the voters {expected:?}"), async || {
         let report = cluster.operator().get_json("/v1/members").await.ok()?;
         let members = report["members"].as_array()?;

@@ -2,7 +2,7 @@
 
 mod backups;
 mod bootstrap;
-pub(crate) mod joining;
+mod joining;
 mod machines;
 mod matrix;
 mod permissions;

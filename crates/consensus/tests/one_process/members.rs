@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mesarch_consensus::{MembershipError, MembershipRefusal, NodeId, NodeInfo, Options, StartError, Timing};
+use mesarch_storage::{DataDir, LogBackend, SledLog, backend::MetaKey, codec::encode_vote, types::vote};
 use tokio::time::{sleep, timeout};
 
 use crate::support::{Cluster, PATIENCE, plain, until};
@@ -239,5 +240,20 @@ async fn a_returning_member_follows_a_leader_that_it_has_never_heard_of() {
     cluster.start_node(3, None).await.unwrap();
     cluster.commit(3).await;
     cluster.all_settled(&[1, 2, 3]).await;
+    cluster.halt_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_is_created_after_a_crash_that_left_only_the_first_vote() {
+    let mut cluster = Cluster::plan_on_sled(1, plain).await;
+    let members = cluster.infos.clone();
+    let dir = DataDir::open(&cluster.options(1).data_dir, NodeId(1)).unwrap();
+    dir.begin_bootstrap(&members.iter().map(|(id, info)| (id.0, info.clone())).collect()).unwrap();
+    let mut log = SledLog::open(&dir.log_folder()).unwrap();
+    log.put_meta(MetaKey::Vote, &encode_vote(&vote(1, 1, false))).unwrap();
+    log.sync().unwrap();
+    drop((log, dir));
+    cluster.start_node(1, Some(members)).await.unwrap();
+    cluster.commit(1).await;
     cluster.halt_all().await;
 }

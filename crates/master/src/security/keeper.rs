@@ -85,8 +85,12 @@ async fn certify_self(
 ) -> Result<(), SecurityError> {
     let names = own_names(&server.options, server.identity.address());
     let certificates = server.keys.certify(authority, MachineRole::Master, &identity.as_peer(), &names)?;
-    let identity = identity.clone();
+    let (identity, is_first) = (identity.clone(), identity.generation() == 0);
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || identity.install(&certificates)).await {
+        // Backups and the report of readiness need the files, and so does the next start once there are other masters.
+        if is_first {
+            return Err(error.into());
+        }
         tracing::warn!(%error, "cannot store the certificate of this master; it is issued again at the next start");
     }
     Ok(())

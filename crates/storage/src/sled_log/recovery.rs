@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use super::{LOCK_PAUSE, LOCK_WAIT, SledLog};
 use crate::DiskError;
-use crate::disk::{cannot, create_dir, exists, sync_dir};
+use crate::disk::{cannot, create_dir, exists, remove_folder, sync_dir};
 
 /// Folder with the complete copy. While it exists, the files beside it are not valid.
 const COPY: &str = "intact";
@@ -186,13 +186,6 @@ fn remove_files(folder: &Path, is_unwanted: impl Fn(&PathBuf) -> bool) -> Result
         fs::remove_file(&file).map_err(cannot("remove", &file))?;
     }
     Ok(())
-}
-
-fn remove_folder(folder: &Path) -> Result<(), DiskError> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(cannot("remove", folder)),
-    }
 }
 
 /// Replaces the content of a file in its present blocks, which needs no free space.
