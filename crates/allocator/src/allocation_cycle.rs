@@ -151,7 +151,8 @@ impl Allocator {
             match self.remainder(slot) {
                 None => self.agents.dirty.clear(slot.0),
                 Some(mut remainder) => {
-                    self.serve_guarantees(&mut remainder, run);
+                    let groups = self.groups(slot, &remainder.stock, run.now);
+                    self.serve_guarantees(&mut remainder, groups.as_ref().and_then(|all| all.first()), run);
                     remainders.push(remainder);
                 }
             }
@@ -162,6 +163,19 @@ impl Allocator {
             }
             self.agents.dirty.clear(remainder.slot.0);
             self.serve_all(&mut remainder, run);
+            self.serve_later_guarantees(&mut remainder, run);
+        }
+    }
+
+    /// Serves the guarantees of clients that had to wait for the second stage because they do not answer. The headroom has
+    /// kept the guaranteed amounts for them.
+    fn serve_later_guarantees(&mut self, remainder: &mut AgentRemainder, run: &mut AllocationCycle) {
+        let Some(groups) = self.groups(remainder.slot, &remainder.stock, run.now) else { return };
+        for group in &groups {
+            self.serve_guarantees(remainder, Some(group), run);
+        }
+        if run.plans.len() >= run.offers_max && !remainder.stock.resources.is_empty() {
+            self.agents.dirty.set(remainder.slot.0);
         }
     }
 
@@ -197,6 +211,7 @@ impl Allocator {
         }
         wanted.intersect(&self.clients.wanting);
         if !wanted.is_empty() {
+            self.note_renewals(&wanted);
             let (idle, dirty) = (&self.agents.idle, &mut self.agents.dirty);
             dirty.unite(idle);
         }
@@ -235,13 +250,19 @@ impl Allocator {
         keyed.into_iter().map(|(_, slot)| slot).collect()
     }
 
-    /// First stage for one agent: serves the roles with unmet guarantees, including their descendants.
-    fn serve_guarantees(&mut self, remainder: &mut AgentRemainder, run: &mut AllocationCycle) {
+    /// First stage for one agent: serves the roles with unmet guarantees, including their descendants. With a
+    /// `group`, only its clients are served.
+    fn serve_guarantees(
+        &mut self,
+        remainder: &mut AgentRemainder,
+        group: Option<&BitSet>,
+        run: &mut AllocationCycle,
+    ) {
         while run.plans.len() < run.offers_max
             && self.quotas.is_hungry()
             && !remainder.stock.resources.is_empty()
         {
-            let Some((client, chunk)) = self.pick_guaranteed(remainder, run) else {
+            let Some((client, chunk)) = self.pick_guaranteed(remainder, group, run) else {
                 return;
             };
             self.give(remainder, client, chunk.resources, run);

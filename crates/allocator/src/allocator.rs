@@ -15,8 +15,10 @@ use crate::{
     idle::IDLE_OFFERS_PER_SECOND_MAX,
     index::{AgentIx, ClientIx},
     inverse_offers::Inverse,
+    offer_expiry::OutstandingOffers,
     quota::Quotas,
     resource_kinds::{Amount, ResourceKinds},
+    responsiveness::Rounds,
     role_tree::{Tree, WeightAndPriority},
     settings::Whitelist,
 };
@@ -44,6 +46,8 @@ pub struct Allocator {
     pub(crate) clients: Clients,
     pub(crate) filters: Filters,
     pub(crate) inverse: Inverse,
+    pub(crate) offers: OutstandingOffers,
+    pub(crate) rounds: Rounds,
     /// Compiled patterns of offer constraints. A pattern is compiled at its first use.
     pub(crate) patterns: RefCell<PatternCache>,
     /// Rate limit for planned offers.
@@ -52,6 +56,8 @@ pub struct Allocator {
     pub(crate) idle_rate_limit: TokenBucket,
     /// Number of plans so far. Policies with random choices use it as a part of their seed.
     pub(crate) sequence: u64,
+    /// The latest cluster time that a caller has passed.
+    pub(crate) now: Millis,
     /// The last handled tick.
     pub(crate) round: u64,
     /// True if an interval has ended and its declined resources must be forgotten.
@@ -114,6 +120,9 @@ impl Allocator {
             clients: Clients::default(),
             filters: Filters::default(),
             inverse: Inverse::default(),
+            offers: OutstandingOffers::default(),
+            rounds: Rounds::default(),
+            now: Millis::ZERO,
             patterns: RefCell::default(),
             sequence: 0,
             round: 0,
@@ -190,6 +199,7 @@ impl Allocator {
                 self.agents.slots[slot].note_declined(client, life, &given, interval);
                 self.agents.waiting.set(slot.0);
                 self.note_decline(client);
+                self.note_decline_in_round(client, slot);
                 if self.may_offer_declined(client, now) {
                     self.agents.dirty.set(slot.0);
                 }
@@ -199,10 +209,12 @@ impl Allocator {
         self.forget_if_ghost(slot);
     }
 
-    /// Records that a framework launched a task with resources of a role.
-    pub fn launched(&mut self, framework: &FrameworkId, role: &Role) {
-        if let Some(client) = self.clients.by_names(framework, role) {
+    /// Records that a framework launched a task on an agent, with resources of a role.
+    pub fn launched(&mut self, framework: &FrameworkId, role: &Role, agent: &AgentId, now: Millis) {
+        self.advance_interval(now);
+        if let Some((client, slot)) = self.pair(framework, role, agent) {
             self.note_use(client);
+            self.note_use_in_round(client, slot);
         }
     }
 
@@ -223,6 +235,7 @@ impl Allocator {
             if !given.is_empty() {
                 self.hold(client, slot, &to.without_allocation(), false);
                 self.note_use(client);
+                self.note_use_in_round(client, slot);
             }
         }
     }
@@ -301,7 +314,9 @@ impl Allocator {
         let next_tick = self.config.tick(self.round.saturating_add(1));
         let loosened = self.quotas.loosened && !self.agents.held_back.is_empty();
         let waits = !self.agents.waiting.is_empty() || loosened;
-        let ends = self.filters.first_end().into_iter();
+        let pause = &self.rounds.quota;
+        let ends =
+            self.filters.first_end().into_iter().chain((!pause.paused.is_empty()).then_some(pause.until));
         let ticks = ends.map(|until| self.config.tick_from(until).max(next_tick));
         ticks.chain(waits.then_some(next_tick)).min().map(|wake| wake.max(now))
     }
@@ -315,6 +330,7 @@ impl Allocator {
 
     /// Handles all ticks up to `now`.
     pub(crate) fn advance_interval(&mut self, now: Millis) {
+        self.now = self.now.max(now);
         let round = self.config.round(now);
         if round > self.round {
             self.round = round;
@@ -323,6 +339,7 @@ impl Allocator {
         }
         if std::mem::take(&mut self.interval_ended) {
             self.end_old_filters(now);
+            self.end_quota_pause(now);
             self.inverse.advance_interval(now);
         }
     }

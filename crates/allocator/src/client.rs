@@ -8,6 +8,7 @@ use crate::{
     allocator::Allocator,
     bit_set::BitSet,
     index::{ClientIx, FrameworkIx, Index, NodeIx, QuotaIx, Slab},
+    responsiveness::{Activity, Responsiveness},
     role_tree::WeightAndPriority,
 };
 
@@ -16,6 +17,7 @@ pub(crate) struct Framework {
     pub(crate) id: FrameworkId,
     /// `None` if the framework is unknown but still holds resources.
     pub(crate) view: Option<FrameworkView>,
+    pub(crate) activity: Activity,
     clients: BTreeMap<Role, ClientIx>,
 }
 
@@ -56,6 +58,12 @@ pub(crate) struct Clients {
     pub(crate) own_least: BitSet,
     /// Clients that decline resources and use none.
     pub(crate) idle: BitSet,
+    /// Clients whose framework has neither answered an offer nor let one expire.
+    pub(crate) untested: BitSet,
+    /// Clients whose framework has let an offer expire since its last answer.
+    pub(crate) silent: BitSet,
+    /// Silent clients whose expired offers other frameworks have used.
+    pub(crate) hoarding: BitSet,
     /// Clients that changed in a way that requires visiting all agents again.
     pub(crate) renewed: BitSet,
     /// The latest renewed clients. Each agent takes them into account when it is next visited.
@@ -136,7 +144,12 @@ impl Clients {
 
     fn framework_or_new(&mut self, id: &FrameworkId) -> FrameworkIx {
         self.by_id.get(id).unwrap_or_else(|| {
-            let framework = Framework { id: id.clone(), view: None, clients: BTreeMap::new() };
+            let framework = Framework {
+                id: id.clone(),
+                view: None,
+                activity: Activity::default(),
+                clients: BTreeMap::new(),
+            };
             let slot = self.frameworks.insert(framework);
             self.by_id.insert(id.clone(), slot);
             slot
@@ -167,6 +180,7 @@ impl Allocator {
             busy_until: 0,
         });
         self.clients.idle.clear(client.0);
+        self.clients.index_responsiveness(client, self.clients.frameworks[slot].activity.responsiveness);
         if let Some(quota) = quota {
             self.quotas.add_client(quota, client);
         }
@@ -266,6 +280,8 @@ impl Allocator {
         self.clients.frameworks[slot].clients.remove(role);
         self.clients.slots.remove(client);
         self.clients.renewed.clear(client.0);
+        self.clients.index_responsiveness(client, Responsiveness::Answers);
+        self.rounds.forget(client);
         self.release_framework(slot);
     }
 

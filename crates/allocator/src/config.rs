@@ -18,6 +18,8 @@ pub struct Config {
     pub excluded_names: BTreeSet<Arc<str>>,
     /// Maximum number of offers planned per second of cluster time, and in one burst. At least 1.
     pub offers_per_second_max: u32,
+    /// Time after which an unanswered offer expires if another framework could get its resources; `None` for never.
+    pub offer_timeout: Option<Millis>,
     /// If true, agents with GPUs are offered only to frameworks with the capability GPU_RESOURCES.
     pub filter_gpus: bool,
     /// The masters' region. Agents in other regions are offered only to region-aware frameworks. `None`: no agent is
@@ -39,6 +41,7 @@ impl Default for Config {
             min_allocatable: vec![least("cpus", Scalar(10)), least("mem", Scalar::from_units(32))],
             excluded_names: BTreeSet::new(),
             offers_per_second_max: 10_000,
+            offer_timeout: Some(Millis::from_secs(10)),
             filter_gpus: true,
             region: None,
             filters_max: FILTERS_MAX,

@@ -120,6 +120,21 @@ impl EligibilityContext<'_> {
         self.check_offer(client, (view, role), resources, cut, stock)
     }
 
+    /// Returns the resources that the first or else the second stage can offer to `client`.
+    pub(crate) fn in_any_stage(
+        &self,
+        client: ClientIx,
+        stock: &FreeResources,
+    ) -> Result<OfferableResources, Ineligible> {
+        let hungry = self.clients.get(client).quota.filter(|quota| self.quotas.is_hungry_for(*quota));
+        match hungry {
+            Some(quota) => self
+                .guaranteed_chunk(client, quota, stock)
+                .or_else(|first| self.chunk(client, stock).map_err(|_| first)),
+            None => self.chunk(client, stock),
+        }
+    }
+
     fn within_room(
         &self,
         fitting: Resources,

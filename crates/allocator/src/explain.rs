@@ -8,10 +8,12 @@ use serde::{Serialize, Serializer};
 use crate::{
     allocation_cycle::{AgentRemainder, AllocationCycle},
     allocator::Allocator,
+    bit_set::BitSet,
     eligibility::{Ineligible, Refusal},
     hash::mix,
     index::{AgentIx, ClientIx},
     resource_kinds::FreeResources,
+    responsiveness::Responsiveness,
 };
 
 /// A reason for a missing offer.
@@ -55,6 +57,13 @@ pub enum Reason {
     Holds { resources: String },
     /// Everything on the agent is offered or in use.
     NothingFree,
+    /// Another framework has an unanswered offer of resources or quota that this framework could get. The offer will expire.
+    OfferedToOther { framework: String },
+    /// The framework has let an offer expire, and another framework has used the resources. It comes last until it answers an
+    /// offer.
+    Hoards,
+    /// The framework has let an offer expire, and other frameworks get its quota until this time.
+    Paused { until_ms: u64 },
     /// The framework suppresses offers for this role.
     Suppressed,
     /// The agent has GPUs and the framework lacks the capability GPU_RESOURCES.
@@ -113,6 +122,17 @@ impl fmt::Display for Reason {
             Self::NotWhitelisted => f.write_str("the agent's host is not on the whitelist"),
             Self::Holds { resources } => write!(f, "the framework already holds {resources}"),
             Self::NothingFree => f.write_str("all resources of the agent are offered or in use"),
+            Self::OfferedToOther { framework } => write!(
+                f,
+                "framework {framework} has an unanswered offer, which is rescinded when its timeout ends"
+            ),
+            Self::Hoards => f.write_str(
+                "the framework did not answer offers that others then used; it comes last until it answers one",
+            ),
+            Self::Paused { until_ms } => write!(
+                f,
+                "the framework did not answer an offer; others get its quota until {until_ms} ms"
+            ),
             Self::Suppressed => f.write_str("the framework suppressed its offers"),
             Self::NeedsGpuCapability => {
                 f.write_str("the agent has gpus and the framework lacks the capability GPU_RESOURCES")
@@ -188,6 +208,7 @@ impl Allocator {
         if view.roles.is_empty() {
             return about_all(Reason::NoRole);
         }
+        self.now = self.now.max(now);
         self.refresh_order();
         let is_known = |slot: &AgentIx| self.agents.slots[*slot].view.is_some();
         let slots: Vec<AgentIx> = match agent {
@@ -207,6 +228,10 @@ impl Allocator {
         }
         if !view.roles.is_empty() {
             oversized.extend(self.explain_agents(&view, slots, now));
+        }
+        let activity = self.clients.framework(framework).map(|slot| self.clients.frameworks[slot].activity);
+        if activity.is_some_and(|activity| activity.responsiveness == Responsiveness::Hoards) {
+            oversized.push(Why { role: None, agent: None, agents: 0, reason: Reason::Hoards });
         }
         oversized
     }
@@ -258,6 +283,12 @@ impl Allocator {
         now: Millis,
     ) -> Vec<(Option<Role>, Reason)> {
         let mut reasons = self.holdings(view, slot);
+        for role in view.roles.iter().filter(|role| view.wants(role)) {
+            let client = self.clients.by_names(&view.id, role);
+            for holder in client.map(|client| self.holders_before(client, slot)).unwrap_or_default() {
+                reasons.push((Some(role.clone()), Reason::OfferedToOther { framework: holder.to_string() }));
+            }
+        }
         let interval = self.agents.interval;
         let agent = &mut self.agents.slots[slot];
         agent.begin_interval(interval);
@@ -302,6 +333,9 @@ impl Allocator {
         let Some(client) = self.clients.by_names(&view.id, role) else {
             return Reason::FrameworkUnknown;
         };
+        if self.rounds.quota.paused.has(client.0) {
+            return Reason::Paused { until_ms: self.rounds.quota.until.0 };
+        }
         let next_tick = self.config.tick(self.config.round(now) + 1);
         match self.case(slot, now).chunk(client, stock) {
             Ok(_) => self.explain_order(client, slot, stock, now, next_tick),
@@ -349,13 +383,17 @@ impl Allocator {
         let draw = mix(self.config.seed ^ mix(self.sequence));
         let run = AllocationCycle::for_explanation(now, draw, self.guaranteed_roles());
         let remainder = AgentRemainder { slot, stock: stock.clone(), whole: false, given: Vec::new() };
-        if let Some((client, _)) = self.pick_guaranteed(&remainder, &run) {
-            return Some(client);
-        }
-        let case = self.case(slot, now);
-        self.tree.first(self.tree.root(), &self.ranking_of(slot, run.draw), &mut |client: ClientIx| {
-            case.chunk(client, stock).ok().map(|_| client)
-        })
+        let groups = self.groups(slot, stock, now).unwrap_or_else(|| vec![self.clients.wanting.clone()]);
+        let (case, ranking) = (self.case(slot, now), self.ranking_of(slot, run.draw));
+        let first_of = |group: &BitSet| {
+            let guaranteed = self.pick_guaranteed(&remainder, Some(group), &run).map(|(client, _)| client);
+            guaranteed.or_else(|| {
+                self.tree.first(self.tree.root(), &ranking, &mut |client: ClientIx| {
+                    (group.has(client.0) && case.chunk(client, stock).is_ok()).then_some(client)
+                })
+            })
+        };
+        groups.iter().find_map(first_of)
     }
 }
 

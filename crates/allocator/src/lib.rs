@@ -57,6 +57,9 @@
 //!   waits for the next tick. With as many idle frameworks as ticks in their offer filters, each tick then goes to one
 //!   of them, and a framework that runs tasks gets nothing. Resources that were withheld because of quota are considered
 //!   again at the first tick after a change that may release them.
+//! - **An unanswered offer expires only if another framework could get its resources**, and that framework then comes
+//!   first (see `offer_expiry.rs` and `responsiveness.rs`). Mesos has no timeout by default. With one, it gives the
+//!   resources back to the silent framework, whose share is the lowest.
 //! - **Ties** between equal shares are broken by the number of allocations, as in Mesos. If both stages contribute to
 //!   one offer, it counts as one allocation, not two.
 //! - **Mesos has no strict priority policy.** Under [`StrictPriority`], a framework with low priority gets only what
@@ -84,6 +87,7 @@ mod idle;
 mod index;
 mod inverse_offers;
 mod ledger;
+mod offer_expiry;
 mod policy;
 mod priority;
 mod queries;
@@ -91,6 +95,7 @@ mod quota;
 mod random;
 mod registry;
 mod resource_kinds;
+mod responsiveness;
 mod role_tree;
 pub mod scenario;
 mod selection;
@@ -105,6 +110,7 @@ pub use config::Config;
 pub use drf::Drf;
 pub use explain::{Reason, Why};
 pub use inverse_offers::InversePlan;
+pub use offer_expiry::IssuedOffer;
 pub use policy::{Contender, Policies, Policy, Rank, Ranking};
 pub use priority::StrictPriority;
 pub use random::WeightedRandom;

@@ -1,5 +1,7 @@
 //! Queries on the allocator's accounting.
 
+use std::collections::BTreeSet;
+
 use mesarch_types::{AgentId, FrameworkId, Millis, Quantities, Resources, Role};
 
 use crate::{
@@ -65,6 +67,13 @@ impl Allocator {
             held.iter_mut().zip(more).for_each(|(sum, more)| *sum = sum.wrapping_add(*more));
         }
         self.kinds.usage(&held).dominant_share()
+    }
+
+    /// Returns the number of frameworks that come last, because others have used the resources of their expired offers.
+    pub fn hoarding_frameworks(&self) -> usize {
+        let hoarding =
+            self.clients.hoarding.ones().map(|client| self.clients.get(ClientIx(client)).framework);
+        hoarding.collect::<BTreeSet<_>>().len()
     }
 
     /// Returns statistics for metrics.

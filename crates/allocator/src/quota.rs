@@ -149,6 +149,18 @@ impl Quotas {
         }
     }
 
+    /// The free amounts minus the amounts that guarantees lack, for each lacking kind. They can be negative.
+    pub(crate) fn spare(&self) -> Amounts {
+        let required = self.required.iter().enumerate().filter(|(_, amount)| **amount > 0);
+        required.map(|(kind, need)| (kind, at(&self.free, kind).saturating_sub(*need))).collect()
+    }
+
+    /// Returns true if an amount has grown since an earlier call of [`Self::spare`].
+    pub(crate) fn has_more_spare_than(&self, earlier: &Amounts) -> bool {
+        let spare = |kind: usize| at(&self.free, kind).saturating_sub(at(&self.required, kind));
+        earlier.iter().any(|(kind, amount)| spare(*kind) > *amount)
+    }
+
     fn consume(&mut self, quota: QuotaIx, kind: usize, change: i64) {
         let entry = &mut self.slots[quota];
         let before = entry.lack(kind);

@@ -20,10 +20,12 @@ use crate::{
 const SORTED_MAX: u32 = 16;
 
 impl Allocator {
-    /// Returns the first client in order among roles with unmet guarantees, with its resources.
+    /// Returns the first client in order among roles with unmet guarantees, with its resources. With a `group`, only its
+    /// clients count.
     pub(crate) fn pick_guaranteed(
         &self,
         remainder: &AgentRemainder,
+        group: Option<&BitSet>,
         run: &AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
         let ranking = self.ranking_of(remainder.slot, run.draw);
@@ -35,7 +37,7 @@ impl Allocator {
         let blocked = &self.agents.slots[remainder.slot].blocked;
         let serve = |node: NodeIx, quota: QuotaIx| {
             self.tree.first(node, &ranking, &mut |client: ClientIx| {
-                if blocked.has(client.0) {
+                if blocked.has(client.0) || group.is_some_and(|group| !group.has(client.0)) {
                     return None;
                 }
                 Some((client, case.guaranteed_chunk(client, quota, &remainder.stock).ok()?))
@@ -59,14 +61,30 @@ impl Allocator {
     }
 
     /// Returns the first client in order that can get resources, with these resources.
-    ///
-    /// If a client has declined resources of the agent in this interval, idle clients come last.
     pub(crate) fn pick(
         &mut self,
         remainder: &AgentRemainder,
         run: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
         self.find_candidates(remainder.slot, &remainder.stock.facts, run);
+        let Some(groups) = self.groups(remainder.slot, &remainder.stock, run.now) else {
+            return self.pick_busy_first(remainder, run);
+        };
+        let candidates = run.candidates.clone();
+        groups.into_iter().find_map(|group| {
+            run.candidates = group;
+            run.candidates.intersect(&candidates);
+            self.pick_busy_first(remainder, run)
+        })
+    }
+
+    /// Like [`Self::pick_candidate`]. If a client has declined resources of the agent in this interval, idle clients come
+    /// last.
+    fn pick_busy_first(
+        &mut self,
+        remainder: &AgentRemainder,
+        run: &mut AllocationCycle,
+    ) -> Option<(ClientIx, OfferableResources)> {
         if self.agents.slots[remainder.slot].declined.is_empty() {
             return self.pick_candidate(remainder, run);
         }

@@ -372,7 +372,7 @@ fn declined_resources_go_first_to_frameworks_that_use_what_they_get() {
     }
     // All of them are idle now. Then the last one in order uses something.
     world.expect(&[]);
-    world.allocator.launched(&FrameworkId::from("c"), &Role::from("web"));
+    world.allocator.launched(&FrameworkId::from("c"), &Role::from("web"), &"n1".into(), world.now);
     world.advance(1000);
     world.expect(&[("a", "web", "n1", WHOLE)]);
     world.decline("a", "n1", 0);

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use mesarch_allocator::{Allocator, GiveBack, Registry, Stats};
+use mesarch_allocator::{Allocator, GiveBack, IssuedOffer, Registry, Stats};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     Change, Holding, Released, ReplicatedFilter, State,
-    model::{Agent, Holder},
+    model::{Agent, Holder, Offer},
 };
 use mesarch_types::{
     AgentId, AgentView, Epoch, FrameworkId, Millis, Priority, Quantities, Quota, RefuseFilter, Role,
@@ -94,6 +94,12 @@ impl AllocatorIndex {
         }
     }
 
+    /// Starts the timeout of an offer. `is_inherited` is true if an earlier leader issued it.
+    pub(crate) fn offer_issued(&mut self, offer: &Offer, is_inherited: bool, now: Millis) {
+        let Offer { id, framework, role, agent, resources, .. } = offer;
+        self.allocator.offer_issued(IssuedOffer { id, framework, role, agent, resources, is_inherited }, now);
+    }
+
     /// Applies one change to the index.
     ///
     /// `state` may be newer than the change. If the changed object no longer exists, the change is skipped, because the
@@ -139,13 +145,18 @@ impl AllocatorIndex {
             Change::Policy => self.set_sharing(state),
             Change::TaskAdded(framework, task) => {
                 if let Some(task) = state.task(framework, task) {
-                    self.allocator.launched(framework, &task.role);
+                    self.allocator.launched(framework, &task.role, &task.agent, now);
                 }
             }
+            Change::OfferAdded(id) => {
+                if let Some(offer) = state.offer(id) {
+                    self.offer_issued(offer, false, now);
+                }
+            }
+            Change::OfferRemoved { offer, .. } => self.allocator.offer_ended(offer),
+            Change::AnsweredLate(framework) => self.allocator.answered_late(framework, now),
             Change::TermBegan
             | Change::Audited(_)
-            | Change::OfferAdded(_)
-            | Change::OfferRemoved { .. }
             | Change::TaskUpdated { .. }
             | Change::TaskOutcome { .. }
             | Change::TaskRemoved(..)

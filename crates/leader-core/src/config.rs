@@ -39,7 +39,7 @@ pub struct Config {
     pub agent_removal_limit_percent: u32,
     /// Time for an agent to send its requested inventory before its link is closed.
     pub inventory_timeout: Millis,
-    /// Maximum age of an outstanding offer; `None` for no limit.
+    /// Time after which an unanswered offer is rescinded if another framework could get its resources; `None` for never.
     pub offer_timeout: Option<Millis>,
     /// The allocation policies available by name. The log determines which one is in force.
     pub policies: Registry,
@@ -70,7 +70,7 @@ impl Default for Config {
             agent_removals_per_second_max: 100,
             agent_removal_limit_percent: 50,
             inventory_timeout: Millis::from_secs(30),
-            offer_timeout: None,
+            offer_timeout: allocator.offer_timeout,
             policies: Registry::builtin(),
             min_allocatable: allocator.min_allocatable,
             excluded_names: allocator.excluded_names,
@@ -122,6 +122,7 @@ impl Config {
         mesarch_allocator::Config {
             allocation_interval: self.allocation_interval,
             offers_per_second_max: self.offers_per_second_max,
+            offer_timeout: self.offer_timeout,
             min_allocatable: self.min_allocatable.clone(),
             excluded_names: self.excluded_names.clone(),
             filter_gpus: self.filter_gpus,

@@ -30,6 +30,8 @@ pub struct Counters {
     pub offers_planned: u64,
     /// Planned offers that `apply` rejected or that did not get into the log.
     pub offers_refused: u64,
+    /// Unanswered offers that were rescinded for other frameworks.
+    pub offers_expired: u64,
     /// Repeated status updates that were answered from the state without a command.
     pub updates_repeated: u64,
     /// Ignored messages from agents without an attached link.

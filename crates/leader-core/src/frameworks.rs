@@ -1,18 +1,15 @@
-//! Tracks event streams of schedulers, and expires frameworks and offers.
+//! Tracks event streams of schedulers, and expires frameworks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_state::{
     Command,
-    command::{Disconnect, ExpireFailover, RescindOffers},
+    command::{Disconnect, ExpireFailover},
     model::{Connection, Framework},
 };
-use mesarch_types::{Epoch, FrameworkId, Millis, OfferId};
+use mesarch_types::{Epoch, FrameworkId, Millis};
 
 use crate::{step_context::StepContext, timers::Timer};
-
-/// Maximum number of offers rescinded by one command.
-const RESCINDED_PER_COMMAND_MAX: usize = 256;
 
 /// Event streams at this leader, and disconnected frameworks.
 #[derive(Debug, Default)]
@@ -138,54 +135,6 @@ impl Frameworks {
                 let command = Disconnect { framework: framework.id.clone(), stream: epoch };
                 context.propose_with_retry(Command::Disconnect(command));
             }
-        }
-    }
-}
-
-/// Outstanding offers sorted by deadline. Empty if offers have no timeout.
-#[derive(Debug, Default)]
-pub(crate) struct OfferAges {
-    queue: BTreeSet<(Millis, OfferId)>,
-    /// The deadline of each offer.
-    due: BTreeMap<OfferId, Millis>,
-}
-
-impl OfferAges {
-    /// Adds a new outstanding offer.
-    pub(crate) fn added(&mut self, context: &mut StepContext<'_>, offer: OfferId) {
-        let Some(timeout) = context.config.offer_timeout else {
-            return;
-        };
-        let due = context.after(timeout);
-        if self.queue.is_empty() {
-            context.timers.at(due, Timer::Offers);
-        }
-        self.due.insert(offer.clone(), due);
-        self.queue.insert((due, offer));
-    }
-
-    /// Removes an offer that is no longer outstanding.
-    pub(crate) fn removed(&mut self, offer: &OfferId) {
-        if let Some((offer, due)) = self.due.remove_entry(offer) {
-            self.queue.remove(&(due, offer));
-        }
-    }
-
-    /// Rescinds the offers whose deadline has passed, and sets the timer for the next one.
-    pub(crate) fn due(&mut self, context: &mut StepContext<'_>) {
-        let mut old = Vec::new();
-        while self.queue.first().is_some_and(|(due, _)| *due <= context.now) {
-            let first = self.queue.pop_first().map(|(_, offer)| offer);
-            if let Some(offer) = &first {
-                self.due.remove(offer);
-            }
-            old.extend(first.filter(|offer| context.state.offer(offer).is_some()));
-        }
-        for piece in old.chunks(RESCINDED_PER_COMMAND_MAX) {
-            context.propose_with_retry(Command::RescindOffers(RescindOffers { offers: piece.to_vec() }));
-        }
-        if let Some((due, _)) = self.queue.first() {
-            context.timers.at(*due, Timer::Offers);
         }
     }
 }

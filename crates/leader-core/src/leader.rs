@@ -12,11 +12,11 @@ use crate::{
     allocator_index::{AllocatorIndex, IndexError},
     config::Config,
     counters::Counters,
-    frameworks::{Frameworks, OfferAges},
+    frameworks::Frameworks,
     inverse_offer_planner::InversePlanner,
     links::Links,
     message::{Input, Output, ProposalFailure, ProposalId, ToAgent},
-    offer_planner::{PlanInFlight, Planner},
+    offer_planner::{PlanInFlight, Planner, rescind_expired},
     proposals::{ProposalKind, ProposalTracker},
     step_context::StepContext,
     timers::{Timer, Timers},
@@ -46,7 +46,6 @@ pub(crate) struct Components {
     pub(crate) links: Links,
     removals: RemovalLimiter,
     frameworks: Frameworks,
-    offers: OfferAges,
     pub(crate) batch: AckBatcher,
     index: AllocatorIndex,
     planner: Planner,
@@ -74,7 +73,6 @@ impl Leader {
             links: Links::default(),
             removals: RemovalLimiter::new(&base.config),
             frameworks: Frameworks::default(),
-            offers: OfferAges::default(),
             batch: AckBatcher::default(),
             index: AllocatorIndex::rebuild(&base.config, state),
             planner: Planner::new(index),
@@ -105,7 +103,8 @@ impl Leader {
         let planner = self.parts.planner.next(&self.parts.index, self.base.now);
         let others = [self.base.timers.next(), self.base.proposals.next_retry(), self.parts.batch.next()];
         let inverse = self.parts.inverse.next(&self.parts.index, self.base.now);
-        others.into_iter().chain([planner, inverse]).flatten().min()
+        let expiry = self.parts.index.allocator.next_expiry_wake();
+        others.into_iter().chain([planner, inverse, expiry]).flatten().min()
     }
 
     /// Compares the planner's index with `state`, whose entries must all have been passed to this leader.
@@ -124,6 +123,11 @@ impl Leader {
     pub fn starving_clients(&self, now: Millis) -> Vec<(FrameworkId, Role)> {
         let clients = self.parts.index.allocator.starving_clients(now);
         clients.map(|(framework, role)| (framework.clone(), role.clone())).collect()
+    }
+
+    /// Returns the number of frameworks that come last, because others have used the resources of their expired offers.
+    pub fn hoarding_frameworks(&self) -> usize {
+        self.parts.index.allocator.hoarding_frameworks()
     }
 
     /// The offer plan in flight, if any. One step may end a plan and start the next one.
@@ -179,7 +183,7 @@ impl Components {
             open.into_iter().flatten().for_each(|effect| context.proposals.perform(effect));
         }
         for offer in state.offers() {
-            self.offers.added(context, offer.id.clone());
+            self.index.offer_issued(offer, true, context.now);
         }
     }
 
@@ -227,6 +231,7 @@ impl Components {
             context.propose_with_retry(command);
         }
         self.removals.run(context, &self.links);
+        rescind_expired(context, &mut self.index);
         self.planner.run(context, &mut self.index);
         self.inverse.run(context, &mut self.index);
     }
@@ -244,7 +249,6 @@ impl Components {
             Timer::FailoverEnd(framework, epoch) => self.frameworks.failover_due(context, &framework, epoch),
             Timer::StreamMissing(framework, epoch) => self.frameworks.stream_due(context, &framework, epoch),
             Timer::ExpectedFrameworks => self.frameworks.expected_due(context),
-            Timer::Offers => self.offers.due(context),
             Timer::Operations => self.operations_due(context),
         }
     }
@@ -286,9 +290,10 @@ impl Components {
                 }
             }
             Change::FrameworkRemoved(id) => self.frameworks.removed(id),
-            Change::OfferAdded(offer) => self.offers.added(context, offer.clone()),
-            Change::OfferRemoved { offer, .. } => self.offers.removed(offer),
             Change::TermBegan
+            | Change::OfferAdded(_)
+            | Change::OfferRemoved { .. }
+            | Change::AnsweredLate(_)
             | Change::InverseOfferAdded { .. }
             | Change::InverseOfferRemoved { .. }
             | Change::Revived { .. }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use mesarch_allocator::PlannedOffer;
 use mesarch_state::{
     Command, Outcome,
-    command::{IssueOffers, OfferItem},
+    command::{IssueOffers, OfferItem, RescindOffers},
 };
 use mesarch_types::{AgentId, Epoch, Millis, Resources};
 
@@ -146,6 +146,15 @@ impl Planner {
             self.not_before = self.not_before.max(now.saturating_add(self.pause_refused));
             self.pause_refused = Millis(self.pause_refused.0 * 2).min(PAUSE_REFUSED_MAX);
         }
+    }
+}
+
+/// Proposes to rescind the offers that have expired.
+pub(crate) fn rescind_expired(context: &mut StepContext<'_>, index: &mut AllocatorIndex) {
+    let expired = index.allocator.expire_offers(context.now);
+    context.counters.offers_expired += expired.len() as u64;
+    for piece in expired.chunks(PIECE_OFFERS_MAX) {
+        context.propose_with_retry(Command::RescindOffers(RescindOffers { offers: piece.to_vec() }));
     }
 }
 

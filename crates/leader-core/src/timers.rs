@@ -32,8 +32,6 @@ pub(crate) enum Timer {
     StreamMissing(FrameworkId, Epoch),
     /// Check which frameworks that were connected before this term have not returned.
     ExpectedFrameworks,
-    /// Rescind offers that are too old.
-    Offers,
     /// Repeat the unacknowledged final statuses of operations.
     Operations,
 }
@@ -53,7 +51,6 @@ impl Timer {
             | Self::Removals
             | Self::RecordTime
             | Self::ExpectedFrameworks
-            | Self::Offers
             | Self::Operations => self.clone(),
         }
     }
@@ -108,7 +105,7 @@ mod tests {
     #[test]
     fn timers_fire_in_order_of_time_and_then_of_insertion() {
         let mut timers = Timers::default();
-        timers.at(Millis(20), Timer::Offers);
+        timers.at(Millis(20), Timer::Operations);
         timers.at(Millis(10), Timer::Removals);
         timers.at(Millis(10), Timer::ExpectedAgents);
         timers.at(Millis::FOREVER, Timer::ExpectedFrameworks);
@@ -117,7 +114,7 @@ mod tests {
         assert_eq!(timers.pop_due(Millis(15)), Some(Timer::Removals));
         assert_eq!(timers.pop_due(Millis(15)), Some(Timer::ExpectedAgents));
         assert_eq!(timers.pop_due(Millis(15)), None);
-        assert_eq!(timers.pop_due(Millis(20)), Some(Timer::Offers));
+        assert_eq!(timers.pop_due(Millis(20)), Some(Timer::Operations));
         assert_eq!(timers.next(), None);
     }
 

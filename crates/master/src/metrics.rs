@@ -39,6 +39,10 @@ pub const MESSAGES_DROPPED: &str = "mesarch_master_messages_dropped_total";
 /// intervals. Frameworks with several roles count once per role. With the policy `priority`, these frameworks are
 /// starving.
 pub const STARVING: &str = "mesarch_allocator_starving";
+/// Counter: unanswered offers that were rescinded for other frameworks.
+pub const OFFERS_EXPIRED: &str = "mesarch_allocator_offers_expired_total";
+/// Gauge: frameworks that come last, because others have used the resources of their expired offers.
+pub const HOARDING: &str = "mesarch_allocator_hoarding_frameworks";
 /// Histogram in seconds, on the leader: time from the start of an offer plan until its last offer is applied or
 /// rejected. Plans run one at a time.
 pub const PLAN_SECONDS: &str = "mesarch_allocator_plan_seconds";
@@ -139,6 +143,12 @@ pub(crate) fn starving(clients: u32) {
     metrics::gauge!(STARVING).set(f64::from(clients));
 }
 
+/// `expired` is the number of offers that have expired since the last call.
+pub(crate) fn unanswered_offers(expired: u64, hoarding_frameworks: usize) {
+    metrics::counter!(OFFERS_EXPIRED).increment(expired);
+    metrics::gauge!(HOARDING).set(hoarding_frameworks as f64);
+}
+
 pub(crate) fn plan_landed(offers: usize, took: std::time::Duration) {
     metrics::histogram!(PLAN_SECONDS).record(took.as_secs_f64());
     metrics::histogram!(PLAN_OFFERS).record(offers as f64);
@@ -150,6 +160,7 @@ pub(crate) fn removals_held(agents: u64) {
 
 pub(crate) fn leading(yes: bool) {
     starving(0);
+    unanswered_offers(0, 0);
     removals_held(0);
     metrics::gauge!(LEADING).set(if yes { 1.0 } else { 0.0 });
 }

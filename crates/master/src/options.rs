@@ -113,7 +113,8 @@ pub struct Options {
     pub allocation_interval_ms: u64,
     /// Maximum number of offers per second.
     pub offers_per_second_max: u32,
-    /// Time after which an unanswered offer is rescinded, in ms. By default, offers do not expire.
+    /// Time after which an unanswered offer is rescinded if another framework could get its resources, in ms. `None`
+    /// means never.
     pub offer_timeout_ms: Option<u64>,
     /// Name of the allocation policy of a new cluster. Used only by its first leader. After that, the policy is stored
     /// in the log, and operators can change it there.
@@ -169,7 +170,7 @@ impl Default for Options {
             agent_removal_limit_percent: leader.agent_removal_limit_percent,
             allocation_interval_ms: leader.allocation_interval.0,
             offers_per_second_max: leader.offers_per_second_max,
-            offer_timeout_ms: None,
+            offer_timeout_ms: Some(10_000),
             allocator: POLICY_DEFAULT.to_owned(),
             min_allocatable_resources: "cpus:0.01|mem:32".to_owned(),
             fair_sharing_excluded_resource_names: BTreeSet::new(),

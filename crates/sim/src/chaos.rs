@@ -30,7 +30,8 @@ impl World {
             70..76 => self.executor_dies(agent),
             76..80 => self.say(scheduler, Command::Suppress),
             80..86 => self.say(scheduler, Command::Revive),
-            86..98 => self.schedulers[scheduler].wants += 3,
+            86..88 => self.silence(scheduler),
+            88..98 => self.schedulers[scheduler].wants += 3,
             _ => self.tear_down(scheduler),
         }
     }
@@ -105,6 +106,11 @@ impl World {
         let (stream, epoch) = (stream.clone(), stream.epoch);
         self.end_stream(&stream);
         self.soon(1, 5000, Event::StreamGone { framework, epoch });
+    }
+
+    /// Makes a scheduler keep all its offers from now on. The first scheduler always answers.
+    fn silence(&mut self, scheduler: usize) {
+        self.schedulers[scheduler].is_silent = scheduler > 0;
     }
 
     fn kill_something(&mut self, scheduler: usize) {

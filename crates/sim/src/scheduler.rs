@@ -32,6 +32,8 @@ pub(crate) struct Scheduler {
     /// Number of tasks that are still to be launched.
     pub(crate) wants: usize,
     pub(crate) offers_seen: u64,
+    /// True if the scheduler answers no offers, also after the faults have ended.
+    pub(crate) is_silent: bool,
     /// For each task: true if the scheduler has received its final state. The key includes the framework, because a
     /// removed framework starts again with a new id.
     pub(crate) told: BTreeMap<(FrameworkId, TaskId), bool>,
@@ -209,7 +211,7 @@ impl World {
 
     fn answer_offer(&mut self, number: usize, framework: FrameworkId, offer: OfferId) {
         let refuse = Refuse { duration: Millis([0, 1000, 5000, 20_000][self.rng.index(4)]) };
-        let idle = !self.calm && self.rng.chance(5);
+        let idle = self.schedulers[number].is_silent || !self.calm && self.rng.chance(5);
         let offers = vec![offer];
         if idle {
             return;

@@ -104,6 +104,8 @@ pub struct Report {
     pub reused: u64,
     /// Number of final operation statuses that schedulers received, including repeated ones.
     pub operations_ended: u64,
+    /// Number of schedulers that stopped answering offers.
+    pub silent: usize,
     /// Hash of the whole trace. Equal runs have equal hashes.
     pub trace_hash: u64,
     /// Counts of returning agents.
@@ -149,6 +151,8 @@ pub fn run(options: Options) -> Report {
         scheduler.wants = 0;
         scheduler.offers_seen = 0;
     }
+    // Without REVIVE, a silent scheduler may keep its offers for longer than the rest of the run.
+    (0..options.schedulers).for_each(|scheduler| world.revive(scheduler));
     world.play(Millis(options.chaos_ms + options.heal_ms));
     world.finish()
 }
@@ -372,6 +376,7 @@ impl World {
             late: self.late,
             reused: self.reused,
             operations_ended: self.operations_ended,
+            silent: self.schedulers.iter().filter(|scheduler| scheduler.is_silent).count(),
             trace_hash: self.trace_hash,
             returns: self.returns,
             lines: self.lines.into(),

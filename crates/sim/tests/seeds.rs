@@ -64,6 +64,7 @@ fn simulations_cover_failovers_tasks_and_late_messages() {
     }
     assert!(reports.iter().map(|report| report.late).sum::<u64>() > 10, "nothing came late");
     assert!(reports.iter().map(|report| report.reused).sum::<u64>() > 10, "no id was used again");
+    assert!(reports.iter().map(|report| report.silent).sum::<usize>() > 2, "hardly a scheduler was silent");
     let ended = reports.iter().map(|report| report.operations_ended).sum::<u64>();
     assert!(ended > 10, "hardly an operation ended: {ended}");
 }

@@ -55,6 +55,8 @@ pub enum Change {
         /// Recipient of the offer.
         framework: FrameworkId,
     },
+    /// A framework accepted or declined an offer that no longer exists.
+    AnsweredLate(FrameworkId),
     /// An inverse offer was issued.
     InverseOfferAdded {
         /// Recipient of the inverse offer.

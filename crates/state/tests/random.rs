@@ -137,6 +137,7 @@ impl Fold {
             Change::TaskUpdated { .. }
             | Change::TaskOutcome { .. }
             | Change::TermBegan
+            | Change::AnsweredLate(_)
             | Change::Revived { .. }
             | Change::Audited(_)
             | Change::Policy => {}

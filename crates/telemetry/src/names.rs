@@ -501,6 +501,18 @@ pub const FURTHER: &[Metric] = &[
         "Offers in an allocation plan; plans without offers are not counted.",
     ),
     metric(
+        "mesarch_allocator_offers_expired_total",
+        Kind::Counter,
+        Unit::Count,
+        "Unanswered offers that were rescinded, because another framework could get their resources.",
+    ),
+    metric(
+        "mesarch_allocator_hoarding_frameworks",
+        Kind::Gauge,
+        Unit::Count,
+        "Frameworks that come last until they answer an offer, because others have used the resources of their unanswered offers.",
+    ),
+    metric(
         "mesarch_allocator_starving",
         Kind::Gauge,
         Unit::Count,

@@ -150,7 +150,7 @@ fn policy_and_priorities_apply_after_a_failover() {
         ("".into(), "cpus:4;mem:4096".into())
     );
     let why = cluster.leader.as_mut().expect("leading").explain(&first, None, cluster.now);
-    assert_eq!(why.len(), 1, "{why:?}");
+    assert_eq!(why.len(), 2, "nothing is free, and another framework has the offer: {why:?}");
     assert_eq!(check(&cluster).unknown_policy(), None);
 }
 

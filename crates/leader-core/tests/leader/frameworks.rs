@@ -180,23 +180,6 @@ fn confirmed_deliveries_are_recorded_in_batches() {
 }
 
 #[test]
-fn offers_are_rescinded_after_the_offer_timeout() {
-    let timeout = Some(Millis(5 * SECOND));
-    let mut cluster = Cluster::new(Config { offer_timeout: timeout, ..Config::default() });
-    cluster.register(1);
-    let (framework, _) = cluster.subscribe(subscription("eng", 600));
-    cluster.pass(10);
-    let offer = cluster.state.offers().next().expect("offered at once").id.clone();
-    cluster.pass(4 * SECOND);
-    assert!(cluster.state.offer(&offer).is_some());
-    cluster.take_outputs();
-    cluster.pass(SECOND);
-    assert!(cluster.state.offer(&offer).is_none());
-    let told = |output: &Output| matches!(output, Output::Perform(Effect::SendOutbox { framework: to, .. }) if *to == framework);
-    assert!(cluster.outputs.iter().any(told), "a RESCIND follows");
-}
-
-#[test]
 fn effects_for_absent_frameworks_wait_for_their_return() {
     let mut cluster = Cluster::new(Config::default());
     cluster.register(1);

@@ -6,6 +6,7 @@ mod attach;
 mod cluster;
 mod copies;
 mod frameworks;
+mod offer_expiry;
 mod planning;
 mod players;
 mod properties;

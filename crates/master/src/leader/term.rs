@@ -57,6 +57,8 @@ pub(super) struct Term {
     figures: Instant,
     /// Number of agents whose removal was delayed at the last update of the metrics.
     removals_held: u64,
+    /// Number of expired offers that the metric has counted.
+    offers_expired: u64,
 }
 
 /// Event that the loop handles next.
@@ -111,6 +113,7 @@ impl Term {
             plan: None,
             figures: Instant::now(),
             removals_held: 0,
+            offers_expired: 0,
         };
         term.watch_plan(begun);
         term.sort(outputs, Some(index));
@@ -249,6 +252,9 @@ impl Term {
         if self.figures.elapsed() >= FIGURES_EVERY {
             self.figures = Instant::now();
             metrics::starving(self.core.starving(self.clock.now()));
+            let expired = self.core.counters().offers_expired;
+            let new = expired - std::mem::replace(&mut self.offers_expired, expired);
+            metrics::unanswered_offers(new, self.core.hoarding_frameworks());
             self.publish_held_removals();
         }
     }

@@ -182,3 +182,29 @@ async fn only_a_suppress_with_an_effect_creates_a_log_entry() {
         scheduler.accepted("SUPPRESS", json!({})).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_framework_loses_its_offers_to_a_working_one() {
+    let mut cluster = Cluster::start_with(3, |options| options.offer_timeout_ms = Some(2000)).await;
+    let old = cluster.leader().await;
+    let address = cluster.address(old);
+    let mut agent = FakeAgent::register(address).await;
+    let mut silent = subscribed(address, "a").await;
+    let kept = silent.offer().await;
+    let mut worker = subscribed(address, "b").await;
+    let offer = worker.offer().await;
+    worker.launch(&offer, "t1").await;
+    let key = agent.run_task().await.key.expect("a key");
+    assert_eq!(silent.next("RESCIND").await["offer_id"], kept["id"]);
+    wait_for_reason(&admin(address).await, &silent.framework, None, "hoards").await;
+
+    // The new leader knows neither the age of the offer nor the behaviour of the frameworks.
+    silent.offer().await;
+    cluster.kill(old).await;
+    let address = cluster.address(cluster.leader().await);
+    let info = silent.info_again(in_role("a", None));
+    let _silent = Scheduler::subscribe_again(address, info, Some(&silent.stream_id)).await;
+    let _agent = agent.attach_listing(address, &key).await;
+    let mut worker = Scheduler::subscribe_again(address, worker.info_again(in_role("b", None)), None).await;
+    assert_eq!(worker.offer().await["agent_id"], offer["agent_id"]);
+}

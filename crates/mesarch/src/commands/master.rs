@@ -136,9 +136,9 @@ struct Timing {
     /// Time before declined resources are offered again
     #[arg(long, default_value_t = Span::from_ms(Options::default().allocation_interval_ms), value_name = "TIME")]
     allocation_interval: Span,
-    /// Rescind offers that are not answered within this time [default: never]
-    #[arg(long, value_name = "TIME")]
-    offer_timeout: Option<Span>,
+    /// Time after which an unanswered offer is rescinded if another framework could get its resources; 0s for never
+    #[arg(long, default_value_t = Span::from_ms(Options::default().offer_timeout_ms.unwrap_or(0)), value_name = "TIME")]
+    offer_timeout: Span,
 }
 
 #[derive(clap::Args)]
@@ -264,7 +264,7 @@ fn options(arguments: Arguments) -> anyhow::Result<Options> {
         agent_removal_limit_percent: arguments.agent_removal_limit_percent,
         allocation_interval_ms: timing.allocation_interval.as_ms(),
         offers_per_second_max: arguments.offers_per_second_max,
-        offer_timeout_ms: timing.offer_timeout.map(Span::as_ms),
+        offer_timeout_ms: Some(timing.offer_timeout.as_ms()).filter(|timeout| *timeout > 0),
         allocator: sharing.allocator,
         min_allocatable_resources: sharing.min_allocatable_resources,
         fair_sharing_excluded_resource_names: sharing

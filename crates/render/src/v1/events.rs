@@ -62,6 +62,7 @@ impl<'a> EventBuilder<'a> {
             | Change::Released { .. }
             | Change::OfferAdded(_)
             | Change::OfferRemoved { .. }
+            | Change::AnsweredLate(_)
             | Change::InverseOfferAdded { .. }
             | Change::InverseOfferRemoved { .. }
             | Change::Converted { .. }

@@ -1,6 +1,6 @@
 //! Invariant after the faults: all pending work has been completed.
 
-use mesarch_state::{Effect, open_work};
+use mesarch_state::{Effect, model::OutboxItem, open_work};
 
 use super::Violation;
 use crate::world::World;
@@ -14,7 +14,7 @@ pub(crate) fn check(world: &World) -> Result<(), Violation> {
     if state.counts().agents != world.hosts.len() {
         return fail(format!("{} of {} agents are known", state.counts().agents, world.hosts.len()));
     }
-    let pending = open_work(state).into_iter().find(|effect| !matches!(effect, Effect::SendOffer { .. }));
+    let pending = open_work(state).into_iter().find(|effect| !never_ends(world, effect));
     if let Some(effect) = pending {
         return fail(format!("{effect:?} is still pending"));
     }
@@ -24,13 +24,24 @@ pub(crate) fn check(world: &World) -> Result<(), Violation> {
     world.schedulers.iter().enumerate().try_for_each(|(number, _)| check_scheduler(world, number))
 }
 
+/// Returns true for work that also arises without faults: offers, and their withdrawal from silent schedulers.
+fn never_ends(world: &World, effect: &Effect) -> bool {
+    let Effect::SendOutbox { framework, position } = effect else {
+        return matches!(effect, Effect::SendOffer { .. });
+    };
+    let item = world.master.state.framework(framework).and_then(|known| known.outbox.get(position));
+    let mut silent = world.schedulers.iter().filter(|scheduler| scheduler.is_silent);
+    matches!(item.map(|item| &**item), Some(OutboxItem::Rescind(_)))
+        && silent.any(|scheduler| scheduler.id.as_ref() == Some(framework))
+}
+
 fn check_scheduler(world: &World, number: usize) -> Result<(), Violation> {
     let fail = |what: String| Err(Violation::new("all guarantees hold after the faults end", what));
     let scheduler = &world.schedulers[number];
     let (Some(framework), Some(_)) = (&scheduler.id, &scheduler.stream) else {
         return fail(format!("scheduler {number} is not subscribed"));
     };
-    if scheduler.offers_seen == 0 {
+    if scheduler.offers_seen == 0 && !scheduler.is_silent {
         return fail(format!("scheduler {number} got no offer although it needs resources"));
     }
     let told =

@@ -125,6 +125,7 @@ impl ApplyContext<'_> {
 
     /// Removes the offers that are still valid and reports a result for each task.
     fn reject_accept(&mut self, c: &AcceptOffers, problem: &str) -> Vec<LaunchResult> {
+        self.note_late_answer(&c.framework, &c.offers);
         for id in &c.offers {
             if self.state.offers.get(id).is_some_and(|offer| offer.framework == c.framework) {
                 self.withdraw_offer(id, Rescind::Silent);

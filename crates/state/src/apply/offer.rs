@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mesarch_types::{
-    AgentId, Millis, OfferId,
+    AgentId, FrameworkId, Millis, OfferId,
     filter::{REFUSE_MAX, RefuseFilter},
     resource::Resources,
 };
@@ -82,6 +82,7 @@ impl ApplyContext<'_> {
     /// Declines offers. Unknown offers and those to other frameworks are ignored.
     pub(crate) fn decline_offers(&mut self, c: DeclineOffers) -> Result<Outcome, CommandRejection> {
         self.state.known_framework(&c.framework)?;
+        self.note_late_answer(&c.framework, &c.offers);
         for id in c.offers {
             let foreign = self.state.offers.get(&id).is_none_or(|offer| offer.framework != c.framework);
             if foreign {
@@ -93,6 +94,13 @@ impl ApplyContext<'_> {
             }
         }
         Ok(Outcome::Done)
+    }
+
+    /// Reports an answer to an offer that no longer exists. It tells the leader that the framework is slow, not silent.
+    pub(super) fn note_late_answer(&mut self, framework: &FrameworkId, offers: &[OfferId]) {
+        if offers.iter().any(|id| !self.state.offers.contains_key(id)) {
+            self.change(Change::AnsweredLate(framework.clone()));
+        }
     }
 
     /// Frees resources that a framework declined. Stores a long offer filter for the next leader.

@@ -87,6 +87,18 @@ fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
         Reason::NothingFree | Reason::Holds { .. } => {
             fixed(3, Blocks, "All resources are in use or offered", "Add agents, or wait until tasks end.")
         }
+        Reason::OfferedToOther { framework } => (
+            2,
+            Blocks,
+            "Another framework has not answered its offers",
+            format!("The offers to {} are rescinded when their timeout ends.", shortened(framework)),
+        ),
+        Reason::Hoards | Reason::Paused { .. } => fixed(
+            0,
+            Blocks,
+            "The framework has not answered its offers",
+            "Other frameworks come first until it answers one. Check its scheduler.",
+        ),
         Reason::Suppressed => fixed(
             4,
             Effect::Suppressed,
