@@ -6,6 +6,7 @@
 
 mod all_masters;
 mod binary;
+mod blocked_log;
 mod clients;
 mod documented_guarantees;
 mod drains;

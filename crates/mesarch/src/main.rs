@@ -100,6 +100,16 @@ fn main() -> ExitCode {
         return status;
     }
     commands::completion::answer_if_requested(Cli::command);
+    // The settings can cause warnings, and the log may be blocked already. `service_logs` reports an error.
+    if std::env::args_os().nth(1).is_some_and(|word| word == "master" || word == "agent") {
+        drop(mesarch_telemetry::stderr::start());
+    }
+    let status = std::panic::catch_unwind(parse_and_run);
+    mesarch_telemetry::stderr::flush();
+    status.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+fn parse_and_run() -> ExitCode {
     let words = match arguments::with_settings(arguments::normalized(std::env::args_os()), Cli::command) {
         Ok(words) => words,
         Err(error) => return exit_status::report(&error, false),

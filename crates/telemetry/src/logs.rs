@@ -6,6 +6,8 @@ use std::{io::IsTerminal, sync::OnceLock, time::Duration};
 use parking_lot::Mutex;
 use tracing_subscriber::EnvFilter;
 
+use crate::stderr::LogWriter;
+
 /// Environment variable with the log filter. Used if no flag sets a filter.
 pub const FILTER_VARIABLE: &str = "RUST_LOG";
 
@@ -32,15 +34,16 @@ pub enum LogError {
 
 /// Starts logging to standard error. Uses `filter` if it is given, then [`FILTER_VARIABLE`], then [`FILTER_DEFAULT`].
 ///
-/// Colours are used only on a terminal. Messages that cannot be written are lost.
+/// Colours are used only on a terminal. Messages that cannot be written are lost. Logging waits for the reader of
+/// standard error unless [`stderr::start`](crate::stderr::start) was called.
 pub fn init(filter: Option<&str>) -> Result<(), LogError> {
     let from_environment = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.trim().is_empty());
     let text = filter.map(str::to_owned).or(from_environment).unwrap_or_else(|| FILTER_DEFAULT.to_owned());
     let filter = parse(&text)?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        // Otherwise, a failed write is reported with `eprintln!`, which panics on a full disk or a closed pipe.
+        .with_writer(|| LogWriter)
+        // Otherwise, errors are reported with `eprintln!`, which blocks, and panics on a full disk or a closed pipe.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal())
         .with_filter_reloading();

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::task::JoinHandle;
 
-use crate::{host::Descriptors, names};
+use crate::{host::Descriptors, names, stderr};
 
 /// Upper bounds of histograms whose name ends in `_seconds`: 50 µs to 30 s.
 pub const SECONDS_BUCKETS: [f64; 18] = [
@@ -63,10 +63,11 @@ impl Exporter {
     }
 }
 
-/// Updates the gauges that describe this process.
+/// Updates the metrics that describe this process.
 fn record_process() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     metrics::gauge!(names::TIME_SECONDS).set(now.as_secs_f64());
+    metrics::counter!(names::LOG_LINES_DROPPED).absolute(stderr::dropped_lines());
     if let Some(descriptors) = Descriptors::read() {
         metrics::gauge!(names::OPEN_FDS).set(descriptors.open as f64);
         metrics::gauge!(names::MAX_FDS).set(descriptors.limit as f64);

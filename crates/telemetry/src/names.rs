@@ -39,6 +39,8 @@ pub const TIME_SECONDS: &str = "mesarch_process_time_seconds";
 pub const OPEN_FDS: &str = "mesarch_process_open_fds";
 /// Gauge: limit of open file descriptors.
 pub const MAX_FDS: &str = "mesarch_process_max_fds";
+/// Counter: log lines that standard error did not accept.
+pub const LOG_LINES_DROPPED: &str = "mesarch_log_lines_dropped_total";
 /// Gauge: free space on the file system of the data directory or work directory, in bytes.
 pub const DISK_FREE_BYTES: &str = "mesarch_disk_free_bytes";
 /// Gauge: size of that file system, in bytes.
@@ -57,6 +59,12 @@ pub const METRICS: &[Metric] = &[
         Kind::Gauge,
         Unit::Seconds,
         "Start time of this process, in seconds since the Unix epoch.",
+    ),
+    metric(
+        LOG_LINES_DROPPED,
+        Kind::Counter,
+        Unit::Count,
+        "Log lines that were dropped, because standard error was not read or could not be written.",
     ),
     metric(
         "mesarch_raft_term",

@@ -169,6 +169,11 @@ impl Node {
         kill_process(pid, signal).with_context(|| format!("cannot signal {}", self.name))
     }
 
+    /// The file to which the next start appends its output.
+    pub fn log_file(&self) -> &std::path::Path {
+        &self.log
+    }
+
     /// Returns the complete log, including earlier starts.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()

@@ -1,6 +1,5 @@
 //! Messages for the user on standard error.
 
-use std::io::Write;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use parking_lot::Mutex;
@@ -24,8 +23,7 @@ pub(crate) fn eprint(text: &str) {
 }
 
 fn write(text: &str) {
-    // There is no other place to report a failed write.
-    let _ = writeln!(std::io::stderr(), "mesarch: {text}");
+    mesarch_telemetry::stderr::write(format!("mesarch: {text}\n").as_bytes());
 }
 
 /// Writes the messages on another thread, so that a slow reader of standard error does not block the caller of [`eprint()`].

@@ -75,15 +75,20 @@ fn command_runtime() -> anyhow::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the event loop")
 }
 
-/// Initializes logging for a service.
+/// Initializes logging for a service, which must not wait for the reader of its log.
 fn service_logs(filter: Option<&str>) -> anyhow::Result<()> {
+    mesarch_telemetry::stderr::start().context("cannot start the thread that writes the log")?;
+    init_logs(filter)
+}
+
+fn init_logs(filter: Option<&str>) -> anyhow::Result<()> {
     mesarch_telemetry::logs::init(filter).map_err(|error| usage(error.to_string()))
 }
 
 /// Initializes logging for a short command, which logs only warnings unless the user sets a filter.
 fn command_logs(filter: Option<&str>) -> anyhow::Result<()> {
     let has_filter = filter.is_some() || std::env::var_os(mesarch_telemetry::logs::FILTER_VARIABLE).is_some();
-    service_logs(if has_filter { filter } else { Some(QUIET) })
+    init_logs(if has_filter { filter } else { Some(QUIET) })
 }
 
 /// SIGTERM and SIGINT of this process.
@@ -116,6 +121,7 @@ impl StopSignals {
             stopped = stopping => stopped,
             signal = self.next() => {
                 eprint("received another signal; exiting without waiting");
+                mesarch_telemetry::stderr::flush();
                 std::process::exit(status_of_signal(signal).into())
             }
         }
