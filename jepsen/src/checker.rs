@@ -60,6 +60,14 @@ pub(crate) enum Promise {
     Bounded,
     /// The cluster recovers after every fault. Until then, only processes that the fault hits may end.
     ComesBack,
+    /// While a majority of the masters works, and reaches each other and the clients, the cluster commits every few
+    /// seconds, whatever is wrong with the other masters.
+    KeepsCommitting,
+    /// A fault causes only a few elections, also if all masters have it.
+    FewTerms,
+    /// While the cluster must commit, an operator can save a backup, and a new framework can run a task, whatever other
+    /// frameworks do with their offers.
+    KeepsServing,
 }
 
 /// Returns all anomalies of tasks and resource accounts in a history, in no particular order.
@@ -114,6 +122,11 @@ pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
             | Event::Fault { .. }
             | Event::Ends { .. }
             | Event::Serves { .. }
+            | Event::Phase(_)
+            | Event::Committed { .. }
+            | Event::Term(_)
+            | Event::ProbeEnds
+            | Event::Request { .. }
             | Event::Register { .. }
             | Event::Member { .. }
             | Event::Roster { .. }

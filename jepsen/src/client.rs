@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesarch_client::{Access, MachineRole};
-use mesarch_testkit::RawHttp;
+use mesarch_testkit::{RawHttp, raw_http::Head};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -35,12 +35,7 @@ pub(crate) struct Done {
 }
 
 /// Sends a call of the operator API to one master and follows redirects.
-pub(crate) async fn post(master: &str, query: &str, call: &Value) -> Answer {
-    post_with(&Access::default(), master, query, call).await
-}
-
-/// Same as [`post`], with the TLS settings and the credential of `access`.
-pub(crate) async fn post_with(access: &Access, master: &str, query: &str, call: &Value) -> Answer {
+pub(crate) async fn post(access: &Access, master: &str, query: &str, call: &Value) -> Answer {
     let body = call.to_string();
     let mut sent = false;
     let asked = timeout(WITHIN, ask(access, master, query, body.as_bytes(), &mut sent)).await;
@@ -59,16 +54,11 @@ async fn ask(
     body: &[u8],
     sent: &mut bool,
 ) -> anyhow::Result<Answer> {
-    let credential = access.credential().map(|credential| credential.header(None));
-    let credential =
-        credential.map(|value| format!("Authorization: {}", String::from_utf8_lossy(value.as_bytes())));
-    let mut headers = vec!["Content-Type: application/json", "Accept: application/json", "Connection: close"];
-    headers.extend(credential.as_deref());
     let mut address = master.to_owned();
     for _ in 0..=REDIRECTS_MAX {
-        let mut connection = RawHttp::connect_with(&access.connector(MachineRole::Master), &address).await?;
+        let mut connection = connect(access, &address).await?;
         *sent = true;
-        let head = connection.request("POST", &format!("/api/v1{query}"), &headers, body).await?;
+        let head = request(access, &mut connection, &format!("/api/v1{query}"), body).await?;
         match head.status {
             200 | 202 => {
                 let length = head.header("content-length").is_some_and(|length| length != "0");
@@ -93,8 +83,28 @@ async fn ask(
     Ok(Answer::Not)
 }
 
+/// Connects to a master, with TLS if `access` has it.
+pub(crate) async fn connect(access: &Access, master: &str) -> anyhow::Result<RawHttp> {
+    RawHttp::connect_with(&access.connector(MachineRole::Master), master).await
+}
+
+/// Posts JSON with the credential of `access`, and reads the head of the response.
+pub(crate) async fn request(
+    access: &Access,
+    connection: &mut RawHttp,
+    path: &str,
+    body: &[u8],
+) -> anyhow::Result<Head> {
+    let credential = access.credential().map(|credential| credential.header(None));
+    let credential =
+        credential.map(|value| format!("Authorization: {}", String::from_utf8_lossy(value.as_bytes())));
+    let mut headers = vec!["Content-Type: application/json", "Accept: application/json"];
+    headers.extend(credential.as_deref());
+    connection.request("POST", path, &headers, body).await
+}
+
 /// Extracts `host:port` from a Location header.
-fn authority(location: &str) -> Option<&str> {
+pub(crate) fn authority(location: &str) -> Option<&str> {
     let (_, rest) = location.split_once("//")?;
     rest.split(['/', '?']).next().filter(|authority| !authority.is_empty())
 }
@@ -136,12 +146,12 @@ mod tests {
             ("", "Unknown"),
         ] {
             let address = server(answer.to_owned()).await;
-            let outcome = format!("{:?}", post(&address, "", &Value::Null).await);
+            let outcome = format!("{:?}", post(&Access::default(), &address, "", &Value::Null).await);
             assert!(outcome.starts_with(expect), "{answer:?}: {outcome}");
         }
         let leader = server(done.to_owned()).await;
         let moved = format!("HTTP/1.1 307 Moved\r\nLocation: //{leader}/api/v1\r\nContent-Length: 0\r\n\r\n");
-        match post(&server(moved).await, "", &Value::Null).await {
+        match post(&Access::default(), &server(moved).await, "", &Value::Null).await {
             Answer::Done(done) => assert_eq!((done.index, done.by), (Some(7), leader)),
             other => panic!("{other:?}"),
         }
@@ -153,8 +163,11 @@ mod tests {
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = closed.local_addr().unwrap().to_string();
-        assert!(matches!(post(&address, "", &Value::Null).await, Answer::Not));
+        assert!(matches!(post(&Access::default(), &address, "", &Value::Null).await, Answer::Not));
         let moved = format!("HTTP/1.1 307 Moved\r\nLocation: //{address}/\r\nContent-Length: 0\r\n\r\n");
-        assert!(matches!(post(&server(moved).await, "", &Value::Null).await, Answer::Not));
+        assert!(matches!(
+            post(&Access::default(), &server(moved).await, "", &Value::Null).await,
+            Answer::Not
+        ));
     }
 }

@@ -11,6 +11,8 @@ use std::{
 use mesarch_client::v1::{TaskState, TaskStatus, task_status::Reason};
 use parking_lot::Mutex;
 
+use crate::liveness::Phase;
+
 /// Outcome of an operation. The README says what a checker may conclude from each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -63,6 +65,16 @@ pub(crate) enum Event {
     Restored,
     /// The cluster completed an operation; `after` is the time since the end of the fault.
     Serves { after: Duration },
+    /// The faults change, and with them the time within which the cluster must commit.
+    Phase(Phase),
+    /// A change of the commit probe is committed. `sent` is the time of its request.
+    Committed { sent: Duration },
+    /// A master reports its term.
+    Term(u64),
+    /// The commit probe sends no more requests.
+    ProbeEnds,
+    /// A request of several steps during a fault, such as a backup. `took` is `None` if it failed or was given up.
+    Request { phase: String, what: &'static str, took: Option<Duration>, within: Duration },
     /// Operation on a role's weight or quota, used as a register. `by` is the master that answered; it is empty before.
     Register { key: String, op: Op, by: String },
     /// Change of the membership of a master that joins and leaves.
@@ -214,8 +226,14 @@ impl Recorder {
     }
 
     pub(crate) fn record(&self, kind: Kind, event: Event) {
-        let entry = Entry { at: self.begun.elapsed(), process: self.process, kind, event };
-        self.entries.lock().push(entry);
+        // The clock is read under the lock, so that the times never decrease.
+        let mut entries = self.entries.lock();
+        entries.push(Entry { at: self.now(), process: self.process, kind, event });
+    }
+
+    /// Time since the start of the history.
+    pub(crate) fn now(&self) -> Duration {
+        self.begun.elapsed()
     }
 
     pub(crate) fn entries(&self) -> Vec<Entry> {
@@ -307,6 +325,13 @@ fn describe(event: &Event) -> (&'static str, String) {
         Event::Restored => ("restored", "nil".to_owned()),
         Event::Ends { node } => ("ends", format!("{node:?}")),
         Event::Serves { after } => ("serves", after.as_millis().to_string()),
+        Event::Phase(Phase { name, commit_within }) => {
+            ("phase", format!("[{name:?} {}]", ms_or_nil(*commit_within)))
+        }
+        Event::Committed { sent } => ("committed", sent.as_nanos().to_string()),
+        Event::Term(term) => ("term", term.to_string()),
+        Event::ProbeEnds => ("probe-ends", "nil".to_owned()),
+        Event::Request { what, took, .. } => ("request", format!("[{what:?} {}]", ms_or_nil(*took))),
         Event::Register { key, op, .. } => describe_op(key, *op),
         Event::Member { node, step } => ("member", format!("[{node} {:?}]", format!("{step:?}"))),
         Event::Roster { members: None } => ("roster", "nil".to_owned()),
@@ -323,6 +348,10 @@ fn describe(event: &Event) -> (&'static str, String) {
             ("stale-read", format!("[{master:?} {index} {{{}}}]", values.trim_end()))
         }
     }
+}
+
+fn ms_or_nil(time: Option<Duration>) -> String {
+    time.map_or("nil".to_owned(), |time| time.as_millis().to_string())
 }
 
 fn describe_op(key: &str, op: Op) -> (&'static str, String) {

@@ -16,19 +16,24 @@
 //!   that the tasks wrote, and the files that the masters left.
 //! - The seed determines which tasks are launched and when faults start. The timing of real processes still varies.
 
+mod admin;
 mod boot_ids;
 mod checker;
 #[cfg(test)]
 mod checker_test;
 mod client;
-mod clocks;
+mod commit_probe;
 mod disk;
 mod disk_audit;
+mod dns;
 mod faults;
+mod faulty_hosts;
+mod firewall;
 mod history;
 mod html_report;
 mod leak_check;
 mod linearizability;
+mod liveness;
 mod membership;
 mod nemesis;
 mod network;
@@ -38,6 +43,7 @@ mod registers;
 mod registers_check;
 mod report;
 mod run;
+mod sickness;
 mod stale_reads;
 mod workload;
 
@@ -80,6 +86,9 @@ struct Arguments {
     /// Network in which the nodes run
     #[arg(long, default_value = "auto")]
     network: NetworkKind,
+    /// Run the cluster without TLS and credentials
+    #[arg(long)]
+    insecure: bool,
     /// Binary that the nodes run [default: the mesarch next to this program]
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
@@ -89,6 +98,13 @@ struct Arguments {
     /// File for the recorded history [default: a new file in the temporary folder]
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
+    #[command(flatten)]
+    choices: sickness::Choices,
+}
+
+/// The name of a value on the command line.
+fn value_name(value: impl clap::ValueEnum) -> String {
+    value.to_possible_value().map_or(String::new(), |value| value.get_name().to_owned())
 }
 
 /// Load on the cluster while faults are injected.
@@ -205,6 +221,8 @@ fn main() -> ExitCode {
         workload: arguments.workload,
         reads: arguments.reads,
         nemesis: arguments.nemesis,
+        choices: arguments.choices,
+        is_secure: !arguments.insecure,
         seed: arguments.seed,
         time: Duration::from_secs(arguments.time),
         masters: arguments.masters.unwrap_or(arguments.nemesis.masters_usual()).into(),
@@ -236,7 +254,7 @@ fn end(verdict: &Verdict) -> ExitCode {
     ExitCode::from(verdict.status())
 }
 
-/// Rejects a fault that does not fit the number of masters or the workload.
+/// Rejects a fault that does not fit the number of masters, the workload or another flag.
 fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
     let nemesis = arguments.nemesis;
     let (masters, least) = (arguments.masters.unwrap_or(nemesis.masters_usual()), nemesis.masters_min());
@@ -248,8 +266,12 @@ fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
         format!("--masters {masters}: this fault needs a single master, and no other one may join\n")
     } else if nemesis.takes_back() && !matches!(arguments.workload, Workload::Tasks(_)) {
         "--workload: this fault takes back changes, so it needs a workload with tasks\n".to_owned()
-    } else if nemesis.is_secure() && !matches!(arguments.workload, Workload::Tasks(_)) {
-        "--workload: this fault needs credentials, which only the workloads with tasks have\n".to_owned()
+    } else if nemesis.needs_security() && arguments.insecure {
+        "--insecure: this fault needs TLS and credentials\n".to_owned()
+    } else if nemesis.needs_security() && arguments.workload == Workload::Membership {
+        "--workload: no master may join while this fault replaces the CA\n".to_owned()
+    } else if let Some(flag) = arguments.choices.unused_by(nemesis) {
+        format!("{flag}: this fault does not allow this setting\n")
     } else {
         return Ok(arguments);
     };

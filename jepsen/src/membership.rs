@@ -15,16 +15,16 @@ use std::{
 };
 
 use anyhow::Context;
-use mesarch_client::operator;
+use mesarch_client::{Access, MachineRole};
 use mesarch_testkit::{Cluster, Host, Spares};
 use serde_json::{Value, json};
 use tokio::{
-    process::Command,
     sync::{Notify, watch},
     time::{Instant, sleep},
 };
 
 use crate::{
+    admin::Admin,
     checker::{Anomaly, Promise},
     client::{self, Answer},
     disk_audit,
@@ -33,7 +33,8 @@ use crate::{
 };
 
 /// The membership changes that each operator applies to its masters, one master after the other. Only one operator
-/// makes its masters vote, so that the other masters keep a majority through every fault.
+/// makes its masters vote, so that the other masters keep a majority through every fault. With security, every
+/// new master makes itself a voter, so only the first operator runs.
 const LIVES: [&[Step]; 2] = [&[Step::Add, Step::Promote, Step::Remove], &[Step::Add, Step::Remove]];
 /// Maximum number of additional masters at the same time.
 pub(crate) const SPARES: usize = LIVES.len();
@@ -54,11 +55,13 @@ const READ_EVERY: Duration = Duration::from_millis(50);
 /// There are no free ports for the new masters.
 pub(crate) fn load(
     cluster: &Cluster,
+    admin: &Admin,
     hosts: &[Host],
     recorder: &Recorder,
     begun: &Arc<Notify>,
 ) -> anyhow::Result<Load> {
-    let spares = (1..=SPARES).zip(LIVES).map(|(number, life)| {
+    let operators = if admin.is_secure() { 1 } else { SPARES };
+    let spares = (1..=operators).zip(LIVES).map(|(number, life)| {
         let spares = cluster.spares(number * NUMBERS, hosts.get(number - 1).cloned())?;
         Ok((number, life, spares))
     });
@@ -68,14 +71,19 @@ pub(crate) fn load(
         let operators = spares.into_iter().map(|(number, life, spares)| {
             let operator = Operator {
                 program: cluster.program().to_owned(),
-                masters: masters.join(","),
+                admin: admin.clone(),
                 recorder: recorder.of_process(number as u32),
                 begun: begun.clone(),
             };
             tokio::spawn(operator.operate(spares, life, stopped.clone()))
         });
         let readers = masters.iter().cloned().zip(1 + SPARES as u32..).map(|(master, number)| {
-            tokio::spawn(read_on(master, recorder.of_process(number), stopped.clone()))
+            tokio::spawn(read_on(
+                cluster.access().clone(),
+                master,
+                recorder.of_process(number),
+                stopped.clone(),
+            ))
         });
         operators.chain(readers).collect()
     }))
@@ -83,7 +91,7 @@ pub(crate) fn load(
 
 struct Operator {
     program: PathBuf,
-    masters: String,
+    admin: Admin,
     recorder: Recorder,
     begun: Arc<Notify>,
 }
@@ -97,8 +105,10 @@ impl Operator {
         stopped: watch::Receiver<bool>,
     ) -> anyhow::Result<()> {
         while !*stopped.borrow() {
-            let mut spare = spares.start()?;
-            for step in life {
+            let Some(flags) = self.begin_join(spares.next_id() as u64).await else { return Ok(()) };
+            let mut spare = spares.start(&flags)?;
+            // A master with a token adds itself.
+            for step in if flags.is_empty() { life } else { &life[1..] } {
                 if !self.take(*step, spare.number as u64, &spare.member).await? {
                     return Ok(());
                 }
@@ -121,6 +131,19 @@ impl Operator {
         Ok(())
     }
 
+    /// Returns the flags of a new master; `None` if the cluster issues no token. With a token, the first two changes
+    /// begin when the master starts.
+    async fn begin_join(&self, node: u64) -> Option<Vec<String>> {
+        let flags = self.admin.join_flags("master").await;
+        let stuck = |error| self.recorder.record(Kind::Info, Event::Stuck { what: format!("{error:#}") });
+        let flags = flags.map_err(stuck).ok()?;
+        for step in [Step::Add, Step::Promote].into_iter().filter(|_| !flags.is_empty()) {
+            self.recorder.record(Kind::Invoke, Event::Member { node, step });
+            self.recorder.record(Kind::Unknown, Event::Member { node, step });
+        }
+        Some(flags)
+    }
+
     /// Repeats a membership change until it succeeds. Returns false if it does not within [`STEP_WITHIN`].
     async fn take(&self, step: Step, node: u64, member: &str) -> anyhow::Result<bool> {
         let number = node.to_string();
@@ -134,8 +157,7 @@ impl Operator {
         while began.elapsed() < STEP_WITHIN {
             self.recorder.record(Kind::Invoke, event.clone());
             self.begun.notify_waiters();
-            let mut command = Command::new(&self.program);
-            command.arg("members").args(&words).args(["--master", &self.masters]).kill_on_drop(true);
+            let mut command = self.admin.command(&[&["members"], &words[..]].concat());
             let ended = command.output().await.context("cannot run the program")?;
             said = String::from_utf8_lossy(&ended.stderr).into_owned();
             if ended.status.success() {
@@ -151,10 +173,15 @@ impl Operator {
     }
 }
 
-async fn read_on(master: String, recorder: Recorder, stopped: watch::Receiver<bool>) -> anyhow::Result<()> {
+async fn read_on(
+    access: Access,
+    master: String,
+    recorder: Recorder,
+    stopped: watch::Receiver<bool>,
+) -> anyhow::Result<()> {
     while !*stopped.borrow() {
         recorder.record(Kind::Invoke, Event::Roster { members: None });
-        let members = read(&master).await;
+        let members = read(&access, &master).await;
         let kind = if members.is_some() { Kind::Ok } else { Kind::Fail };
         recorder.record(kind, Event::Roster { members });
         sleep(READ_EVERY).await;
@@ -164,12 +191,13 @@ async fn read_on(master: String, recorder: Recorder, stopped: watch::Receiver<bo
 
 /// Reads the members and returns true for each voter. The request goes to a leader that has just confirmed its
 /// leadership, so that the answer includes everything committed before.
-async fn read(master: &str) -> Option<BTreeMap<u64, bool>> {
+async fn read(access: &Access, master: &str) -> Option<BTreeMap<u64, bool>> {
     let question = json!({ "type": "GET_WEIGHTS" });
-    let Answer::Done(leader) = client::post(master, "?consistency=linearizable", &question).await else {
+    let Answer::Done(leader) = client::post(access, master, "?consistency=linearizable", &question).await
+    else {
         return None;
     };
-    let reply = operator::get(&leader.by, "/v1/members").await.ok()?;
+    let reply = access.get(MachineRole::Master, &leader.by, "/v1/members").await.ok()?;
     members(&serde_json::from_slice(&reply.body).ok()?)
 }
 

@@ -11,7 +11,10 @@ use tokio::{
 use crate::{
     disk::Health,
     faults::{FaultContext, RunError, leading},
+    liveness::COMMIT_WITHIN,
     partition::Partition,
+    sickness::{Choices, Sickness},
+    value_name,
 };
 
 /// Maximum time that a fault waits for an operation to begin.
@@ -102,14 +105,44 @@ pub(crate) enum Nemesis {
     RotateCa,
     /// Revocation of an agent, whose key and used token the next leader must refuse
     RevokeAgent,
+    /// Slow syncs of a master's disk
+    SlowDisk,
+    /// A master's disk that answers no request
+    HungDisk,
+    /// Late DNS answers, while the masters have DNS names
+    SlowDns,
+    /// A long round trip between a master and all other nodes
+    Distant,
+    /// Firewalls that block a master's connections to the other masters, but not theirs to it
+    BlockOutgoing,
+    /// A firewall that blocks the other masters' connections to a master, but not its own to them
+    BlockIncoming,
+    /// A firewall that blocks a master's connections to one other master
+    BlockLink,
+    /// Firewalls that block the connections between two masters in both directions
+    BlockPair,
+    /// A firewall that cuts a master off from all agents and clients, but not from the other masters
+    BlockClients,
+    /// Loss of all large packets between a master and other nodes
+    DropLarge,
+    /// Loss of all packets that open a connection between a master and other nodes
+    DropSyn,
+    /// Standard output and standard error that are not read
+    BlockedLog,
+    /// Frameworks that keep their offers and never answer
+    SilentFrameworks,
+    /// A random fault of a sick part each time, from `slow-disk` to `silent-frameworks`, chosen by the seed
+    Sick,
+    /// A dead agent, which must be marked unreachable although the leader changes every eight seconds
+    DeadAgent,
     /// A random fault of a cluster with TLS and credentials each time, chosen by the seed
     Security,
     /// A random disk fault each time, chosen by the seed
     Disks,
     /// A random partition or packet loss each time, chosen by the seed
     Cuts,
-    /// A random fault each time, chosen by the seed from all others except `disorder` and those of disks and security; on loopback
-    /// only faults that need no private network
+    /// A random fault each time, chosen by the seed from all others except `disorder` and those of disks, security and
+    /// sick parts; on loopback only faults that need no private network
     Mix,
 }
 
@@ -168,22 +201,54 @@ const OF_SECURITY: [Nemesis; 7] = [
     Nemesis::Rolling,
 ];
 
+/// Faults from which `sick` chooses.
+const OF_SICK_PARTS: [Nemesis; 13] = [
+    Nemesis::SlowDisk,
+    Nemesis::HungDisk,
+    Nemesis::SlowDns,
+    Nemesis::Distant,
+    Nemesis::BlockOutgoing,
+    Nemesis::BlockIncoming,
+    Nemesis::BlockLink,
+    Nemesis::BlockPair,
+    Nemesis::BlockClients,
+    Nemesis::DropLarge,
+    Nemesis::DropSyn,
+    Nemesis::BlockedLog,
+    Nemesis::SilentFrameworks,
+];
+
 /// Faults that need file systems of the run in the agents' work directories.
 const OF_AGENT_DISKS: [Nemesis; 2] = [Nemesis::AgentDiskFull, Nemesis::HungVolume];
 
 impl Nemesis {
     /// Returns true if the fault needs disks that only this run has mounted.
     pub(crate) fn breaks_disks(self) -> bool {
-        self == Nemesis::Disks || OF_DISKS.contains(&self)
+        matches!(self, Nemesis::Disks | Nemesis::HungDisk | Nemesis::Sick) || OF_DISKS.contains(&self)
     }
 
-    /// Returns true if the fault needs a separate clock for each node.
-    pub(crate) fn moves_clocks(self) -> bool {
-        matches!(self, Nemesis::Clocks | Nemesis::Mix | Nemesis::Security)
+    /// Returns true if the fault needs a separate clock or sync time for each node.
+    pub(crate) fn needs_faulty_hosts(self) -> bool {
+        matches!(self, Nemesis::Clocks | Nemesis::Mix | Nemesis::Security | Nemesis::SlowDisk | Nemesis::Sick)
     }
 
-    /// Returns true if the cluster runs with TLS and credentials.
-    pub(crate) fn is_secure(self) -> bool {
+    /// Returns true if the fault needs masters with DNS names.
+    pub(crate) fn needs_names(self) -> bool {
+        matches!(self, Nemesis::SlowDns | Nemesis::Sick)
+    }
+
+    /// Returns true if the fault needs a pipe for the output of each node.
+    pub(crate) fn needs_piped_logs(self) -> bool {
+        matches!(self, Nemesis::BlockedLog | Nemesis::Sick)
+    }
+
+    /// Returns true for the faults of a sick part, which [`Sickness`] describes.
+    pub(crate) fn is_sickness(self) -> bool {
+        self == Nemesis::Sick || OF_SICK_PARTS.contains(&self)
+    }
+
+    /// Returns true if the fault needs a cluster with TLS and credentials.
+    pub(crate) fn needs_security(self) -> bool {
         matches!(self, Nemesis::RotateCa | Nemesis::RevokeAgent | Nemesis::Security)
     }
 
@@ -194,7 +259,10 @@ impl Nemesis {
 
     /// Returns true if the fault needs a private network and its own mounts.
     pub(crate) fn is_private(self) -> bool {
+        let needs_only_loopback =
+            matches!(self, Nemesis::SlowDisk | Nemesis::BlockedLog | Nemesis::SilentFrameworks);
         self.cuts()
+            || self.is_sickness() && !needs_only_loopback
             || self.breaks_disks()
             || PRIVATE.contains(&self)
             || OF_AGENT_DISKS.contains(&self)
@@ -203,7 +271,7 @@ impl Nemesis {
 
     /// Returns true if the fault needs a network in which a program forwards the packets.
     pub(crate) fn is_carried(self) -> bool {
-        self == Nemesis::Disorder
+        matches!(self, Nemesis::Disorder | Nemesis::Distant | Nemesis::Sick)
     }
 
     /// Returns true if the fault partitions the network, which needs a private network.
@@ -229,7 +297,7 @@ impl Nemesis {
             | Nemesis::RebootAgent
             | Nemesis::Disorder
             | Nemesis::Loss => 1,
-            Nemesis::KillFollower | Nemesis::TermFollower | Nemesis::Transfer => 2,
+            Nemesis::KillFollower | Nemesis::TermFollower | Nemesis::Transfer | Nemesis::DeadAgent => 2,
             Nemesis::KillLeader
             | Nemesis::PauseLeader
             | Nemesis::PauseFollower
@@ -255,6 +323,20 @@ impl Nemesis {
             | Nemesis::Security
             | Nemesis::Disks
             | Nemesis::Cuts
+            | Nemesis::SlowDisk
+            | Nemesis::HungDisk
+            | Nemesis::SlowDns
+            | Nemesis::Distant
+            | Nemesis::BlockOutgoing
+            | Nemesis::BlockIncoming
+            | Nemesis::BlockLink
+            | Nemesis::BlockPair
+            | Nemesis::BlockClients
+            | Nemesis::DropLarge
+            | Nemesis::DropSyn
+            | Nemesis::BlockedLog
+            | Nemesis::SilentFrameworks
+            | Nemesis::Sick
             | Nemesis::Mix => 3,
         }
     }
@@ -265,6 +347,7 @@ impl Nemesis {
             Nemesis::PauseSingleMaster => {
                 (&["--agent-ping-timeout=1secs", "--max-agent-ping-timeouts=5"], &[])
             }
+            Nemesis::DeadAgent => (&["--agent-reregister-timeout=20secs"], &[]),
             Nemesis::AgentDiskFull => (&[], &["--disk-watch-interval=1secs"]),
             _ => (&[], &[]),
         }
@@ -295,6 +378,7 @@ impl Nemesis {
             Nemesis::Disks => OF_DISKS.into_iter().choose(random).unwrap_or(self),
             Nemesis::Security => OF_SECURITY.into_iter().choose(random).unwrap_or(self),
             Nemesis::Cuts => CUTS.into_iter().choose(random).unwrap_or(self),
+            Nemesis::Sick => OF_SICK_PARTS.into_iter().choose(random).unwrap_or(self),
             other => other,
         }
     }
@@ -305,6 +389,7 @@ impl Nemesis {
     pub(crate) async fn strike(
         self,
         context: &mut FaultContext<'_>,
+        choices: Choices,
         random: &mut StdRng,
         begun: &Notify,
     ) -> Result<String, RunError> {
@@ -315,10 +400,16 @@ impl Nemesis {
         // If no operation begins in time, the fault starts anyway.
         let _ = timeout(AMBUSH_MAX, begun.notified()).await;
         sleep(Duration::from_micros(random.random_range(0..OPERATION_TAKES_US))).await;
+        if !self.is_sickness() {
+            context.begin_phase(value_name(self), Some(COMMIT_WITHIN));
+        }
         match self {
-            Nemesis::None | Nemesis::Mix | Nemesis::Cuts | Nemesis::Disks | Nemesis::Security => {
-                Ok("nothing".to_owned())
-            }
+            Nemesis::None
+            | Nemesis::Mix
+            | Nemesis::Cuts
+            | Nemesis::Disks
+            | Nemesis::Security
+            | Nemesis::Sick => Ok("nothing".to_owned()),
             Nemesis::KillLeader => context.kill_leader(leader).await,
             Nemesis::KillFollower => context.kill_follower(follower).await,
             Nemesis::KillAll => context.kill_all().await,
@@ -378,6 +469,23 @@ impl Nemesis {
             Nemesis::DiskFailsThenReboot => context.fail_disk_then_reboot(leader, random).await,
             Nemesis::DiskReadOnly => context.sicken_disk(leader, Health::ReadOnly).await,
             Nemesis::MastersLowOnDisk => context.lack_space(agent, random).await,
+            Nemesis::DeadAgent => context.lose_agent(random.random()).await,
+            Nemesis::SlowDisk
+            | Nemesis::HungDisk
+            | Nemesis::SlowDns
+            | Nemesis::Distant
+            | Nemesis::BlockOutgoing
+            | Nemesis::BlockIncoming
+            | Nemesis::BlockLink
+            | Nemesis::BlockPair
+            | Nemesis::BlockClients
+            | Nemesis::DropLarge
+            | Nemesis::DropSyn
+            | Nemesis::BlockedLog
+            | Nemesis::SilentFrameworks => {
+                let nodes = (context.cluster.masters.len(), context.cluster.agents.len());
+                context.sicken(Sickness::choose(self, choices, nodes, leader, random), leader, random).await
+            }
         }
     }
 }

@@ -4,9 +4,9 @@
 //! the nodes exist only there. They disappear with the last process of the run, and the machine's own network is never
 //! changed.
 //!
-//! A partition drops packets silently between nodes. Clients are on the bridge and always reach every node. A
+//! A partition drops packets silently between nodes. Clients are on the bridge, so it does not affect them. A
 //! [`PacketProxy`] can replace the bridge. Such a network cannot be partitioned, but delays, duplicates and reorders
-//! packets.
+//! packets. The nodes' own firewalls (`firewall.rs`) work in both networks.
 
 use std::{
     fmt::Write as _,
@@ -33,7 +33,7 @@ const BECOME: &str = "mount -t tmpfs none /run && exec \"$0\" \"$@\"";
 /// Prefix of all addresses, from the range that is reserved for network tests.
 const NET: [u8; 3] = [198, 18, 0];
 /// Address of the clients, on the bridge or on the clients' TUN device.
-const CLIENTS: Ipv4Addr = Ipv4Addr::new(NET[0], NET[1], NET[2], 254);
+pub(crate) const CLIENTS: Ipv4Addr = Ipv4Addr::new(NET[0], NET[1], NET[2], 254);
 
 /// Restarts the program in a private network. Returns `Ok` if the program already runs in one.
 ///
@@ -123,7 +123,7 @@ impl Network {
     /// The nodes' addresses, and the commands that start a process in each node's namespace.
     pub(crate) fn hosts(&self) -> Vec<Host> {
         let enter = |node| ["ip", "netns", "exec"].map(str::to_owned).into_iter().chain([name(node)]);
-        let host = |node| Host { address: address(node).into(), enter: enter(node).collect() };
+        let host = |node| Host { address: address(node).into(), name: None, enter: enter(node).collect() };
         (0..self.nodes).map(host).collect()
     }
 
@@ -195,17 +195,17 @@ fn name(node: usize) -> String {
 }
 
 /// Runs a command in a node's namespace, see [`feed`].
-fn inside(node: usize, words: &[&str], input: &str) -> anyhow::Result<String> {
+pub(crate) fn inside(node: usize, words: &[&str], input: &str) -> anyhow::Result<String> {
     feed(&[&["ip", "netns", "exec", &name(node)], words].concat(), input)
 }
 
-fn address(node: usize) -> Ipv4Addr {
+pub(crate) fn address(node: usize) -> Ipv4Addr {
     let host = u8::try_from(node + 1).expect("the command line allows 29 nodes");
     Ipv4Addr::new(NET[0], NET[1], NET[2], host)
 }
 
 /// Sum of all `counter packets N` in the output of `nft list`.
-fn counted(listed: &str) -> u64 {
+pub(crate) fn counted(listed: &str) -> u64 {
     let counts = listed.split("counter packets ").skip(1);
     counts.filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum()
 }

@@ -11,12 +11,14 @@ use std::{
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
+        mpsc,
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::bail;
+use parking_lot::Mutex;
 use rand::Rng;
 use tokio::{runtime::Handle, time::sleep};
 use tun_rs::{DeviceBuilder, SyncDevice};
@@ -30,6 +32,23 @@ const LATE_PERCENT: u32 = 30;
 const TWICE_PERCENT: u32 = 5;
 /// Delay of a packet, in ms. Each packet has its own delay, so later packets can overtake it.
 const LATE_MS: Range<u64> = 1..80;
+/// Maximum number of packets of one node that are on their way to distant nodes. Further packets are lost.
+const DISTANT_PACKETS_MAX: usize = 10_000;
+
+/// The nodes that are far from all other nodes.
+#[derive(Default)]
+struct Distance {
+    nodes: Vec<usize>,
+    round_trip: Duration,
+    delayed_packets: u64,
+}
+
+/// A packet on its way to a distant node.
+struct DistantPacket {
+    arrives: Instant,
+    to: usize,
+    bytes: Vec<u8>,
+}
 
 /// TUN device of one node or of the clients.
 pub(crate) struct End {
@@ -54,6 +73,7 @@ pub(crate) struct PacketProxy(Arc<Wires>);
 struct Wires {
     /// The nodes' devices by node number, then the clients' device.
     ends: Vec<End>,
+    distance: Mutex<Distance>,
     in_disorder: AtomicBool,
     late: AtomicU64,
     twice: AtomicU64,
@@ -67,6 +87,7 @@ impl PacketProxy {
     pub(crate) fn start(ends: Vec<End>) -> Self {
         let wires = Arc::new(Wires {
             ends,
+            distance: Mutex::default(),
             in_disorder: AtomicBool::new(false),
             late: AtomicU64::new(0),
             twice: AtomicU64::new(0),
@@ -94,10 +115,26 @@ impl PacketProxy {
     /// # Errors
     /// A forwarding thread has stopped.
     pub(crate) fn disordered(&self) -> anyhow::Result<(u64, u64)> {
+        self.check_links()?;
+        Ok((self.0.late.load(Ordering::Relaxed), self.0.twice.load(Ordering::Relaxed)))
+    }
+
+    /// Sets the round trip between these nodes and each other node. Packets keep their order. Returns the number of
+    /// packets that were delayed since the last call.
+    ///
+    /// # Errors
+    /// A forwarding thread has stopped.
+    pub(crate) fn set_distance(&self, nodes: Vec<usize>, round_trip: Duration) -> anyhow::Result<u64> {
+        self.check_links()?;
+        let distance = Distance { nodes, round_trip, delayed_packets: 0 };
+        Ok(std::mem::replace(&mut *self.0.distance.lock(), distance).delayed_packets)
+    }
+
+    fn check_links(&self) -> anyhow::Result<()> {
         if let Some(error) = self.0.broken.get() {
             bail!("a link between nodes failed: {error}");
         }
-        Ok((self.0.late.load(Ordering::Relaxed), self.0.twice.load(Ordering::Relaxed)))
+        Ok(())
     }
 }
 
@@ -105,7 +142,7 @@ impl Wires {
     /// Forwards all packets that one device sends, until an error.
     fn carry(self: &Arc<Self>, from: usize, runtime: &Handle) -> io::Result<()> {
         let (mut packet, mut random) = ([0; MTU as usize], rand::rng());
-        let clients = self.ends.len() - 1;
+        let (clients, distant) = (self.ends.len() - 1, self.start_delay_queue());
         loop {
             let length = self.ends[from].device.recv(&mut packet)?;
             let packet = &packet[..length];
@@ -113,6 +150,14 @@ impl Wires {
                 continue;
             };
             let between_nodes = from != clients && to != clients;
+            if between_nodes && let Some(delay) = self.delay(from, to) {
+                let _ = distant.try_send(DistantPacket {
+                    arrives: Instant::now() + delay,
+                    to,
+                    bytes: packet.to_vec(),
+                });
+                continue;
+            }
             if !between_nodes || !self.in_disorder.load(Ordering::Relaxed) {
                 self.deliver(to, packet);
                 continue;
@@ -134,6 +179,27 @@ impl Wires {
                 }
             }
         }
+    }
+
+    /// Counts a packet between distant nodes and returns its delay. Returns `None` for other packets.
+    fn delay(&self, from: usize, to: usize) -> Option<Duration> {
+        let mut distance = self.distance.lock();
+        let is_distant = distance.nodes.contains(&from) || distance.nodes.contains(&to);
+        distance.delayed_packets += u64::from(is_distant);
+        is_distant.then_some(distance.round_trip / 2)
+    }
+
+    /// Starts a thread that delivers the packets of the returned queue in order, each at its time.
+    fn start_delay_queue(self: &Arc<Self>) -> mpsc::SyncSender<DistantPacket> {
+        let (wires, (sender, queue)) =
+            (self.clone(), mpsc::sync_channel::<DistantPacket>(DISTANT_PACKETS_MAX));
+        thread::spawn(move || {
+            for packet in queue {
+                thread::sleep(packet.arrives.saturating_duration_since(Instant::now()));
+                wires.deliver(packet.to, &packet.bytes);
+            }
+        });
+        sender
     }
 
     fn deliver(&self, to: usize, packet: &[u8]) {

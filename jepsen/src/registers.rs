@@ -13,6 +13,8 @@ use std::{
     time::Duration,
 };
 
+use mesarch_client::Access;
+use mesarch_testkit::Cluster;
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
@@ -24,6 +26,7 @@ use tokio::{
 
 use crate::{
     client::{self, Answer},
+    commit_probe,
     history::{Event, Kind, Op, Recorder, Seen, Shown},
 };
 
@@ -59,6 +62,7 @@ pub(crate) struct Load {
 
 /// State shared by all operators.
 struct Shared {
+    access: Access,
     keys: Mutex<Vec<Key>>,
     value: AtomicU64,
     recorder: Recorder,
@@ -93,13 +97,15 @@ impl Load {
 
     /// Starts operators that read and write registers. `query` is the URL query of reads, which sets their freshness.
     pub(crate) fn registers(
-        masters: &[String],
+        cluster: &Cluster,
         seed: u64,
         recorder: &Recorder,
         begun: &Arc<Notify>,
         query: &'static str,
     ) -> Self {
+        let masters = cluster.addresses();
         let shared = Arc::new(Shared {
+            access: cluster.access().clone(),
             keys: Mutex::new((0..KEYS).map(|slot| Key::new(slot, 0)).collect()),
             value: AtomicU64::new(VALUE_FIRST),
             recorder: recorder.clone(),
@@ -121,17 +127,17 @@ impl Load {
 
     /// Starts one writer and one reader for each master. Each writer has its own register, and the readers read all of
     /// them.
-    pub(crate) fn stale_reads(masters: &[String], recorder: &Recorder, begun: &Arc<Notify>) -> Self {
+    pub(crate) fn stale_reads(cluster: &Cluster, recorder: &Recorder, begun: &Arc<Notify>) -> Self {
+        let (masters, access) = (cluster.addresses(), cluster.access());
         let readers_from = 1 + u32::try_from(masters.len()).unwrap_or(u32::MAX / 2);
         Self::new(|stopped| {
             let writers = masters.iter().cloned().zip(1_u32..).map(|(master, number)| {
                 let recorder = recorder.of_process(number);
-                spawn(write_on(master, number, recorder, begun.clone(), stopped.clone()))
+                spawn(write_on(access.clone(), master, number, recorder, begun.clone(), stopped.clone()))
             });
-            let readers =
-                masters.iter().cloned().zip(readers_from..).map(|(master, number)| {
-                    spawn(read_on(master, recorder.of_process(number), stopped.clone()))
-                });
+            let readers = masters.iter().cloned().zip(readers_from..).map(|(master, number)| {
+                spawn(read_on(access.clone(), master, recorder.of_process(number), stopped.clone()))
+            });
             writers.chain(readers).collect()
         })
     }
@@ -173,7 +179,7 @@ async fn operate(
         recorder.record(Kind::Invoke, event(op, ""));
         shared.begun.notify_waiters();
         let query = if matches!(op, Op::Read(_)) { shared.query } else { "" };
-        let answer = client::post(&master, query, &call(slot, &key, op)).await;
+        let answer = client::post(&shared.access, &master, query, &call(slot, &key, op)).await;
         let unknown = matches!(answer, Answer::Unknown);
         match answer {
             Answer::Done(done) => {
@@ -232,11 +238,11 @@ fn seen(slot: usize, key: &str, answer: &Value) -> Seen {
     held.map_or(Seen::Absent, Seen::Holds)
 }
 
-/// Parses all weights of an answer, in thousandths.
+/// Parses the workload's weights in an answer, in thousandths.
 fn weights(answer: &Value) -> BTreeMap<String, u64> {
     let infos = answer["get_weights"]["weight_infos"].as_array().into_iter().flatten();
     let one = |info: &Value| Some((info["role"].as_str()?.to_owned(), thousandths(&info["weight"])?));
-    infos.filter_map(one).collect()
+    infos.filter(|info| info["role"] != commit_probe::ROLE).filter_map(one).collect()
 }
 
 fn limit(answer: &Value, role: &str) -> Option<u64> {
@@ -251,6 +257,7 @@ fn thousandths(amount: &Value) -> Option<u64> {
 
 /// Writes increasing values to its own register. After each write, reads from the master that answered.
 async fn write_on(
+    access: Access,
     master: String,
     number: u32,
     recorder: Recorder,
@@ -263,10 +270,10 @@ async fn write_on(
         let event = |by: &str| Event::Register { key: key.clone(), op: Op::Write(value), by: by.to_owned() };
         recorder.record(Kind::Invoke, event(""));
         begun.notify_waiters();
-        match client::post(&master, "", &call(0, &key, Op::Write(value))).await {
+        match client::post(&access, &master, "", &call(0, &key, Op::Write(value))).await {
             Answer::Done(done) => {
                 recorder.record(Kind::Ok, event(&done.by));
-                read_stale(&done.by, &recorder).await;
+                read_stale(&access, &done.by, &recorder).await;
             }
             Answer::Not => recorder.record(Kind::Fail, event("")),
             Answer::Unknown => recorder.record(Kind::Unknown, event("")),
@@ -276,17 +283,17 @@ async fn write_on(
     }
 }
 
-async fn read_on(master: String, recorder: Recorder, stopped: watch::Receiver<bool>) {
+async fn read_on(access: Access, master: String, recorder: Recorder, stopped: watch::Receiver<bool>) {
     while !*stopped.borrow() {
-        read_stale(&master, &recorder).await;
+        read_stale(&access, &master, &recorder).await;
         sleep(Duration::from_millis(REST_MAX_MS / 4)).await;
     }
 }
 
-async fn read_stale(master: &str, recorder: &Recorder) {
+async fn read_stale(access: &Access, master: &str, recorder: &Recorder) {
     let event = |shown| Event::StaleRead { master: master.to_owned(), shown };
     recorder.record(Kind::Invoke, event(None));
-    match client::post(master, "?consistency=stale", &json!({ "type": "GET_WEIGHTS" })).await {
+    match client::post(access, master, "?consistency=stale", &json!({ "type": "GET_WEIGHTS" })).await {
         Answer::Done(client::Done { value, index: Some(index), .. }) => {
             recorder.record(Kind::Ok, event(Some(Shown { index, values: weights(&value) })));
         }

@@ -9,6 +9,7 @@ use crate::{
     disk_audit::AuditResult,
     history::{Entry, Event, Kind, Op, Step},
     leak_check::PeakUsage,
+    liveness,
     nemesis::Nemesis,
     workload::TaskVariant,
 };
@@ -35,6 +36,8 @@ pub(crate) struct Verdict {
     inconclusive: Option<String>,
     /// Statistics of the run, as texts.
     counts: Vec<String>,
+    /// Measurements of the liveness checker, one line for each kind of phase.
+    phases: Vec<String>,
     /// Files and folders that are kept for inspection.
     kept: Vec<PathBuf>,
 }
@@ -53,7 +56,7 @@ impl Verdict {
         let counts = Counts::of(entries);
         let inconclusive = match faults {
             0 if nemesis != Nemesis::None => Some("no fault was injected".to_owned()),
-            _ => counts.want(checked),
+            _ => counts.want(checked).or_else(|| liveness::inconclusive(entries)),
         };
         let mut told = vec![format!("faults {faults}")];
         if faults > 0 {
@@ -66,22 +69,22 @@ impl Verdict {
             found.entries, found.places
         ));
         told.push(format!("at most {} MB of memory and {} MB on disk", grown.memory_mb(), grown.disk_mb()));
-        Self { anomalies, inconclusive, counts: told, kept }
+        Self { anomalies, inconclusive, counts: told, phases: liveness::report(entries), kept }
     }
 
     /// Creates the verdict for a failure of the harness.
     pub(crate) fn of_harness(error: anyhow::Error) -> Self {
         let inconclusive = Some(format!("the harness failed: {error:#}"));
-        Self { anomalies: Vec::new(), inconclusive, counts: Vec::new(), kept: Vec::new() }
+        Self { anomalies: Vec::new(), inconclusive, counts: Vec::new(), phases: Vec::new(), kept: Vec::new() }
     }
 
     pub(crate) fn anomalies(&self) -> &[Anomaly] {
         &self.anomalies
     }
 
-    /// Statistics of the run, as texts.
-    pub(crate) fn counts(&self) -> &[String] {
-        &self.counts
+    /// Statistics and measurements of the run, as texts.
+    pub(crate) fn counts(&self) -> Vec<String> {
+        [&self.counts[..], &self.phases].concat()
     }
 
     /// Short text for the verdict.
@@ -254,6 +257,7 @@ impl Counts {
 #[expect(clippy::print_stdout, reason = "this is the result")]
 pub(crate) fn print(verdict: &Verdict) {
     println!("{}", verdict.counts.join("; "));
+    verdict.phases.iter().for_each(|phase| println!("liveness: {phase}"));
     verdict.kept.iter().for_each(|path| println!("kept: {}", path.display()));
     for anomaly in verdict.anomalies.iter().take(SHOWN_MAX) {
         println!("ANOMALY {:?}: {}: {}", anomaly.promise, anomaly.about, anomaly.seen);
@@ -270,12 +274,20 @@ mod tests {
     use super::*;
     use crate::checker::Promise;
 
+    /// Adds the entries that the liveness checker needs.
+    fn probed(entries: &[Entry]) -> Vec<Entry> {
+        let phase = Event::Phase(liveness::Phase { name: String::new(), commit_within: None });
+        let events = [phase, Event::Term(1), Event::Committed { sent: Duration::ZERO }];
+        let entry = |event| Entry { at: Duration::ZERO, process: 0, kind: Kind::Info, event };
+        [&events.map(entry), entries].concat()
+    }
+
     fn verdict(nemesis: Nemesis, faults: usize, anomalies: Vec<Anomaly>, entries: &[Entry]) -> u8 {
         Verdict::new(
             nemesis,
             faults,
             anomalies,
-            entries,
+            &probed(entries),
             &CheckedProperties::Tasks(TaskVariant::Launch),
             (&AuditResult::default(), &PeakUsage::default()),
             vec![],
@@ -314,7 +326,7 @@ mod tests {
                 Nemesis::None,
                 0,
                 vec![],
-                entries,
+                &probed(entries),
                 &checked,
                 (&AuditResult::default(), &PeakUsage::default()),
                 vec![],

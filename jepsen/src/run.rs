@@ -7,7 +7,6 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use clap::ValueEnum;
 use mesarch_client::operator::Operator;
 use mesarch_testkit::{Cluster, Host, Settings, wait_for_within};
 use rand::{SeedableRng, rngs::StdRng};
@@ -20,21 +19,27 @@ use tokio::{
 
 use crate::{
     Reads, Workload,
+    admin::Admin,
     boot_ids::BootIds,
     checker::{self, Anomaly, Promise},
-    clocks::Clocks,
+    commit_probe::CommitProbe,
     disk::{AgentDisks, Disks},
     disk_audit,
+    dns::Dns,
     faults::{FaultContext, RunError},
+    faulty_hosts::FaultyHosts,
     history::{self, Entry, Event, Kind, Marks, Recorder},
     html_report::Page,
-    leak_check, membership,
+    leak_check,
+    liveness::{self, Phase},
+    membership,
     nemesis::Nemesis,
     network::Network,
     registers::Load,
     registers_check,
     report::{CheckedProperties, Verdict},
-    stale_reads,
+    sickness::Choices,
+    stale_reads, value_name,
     workload::{Framework, FrameworkCommand},
 };
 
@@ -58,6 +63,9 @@ pub(crate) struct Plan {
     pub(crate) workload: Workload,
     pub(crate) reads: Reads,
     pub(crate) nemesis: Nemesis,
+    pub(crate) choices: Choices,
+    /// True if the cluster runs with TLS and credentials.
+    pub(crate) is_secure: bool,
     pub(crate) seed: u64,
     pub(crate) time: Duration,
     pub(crate) masters: usize,
@@ -74,14 +82,12 @@ pub(crate) struct Plan {
 impl Plan {
     /// The settings as flags of the command line.
     fn title(&self) -> String {
-        let name = |value: Option<clap::builder::PossibleValue>| {
-            value.map_or(String::new(), |value| value.get_name().to_owned())
-        };
+        let (choices, insecure) = (self.choices.flags(), if self.is_secure { "" } else { " --insecure" });
         let faults: String = self.faults.iter().map(|fault| format!(" --fault {fault}")).collect();
         format!(
-            "--workload {} --nemesis {} --seed {} --time {} --masters {} --agents {}{faults}",
-            name(self.workload.to_possible_value()),
-            name(self.nemesis.to_possible_value()),
+            "--workload {} --nemesis {}{choices} --seed {} --time {} --masters {} --agents {}{insecure}{faults}",
+            value_name(self.workload),
+            value_name(self.nemesis),
             self.seed,
             self.time.as_secs(),
             self.masters,
@@ -112,18 +118,20 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         Nemesis::HungVolume => Some(AgentDisks::plain(plan.agents)?),
         _ => None,
     };
-    let clocks = match plan.nemesis.moves_clocks() {
-        true => Some(Clocks::build(plan.masters, plan.agents)?),
-        false => None,
-    };
+    let needs_faulty_hosts = plan.nemesis.needs_faulty_hosts();
+    let faulty_hosts =
+        needs_faulty_hosts.then(|| FaultyHosts::build(plan.masters, plan.agents)).transpose()?;
+    let dns =
+        if plan.nemesis.needs_names() { Some(Dns::start(&mut hosts[..plan.masters]).await?) } else { None };
     let settings = Settings {
-        node_environment: clocks.as_ref().map(Clocks::environment).unwrap_or_default(),
+        node_environment: faulty_hosts.as_ref().map(FaultyHosts::environment).unwrap_or_default(),
         master_dirs: disks.as_ref().map(Disks::folders).unwrap_or_default(),
         agent_dirs: agent_disks.as_ref().map(AgentDisks::folders).unwrap_or_default(),
         ..settings(&plan, hosts)
     };
     let mut cluster =
         Cluster::start(plan.masters, plan.agents, settings).await.context("cannot start the cluster")?;
+    let admin = Admin::of(&cluster)?;
     let recorder = Recorder::new();
     let marks = cluster.dir().join("marks");
     let begun = Arc::new(Notify::new());
@@ -148,24 +156,32 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
                 Reads::Linearizable => "?consistency=linearizable",
                 Reads::Lease => "",
             };
-            load = Some(Load::registers(&cluster.addresses(), plan.seed, &recorder, &begun, query));
+            load = Some(Load::registers(&cluster, plan.seed, &recorder, &begun, query));
         }
-        Workload::StaleReads => load = Some(Load::stale_reads(&cluster.addresses(), &recorder, &begun)),
-        Workload::Membership => load = Some(membership::load(&cluster, &spare_hosts, &recorder, &begun)?),
+        Workload::StaleReads => load = Some(Load::stale_reads(&cluster, &recorder, &begun)),
+        Workload::Membership => {
+            load = Some(membership::load(&cluster, &admin, &spare_hosts, &recorder, &begun)?)
+        }
     }
     let accounts = watch_accounts(cluster.operator(), recorder.clone());
+    let commit_probe = CommitProbe::start(&cluster, &recorder).await;
     let mut faults = 0;
     let context = FaultContext {
         cluster: &mut cluster,
         network: network.as_ref(),
         disks: disks.as_ref(),
         agent_disks: agent_disks.as_ref(),
-        clocks: clocks.as_ref(),
+        hosts: faulty_hosts.as_ref(),
+        dns: dns.as_ref(),
+        admin: &admin,
+        commit_probe: &commit_probe,
+        phase: Phase::default(),
         boots: boots.as_ref(),
         recorder: &recorder,
         rotations: 0,
     };
     let struck = strike_until_over(&plan, context, &frameworks, &begun, &mut faults).await;
+    commit_probe.end().await;
     let struck = match struck {
         // A failure of the harness must not be reported as a broken guarantee.
         Err(RunError::Harness(error)) => {
@@ -205,7 +221,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     let page = Page {
         title: plan.title(),
         verdict: verdict.word(),
-        counts: verdict.counts().to_vec(),
+        counts: verdict.counts(),
         entries: &entries,
         reigns: &found.reigns,
         anomalies: verdict.anomalies(),
@@ -228,7 +244,8 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
     Settings {
         master_flags: flags("--allocation-interval=200ms", of_masters),
         agent_flags: flags(RESOURCES, of_agents),
-        secure: plan.nemesis.is_secure(),
+        secure: plan.is_secure,
+        piped_logs: plan.nemesis.needs_piped_logs(),
         hosts,
         program: plan.binary.clone(),
         node_flags: single.map(|(fault, node)| (node.to_owned(), flag(fault))).collect(),
@@ -239,6 +256,7 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
 /// Runs the checkers of the workload. Returns the anomalies, and which data the checkers had.
 fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Marks) -> (Vec<Anomaly>, CheckedProperties) {
     let mut anomalies: Vec<Anomaly> = entries.iter().filter_map(late).collect();
+    anomalies.extend(liveness::check(entries));
     let checked = match plan.workload {
         Workload::Tasks(variant) => {
             anomalies.extend(checker::check(entries, marks));
@@ -291,6 +309,7 @@ async fn strike_until_over(
 ) -> Result<(), RunError> {
     let end = Instant::now() + plan.time;
     let mut random = StdRng::seed_from_u64(plan.seed);
+    context.begin_rest();
     loop {
         sleep_until(end.min(Instant::now() + Nemesis::rest(&mut random))).await;
         if Instant::now() >= end {
@@ -301,10 +320,12 @@ async fn strike_until_over(
         }
         context.recorder.record(Kind::Info, Event::Fault { what: "begins".to_owned() });
         let fault = plan.nemesis.choose(&mut random, plan.is_private);
-        let what = fault.strike(&mut context, &mut random, begun).await?;
+        let what = fault.strike(&mut context, plan.choices, &mut random, begun).await?;
         context.recorder.record(Kind::Info, Event::Fault { what });
         *faults += 1;
         context.serves(&[]).await?;
+        context.commit_probe.record_terms().await;
+        context.begin_rest();
         for framework in frameworks {
             let asked = framework.orders.send(FrameworkCommand::Reconcile).await;
             asked.map_err(|_| RunError::Cluster(framework.ended()))?;

@@ -15,7 +15,8 @@ const UNSUPPORTED: [&str; 2] = ["there is no private network", "there is no FUSE
 
 /// Defines one test per line, and `RUNS` with the workload and the nemesis of each test.
 ///
-/// The body of a test has the workload, the nemesis, the random seed, and the duration of the faults in seconds.
+/// The body of a test has the workload, the nemesis with further flags, the random seed, and the time in seconds in which
+/// faults begin.
 macro_rules! runs {
     ($($(#[$attribute:meta])* fn $name:ident() { $workload:literal, $nemesis:literal, $seed:literal, $seconds:literal })*) => {
         const RUNS: &[(&str, &str)] = &[$(($workload, $nemesis)),*];
@@ -81,6 +82,32 @@ runs! {
     #[test] #[ignore = "long"] fn reconcile_agent_disk_full() { "reconcile", "agent-disk-full", 42, 60 }
     #[test] #[ignore = "long"] fn failover_framework_hung_volume() { "failover-framework", "hung-volume", 43, 60 }
     #[test] #[ignore = "long"] fn updates_pause_single_master() { "updates", "pause-single-master", 44, 60 }
+
+    #[test] #[ignore = "long"] fn register_slow_follower_disk() { "register", "slow-disk --target follower --delay 600 --then kill-leader", 50, 4 }
+    #[test] #[ignore = "long"] fn register_slow_disks() { "register", "slow-disk --target all --delay 350 --then restart-leader", 51, 4 }
+    #[test] #[ignore = "long"] fn register_slowest_disks() { "register", "slow-disk --target all --delay 1000 --then restart-leader", 52, 4 }
+    #[test] #[ignore = "long"] fn register_slow_dns() { "register", "slow-dns --target all --delay 250", 53, 4 }
+    #[test] #[ignore = "long"] fn register_slowest_dns() { "register", "slow-dns --target all --delay 5000", 54, 4 }
+    #[test] #[ignore = "long"] fn register_distant() { "register", "distant --target all --delay 110 --then kill-leader", 55, 4 }
+    #[test] #[ignore = "long"] fn register_most_distant() { "register", "distant --target all --delay 300 --then kill-leader", 56, 4 }
+    #[test] #[ignore = "long"] fn register_blocked_log_of_leader() { "register", "blocked-log --target leader --then nothing", 57, 4 }
+    #[test] #[ignore = "long"] fn launch_blocked_logs() { "launch", "blocked-log --target all --then kill-leader", 58, 4 }
+    #[test] #[ignore = "long"] fn register_hung_disk_of_leader() { "register", "hung-disk --target leader", 59, 4 }
+    #[test] #[ignore = "long"] fn register_hung_disks() { "register", "hung-disk --target all", 60, 4 }
+    #[test] #[ignore = "long"] fn launch_leader_drops_clients() { "launch", "block-clients --target leader --firewall drop", 61, 4 }
+    #[test] #[ignore = "long"] fn register_leader_rejects_clients() { "register", "block-clients --target leader --firewall reject", 62, 4 }
+    #[test] #[ignore = "long"] fn register_all_reject_clients() { "register", "block-clients --target all --firewall reject", 63, 4 }
+    #[test] #[ignore = "long"] fn register_rejected_follower() { "register", "block-outgoing --target follower --firewall reject", 64, 4 }
+    #[test] #[ignore = "long"] fn register_block_incoming() { "register", "block-incoming --target leader --firewall drop", 65, 4 }
+    #[test] #[ignore = "long"] fn stale_reads_block_link() { "stale-reads", "block-link --target follower --firewall reject", 66, 4 }
+    #[test] #[ignore = "long"] fn register_block_pair() { "register", "block-pair --target leader --firewall reject", 67, 4 }
+    #[test] #[ignore = "long"] fn register_drop_large() { "register", "drop-large --target leader", 68, 4 }
+    #[test] #[ignore = "long"] fn register_drop_syn() { "register", "drop-syn --target leader", 69, 4 }
+    #[test] #[ignore = "long"] fn register_silent_framework() { "register", "silent-frameworks --target leader", 70, 4 }
+    #[test] #[ignore = "long"] fn register_silent_frameworks() { "register", "silent-frameworks --target all", 71, 4 }
+    #[test] #[ignore = "long"] fn register_dead_agent() { "register", "dead-agent", 72, 4 }
+    #[test] #[ignore = "long"] fn launch_sick() { "launch", "sick", 80, 90 }
+    #[test] #[ignore = "long"] fn membership_insecure() { "membership", "replace --insecure", 81, 15 }
 }
 
 /// Runs the chaos suite once. Fails unless the run is clean and writes a history with a diagram.
@@ -89,7 +116,8 @@ fn run(workload: &str, nemesis: &str, seed: u32, seconds: u32) {
     let mut folder = tempfile::tempdir().expect("a folder");
     let history = folder.path().join("history.edn");
     let output = Command::new(env!("CARGO_BIN_EXE_mesarch-jepsen"))
-        .args(["--workload", workload, "--nemesis", nemesis])
+        .args(["--workload", workload, "--nemesis"])
+        .args(nemesis.split(' '))
         .args(["--seed", &seed.to_string(), "--time", &seconds.to_string(), "--history"])
         .arg(&history)
         .output()
@@ -121,6 +149,9 @@ fn every_workload_and_nemesis_has_a_run() {
         assert!(RUNS.iter().any(|run| run.0 == workload), "no run of the workload {workload}");
     }
     for nemesis in possible("--nemesis").iter().filter(|nemesis| *nemesis != "none") {
-        assert!(RUNS.iter().any(|run| run.1 == nemesis), "no run of the nemesis {nemesis}");
+        assert!(
+            RUNS.iter().any(|run| run.1.split(' ').next() == Some(nemesis)),
+            "no run of the nemesis {nemesis}"
+        );
     }
 }

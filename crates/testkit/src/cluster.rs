@@ -39,6 +39,8 @@ pub struct Settings {
     /// Folder for the log files. They are kept when the cluster is dropped. `None` means the cluster's folder, which is
     /// removed.
     pub log_dir: Option<PathBuf>,
+    /// Sends the output of the first masters and agents through pipes that a test can block, see [`Node::log_pipe`].
+    pub piped_logs: bool,
 }
 
 /// Port of a second agent on a host, where the first one uses the default port.
@@ -49,6 +51,8 @@ const SPARE_PORT: u16 = 5061;
 pub struct Host {
     /// IP address of the host. No other process may use the default ports on it.
     pub address: IpAddr,
+    /// DNS name that a master on this host advertises instead of the address.
+    pub name: Option<String>,
     /// Command that runs another command on this host by `exec`, such as `ip netns exec NAME`.
     pub enter: Vec<String>,
 }
@@ -79,13 +83,16 @@ struct MasterConfig {
     client: SocketAddr,
     /// Address of the Raft listener.
     raft: SocketAddr,
+    /// DNS name of the master's host.
+    host_name: Option<String>,
     data_dir: PathBuf,
 }
 
 impl MasterConfig {
     /// Returns the master in the format of the operators' commands: `number=host:raftport/clientport`.
     fn member(&self) -> String {
-        format!("{}={}/{}", self.number, self.raft, self.client.port())
+        let named = self.host_name.as_ref().map(|name| format!("{name}:{}", self.raft.port()));
+        format!("{}={}/{}", self.number, named.unwrap_or_else(|| self.raft.to_string()), self.client.port())
     }
 }
 
@@ -94,6 +101,9 @@ impl Cluster {
     /// [`slot`] first.
     pub async fn start(masters: usize, agents: usize, settings: Settings) -> Result<Self> {
         let mut cluster = Self::prepare(masters, agents, &settings, slot().await)?;
+        if settings.piped_logs {
+            cluster.masters.iter_mut().chain(&mut cluster.agents).try_for_each(Node::pipe_log)?;
+        }
         if settings.secure {
             let config = cluster.admin_config();
             cluster.access =
@@ -126,36 +136,43 @@ impl Cluster {
     }
 
     /// Replaces master `index`, which must have ended, by a new master with the next node id and an empty disk. The new
-    /// master has the same addresses, flags and environment. It joins the cluster only when it is added as a member.
-    pub fn replace_master(&mut self, index: usize) -> Result<()> {
+    /// master has the same addresses, flags and environment, and the additional `flags`. Without a token in them, it
+    /// joins the cluster only when it is added as a member.
+    pub fn replace_master(&mut self, index: usize, flags: &[String]) -> Result<()> {
         let seat = self.successor(index)?;
-        self.start_successor(index, seat)
+        self.start_successor(index, seat, flags)
     }
 
     /// Replaces master `index`, which must have ended, by a master that continues from a backup as the only member of
     /// its cluster. All other masters must have ended, too. The new master has the next node id.
     pub fn restore_master(&mut self, index: usize, backup: &Path) -> Result<()> {
+        self.restore_master_with(index, backup, &[])
+    }
+
+    /// Same as [`Cluster::restore_master`], with additional flags for the new master.
+    pub fn restore_master_with(&mut self, index: usize, backup: &Path, flags: &[String]) -> Result<()> {
         let seat = self.successor(index)?;
         let mut restore = Command::new(&self.program);
         restore.args(["snapshot", "restore"]).arg(backup).args(["--member", &seat.member()]);
         let output = restore.arg("--data-dir").arg(&seat.data_dir).output();
         let output = output.context("cannot run mesarch snapshot restore")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-        self.start_successor(index, seat)
+        self.start_successor(index, seat, flags)
     }
 
     /// Returns the configuration of the next master at the addresses of master `index`.
     fn successor(&self, index: usize) -> Result<MasterConfig> {
         ensure!(self.masters[index].pid().is_none(), "{} is still running", self.masters[index].name);
         let MasterConfig { client, raft, .. } = self.seats[index];
-        Ok(self.next_seat(client, raft))
+        Ok(MasterConfig { host_name: self.seats[index].host_name.clone(), ..self.next_seat(client, raft) })
     }
 
-    fn start_successor(&mut self, index: usize, seat: MasterConfig) -> Result<()> {
+    fn start_successor(&mut self, index: usize, seat: MasterConfig, flags: &[String]) -> Result<()> {
         let kit = NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &self.settings };
         let mut node = kit.master(&seat, self.settings.hosts.get(index));
         // The environment belongs to the host, so the new master gets the same one.
         node.add_environment(self.masters[index].environment().iter().cloned());
+        flags.iter().for_each(|flag| node.add_flag(flag));
         node.start()?;
         self.replaced.push(std::mem::replace(&mut self.masters[index], node));
         self.seats[index] = seat;
@@ -207,7 +224,7 @@ impl Cluster {
     fn next_seat(&self, client: SocketAddr, raft: SocketAddr) -> MasterConfig {
         let number = 1 + self.seats.iter().map(|seat| seat.number).max().unwrap_or_default();
         let data_dir = self.dir.path().join(master_name(number));
-        MasterConfig { number, client, raft, data_dir }
+        MasterConfig { number, client, raft, host_name: None, data_dir }
     }
 
     /// Returns a master in the format of the operators' commands: `number=host:raftport/clientport`.
@@ -249,7 +266,8 @@ impl Cluster {
             .map(|(pair, number)| {
                 let chosen = settings.master_dirs.get(number - 1).cloned();
                 let data_dir = chosen.unwrap_or_else(|| dir.path().join(master_name(number)));
-                MasterConfig { number, client: pair[0], raft: pair[1], data_dir }
+                let host_name = hosts.get(number - 1).and_then(|host| host.name.clone());
+                MasterConfig { number, client: pair[0], raft: pair[1], host_name, data_dir }
             })
             .collect();
         let members = seats.iter().map(MasterConfig::member).collect::<Vec<_>>().join(",");
@@ -330,7 +348,7 @@ impl Cluster {
     /// the old leader.
     pub async fn leader(&self) -> Option<usize> {
         let address = self.operator().leader().await.ok()?;
-        self.masters.iter().position(|master| master.address.to_string() == address)
+        self.masters.iter().position(|master| master.advertised == address)
     }
 
     /// Waits until a leader answers `/state`. Returns its index.
@@ -426,15 +444,21 @@ pub struct SpareMaster {
 }
 
 impl Spares {
-    /// Starts the next master with an empty disk. The previous one must have ended. The master joins the cluster only
-    /// when it is added as a member.
-    pub fn start(&mut self) -> Result<SpareMaster> {
+    /// The node id of the next master.
+    pub fn next_id(&self) -> usize {
+        self.next
+    }
+
+    /// Starts the next master with an empty disk. The previous one must have ended. Without a token in `flags`, the
+    /// master joins the cluster only when it is added as a member.
+    pub fn start(&mut self, flags: &[String]) -> Result<SpareMaster> {
         let number = self.next;
         self.next += 1;
         let data_dir = self.dir.join(master_name(number));
-        let seat = MasterConfig { number, client: self.client, raft: self.raft, data_dir };
+        let seat = MasterConfig { number, client: self.client, raft: self.raft, host_name: None, data_dir };
         let kit = NodeTemplate { program: &self.program, dir: &self.dir, settings: &self.settings };
         let mut node = kit.master(&seat, self.host.as_ref());
+        flags.iter().for_each(|flag| node.add_flag(flag));
         node.start()?;
         Ok(SpareMaster { node, number, member: seat.member(), data_dir: seat.data_dir })
     }
@@ -463,7 +487,7 @@ fn usual_ports(masters: usize, hosts: &[Host]) -> Vec<SocketAddr> {
 }
 
 fn addresses_of(nodes: &[Node]) -> Vec<String> {
-    nodes.iter().map(|node| node.address.to_string()).collect()
+    nodes.iter().map(|node| node.advertised.clone()).collect()
 }
 
 /// Returns the work directory of the agent at `index`, in the cluster's folder `dir` unless the settings choose another.
@@ -498,6 +522,10 @@ impl NodeTemplate<'_> {
         let mut node = self.node(master_name(seat.number), seat.client, arguments, host);
         // The wait would delay every test.
         node.add_environment([("MESARCH_MASTER_BOOTSTRAP_WAIT".to_owned(), "0s".to_owned())]);
+        if let Some(name) = &seat.host_name {
+            node.add_flag(&format!("--advertise={name}"));
+            node.advertised = format!("{name}:{}", seat.client.port());
+        }
         node
     }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::log_pipe::LogPipe;
 use crate::wait::wait_for_within;
 
 /// Maximum time for a process to end after SIGTERM.
@@ -26,12 +27,15 @@ pub struct Node {
     pub name: String,
     /// Client address of the node.
     pub address: SocketAddr,
+    /// Client address as others use it, `host:port`. It has the name of the node's host, if there is one.
+    pub advertised: String,
     /// Command that runs the node's program on another host by `exec`. Empty if the program is started directly.
     enter: Vec<String>,
     environment: Vec<(String, String)>,
     program: PathBuf,
     arguments: Vec<String>,
     log: PathBuf,
+    log_pipe: Option<LogPipe>,
     child: Option<Child>,
 }
 
@@ -47,11 +51,13 @@ impl Node {
         Self {
             name,
             address,
+            advertised: address.to_string(),
             enter: Vec::new(),
             environment: Vec::new(),
             program,
             arguments,
             log,
+            log_pipe: None,
             child: None,
         }
     }
@@ -60,6 +66,17 @@ impl Node {
     pub fn inside(mut self, enter: Vec<String>) -> Self {
         self.enter = enter;
         self
+    }
+
+    /// Sends the output of the next starts through a pipe to the log file.
+    pub(crate) fn pipe_log(&mut self) -> Result<()> {
+        self.log_pipe = Some(LogPipe::new(&self.log).context("cannot create a pipe")?);
+        Ok(())
+    }
+
+    /// The pipe for the node's output, if the cluster has [`piped_logs`](crate::Settings::piped_logs).
+    pub fn log_pipe(&self) -> Option<&LogPipe> {
+        self.log_pipe.as_ref()
     }
 
     /// Sets environment variables for the next starts.
@@ -72,7 +89,10 @@ impl Node {
     pub fn start(&mut self) -> Result<()> {
         anyhow::ensure!(self.child.is_none(), "{} is already running", self.name);
         let open = || {
-            let opened = OpenOptions::new().create(true).append(true).open(&self.log);
+            let opened = match &self.log_pipe {
+                Some(pipe) => pipe.writer().map(Stdio::from),
+                None => OpenOptions::new().create(true).append(true).open(&self.log).map(Stdio::from),
+            };
             opened.with_context(|| format!("cannot write {}", self.log.display()))
         };
         let (output, errors) = (open()?, open()?);

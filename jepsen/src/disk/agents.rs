@@ -4,14 +4,13 @@
 use std::{
     path::{Path, PathBuf},
     process::Command,
-    sync::{OnceLock, mpsc},
-    thread,
+    sync::OnceLock,
 };
 
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
 
-use super::mount::Mount;
+use super::mount::{HungDisk, Mount};
 
 /// Size of a small disk in MB. An agent reserves 32 MB of it for its log.
 const SMALL_MB: u32 = 96;
@@ -96,18 +95,6 @@ impl AgentDisks {
         let volume = self.volume.get()?;
         // Without this, the kernel would answer from its cache.
         volume.forget_cached();
-        let (store, (resume, resumed), (sender, locked)) =
-            (volume.shared_store(), mpsc::channel(), mpsc::channel());
-        thread::spawn(move || {
-            let _store = store.lock();
-            // Both fail only if the other side has ended, which also ends the fault.
-            let _ = sender.send(());
-            let _ = resumed.recv();
-        });
-        locked.recv().ok()?;
-        Some(HungDisk(resume))
+        Some(volume.hang())
     }
 }
-
-/// A disk that does not answer until this value is dropped.
-pub(crate) struct HungDisk(#[expect(dead_code, reason = "the drop is the signal")] mpsc::Sender<()>);

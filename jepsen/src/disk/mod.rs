@@ -1,4 +1,4 @@
-//! Simulated disks for the masters, which can lose power, be full, or fail.
+//! Simulated disks for the masters, which can lose power, be full, fail, or hang.
 //!
 //! The disks are file systems in memory. They are mounted only in the mount namespace of a private run, and disappear
 //! with the run's process.
@@ -14,6 +14,7 @@ use rand::{Rng, rngs::StdRng};
 use tempfile::TempDir;
 
 pub(crate) use agents::AgentDisks;
+pub(crate) use mount::HungDisk;
 use mount::Mount;
 pub(crate) use store::Health;
 
@@ -63,6 +64,11 @@ impl Disks {
         let mut store = self.mounts[disk].store();
         store.health = health;
         std::mem::take(&mut store.felt)
+    }
+
+    /// Lets a disk stop answering until the result is dropped.
+    pub(crate) fn hang(&self, disk: usize) -> HungDisk {
+        self.mounts[disk].hang()
     }
 
     /// Copies the content of all disks to a folder outside the run's mounts.

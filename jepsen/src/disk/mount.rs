@@ -7,7 +7,12 @@
 use std::{
     ffi::{OsStr, OsString},
     path::Path,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc,
+    },
+    thread,
     time::{Duration, SystemTime},
 };
 
@@ -33,7 +38,21 @@ const NAME_MAX: u32 = 255;
 #[derive(Debug)]
 pub(super) struct Mount {
     store: Arc<Mutex<Store>>,
+    is_waiting: Arc<AtomicBool>,
     session: BackgroundSession,
+}
+
+/// A disk that does not answer until this value is dropped.
+pub(crate) struct HungDisk {
+    is_waiting: Arc<AtomicBool>,
+    _resume: mpsc::Sender<()>,
+}
+
+impl HungDisk {
+    /// Returns true if a request waits for the disk.
+    pub(crate) fn is_waited_for(&self) -> bool {
+        self.is_waiting.load(Ordering::Relaxed)
+    }
 }
 
 impl Mount {
@@ -43,18 +62,28 @@ impl Mount {
     /// FUSE is not available, or this process may not mount.
     pub(super) fn new(at: &Path) -> std::io::Result<Self> {
         let store = Arc::new(Mutex::new(Store::new()));
-        let files = Files { store: store.clone(), since: SystemTime::now() };
+        let is_waiting = Arc::<AtomicBool>::default();
+        let files = Files { store: store.clone(), is_waiting: is_waiting.clone(), since: SystemTime::now() };
         let session = fuser::spawn_mount(files, at, &Config::default())?;
-        Ok(Self { store, session })
+        Ok(Self { store, is_waiting, session })
     }
 
     pub(super) fn store(&self) -> MutexGuard<'_, Store> {
         self.store.lock()
     }
 
-    /// The store, to lock it from another thread.
-    pub(super) fn shared_store(&self) -> Arc<Mutex<Store>> {
-        self.store.clone()
+    /// Lets the disk stop answering until the result is dropped, like a FUSE process that is stopped.
+    pub(super) fn hang(&self) -> HungDisk {
+        let (store, (resume, resumed), (sender, locked)) =
+            (self.store.clone(), mpsc::channel(), mpsc::channel::<()>());
+        thread::spawn(move || {
+            let _store = store.lock();
+            drop(sender);
+            // The end of each channel is the signal.
+            let _ = resumed.recv();
+        });
+        let _ = locked.recv();
+        HungDisk { is_waiting: self.is_waiting.clone(), _resume: resume }
     }
 
     /// Simulates a power loss, see [`Store::lose_power`]. The kernel's cache is lost as well.
@@ -90,6 +119,8 @@ impl Mount {
 
 struct Files {
     store: Arc<Mutex<Store>>,
+    /// True while a request waits for the store.
+    is_waiting: Arc<AtomicBool>,
     /// Time stamp of all files.
     since: SystemTime,
 }
@@ -115,6 +146,13 @@ fn kind(of: Attributes) -> FileType {
 }
 
 impl Files {
+    fn store(&self) -> MutexGuard<'_, Store> {
+        self.is_waiting.store(true, Ordering::Relaxed);
+        let store = self.store.lock();
+        self.is_waiting.store(false, Ordering::Relaxed);
+        store
+    }
+
     fn attributes(&self, of: Attributes) -> FileAttr {
         let time = self.since;
         FileAttr {
@@ -158,11 +196,11 @@ impl Filesystem for Files {
     }
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.entry(self.store.lock().lookup(parent.0, name), reply);
+        self.entry(self.store().lookup(parent.0, name), reply);
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match self.store.lock().attributes(ino.0) {
+        match self.store().attributes(ino.0) {
             Ok(found) => reply.attr(&CACHED, &self.attributes(found)),
             Err(refusal) => reply.error(refusal.into()),
         }
@@ -186,7 +224,7 @@ impl Filesystem for Files {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let mut store = self.store.lock();
+        let mut store = self.store();
         let resized = size.map_or(Ok(()), |size| store.resize(ino.0, size));
         let done = resized.and_then(|()| mode.map_or(Ok(()), |mode| store.set_mode(ino.0, mode)));
         match done.and_then(|()| store.attributes(ino.0)) {
@@ -196,15 +234,15 @@ impl Filesystem for Files {
     }
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, reply: ReplyEntry) {
-        self.entry(self.store.lock().create(parent.0, name, (true, mode)), reply);
+        self.entry(self.store().create(parent.0, name, (true, mode)), reply);
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(self.store.lock().remove(parent.0, name, false), reply);
+        empty(self.store().remove(parent.0, name, false), reply);
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(self.store.lock().remove(parent.0, name, true), reply);
+        empty(self.store().remove(parent.0, name, true), reply);
     }
 
     fn rename(
@@ -218,14 +256,14 @@ impl Filesystem for Files {
         reply: ReplyEmpty,
     ) {
         if flags.is_empty() {
-            empty(self.store.lock().rename((parent.0, name), (to_parent.0, to_name)), reply);
+            empty(self.store().rename((parent.0, name), (to_parent.0, to_name)), reply);
         } else {
             reply.error(Errno::EINVAL);
         }
     }
 
     fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match self.store.lock().open(ino.0) {
+        match self.store().open(ino.0) {
             Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(refusal) => reply.error(refusal.into()),
         }
@@ -241,7 +279,7 @@ impl Filesystem for Files {
         _: i32,
         reply: ReplyCreate,
     ) {
-        let mut store = self.store.lock();
+        let mut store = self.store();
         let created = store.create(parent.0, name, (false, mode));
         match created.and_then(|created| store.open(created.ino).map(|()| created)) {
             Ok(created) => {
@@ -264,7 +302,7 @@ impl Filesystem for Files {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        match self.store.lock().read(ino.0, offset, size as usize) {
+        match self.store().read(ino.0, offset, size as usize) {
             Ok(data) => reply.data(data),
             Err(refusal) => reply.error(refusal.into()),
         }
@@ -282,7 +320,7 @@ impl Filesystem for Files {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        match self.store.lock().write(ino.0, offset, data) {
+        match self.store().write(ino.0, offset, data) {
             Ok(()) => reply.written(u32::try_from(data.len()).unwrap_or(u32::MAX)),
             Err(refusal) => reply.error(refusal.into()),
         }
@@ -303,20 +341,20 @@ impl Filesystem for Files {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        self.store.lock().close(ino.0);
+        self.store().close(ino.0);
         reply.ok();
     }
 
     fn fsync(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        empty(self.store.lock().sync(ino.0), reply);
+        empty(self.store().sync(ino.0), reply);
     }
 
     fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        empty(self.store.lock().sync(ino.0), reply);
+        empty(self.store().sync(ino.0), reply);
     }
 
     fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let listed = match self.store.lock().list(ino.0) {
+        let listed = match self.store().list(ino.0) {
             Ok(listed) => listed,
             Err(refusal) => return reply.error(refusal.into()),
         };
@@ -333,7 +371,7 @@ impl Filesystem for Files {
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         let blocks = ROOM / u64::from(BLOCK);
-        let free = self.store.lock().room() / u64::from(BLOCK);
+        let free = self.store().room() / u64::from(BLOCK);
         reply.statfs(blocks, free, free, blocks, free, BLOCK, NAME_MAX, BLOCK);
     }
 }

@@ -48,7 +48,7 @@ impl FaultContext<'_> {
     /// is space again, the agent starts tasks.
     pub(crate) async fn fill_disk(&mut self, agent: usize, random: &mut StdRng) -> Result<String, RunError> {
         let id = self.agent_id(agent).await?;
-        let probe = Probe::connect(self.cluster.addresses(), framework("disk")).await?;
+        let probe = Probe::connect(self.cluster, framework("disk")).await?;
         probe.run(("earlier", "exec sleep 1000"), &id, TaskState::TaskRunning).await?;
         self.recorder.record(Kind::Info, Event::AgentDiskFull);
         probe.run(("filler", "cat /dev/zero > file; exec sleep 1000"), &id, TaskState::TaskRunning).await?;
@@ -93,7 +93,7 @@ impl FaultContext<'_> {
             self.kill_agent(0, None).await?;
         }
         let id = self.agent_id(0).await?;
-        let probe = Probe::connect(self.cluster.addresses(), info).await?;
+        let probe = Probe::connect(self.cluster, info).await?;
         probe.launch("writes", on_volume(("writes", "echo kept > data/file"), &id, is_new)).await?;
         probe.reaches("writes", TaskState::TaskFinished).await?;
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, ensure};
+use mesarch_client::MachineRole;
 use mesarch_testkit::wait_for;
 use rand::{Rng, rngs::StdRng};
 use tokio::time::sleep;
@@ -35,7 +36,8 @@ impl FaultContext<'_> {
         let ended = wait_for(&what, async || match self.cluster.masters[master].ended() {
             Some(status) => Some(Some(status)),
             None => {
-                let reply = mesarch_client::operator::get(&address, "/redirect").await.ok()?;
+                let reply =
+                    self.cluster.access().get(MachineRole::Master, &address, "/redirect").await.ok()?;
                 reply.redirect.map(|_| None)
             }
         });

@@ -17,19 +17,19 @@ impl FaultContext<'_> {
     /// Changes a clock for a while. In half of the cases the leader is killed meanwhile, so that the next leader uses
     /// another clock. The cluster must serve all the time.
     pub(crate) async fn jump(&mut self, leader: usize, random: &mut StdRng) -> Result<String, RunError> {
-        let clocks =
-            self.clocks.ok_or_else(|| RunError::Harness(anyhow!("the nodes have no simulated clocks")))?;
+        let hosts =
+            self.hosts.ok_or_else(|| RunError::Harness(anyhow!("the nodes have no simulated hosts")))?;
         let nodes = self.cluster.masters.len() + self.cluster.agents.len();
         let mut node = if random.random_bool(0.5) { leader } else { random.random_range(0..nodes) };
         let ahead_s = AHEAD_S.choose(random).copied().unwrap_or_default();
-        let before = clocks.felt().map_err(RunError::Harness)?;
-        clocks.set(node, ahead_s).map_err(RunError::Harness)?;
+        let before = hosts.felt().map_err(RunError::Harness)?;
+        hosts.set_clock(node, ahead_s).map_err(RunError::Harness)?;
         sleep(WRONG).await;
-        if clocks.felt().map_err(RunError::Harness)? == before {
+        if hosts.felt().map_err(RunError::Harness)? == before {
             // A follower may not read its clock at all. A leader reads its clock for each log entry.
-            clocks.set(node, 0).map_err(RunError::Harness)?;
+            hosts.set_clock(node, 0).map_err(RunError::Harness)?;
             node = leader;
-            clocks.set(node, ahead_s).map_err(RunError::Harness)?;
+            hosts.set_clock(node, ahead_s).map_err(RunError::Harness)?;
             sleep(WRONG).await;
         }
         let served = self.serves(&[]).await;
@@ -37,11 +37,11 @@ impl FaultContext<'_> {
             true if served.is_ok() => self.kill_leader(leader).await.map(|what| format!("; {what}")),
             _ => Ok(String::new()),
         };
-        clocks.set(node, 0).map_err(RunError::Harness)?;
+        hosts.set_clock(node, 0).map_err(RunError::Harness)?;
         served?;
         let killed = killed?;
         self.wait_until_whole().await?;
-        if clocks.felt().map_err(RunError::Harness)? == before {
+        if hosts.felt().map_err(RunError::Harness)? == before {
             return Err(RunError::Harness(anyhow!("no process read the wrong clock")));
         }
         let nodes = self.cluster.masters.iter().chain(&self.cluster.agents);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use mesarch_client::{operator, v1::TaskState};
-use mesarch_testkit::{RawHttp, wait_for};
+use mesarch_client::{Access, MachineRole, v1::TaskState};
+use mesarch_testkit::wait_for;
 use rand::{Rng, rngs::StdRng};
 use tokio::time::sleep;
 
@@ -13,7 +13,10 @@ use super::{
     probe::{Probe, framework},
     start,
 };
-use crate::disk::{Disks, Health};
+use crate::{
+    client,
+    disk::{Disks, Health},
+};
 
 /// Minimum duration of a disk fault.
 const SICK: Duration = Duration::from_secs(2);
@@ -42,6 +45,9 @@ impl FaultContext<'_> {
         masters: &[usize],
         random: &mut StdRng,
     ) -> Result<String, RunError> {
+        if masters.len() == self.cluster.masters.len() {
+            self.begin_outage();
+        }
         // All of them are paused first, so that none can react to the end of another one.
         for master in masters {
             self.note_end(&self.cluster.masters[*master]);
@@ -122,9 +128,10 @@ impl FaultContext<'_> {
     /// that return are accepted.
     pub(crate) async fn lack_space(&mut self, agent: usize, random: &mut StdRng) -> Result<String, RunError> {
         let id = self.agent_id(agent).await?;
-        let mut probe = Probe::connect(self.cluster.addresses(), framework("low")).await?;
+        let mut probe = Probe::connect(self.cluster, framework("low")).await?;
         probe.run(("earlier", "exec sleep 1000"), &id, TaskState::TaskRunning).await?;
         let (masters, before) = (0..self.cluster.masters.len(), self.stepped_aside());
+        self.begin_outage();
         for master in masters.clone() {
             self.disks()?.set_health(master, Health::Low);
         }
@@ -142,7 +149,7 @@ impl FaultContext<'_> {
         }
         // The masters accept new work again, also from new frameworks.
         drop(probe);
-        let probe = Probe::connect(self.cluster.addresses(), framework("later")).await?;
+        let probe = Probe::connect(self.cluster, framework("later")).await?;
         probe.run(("later", "true"), &id, TaskState::TaskFinished).await?;
         let also = if restarts { " while an agent restarted" } else { "" };
         Ok(format!("all masters were low on disk space{also}, and {} led", self.name(leader)))
@@ -156,7 +163,12 @@ impl FaultContext<'_> {
     ) -> Result<usize, RunError> {
         let refuse = wait_for("all masters to refuse new work", async || {
             for master in &self.cluster.masters {
-                let page = operator::get(&master.address.to_string(), "/metrics").await.ok()?;
+                let page = self
+                    .cluster
+                    .access()
+                    .get(MachineRole::Master, &master.advertised, "/metrics")
+                    .await
+                    .ok()?;
                 String::from_utf8_lossy(&page.body).lines().find(|line| *line == REFUSES)?;
             }
             Some(())
@@ -164,7 +176,10 @@ impl FaultContext<'_> {
         refuse.await.map_err(RunError::Harness)?;
         let leader = wait_for("the leader to refuse a new framework", async || {
             let leader = self.cluster.leader().await?;
-            is_refused(&self.cluster.masters[leader].address.to_string()).await.ok()?.then_some(leader)
+            is_refused(self.cluster.access(), &self.cluster.masters[leader].advertised)
+                .await
+                .ok()?
+                .then_some(leader)
         });
         let leader = leader.await.map_err(RunError::Cluster)?;
         if let Some(agent) = restarts {
@@ -183,9 +198,8 @@ impl FaultContext<'_> {
 }
 
 /// Returns true if a master refuses a new framework because of its disk.
-async fn is_refused(master: &str) -> anyhow::Result<bool> {
-    let headers = ["Content-Type: application/json", "Accept: application/json"];
-    let mut http = RawHttp::connect(master).await?;
-    let head = http.request("POST", "/api/v1/scheduler", &headers, SUBSCRIBE).await?;
+async fn is_refused(access: &Access, master: &str) -> anyhow::Result<bool> {
+    let mut connection = client::connect(access, master).await?;
+    let head = client::request(access, &mut connection, "/api/v1/scheduler", SUBSCRIBE).await?;
     Ok(head.status == 503 && head.header("mesarch-full") == Some("disk space"))
 }

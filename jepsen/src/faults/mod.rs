@@ -1,6 +1,7 @@
 //! The actions that inject faults into a cluster, and the checks that the cluster has recovered.
 //!
-//! [`FaultContext`] has one method for each fault. Methods for partitions, disks, clocks, members and security are in the submodules.
+//! [`FaultContext`] has one method for each fault. Methods for partitions, disks, clocks, members,
+//! security and sick parts are in the submodules.
 
 mod agents;
 mod bit_flips;
@@ -11,6 +12,8 @@ mod partitions;
 mod probe;
 mod restore;
 mod security;
+mod sickness;
+mod silent_frameworks;
 mod single_master;
 
 use std::time::Duration;
@@ -22,11 +25,15 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    admin::Admin,
     boot_ids::BootIds,
     client::{self, Answer},
-    clocks::Clocks,
+    commit_probe::CommitProbe,
     disk::{AgentDisks, Disks},
+    dns::Dns,
+    faulty_hosts::FaultyHosts,
     history::{Event, Kind, Recorder},
+    liveness::{COMMIT_WITHIN, Phase},
     network::Network,
 };
 
@@ -56,11 +63,17 @@ pub(crate) struct FaultContext<'a> {
     pub(crate) disks: Option<&'a Disks>,
     /// The file systems of the agents; `None` if they use the machine's own disk.
     pub(crate) agent_disks: Option<&'a AgentDisks>,
-    /// The simulated clocks; `None` if the nodes use the machine's own clock.
-    pub(crate) clocks: Option<&'a Clocks>,
+    /// The simulated clocks and sync times; `None` if the nodes use those of the machine.
+    pub(crate) hosts: Option<&'a FaultyHosts>,
+    /// The DNS server; `None` if the masters have no names.
+    pub(crate) dns: Option<&'a Dns>,
     /// The simulated boot ids; `None` if the agents' machines cannot reboot.
     pub(crate) boots: Option<&'a BootIds>,
+    pub(crate) admin: &'a Admin,
     pub(crate) recorder: &'a Recorder,
+    pub(crate) commit_probe: &'a CommitProbe,
+    /// The current phase.
+    pub(crate) phase: Phase,
     /// Number of times that the CA was replaced.
     pub(crate) rotations: usize,
 }
@@ -73,10 +86,44 @@ impl FaultContext<'_> {
     /// Records that a process ends. Callers record this before and after the end, because answers in between still come
     /// from the old process.
     fn note_end(&self, node: &Node) {
-        self.recorder.record(Kind::Info, Event::Ends { node: node.address.to_string() });
+        self.recorder.record(Kind::Info, Event::Ends { node: node.advertised.clone() });
+    }
+
+    /// Records that the faults change.
+    pub(crate) fn begin_phase(&mut self, name: String, commit_within: Option<Duration>) {
+        self.phase = Phase { name, commit_within };
+        self.recorder.record(Kind::Info, Event::Phase(self.phase.clone()));
+    }
+
+    /// Records the next step of a fault, which may cause another election. The cluster has the full time for its next
+    /// commit.
+    fn begin_step(&mut self) {
+        self.begin_phase(self.phase.name.clone(), self.phase.commit_within);
+    }
+
+    /// Records that no majority works, for the rest of the fault.
+    fn begin_outage(&mut self) {
+        self.begin_phase(self.phase.name.clone(), None);
+    }
+
+    /// Records the time between two faults.
+    pub(crate) fn begin_rest(&mut self) {
+        self.begin_phase("no fault".to_owned(), Some(COMMIT_WITHIN));
+    }
+
+    /// Records the step in which a master stops, or the outage if the other running masters are no majority.
+    fn begin_stop(&mut self, master: usize) {
+        let masters = &self.cluster.masters;
+        let others = (0..masters.len()).filter(|other| *other != master && masters[*other].pid().is_some());
+        if 2 * others.count() > masters.len() { self.begin_step() } else { self.begin_outage() }
     }
 
     fn kill(&mut self, master: usize) -> Result<(), RunError> {
+        self.begin_stop(master);
+        self.kill_process(master)
+    }
+
+    fn kill_process(&mut self, master: usize) -> Result<(), RunError> {
         self.note_end(&self.cluster.masters[master]);
         self.cluster.masters[master].kill().map_err(RunError::Harness)?;
         self.note_end(&self.cluster.masters[master]);
@@ -105,6 +152,7 @@ impl FaultContext<'_> {
     }
 
     fn kill_all_at_once(&mut self) -> Result<(), RunError> {
+        self.begin_outage();
         self.cluster.masters.iter().for_each(|master| self.note_end(master));
         // All masters are paused first, so that none can react to the end of another one.
         let masters = &mut self.cluster.masters;
@@ -115,6 +163,7 @@ impl FaultContext<'_> {
     }
 
     pub(crate) async fn pause(&mut self, master: usize) -> Result<String, RunError> {
+        self.begin_stop(master);
         self.cluster.masters[master].pause().map_err(RunError::Harness)?;
         sleep(PAUSE).await;
         // A paused master does not answer, so it is not asked.
@@ -126,6 +175,7 @@ impl FaultContext<'_> {
     }
 
     pub(crate) async fn terminate(&mut self, master: usize) -> Result<String, RunError> {
+        self.begin_stop(master);
         self.note_end(&self.cluster.masters[master]);
         // Masters guarantee to end in time after SIGTERM, so a timeout is an error of the cluster.
         let status = self.cluster.masters[master].terminate().await.map_err(RunError::Cluster)?;
@@ -199,6 +249,17 @@ impl FaultContext<'_> {
         Ok(())
     }
 
+    /// Starts another agent. Frameworks get no offers from it, so it takes no task with it when it ends.
+    async fn start_idle_agent(&self, name: &str) -> Result<Node, RunError> {
+        let mut agent = self.cluster.spare_agent(0, name).map_err(RunError::Harness)?;
+        agent.forget_flag("--resources");
+        agent.add_flag("--default-role=idle");
+        let flags = self.admin.join_flags("agent").await.map_err(RunError::Cluster)?;
+        flags.iter().for_each(|flag| agent.add_flag(flag));
+        agent.start().map_err(RunError::Harness)?;
+        Ok(agent)
+    }
+
     /// Returns the id that the masters gave to an agent.
     async fn agent_id(&self, agent: usize) -> Result<String, RunError> {
         self.id_of(&self.cluster.agents[agent]).await
@@ -227,8 +288,7 @@ impl FaultContext<'_> {
         let masters: Vec<_> = masters.filter(|(number, _)| !but.contains(number)).collect();
         let after = wait_for("an operation after a fault", async || {
             for (_, master) in &masters {
-                let answer =
-                    client::post_with(self.cluster.access(), master, "?consistency=linearizable", &call);
+                let answer = client::post(self.cluster.access(), master, "?consistency=linearizable", &call);
                 if let Answer::Done(_) = answer.await {
                     return Some(since.elapsed());
                 }
@@ -251,7 +311,7 @@ pub(crate) async fn leading(cluster: &Cluster, but: &[usize]) -> Result<usize, R
     wait_for("a leader", async || {
         for (number, master) in cluster.masters.iter().enumerate().filter(|(number, _)| !but.contains(number))
         {
-            let address = master.address.to_string();
+            let address = master.advertised.clone();
             let Ok(reply) = cluster.access().get(MachineRole::Master, &address, "/redirect").await else {
                 continue;
             };

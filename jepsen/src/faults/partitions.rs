@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{Context, anyhow};
 use mesarch_testkit::wait_for_within;
 use rand::{Rng, rngs::StdRng};
 use tokio::time::sleep;
@@ -12,6 +12,7 @@ use crate::{
     history::{Event, Kind},
     nemesis::Nemesis,
     network::Network,
+    packet_proxy::PacketProxy,
     partition::{Partition, lasts},
 };
 
@@ -27,8 +28,15 @@ impl FaultContext<'_> {
         self.network.ok_or_else(|| RunError::Harness(anyhow!("partitions need a private network")))
     }
 
+    pub(super) fn forwarder(&self) -> anyhow::Result<&PacketProxy> {
+        self.network.and_then(|network| network.forwarder.as_ref()).context("no program forwards the packets")
+    }
+
     /// Partitions the network for a while. The masters that form a majority must serve meanwhile.
     pub(crate) async fn cut(&mut self, cut: Partition) -> Result<String, RunError> {
+        if cut.may_fail {
+            self.begin_outage();
+        }
         if cut.agents_away {
             self.recorder.record(Kind::Info, Event::AgentsAway);
         }
@@ -80,9 +88,7 @@ impl FaultContext<'_> {
 
     /// Delays, duplicates and reorders packets between nodes. No packet is lost.
     pub(crate) async fn disorder(&mut self, random: &mut StdRng) -> Result<String, RunError> {
-        let forwarder = self.network()?.forwarder.as_ref();
-        let forwarder =
-            forwarder.ok_or_else(|| RunError::Harness(anyhow!("no program forwards the packets")))?;
+        let forwarder = self.forwarder().map_err(RunError::Harness)?;
         let before = forwarder.disordered().map_err(RunError::Harness)?;
         forwarder.disorder(true);
         sleep(lasts(random)).await;

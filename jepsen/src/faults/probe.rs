@@ -8,7 +8,7 @@ use mesarch_client::{
     scheduler::{Calls, Event, Options, Scheduler},
     v1::{FrameworkInfo, Offer, TaskId, TaskState, TaskStatus, offer},
 };
-use mesarch_testkit::wait_for;
+use mesarch_testkit::{Cluster, wait_for};
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
@@ -47,8 +47,9 @@ pub(super) struct Probe {
 
 impl Probe {
     /// Subscribes a new framework.
-    pub(super) async fn connect(masters: Vec<String>, framework: FrameworkInfo) -> Result<Self, RunError> {
-        Self::with_options(Options::new(masters, framework)).await
+    pub(super) async fn connect(cluster: &Cluster, framework: FrameworkInfo) -> Result<Self, RunError> {
+        let access = cluster.access().clone();
+        Self::with_options(Options { access, ..Options::new(cluster.addresses(), framework) }).await
     }
 
     /// Subscribes a framework again after [`leave`](Self::leave).

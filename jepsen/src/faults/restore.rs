@@ -24,12 +24,14 @@ impl FaultContext<'_> {
         self.kill_all_at_once()?;
         sleep(READ_WITHIN).await;
         self.recorder.record(Kind::Info, Event::Restored);
-        self.cluster.restore_master(0, &backup).map_err(RunError::Cluster)?;
+        let key = self.cluster.admin_config().with_file_name("cluster.key");
+        let flags =
+            Vec::from_iter(self.admin.is_secure().then(|| format!("--cluster-key={}", key.display())));
+        self.cluster.restore_master_with(0, &backup, &flags).map_err(RunError::Cluster)?;
         let others = 1..self.cluster.masters.len();
         leading(self.cluster, &others.clone().collect::<Vec<_>>()).await?;
         for master in others {
-            self.cluster.replace_master(master).map_err(RunError::Harness)?;
-            self.join(master).await?;
+            self.join_successor(master).await?;
         }
         self.wait_until_whole().await?;
         let name = self.name(0);

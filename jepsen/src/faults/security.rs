@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::anyhow;
 use mesarch_client::MachineRole;
-use mesarch_testkit::{Node, secure::create_token, wait_for};
+use mesarch_testkit::{Node, wait_for};
 use rand::{Rng, rngs::StdRng};
 use serde_json::{Value, json};
 use tokio::process::Child;
@@ -47,30 +47,23 @@ impl FaultContext<'_> {
     /// Starts `mesarch ca rotate`, and returns its process when the masters trust both CAs.
     async fn begin_rotation(&self) -> Result<Child, RunError> {
         let rotate =
-            self.mesarch(&["ca", "rotate"]).spawn().map_err(|error| RunError::Harness(error.into()))?;
+            self.admin.command(&["ca", "rotate"]).spawn().map_err(|error| RunError::Harness(error.into()))?;
         let begun = wait_for("the second CA", async || (self.roots().await? == 2).then_some(()));
         begun.await.map(|()| rotate).map_err(RunError::Cluster)
     }
 
     /// Number of CAs that the masters trust.
     async fn roots(&self) -> Option<usize> {
-        let shown = self.mesarch(&["ca", "show"]).output().await.ok().filter(|it| it.status.success())?;
+        let shown =
+            self.admin.command(&["ca", "show"]).output().await.ok().filter(|it| it.status.success())?;
         Some(String::from_utf8_lossy(&shown.stdout).matches("BEGIN CERTIFICATE").count())
     }
 
     /// Joins another agent, marks it gone, and kills the leader. The next leader must refuse the agent's key, and then
     /// its used token.
     pub(crate) async fn revoke_agent(&mut self, number: u32) -> Result<String, RunError> {
-        let (name, config) = (format!("revoked-{number}"), self.cluster.admin_config());
-        let token =
-            wait_for("a token", async || create_token(self.cluster.program(), &config, "agent", 1).ok());
-        // Frameworks get no offers from this agent, so it takes no task with it.
-        let flags =
-            [format!("--join={}", token.await.map_err(RunError::Cluster)?), "--default-role=idle".to_owned()];
-        let mut agent = self.cluster.spare_agent(0, &name).map_err(RunError::Harness)?;
-        agent.forget_flag("--resources");
-        flags.iter().for_each(|flag| agent.add_flag(flag));
-        agent.start().map_err(RunError::Harness)?;
+        let name = format!("revoked-{number}");
+        let mut agent = self.start_idle_agent(&name).await?;
         self.mark_gone(&self.id_of(&agent).await?).await?;
         wait_for("the revoked agent to end", async || agent.newly_ended())
             .await

@@ -26,8 +26,8 @@ impl FaultContext<'_> {
     pub(crate) async fn pause_only_master(&mut self, agent: usize) -> Result<String, RunError> {
         let (id, masters) = (self.agent_id(agent).await?, self.cluster.addresses());
         let info = |name| FrameworkInfo { failover_timeout: Some(FAILOVER_TIMEOUT_S), ..framework(name) };
-        let connected = Probe::connect(masters.clone(), info("connected")).await?;
-        let away = Probe::connect(masters.clone(), info("away")).await?;
+        let connected = Probe::connect(self.cluster, info("connected")).await?;
+        let away = Probe::connect(self.cluster, info("away")).await?;
         for probe in [&connected, &away] {
             probe.run(("steady", "exec sleep 1000"), &id, TaskState::TaskRunning).await?;
         }
@@ -39,11 +39,13 @@ impl FaultContext<'_> {
         });
         noticed.await.map_err(RunError::Cluster)?;
 
+        self.begin_outage();
         let master = &self.cluster.masters[0];
         master.pause().map_err(RunError::Harness)?;
         let returns = tokio::spawn(Probe::with_options(options));
         sleep(PAUSE).await;
-        let answer = client::post(&masters[0], "", &json!({ "type": "GET_WEIGHTS" })).await;
+        let answer =
+            client::post(self.cluster.access(), &masters[0], "", &json!({ "type": "GET_WEIGHTS" })).await;
         master.resume().map_err(RunError::Harness)?;
         if let Answer::Done(_) = answer {
             return Err(RunError::Harness(anyhow!("the paused master answered")));

@@ -101,7 +101,7 @@ async fn new_disk() -> Result<()> {
     let mut cluster = Cluster::start(3, 0, secure()).await?;
     give_token(&mut cluster, 1).await?;
     cluster.masters[1].kill()?;
-    cluster.replace_master(1)?;
+    cluster.replace_master(1, &[])?;
     wait_for_voters(&cluster, &[1, 3, 4]).await?;
     administer(&cluster, &["members", "remove", "2"]).await?;
     let reused = run_as(&cluster, None, &["members", "add", "2=127.0.0.1:9/8"]).await?;
@@ -116,7 +116,7 @@ async fn new_disk_without_token() -> Result<()> {
     let taken = run(&masters, &["members", "add", &cluster.member(1).replacen('2', "4", 1)]).await?;
     ensure!(taken.status == 1 && taken.err.contains("rule \"address\""), "a running member stays: {taken:?}");
     cluster.masters[1].kill()?;
-    cluster.replace_master(1)?;
+    cluster.replace_master(1, &[])?;
     wait_for("the status to name the new master", async || {
         let status = run(&masters, &["status"]).await.ok()?;
         (status.out + &status.err).contains("instead of master 2").then_some(())

@@ -44,6 +44,7 @@ pub(super) fn enter(masters: usize) -> anyhow::Result<()> {
 pub(super) fn hosts(masters: usize) -> Vec<Host> {
     let host = |number| Host {
         address: Ipv4Addr::new(198, 18, 0, number).into(),
+        name: None,
         enter: ["ip", "netns", "exec", &format!("m{number}")].map(str::to_owned).to_vec(),
     };
     (1..).take(masters).map(host).collect()

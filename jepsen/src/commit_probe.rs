@@ -1,0 +1,139 @@
+//! A client that writes to all masters during every run, and records the commits and terms for the liveness checker.
+//!
+//! Each master gets its own requests, so a master that hangs does not delay the requests to the others.
+
+use std::{sync::Arc, time::Duration};
+
+use mesarch_client::{Access, MachineRole};
+use mesarch_testkit::{Cluster, RawHttp};
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    client,
+    history::{Event, Kind, Recorder},
+};
+
+/// The role whose weight the probe changes. No workload uses it.
+pub(crate) const ROLE: &str = "commit-probe";
+/// Pause between an answer and the next request to the same master. This is the resolution of the measured times.
+const REST: Duration = Duration::from_millis(50);
+/// Time without an answer after which another request is sent beside the open ones.
+const SEND_AGAIN_AFTER: Duration = Duration::from_millis(250);
+/// Timeout of a request. With [`SEND_AGAIN_AFTER`], it limits the number of open requests.
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// Interval at which the masters are asked for their terms, and the timeout for that.
+const TERM_EVERY: Duration = Duration::from_secs(1);
+/// Start of the line with the term on a master's page of metrics.
+const TERM_METRIC: &str = "mesarch_raft_term ";
+
+/// The running probe. Dropping it ends all its requests.
+pub(crate) struct CommitProbe {
+    shared: Arc<Shared>,
+    tasks: JoinSet<()>,
+}
+
+struct Shared {
+    access: Access,
+    masters: Vec<String>,
+    recorder: Recorder,
+}
+
+impl CommitProbe {
+    /// Records the first term, and starts to write.
+    pub(crate) async fn start(cluster: &Cluster, recorder: &Recorder) -> Self {
+        let (access, masters) = (cluster.access().clone(), cluster.addresses());
+        let shared = Arc::new(Shared { access, masters, recorder: recorder.clone() });
+        record_terms(&shared).await;
+        let mut tasks = JoinSet::new();
+        for master in &shared.masters {
+            tasks.spawn(write_to(shared.clone(), master.clone()));
+        }
+        let watched = shared.clone();
+        tasks.spawn(async move {
+            loop {
+                sleep(TERM_EVERY).await;
+                record_terms(&watched).await;
+            }
+        });
+        Self { shared, tasks }
+    }
+
+    /// Records the terms now, so that they count for the phase that is about to end.
+    pub(crate) async fn record_terms(&self) {
+        record_terms(&self.shared).await;
+    }
+
+    /// Ends the probe, and with it the last phase.
+    pub(crate) async fn end(mut self) {
+        self.record_terms().await;
+        self.shared.recorder.record(Kind::Info, Event::ProbeEnds);
+        self.tasks.shutdown().await;
+    }
+}
+
+/// Records the term of each master that answers in time.
+async fn record_terms(shared: &Arc<Shared>) {
+    let mut requests = JoinSet::new();
+    for master in shared.masters.clone() {
+        let shared = shared.clone();
+        requests.spawn(timeout(TERM_EVERY, async move {
+            let page = shared.access.get(MachineRole::Master, &master, "/metrics").await.ok()?;
+            let page = String::from_utf8_lossy(&page.body);
+            let term = page.lines().find_map(|line| line.strip_prefix(TERM_METRIC)?.parse().ok())?;
+            // A master that has just started does not know its term yet.
+            (term > 0).then(|| shared.recorder.record(Kind::Info, Event::Term(term)))
+        }));
+    }
+    requests.join_all().await;
+}
+
+async fn write_to(shared: Arc<Shared>, master: String) {
+    let idle = Arc::new(Mutex::new(None));
+    let mut requests = JoinSet::new();
+    for number in 0_u32.. {
+        while requests.try_join_next().is_some() {}
+        // Each request changes the weight, so that no master can answer without a commit.
+        let weight = 2.0 + f64::from(number % 100_000) / 1000.0;
+        requests.spawn(timeout(ANSWER_WITHIN, write(shared.clone(), master.clone(), weight, idle.clone())));
+        if timeout(SEND_AGAIN_AFTER, requests.join_next()).await.is_ok() {
+            sleep(REST).await;
+        }
+    }
+}
+
+/// Sends one change, and records its commit. `idle` keeps the connection for the next request, because a TLS handshake
+/// for each one would load the machine.
+async fn write(
+    shared: Arc<Shared>,
+    master: String,
+    weight: f64,
+    idle: Arc<Mutex<Option<RawHttp>>>,
+) -> anyhow::Result<()> {
+    let call = json!({ "type": "UPDATE_WEIGHTS",
+        "update_weights": { "weight_infos": [{ "role": ROLE, "weight": weight }] } });
+    let (access, sent, kept) = (&shared.access, shared.recorder.now(), idle.lock().take());
+    let mut connection = match kept {
+        Some(connection) => connection,
+        None => client::connect(access, &master).await?,
+    };
+    let head = client::request(access, &mut connection, "/api/v1", call.to_string().as_bytes()).await?;
+    if head.header("content-length").is_some() {
+        connection.read_body(&head).await?;
+        *idle.lock() = Some(connection);
+    }
+    // A master that has joined later may lead, and gets no requests of its own.
+    let leader = head.header("location").and_then(client::authority);
+    let is_committed = match leader.filter(|leader| !shared.masters.iter().any(|master| master == leader)) {
+        Some(leader) => matches!(client::post(access, leader, "", &call).await, client::Answer::Done(_)),
+        None => matches!(head.status, 200 | 202),
+    };
+    if is_committed {
+        shared.recorder.record(Kind::Info, Event::Committed { sent });
+    }
+    Ok(())
+}
