@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use mesarch_client::operator::{self, Operator};
+use mesarch_client::{MachineRole, operator::Operator};
 use mesarch_proto::admin::TransferLeaderRequest;
 use mesarch_testkit::{Cluster, Settings, wait_for};
 use tokio::time::sleep;
@@ -52,7 +52,8 @@ pub(crate) struct Args {
     /// unreported changes at the time of the loss.
     #[arg(long, default_value_t = 0)]
     busy: usize,
-    /// Number of agents that share a connection to each master. Real agents have their own connections, as with 1.
+    /// Number of agents that share a connection to each master, with --insecure. Real agents have their own
+    /// connections, as with 1.
     #[arg(long, default_value_t = 10)]
     per_connection: usize,
     /// Time between the return of a lost master and the next loss, in seconds.
@@ -281,7 +282,8 @@ impl Scene {
         let address = master.address.to_string();
         // A master that kept running names itself as the leader until it learns about the next one.
         wait_for(&format!("{} to know the leader", master.name), async || {
-            let named = operator::get(&address, "/redirect").await.ok()?.redirect?;
+            let named =
+                others.access().get(MachineRole::Master, &address, "/redirect").await.ok()?.redirect?;
             others.leader().await.is_ok_and(|leader| leader == named).then_some(())
         })
         .await

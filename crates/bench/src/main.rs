@@ -56,9 +56,9 @@ struct Cli {
     /// Print one JSON object instead of a table.
     #[arg(long, global = true)]
     json: bool,
-    /// Run the cluster with TLS and credentials. Each simulated agent then has its own connections.
+    /// Run the cluster without TLS and credentials. Only then can simulated agents share connections.
     #[arg(long, global = true)]
-    secure: bool,
+    insecure: bool,
     /// Log filter for simulated agents and clients, on standard error: a level or target=level,…
     #[arg(long, global = true, value_name = "FILTER", default_value = "error")]
     log: String,
@@ -109,8 +109,8 @@ fn main() -> anyhow::Result<ExitCode> {
 #[tokio::main]
 async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     mesarch_telemetry::logs::init(Some(&cli.log))?;
-    if cli.secure {
-        security::enable();
+    if cli.insecure {
+        security::disable();
     }
     match cli.bench {
         Bench::Allocate(args) if args.is_table() && !cli.json => allocate::print_table(&args),

@@ -36,6 +36,7 @@ impl Report {
         report.condition("masters", masters);
         report.condition("backend", "sled");
         report.condition("fsync", true);
+        report.condition("security", crate::security::is_enabled());
         report
     }
 

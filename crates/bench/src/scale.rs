@@ -8,12 +8,13 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use mesarch_client::GrpcChannel;
 use mesarch_proto::admin::{
     SaveSnapshotRequest, StatusRequest, admin_client::AdminClient, snapshot_piece::Piece,
 };
-use mesarch_testkit::Cluster;
+use mesarch_testkit::{Cluster, secure::create_token};
 use tokio::{process::Command, time::sleep};
-use tonic::transport::Channel;
+use tonic::transport::Endpoint;
 
 use crate::{
     cluster::{Logs, MASTERS},
@@ -22,7 +23,8 @@ use crate::{
     footprint::Sizes,
     populate::{self, Shape},
     report::Report,
-    sim_agent::{Fleet, Spec, connect, connections},
+    security,
+    sim_agent::{Fleet, Spec, connections},
 };
 
 /// Options of the benchmark.
@@ -30,7 +32,8 @@ use crate::{
 pub(crate) struct Args {
     #[command(flatten)]
     shape: Shape,
-    /// Number of agents that share a connection to each master. Real agents have their own connections, as with 1.
+    /// Number of agents that share a connection to each master, with --insecure. Real agents have their own
+    /// connections, as with 1.
     #[arg(long, default_value_t = 10)]
     per_connection: usize,
     /// Number of leader snapshots during which commits are measured.
@@ -146,6 +149,12 @@ impl Scene {
     /// Adds a new master with an empty disk. Returns the seconds from the request until it has applied the leader's
     /// entries.
     async fn new_master(&mut self) -> anyhow::Result<f64> {
+        if security::is_enabled() {
+            // A master with a token adds itself.
+            let token = create_token(self.cluster.program(), &self.cluster.admin_config(), "master", 1)?;
+            let new = self.cluster.add_master(&[format!("--join={token}")])?;
+            return self.catches_up(new).await;
+        }
         let new = self.cluster.add_master(&[])?;
         let mut adding = Command::new(self.cluster.program())
             .args(["members", "add", &self.cluster.member(new), "--master", &self.address(self.leader)])
@@ -191,8 +200,9 @@ impl Scene {
 }
 
 /// Connects to the admin API of the master at `host:port`.
-pub(crate) async fn admin(master: &str) -> anyhow::Result<AdminClient<Channel>> {
-    Ok(AdminClient::new(connect(master).await?))
+pub(crate) async fn admin(master: &str) -> anyhow::Result<AdminClient<GrpcChannel>> {
+    let endpoint = Endpoint::from_shared(format!("http://{master}"))?;
+    Ok(AdminClient::new(security::access().channel(&endpoint).await?))
 }
 
 /// The last log entry that a master has applied.

@@ -1,4 +1,4 @@
-//! TLS and credentials of all clients, if the benchmark runs with `--secure`.
+//! TLS and credentials of all clients, unless the benchmark runs with `--insecure`.
 
 use std::sync::{
     RwLock,
@@ -14,13 +14,17 @@ use tokio::sync::Semaphore;
 /// Maximum number of simulated agents that join at the same time.
 const JOINS_MAX: usize = 64;
 
-static IS_ENABLED: AtomicBool = AtomicBool::new(false);
+static IS_ENABLED: AtomicBool = AtomicBool::new(true);
 /// The administrator's access to the newest cluster, and a token for its agents. Benchmarks use one cluster at a time.
 static CLUSTER: RwLock<Option<(Access, JoinToken)>> = RwLock::new(None);
 
-/// Makes all later clusters secure.
-pub(crate) fn enable() {
-    IS_ENABLED.store(true, Ordering::Relaxed);
+/// Turns security off for all later clusters.
+pub(crate) fn disable() {
+    IS_ENABLED.store(false, Ordering::Relaxed);
+}
+
+pub(crate) fn is_enabled() -> bool {
+    IS_ENABLED.load(Ordering::Relaxed)
 }
 
 /// Starts a cluster, and directs all later clients to its credentials.
@@ -29,7 +33,7 @@ pub(crate) async fn start_cluster(
     agents: usize,
     mut settings: Settings,
 ) -> anyhow::Result<Cluster> {
-    settings.secure = IS_ENABLED.load(Ordering::Relaxed);
+    settings.secure = is_enabled();
     if !settings.secure {
         return Cluster::start(masters, agents, settings).await;
     }

@@ -126,9 +126,8 @@ impl Drop for SimAgent {
 /// Opens a connection to the leader, for one or several agents.
 pub(crate) async fn connect(leader: &str) -> anyhow::Result<Channel> {
     Endpoint::from_shared(format!("http://{leader}"))?
-        .tcp_nodelay(true)
         .connect_timeout(CONNECT_DEADLINE)
-        .connect()
+        .connect_with_connector(crate::security::access().connector(mesarch_client::MachineRole::Master))
         .await
         .with_context(|| format!("no connection to the leader at {leader}"))
 }

@@ -128,9 +128,9 @@ impl AttachTracker {
 /// For each master: its term and connection if it leads.
 type Leaders = Vec<Option<(u64, Channel)>>;
 
-/// Number of connections to each master.
+/// Number of connections to each master. With security, each agent has its own.
 pub(crate) fn connections(agents: usize, per_connection: usize) -> usize {
-    agents.div_ceil(per_connection.max(1))
+    if security::is_enabled() { agents } else { agents.div_ceil(per_connection.max(1)) }
 }
 
 impl Fleet {
