@@ -18,8 +18,6 @@ use crate::{
     history::{Event, Kind, Recorder},
 };
 
-/// The role whose weight the probe changes. No workload uses it.
-pub(crate) const ROLE: &str = "commit-probe";
 /// Pause between an answer and the next request to the same master. This is the resolution of the measured times.
 const REST: Duration = Duration::from_millis(50);
 /// Time without an answer after which another request is sent beside the open ones.
@@ -95,11 +93,9 @@ async fn record_terms(shared: &Arc<Shared>) {
 async fn write_to(shared: Arc<Shared>, master: String) {
     let idle = Arc::new(Mutex::new(None));
     let mut requests = JoinSet::new();
-    for number in 0_u32.. {
+    loop {
         while requests.try_join_next().is_some() {}
-        // Each request changes the weight, so that no master can answer without a commit.
-        let weight = 2.0 + f64::from(number % 100_000) / 1000.0;
-        requests.spawn(timeout(ANSWER_WITHIN, write(shared.clone(), master.clone(), weight, idle.clone())));
+        requests.spawn(timeout(ANSWER_WITHIN, write(shared.clone(), master.clone(), idle.clone())));
         if timeout(SEND_AGAIN_AFTER, requests.join_next()).await.is_ok() {
             sleep(REST).await;
         }
@@ -108,14 +104,10 @@ async fn write_to(shared: Arc<Shared>, master: String) {
 
 /// Sends one change, and records its commit. `idle` keeps the connection for the next request, because a TLS handshake
 /// for each one would load the machine.
-async fn write(
-    shared: Arc<Shared>,
-    master: String,
-    weight: f64,
-    idle: Arc<Mutex<Option<RawHttp>>>,
-) -> anyhow::Result<()> {
-    let call = json!({ "type": "UPDATE_WEIGHTS",
-        "update_weights": { "weight_infos": [{ "role": ROLE, "weight": weight }] } });
+async fn write(shared: Arc<Shared>, master: String, idle: Arc<Mutex<Option<RawHttp>>>) -> anyhow::Result<()> {
+    // The empty schedule is committed and audited, but affects no workload. A weight would invalidate planned offers.
+    let call =
+        json!({ "type": "UPDATE_MAINTENANCE_SCHEDULE", "update_maintenance_schedule": { "schedule": {} } });
     let (access, sent, kept) = (&shared.access, shared.recorder.now(), idle.lock().take());
     let mut connection = match kept {
         Some(connection) => connection,

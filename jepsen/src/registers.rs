@@ -26,7 +26,6 @@ use tokio::{
 
 use crate::{
     client::{self, Answer},
-    commit_probe,
     history::{Event, Kind, Op, Recorder, Seen, Shown},
 };
 
@@ -238,11 +237,11 @@ fn seen(slot: usize, key: &str, answer: &Value) -> Seen {
     held.map_or(Seen::Absent, Seen::Holds)
 }
 
-/// Parses the workload's weights in an answer, in thousandths.
+/// Parses all weights of an answer, in thousandths.
 fn weights(answer: &Value) -> BTreeMap<String, u64> {
     let infos = answer["get_weights"]["weight_infos"].as_array().into_iter().flatten();
     let one = |info: &Value| Some((info["role"].as_str()?.to_owned(), thousandths(&info["weight"])?));
-    infos.filter(|info| info["role"] != commit_probe::ROLE).filter_map(one).collect()
+    infos.filter_map(one).collect()
 }
 
 fn limit(answer: &Value, role: &str) -> Option<u64> {

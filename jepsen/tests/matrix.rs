@@ -83,13 +83,13 @@ runs! {
     #[test] #[ignore = "long"] fn failover_framework_hung_volume() { "failover-framework", "hung-volume", 43, 60 }
     #[test] #[ignore = "long"] fn updates_pause_single_master() { "updates", "pause-single-master", 44, 60 }
 
-    #[test] #[ignore = "long"] fn register_slow_follower_disk() { "register", "slow-disk --target follower --delay 600 --then kill-leader", 50, 4 }
-    #[test] #[ignore = "long"] fn register_slow_disks() { "register", "slow-disk --target all --delay 350 --then restart-leader", 51, 4 }
-    #[test] #[ignore = "long"] fn register_slowest_disks() { "register", "slow-disk --target all --delay 1000 --then restart-leader", 52, 4 }
+    #[test] #[ignore = "long"] fn launch_slow_follower_disk() { "launch", "slow-disk --target follower --delay 600 --then kill-leader", 50, 4 }
+    #[test] #[ignore = "long"] fn launch_slow_disks() { "launch", "slow-disk --target all --delay 350 --then restart-leader", 51, 4 }
+    #[test] #[ignore = "long"] fn launch_slowest_disks() { "launch", "slow-disk --target all --delay 1000 --then restart-leader", 52, 4 }
     #[test] #[ignore = "long"] fn register_slow_dns() { "register", "slow-dns --target all --delay 250", 53, 4 }
     #[test] #[ignore = "long"] fn register_slowest_dns() { "register", "slow-dns --target all --delay 5000", 54, 4 }
-    #[test] #[ignore = "long"] fn register_distant() { "register", "distant --target all --delay 110 --then kill-leader", 55, 4 }
-    #[test] #[ignore = "long"] fn register_most_distant() { "register", "distant --target all --delay 300 --then kill-leader", 56, 4 }
+    #[test] #[ignore = "long"] fn launch_distant() { "launch", "distant --target all --delay 110 --then kill-leader", 55, 4 }
+    #[test] #[ignore = "long"] fn launch_most_distant() { "launch", "distant --target all --delay 300 --then kill-leader", 56, 4 }
     #[test] #[ignore = "long"] fn register_blocked_log_of_leader() { "register", "blocked-log --target leader --then nothing", 57, 4 }
     #[test] #[ignore = "long"] fn launch_blocked_logs() { "launch", "blocked-log --target all --then kill-leader", 58, 4 }
     #[test] #[ignore = "long"] fn register_hung_disk_of_leader() { "register", "hung-disk --target leader", 59, 4 }
