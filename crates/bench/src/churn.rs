@@ -4,7 +4,6 @@
 use std::{sync::Arc, time::Instant};
 
 use anyhow::Context;
-use mesarch_testkit::Cluster;
 use tokio::time::sleep;
 
 use crate::{
@@ -36,7 +35,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     let connections = connections(args.agents, populate::AGENTS_PER_CONNECTION);
     let mut fleet = Fleet::new(connections, MASTERS)?;
-    let cluster = Cluster::start(MASTERS, 0, logs.settings()).await?;
+    let cluster = crate::security::start_cluster(MASTERS, 0, logs.settings()).await?;
     let masters = cluster.addresses();
     let hosts: Vec<Spec> = (0..args.agents).map(populate::host).collect();
     fleet.add(&masters, &hosts, populate::AGENTS_PER_CONNECTION, FLEET_WITHIN).await?;

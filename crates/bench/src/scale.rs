@@ -62,7 +62,7 @@ struct Scene {
 
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     let mut fleet = Fleet::new(connections(args.shape.agents, args.per_connection), MASTERS)?;
-    let cluster = Cluster::start(MASTERS, 0, logs.settings()).await?;
+    let cluster = security::start_cluster(MASTERS, 0, logs.settings()).await?;
     let (masters, began) = (cluster.addresses(), Instant::now());
     eprintln!("{} agents register", args.shape.agents);
     let hosts: Vec<Spec> = (0..args.shape.agents).map(populate::host).collect();
