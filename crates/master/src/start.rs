@@ -461,6 +461,8 @@ impl Running {
     /// Waits until the master fails. This method is cancel-safe.
     pub async fn wait(&mut self) -> Result<(), StopError> {
         tokio::select! {
+            // A failure of Raft also ends the other tasks, and names the cause.
+            biased;
             why = self.consensus.failed() => Err(StopError::Failed(why)),
             _ = &mut self.leader => Err(StopError::Task("leader")),
             _ = &mut self.server => Err(StopError::Task("server")),
