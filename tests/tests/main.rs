@@ -27,6 +27,7 @@ mod repeated_leader_kill;
 mod security;
 mod silent_leader;
 mod slow_disk_clock_skew;
+mod slow_network;
 mod snapshot;
 mod start_faults;
 mod state_divergence;

@@ -1,7 +1,8 @@
 //! TLS and credentials of a client.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
+use futures::future::join_all;
 use http::HeaderValue;
 use mesarch_security::{Connector, Credential, FileError, Identity, MachineRole, SecurityMode, Trust};
 use tonic::{
@@ -11,6 +12,16 @@ use tonic::{
 };
 
 use crate::http::{CONNECT_MAX, HANDSHAKE_MAX};
+
+/// Maximum time for which [`resolve_ahead`] waits.
+const RESOLVE_WITHIN: Duration = Duration::from_secs(7);
+
+/// Resolves the names in `addresses` (`host:port`), all at once, so that later connections do not wait for DNS. Call this before
+/// a short timeout starts. The connections report errors.
+pub async fn resolve_ahead(addresses: &[&str]) {
+    let lookups = join_all(addresses.iter().map(|address| mesarch_security::resolve(address)));
+    drop(tokio::time::timeout(RESOLVE_WITHIN, lookups).await);
+}
 
 /// A gRPC connection whose calls have the credential.
 pub type GrpcChannel = InterceptedService<Channel, AddCredential>;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_proto::security::{JoinReply, JoinRequest, machines_client::MachinesClient};
 use mesarch_security::{Certificates, Connector, Identity, JoinToken, Trust, is_untrusted};
 use tokio::time::{Instant, sleep, timeout};
@@ -11,6 +12,8 @@ use crate::{backoff::Backoff, error::with_causes};
 
 /// Timeout for one attempt. Thousands of agents may join at once.
 const ATTEMPT_WITHIN: Duration = Duration::from_secs(30);
+/// Time for the answer of a master before the next one is asked as well.
+const NEXT_AFTER: Duration = Duration::from_secs(2);
 /// Longest pause between two rounds of attempts.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Time between two warnings while no leader answers.
@@ -42,12 +45,15 @@ pub async fn join(
     let mut addresses = token.masters.clone();
     addresses.extend(masters.iter().filter(|master| !token.masters.contains(master)).cloned());
     loop {
-        let mut failures = Vec::new();
-        while let Some(address) = addresses.get(failures.len()).cloned() {
-            let status = match timeout(ATTEMPT_WITHIN, attempt(&connector, &address, request.clone())).await {
-                Ok(Ok(reply)) => return Ok(reply),
-                Ok(Err(status)) => status,
-                Err(_) => Status::unavailable("no answer in time"),
+        let (mut failures, mut attempts) = (Vec::new(), FuturesUnordered::new());
+        while failures.len() < addresses.len() {
+            if let Some(address) = addresses.get(failures.len() + attempts.len()) {
+                attempts.push(attempt_in_time(&connector, address.clone(), request.clone()));
+            }
+            let (address, status) = match timeout(NEXT_AFTER, attempts.next()).await {
+                Ok(Some((_, Ok(reply)))) => return Ok(reply),
+                Ok(Some((address, Err(status)))) => (address, status),
+                Ok(None) | Err(_) => continue,
             };
             if matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument) {
                 return Err(JoinRefused(status.message().to_owned()));
@@ -69,6 +75,16 @@ pub async fn join(
         }
         sleep(backoff.next()).await;
     }
+}
+
+/// Returns the address as well.
+async fn attempt_in_time(
+    connector: &Connector,
+    address: String,
+    request: JoinRequest,
+) -> (String, Result<JoinReply, Status>) {
+    let result = timeout(ATTEMPT_WITHIN, attempt(connector, &address, request)).await;
+    (address, result.unwrap_or_else(|_| Err(Status::unavailable("no answer in time"))))
 }
 
 async fn attempt(connector: &Connector, address: &str, request: JoinRequest) -> Result<JoinReply, Status> {

@@ -8,22 +8,25 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::FuturesUnordered;
 use http::{Method, StatusCode};
 use serde_json::Value;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::backoff::Backoff;
 use crate::error::OperatorError;
 use crate::http::{
     Connection, REASON_BYTES_MAX, TransportError, not_a_master, read_body, redirect_target, request,
 };
-use crate::{Access, MachineRole};
+use crate::{Access, MachineRole, resolve_ahead};
 
 /// Maximum size of a response in bytes, sufficient for `/state` of a very large cluster.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
 /// Timeout for the head of a response, and again for its body.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// Timeout for the name of the leader. Masters without a leader answer after at most half a second.
-const LEADER_NAMED_WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for the name of the leader, without the time for DNS. It covers four round trips, and half a second for which a
+/// master without a leader holds the request.
+const LEADER_NAMED_WITHIN: Duration = Duration::from_secs(3);
+/// Time after the first name of a leader for which the other masters can outvote it.
+const OTHERS_WITHIN: Duration = Duration::from_millis(500);
 /// Time without an answer of the leader after which the masters are asked whether another one leads.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
@@ -69,27 +72,49 @@ impl Operator {
         self
     }
 
-    /// The leader's address, from the first master that names it. Asks all masters at once, so that one that hangs does
-    /// not delay the others.
+    /// The leader's address according to most masters. A sick master may still name a former leader. Asks all masters at
+    /// once, and does not wait for the rest after a majority agrees.
     pub async fn leader(&self) -> Result<String, OperatorError> {
         let give_up = Instant::now() + self.patience;
         let mut backoff = Backoff::new();
         loop {
-            let mut answers: FuturesUnordered<_> =
-                self.masters.iter().map(|master| named_by(&self.access, master)).collect();
-            let mut reasons = Vec::new();
-            while let Some(answer) = answers.next().await {
-                match answer {
-                    Ok(leader) => return Ok(leader),
-                    Err(reason) => reasons.push(reason),
-                }
-            }
+            let reasons = match self.ask_for_leader().await {
+                Ok(leader) => return Ok(leader),
+                Err(reasons) => reasons,
+            };
             if Instant::now() >= give_up {
                 let last =
                     if reasons.is_empty() { "no master addresses".to_owned() } else { reasons.join("; ") };
                 return Err(OperatorError::NoLeader { masters: self.masters.join(", "), last });
             }
             sleep(backoff.next()).await;
+        }
+    }
+
+    /// Asks each master once. Returns their reasons if none names a leader.
+    async fn ask_for_leader(&self) -> Result<String, Vec<String>> {
+        let mut answers: FuturesUnordered<_> =
+            self.masters.iter().map(|master| named_by(&self.access, master)).collect();
+        let mut reasons = Vec::new();
+        let mut names = loop {
+            match answers.next().await {
+                Some(Ok(leader)) => break vec![leader],
+                Some(Err(reason)) => reasons.push(reason),
+                None => return Err(reasons),
+            }
+        };
+        let deadline = Instant::now() + OTHERS_WITHIN;
+        loop {
+            let votes = |name: &String| names.iter().filter(|other| *other == name).count();
+            let best = names.iter().rev().max_by_key(|name| votes(name)).expect("never empty").clone();
+            if votes(&best) * 2 > self.masters.len() - reasons.len() {
+                return Ok(best);
+            }
+            match timeout_at(deadline, answers.next()).await {
+                Ok(Some(Ok(leader))) => names.push(leader),
+                Ok(Some(Err(reason))) => reasons.push(reason),
+                Ok(None) | Err(_) => return Ok(best),
+            }
         }
     }
 
@@ -153,6 +178,7 @@ impl Operator {
 
 /// Asks one master for the leader's address. Returns the reason if it names none.
 async fn named_by(access: &Access, master: &str) -> Result<String, String> {
+    resolve_ahead(&[master]).await;
     let reply = match timeout(LEADER_NAMED_WITHIN, access.get(MachineRole::Master, master, "/redirect")).await
     {
         Ok(Ok(reply)) => reply,
@@ -239,6 +265,10 @@ mod tests {
 
     /// Starts a node that gives every request the same answer. With an empty answer, it accepts connections and hangs.
     async fn node(answer: &'static str) -> String {
+        slow_node(answer, Duration::ZERO).await
+    }
+
+    async fn slow_node(answer: &'static str, delay: Duration) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
@@ -247,6 +277,7 @@ mod tests {
                 if !answer.is_empty() {
                     let read = stream.read(&mut [0; 4096]).await.unwrap();
                     assert!(read > 0, "a request");
+                    sleep(delay).await;
                     stream.write_all(answer.as_bytes()).await.unwrap();
                 }
                 open.push(stream);
@@ -265,7 +296,16 @@ mod tests {
         assert_eq!(operator.leader().await.unwrap(), "10.0.0.1:5050");
         assert!(began.elapsed() < LEADER_NAMED_WITHIN);
         let error = Operator::new(vec![hung]).leader().await.unwrap_err().to_string();
-        assert!(error.ends_with("no answer within 2 s"), "{error}");
+        assert!(error.ends_with("no answer within 3 s"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_sick_master_that_answers_first_is_outvoted() {
+        let names_new = "HTTP/1.1 307 Moved\r\nLocation: //new:5050\r\nContent-Length: 0\r\n\r\n";
+        let sick = node("HTTP/1.1 307 Moved\r\nLocation: //old:5050\r\nContent-Length: 0\r\n\r\n").await;
+        let delay = Duration::from_millis(20);
+        let masters = vec![sick, slow_node(names_new, delay).await, slow_node(names_new, delay).await];
+        assert_eq!(Operator::new(masters).leader().await.unwrap(), "new:5050");
     }
 
     #[tokio::test]

@@ -14,14 +14,14 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::{
-    net::{TcpSocket, TcpStream, lookup_host},
+    net::{TcpSocket, TcpStream},
     time::timeout,
 };
 use tokio_rustls::TlsConnector;
 
-use crate::{Identity, MachineRole, Peer, SecurityMode, Stream, Trust, identity::server_name};
+use crate::{Identity, MachineRole, Peer, SecurityMode, Stream, Trust, identity::server_name, resolve};
 
-/// Default timeout for a TCP connection.
+/// Default timeout for a TCP connection. It starts when the name is resolved.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Default timeout for a TLS handshake. It is long, because thousands of agents connect at once after a master has
 /// restarted, and a retry would only add load.
@@ -84,7 +84,7 @@ impl Connector {
         Self { local, ..self }
     }
 
-    /// Sets the timeout for the TCP connection.
+    /// Sets the timeout for the TCP connection, without the time for DNS.
     pub fn connect_timeout(self, connect_timeout: Duration) -> Self {
         Self { connect_timeout, ..self }
     }
@@ -125,9 +125,10 @@ impl Connector {
     }
 
     async fn tcp(&self, address: &str) -> io::Result<TcpStream> {
+        let remotes = resolve(address).await?;
         let connect = async {
-            let Some(local) = self.local else { return TcpStream::connect(address).await };
-            let remote = lookup_host(address).await?.find(|remote| remote.is_ipv4() == local.is_ipv4());
+            let Some(local) = self.local else { return TcpStream::connect(&remotes[..]).await };
+            let remote = remotes.iter().copied().find(|remote| remote.is_ipv4() == local.is_ipv4());
             let socket = if local.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
             socket.bind(SocketAddr::new(local, 0))?;
             socket.connect(remote.ok_or(io::ErrorKind::AddrNotAvailable)?).await

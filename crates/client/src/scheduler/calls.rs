@@ -42,6 +42,8 @@ const MESSAGE_CONTENT_TYPE: &str = "message-content-type";
 const FULL: &str = "mesarch-full";
 /// Upper bound for the `Retry-After` of a master.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
+/// Time after a new subscription for which the former leader can still answer a call that must not be repeated.
+const LAST_ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum size of a successful response, in bytes. Most have no body; the one to UPDATE_FRAMEWORK may have a short
 /// one.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
@@ -316,7 +318,12 @@ impl Calls {
             let tried = tokio::select! {
                 tried = self.try_once(&up, &calls, deadline) => tried,
                 // A leader that was lost may never answer, so the attempt ends when another subscription exists.
-                () = self.replaced(&up), if again => {
+                () = async {
+                    self.replaced(&up).await;
+                    if !again {
+                        tokio::time::sleep(LAST_ANSWER_WITHIN).await;
+                    }
+                } => {
                     AttemptResult::Unknown(format!("{}: another subscription replaced this one", up.leader))
                 }
             };

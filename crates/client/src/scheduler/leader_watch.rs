@@ -1,9 +1,12 @@
-//! Watches a follower for leader changes. This detects a leader whose machine has failed, because such a leader closes
-//! no connection.
+//! Watches the followers for leader changes. This detects a leader that is sick or whose machine has failed, because such
+//! a leader closes no connection. All followers are watched, because a sick one reports nothing new.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use mesarch_proto::link::WatchLeaderRequest;
 use mesarch_proto::link::agent_link_client::AgentLinkClient;
 use tokio::sync::watch;
@@ -80,11 +83,15 @@ impl Drop for LeaderWatch {
 }
 
 impl LeaderWatch {
-    /// Watches one of these masters, and changes to another one if the watch breaks or the master becomes the leader. A
-    /// single master is not watched.
+    /// Watches these masters and the members that they report, except the leader.
     pub(super) fn start(access: Access, masters: Vec<String>, cluster: OwnCluster) -> Self {
         let (sender, reports) = watch::channel(Report::default());
         Self { reports, cluster: cluster.clone(), task: tokio::spawn(run(access, masters, cluster, sender)) }
+    }
+
+    /// Returns true if a report of another cluster may have hidden those of the framework's own cluster.
+    pub(super) fn follows_other_cluster(&self) -> bool {
+        self.reports.borrow().is_foreign(&self.cluster)
     }
 
     /// The newest report from the framework's own cluster.
@@ -95,27 +102,45 @@ impl LeaderWatch {
 }
 
 async fn run(access: Access, masters: Vec<String>, cluster: OwnCluster, reports: watch::Sender<Report>) {
-    let mut backoff = Backoff::up_to(PAUSE_MAX);
-    // Start at a random master, to distribute frameworks over all masters.
-    let mut turn: usize = rand::random_range(0..masters.len().max(1));
+    let mut changes = reports.subscribe();
+    let (mut watches, mut watched) = (FuturesUnordered::new(), BTreeSet::new());
     loop {
-        let known = known(&masters, &reports.borrow());
-        if known.len() < 2 {
-            break;
+        let known = known(&masters, &changes.borrow_and_update());
+        for master in known.into_iter().filter(|master| watched.insert(master.clone())) {
+            watches.push(watch_while_known(&access, master, &masters, &cluster, &reports));
         }
-        turn = (turn + 1) % known.len();
-        let master = &known[turn];
-        match follow(&access, master, &cluster, &reports, &mut backoff).await {
-            Ok(()) => {}
+        tokio::select! {
+            Some(master) = watches.next() => drop(watched.remove(&master)),
+            _ = changes.changed() => {}
+        }
+    }
+}
+
+/// Watches `master` whenever it does not lead. Returns it when it is neither configured nor a member.
+async fn watch_while_known(
+    access: &Access,
+    master: String,
+    given: &[String],
+    cluster: &OwnCluster,
+    reports: &watch::Sender<Report>,
+) -> String {
+    let mut backoff = Backoff::up_to(PAUSE_MAX);
+    while known(given, &reports.borrow()).contains(&master) {
+        match follow(access, &master, cluster, reports, &mut backoff).await {
+            Ok(Some(term)) => drop(reports.subscribe().wait_for(|newest| newest.term != term).await),
+            Ok(None) => {}
             // Masters of Apache Mesos do not have this service and do not name their cluster. Heartbeats must suffice then. If
             // the cluster is known, only this address serves something else.
-            Err(error) if error.code() == tonic::Code::Unimplemented && cluster.get().is_none() => break,
+            Err(error) if error.code() == tonic::Code::Unimplemented => {
+                while cluster.get().is_none() {
+                    sleep(PAUSE_MAX).await;
+                }
+            }
             Err(error) => tracing::debug!(%master, %error, "the watch on the leader failed"),
         }
         sleep(backoff.next()).await;
     }
-    // The session waits for changes of the reports, so the sender must not be dropped before the session ends.
-    reports.closed().await;
+    master
 }
 
 /// The configured masters, followed by members that are not among them.
@@ -124,14 +149,14 @@ pub(super) fn known(given: &[String], report: &Report) -> Vec<String> {
     given.iter().chain(others).cloned().collect()
 }
 
-/// Forwards the reports of `master` until the watch breaks or the master leads itself.
+/// Forwards the reports of `master` until the watch breaks or the master leads itself. Returns the term in which it leads.
 async fn follow(
     access: &Access,
     master: &str,
     cluster: &OwnCluster,
     reports: &watch::Sender<Report>,
     backoff: &mut Backoff,
-) -> Result<(), tonic::Status> {
+) -> Result<Option<u64>, tonic::Status> {
     let endpoint = Endpoint::from_shared(format!("http://{master}"))
         .map_err(|error| tonic::Status::internal(error.to_string()))?
         .http2_keep_alive_interval(KEEP_ALIVE)
@@ -147,7 +172,7 @@ async fn follow(
     // detects a dead connection.
     let mut next = timeout(ANSWER_WITHIN, changes.message()).await.map_err(late)??;
     while let Some(change) = next {
-        let here = change.here;
+        let leads_in = change.here.then_some(change.term);
         let report = Report {
             term: change.term,
             leader: change.leader,
@@ -157,7 +182,9 @@ async fn follow(
         if report.is_foreign(cluster) {
             return Err(tonic::Status::failed_precondition("it belongs to another cluster"));
         }
-        backoff.reset();
+        if leads_in.is_none() {
+            backoff.reset();
+        }
         reports.send_if_modified(|newest| {
             let news = newest.is_foreign(cluster) || report.says_more_than(newest);
             if news {
@@ -165,12 +192,12 @@ async fn follow(
             }
             news
         });
-        if here {
-            return Ok(());
+        if leads_in.is_some() {
+            return Ok(leads_in);
         }
         next = changes.message().await?;
     }
-    Ok(())
+    Ok(None)
 }
 
 #[cfg(test)]

@@ -512,6 +512,62 @@ async fn a_silent_leader_is_left_when_another_master_names_a_new_one() {
 }
 
 #[tokio::test]
+async fn a_sick_follower_does_not_hide_a_new_leader() {
+    let (mut old, mut next) = (FakeMaster::start().await, FakeMaster::start().await);
+    let report = |term, leader: &FakeMaster| link::LeaderChange {
+        term,
+        leader: leader.address.clone(),
+        ..Default::default()
+    };
+    let mut followers = Vec::new();
+    for _ in 0..4 {
+        followers.push(start_teller().await);
+    }
+    followers.iter().for_each(|(_, leads)| drop(leads.send_replace(report(1, &old))));
+    let masters = followers.iter().map(|(address, _)| address.clone()).chain([old.address.clone()]);
+    let options = Options::new(masters.collect(), framework("f"));
+    let (_scheduler, mut _stream) = subscribed_with(options, &mut old).await;
+    // Each follower in turn is the only one that reports a change.
+    for ((_, leads), term) in followers.iter().zip(2..) {
+        leads.send_replace(report(term, &next));
+        let again = next.request().await;
+        again.subscribed("s1", "F1").await;
+        _stream = again;
+        std::mem::swap(&mut old, &mut next);
+    }
+}
+
+#[tokio::test]
+async fn a_launch_does_not_wait_for_a_leader_that_was_replaced() {
+    let (mut sick, mut next) = (FakeMaster::start().await, FakeMaster::start().await);
+    let (scheduler, _stream, leads) = subscribed_beside_a_teller(&mut sick).await;
+    let launched = launch(&scheduler.calls());
+    let _unanswered = sick.request().await;
+    leads.send_replace(link::LeaderChange { term: 2, leader: next.address.clone(), ..Default::default() });
+    let again = next.request().await;
+    again.subscribed("s1", "F1").await;
+    let result = timeout(WITHIN, launched).await.unwrap().unwrap();
+    assert!(matches!(result, Err(CallError::OutcomeUnknown { .. })), "{result:?}");
+}
+
+#[tokio::test]
+async fn a_slow_leader_with_two_names_keeps_the_later_subscription() {
+    let (mut one, mut other) = (FakeMaster::start().await, FakeMaster::start().await);
+    let options = Options::new(vec![one.address.clone(), other.address.clone()], framework("f"));
+    let mut scheduler = Scheduler::start(options);
+    let (first, second) = (one.request().await, other.request().await);
+    // A commit on slow disks.
+    tokio::time::sleep(Duration::from_millis(2500)).await;
+    first.subscribed("s1", "F1").await;
+    assert!(matches!(scheduler.next().await.unwrap(), Event::Subscribed { resumed: false, .. }));
+    second.subscribed("s1", "F1").await;
+    drop(first);
+    assert!(matches!(scheduler.next().await.unwrap(), Event::Disconnected { .. }));
+    let event = timeout(WITHIN, scheduler.next()).await.unwrap().unwrap();
+    assert!(matches!(event, Event::Subscribed { resumed: true, .. }));
+}
+
+#[tokio::test]
 async fn the_leader_of_another_cluster_is_ignored() {
     let mut leader = FakeMaster::start().await;
     let (teller, leads) = start_teller().await;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::future::pending;
+use futures::future::{BoxFuture, pending};
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -40,10 +40,10 @@ const WISH: &str = "mesarch-stream-id";
 /// Header with the framework's cluster. A master of another cluster rejects the subscription.
 const CLUSTER: &str = "mesarch-cluster";
 /// First timeout for the response to SUBSCRIBE. It is needed because a suspended master accepts connections but never
-/// answers.
-const ANSWER_FIRST: Duration = Duration::from_secs(2);
+/// answers. It covers a commit on slow disks, and does not delay the requests to other masters.
+const ANSWER_FIRST: Duration = Duration::from_secs(8);
 /// Upper bound of this timeout, which doubles after each failure, so that an overloaded leader gets enough time.
-const ANSWER_LONGEST: Duration = Duration::from_secs(16);
+const ANSWER_LONGEST: Duration = Duration::from_secs(32);
 /// Heartbeat interval until SUBSCRIBED contains another value.
 const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(15);
 /// Maximum number of redirects without a pause. Two masters may redirect to each other for a moment.
@@ -84,6 +84,9 @@ enum AttemptResult {
     Silent(String),
     Refused(String),
 }
+
+/// SUBSCRIBE requests without an answer. Each one returns the address to which it was sent.
+type Requests = FuturesUnordered<BoxFuture<'static, (String, AttemptResult)>>;
 
 /// An open event stream before its first record.
 struct Stream {
@@ -156,8 +159,13 @@ impl Session {
     pub(super) async fn run(mut self) {
         let mut left = None;
         let mut backoff = Backoff::new();
+        let mut requests = Requests::new();
         loop {
-            let stream = match self.find_leader(left.as_deref()).await {
+            let found = match later_stream(&mut requests).await {
+                Some(stream) => Ok(stream),
+                None => self.find_leader(left.as_deref(), &mut requests).await,
+            };
+            let stream = match found {
                 Ok(stream) => stream,
                 Err(refused) => return self.finish(Ended::Refused(refused)),
             };
@@ -173,6 +181,9 @@ impl Session {
                 }
             }
             left = Some(leader);
+            if opened.elapsed() > ANSWER_FIRST {
+                requests.clear();
+            }
             // Reset the backoff only after a stable stream. A stream that broke at once may contain an unreadable
             // event, and would break again.
             match opened.elapsed() > backoff::LONGEST {
@@ -187,13 +198,14 @@ impl Session {
     }
 
     /// Asks the masters until one accepts the subscription. If a master is slow, the next one is asked as well, so that a
-    /// hung machine does not delay the search.
+    /// hung machine does not delay the search. Requests that are still unanswered at the end remain in `requests`.
     ///
     /// # Errors
     /// Returns an error if all masters reject the first subscription. Later subscriptions are retried forever: a master
     /// that knows the framework ends it with an ERROR event, so a rejection must come from another service at that
     /// address.
-    async fn find_leader(&mut self, left: Option<&str>) -> Result<Stream, String> {
+    async fn find_leader(&mut self, left: Option<&str>, requests: &mut Requests) -> Result<Stream, String> {
+        requests.clear();
         let mut backoff = Backoff::new();
         let mut round = round(&self.masters(), left);
         let reported = self.watch.newest().leader;
@@ -203,12 +215,12 @@ impl Session {
         let mut redirects = 0;
         // State of this round: the last rejection, and whether any master may still accept the subscription later.
         let (mut refusal, mut may_accept) = (None, false);
-        // Requests without an answer, and the addresses to which they were sent.
-        let (mut requests, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
+        // The addresses of the requests without an answer.
+        let mut asked = BTreeSet::new();
         loop {
             while let Some(master) = round.pop_front() {
                 if asked.insert(master.clone()) {
-                    requests.push(self.subscribe(master));
+                    requests.push(self.subscribe(master).boxed());
                     break;
                 }
             }
@@ -431,8 +443,9 @@ impl Session {
         self.names = names(&stream.leader, subscribed.master_info.as_ref());
         self.refusing.clear();
         let cluster = subscribed.master_info.as_ref().and_then(|master| cluster_of(&master.id));
-        if cluster.is_some_and(|cluster| self.cluster.set(cluster.to_owned()).is_ok()) {
-            // The previous watch may follow a master of another cluster.
+        if cluster.is_some_and(|cluster| self.cluster.set(cluster.to_owned()).is_ok())
+            && self.watch.follows_other_cluster()
+        {
             self.watch = LeaderWatch::start(
                 self.options.access.clone(),
                 self.options.masters.clone(),
@@ -453,6 +466,21 @@ impl Session {
     fn silence_max(&self, heartbeat: Duration) -> Duration {
         heartbeat * self.options.heartbeats_missed_max.max(1)
     }
+}
+
+/// Returns the stream of a request that the last search has left unanswered.
+///
+/// On a slow network, the leader may get two requests under two of its names. The second one then ends the stream of the first
+/// one. A new search would only repeat this.
+async fn later_stream(requests: &mut Requests) -> Option<Stream> {
+    let stream = async {
+        loop {
+            if let (_, AttemptResult::Stream(stream)) = requests.next().await? {
+                return Some(*stream);
+            }
+        }
+    };
+    timeout(NEXT_AFTER, stream).await.ok()?
 }
 
 async fn subscribe_at(

@@ -18,7 +18,7 @@ use super::{ApiError, Operator, validation::invalid};
 /// Maximum number of names in a certificate.
 const NAMES_MAX: usize = 16;
 /// Maximum time to look up a name of an agent.
-const LOOKUP_WITHIN: Duration = Duration::from_secs(2);
+const LOOKUP_WITHIN: Duration = Duration::from_secs(7);
 
 /// A machine that asks for certificates. TLS has proved its key.
 pub(crate) struct JoinRequest {

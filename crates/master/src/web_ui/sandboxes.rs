@@ -7,7 +7,6 @@
 use std::{
     collections::HashMap,
     io,
-    net::ToSocketAddrs,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -33,7 +32,6 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use prost::Message;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    task::spawn_blocking,
     time::timeout,
 };
 
@@ -235,10 +233,6 @@ impl UiRequest<'_> {
         let permit = permit.ok_or_else(|| {
             Problem::new(ProblemKind::Unavailable, "This master reads too many files at once; try again")
         })?;
-        // A lookup keeps its thread even if this request is cancelled, so it must also keep the permit.
-        let name = address.clone();
-        let lookup = spawn_blocking(move || name.to_socket_addrs().map(|_| permit));
-        let permit = lookup.await.map_err(silent)?.map_err(silent)?;
         let connection = Connection::open(self.server, MachineRole::Agent, &address).await.map_err(silent)?;
         let restriction = (!permissions.allows_all(Action::AccessSandbox))
             .then(|| SandboxUser(sandbox.user.clone()).header());

@@ -197,6 +197,9 @@ async fn ask_leader<T>(
                 redirects += 1;
                 continue;
             }
+            () = replaced(&operator, &leader), if retry == Retry::Never => {
+                bail!("{leader} no longer leads and did not answer; the change may have been made")
+            }
         };
         let status = match answer {
             Ok(Ok(reply)) => return Ok(reply.into_inner()),
@@ -239,6 +242,13 @@ pub(super) async fn successor(operator: &Operator, leader: &str) -> Result<Strin
     }
 }
 
+/// Waits until the masters name another leader, and `leader` has had time for its last answers. A change of the members may
+/// itself replace the leader.
+async fn replaced(operator: &Operator, leader: &str) {
+    operator.next_leader(leader).await;
+    tokio::time::sleep(SILENT_AFTER).await;
+}
+
 /// Sends a request to all masters at once and returns the first successful response.
 pub(super) async fn ask_any_master<T>(
     target: &Target,
@@ -268,6 +278,7 @@ pub(super) async fn ask_master<T>(
     address: &str,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Option<T> {
+    mesarch_client::resolve_ahead(&[address]).await;
     let asked = async { call(AdminClient::new(connect(access, address).await.ok()?)).await.ok() };
     let answer = tokio::time::timeout(CONNECTED_WITHIN, asked).await.ok()??;
     Some(answer.into_inner())

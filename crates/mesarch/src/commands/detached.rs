@@ -10,7 +10,7 @@ use crate::commands::admin_request::Target;
 use crate::commands::cluster_view::Framework;
 
 /// Timeout for subscribing, and for each call.
-const CALL_WITHIN: Duration = Duration::from_secs(5);
+const CALL_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent KILL calls. Each waits for a commit.
 pub(super) const KILLS_AT_ONCE: usize = 32;
 

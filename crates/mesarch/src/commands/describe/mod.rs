@@ -29,7 +29,7 @@ Examples:
   mesarch describe role eng -o json";
 
 /// Maximum time to ask the agent of a task for details.
-const AGENT_WITHIN: Duration = Duration::from_secs(3);
+const AGENT_WITHIN: Duration = Duration::from_secs(5);
 /// Number of lines of output that are shown for a failed task.
 const OUTPUT_LINES: u64 = 5;
 
@@ -186,7 +186,9 @@ async fn framework(target: &Target, view: &ClusterView, framework: &Framework) -
 async fn task(target: &Target, view: &ClusterView, task: &Task) -> Result<Page> {
     let (access, mut measured) = (target.masters()?.access, [task.clone()]);
     let directory = async {
-        timeout(AGENT_WITHIN, sandbox::find(&access, view.agent_address(task).ok()?, task)).await.ok()?
+        let address = view.agent_address(task).ok()?;
+        mesarch_client::resolve_ahead(&[address]).await;
+        timeout(AGENT_WITHIN, sandbox::find(&access, address, task)).await.ok()?
     };
     let (directory, ()) = tokio::join!(directory, usage::add(&access, &mut measured, &view.agents));
     let [task] = &measured;

@@ -50,6 +50,7 @@ impl Masters {
         let members = reply.members.iter().filter_map(|it| Some((it, it.member.as_ref()?)));
         let members = members.map(async |(health, member)| {
             let status = async |mut client: AdminClient<_>| client.status(StatusRequest {}).await;
+            mesarch_client::resolve_ahead(&[&member.client]).await;
             let (version, status) = tokio::join!(
                 timeout(MASTER_WITHIN, access.get(MachineRole::Master, &member.client, "/version")),
                 ask_master(&access, &member.client, status)

@@ -20,7 +20,9 @@ pub(crate) async fn add(access: &Access, tasks: &mut [Task], agents: &[Agent]) {
     let wanted: BTreeSet<&str> =
         tasks.iter().filter(|it| !it.has_ended()).map(|it| it.slave_id.as_str()).collect();
     let addresses = agents.iter().filter(|it| wanted.contains(it.id.as_str())).flat_map(|it| &it.address);
-    let asked = addresses.map(async |address| {
+    let addresses: Vec<&str> = addresses.map(String::as_str).collect();
+    mesarch_client::resolve_ahead(&addresses[..addresses.len().min(AGENTS_AT_ONCE)]).await;
+    let asked = addresses.iter().map(async |address| {
         let reply = access.get(MachineRole::Agent, address, "/containers").await.ok()?;
         serde_json::from_slice::<Vec<Value>>(&reply.body).ok()
     });

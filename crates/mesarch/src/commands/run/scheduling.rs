@@ -26,7 +26,7 @@ use crate::exit_status::status_of_signal;
 /// Filter duration for declined offers, which are too small or no longer needed.
 const REFUSE: Duration = Duration::from_secs(1);
 /// Timeout for the final TEARDOWN.
-const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for the TEARDOWN of a failed detached run with live tasks.
 const DETACHED_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to subscribe before a message is printed.
