@@ -69,7 +69,8 @@ impl RemovalLimiter {
     /// if it has lost its link in this term.
     ///
     /// The time of an absent agent continues when the leader changes. But a new leader first gives the agent time to
-    /// find it, because there may have been no leader for a while.
+    /// find it, because there may have been no leader for a while. An agent that was already overdue under earlier leaders
+    /// gets less, so that it is marked even if the leader changes all the time.
     pub(crate) fn agent_changed(
         &mut self,
         context: &mut StepContext<'_>,
@@ -81,10 +82,12 @@ impl RemovalLimiter {
                 // Count the agent only once.
                 self.silent.remove(&agent.id);
                 if self.detached.get(&agent.id).is_none_or(|(known, _)| *known != since) {
-                    let returns_within = RETURN_TIME.min(context.config.agent_reregister_timeout);
-                    let last_seen = last_seen.unwrap_or(at);
-                    let until = last_seen.saturating_add(context.config.agent_reregister_timeout);
-                    let until = until.max(context.after_term_began(returns_within));
+                    let timeout = context.config.agent_reregister_timeout;
+                    let until = last_seen.unwrap_or(at).saturating_add(timeout);
+                    let was_overdue = until < context.state.term_began();
+                    let returns_within =
+                        if was_overdue { context.config.agents_expected } else { RETURN_TIME };
+                    let until = until.max(context.after_term_began(returns_within.min(timeout)));
                     // Agents that were lost together are detached by then, and count for the percentage limit.
                     let until = until.max(at.saturating_add(context.config.detach_after));
                     self.detached.insert(agent.id.clone(), (since, until));

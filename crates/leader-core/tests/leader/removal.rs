@@ -82,6 +82,18 @@ fn a_disconnected_agent_is_unreachable_after_75_seconds_despite_new_leaders() {
     }
 }
 
+#[test]
+fn a_dead_agent_is_marked_although_the_leader_changes_every_eight_seconds() {
+    let (mut cluster, crowd) = crowd(Config::default(), 1);
+    cluster.input(Input::LinkClosed { link: crowd[0].1 });
+    let terms = (1..30).find(|_| {
+        pass(&mut cluster, 8, &[]);
+        cluster.fail_over();
+        agents(&cluster) == 0
+    });
+    assert!(terms.is_some_and(|terms| terms * 8 > 75), "{terms:?}");
+}
+
 /// The work directory of an agent was emptied, so it registers again at the same host name and port.
 #[test]
 fn a_reinstalled_agent_replaces_the_earlier_one_at_once() {
