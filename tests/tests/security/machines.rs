@@ -9,6 +9,7 @@ use memchr::memmem;
 use mesarch_client::config::Config;
 use mesarch_client::v1::TaskState;
 use mesarch_client::{Access, MachineRole, join};
+use mesarch_proto::link::{CheckInRequest, agent_link_client::AgentLinkClient};
 use mesarch_proto::raft::{ClusterRequest, raft_client::RaftClient};
 use mesarch_proto::security::{JoinRequest, join_request::Machine};
 use mesarch_security::{Connector, Identity, SecurityMode};
@@ -59,6 +60,16 @@ async fn strangers() -> Result<()> {
     let member = connector_of(&cluster.data_dir(0), MachineRole::Master)?;
     ensure!(raft_answers(&cluster, 0, member.clone()).await?);
     let agent = connector_of(&cluster.work_dir(0), MachineRole::Agent)?;
+    // Check-ins can move the leadership, so only those of agents count.
+    for (connector, counts) in
+        [(agent.clone(), true), (cluster.access().connector(MachineRole::Master), false)]
+    {
+        let endpoint = Endpoint::from_shared(format!("http://{}", cluster.masters[0].address))?;
+        let reply = AgentLinkClient::new(endpoint.connect_with_connector(connector).await?)
+            .check_in(CheckInRequest::default())
+            .await;
+        ensure!(reply.is_ok() == counts, "{reply:?}");
+    }
     for stranger in [Connector::default(), cluster.access().connector(MachineRole::Master), agent] {
         ensure!(!raft_answers(&cluster, 0, stranger.clone()).await?, "{stranger:?}");
     }

@@ -141,3 +141,22 @@ async fn a_restarted_single_master_keeps_its_state() {
     let mut agent = agent.attach(cluster.address(0), &[]).await;
     assert_eq!(agent.run_task().await.key, Some(key), "an unreported launch is sent again");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_master_at_which_the_agents_check_in_becomes_the_leader() {
+    let cluster = Cluster::start(3).await;
+    let follower = cluster.follower().await;
+    let client = crate::agent::link_client(cluster.address(follower)).await;
+    crate::cluster::wait_for("the handover", || async {
+        for process in [1, 2] {
+            client
+                .clone()
+                .check_in(mesarch_proto::link::CheckInRequest { process })
+                .await
+                .expect("an answer");
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        (cluster.leader().await == follower).then_some(())
+    })
+    .await;
+}
