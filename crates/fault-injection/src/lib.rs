@@ -45,11 +45,17 @@ pub enum Fault {
     /// The response to a stale read reports the index of the newest log entry, although the state does not include all
     /// entries.
     IndexUnapplied,
+    /// A leader stays in office as long as its heartbeats are answered.
+    HandoverSkipped,
+    /// Every election gets the time that it needs on a fast network with fast disks.
+    ElectionTimeFixed,
+    /// One refused connection to the leader starts an election, without a pre-vote.
+    RefusalTrusted,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 17] = [
         Self::AckBeforeSync,
         Self::SyncSkipped,
         Self::VoteUnsaved,
@@ -64,6 +70,9 @@ impl Fault {
         Self::OverOffer,
         Self::ReplicaDiffers,
         Self::IndexUnapplied,
+        Self::HandoverSkipped,
+        Self::ElectionTimeFixed,
+        Self::RefusalTrusted,
     ];
 
     /// Name of the fault on the command line.
@@ -83,6 +92,9 @@ impl Fault {
             Self::OverOffer => "over-offer",
             Self::ReplicaDiffers => "replica-differs",
             Self::IndexUnapplied => "index-unapplied",
+            Self::HandoverSkipped => "handover-skipped",
+            Self::ElectionTimeFixed => "election-time-fixed",
+            Self::RefusalTrusted => "refusal-trusted",
         }
     }
 

@@ -36,7 +36,7 @@ const fn bug(fault: &'static str, workload: &'static str, nemesis: &'static str)
     Bug { fault, workload, nemesis, seconds: SECONDS, also: &[] }
 }
 
-const BUGS: [Bug; 15] = [
+const BUGS: [Bug; 18] = [
     bug("", "launch", "kill-leader"),
     bug("ack-before-sync", "register", "kill-all"),
     bug("sync-skipped", "register", "power-loss-all"),
@@ -52,6 +52,18 @@ const BUGS: [Bug; 15] = [
     bug("over-offer", "launch", "none"),
     Bug { seconds: STATES_COMPARED, ..bug("replica-differs@master-3", "launch", "none") },
     bug("index-unapplied", "stale-reads", "none"),
+    Bug {
+        also: &["--target", "leader", "--firewall", "drop"],
+        ..bug("handover-skipped", "register", "block-clients")
+    },
+    Bug {
+        also: &["--target", "all", "--delay", "1000", "--then", "kill-leader"],
+        ..bug("election-time-fixed", "launch", "slow-disk")
+    },
+    Bug {
+        also: &["--target", "follower", "--firewall", "reject"],
+        ..bug("refusal-trusted", "register", "block-outgoing")
+    },
 ];
 
 /// Result of the runs for one bug.

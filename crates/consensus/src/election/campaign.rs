@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::types::vote;
 use mesarch_storage::{Log, Types};
 use mesarch_types::NodeId;
@@ -54,6 +55,7 @@ impl Campaign {
             return Ok(());
         }
         let is_won = match update(&self.election, |state| state.begin_pre_vote(now)) {
+            _ if on(Fault::RefusalTrusted) && self.election.borrow().has_leader_crashed() => true,
             Some(voters) => self.pre_vote(&voters).await,
             None => false,
         };

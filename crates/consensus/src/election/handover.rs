@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, OptionFuture};
+use mesarch_fault_injection::{Fault, on};
 use mesarch_leader_core::{AgentContacts, HandoverDecision, HandoverRule, LeaderView, Trouble, Vitals};
 use mesarch_storage::Types;
 use mesarch_types::NodeId;
@@ -224,7 +225,7 @@ impl Supervisor {
                 is_on_probation: rule.is_on_probation(now - began),
             };
             self.control.election.send_modify(|state| state.vitals = vitals);
-            if transfer.is_some() {
+            if transfer.is_some() || on(Fault::HandoverSkipped) {
                 continue;
             }
             let decision = self.decide(&mut rule, now - began, vitals);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mesarch_fault_injection::{Fault, on};
 use mesarch_leader_core::Vitals;
 use tokio::time::Instant;
 
@@ -94,7 +95,7 @@ impl Peers {
         let since = peer.refused_since?;
         let runs = |at: Instant| at > since + LATE_HEARTBEAT_MAX;
         let is_alive = peer.heard_at.is_some_and(runs) || peer.answer.is_some_and(|answer| runs(answer.at));
-        (!is_alive).then_some(since)
+        (!is_alive || on(Fault::RefusalTrusted)).then_some(since)
     }
 
     pub(crate) fn answer(&self, node: u64) -> Option<Answer> {

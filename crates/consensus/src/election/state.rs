@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use mesarch_fault_injection::{Fault, on};
 use mesarch_leader_core::Vitals;
 use mesarch_storage::types::LogId;
 use tokio::time::Instant;
@@ -423,6 +424,9 @@ impl ElectionState {
 
     /// Returns the time at which the election that is under way counts as failed.
     fn election_ends(&self, now: Instant) -> Option<Instant> {
+        if on(Fault::ElectionTimeFixed) {
+            return Some(self.election_began? + ELECTION_TIME);
+        }
         let base = ELECTION_TIME + self.jitter(ELECTION_TIME);
         let doubled = base * (1 << self.failed_elections.saturating_sub(1).min(DOUBLINGS_MAX));
         let round = self.round(now).max(self.vitals.delay);
