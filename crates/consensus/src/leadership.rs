@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::election::Election;
-use crate::election::state::RaftView;
+use crate::election::state::{ElectionState, RaftView};
 use crate::metrics::{IS_LEADER, LEADER_CHANGES, TERM};
 use crate::status::Members;
 
@@ -38,10 +38,11 @@ pub(crate) async fn follow(
     stop: CancellationToken,
     fatal: Fatal,
 ) {
-    let mut claims = election.subscribe();
+    let mut changes = election.subscribe();
+    let news = |state: &ElectionState| (state.newest_claim(), state.crashed_term());
     loop {
-        let claim = claims.borrow().newest_claim();
-        let (now, view, belong, failed) = {
+        let (claim, crashed_term) = news(&changes.borrow());
+        let (mut now, view, belong, failed) = {
             let metrics = raft.borrow_watched();
             (
                 leadership_of(&metrics, claim),
@@ -50,6 +51,10 @@ pub(crate) async fn follow(
                 metrics.running_state.clone().err(),
             )
         };
+        // Without a quorum, no later term begins. Clients must still not be sent to a dead leader.
+        if crashed_term == Some(now.term) && !now.is_self {
+            now.leader = None;
+        }
         if *election.borrow().raft() != view {
             election.send_modify(|state| state.observe(view, Instant::now()));
         }
@@ -73,7 +78,7 @@ pub(crate) async fn follow(
                     return;
                 }
             }
-            _ = claims.wait_for(|state| state.newest_claim() != claim) => {}
+            _ = changes.wait_for(|state| news(state) != (claim, crashed_term)) => {}
             () = stop.cancelled(), if !stopping => {}
         }
     }

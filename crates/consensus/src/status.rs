@@ -138,15 +138,14 @@ impl Status {
         Self::of(&RaftMetrics::new_initial(node.0))
     }
 
-    /// Adopts a later leader that Raft does not know yet, for example because it waits for the disk.
+    /// Adopts what Raft does not know: the end of the leader's process, or a later leader while Raft waits for the disk.
     pub(crate) fn follow(&mut self, leadership: &RaftLeadership) {
-        if (leadership.term, leadership.leader.is_some()) <= (self.term, self.leader.is_some())
-            || leadership.is_self
-        {
+        let leads = self.role == Role::Leader;
+        if leadership.is_self || leadership.term < self.term || (leads && leadership.term == self.term) {
             return;
         }
         (self.term, self.leader) = (leadership.term, leadership.leader.as_ref().map(|(node, _)| *node));
-        if matches!(self.role, Role::Leader | Role::Candidate) {
+        if leads || (self.role == Role::Candidate && self.leader.is_some()) {
             (self.role, self.quorum_silent_ms) = (Role::Follower, None);
             self.replication.clear();
         }

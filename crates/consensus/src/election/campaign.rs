@@ -55,7 +55,7 @@ impl Campaign {
             return Ok(());
         }
         let is_won = match update(&self.election, |state| state.begin_pre_vote(now)) {
-            _ if on(Fault::RefusalTrusted) && self.election.borrow().has_leader_crashed() => true,
+            _ if on(Fault::RefusalTrusted) && self.election.borrow().crashed_term().is_some() => true,
             Some(voters) => self.pre_vote(&voters).await,
             None => false,
         };
@@ -103,7 +103,7 @@ impl Campaign {
     fn report(&self) {
         let state = self.election.borrow();
         let (term, round, has_leader_crashed) =
-            (state.raft().term + 1, state.round(Instant::now()), state.has_leader_crashed());
+            (state.raft().term + 1, state.round(Instant::now()), state.crashed_term().is_some());
         drop(state);
         metrics::counter!(CRASH_ELECTIONS).increment(u64::from(has_leader_crashed));
         tracing::info!(term, has_leader_crashed, ?round, "starting an election");

@@ -398,9 +398,9 @@ impl ElectionState {
         stands
     }
 
-    /// Returns true if the process of the last leader has ended.
-    pub(crate) fn has_leader_crashed(&self) -> bool {
-        self.leader.is_some_and(|leader| self.crashed_at(leader).is_some())
+    /// Returns the term of the last leader, if its process has ended.
+    pub(crate) fn crashed_term(&self) -> Option<u64> {
+        self.leader.filter(|leader| self.crashed_at(*leader).is_some()).map(|leader| leader.term)
     }
 
     fn election_timeout(&self, now: Instant) -> Duration {

@@ -110,10 +110,10 @@ fn followers_of_a_crashed_leader_run_in_order_and_sick_ones_last() {
 fn a_leader_that_refuses_connections_but_sends_heartbeats_is_alive() {
     let mut node = Node::after_crash(2);
     node.hear(Claim::Leads, 20);
-    assert!(node.state.has_leader_crashed(), "this heartbeat was on its way");
+    assert!(node.state.crashed_term().is_some(), "this heartbeat was on its way");
     node.hear(Claim::Leads, 600);
     node.state.peers.refused(1, node.at(610));
-    assert!(!node.state.has_leader_crashed() && !node.grants(3, 610));
+    assert!(node.state.crashed_term().is_none() && !node.grants(3, 610));
 }
 
 #[test]

@@ -508,3 +508,17 @@ async fn readers_of_the_staleness_do_not_block_commits() {
     reader.join().unwrap();
     cluster.halt_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_quorum_does_not_name_a_crashed_leader() {
+    let mut cluster = Cluster::start(3, slow_timers).await;
+    cluster.commit(0).await;
+    cluster.all_settled(&[0]).await;
+    let (leader, _) = cluster.leader().await;
+    cluster.halt(leader % 3 + 1).await;
+    cluster.halt(leader).await;
+    let last = cluster.handle((leader + 1) % 3 + 1);
+    until(|| last.leadership().borrow().leader.is_none().then_some(())).await;
+    assert_eq!(last.status().leader, None);
+    cluster.halt_all().await;
+}
