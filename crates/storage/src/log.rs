@@ -90,10 +90,11 @@ impl Log {
         self.shared.times.lock().busy_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Time that a write takes at present: that of the last synced write, or of the current one if that is longer.
+    /// Time that a write takes at present: that of the last synced write, or of the current one if that is longer. The time
+    /// that the size of a write explains does not count.
     pub fn write_latency(&self) -> Duration {
-        let last = self.shared.times.lock().last_synced;
-        last.max(self.write_duration())
+        let times = self.shared.times.lock();
+        times.last_synced.max(times.latency())
     }
 
     /// Log id of the last entry, which may be purged or not yet on disk. `None` if there never was one.

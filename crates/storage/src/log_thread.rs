@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::backend::{LogBackend, MetaKey, Record};
-use crate::codec::encode_entry;
+use crate::codec::{encode_entry, entry_bytes};
 use crate::metrics::LogMetrics;
 use crate::types::{Entry, Types};
 use crate::{DiskError, Fatal, with_causes};
@@ -23,6 +23,8 @@ use crate::{DiskError, Fatal, with_causes};
 pub(crate) const QUEUE_OPS: usize = 1024;
 /// A group is closed when its entries reach this size, in bytes.
 const GROUP_BYTES: usize = 4 << 20;
+/// Minimum throughput that is assumed for a healthy disk, in bytes per second.
+const WRITE_RATE: u64 = 4 << 20;
 /// A sync that takes longer than this is logged as a warning.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 
@@ -37,8 +39,18 @@ pub(crate) type SyncCallback = oneshot::Sender<io::Result<()>>;
 pub(crate) struct WriteTimes {
     /// Start of the current write; `None` while the thread is idle.
     pub(crate) busy_since: Option<tokio::time::Instant>,
-    /// Duration of the last write that ended with a sync.
+    /// Size of the entries in the current write.
+    bytes: usize,
+    /// [Latency](Self::latency) of the last write that ended with a sync.
     pub(crate) last_synced: Duration,
+}
+
+impl WriteTimes {
+    /// Returns the duration of the current write, without the time that its size explains.
+    pub(crate) fn latency(&self) -> Duration {
+        let transfer = Duration::from_millis(self.bytes as u64 * 1000 / WRITE_RATE);
+        self.busy_since.map_or(Duration::ZERO, |since| since.elapsed().saturating_sub(transfer))
+    }
 }
 
 /// An operation on the log.
@@ -171,7 +183,8 @@ impl Worker {
     }
 
     fn begin_write(&self) {
-        self.times.lock().busy_since = Some(tokio::time::Instant::now());
+        let mut times = self.times.lock();
+        (times.busy_since, times.bytes) = (Some(tokio::time::Instant::now()), 0);
     }
 
     fn fill_group(&mut self, first: Op) {
@@ -234,6 +247,7 @@ impl Worker {
     }
 
     fn add_entries(&mut self, entries: &[Entry]) {
+        self.times.lock().bytes += entries.iter().map(entry_bytes).sum::<u64>() as usize;
         for entry in entries {
             let bytes = encode_entry(entry);
             self.group.bytes += bytes.len();
@@ -276,7 +290,7 @@ impl Worker {
             self.note(result);
             self.measure(&group, started.elapsed());
             let mut times = self.times.lock();
-            times.last_synced = times.busy_since.map_or(Duration::ZERO, |since| since.elapsed());
+            times.last_synced = times.latency();
         }
         for flushed in group.flushed {
             flushed.io_completed(self.outcome());
@@ -313,5 +327,18 @@ impl Worker {
                 Err(error) => self.note(Err(error)),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_write_may_take_longer() {
+        let busy_since = Some(tokio::time::Instant::now() - Duration::from_secs(3));
+        let latency = |bytes| WriteTimes { busy_since, bytes, ..WriteTimes::default() }.latency();
+        assert!(latency(100) >= Duration::from_secs(3));
+        assert_eq!(latency(400 << 20), Duration::ZERO);
     }
 }
