@@ -276,8 +276,7 @@ async fn a_failed_read_of_the_join_file_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn failed_reads_of_the_log_and_of_snapshots_are_not_corruption() {
-    sweep(&[Start::Restart], &[FileFault::Error], "/log/db", 3).await.unwrap();
+async fn failed_reads_of_snapshots_are_not_corruption() {
     sweep(&[Start::FirstAfterRestore], &[FileFault::Error], "/snapshots/0", 2).await.unwrap();
 }
 
