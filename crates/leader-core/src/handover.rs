@@ -30,7 +30,7 @@ const CONFIRM_AFTER: Duration = Duration::from_millis(500);
 const AGENTS_GRACE: Duration = Duration::from_millis(2500);
 /// Minimum time between two attempts of a master to hand over. The leader accepts no commands during an attempt.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// The same time for a lack of resources, which may vary around the reserve on all masters.
+/// Minimum time after an attempt for lack of resources. Free resources may vary around the reserve on all masters.
 const RETRY_RESOURCES_AFTER: Duration = Duration::from_secs(10);
 /// A trouble that begins within this time after the election has probably come with the leadership.
 const YOUNG_TERM: Duration = Duration::from_secs(5);
