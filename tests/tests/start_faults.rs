@@ -276,6 +276,11 @@ async fn a_failed_read_of_the_join_file_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_operation_on_the_log_ends_no_start_silently() {
+    sweep(&[Start::Restart], &[FileFault::Error], "/log/db", 3).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_reads_of_snapshots_are_not_corruption() {
     sweep(&[Start::FirstAfterRestore], &[FileFault::Error], "/snapshots/0", 2).await.unwrap();
 }

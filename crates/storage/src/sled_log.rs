@@ -54,12 +54,14 @@ const FRAME_HEAD_BYTES: usize = 4;
 const KIND_FRAMES: u8 = 1;
 const KIND_PART: u8 = 2;
 
+mod error_watch;
 mod log_checksum;
 mod panics;
 mod recovery;
 mod scan;
 mod sync_marker;
 
+use error_watch::ErrorWatch;
 use log_checksum::{LogRange, RunningChecksums};
 use panics::as_damage;
 pub(crate) use recovery::valid_files;
@@ -97,6 +99,7 @@ pub struct SledLog {
     doomed: VecDeque<Key>,
     /// The content that [`SledLog::recover`] has read, until it is loaded.
     recovered: Option<Loaded>,
+    _error_watch: ErrorWatch,
 }
 
 impl SledLog {
@@ -111,6 +114,7 @@ impl SledLog {
         create_dir(path)?;
         remove_unfinished_snapshots(path)?;
         let db = as_damage(path, || open_db(path))?;
+        let error_watch = ErrorWatch::start(db.clone()).map_err(cannot("start a thread for", path))?;
         let tree = |name: &str| {
             as_damage(path, || db.open_tree(name).map_err(|error| sled_error(path, "open the log", error)))
         };
@@ -134,6 +138,7 @@ impl SledLog {
             sums,
             doomed,
             recovered: None,
+            _error_watch: error_watch,
         };
         opened.guarded(|log| log.check_format().and_then(|()| log.sync()))?;
         // sled writes this file in two steps and never syncs it. sled cannot open a database with an incomplete `conf`

@@ -14,6 +14,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <threads.h>
 
 extern long readlink(const char *, char *, size_t);
 
@@ -31,6 +32,8 @@ static int fails(const char *operation, const char *path) {
     fclose(report);
     if (!strcmp(getenv("FILE_FAULT_KIND"), "kill"))
         raise(SIGKILL);
+    /* A disk reports an error late. By then, other threads wait for the result. */
+    thrd_sleep(&(struct timespec){.tv_nsec = 50000000}, NULL);
     errno = EIO;
     return 1;
 }

@@ -96,6 +96,7 @@ impl<'a> Backup<'a> {
         let (copy, partial) = (path.join(COPY), path.join(PARTIAL_COPY));
         remove_folder(&partial)?;
         if exists(&copy)? {
+            tracing::warn!(copy = %copy.display(), "restoring the log from the copy of an interrupted start");
             let backup = Self { path, is_empty: file_names(&copy)?.is_empty(), in_memory: None };
             sync_dir(path)?;
             return backup.restore().map(|()| backup);
