@@ -155,7 +155,7 @@ pub enum OfferRefusal {
     FrameworkChanged,
     #[error("the agent changed since the plan")]
     AgentChanged,
-    #[error("weights, quota or policy changed since the plan")]
+    #[error("the whitelist or a guarantee changed since the plan")]
     PolicyChanged,
     #[error("the agent has too few free resources")]
     Resources,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mesarch_types::{
-    AgentId, FrameworkId, Millis, OfferId,
+    AgentId, FrameworkId, Millis, OfferId, Quantities,
     filter::{REFUSE_MAX, RefuseFilter},
     resource::Resources,
 };
@@ -21,13 +21,27 @@ use crate::{
 impl ApplyContext<'_> {
     /// Checks each planned offer against the current state. An offer that no longer fits is rejected as a whole and not
     /// reduced.
+    ///
+    /// A plan from before a change of the policy stays valid, because steady changes would otherwise stop all offers. Only
+    /// the new whitelist and the new guarantees apply to it.
     pub(crate) fn issue_offers(&mut self, c: IssueOffers) -> Outcome {
-        let current = c.policy == self.state.meta.policy_version;
-        let results = c.items.into_iter().map(|item| match current {
-            true => self.issue_offer(item),
-            false => Err(OfferRefusal::PolicyChanged),
+        let is_outdated = c.policy != self.state.meta.policy_version;
+        let lacking = if is_outdated { self.lacking_after(&c.items) } else { Quantities::default() };
+        let results = c.items.into_iter().map(|item| {
+            if is_outdated
+                && (!self.is_whitelisted(&item.agent)
+                    || self.blocks_guarantee(&item.role, &item.resources, &lacking))
+            {
+                return Err(OfferRefusal::PolicyChanged);
+            }
+            self.issue_offer(item)
         });
         Outcome::Issued(results.collect())
+    }
+
+    fn is_whitelisted(&self, agent: &AgentId) -> bool {
+        let Some(hosts) = &self.state.sharing.whitelist else { return true };
+        self.state.agent(agent).is_some_and(|agent| hosts.contains(&agent.spec.hostname))
     }
 
     fn issue_offer(&mut self, item: OfferItem) -> Result<OfferId, OfferRefusal> {

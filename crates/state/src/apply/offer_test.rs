@@ -77,7 +77,7 @@ fn a_stale_plan_is_refused() {
 }
 
 #[test]
-fn a_plan_for_an_older_policy_is_rejected_completely() {
+fn a_change_of_weights_does_not_stop_a_planned_offer() {
     let mut world = World::new();
     let (agent, framework) = (world.agent(1), world.framework());
     let item = world.offer_item(&framework, &agent, "cpus:1");
@@ -86,7 +86,8 @@ fn a_plan_for_an_older_policy_is_rejected_completely() {
     assert_eq!((applied.outcome, applied.changes), (Outcome::Done, vec![Change::Policy]));
     assert_eq!((world.state.weight(&role()), world.state.weight(&"x".into())), (weight(2000), weight(1000)));
     let applied = world.apply(Command::IssueOffers(IssueOffers { policy, items: vec![item] }));
-    assert_eq!(applied.outcome, Outcome::Issued(vec![Err(OfferRefusal::PolicyChanged)]));
+    let offer = world.state.offers().next().expect("issued");
+    assert_eq!(applied.outcome, Outcome::Issued(vec![Ok(offer.id.clone())]));
 }
 
 #[test]

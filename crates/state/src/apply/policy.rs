@@ -57,7 +57,7 @@ impl ApplyContext<'_> {
         Outcome::Done
     }
 
-    /// Invalidates all plans that are based on the previous policy.
+    /// Marks all plans that are based on the previous policy as outdated.
     pub(crate) fn policy_changed(&mut self) {
         self.state.meta.policy_version = self.epoch();
         self.change(Change::Policy);

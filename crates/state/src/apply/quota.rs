@@ -7,7 +7,7 @@ use mesarch_types::{OfferId, Quantities, Quota, Role, Scalar, resource::Resource
 use crate::{
     allocation_policy::{ENTRIES_MAX, HoldingScope, counted},
     apply_context::{ApplyContext, Rescind},
-    command::SetQuota,
+    command::{OfferItem, SetQuota},
     outcome::{CommandRejection, OfferRefusal, OperatorError, Outcome},
 };
 
@@ -99,7 +99,7 @@ impl ApplyContext<'_> {
         if kinds.is_empty() {
             return 0;
         }
-        let all = self.lacking();
+        let all = self.lacking(Quantities::default());
         let mut lacking: Quantities = all
             .iter()
             .filter(|(kind, _)| kinds.contains(*kind))
@@ -111,12 +111,8 @@ impl ApplyContext<'_> {
                 break;
             }
             let Some(known) = self.state.offers.get(&offer) else { continue };
-            let amounts = counted(&known.resources.without_allocation());
-            let helps = amounts.iter().any(|(kind, _)| !lacking.get(kind).is_zero());
-            let guaranteed = self.state.sharing.quotas.get(known.role.top_level()).is_some_and(|quota| {
-                amounts.iter().any(|(kind, _)| quota.guarantees().get_exact(kind).is_some())
-            });
-            if helps && !guaranteed {
+            if self.blocks_guarantee(&known.role, &known.resources, &lacking) {
+                let amounts = counted(&known.resources.without_allocation());
                 self.withdraw_offer(&offer, Rescind::Told);
                 lacking = lacking.saturating_sub(&amounts);
                 rescinded += 1;
@@ -125,14 +121,41 @@ impl ApplyContext<'_> {
         rescinded
     }
 
-    /// Returns the sum of all unsatisfied guarantees, minus the free resources of active agents.
-    fn lacking(&self) -> Quantities {
+    /// Returns true if an offer has resources that are `lacking`, and its role has no guarantee for any of its resources.
+    pub(super) fn blocks_guarantee(&self, role: &Role, offered: &Resources, lacking: &Quantities) -> bool {
+        let amounts = counted(&offered.without_allocation());
+        amounts.iter().any(|(kind, _)| !lacking.get(kind).is_zero()) && !self.has_guarantee(role, &amounts)
+    }
+
+    fn has_guarantee(&self, role: &Role, amounts: &Quantities) -> bool {
+        let quota = self.state.sharing.quotas.get(role.top_level());
+        quota
+            .is_some_and(|quota| amounts.iter().any(|(kind, _)| quota.guarantees().get_exact(kind).is_some()))
+    }
+
+    /// Returns the resources that the guarantees would lack if these offers were issued.
+    pub(super) fn lacking_after(&self, planned: &[OfferItem]) -> Quantities {
+        let mut taken = Quantities::default();
+        if self.state.quotas().all(|quota| quota.guarantees().is_empty()) {
+            return taken;
+        }
+        for item in planned {
+            let amounts = counted(&item.resources.without_allocation());
+            if !self.has_guarantee(&item.role, &amounts) {
+                taken = taken.saturating_add(&amounts);
+            }
+        }
+        self.lacking(taken)
+    }
+
+    /// Returns the sum of `taken` and all unsatisfied guarantees, minus the free resources of active agents.
+    fn lacking(&self, taken: Quantities) -> Quantities {
         let sharing = &self.state.sharing;
         let lacks = sharing.quotas.iter().map(|(role, quota)| match sharing.consumed.get(role) {
             Some(consumed) => quota.guarantees().saturating_sub(consumed),
             None => quota.guarantees().clone(),
         });
-        let lacking = lacks.fold(Quantities::default(), |sum, lack| sum.saturating_add(&lack));
+        let lacking = lacks.fold(taken, |sum, lack| sum.saturating_add(&lack));
         let free = self.state.agents().filter(|agent| agent.is_active());
         let free = free.map(|agent| counted(agent.available()));
         lacking.saturating_sub(&free.fold(Quantities::default(), |sum, free| sum.saturating_add(&free)))

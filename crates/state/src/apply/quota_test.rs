@@ -1,5 +1,7 @@
 //! Tests for quotas, priorities, whitelist and allocation policy.
 
+use std::sync::Arc;
+
 use mesarch_types::{
     BoundedRegex, Constraint, Constraints, Predicate, Priority, Quantities, Quota, Role, Selector, Weight,
     quota::PRIORITY_MAX,
@@ -165,6 +167,32 @@ fn a_guarantee_rescinds_offers_of_roles_without_guarantee() {
 }
 
 #[test]
+fn a_plan_from_before_a_change_respects_the_new_guarantees_and_whitelist() {
+    let guarantee = |text| {
+        Command::SetQuota(SetQuota { quotas: vec![quota("other", text, "")], force: true, there: None })
+    };
+    let whitelist = |host: Arc<str>| Command::SetWhitelist(SetWhitelist { hosts: Some([host].into()) });
+    let mut world = World::new();
+    let (agent, framework) = (world.agent(1), world.framework());
+    let host = world.state.agent(&agent).expect("registered").spec.hostname.clone();
+    let changes = [
+        (guarantee("cpus:1"), 1),
+        (guarantee("cpus:8"), 0),
+        (whitelist(host), 1),
+        (whitelist("another".into()), 0),
+    ];
+    for (change, offers) in changes {
+        let mut world = World::new();
+        assert_eq!((world.agent(1), world.framework()), (agent.clone(), framework.clone()));
+        let items = vec![world.offer_item(&framework, &agent, "cpus:1")];
+        let plan = IssueOffers { policy: world.state.policy_version(), items };
+        world.apply(change.clone());
+        world.apply(Command::IssueOffers(plan));
+        assert_eq!(world.state.offers().count(), offers, "{change:?}");
+    }
+}
+
+#[test]
 fn priorities_are_removed_with_their_framework() {
     let mut world = World::new();
     let framework = world.framework();
@@ -183,7 +211,7 @@ fn priorities_are_removed_with_their_framework() {
 }
 
 #[test]
-fn changes_of_whitelist_policy_and_weights_invalidate_plans() {
+fn changes_of_whitelist_policy_and_weights_raise_the_policy_version() {
     let mut world = World::new();
     assert_eq!((world.state.policy(), world.state.whitelist().is_none()), ("drf", true));
     let commands = [
