@@ -4,6 +4,8 @@
 //! hands over if it has a [`Trouble`], and another voter would do better:
 //!
 //! - Most troubles can be compared between the masters. If all have the same one, no master is better, and the leader stays.
+//! - A leader with a slow disk commits through its followers. While it does, it hands over only if the disk seems to hang,
+//!   and waits longer each time. Disks that all stop now and then would otherwise move the leadership in a circle.
 //! - Some troubles appear only while a master leads. A master that handed over because of one is *on probation*, and is
 //!   no successor for such a trouble. If all masters have it, each leads once, and the last one stays until a probation
 //!   ends. Probations grow, so the attempts become rare.
@@ -16,6 +18,12 @@ use mesarch_types::NodeId;
 
 /// Delay above which a master counts as sick. An fsync of one second stays below it.
 pub const DELAY_MAX: Duration = Duration::from_secs(2);
+/// Stall above which a long delay holds up the work.
+const WORK_WAITS_AFTER: Duration = Duration::from_secs(1);
+/// First and highest delay above which a leader hands over although no work waits. It doubles with each such handover.
+const HANG_LIMIT: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
+/// Time after such a handover at which [`HANG_LIMIT`] returns to its first value.
+const HANG_REMEMBERED_FOR: Duration = Duration::from_secs(600);
 /// Factor by which a successor must be faster than a leader with a long delay.
 const FASTER_BY: u32 = 3;
 /// Maximum time without a commit while entries wait, on a fast network with fast disks.
@@ -44,8 +52,10 @@ const REPEATED_PROBATION: (Duration, Duration) = (Duration::from_secs(60), Durat
 pub struct Vitals {
     /// Time that local work takes: the running or the last write to the log, or a request to Raft, whichever is longest.
     pub delay: Duration,
-    /// Time for which log entries have waited to be committed or applied, while none was. Followers count only entries
-    /// that they know to be committed.
+    /// Longest [`delay`](Self::delay) in the fastest quorum that this master reaches. [`Duration::MAX`] if it reaches none.
+    pub quorum_delay: Duration,
+    /// Time for which log entries have waited to be committed or applied, while none was, or a request has waited for Raft.
+    /// Followers count only entries that they know to be committed.
     pub stall: Duration,
     /// True if disk space, memory or file descriptors have reached their reserve.
     pub lacks_resources: bool,
@@ -73,6 +83,11 @@ impl Vitals {
             && !others.any(|other| self.misses_agents_of(other))
     }
 
+    /// Returns the longer one of this master's delay and that of its quorum.
+    fn longest_delay(&self) -> Duration {
+        self.delay.max(self.quorum_delay)
+    }
+
     fn works(&self) -> bool {
         self.delay <= DELAY_MAX && self.stall <= DELAY_MAX
     }
@@ -87,8 +102,11 @@ impl Vitals {
 /// Reason for a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {
-    /// [`Vitals::delay`] is too long.
-    #[error("this node takes more than {} s for a write to its disk, or for a step of Raft", DELAY_MAX.as_secs())]
+    /// [`Vitals::delay`] or [`Vitals::quorum_delay`] is too long.
+    #[error(
+        "a write to the disk takes more than {} s, on this node or in each majority that it reaches",
+        DELAY_MAX.as_secs()
+    )]
     Slow,
     /// [`Vitals::stall`] is too long.
     #[error("log entries wait, and this node commits or applies none")]
@@ -128,8 +146,6 @@ pub struct LeaderView<'a> {
     pub own: Vitals,
     /// The other voters that respond, the one with the longest log first.
     pub others: &'a [(NodeId, Vitals)],
-    /// Number of all voters.
-    pub voters: usize,
     /// Expected time to replicate an entry to a quorum: one round trip and one sync.
     pub round: Duration,
 }
@@ -153,6 +169,9 @@ pub struct HandoverRule {
     probation_ends: Duration,
     /// Length of the last probation that followed a young term; zero if the last one did not.
     repeated_probation: Duration,
+    /// The raised [`HANG_LIMIT`], and the time until which it applies.
+    raised_hang_limit: Duration,
+    raised_until: Duration,
 }
 
 impl HandoverRule {
@@ -163,7 +182,8 @@ impl HandoverRule {
 
     /// Decides whether to hand over. Call it several times per second; `view` is `None` while this master does not lead.
     pub fn decide(&mut self, now: Duration, view: Option<&LeaderView<'_>>) -> HandoverDecision {
-        let troubles = view.map(LeaderView::troubles).unwrap_or_default();
+        let hang_limit = if now < self.raised_until { self.raised_hang_limit } else { HANG_LIMIT.0 };
+        let troubles = view.map(|view| view.troubles(hang_limit)).unwrap_or_default();
         let (Some(view), Some(first)) = (view, troubles.first()) else {
             self.troubled_since = None;
             return HandoverDecision::Lead;
@@ -179,6 +199,10 @@ impl HandoverRule {
         };
         self.retry_at =
             now + if trouble == Trouble::LacksResources { RETRY_RESOURCES_AFTER } else { RETRY_AFTER };
+        if trouble == Trouble::Slow && view.own.stall <= WORK_WAITS_AFTER {
+            self.raised_hang_limit = (2 * hang_limit).min(HANG_LIMIT.1);
+            self.raised_until = now + HANG_REMEMBERED_FOR;
+        }
         if trouble.can_follow_leadership() {
             self.begin_probation(now, view.term_age.saturating_sub(troubled_for));
         }
@@ -198,27 +222,25 @@ impl HandoverRule {
 
 impl LeaderView<'_> {
     /// Returns the leader's troubles, the most serious one first.
-    fn troubles(&self) -> Vec<Trouble> {
+    fn troubles(&self, hang_limit: Duration) -> Vec<Trouble> {
         let misses_agents = self.others.iter().any(|(_, other)| self.own.misses_agents_of(other));
+        // A round includes the running writes. Without a limit, it would grow faster than the stall that they cause.
+        let round = self.round.min(DELAY_MAX);
+        let delay_max = if self.own.stall > WORK_WAITS_AFTER { DELAY_MAX } else { hang_limit };
         let all = [
-            (Trouble::Slow, self.own.delay > DELAY_MAX),
-            (Trouble::Stalled, self.own.stall > STALL_MAX + STALL_ROUNDS * self.round),
+            (Trouble::Slow, self.own.longest_delay() > delay_max),
+            (Trouble::Stalled, self.own.stall > STALL_MAX + STALL_ROUNDS * round),
             (Trouble::CutOff, misses_agents && self.term_age > AGENTS_GRACE),
             (Trouble::LacksResources, self.own.lacks_resources),
         ];
         all.into_iter().filter_map(|(trouble, is_present)| is_present.then_some(trouble)).collect()
     }
 
-    /// Returns the best voter without this trouble, if a working quorum exists that can elect it.
+    /// Returns the best voter without this trouble that reaches a working quorum. The leader need not reach that quorum.
     fn successor(&self, trouble: Trouble) -> Option<NodeId> {
-        let works = |other: &Vitals| match trouble {
-            Trouble::Slow => FASTER_BY * other.delay.max(other.stall) <= self.own.delay,
-            _ => other.works(),
-        };
-        let working: Vec<_> = self.others.iter().filter(|(_, other)| works(other)).collect();
-        if working.len() + usize::from(trouble != Trouble::Slow) <= self.voters / 2 {
-            return None;
-        }
+        let delay_max =
+            if trouble == Trouble::Slow { self.own.longest_delay() / FASTER_BY } else { DELAY_MAX };
+        let works = |other: &Vitals| other.longest_delay().max(other.stall) <= delay_max;
         let is_better = |other: &Vitals| match trouble {
             Trouble::Slow => true,
             Trouble::Stalled => !other.is_on_probation,
@@ -227,7 +249,7 @@ impl LeaderView<'_> {
             Trouble::LacksResources => !other.lacks_resources && !other.misses_agents_of(&self.own),
         };
         let all = || self.others.iter().map(|(_, other)| other).chain([&self.own]);
-        let better = working.into_iter().filter(|(_, other)| is_better(other));
+        let better = self.others.iter().filter(|(_, other)| works(other) && is_better(other));
         better.min_by_key(|(_, other)| !other.is_fit(all())).map(|(node, _)| *node)
     }
 }

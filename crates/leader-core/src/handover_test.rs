@@ -18,12 +18,17 @@ fn slow(delay_ms: u64) -> Vitals {
     Vitals { delay: ms(delay_ms), ..well() }
 }
 
+/// Returns the vitals of a leader whose work waits for its disk.
+fn blocked(delay_ms: u64) -> Vitals {
+    Vitals { stall: ms(1100), ..slow(delay_ms) }
+}
+
 fn stalled(stall_ms: u64) -> Vitals {
     Vitals { stall: ms(stall_ms), ..well() }
 }
 
 fn view(own: Vitals, others: &[(NodeId, Vitals)]) -> LeaderView<'_> {
-    LeaderView { term_age: ms(60_000), own, others, voters: 3, round: Duration::ZERO }
+    LeaderView { term_age: ms(60_000), own, others, round: Duration::ZERO }
 }
 
 /// Returns the decision after the view has stayed the same for a second.
@@ -40,13 +45,37 @@ fn decision(own: Vitals, others: &[Vitals]) -> HandoverDecision {
 
 #[test]
 fn a_slow_leader_hands_over_only_to_a_much_faster_quorum() {
-    assert_eq!(decision(slow(1900), &[well(), well()]), Lead);
-    assert_eq!(decision(slow(2100), &[well(), well()]), HandOver(Trouble::Slow, NodeId(2)));
-    assert_eq!(decision(slow(3100), &[slow(1000), slow(1000)]), HandOver(Trouble::Slow, NodeId(2)));
-    for others in [&[slow(2000), slow(2000)][..], &[well(), slow(2000)], &[well(), stalled(2000)], &[well()]]
-    {
-        assert_eq!(decision(slow(3000), others), NoSuccessor(Trouble::Slow), "{others:?}");
+    assert_eq!(decision(blocked(1900), &[well(), well()]), Lead);
+    assert_eq!(decision(blocked(2100), &[well(), well()]), HandOver(Trouble::Slow, NodeId(2)));
+    assert_eq!(decision(blocked(3100), &[slow(1000), slow(1000)]), HandOver(Trouble::Slow, NodeId(2)));
+    let in_slow_quorum = Vitals { quorum_delay: ms(2000), ..well() };
+    let alone = Vitals { quorum_delay: Duration::MAX, ..well() };
+    for other in [slow(2000), stalled(2000), in_slow_quorum, alone] {
+        assert_eq!(decision(blocked(3000), &[other, other]), NoSuccessor(Trouble::Slow), "{other:?}");
     }
+}
+
+#[test]
+fn a_leader_need_not_reach_the_quorum_of_its_successor() {
+    assert_eq!(decision(blocked(2100), &[well()]), HandOver(Trouble::Slow, NodeId(2)));
+    let needs_a_slow_follower = Vitals { quorum_delay: ms(2100), ..blocked(0) };
+    assert_eq!(decision(needs_a_slow_follower, &[slow(2100), well()]), HandOver(Trouble::Slow, NodeId(3)));
+}
+
+#[test]
+fn a_leader_that_commits_hands_over_only_if_its_disk_hangs_and_later_each_time() {
+    let others = [(NodeId(2), well()), (NodeId(3), well())];
+    let (mut rule, mut now) = (HandoverRule::default(), Duration::ZERO);
+    let hangs = [0, 10, 10, 10, 10, 10, 600].map(|pause| {
+        now += Duration::from_secs(pause);
+        rule.decide(now, None);
+        let hands_over = |seconds: &u64| {
+            now += ms(1000);
+            rule.decide(now, Some(&view(slow(seconds * 1000 + 1), &others))) != Lead
+        };
+        (0..100).find(hands_over).unwrap() - 1
+    });
+    assert_eq!(hangs, [4, 8, 16, 32, 64, 64, 4]);
 }
 
 #[test]
@@ -56,6 +85,8 @@ fn a_stall_is_measured_in_rounds_of_the_quorum() {
     assert_eq!(decision(stalled(2600), &[stalled(2600), stalled(2600)]), NoSuccessor(Trouble::Stalled));
     let others = [(NodeId(2), slow(1000)), (NodeId(3), slow(1000))];
     assert_eq!(confirmed(&LeaderView { round: ms(1300), ..view(stalled(5000), &others) }), Lead);
+    let with_hanging_write = LeaderView { round: ms(9000), ..view(stalled(9000), &others) };
+    assert_eq!(confirmed(&with_hanging_write), HandOver(Trouble::Stalled, NodeId(2)));
 }
 
 #[test]
@@ -85,8 +116,8 @@ fn a_master_on_probation_succeeds_only_a_leader_with_a_local_trouble() {
     let tried = Vitals { is_on_probation: true, ..well() };
     assert_eq!(decision(stalled(3000), &[tried, tried]), NoSuccessor(Trouble::Stalled));
     assert_eq!(decision(reached_by(0), &[tried, tried]), NoSuccessor(Trouble::CutOff));
-    assert_eq!(decision(slow(3000), &[tried, well()]), HandOver(Trouble::Slow, NodeId(3)));
-    assert_eq!(decision(slow(3000), &[tried, tried]), HandOver(Trouble::Slow, NodeId(2)));
+    assert_eq!(decision(blocked(3000), &[tried, well()]), HandOver(Trouble::Slow, NodeId(3)));
+    assert_eq!(decision(blocked(3000), &[tried, tried]), HandOver(Trouble::Slow, NodeId(2)));
 }
 
 #[test]

@@ -18,12 +18,15 @@ const HEALTHY_FOR: Duration = Duration::from_secs(6);
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
 /// Time after which a master notices that agents do not check in any more.
 const AGENTS_MISSED_AFTER: Duration = Duration::from_millis(2500);
+const PAUSE_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 enum Sickness {
     DiskHangs,
-    /// Each sync takes this long.
+    /// Each sync takes this long, and the leader's work waits for it.
     SlowDisk(Duration),
+    /// One sync in each [`PAUSE_EVERY`] takes this long, at another time on each master. No work waits for it.
+    DiskPauses(Duration),
     /// The master commits nothing while it leads, and looks healthy otherwise.
     CannotCommit,
     CutOffFromAgents,
@@ -62,7 +65,8 @@ pub(crate) fn play(seed: u64) -> Result<(), Violation> {
             return Err(play.violation("the leadership does not circle"));
         }
         let is_overdue = play.now > play.elected.max(HEALTHY_FOR) + REPLACED_WITHIN;
-        if is_overdue && play.is_sick[play.leader] && !are_all_sick {
+        let can_work = !play.is_sick[play.leader] || matches!(play.sickness, Sickness::DiskPauses(_));
+        if is_overdue && !can_work && !are_all_sick {
             return Err(play.violation("a sick leader is replaced"));
         }
     }
@@ -76,6 +80,7 @@ impl Play {
         let all = [
             Sickness::DiskHangs,
             slow,
+            Sickness::DiskPauses(Duration::from_millis(rng.between(2100, 8000))),
             Sickness::CannotCommit,
             Sickness::CutOffFromAgents,
             Sickness::Overloaded,
@@ -113,7 +118,14 @@ impl Play {
             if master == self.leader { sick_for.min(self.now - self.elected) } else { Duration::ZERO };
         match self.sickness {
             Sickness::DiskHangs => vitals.delay = sick_for,
-            Sickness::SlowDisk(sync) => vitals.delay = sick_for.min(sync),
+            Sickness::SlowDisk(sync) => {
+                (vitals.delay, vitals.stall) = (sick_for.min(sync), led_for.min(sync))
+            }
+            Sickness::DiskPauses(pause) => {
+                let shifted = sick_for + PAUSE_EVERY * master as u32 / self.rules.len() as u32;
+                let running = Duration::from_millis((shifted.as_millis() % PAUSE_EVERY.as_millis()) as u64);
+                vitals.delay = if running < pause { running } else { Duration::ZERO };
+            }
             Sickness::CannotCommit => vitals.stall = led_for,
             Sickness::CutOffFromAgents if sick_for > AGENTS_MISSED_AFTER => {
                 vitals.agents = AgentContacts::default()
@@ -129,7 +141,11 @@ impl Play {
     fn step(&mut self, latency: usize) {
         self.now += STEP;
         let voters = self.rules.len();
-        self.reports.push_back((0..voters).map(|master| self.vitals(master)).collect());
+        let mut report: Vec<Vitals> = (0..voters).map(|master| self.vitals(master)).collect();
+        let mut delays: Vec<Duration> = report.iter().map(|vitals| vitals.delay).collect();
+        delays.sort();
+        report.iter_mut().for_each(|vitals| vitals.quorum_delay = delays[voters / 2]);
+        self.reports.push_back(report);
         self.reports.drain(..self.reports.len().saturating_sub(latency));
         let leader = self.leader;
         let others = (0..voters).filter(|master| *master != leader);
@@ -138,7 +154,6 @@ impl Play {
             term_age: self.now - self.elected,
             own: self.vitals(leader),
             others: &others,
-            voters,
             round: Duration::ZERO,
         };
         for (master, rule) in self.rules.iter_mut().enumerate() {

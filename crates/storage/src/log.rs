@@ -97,6 +97,15 @@ impl Log {
         times.last_synced.max(times.latency())
     }
 
+    /// Starts a sync unless a write is running, so that [`Log::write_latency`] gets a new value. Does not wait.
+    pub fn sync_if_idle(&self) {
+        if self.shared.times.lock().busy_since.is_none() {
+            let (done, _) = oneshot::channel();
+            // A full queue has other writes.
+            drop(self.ops.try_send(Op::Sync(done)));
+        }
+    }
+
     /// Log id of the last entry, which may be purged or not yet on disk. `None` if there never was one.
     pub fn last(&self) -> Option<LogId> {
         let held = self.held();

@@ -59,6 +59,7 @@ pub(crate) enum Op {
     Meta(MetaKey, Vec<u8>, Option<SyncCallback>),
     Truncate(u64, SyncCallback),
     Purge(u64),
+    Sync(SyncCallback),
     /// Syncs all pending writes and stops the thread.
     Close(SyncCallback),
 }
@@ -238,6 +239,10 @@ impl Worker {
                 self.ordered(|backend| backend.truncate(from))
             }
             Op::Purge(upto) => self.ordered(|backend| backend.purge(upto)),
+            Op::Sync(done) => {
+                self.group.done.push(done);
+                Ok(())
+            }
             Op::Close(done) => {
                 self.group.done.push(done);
                 self.group.close = true;

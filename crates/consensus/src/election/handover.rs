@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, OptionFuture};
 use mesarch_fault_injection::{Fault, on};
-use mesarch_leader_core::{AgentContacts, HandoverDecision, HandoverRule, LeaderView, Trouble, Vitals};
+use mesarch_leader_core::{
+    AgentContacts, DELAY_MAX, HandoverDecision, HandoverRule, LeaderView, Trouble, Vitals,
+};
 use mesarch_storage::Types;
 use mesarch_types::NodeId;
 use openraft::RaftMetrics;
@@ -217,14 +219,20 @@ impl Supervisor {
             }
             let now = Instant::now();
             let raft_delay = asked_at.lock().map_or(Duration::ZERO, |at| now.duration_since(at));
+            let quorum_delay = self.control.election.borrow().quorum_delay(now);
             let vitals = Vitals {
                 delay: self.control.log.write_latency().max(raft_delay),
-                stall: self.stall(&mut timers, now),
+                quorum_delay,
+                stall: self.stall(&mut timers, now).max(raft_delay),
                 lacks_resources: self.full.borrow().is_some(),
                 agents: (self.count_agents)(),
                 is_on_probation: rule.is_on_probation(now - began),
             };
             self.control.election.send_modify(|state| state.vitals = vitals);
+            if vitals.delay > DELAY_MAX {
+                // In a quiet cluster, no other write would show that the disk has recovered.
+                self.control.log.sync_if_idle();
+            }
             if transfer.is_some() || on(Fault::HandoverSkipped) {
                 continue;
             }
@@ -262,8 +270,8 @@ impl Supervisor {
             (state.term_age(now), state.round(now))
         };
         let Some(term_age) = term_age else { return rule.decide(uptime, None) };
-        let (others, voters) = (self.control.other_voters(), self.control.members().voters.len());
-        rule.decide(uptime, Some(&LeaderView { term_age, own, others: &others, voters, round }))
+        let others = self.control.other_voters();
+        rule.decide(uptime, Some(&LeaderView { term_age, own, others: &others, round }))
     }
 
     async fn hand_over(&self, trouble: Trouble, to: NodeId) {

@@ -455,6 +455,15 @@ impl ElectionState {
         voters.into_iter().filter_map(move |node| Some((node, self.responsive(node, now)?)))
     }
 
+    /// Returns the value of [`Vitals::quorum_delay`].
+    pub(crate) fn quorum_delay(&self, now: Instant) -> Duration {
+        let delay = |node| match self.responsive(node, now) {
+            _ if node == self.me => Some(self.vitals.delay),
+            answer => answer.map(|answer| answer.vitals.delay),
+        };
+        lowest_of_quorum(&self.raft.voters, delay).unwrap_or(Duration::MAX)
+    }
+
     /// Returns the expected time to store something on a quorum: one round trip and one sync. Zero without a quorum.
     pub(crate) fn round(&self, now: Instant) -> Duration {
         let time = |node| match self.responsive(node, now) {

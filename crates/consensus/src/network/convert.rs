@@ -179,6 +179,7 @@ pub(crate) fn to_heartbeat(Heartbeat { term, claim, vitals }: Heartbeat) -> pb::
         term,
         claim,
         delay_ms: to_ms(vitals.delay),
+        quorum_delay_ms: to_ms(vitals.quorum_delay),
         stall_ms: to_ms(vitals.stall),
         lacks_resources: vitals.lacks_resources,
         recent_agents: vitals.agents.recent,
@@ -195,6 +196,7 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
     };
     let vitals = Vitals {
         delay: ms_of(message.delay_ms),
+        quorum_delay: ms_of(message.quorum_delay_ms),
         stall: ms_of(message.stall_ms),
         lacks_resources: message.lacks_resources,
         agents: AgentContacts { recent: message.recent_agents, steady: message.steady_agents },
@@ -298,6 +300,7 @@ mod tests {
         let agents = AgentContacts { recent: 4, steady: 3 };
         let vitals = Vitals {
             delay: ms_of(1),
+            quorum_delay: ms_of(5),
             stall: ms_of(2),
             lacks_resources: true,
             agents,

@@ -140,6 +140,46 @@ async fn an_idle_leader_with_a_hanging_disk_hands_over_and_knows_its_successor()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_leader_with_a_hanging_disk_hands_over_although_it_reaches_only_one_follower() {
+    let mut cluster = Cluster::start_wired(3, plain).await;
+    let (old, _) = settled(&cluster).await;
+    cluster.part(old, others(old)[0]).await;
+    set(&cluster, &[old], Fault::Hangs);
+    let term = cluster.handle(old).status().term;
+    let _stuck = cluster.handle(old).propose(term, command(1)).await;
+    cluster.commit_but(Some(old), 2).await;
+    set(&cluster, &[old], Fault::None);
+    cluster.halt_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_hands_over_if_its_only_quorum_has_a_hanging_disk() {
+    let mut cluster = Cluster::start_wired(5, plain).await;
+    let (old, term) = settled(&cluster).await;
+    let followers: Vec<u64> = (1..=5).filter(|node| *node != old).collect();
+    cluster.part(old, followers[0]).await;
+    cluster.part(old, followers[1]).await;
+    set(&cluster, &followers[2..3], Fault::Hangs);
+    let _stuck = cluster.handle(old).propose(term, command(1)).await;
+    cluster.commit_but(Some(old), 2).await;
+    set(&cluster, &followers, Fault::None);
+    cluster.halt_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_slow_sync_does_not_keep_a_node_from_taking_over_later() {
+    let mut cluster = Cluster::start(3, slow_timers).await;
+    let (old, _) = settled(&cluster).await;
+    set(&cluster, &[1, 2, 3], Fault::Slow(ms(2500)));
+    cluster.commit(1).await;
+    set(&cluster, &[1, 2, 3], Fault::None);
+    let [_, reached] = others(old);
+    cluster.nodes[&reached].agents.store(2, Ordering::Relaxed);
+    assert_eq!(cluster.leader_but(Some(old)).await.0, reached);
+    cluster.halt_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_succeeds_while_the_disk_of_the_leader_hangs() {
     let mut cluster = Cluster::start(3, slow_timers).await;
     let (old, _) = settled(&cluster).await;
