@@ -218,12 +218,12 @@ impl Allocator {
             let holder = self.clients.get(offer.client).framework;
             let demand = demands.entry(holder).or_insert_with(|| {
                 let wanting = self.clients.wanting.clone();
-                self.demand(slot, &self.rescinded_together(&offers, holder), wanting, holder)
+                self.demand(slot, &self.rescinded_together(slot, &offers, holder), wanting, holder)
             });
             let rivals = demand.rivals.iter().filter(|rival| self.is_wanted_by(offer, rival));
             let deadline = rivals.map(|rival| self.deadline(slot, offer, Some(rival.client), timeout)).min();
             if deadline.is_some_and(|deadline| deadline <= now) {
-                let mut together = self.rescinded_together(&offers, holder);
+                let mut together = self.rescinded_together(slot, &offers, holder);
                 together.retain(|offer| demand.rivals.iter().any(|rival| self.is_wanted_by(offer, rival)));
                 self.expire(slot, &together, &demand.rivals, timeout);
                 expired.extend(together.into_iter().map(|offer| offer.id));
@@ -234,11 +234,23 @@ impl Allocator {
         next
     }
 
-    /// The offers that expire together with an offer of `holder`: its other ones, and those of silent frameworks. Otherwise
-    /// a rival that needs the whole agent would only ever see parts of it.
-    fn rescinded_together(&self, offers: &[OutstandingOffer], holder: FrameworkIx) -> Vec<OutstandingOffer> {
+    /// The offers that expire together with an offer of `holder`: its other ones, those of silent frameworks, and overdue
+    /// ones. Otherwise a rival that needs the whole agent would only ever see parts of it.
+    fn rescinded_together(
+        &self,
+        slot: AgentIx,
+        offers: &[OutstandingOffer],
+        holder: FrameworkIx,
+    ) -> Vec<OutstandingOffer> {
+        let is_overdue = |offer: &OutstandingOffer| {
+            let timeout = self.config.offer_timeout.unwrap_or(Millis::FOREVER);
+            let regular = offer.issued.saturating_add(timeout.saturating_sub(offer.head_start));
+            regular.max(self.deadline(slot, offer, None, timeout)) <= self.now
+        };
         let is_included = |offer: &&OutstandingOffer| {
-            self.clients.get(offer.client).framework == holder || self.clients.silent.has(offer.client.0)
+            self.clients.get(offer.client).framework == holder
+                || self.clients.silent.has(offer.client.0)
+                || is_overdue(offer)
         };
         offers.iter().filter(is_included).cloned().collect()
     }
@@ -279,7 +291,7 @@ impl Allocator {
         if self.clients.silent.has(holder) {
             return trial.min(regular);
         }
-        let active_at = activity.renewed_at.max(activity.answered_at.unwrap_or_default());
+        let active_at = activity.renewed_at.max(activity.answered_at).unwrap_or_default();
         trial.max(active_at.saturating_add(timeout)).min(regular)
     }
 
@@ -293,7 +305,7 @@ impl Allocator {
     ) -> Demand {
         self.clients.of(holder).into_iter().for_each(|own| clients.clear(own.0));
         let mut demand = Demand { rivals: Vec::new(), filtered_until: Millis::FOREVER };
-        if clients.is_empty() || !self.is_offerable(slot) {
+        if clients.is_empty() {
             return demand;
         }
         let mut rivals: Vec<Rival> =
@@ -307,13 +319,13 @@ impl Allocator {
         self.book_in_quota(offers, -1);
         let frees_headroom = self.quotas.has_more_spare_than(&spare);
         let next_tick = self.config.tick(self.round.saturating_add(1));
-        let case = self.case(slot, self.now);
+        let (case, is_offerable) = (self.case(slot, self.now), self.is_offerable(slot));
         rivals.retain_mut(|rival| {
             let until = match case.in_any_stage(rival.client, &stock) {
                 Err(Ineligible { refusal: Refusal::Refused { until }, .. }) => until,
                 Err(Ineligible { refusal: Refusal::JustDeclined, .. }) => next_tick,
                 result => {
-                    rival.can_use_agent = result.is_ok();
+                    rival.can_use_agent = is_offerable && result.is_ok();
                     rival.lacks_headroom &= frees_headroom;
                     return rival.can_use_agent || rival.is_at_limit || rival.lacks_headroom;
                 }
@@ -419,7 +431,8 @@ impl Allocator {
         only.set(client.0);
         let mut found = Vec::new();
         for holder in holders {
-            let demand = self.demand(slot, &self.rescinded_together(&offers, holder), only.clone(), holder);
+            let demand =
+                self.demand(slot, &self.rescinded_together(slot, &offers, holder), only.clone(), holder);
             let mut own = offers.iter().filter(|offer| self.clients.get(offer.client).framework == holder);
             if own.any(|offer| demand.rivals.iter().any(|rival| self.is_wanted_by(offer, rival))) {
                 found.push(self.clients.frameworks[holder].id.clone());

@@ -41,8 +41,9 @@ pub(crate) struct Activity {
     pub(crate) responsiveness: Responsiveness,
     /// Time of the last ACCEPT or DECLINE.
     pub(crate) answered_at: Option<Millis>,
-    /// Time at which the framework last began to want offers, or revived them.
-    pub(crate) renewed_at: Millis,
+    /// First time since the last answer at which the framework began to want offers, or revived them. Later times do not
+    /// count, because a timer can send REVIVE for a scheduler that is stuck.
+    pub(crate) renewed_at: Option<Millis>,
 }
 
 /// The newest round of an agent. All sets contain clients.
@@ -173,7 +174,8 @@ impl Allocator {
     }
 
     fn note_answer(&mut self, framework: FrameworkIx) {
-        self.clients.frameworks[framework].activity.answered_at = Some(self.now);
+        let activity = &mut self.clients.frameworks[framework].activity;
+        (activity.answered_at, activity.renewed_at) = (Some(self.now), None);
         self.clients.set_responsiveness(framework, Responsiveness::Answers);
     }
 
@@ -213,7 +215,7 @@ impl Allocator {
         let now = self.now;
         for client in renewed.ones().map(ClientIx) {
             let framework = self.clients.get(client).framework;
-            self.clients.frameworks[framework].activity.renewed_at = now;
+            self.clients.frameworks[framework].activity.renewed_at.get_or_insert(now);
         }
         self.rounds.by_agent.retain(|_, round| {
             round.reset_backoff();

@@ -6,8 +6,8 @@ use mesarch_leader_core::{Config, Leader};
 use mesarch_state::{
     Command,
     command::{
-        AcceptOffers, DeclineOffers, FrameworkRoles, Launch, Refuse, SetQuota, Subscribe, TaskSpec,
-        ValidatedTask,
+        AcceptOffers, DeclineOffers, FrameworkRoles, Launch, Refuse, SetQuota, SetWhitelist, Subscribe,
+        TaskSpec, ValidatedTask,
     },
 };
 use mesarch_types::{Constraint, Constraints, FrameworkId, Millis, OfferId, Predicate, Quota, Selector};
@@ -277,6 +277,35 @@ fn a_worker_does_not_wait_for_frameworks_that_have_long_been_silent() {
 }
 
 #[test]
+fn a_timer_that_revives_offers_gives_silent_frameworks_no_extra_time() {
+    let mut cluster = cluster();
+    let mut silent: Vec<_> =
+        (0..10).map(|number| subscribe(&mut cluster, &format!("role-{number}"))).collect();
+    let worker = subscribe(&mut cluster, "worker");
+    silent.push(subscribe(&mut cluster, "role-10"));
+    let began = cluster.now.0;
+    while offers(&cluster, &worker).is_empty() {
+        assert!(cluster.now.0 - began < 20 * SECOND);
+        silent.iter().for_each(|framework| revive(&mut cluster, framework));
+        cluster.pass(SECOND / 4);
+    }
+}
+
+#[test]
+fn an_offer_of_an_agent_outside_the_whitelist_expires_if_it_keeps_quota() {
+    let mut cluster = cluster();
+    set_quota(&mut cluster, "eng", "", "cpus:4;mem:4096");
+    let silent = subscribe(&mut cluster, "eng");
+    cluster.register(2);
+    let held = cluster.state.offers().next().expect("one").agent.clone();
+    let free = cluster.state.agents().find(|agent| agent.id != held).expect("two").spec.hostname.clone();
+    cluster.command(Command::SetWhitelist(SetWhitelist { hosts: Some([free].into()) }));
+    assert_keeps_offers(&mut cluster, &silent);
+    let worker = subscribe(&mut cluster, "eng");
+    assert!(seconds_until_offer(&mut cluster, &worker) <= 11);
+}
+
+#[test]
 fn a_slow_framework_gets_the_whole_timeout_for_the_resources_of_an_expired_offer() {
     let mut cluster = cluster();
     subscribe(&mut cluster, "silent");
@@ -302,6 +331,22 @@ fn the_parts_of_an_agent_are_rescinded_together() {
     cluster.pass(SECOND);
     assert_eq!(offers(&cluster, &silent).len(), 2);
     assert_eq!(seconds_until_offer(&mut cluster, &large), 5);
+    assert_eq!(offered(&cluster, &large), "cpus:4;mem:4096");
+}
+
+#[test]
+fn the_offers_of_two_frameworks_are_rescinded_for_one_that_needs_both() {
+    let mut cluster = cluster();
+    for role in ["one", "other"] {
+        set_quota(&mut cluster, role, "", "cpus:2;mem:2048");
+        subscribe(&mut cluster, role);
+        cluster.pass(SECOND);
+    }
+    let large = subscribe_with(&mut cluster, "large", |command| {
+        let least = vec!["cpus:4".parse().expect("good")];
+        Arc::make_mut(&mut command.spec.rules).min_allocatable.insert("large".into(), least);
+    });
+    assert!(seconds_until_offer(&mut cluster, &large) <= 20);
     assert_eq!(offered(&cluster, &large), "cpus:4;mem:4096");
 }
 
