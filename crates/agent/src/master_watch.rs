@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use mesarch_client::{backoff::Backoff, with_causes};
 use mesarch_proto::link::{
@@ -42,6 +43,8 @@ use tonic::{
 /// The pauses are long because tens of thousands of agents may try at once, and the other masters suffice meanwhile.
 /// When the others report that the master leads again, the agent tries at once.
 const AWAY_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+/// See [`CheckInRequest::padding`].
+const CHECK_IN_PADDING: [u8; 2048] = [0; 2048];
 /// Time without expected news until a connection is probed. Each wait causes only one probe, because thousands of
 /// agents may wait for the same busy leader.
 pub(crate) const DOUBT_AFTER: Duration = Duration::from_secs(1);
@@ -286,7 +289,8 @@ async fn check_in(channel: Channel) -> Infallible {
     static PROCESS: LazyLock<u64> = LazyLock::new(rand::random);
     let mut client = AgentLinkClient::new(channel);
     loop {
-        let reply = client.check_in(CheckInRequest { process: *PROCESS }).await;
+        let request = CheckInRequest { process: *PROCESS, padding: Bytes::from_static(&CHECK_IN_PADDING) };
+        let reply = client.check_in(request).await;
         sleep(reply.map_or(CHECK_IN_RETRY, |reply| Duration::from_millis(reply.get_ref().next_ms))).await;
     }
 }

@@ -60,7 +60,7 @@ impl AgentLink for Service {
     }
 
     async fn check_in(&self, _: Request<CheckInRequest>) -> Result<Response<CheckInReply>, Status> {
-        Ok(Response::new(CheckInReply { next_ms: 60_000 }))
+        Ok(Response::new(CheckInReply { next_ms: 60_000, ..CheckInReply::default() }))
     }
 
     async fn watch_leader(

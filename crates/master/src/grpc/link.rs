@@ -127,7 +127,8 @@ impl Service {
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let agents = self.server.newest().state.counts().agents;
         let next = self.server.check_ins.check_in(nonce.ok_or(request.process), agents, Instant::now());
-        Ok(Response::new(CheckInReply { next_ms: next.as_millis() as u64 }.encode_to_vec().into()))
+        let reply = CheckInReply { next_ms: next.as_millis() as u64, padding: request.padding };
+        Ok(Response::new(reply.encode_to_vec().into()))
     }
 
     fn watch_leader(&self) -> Response<Outgoing<Bytes>> {

@@ -149,11 +149,9 @@ async fn a_master_at_which_the_agents_check_in_becomes_the_leader() {
     let client = crate::agent::link_client(cluster.address(follower)).await;
     crate::cluster::wait_for("the handover", || async {
         for process in [1, 2] {
-            client
-                .clone()
-                .check_in(mesarch_proto::link::CheckInRequest { process })
-                .await
-                .expect("an answer");
+            let request = mesarch_proto::link::CheckInRequest { process, padding: vec![0; 2000].into() };
+            let reply = client.clone().check_in(request).await.expect("an answer");
+            assert_eq!(reply.get_ref().padding.len(), 2000);
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         (cluster.leader().await == follower).then_some(())
