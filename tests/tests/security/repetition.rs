@@ -49,6 +49,7 @@ async fn repeat_all() -> Result<()> {
         "whitelist remove",
         &format!("members add {}", cluster.member(0)),
         "members promote 1",
+        "members transfer --to=1",
         "maintenance schedule elsewhere",
         "maintenance cancel elsewhere",
         "maintenance schedule elsewhere",
@@ -58,10 +59,11 @@ async fn repeat_all() -> Result<()> {
         &format!("reserve --agent={first} cpus(eng,admin):2 --request-id=a"),
         &format!("reserve --agent={first} cpus(eng,admin):2 --request-id=b"),
         &format!("unreserve --agent={first} cpus(eng,admin):1 --request-id=a"),
+        &format!("reserve --agent={first} cpus(eng,admin):1 --request-id=a"),
     ];
     twice(&cluster, &commands).await?;
-    wait_for("3 reserved cpus", async || {
-        (reserved_cpus(&cluster, &first).await.ok()? == Some(3.0)).then_some(())
+    wait_for("4 reserved cpus", async || {
+        (reserved_cpus(&cluster, &first).await.ok()? == Some(4.0)).then_some(())
     })
     .await?;
 

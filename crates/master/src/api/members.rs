@@ -188,7 +188,7 @@ impl From<MembershipError> for ApiError {
     }
 }
 
-/// Transfers the leadership to another master, or to one that the leader chooses.
+/// Transfers the leadership to another master, or to one that the leader chooses. Does nothing if `to` leads.
 pub(crate) async fn transfer_leader(
     server: &ServerContext,
     context: &RequestContext,
@@ -202,14 +202,15 @@ pub(crate) async fn transfer_leader(
     if let Some(to) = to.filter(has_failed) {
         return Err(ApiError::Conflict(format!("master {to} is not healthy; choose another one")));
     }
+    let operator = Operator::at_leader(server, context).await?;
+    if to == Some(NodeId(server.options.node_id)) {
+        return Ok(());
+    }
     // Afterwards this master cannot commit the note any more.
     let values = (
         format!("master {}", server.options.node_id),
         to.map_or("another master".to_owned(), |to| format!("master {to}")),
     );
-    Operator::at_leader(server, context)
-        .await?
-        .note("request_transfer", "leadership".to_owned(), values)
-        .await;
+    operator.note("request_transfer", "leadership".to_owned(), values).await;
     server.consensus.transfer(to).await.map_err(|error| ApiError::Conflict(error.to_string()))
 }

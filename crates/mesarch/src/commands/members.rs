@@ -138,6 +138,9 @@ async fn add(target: &Target, text: &str, timeout: Span) -> Result<()> {
     let mut report_at = Instant::now() + REPORT_EVERY;
     loop {
         let progress = progress(target, node).await;
+        if progress == Progress::Votes {
+            return print(&format!("master {node} {progress}\n"));
+        }
         if progress == Progress::CaughtUp {
             return print(&format!(
                 "master {node} is a learner and has caught up; next: mesarch members promote {node}\n"
@@ -159,6 +162,7 @@ async fn add(target: &Target, text: &str, timeout: Span) -> Result<()> {
 /// Replication progress of a new member.
 #[derive(Debug, PartialEq, Eq)]
 enum Progress {
+    Votes,
     CaughtUp,
     /// The leader is sending a snapshot of `bytes` bytes.
     Receives {
@@ -172,6 +176,7 @@ enum Progress {
 impl std::fmt::Display for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Self::Votes => f.write_str("is already a voter"),
             Self::CaughtUp => f.write_str("has caught up"),
             Self::Receives { sent, bytes } => {
                 let mb = |bytes: &u64| *bytes as f64 / 1e6;
@@ -193,6 +198,7 @@ async fn progress(target: &Target, node: u64) -> Progress {
 fn progress_in(reply: &MembersReply, node: u64) -> Progress {
     let named = |it: &&MemberHealth| it.member.as_ref().is_some_and(|member| member.node == node);
     match reply.members.iter().find(named) {
+        Some(MemberHealth { member: Some(Member { voter: true, .. }), .. }) => Progress::Votes,
         Some(it) if it.healthy == Some(true) && it.healthy_ms >= HEALTHY_FOR_MS => Progress::CaughtUp,
         Some(MemberHealth { snapshot_sent: Some(sent), snapshot_bytes: Some(bytes), .. }) => {
             Progress::Receives { sent: *sent, bytes: *bytes }
@@ -330,6 +336,11 @@ mod tests {
         assert_eq!(of(Some(true), 999, Some(1), Some(3)), Progress::Lags(3));
         assert_eq!(of(Some(false), 9_000, Some(1), Some(7_000)), Progress::Lags(7_000));
         assert!(matches!(of(Some(false), 9_000, None, None), Progress::Unknown(_)));
+        let voter = MemberHealth { member: member(4, true), ..MemberHealth::default() };
+        assert_eq!(
+            progress_in(&MembersReply { members: vec![voter], ..MembersReply::default() }, 4),
+            Progress::Votes
+        );
         assert!(matches!(progress_in(&MembersReply::default(), 4), Progress::Unknown(_)));
     }
 

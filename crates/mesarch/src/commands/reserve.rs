@@ -20,7 +20,7 @@ Examples:
 
 Resources are written name(role,principal):amount; the principal may be empty. Offers that contain the
 resources are rescinded. Resources that tasks use cannot be changed.
-Each command adds to the earlier ones, unless it has the --request-id of one of them.";
+Each command adds to the earlier ones, unless one of them had the same arguments and --request-id.";
 
 /// Maximum length of a request id, in bytes.
 const REQUEST_ID_BYTES_MAX: usize = 64;
@@ -34,7 +34,7 @@ pub(crate) struct Arguments {
     agent: String,
     /// Resources with their reservation
     resources: String,
-    /// Makes the command safe to repeat: it changes nothing if an earlier one with this id has taken effect [default: a new id]
+    /// Makes the command safe to repeat: it changes nothing if the same command with this id has taken effect [default: a new id]
     #[arg(long, value_name = "ID", value_parser = request_id)]
     request_id: Option<String>,
     #[command(flatten)]
@@ -74,7 +74,9 @@ pub(crate) fn run(arguments: &Arguments, direction: Direction, log: Option<&str>
         )));
     }
     let id = arguments.request_id.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-    let header = AsciiMetadataValue::try_from(&id)?;
+    // The masters compare only the id, the direction and the agent.
+    let header = format!("{id}:{:08x}", crc32c::crc32c(resources.to_string().as_bytes()));
+    let header = AsciiMetadataValue::try_from(header)?;
     let call = async {
         let message = ConvertRequest {
             agent: agent_id(&arguments.target, &arguments.agent).await?,
