@@ -6,8 +6,8 @@
 //! | holder | time |
 //! |---|---|
 //! | normally | [`Config::offer_timeout`](crate::Config::offer_timeout) |
-//! | the resources have returned because no rival used them | twice the previous time, up to [`BACKOFF_MAX`] |
 //! | it hoards | a fifth of the timeout |
+//! | the resources have returned because no rival used them | twice the previous time, up to [`BACKOFF_MAX`] |
 //! | it shows no sign of life, and a rival waits behind it after another offer has expired | a twentieth of the timeout |
 //!
 //! `responsiveness.rs` decides who gets the resources afterwards.
@@ -270,13 +270,10 @@ impl Allocator {
         let is_passed_on = round.is_open(now) && !round.expired.has(holder) && offer.issued >= round.began;
         let has_returned = round.holders.has(holder) && !is_passed_on;
         let hoards = self.clients.hoarding.has(holder);
-        let regular = if hoards && !rival_is_in(&self.clients.hoarding) {
-            after(part_of(timeout, HOARDER_DIVISOR))
-        } else if has_returned {
-            after(doubled(timeout, round.unused, BACKOFF_MAX.max(timeout)))
-        } else {
-            after(timeout)
-        };
+        let is_shortened = hoards && !rival_is_in(&self.clients.hoarding);
+        let first = if is_shortened { part_of(timeout, HOARDER_DIVISOR) } else { timeout };
+        let doublings = if has_returned { round.unused } else { 0 };
+        let regular = after(doubled(first, doublings, BACKOFF_MAX.max(timeout)));
         let is_on_trial = if is_passed_on {
             !rival_is_in(&round.expired) && !rival_is_in(&round.declined)
         } else {

@@ -236,6 +236,25 @@ fn a_hoarding_framework_comes_last_and_gets_less_time_until_it_answers() {
     }
 }
 
+#[test]
+fn the_time_of_a_hoarding_framework_doubles_while_others_decline() {
+    let mut cluster = cluster();
+    let silent = subscribe(&mut cluster, "silent");
+    let worker = subscribe(&mut cluster, "worker");
+    time_until_offer(&mut cluster, &worker);
+    launch(&mut cluster, &worker);
+    assert!(!offers(&cluster, &silent).is_empty());
+    let times = [(); 4].map(|()| {
+        let time = seconds_until_offer(&mut cluster, &worker);
+        decline_all(&mut cluster, &worker, 0);
+        time
+    });
+    assert_eq!(times, [2, 4, 8, 16]);
+    time_until_offer(&mut cluster, &worker);
+    launch(&mut cluster, &worker);
+    assert_eq!(seconds_until_offer(&mut cluster, &worker), 2);
+}
+
 /// Returns the time in which a worker launches ten tasks, one from each offer. `before` silent frameworks subscribe before
 /// the worker, and `after` subscribe after it.
 fn time_for_ten_tasks(before: usize, after: usize, role: fn(usize) -> String) -> (u64, u64) {
