@@ -81,6 +81,16 @@ async fn removed_after_admission() -> Result<()> {
     wait_for_voters(&cluster, &[1]).await
 }
 
+async fn wiped_after_admission() -> Result<()> {
+    let mut cluster = Cluster::start(1, 0, secure()).await?;
+    let new = interrupted_join(&mut cluster).await?;
+    std::fs::remove_dir_all(cluster.data_dir(new))?;
+    cluster.masters[new].forget_flag("--join");
+    give_token(&mut cluster, new).await?;
+    cluster.masters[new].start()?;
+    exits_with(&mut cluster.masters[new], 1, "such as --node-id 3").await
+}
+
 async fn token_removed() -> Result<()> {
     let mut cluster = Cluster::start(1, 0, secure()).await?;
     let new = interrupted_join(&mut cluster).await?;
@@ -137,6 +147,11 @@ async fn a_removed_learner_does_not_add_itself_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_admitted_master_can_be_removed_before_it_is_a_member() {
     removed_after_admission().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_admitted_node_id_is_refused_for_another_data_directory() {
+    wiped_after_admission().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -110,6 +110,9 @@ impl Operator<'_> {
         let problem = match members.all().find(|(id, _)| **id == node) {
             Some((_, member)) => format!("the master at {} has the node id {node}", member.client),
             None if security.is_retired(node.0) => format!("a removed master had the node id {node}"),
+            None if security.node_ids.contains_key(&node.0) => {
+                format!("a master with another data directory was admitted with the node id {node}")
+            }
             None => return Ok(()),
         };
         let used = members.all().map(|(id, _)| id.0).chain(security.node_ids.keys().copied());
