@@ -60,9 +60,11 @@ fn status(error: &anyhow::Error) -> u8 {
 }
 
 fn line(error: &anyhow::Error) -> String {
-    let parts = error.chain().map(|cause| cause.to_string().replace('\n', " "));
-    let advice = has_no_leader(error).then(|| NO_LEADER_HINT.to_owned());
-    let line = parts.chain(advice).collect::<Vec<_>>().join(": ");
+    let mut parts: Vec<_> = error.chain().map(|cause| cause.to_string().replace('\n', " ")).collect();
+    // Some errors of tonic have the text of their cause.
+    parts.dedup();
+    parts.extend(has_no_leader(error).then(|| NO_LEADER_HINT.to_owned()));
+    let line = parts.join(": ");
     // Raft and sled pass errors on only as text.
     if line.contains("Input/output error") { format!("{line}; {IO_ERROR_HINT}") } else { line }
 }
@@ -83,7 +85,7 @@ mod tests {
 
     #[test]
     fn causes_follow_on_the_same_line() {
-        let error = anyhow::anyhow!("no such\nfile").context("cannot start");
+        let error = anyhow::anyhow!("no such\nfile").context("no such file").context("cannot start");
         assert_eq!(line(&error), "cannot start: no such file");
     }
 

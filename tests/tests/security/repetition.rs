@@ -93,3 +93,15 @@ async fn repeat_all() -> Result<()> {
 async fn administrative_commands_succeed_twice_and_take_effect_once() {
     repeat_all().await.unwrap();
 }
+
+async fn frozen_leader() -> Result<()> {
+    let cluster = Cluster::start(3, 0, secure()).await?;
+    let frozen = cluster.wait_for_leader().await?;
+    cluster.masters[frozen].pause()?;
+    administer(&cluster, &["weights", "set", "eng=2"]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_that_a_frozen_leader_has_not_received_goes_to_the_next_one() {
+    frozen_leader().await.unwrap();
+}

@@ -182,9 +182,16 @@ async fn ask_leader<T>(
     let mut leader = operator.leader().await?;
     let mut redirects = 0;
     while redirects < REDIRECTS_MAX {
-        // Until they have elected another one, the masters name a leader that has just died. Nothing was sent to it.
+        // Until they have elected another one, the masters name a leader that has just died or hangs. Nothing was sent to it.
         let channel = loop {
-            match connect(&masters.access, &leader).await {
+            let connected = tokio::select! {
+                connected = connect(&masters.access, &leader) => connected,
+                next = operator.next_leader(&leader), if Instant::now() < deadline => {
+                    leader = next;
+                    continue;
+                }
+            };
+            match connected {
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(RECONNECT_PAUSE).await,
                 connected => break connected?,
             }
