@@ -219,8 +219,10 @@ async fn false_agent() -> Result<()> {
 async fn restore() -> Result<()> {
     let mut cluster = Cluster::start(1, 1, secure()).await?;
     let task = LongRunningTask::start_in(&cluster, "restored", 600.0).await?;
-    let (backup, key) = (cluster.dir().join("backup"), cluster.data_dir(0).join("security/cluster.key"));
-    administer(&cluster, &["snapshot", "save", &backup.display().to_string()]).await?;
+    let (backups, key) = (tempfile::tempdir()?, cluster.data_dir(0).join("security/cluster.key"));
+    let save = ["snapshot", "save", &backups.path().display().to_string(), "--keep=1"];
+    administer(&cluster, &save).await?;
+    let backup = std::fs::read_dir(&backups)?.next().context("a backup")??.path();
     cluster.masters[0].kill()?;
     cluster.restore_master(0, &backup)?;
     fails_with(&mut cluster.masters[0], "the cluster key is missing").await?;
@@ -228,6 +230,8 @@ async fn restore() -> Result<()> {
     cluster.masters[0].start()?;
     cluster.wait_until_complete().await?;
     task.check_runs().await?;
+    administer(&cluster, &save).await?;
+    ensure!(backup.exists(), "the backup of another incarnation stays");
 
     // The keys of a master replace a lost token.
     let mut reset = mesarch(&cluster.addresses()[0], &["user", "reset", "admin"])?;

@@ -49,7 +49,7 @@ impl Admin for Service {
             .await
             .map_err(|error| status(&error))?;
         let known = self.server.consensus.status();
-        Ok(Response::new(snapshot_download::stream_file(known.node.0, known.cluster, file)))
+        Ok(Response::new(snapshot_download::stream_file(&known, file)))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {

@@ -1,7 +1,7 @@
 //! Sends snapshots to clients, for backups.
 
 use futures::{StreamExt, stream, stream::BoxStream};
-use mesarch_consensus::{ClusterId, SnapshotFile};
+use mesarch_consensus::SnapshotFile;
 use mesarch_proto::admin::{SnapshotHeader, SnapshotPiece, snapshot_piece::Piece};
 use tonic::Status;
 
@@ -11,14 +11,15 @@ const PIECE_BYTES: usize = 1 << 20;
 pub(super) type ChunkStream = BoxStream<'static, Result<SnapshotPiece, Status>>;
 
 /// Returns a snapshot file as a stream: first a header, then the data.
-pub(super) fn stream_file(node: u64, cluster: Option<ClusterId>, file: SnapshotFile) -> ChunkStream {
+pub(super) fn stream_file(source: &mesarch_consensus::Status, file: SnapshotFile) -> ChunkStream {
     let last = file.meta().last_log_id;
     let header = SnapshotHeader {
         index: last.map_or(0, |last| last.index),
         term: last.map_or(0, |last| last.leader_id.term),
         bytes: file.bytes(),
-        node,
-        cluster: cluster.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default(),
+        node: source.node.0,
+        cluster: source.cluster.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default(),
+        incarnation: source.incarnation,
     };
     let first = stream::once(std::future::ready(Ok(piece(Piece::Header(header)))));
     first.chain(stream::unfold(Some((file, 0)), next_piece)).boxed()

@@ -1,7 +1,7 @@
 //! Names the backups in a directory, and deletes old ones.
 //!
-//! The name of a backup contains its cluster, and a backup displaces only those of the same cluster. A new cluster that was
-//! created by mistake must not delete the backups from which the real one can be restored.
+//! The name of a backup contains its [`Origin`], and a backup displaces only those of the same origin. Neither a cluster that
+//! was created by mistake nor old masters that return after a restore may delete the backups of the real cluster.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,20 +18,27 @@ pub(super) const UNFINISHED: &str = ".unfinished";
 /// Time without a change after which the command that wrote an unfinished backup has certainly ended.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60 * 60);
 
-/// The path for a backup of `cluster` that is saved now.
-pub(super) fn new_path(directory: &Path, cluster: ClusterId) -> PathBuf {
-    directory.join(format!("{}{}", Utc::now().format(NAME), suffix(cluster)))
+/// The cluster from which a backup was saved.
+#[derive(Clone, Copy)]
+pub(super) struct Origin {
+    pub(super) cluster: ClusterId,
+    pub(super) incarnation: u64,
 }
 
-fn suffix(cluster: ClusterId) -> String {
-    format!("-{cluster}.snapshot")
+/// The path for a backup that is saved now.
+pub(super) fn new_path(directory: &Path, origin: Origin) -> PathBuf {
+    directory.join(format!("{}{}", Utc::now().format(NAME), suffix(origin)))
 }
 
-/// The backups of `cluster` in a directory, oldest first. Omits those with a time in the future: a wrong clock has named them,
+fn suffix(Origin { cluster, incarnation }: Origin) -> String {
+    format!("-{cluster}-{incarnation}.snapshot")
+}
+
+/// The backups of `origin` in a directory, oldest first. Omits those with a time in the future: a wrong clock has named them,
 /// and they would displace newer ones.
-pub(super) fn list(directory: &Path, cluster: ClusterId) -> Result<Vec<PathBuf>> {
-    let mut backups = files(directory, |rest| rest == suffix(cluster))?;
-    let now = new_path(directory, cluster);
+pub(super) fn list(directory: &Path, origin: Origin) -> Result<Vec<PathBuf>> {
+    let mut backups = files(directory, |rest| rest == suffix(origin))?;
+    let now = new_path(directory, origin);
     backups.retain(|backup| *backup <= now);
     backups.sort();
     Ok(backups)
@@ -77,15 +84,17 @@ mod tests {
     #[test]
     fn only_old_backups_and_abandoned_files_are_deleted() {
         let directory = tempfile::tempdir().unwrap();
-        let (ours, theirs) = (ClusterId([1; 16]), ClusterId([2; 16]));
-        let name =
-            |day: &str, cluster, end: &str| format!("mesarch-{day}T000000.000Z{}{end}", suffix(cluster));
+        let ours = Origin { cluster: ClusterId([1; 16]), incarnation: 1 };
+        let theirs = Origin { cluster: ClusterId([2; 16]), ..ours };
+        let restored = Origin { incarnation: 2, ..ours };
+        let name = |day: &str, origin, end: &str| format!("mesarch-{day}T000000.000Z{}{end}", suffix(origin));
         let (now, long_ago) = (SystemTime::now(), SystemTime::UNIX_EPOCH);
         let table = [
             (new_path(directory.path(), ours).display().to_string(), now, true),
             (name("29990101", ours, ""), now, true),
             (name("20200101", ours, ""), long_ago, false),
             (name("20200101", theirs, ""), long_ago, true),
+            (name("20200101", restored, ""), long_ago, true),
             (name("20200101", ours, ".gz"), long_ago, true),
             ("mesarch-before-upgrade.snapshot".to_owned(), long_ago, true),
             (name("20200101", ours, "Ab3.unfinished"), long_ago, false),

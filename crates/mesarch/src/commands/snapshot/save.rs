@@ -32,7 +32,7 @@ pub(super) struct Arguments {
     /// File to write; it must not exist. With `-`, the checked backup goes to standard output, through a temporary file
     file: PathBuf,
     /// Treat FILE as a directory: add a backup with the time and the cluster in its name, and then delete all but the
-    /// newest N of this cluster
+    /// newest N of this cluster. Backups from before a restore are not deleted
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
     /// Read from the first master of --master that answers, even without a leader; the state may be out of date
@@ -63,11 +63,12 @@ async fn add_to_directory(arguments: &Arguments, directory: &Path, keep: NonZero
     let download = Download::begin(arguments).await?;
     let cluster = ClusterId::try_from(&download.header.cluster[..]).ok();
     let cluster = cluster.context("the master did not name its cluster; nothing was saved")?;
+    let origin = retention::Origin { cluster, incarnation: download.header.incarnation };
     // Later files stay, so that concurrent commands do not delete each other's backups.
-    let earlier = retention::list(directory, cluster)?;
+    let earlier = retention::list(directory, origin)?;
     // A lower number must free a full disk, but a failed backup must not cost a good one.
     retention::delete_oldest(&earlier, keep.get())?;
-    download.write_to(&retention::new_path(directory, cluster)).await?;
+    download.write_to(&retention::new_path(directory, origin)).await?;
     retention::delete_oldest(&earlier, keep.get() - 1)
 }
 
