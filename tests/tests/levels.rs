@@ -1,15 +1,14 @@
 //! Feature levels: the cluster switches to the new level by itself when the last old master has been upgraded.
 //!
-//! Masters with a flag that limits their feature level represent old masters.
+//! New masters are those that may use the next level, which only debug builds have.
 
 use anyhow::{Result, ensure};
-use mesarch_testkit::{Cluster, Settings, wait_for};
+use mesarch_testkit::{Cluster, Settings, skip, wait_for};
 
 use crate::support::admin::{make_leader, set_weight, status};
 
-const OLD: &str = "--feature-level-max=7";
-const OLD_LEVEL: u32 = mesarch_state::FEATURE_LEVEL_MIN;
-const NEW_LEVEL: u32 = mesarch_state::FEATURE_LEVEL_MAX;
+const OLD_LEVEL: u32 = mesarch_state::FEATURE_LEVEL_MAX;
+const NEW_LEVEL: u32 = OLD_LEVEL + 1;
 
 async fn levels(cluster: &Cluster) -> Option<Vec<u32>> {
     let mut levels = Vec::new();
@@ -33,11 +32,15 @@ async fn restart(cluster: &mut Cluster, who: usize) -> Result<()> {
 }
 
 async fn rolling_upgrade() -> Result<()> {
-    let settings = Settings { master_flags: vec![OLD.to_owned()], ..Settings::default() };
-    let mut cluster = Cluster::start(3, 0, settings).await?;
+    if !mesarch_state::FEATURE_LEVELS.contains(&NEW_LEVEL) {
+        skip("only a debug build has a next feature level");
+        return Ok(());
+    }
+    let new = format!("--feature-level-max={NEW_LEVEL}");
+    let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
     wait_for_levels(&cluster, OLD_LEVEL).await?;
     for who in 0..3 {
-        cluster.masters[who].forget_flag(OLD);
+        cluster.masters[who].add_flag(&new);
         restart(&mut cluster, who).await?;
         // The leader asks all others for their levels. Here the leader is a master that knows the new level.
         make_leader(&cluster, who).await?;
@@ -62,7 +65,7 @@ async fn rolling_upgrade() -> Result<()> {
     for master in &mut cluster.masters {
         master.kill()?;
         // From now on the flag has no effect, because the cluster already uses the new level.
-        master.add_flag(OLD);
+        master.forget_flag(&new);
         master.start()?;
     }
     cluster.wait_for_leader().await?;

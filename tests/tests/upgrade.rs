@@ -1,13 +1,13 @@
 //! Rolling upgrade under load: masters and agents are restarted one by one with the new version. One of each goes back
 //! to the old version in between.
 //!
-//! By default, masters with a flag that limits their feature level represent the old version. `cargo xtask
-//! upgrade-test` builds a real old version and passes its path in `MESARCH_UPGRADE_FROM`.
+//! In a debug build, the new masters may use the next feature level. By default, the old version is the same program.
+//! `cargo xtask upgrade-test` builds a real old version and passes its path in `MESARCH_UPGRADE_FROM`.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_state::FEATURE_LEVEL_MAX;
+use mesarch_state::FEATURE_LEVELS;
 use mesarch_testkit::{Cluster, Node, Settings, cluster::binary, wait_for};
 
 use crate::support::admin::status;
@@ -15,10 +15,7 @@ use crate::support::allocation::check_allocation;
 use crate::support::long_running_task::LongRunningTask;
 use crate::support::task_load::TaskLoad;
 
-/// Flag of masters that represent an old version.
-const OLDER: &str = "--feature-level-max=7";
-/// Flag of new agents that keeps the executors of an old version.
-const WITHOUT_TOKENS: &str = "--executor-auth=optional";
+const NEW_LEVEL: u32 = *FEATURE_LEVELS.end();
 /// Environment variable with the path of an old version's binary.
 const FROM: &str = "MESARCH_UPGRADE_FROM";
 
@@ -29,27 +26,14 @@ struct Versions {
 
 impl Versions {
     fn set(&self, node: &mut Node, newer: bool) -> Result<()> {
-        match &self.older {
-            Some(older) => {
-                node.run_program(if newer { binary()? } else { older.clone() });
-                node.forget_flag(WITHOUT_TOKENS);
-                if newer && node.name.starts_with("agent") {
-                    node.add_flag(WITHOUT_TOKENS);
-                }
-            }
-            None => {
-                node.forget_flag(OLDER);
-                if !newer {
-                    node.add_flag(OLDER);
-                }
-            }
+        if let Some(older) = &self.older {
+            node.run_program(if newer { binary()? } else { older.clone() });
+        }
+        node.forget_flag("--feature-level-max");
+        if newer && node.name.starts_with("master") {
+            node.add_flag(&format!("--feature-level-max={NEW_LEVEL}"));
         }
         Ok(())
-    }
-
-    fn flags(&self) -> Vec<String> {
-        let older = self.older.is_none().then_some(OLDER);
-        older.into_iter().chain(["--allocation-interval=200ms"]).map(str::to_owned).collect()
     }
 }
 
@@ -65,7 +49,7 @@ impl Scene {
     async fn start() -> Result<Self> {
         let versions = Versions { older: std::env::var_os(FROM).map(PathBuf::from) };
         let settings = Settings {
-            master_flags: versions.flags(),
+            master_flags: vec!["--allocation-interval=200ms".to_owned()],
             agent_flags: vec!["--resources=cpus:4;mem:2048".to_owned()],
             program: versions.older.clone(),
             ..Settings::default()
@@ -112,9 +96,7 @@ impl Scene {
         say(&format!("{}: {}, after {ran} tasks, each run once to its end", agent.name, step(newer)));
         let ended = agent.terminate().await?;
         ensure!(ended.success(), "{} ended with {ended}", agent.name);
-        if self.versions.older.is_some() {
-            self.versions.set(agent, newer)?;
-        }
+        self.versions.set(agent, newer)?;
         // Before the leader notices the agent's end, new frameworks could receive offers that are about to be
         // rescinded.
         self.cluster.wait_until_ready().await?;
@@ -148,7 +130,7 @@ impl Scene {
 
     /// Checks that the old version refuses a log with the new feature level, and that its error names both levels.
     async fn check_no_way_back(&mut self, who: usize) -> Result<()> {
-        if self.versions.older.is_none() || self.old_level == FEATURE_LEVEL_MAX {
+        if self.versions.older.is_none() || self.old_level == NEW_LEVEL {
             return Ok(());
         }
         let master = &mut self.cluster.masters[who];
@@ -210,11 +192,9 @@ async fn upgrade() -> Result<()> {
     scene.restart_agent(host, true).await?;
     scene.check_still_old().await?;
     scene.restart(order[0], true).await?;
-    wait_for("the new level everywhere", async || {
-        (scene.levels().await? == [FEATURE_LEVEL_MAX; 3]).then_some(())
-    })
-    .await?;
-    say(&format!("all are on level {FEATURE_LEVEL_MAX}"));
+    wait_for("the new level everywhere", async || (scene.levels().await? == [NEW_LEVEL; 3]).then_some(()))
+        .await?;
+    say(&format!("all are on level {NEW_LEVEL}"));
     scene.check_no_way_back(order[0]).await?;
     scene.check().await?;
     scene.load.settle().await?;

@@ -309,8 +309,7 @@ impl Options {
 
     /// Parses resources. Those without a role get [`Options::default_role`].
     pub(crate) fn parse_in_default_role(&self, text: &str) -> Result<Resources, InvalidOptions> {
-        // An agent of an earlier version may have a longer role than new roles.
-        let role = Role::parse_unlimited(&self.default_role)
+        let role = Role::parse(&self.default_role)
             .map_err(|error| InvalidOptions::DefaultRole(error.to_string()))?;
         resource_flag::parse(text, &role).map_err(InvalidOptions::Resources)
     }

@@ -134,8 +134,7 @@ fn obstacle(
 ) -> Option<String> {
     let why = match answer {
         Ok((Some(cluster), _)) => format!("already belongs to cluster {cluster}"),
-        // Older versions do not report their address for clients.
-        Ok((None, client)) if client.is_empty() || port_of(&client) == port_of(&info.client) => return None,
+        Ok((None, client)) if port_of(&client) == port_of(&info.client) => return None,
         Ok((None, client)) => format!("serves clients at {client}, not at {}", info.client),
         Err(CallError::Refused(refusal)) => format!("is another one: {refusal}"),
         Err(_) => "does not answer".to_owned(),
@@ -183,7 +182,7 @@ mod tests {
         let info = NodeInfo { raft: "h:5052".into(), client: "h:5050".into() };
         let why = |answer| obstacle(NodeId(2), &info, answer).unwrap_or_default();
         let blank = |client: &str| Ok((None, client.to_owned()));
-        assert_eq!([why(blank("10.0.0.2:5050")), why(blank(""))], ["", ""]);
+        assert_eq!(why(blank("10.0.0.2:5050")), "");
         assert!(why(blank("10.0.0.2:5051")).contains("serves clients at 10.0.0.2:5051, not at h:5050"));
         assert!(why(Ok((Some(ClusterId([7; 16])), String::new()))).contains("already belongs to cluster"));
         assert!(why(Err(CallError::Deadline)).contains("master 2 at h:5052 does not answer"));

@@ -181,7 +181,7 @@ impl Links {
         match verdict {
             AttachDecision::Agreed { spec } => {
                 let Attach { agent, stored, spec: full, nonce, .. } = hello;
-                let nonce = context.state.stores_nonces().then_some(nonce);
+                let nonce = Some(nonce);
                 self.ask(
                     link,
                     agent.clone(),
@@ -226,7 +226,7 @@ impl Links {
         };
         let (agent, spec, stored, how) = (agent.clone(), spec.clone(), *stored, *how);
         let peer = session.peer.clone();
-        let nonce = context.state.stores_nonces().then_some(peer.nonce);
+        let nonce = Some(peer.nonce);
         self.ask(link, agent.clone(), peer, Phase::Asking { how, spec: spec.clone(), stored });
         for task in &mut inventory.tasks {
             if is_partition_unaware(context.state, &task.framework) {

@@ -1,15 +1,12 @@
 //! Validates the FrameworkInfo of SUBSCRIBE and UPDATE_FRAMEWORK.
 //!
 //! The scheduler receives errors as an ERROR event after SUBSCRIBE, and as the response to UPDATE_FRAMEWORK.
-//!
-//! A running framework may keep everything that its stored description has, even above limits that an earlier version did
-//! not have. Otherwise, it could not subscribe again and would lose its tasks.
 
 use std::collections::BTreeSet;
 
-use mesarch_mesos_api::convert::{InvalidRules, ParseRole, constraints_from_v1, min_allocatable_from_v1};
+use mesarch_mesos_api::convert::{InvalidRules, constraints_from_v1, min_allocatable_from_v1};
 use mesarch_proto::mesos::v1::{self, framework_info::capability::Type, scheduler::OfferConstraints};
-use mesarch_state::command::{FrameworkSpec, OfferRules};
+use mesarch_state::command::OfferRules;
 use mesarch_types::{InvalidRole, Role, valid_text_id};
 use prost::Message;
 
@@ -60,9 +57,8 @@ pub(crate) struct SubscribeOptions {
     pub(crate) rules: OfferRules,
 }
 
-/// Validates a SUBSCRIBE or UPDATE_FRAMEWORK call. `stored` is the present description of a running framework.
+/// Validates a SUBSCRIBE or UPDATE_FRAMEWORK call.
 pub(crate) fn validate(
-    stored: Option<&FrameworkSpec>,
     info: &v1::FrameworkInfo,
     suppressed_roles: &[String],
     constraints: Option<&OfferConstraints>,
@@ -75,55 +71,37 @@ pub(crate) fn validate(
     if bytes > FRAMEWORK_BYTES_MAX {
         return Err(InvalidFramework::TooLarge(bytes));
     }
-    let parse = |role: &str| match stored.is_some_and(|stored| has_role(stored, role)) {
-        true => Ok(Role::from(role)),
-        false => Role::parse(role),
-    };
-    let roles = roles(info, &parse, stored.map_or(0, |stored| stored.roles.len()))?;
+    let roles = roles(info)?;
     let timeout = info.failover_timeout();
     if !timeout.is_finite() || timeout.abs() > DURATION_SECONDS_MAX {
         return Err(InvalidFramework::FailoverTimeout(timeout.to_string()));
     }
-    let constraints = constraints.map(|all| constraints_from_v1(all, &parse)).transpose()?;
-    let amounts = stored.map_or(0, |stored| count_amounts(&stored.rules));
+    let constraints = constraints.map(constraints_from_v1).transpose()?;
     let rules = OfferRules {
         constraints: constraints.unwrap_or_default(),
-        min_allocatable: min_allocatable_from_v1(&info.offer_filters, &parse, amounts)?,
+        min_allocatable: min_allocatable_from_v1(&info.offer_filters)?,
     };
     Ok(SubscribeOptions { suppressed: suppressed(suppressed_roles, &roles)?, rules })
 }
 
-fn has_role(stored: &FrameworkSpec, role: &str) -> bool {
-    let OfferRules { constraints, min_allocatable } = &*stored.rules;
-    stored.roles.contains(role) || constraints.contains_key(role) || min_allocatable.contains_key(role)
-}
-
-fn count_amounts(rules: &OfferRules) -> usize {
-    rules.min_allocatable.values().flatten().map(|alternative| alternative.iter().len()).sum()
-}
-
-/// Returns the roles of the framework. `accepted` is the number of roles that it already has.
-fn roles(
-    info: &v1::FrameworkInfo,
-    parse: ParseRole<'_>,
-    accepted: usize,
-) -> Result<BTreeSet<Role>, InvalidFramework> {
+/// Returns the roles of the framework.
+fn roles(info: &v1::FrameworkInfo) -> Result<BTreeSet<Role>, InvalidFramework> {
     let multi_role = info.capabilities.iter().any(|one| one.r#type == Some(Type::MultiRole as i32));
     if !multi_role {
         return match info.roles.is_empty() {
-            true => Ok(BTreeSet::from([parse(info.role())?])),
+            true => Ok(BTreeSet::from([Role::parse(info.role())?])),
             false => Err(InvalidFramework::RolesWithoutMultiRole),
         };
     }
     if info.role.is_some() {
         return Err(InvalidFramework::RoleWithMultiRole);
     }
-    if info.roles.len() > ROLES_MAX.max(accepted) {
+    if info.roles.len() > ROLES_MAX {
         return Err(InvalidFramework::TooManyRoles(info.roles.len()));
     }
     let mut roles = BTreeSet::new();
     for role in &info.roles {
-        if !roles.insert(parse(role)?) {
+        if !roles.insert(Role::parse(role)?) {
             return Err(InvalidFramework::DuplicateRole(role.clone()));
         }
     }
@@ -141,10 +119,8 @@ fn suppressed(list: &[String], roles: &BTreeSet<Role>) -> Result<BTreeSet<Role>,
 #[cfg(test)]
 mod tests {
     use mesarch_proto::mesos::v1::{FrameworkId, FrameworkInfo, scheduler::call::Subscribe};
-    use mesarch_types::Scalar;
 
     use super::*;
-    use crate::spec_conversion::framework_spec;
 
     fn check(change: impl FnOnce(&mut Subscribe), expect: Result<(), &str>) {
         let multi = v1::framework_info::Capability { r#type: Some(Type::MultiRole as i32) };
@@ -156,7 +132,7 @@ mod tests {
         let mut subscribe = Subscribe { framework_info: info, ..Default::default() };
         change(&mut subscribe);
         let constraints = subscribe.offer_constraints.as_ref();
-        let validated = validate(None, &subscribe.framework_info, &subscribe.suppressed_roles, constraints);
+        let validated = validate(&subscribe.framework_info, &subscribe.suppressed_roles, constraints);
         match (validated, expect) {
             (Ok(_), Ok(())) => {}
             (Err(error), Err(text)) => assert!(error.to_string().contains(text), "{error} instead of {text}"),
@@ -198,39 +174,5 @@ mod tests {
         check(|s| s.framework_info = old(None), Ok(()));
         check(|s| s.framework_info = old(Some("a")), Ok(()));
         check(|s| s.framework_info = old(Some("a b")), Err("whitespace"));
-    }
-
-    #[test]
-    fn a_running_framework_keeps_what_exceeds_newer_limits() {
-        let deep = vec!["a"; 40].join("/");
-        let zeros = (0..5001).map(|kind| (kind.to_string(), v1::value::Scalar { value: 0.0 })).collect();
-        let least = v1::offer_filters::MinAllocatableResources {
-            quantities: vec![v1::offer_filters::ResourceQuantities { quantities: zeros }],
-        };
-        let filters = v1::OfferFilters { min_allocatable_resources: Some(least) };
-        let info = FrameworkInfo {
-            roles: (0..1001).map(|number| number.to_string()).chain([deep.clone()]).collect(),
-            capabilities: vec![v1::framework_info::Capability { r#type: Some(Type::MultiRole as i32) }],
-            offer_filters: [(deep.clone(), filters.clone())].into(),
-            ..Default::default()
-        };
-        assert!(validate(None, &info, &[], None).is_err());
-        let amounts = (0..5001).map(|kind| (kind.to_string().into(), Scalar::ZERO)).collect();
-        let rules = OfferRules {
-            min_allocatable: [(Role::from(deep.as_str()), vec![amounts])].into(),
-            ..Default::default()
-        };
-        let stored = framework_spec(info.clone(), rules.clone());
-        assert_eq!(validate(Some(&stored), &info, &[], None).expect("unchanged").rules, rules);
-
-        let refused = |change: &dyn Fn(&mut FrameworkInfo)| {
-            let mut info = info.clone();
-            change(&mut info);
-            validate(Some(&stored), &info, &[], None).expect_err("more than before").to_string()
-        };
-        assert!(refused(&|info| info.roles.push("new".into())).contains("1003 roles"));
-        assert!(refused(&|info| info.roles[0] = deep.clone() + "/a").contains("41 components"));
-        let more = refused(&|info| drop(info.offer_filters.insert("0".into(), filters.clone())));
-        assert!(more.contains("10002 amounts"), "{more}");
     }
 }

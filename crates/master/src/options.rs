@@ -14,7 +14,7 @@ use mesarch_http_server::{InvalidPort, PortOptions};
 use mesarch_leader_core::Config;
 use mesarch_mesos_api::{MasterIdentity, url::authority};
 use mesarch_security::{JoinToken, MachineRole, SecurityMode};
-use mesarch_state::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, LEVEL_SECURITY, POLICY_DEFAULT};
+use mesarch_state::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, FEATURE_LEVELS, POLICY_DEFAULT};
 use mesarch_types::{Millis, Quantities, ResourceTextError};
 use serde::{Deserialize, Serialize};
 
@@ -193,10 +193,6 @@ pub enum OptionsError {
     #[error("join: {0}")]
     Join(&'static str),
     #[error(
-        "feature_level_max must be at least {LEVEL_SECURITY} unless the master runs with --insecure or --accept-insecure"
-    )]
-    SecurityLevel,
-    #[error(
         "{setting} is the unspecified address {address}: set advertise to the name or address that other machines use"
     )]
     Unspecified { setting: &'static str, address: IpAddr },
@@ -214,7 +210,7 @@ pub enum OptionsError {
         STATE_DIGEST_INTERVAL_MS.end()
     )]
     StateDigestInterval,
-    #[error("feature_level_max must be from {FEATURE_LEVEL_MIN} to {FEATURE_LEVEL_MAX}")]
+    #[error("feature_level_max must be from {FEATURE_LEVEL_MIN} to {}", FEATURE_LEVELS.end())]
     FeatureLevelMax,
     #[error("initial_masters: node {node}: {address:?} is not host:port")]
     InitialMasterAddress { node: u64, address: String },
@@ -248,9 +244,6 @@ impl Options {
     }
 
     fn check_security(&self) -> Result<(), OptionsError> {
-        if self.security == SecurityMode::Required && self.feature_level_max < LEVEL_SECURITY {
-            return Err(OptionsError::SecurityLevel);
-        }
         let Some(token) = &self.join else { return Ok(()) };
         Err(OptionsError::Join(match () {
             () if token.role != MachineRole::Master => {
@@ -286,7 +279,7 @@ impl Options {
         if !STATE_DIGEST_INTERVAL_MS.contains(&self.state_digest_interval_ms) {
             return Err(OptionsError::StateDigestInterval);
         }
-        if !(FEATURE_LEVEL_MIN..=FEATURE_LEVEL_MAX).contains(&self.feature_level_max) {
+        if !FEATURE_LEVELS.contains(&self.feature_level_max) {
             return Err(OptionsError::FeatureLevelMax);
         }
         Ok(())
@@ -425,7 +418,6 @@ mod tests {
         check(|o| o.listen = remote, Ok(()));
         check(|o| o.listen = any, Err("set advertise"));
         check(|o| (o.listen, o.advertise) = (any, Some("m1".into())), Ok(()));
-        check(|o| o.feature_level_max = LEVEL_SECURITY - 1, Err("--insecure"));
         check(|o| o.advertise = Some("m1:5050".into()), Err("without port"));
         check(|o| o.advertise = Some("::1".into()), Ok(()));
         check(|o| o.election_min_ms = 50, Err("election_min_ms"));
@@ -436,8 +428,8 @@ mod tests {
         check(|o| o.state_digest_interval_ms = 99, Err("state_digest_interval_ms must be from 100"));
         check(|o| o.state_digest_interval_ms = 86_400_001, Err("to 86400000"));
         check(|o| o.feature_level_max = FEATURE_LEVEL_MIN - 1, Err("feature_level_max must be from"));
-        check(|o| o.feature_level_max = FEATURE_LEVEL_MAX + 1, Err("feature_level_max"));
-        check(|o| (o.feature_level_max, o.security) = (FEATURE_LEVEL_MIN, SecurityMode::Off), Ok(()));
+        check(|o| o.feature_level_max = FEATURE_LEVELS.end() + 1, Err("feature_level_max"));
+        check(|o| o.feature_level_max = FEATURE_LEVEL_MIN, Ok(()));
         check(|o| o.allocation_interval_ms = 0, Err("allocation_interval"));
         check(
             |o| o.min_allocatable_resources = "cpus:1|mem".into(),

@@ -3,7 +3,7 @@
 //! A new command does not compile without a row here. Its permission is in `security/authorization.rs`.
 
 use mesarch_consensus::ReserveUse;
-use mesarch_state::{Command, FEATURE_LEVEL_MIN, LEVEL_SECURITY, command::AuditSubject};
+use mesarch_state::{Command, FEATURE_LEVEL_MIN, command::AuditSubject};
 
 /// Requirements of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,13 +84,13 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::MarkAgentGone(_)
         | Command::SetSchedule(_)
         | Command::StartMaintenance(_)
-        | Command::StopMaintenance(_) => (FEATURE_LEVEL_MIN, ReserveUse::All),
-        Command::Secure(_) => (LEVEL_SECURITY, ReserveUse::All),
+        | Command::StopMaintenance(_)
+        | Command::Secure(_) => (FEATURE_LEVEL_MIN, ReserveUse::All),
         Command::Audited(audited) => match &audited.subject {
             AuditSubject::Command(command) | AuditSubject::Once(command) => {
-                (requirements(command).level.max(LEVEL_SECURITY), ReserveUse::All)
+                (requirements(command).level, ReserveUse::All)
             }
-            AuditSubject::Note { .. } => (LEVEL_SECURITY, ReserveUse::All),
+            AuditSubject::Note { .. } => (FEATURE_LEVEL_MIN, ReserveUse::All),
         },
     };
     Requirements { level, reserve }

@@ -237,7 +237,7 @@ impl Machine for MasterStateMachine {
 mod tests {
     use mesarch_consensus::Stamp;
     use mesarch_state::{
-        FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN,
+        FEATURE_LEVEL_MIN, FEATURE_LEVELS,
         command::{BeginTerm, SetLevel},
     };
     use mesarch_types::ClusterId;
@@ -264,7 +264,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_unsupported_feature_level_stops_the_master() {
-        let supported = format!("supports the levels {FEATURE_LEVEL_MIN} to {FEATURE_LEVEL_MAX}");
+        let highest = *FEATURE_LEVELS.end();
+        let supported = format!("supports the levels {FEATURE_LEVEL_MIN} to {highest}");
         let (mut replica, _handles) = MasterStateMachine::new(Millis(100));
         let stopped =
             apply(&mut replica, 1, 1, begin_at(FEATURE_LEVEL_MIN - 1)).await.unwrap_err().to_string();
@@ -273,9 +274,9 @@ mod tests {
         let (mut replica, handles) = MasterStateMachine::new(Millis(100));
         apply(&mut replica, 1, 1, begin()).await.unwrap();
         let rise = |level| Command::SetLevel(SetLevel { level });
-        apply(&mut replica, 2, 2, rise(FEATURE_LEVEL_MAX)).await.unwrap();
-        assert_eq!(handles.newest().state.level(), FEATURE_LEVEL_MAX);
-        let above = FEATURE_LEVEL_MAX + 1;
+        apply(&mut replica, 2, 2, rise(highest)).await.unwrap();
+        assert_eq!(handles.newest().state.level(), highest);
+        let above = highest + 1;
         let stopped = apply(&mut replica, 3, 3, rise(above)).await.unwrap_err().to_string();
         let expect =
             format!("after log entry 3, the cluster has feature level {above}, and this version {supported}");

@@ -21,9 +21,6 @@ pub(crate) struct Security {
     /// Accept machines and clients without TLS and credentials too, while a running cluster is moved to security
     #[arg(long)]
     accept_insecure: bool,
-    /// Earlier versions needed this flag. It only explains what replaces it.
-    #[arg(long, hide = true)]
-    allow_remote: bool,
     /// Accept HTTP beside HTTPS, for clients without TLS. They still need credentials, which the network can then read
     #[arg(long)]
     plain_http: bool,
@@ -47,12 +44,6 @@ impl Security {
 
     /// Checks the combination of flags. Clap would count `MESARCH_INSECURE=false` as a conflict.
     fn check(&self) -> anyhow::Result<()> {
-        if self.allow_remote {
-            return Err(usage(
-                "--allow-remote no longer exists: replace it by --insecure to run as before, or see \"Move a running cluster to \
-                 security\" in ops/docs/security.md",
-            ));
-        }
         if self.insecure && (self.accept_insecure || self.tls_cert.is_some()) {
             return Err(usage(
                 "--insecure (or MESARCH_INSECURE) cannot be used with --accept-insecure or --tls-cert",

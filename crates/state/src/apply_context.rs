@@ -12,7 +12,7 @@ use crate::{
     change::{Change, Holding, Released},
     command::{ExecutorKey, OutboxPosition},
     effect::Effect,
-    machine::{LEVEL_OUTBOX_OF_ACTIVE, State},
+    machine::State,
     model::{
         Agent, Executor, Framework, Holder, Ledger, OUTBOX_ACTIVE_MAX, OUTBOX_MAX, Offer, OutboxItem, Task,
         TaskKey, ledger::LedgerKind,
@@ -259,11 +259,10 @@ impl<'a> ApplyContext<'a> {
 
     /// Adds an item to a framework's outbox. The item is sent as soon as the framework has a stream.
     pub(crate) fn post(&mut self, framework: &FrameworkId, item: OutboxItem) {
-        let has_higher_limit = self.state.meta.level >= LEVEL_OUTBOX_OF_ACTIVE;
         let Some(known) = self.framework_mut(framework) else {
             return;
         };
-        let is_active = has_higher_limit && known.is_active();
+        let is_active = known.is_active();
         let position = known.post(item, if is_active { OUTBOX_ACTIVE_MAX } else { OUTBOX_MAX });
         if known.is_connected() {
             self.effect(Effect::SendOutbox { framework: framework.clone(), position });

@@ -160,7 +160,7 @@ impl State {
     }
 }
 
-pub(crate) fn edit_all<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, Arc<V>>, edit: impl Fn(&mut V)) {
+fn edit_all<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, Arc<V>>, edit: impl Fn(&mut V)) {
     let edited = map.iter().map(|(key, value)| {
         let mut value = value.clone();
         edit(Arc::make_mut(&mut value));

@@ -7,7 +7,7 @@ use mesarch_types::resource::Resources;
 
 use crate::{
     apply::GONE_AGENTS_MAX,
-    machine::{LEVEL_DROPPED_DATA, State},
+    machine::State,
     model::{
         Agent, COMPLETED_TASKS_MAX, Framework, OUTBOX_ACTIVE_MAX, PROVIDERS_MAX, STATUSES_PER_TASK_MAX, Task,
         TaskGroup, Undelivered,
@@ -118,9 +118,6 @@ fn check_task(state: &State, task: &Task) -> Result<(), Violation> {
 }
 
 fn check_data(state: &State) -> Result<(), Violation> {
-    if state.level() < LEVEL_DROPPED_DATA {
-        return Ok(());
-    }
     let in_table = state.tasks.values().map(|task| (task, state.undelivered(task)));
     let away = state.unreachable.values().flat_map(|away| away.tasks.values());
     let gone = state.removed.values().filter_map(|removed| removed.record.as_ref());

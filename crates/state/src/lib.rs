@@ -54,7 +54,7 @@ pub use detached_runs::{DETACHED, RUN_LABEL};
 pub use effect::Effect;
 pub use filters::ReplicatedFilter;
 pub use invariants::{Violation, check};
-pub use machine::{Applied, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, LEVEL_SECURITY, State, UnsupportedLevel};
+pub use machine::{Applied, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, FEATURE_LEVELS, State, UnsupportedLevel};
 pub use mesarch_types::cbor::DecodeError;
 pub use outcome::Outcome;
 pub use pending_effects::{open_work, open_work_of_agent, open_work_of_framework};

@@ -1,6 +1,6 @@
 //! The replicated state and the function that applies commands to it.
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use imbl::{OrdMap, OrdSet, Vector};
 use mesarch_types::{
@@ -28,47 +28,17 @@ use crate::{
 ///
 /// Every change in how a command affects a state raises this level. Replicas of different versions therefore agree as
 /// long as the cluster stays at the lower level.
-pub const FEATURE_LEVEL_MAX: u32 = 11;
+pub const FEATURE_LEVEL_MAX: u32 = 1;
 
 /// The lowest feature level that this version supports. Logs and snapshots of clusters on a lower level are refused.
-pub const FEATURE_LEVEL_MIN: u32 = 7;
+pub const FEATURE_LEVEL_MIN: u32 = 1;
 
-/// Feature level from which the state limits the length of the messages that the masters write.
-pub(crate) const LEVEL_SHORT_MESSAGES: u32 = 9;
-
-/// Feature level from which the state drops the `data` of acknowledged statuses and of delivered launches.
-pub(crate) const LEVEL_DROPPED_DATA: u32 = 8;
-
-/// Feature level from which the ids of removed frameworks are limited by their number only. Below this level they are
-/// also forgotten after 28 days, and the framework may then subscribe again.
-pub(crate) const LEVEL_REMOVED_BY_COUNT: u32 = 8;
-
-/// Feature level from which the first inventory after a restore decides about all earlier launches on the agent.
-pub(crate) const LEVEL_INVENTORY_AFTER_RESTORE: u32 = 9;
-
-/// Feature level from which an ACCEPT with valid offers is never answered with the end of an earlier task or operation.
-pub(crate) const LEVEL_ENDED_IDS: u32 = 9;
-
-/// Feature level from which the outbox of a subscribed framework has a higher limit.
-pub(crate) const LEVEL_OUTBOX_OF_ACTIVE: u32 = 9;
-
-/// Feature level from which ended tasks and old statuses are shortened if they are large.
-pub(crate) const LEVEL_SHORT_HISTORY: u32 = 9;
-
-/// Feature level from which large statuses wait at their agents if their framework does not acknowledge others.
-pub(crate) const LEVEL_WAITING_STATUSES: u32 = 9;
-
-/// Feature level from which the ended tasks of all frameworks have a limit together.
-pub(crate) const LEVEL_ENDED_TASKS: u32 = 9;
-
-/// Feature level from which an agent's attachment contains its nonce.
-pub(crate) const LEVEL_ATTACH_NONCE: u32 = 10;
-
-/// Feature level from which the error of a task says that it describes a volume differently than the offer.
-pub(crate) const LEVEL_CHANGED_VOLUME: u32 = 10;
-
-/// Feature level from which the state has a CA, users, ACLs, secrets and an audit trail.
-pub const LEVEL_SECURITY: u32 = 11;
+/// The feature levels on which this build runs.
+///
+/// A debug build has one level above [`FEATURE_LEVEL_MAX`], with which tests play the next version. That level changes no
+/// command, and a master reaches it only with `--feature-level-max`.
+pub const FEATURE_LEVELS: RangeInclusive<u32> =
+    FEATURE_LEVEL_MIN..=FEATURE_LEVEL_MAX + cfg!(debug_assertions) as u32;
 
 /// The replicated state of the cluster. [`State::apply`] is the only writer; readers use the other methods.
 ///
@@ -167,7 +137,8 @@ pub struct Applied {
 /// This version does not support the feature level of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster has feature level {0}, and this version supports the levels {FEATURE_LEVEL_MIN} to {FEATURE_LEVEL_MAX}"
+    "the cluster has feature level {0}, and this version supports the levels {FEATURE_LEVEL_MIN} to {highest}",
+    highest = FEATURE_LEVELS.end()
 )]
 pub struct UnsupportedLevel(u32);
 
@@ -180,8 +151,7 @@ impl State {
     /// Returns an error if this version does not support the cluster's feature level. The cluster has a level from its
     /// first `BeginTerm` on.
     pub fn check_level(&self) -> Result<(), UnsupportedLevel> {
-        let is_supported = (FEATURE_LEVEL_MIN..=FEATURE_LEVEL_MAX).contains(&self.meta.level);
-        if is_supported || self.meta.cluster.is_none() {
+        if FEATURE_LEVELS.contains(&self.meta.level) || self.meta.cluster.is_none() {
             Ok(())
         } else {
             Err(UnsupportedLevel(self.meta.level))

@@ -9,11 +9,9 @@ use mesarch_types::{
 };
 
 use crate::{
-    LEVEL_SECURITY,
     allocation_policy::{HoldingScope, POLICY_DEFAULT},
     command::{ExecutorKey, Window},
     filters::ReplicatedFilter,
-    machine::LEVEL_ATTACH_NONCE,
     machine::State,
     model::{
         Agent, Attachment, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer, Machine, MachineId,
@@ -159,8 +157,7 @@ impl State {
     /// Returns [`CommandRejection::WrongNonce`] if the agent has another nonce.
     pub fn check_nonce(&self, id: &AgentId, nonce: &[u8; 16]) -> Result<(), CommandRejection> {
         let holder = self.nonces.get(nonce).and_then(|holder| self.remembered_agent(holder));
-        let is_taken =
-            self.level() >= LEVEL_SECURITY && holder.is_some_and(|holder| !self.is_unheard(holder));
+        let is_taken = holder.is_some_and(|holder| !self.is_unheard(holder));
         // The comparison of one integer takes the same time wherever the difference is.
         match self.remembered_agent(id).and_then(|agent| agent.nonce).map(u128::from_le_bytes) {
             Some(known) if known != u128::from_le_bytes(*nonce) => Err(CommandRejection::WrongNonce),
@@ -172,11 +169,6 @@ impl State {
     /// The agent with this id, also if it is unreachable.
     pub(crate) fn remembered_agent(&self, id: &AgentId) -> Option<&Agent> {
         self.agent(id).or_else(|| Some(&*self.unreachable_agent(id)?.agent))
-    }
-
-    /// Returns true if the feature level allows nonces in attachments.
-    pub fn stores_nonces(&self) -> bool {
-        self.level() >= LEVEL_ATTACH_NONCE
     }
 
     /// The agent that registered with this nonce, if it is still remembered.

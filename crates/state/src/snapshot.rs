@@ -295,7 +295,7 @@ mod tests {
     use mesarch_types::ClusterId;
 
     use super::*;
-    use crate::FEATURE_LEVEL_MAX;
+    use crate::FEATURE_LEVELS;
 
     /// Decodes a snapshot with this first record, followed by one of an unknown kind.
     fn decode_with_unknown(first: &Record) -> RestoreError {
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn a_newer_feature_level_is_reported_before_unknown_records() {
         let meta =
-            Meta { cluster: Some(ClusterId([1; 16])), level: FEATURE_LEVEL_MAX + 1, ..Meta::default() };
+            Meta { cluster: Some(ClusterId([1; 16])), level: FEATURE_LEVELS.end() + 1, ..Meta::default() };
         assert!(matches!(decode_with_unknown(&Record::Meta(meta)), RestoreError::Level(_)));
     }
 }

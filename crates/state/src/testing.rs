@@ -90,7 +90,7 @@ pub(crate) fn task(id: &str, cpus_mem: &str) -> TaskSpec {
     }
 }
 
-/// A launch without the agent that the framework names, as in log entries of older versions.
+/// A launch without the agent that the framework names.
 pub(crate) fn launch_on_nothing(spec: TaskSpec) -> Launch {
     Launch { agent: None, group: None, task: ValidatedTask::Valid(spec) }
 }
@@ -119,13 +119,8 @@ pub(crate) fn refuse(secs: u64) -> Refuse {
 impl World {
     /// A cluster in its first term.
     pub(crate) fn new() -> Self {
-        Self::of_level(FEATURE_LEVEL_MAX)
-    }
-
-    /// Creates a cluster with this initial feature level.
-    pub(crate) fn of_level(level: u32) -> Self {
         let mut world = Self { state: State::new(), index: 0, now: 1000, term: 1 };
-        world.apply(Command::BeginTerm(BeginTerm { level, ..begin_term() }));
+        world.apply(Command::BeginTerm(begin_term()));
         world
     }
 

@@ -17,38 +17,12 @@ struct Recording {
 }
 
 /// One recording for each supported level.
-const RECORDINGS: [Recording; 5] = [
-    Recording {
-        level: 7,
-        log: include_bytes!("golden/level-7.log"),
-        digests: include_str!("golden/level-7.digests"),
-        snapshot: include_bytes!("golden/level-7.snapshot"),
-    },
-    Recording {
-        level: 8,
-        log: include_bytes!("golden/level-8.log"),
-        digests: include_str!("golden/level-8.digests"),
-        snapshot: include_bytes!("golden/level-8.snapshot"),
-    },
-    Recording {
-        level: 9,
-        log: include_bytes!("golden/level-9.log"),
-        digests: include_str!("golden/level-9.digests"),
-        snapshot: include_bytes!("golden/level-9.snapshot"),
-    },
-    Recording {
-        level: 10,
-        log: include_bytes!("golden/level-10.log"),
-        digests: include_str!("golden/level-10.digests"),
-        snapshot: include_bytes!("golden/level-10.snapshot"),
-    },
-    Recording {
-        level: 11,
-        log: include_bytes!("golden/level-11.log"),
-        digests: include_str!("golden/level-11.digests"),
-        snapshot: include_bytes!("golden/level-11.snapshot"),
-    },
-];
+const RECORDINGS: [Recording; 1] = [Recording {
+    level: 1,
+    log: include_bytes!("golden/level-1.log"),
+    digests: include_str!("golden/level-1.digests"),
+    snapshot: include_bytes!("golden/level-1.snapshot"),
+}];
 
 fn next_entry(log: &mut Bytes) -> (CommandStamp, Command) {
     let (index, term) = (log.get_u64_le(), log.get_u64_le());

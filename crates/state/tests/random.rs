@@ -5,7 +5,7 @@ mod support;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_state::{
-    Applied, Change, Command, Effect, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, Outcome, State, check,
+    Applied, Change, Command, Effect, FEATURE_LEVEL_MAX, Outcome, State, check,
     command::*,
     model::Holder,
     open_work,
@@ -232,7 +232,7 @@ fn kind(command: &Command) -> &'static str {
     }
 }
 
-const KINDS: [&str; 46] = [
+const KINDS: [&str; 45] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -265,7 +265,6 @@ const KINDS: [&str; 46] = [
     "ResourcesStored",
     "Revive",
     "Secure",
-    "SetLevel",
     "SetPolicy",
     "SetPriorities",
     "SetQuota",
@@ -400,9 +399,9 @@ const TURNS: [&str; 30] = [
 fn random_commands_cover_all_kinds_and_branches() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let (mut kinds, mut seen) = (BTreeSet::new(), BTreeSet::new());
-    for run in 0..240 {
+    for _ in 0..240 {
         let choices = choices(300).new_tree(&mut runner).expect("no filters").current();
-        let mut driver = if run % 2 == 0 { Driver::new() } else { Driver::of_level(FEATURE_LEVEL_MIN) };
+        let mut driver = Driver::new();
         for choice in choices {
             let command = driver.next(choice);
             let before = driver.state.clone();
@@ -474,28 +473,6 @@ proptest! {
             driver.apply(command).changes.iter().for_each(|change| fold.follow(change));
             fold.compare(&driver.state);
         }
-    }
-
-    #[test]
-    fn replicas_stay_equal_when_the_feature_level_rises(
-        choices in choices(300),
-        cut in any::<prop::sample::Index>(),
-    ) {
-        let mut driver = Driver::of_level(FEATURE_LEVEL_MIN);
-        let mut other = driver.state.clone();
-        let cut = cut.index(choices.len());
-        for (position, choice) in choices.into_iter().enumerate() {
-            let (before, command) = (driver.state.level(), driver.next(choice));
-            let applied = driver.apply(command.clone());
-            let rises = matches!(command, Command::SetLevel(_)) && applied.outcome == Outcome::Done;
-            prop_assert_eq!(driver.state.level(), before + u32::from(rises), "after {:?}", command);
-            prop_assert_eq!(check(&driver.state), Ok(()), "after {:?}", command);
-            if position == cut {
-                other = snapshot::decode(&mut &bytes(&other)[..]).expect("just encoded");
-            }
-            other.apply(driver.at, Command::decode(&command.encode()).expect("just encoded"));
-        }
-        prop_assert_eq!(other.digest(), driver.state.digest());
     }
 
     #[test]

@@ -453,8 +453,8 @@ impl LogBackend for SledLog {
     }
 }
 
-/// Returns the number of the newest sync that sled has stored, and the range of the log at that time. Older versions
-/// did not store them; then the result is 0 and `None`.
+/// Returns the number of the newest sync that sled has stored, and the range of the log at that time. A new
+/// log has 0 and `None`.
 fn newest_sync(path: &Path, meta: &sled::Tree) -> Result<(u64, Option<LogRange>), DiskError> {
     let get = |key| meta.get(key).map_err(|error| sled_error(path, "read", error));
     let Some(stored) = get(SYNC)? else { return Ok((0, None)) };

@@ -562,7 +562,6 @@ impl NodeTemplate<'_> {
         let log = self.settings.log_dir.as_deref().unwrap_or(self.dir).join(format!("{name}.log"));
         let mut node = Node::new(name, address, self.program.to_owned(), arguments, log);
         node.add_environment(environment);
-        // Older versions ignore the variable, but would refuse the flag.
         node.add_environment(
             (!self.settings.secure).then(|| ("MESARCH_INSECURE".to_owned(), "true".to_owned())),
         );

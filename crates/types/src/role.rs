@@ -66,16 +66,6 @@ impl Role {
         if text.len() > ROLE_BYTES_MAX {
             return Err(InvalidRole::TooLong { bytes: text.len() });
         }
-        let role = Self::parse_unlimited(text)?;
-        match role.depth() {
-            depth if depth > ROLE_DEPTH_MAX => Err(InvalidRole::TooDeep { role: text.to_owned(), depth }),
-            _ => Ok(role),
-        }
-    }
-
-    /// Parses a role name like [`Role::parse`], but of any length and depth. For the roles of existing reservations,
-    /// which an earlier version may have accepted.
-    pub fn parse_unlimited(text: &str) -> Result<Self, InvalidRole> {
         if text == "*" {
             return Ok(Self::any());
         }
@@ -86,7 +76,11 @@ impl Role {
             return Err(InvalidRole::Character { role: text.to_owned() });
         }
         text.split('/').try_for_each(|component| check_component(text, component))?;
-        Ok(Self::from(text))
+        let role = Self::from(text);
+        match role.depth() {
+            depth if depth > ROLE_DEPTH_MAX => Err(InvalidRole::TooDeep { role: text.to_owned(), depth }),
+            _ => Ok(role),
+        }
     }
 
     /// Returns true if [`Role::parse`] accepts the name.
@@ -111,8 +105,8 @@ impl Role {
 
     /// All ancestors, outermost first. For `a/b/c` these are `a` and `a/b`.
     ///
-    /// A log or snapshot of an earlier version can contain a role with more than [`ROLE_DEPTH_MAX`] components. Such a
-    /// role has only its outermost ancestors. The text of all of them would grow with the square of its length.
+    /// A role that was not parsed can have more than [`ROLE_DEPTH_MAX`] components. Such a role has only its outermost
+    /// ancestors. The text of all of them would grow with the square of its length.
     pub fn ancestors(&self) -> impl Iterator<Item = &str> {
         let slashes = self.as_str().match_indices('/').take(ROLE_DEPTH_MAX - 1);
         slashes.map(|(slash, _)| &self.as_str()[..slash])

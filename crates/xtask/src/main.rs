@@ -107,9 +107,9 @@ enum Command {
     /// Builds the older version first. During the upgrade, one master and one agent return to the older version for a
     /// while.
     UpgradeTest {
-        /// Commit or tag of the older version. By default, the last commit before the feature level was raised.
-        #[arg(long)]
-        from: Option<String>,
+        /// Commit or tag of the older version.
+        #[arg(long, default_value = "HEAD")]
+        from: String,
     },
 }
 
@@ -124,6 +124,6 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::Sim { options } => steps::sim(&options),
         Command::Turmoil { seeds, first } => steps::turmoil(first, seeds),
         Command::SelfTest { only, seeds } => self_test::self_test(only.as_deref(), seeds),
-        Command::UpgradeTest { from } => upgrade::upgrade_test(from.as_deref()),
+        Command::UpgradeTest { from } => upgrade::upgrade_test(&from),
     }
 }

@@ -8,10 +8,6 @@ use anyhow::{Context, Result, ensure};
 
 use crate::steps::{cargo, finish, root, say};
 
-/// Start of the source line that changes when the feature level is raised.
-const LEVEL: &str = "pub const FEATURE_LEVEL_MAX";
-/// Start of the source line that changes when the log and snapshots get a format that older versions cannot read.
-const FORMAT: &str = "const FORMAT: u8";
 /// Filter for the upgrade tests.
 const TEST: &str = "upgrade::";
 /// Environment variable with the path of the older program, for the upgrade tests.
@@ -19,13 +15,10 @@ const FROM: &str = "MESARCH_UPGRADE_FROM";
 
 /// Builds the older version, unless it was built before, and runs the upgrade tests with it.
 ///
-/// `from` is a commit. The default is the last commit before the feature level was raised. If that version stores the
-/// state in another format, the default is the first commit with the present format.
-pub(crate) fn upgrade_test(from: Option<&str>) -> Result<ExitCode> {
-    let commit = match from {
-        Some(from) => git(&["rev-parse", "--short=12", &format!("{from}^{{commit}}")])?,
-        None => default_commit()?,
-    };
+/// `from` is a commit. It is built for release, and this version for debugging, so that only this version has the next
+/// feature level.
+pub(crate) fn upgrade_test(from: &str) -> Result<ExitCode> {
+    let commit = git(&["rev-parse", "--short=12", &format!("{from}^{{commit}}")])?;
     say(&format!("upgrade-test: from {}", git(&["log", "-1", "--format=%h %s", &commit])?))?;
     let program = root()?.join("target/upgrade-test").join(&commit).join("mesarch");
     if program.is_file() {
@@ -34,29 +27,13 @@ pub(crate) fn upgrade_test(from: Option<&str>) -> Result<ExitCode> {
         build(&commit, &program)?;
     }
     say("upgrade-test: building this version")?;
-    let built = cargo(&["build", "--release", "--workspace", "--bins"])?.status()?;
+    let built = cargo(&["build", "--workspace", "--bins"])?.status()?;
     ensure!(built.success(), "cannot build this version");
-    let mut test = cargo(&["test", "--release", "--workspace", "--test", "main", "--", "--nocapture", TEST])?;
+    let mut test = cargo(&["test", "--workspace", "--test", "main", "--", "--nocapture", TEST])?;
     test.env(FROM, program);
     let code = finish(test)?;
     say(if code == ExitCode::SUCCESS { "upgrade-test: good" } else { "upgrade-test: FAILED" })?;
     Ok(code)
-}
-
-fn default_commit() -> Result<String> {
-    let before_the_level = format!("{}^", last_change(LEVEL)?);
-    let format = last_change(FORMAT)?;
-    // Empty if the older version already has the format.
-    let newer = git(&["rev-list", "--max-count=1", &format, &format!("^{before_the_level}")])?;
-    let commit = if newer.is_empty() { before_the_level } else { format };
-    git(&["rev-parse", "--short=12", &commit])
-}
-
-/// The last commit that changed a line of the replicated state with this text.
-fn last_change(line: &str) -> Result<String> {
-    let commit = git(&["log", "-1", "--format=%H", "-G", line, "--", "crates/state/src"])?;
-    ensure!(!commit.is_empty(), "no commit changes `{line}`; set the older version with --from");
-    Ok(commit)
 }
 
 /// Builds the program in a separate working tree and target folder, and then deletes both.

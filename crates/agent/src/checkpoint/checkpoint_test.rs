@@ -224,25 +224,6 @@ fn a_damaged_length_is_detected() {
 }
 
 #[test]
-fn a_log_of_the_previous_format_is_read_and_written_anew() {
-    let dir = tempfile::tempdir().unwrap();
-    let (checkpoint, _) = Checkpoint::open(dir.path()).unwrap();
-    let (path, nonce) = (checkpoint.path.clone(), checkpoint.nonce());
-    drop(checkpoint);
-    let mut old = b"MESAGENT\x02\0\0\0".to_vec();
-    for batch in [codec::batch(Some(nonce), &[]), codec::batch(None, &all())] {
-        old.extend(&frames::frame(&[0; 16], &batch)[16..]);
-    }
-    // The beginning of another frame, as after a crash.
-    old.extend([9, 0, 0, 0, 1, 2, 3, 4, 5]);
-    fs::write(&path, old).unwrap();
-    assert_eq!(reopen(dir.path()), all());
-    let (checkpoint, records) = Checkpoint::open(dir.path()).unwrap();
-    assert!(fs::read(&path).unwrap().starts_with(&frames::header(&checkpoint.marker)));
-    assert_eq!((records, checkpoint.nonce()), (all(), nonce));
-}
-
-#[test]
 fn foreign_newer_and_locked_directories_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (checkpoint, _) = Checkpoint::open(dir.path()).unwrap();

@@ -2,8 +2,6 @@
 
 /// Current version of the file format.
 pub(super) const VERSION: u32 = 3;
-/// Older version without markers. Such a file is read and rewritten at once.
-const VERSION_WITHOUT_MARKER: u32 = 2;
 const MAGIC: [u8; 8] = *b"MESAGENT";
 const VERSION_BYTES: usize = 4;
 /// Length and checksum.
@@ -49,8 +47,7 @@ pub(super) struct Content<'a> {
     pub(super) batches: Vec<Batch<'a>>,
     /// Length of the intact part in bytes, without the remains of an unfinished write.
     pub(super) good: usize,
-    /// `None` if the file has an older version.
-    pub(super) marker: Option<Marker>,
+    pub(super) marker: Marker,
 }
 
 /// Splits a log file into batches.
@@ -59,18 +56,16 @@ pub(super) fn split(content: &[u8]) -> Result<Content<'_>, FrameError> {
     if !content.starts_with(&MAGIC) || content.len() < start {
         return Err(FrameError::Foreign);
     }
-    let marker: Option<Marker> = match word(content, MAGIC.len()) {
-        VERSION => Some(*content[start..].first_chunk().ok_or(FrameError::Foreign)?),
-        VERSION_WITHOUT_MARKER => None,
+    let marker: Marker = match word(content, MAGIC.len()) {
+        VERSION => *content[start..].first_chunk().ok_or(FrameError::Foreign)?,
         version => return Err(FrameError::Version(version)),
     };
-    let prefix = marker.as_ref().map_or(&[][..], |marker| &marker[..]);
-    let (mut batches, mut at) = (Vec::new(), start + prefix.len());
-    while let Some((batch, end)) = whole_frame(content, at, prefix) {
+    let (mut batches, mut at) = (Vec::new(), start + marker.len());
+    while let Some((batch, end)) = whole_frame(content, at, &marker) {
         batches.push((at, batch));
         at = end;
     }
-    match is_torn(content, at, prefix) {
+    match is_torn(content, at, &marker) {
         true => Ok(Content { batches, good: at, marker }),
         false => Err(FrameError::Broken(at)),
     }

@@ -184,10 +184,8 @@ impl Checkpoint {
             log.read(batch).map_err(|error| corrupt(offset, error.to_string()))?;
         }
         let nonce = log.nonce.ok_or_else(|| corrupt(good, "the first record is missing".to_owned()))?;
-        let (file, marker, bytes) = match marker {
-            Some(marker) => (open_at(&path, good as u64)?, marker, good as u64),
-            None => replace(&path, nonce, &log.records, File::sync_all)?,
-        };
+        let bytes = good as u64;
+        let file = open_at(&path, bytes)?;
         let mut checkpoint =
             Self { log: file, path, marker, bytes, compact_bytes: bytes, nonce, lock, lacks_space: false };
         checkpoint.reserve();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesarch_consensus::{MembershipError, MembershipRefusal, NodeInfo};
 use mesarch_http_server::RequestContext;
-use mesarch_state::{Command, LEVEL_SECURITY, command::SecurityChange, outcome::SecurityError};
+use mesarch_state::{Command, command::SecurityChange, outcome::SecurityError};
 use mesarch_types::NodeId;
 
 use super::{ApiError, Operator, leader};
@@ -114,9 +114,7 @@ impl Operator<'_> {
             return Err(MembershipError::from(MembershipRefusal::NotAMember(node)).into());
         }
         // Also in a repetition: this commit proves that an earlier removal in the log is committed.
-        if published.state.level() >= LEVEL_SECURITY {
-            self.propose(&Command::Secure(SecurityChange::RetireNodeId(node.0))).await?;
-        }
+        self.propose(&Command::Secure(SecurityChange::RetireNodeId(node.0))).await?;
         if !is_member && !published.state.security().is_retired(node.0) {
             self.note("remove_member", format!("master {node}"), ("admitted".to_owned(), "none".to_owned()))
                 .await;

@@ -24,9 +24,7 @@ pub(crate) mod validation;
 use std::sync::Arc;
 
 use mesarch_http_server::RequestContext;
-use mesarch_state::{
-    Command, LEVEL_SECURITY, Outcome, Viewer, command::AuditSubject, outcome::OperatorError,
-};
+use mesarch_state::{Command, Outcome, Viewer, command::AuditSubject, outcome::OperatorError};
 use mesarch_types::ConversionError;
 
 pub(crate) use error::{ApiError, ErrorKind, Invalid};
@@ -74,10 +72,7 @@ impl<'a> Operator<'a> {
             tracing::info!(principal = caller.name(), address = %self.context.client.address, %denied, "rejected a change");
         })?;
         let subject = if self.once { AuditSubject::Once } else { AuditSubject::Command };
-        match published.state.level() >= LEVEL_SECURITY {
-            true => self.record(subject(Box::new(command))).await,
-            false => self.propose(&command).await,
-        }
+        self.record(subject(Box::new(command))).await
     }
 
     async fn propose(&self, command: &Command) -> Result<u32, ApiError> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mesarch_http_server::ClientKind;
 use mesarch_proto::mesos::v1::scheduler::call;
-use mesarch_state::{Outcome, command, outcome::CommandRejection};
+use mesarch_state::{Outcome, command};
 use mesarch_types::{ClusterId, FrameworkId, StreamId};
 use tracing::Instrument;
 
@@ -103,7 +103,6 @@ pub(crate) async fn subscribe(
     let charged =
         server.reserve_shares.charge(server.consensus.shortage(), &reader.caller, || subscribe.encoded_len());
     charged.map_err(CallError::Full)?;
-    let is_named = requested.wish.is_some();
     let id = requested.wish.unwrap_or_else(|| uuid::Uuid::new_v4().to_string().into());
     let constraints = subscribe.offer_constraints.as_ref();
     let mut info = subscribe.framework_info;
@@ -112,7 +111,7 @@ pub(crate) async fn subscribe(
     let newest = server.newest();
     let stored = framework.as_ref().and_then(|id| newest.state.framework(id)).map(|known| &*known.spec);
     fill_principal(&mut info, &reader.caller);
-    let options = match validate(stored, &info, &subscribe.suppressed_roles, constraints) {
+    let options = match validate(&info, &subscribe.suppressed_roles, constraints) {
         Ok(options) => options,
         Err(error) => {
             return Ok(Subscription::Rejected { id, error: error.to_string() });
@@ -148,7 +147,7 @@ pub(crate) async fn subscribe(
         stream: id,
         resume: requested.resume,
     };
-    let work = tokio::spawn(commit(server, leader, command, is_named, reader).in_current_span());
+    let work = tokio::spawn(commit(server, leader, command, reader).in_current_span());
     // The task ends early only if it panics. Its progress is then unknown.
     work.await.unwrap_or(Err(CallError::Unknown))
 }
@@ -172,20 +171,13 @@ async fn commit(
     server: Arc<ServerContext>,
     leader: Arc<LeaderHandle>,
     command: command::Subscribe,
-    is_named: bool,
     reader: Reader,
 ) -> Result<Subscription, CallError> {
     let stream_id = command.stream.clone();
     if reader.caller.revoked.is_cancelled() {
         return Ok(Subscription::Rejected { id: stream_id, error: Forbidden::Revoked.to_string() });
     }
-    let mut outcome = propose(&server, &leader, command.clone()).await?;
-    if outcome == Outcome::Refused(CommandRejection::FailedOver) && !is_named {
-        // The newer stream may belong to this client, if the client never received the response. Older SDKs do not send
-        // the id of the new stream, so subscribe again without resuming.
-        outcome = propose(&server, &leader, command::Subscribe { resume: None, ..command }).await?;
-    }
-    match outcome {
+    match propose(&server, &leader, command).await? {
         Outcome::Subscribed { framework, stream: epoch, id, resumed } => {
             tracing::info!(%framework, resumed, principal = reader.caller.name(), "a framework subscribed");
             let subscribed = Box::new(events::subscribed(&framework, &server.identity()));

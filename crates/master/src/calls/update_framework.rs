@@ -15,13 +15,9 @@ impl CallContext<'_> {
     /// time.
     pub(super) async fn update_framework(&self, mut update: call::UpdateFramework) -> Result<(), CallError> {
         let constraints = update.offer_constraints.as_ref();
-        let stored = self.server.newest().state.framework(&self.framework()).map(|known| known.spec.clone());
         fill_principal(&mut update.framework_info, self.caller);
-        let options =
-            validate(stored.as_deref(), &update.framework_info, &update.suppressed_roles, constraints)
-                .map_err(|error| {
-                    CallError::Framework(format!("Supplied FrameworkInfo is not valid: {error}"))
-                })?;
+        let options = validate(&update.framework_info, &update.suppressed_roles, constraints)
+            .map_err(|error| CallError::Framework(format!("Supplied FrameworkInfo is not valid: {error}")))?;
         let command = command::UpdateFramework {
             framework: self.framework(),
             spec: spec_conversion::framework_spec(update.framework_info, options.rules),

@@ -4,7 +4,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use mesarch_security::{Identity, MachineRole, SecurityMode, UserToken, write_private};
 use mesarch_state::{
-    Command, LEVEL_SECURITY,
+    Command,
     command::{AuditSubject, Audited, SecurityChange},
     model::{Origin, StoredAuthority, User},
 };
@@ -109,7 +109,7 @@ async fn initialize(
 ) -> Result<(), SecurityError> {
     let Leadership::Leading(leader) = server.leadership.borrow().clone() else { return Ok(()) };
     let published = server.newest();
-    if published.state.level() < LEVEL_SECURITY || published.state.security().authority.is_some() {
+    if published.state.security().authority.is_some() {
         return Ok(());
     }
     let Initialization { authority, admin } = match proposed {

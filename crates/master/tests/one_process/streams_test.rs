@@ -168,16 +168,11 @@ async fn resuming_with_a_stream_id_does_not_replace_a_newer_stream() {
     let address = cluster.address(cluster.leader().await);
     let first = Scheduler::subscribe(address, framework_info("heirs"), &[]).await;
     let again = first.info_again(framework_info("heirs"));
-    let mut second = Scheduler::subscribe(address, again.clone(), &[]).await;
+    let second = Scheduler::subscribe(address, again.clone(), &[]).await;
     let (resume, wish) = (("Mesarch-Resume", first.stream_id.as_str()), uuid::Uuid::new_v4().to_string());
     let (_, mut events) = open(address, &[resume, ("Mesarch-Stream-Id", &wish)], &again).await;
     assert_eq!(events.event().await.expect("ERROR")["error"]["message"], "Framework failed over");
     second.accepted("REVIVE", json!(null)).await;
-    // Older clients resume without an id for the new stream. The master cannot distinguish them from clients that
-    // missed a response, so they replace the newer stream.
-    let third = Scheduler::subscribe(address, again, &[resume]).await;
-    assert_eq!(second.next("ERROR").await["message"], "Framework failed over");
-    third.accepted("REVIVE", json!(null)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

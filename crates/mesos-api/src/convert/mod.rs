@@ -18,8 +18,7 @@ mod resource_test;
 pub use attribute::{attributes_from_v1, attributes_to_v1};
 pub use ids::{agent_id, executor_id, framework_id};
 pub use offer_rules::{
-    ConstraintProblem, InvalidRules, ParseRole, constraints_from_v1, constraints_to_v1,
-    min_allocatable_from_v1,
+    ConstraintProblem, InvalidRules, constraints_from_v1, constraints_to_v1, min_allocatable_from_v1,
 };
 pub use resource::{
     RESOURCES_MAX, ResourceForm, encode_resource, requested_resources_from_v1, resource_to_v1,

@@ -31,9 +31,6 @@ const ALTERNATIVES_MAX: usize = 100;
 /// them with the free resources of every agent.
 const AMOUNTS_MAX: usize = 5000;
 
-/// Parses the name of a role. The caller decides which roles may exceed the limits of [`Role::parse`].
-pub type ParseRole<'a> = &'a dyn Fn(&str) -> Result<Role, InvalidRole>;
-
 /// Reasons why a framework's offer rules are invalid. The text names the field and the limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the fields are the role, the position and the bound that the text names")]
@@ -83,16 +80,13 @@ pub enum ConstraintProblem {
 }
 
 /// Converts the offer constraints of a framework, by role. Fails if a pattern does not compile or a limit is exceeded.
-pub fn constraints_from_v1(
-    message: &OfferConstraints,
-    parse: ParseRole<'_>,
-) -> Result<BTreeMap<Role, Constraints>, InvalidRules> {
+pub fn constraints_from_v1(message: &OfferConstraints) -> Result<BTreeMap<Role, Constraints>, InvalidRules> {
     let field = "offer_constraints";
     let roles = &message.role_constraints;
     check_count(field, roles.len())?;
     check_totals(message)?;
     let one = |(role, constraints): (&String, &_)| {
-        let role = parse_role(field, role, parse)?;
+        let role = parse_role(field, role)?;
         let constraints = of_role(&role, constraints)?;
         Ok((role, constraints))
     };
@@ -193,23 +187,20 @@ fn constraint_to_v1(constraint: &Constraint) -> AttributeConstraint {
     }
 }
 
-/// Converts the minimum offer sizes of a framework, by role. Skips roles whose filters do not set them. `accepted` is the
-/// number of amounts that the framework already has. It may keep as many, even above the limit.
+/// Converts the minimum offer sizes of a framework, by role. Skips roles whose filters do not set them.
 pub fn min_allocatable_from_v1(
     filters: &BTreeMap<String, OfferFilters>,
-    parse: ParseRole<'_>,
-    accepted: usize,
 ) -> Result<BTreeMap<Role, Vec<Quantities>>, InvalidRules> {
     let field = "offer_filters";
     check_count(field, filters.len())?;
     let least = filters.values().filter_map(|filters| filters.min_allocatable_resources.as_ref());
     let count = least.flat_map(|least| &least.quantities).map(|one| one.quantities.len()).sum();
-    if count > AMOUNTS_MAX.max(accepted) {
+    if count > AMOUNTS_MAX {
         return Err(InvalidRules::AmountsTotal { count });
     }
     let mut all = BTreeMap::new();
     for (role, filters) in filters {
-        let role = parse_role(field, role, parse)?;
+        let role = parse_role(field, role)?;
         let Some(least) = &filters.min_allocatable_resources else { continue };
         let count = least.quantities.len();
         if count > ALTERNATIVES_MAX {
@@ -246,8 +237,8 @@ fn check_count(field: &'static str, count: usize) -> Result<(), InvalidRules> {
     if count > ROLES_MAX { Err(InvalidRules::Roles { field, count }) } else { Ok(()) }
 }
 
-fn parse_role(field: &'static str, role: &str, parse: ParseRole<'_>) -> Result<Role, InvalidRules> {
-    parse(role).map_err(|error| InvalidRules::Role { field, role: role.to_owned(), error })
+fn parse_role(field: &'static str, role: &str) -> Result<Role, InvalidRules> {
+    Role::parse(role).map_err(|error| InvalidRules::Role { field, role: role.to_owned(), error })
 }
 
 #[cfg(test)]
@@ -256,7 +247,7 @@ mod tests {
 
     fn constraints(json: &str) -> Result<BTreeMap<Role, Constraints>, InvalidRules> {
         let message: OfferConstraints = serde_json::from_str(json).expect("a message");
-        constraints_from_v1(&message, &Role::parse)
+        constraints_from_v1(&message)
     }
 
     fn of_eng(constraint: &str) -> String {
@@ -305,7 +296,7 @@ mod tests {
             let read = constraints(&of_eng(json)).expect(json);
             let expect = Constraints::new(vec![vec![Constraint { selector, predicate }]]).expect("one");
             assert_eq!(read, [(Role::from("eng"), expect)].into());
-            assert_eq!(constraints_from_v1(&constraints_to_v1(&read), &Role::parse), Ok(read));
+            assert_eq!(constraints_from_v1(&constraints_to_v1(&read)), Ok(read));
         }
     }
 
@@ -349,7 +340,7 @@ mod tests {
                 serde_json::from_str(&of_eng(&vec![constraint; each].join(","))).expect("a message");
             let groups = &one.role_constraints["eng"];
             let all = (0..roles).map(|role| (format!("r{role}"), groups.clone())).collect();
-            let result = constraints_from_v1(&OfferConstraints { role_constraints: all }, &Role::parse);
+            let result = constraints_from_v1(&OfferConstraints { role_constraints: all });
             result.err().map(|error| error.to_string())
         };
         let many = refused(5, 500, "a").expect("2500 constraints");
@@ -369,7 +360,7 @@ mod tests {
 
     fn least(json: &str) -> Result<BTreeMap<Role, Vec<Quantities>>, InvalidRules> {
         let filters: OfferFilters = serde_json::from_str(json).expect("a message");
-        min_allocatable_from_v1(&[("eng".to_owned(), filters)].into(), &Role::parse, 0)
+        min_allocatable_from_v1(&[("eng".to_owned(), filters)].into())
     }
 
     #[test]

@@ -126,8 +126,7 @@ fn check_reservations(resource: &v1::Resource) -> Result<Written, InvalidResourc
 }
 
 fn parse_role(resource: &v1::Resource, role: &str) -> Result<Role, InvalidResource> {
-    Role::parse_unlimited(role)
-        .map_err(|source| InvalidResource::Role { name: resource.name.clone(), source })
+    Role::parse(role).map_err(|source| InvalidResource::Role { name: resource.name.clone(), source })
 }
 
 fn check_old(resource: &v1::Resource, role: &str) -> Result<Written, InvalidResource> {

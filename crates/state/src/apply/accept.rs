@@ -22,8 +22,6 @@ use crate::{
     change::Released,
     command::{AcceptOffers, ExecutorKey, ExecutorSpec, Launch, Operation, TaskSpec, ValidatedTask},
     effect::Effect,
-    machine::LEVEL_CHANGED_VOLUME,
-    machine::LEVEL_ENDED_IDS,
     model::{Executor, Holder, Task, ledger::LedgerKind},
     outcome::{CommandRejection, LaunchRefusal, LaunchResult, Outcome},
 };
@@ -158,7 +156,7 @@ impl ApplyContext<'_> {
     /// For a framework without `PARTITION_AWARE`, a task on an unreachable agent has ended as TASK_LOST.
     pub(super) fn is_live(&self, framework: &FrameworkId, task: &TaskId) -> bool {
         let Some((state, ..)) = self.state.known_state(framework, task) else { return false };
-        self.state.meta.level < LEVEL_ENDED_IDS || !self.in_words_of(framework, state).is_terminal()
+        !self.in_words_of(framework, state).is_terminal()
     }
 
     /// Sends the framework the known state of its task, like a reconciliation. Returns `false` if there is no known task
@@ -248,7 +246,7 @@ impl ApplyContext<'_> {
             return Err(Rejection::new(LaunchRefusal::Invalid, message));
         };
         let runner = self.runner(offered, spec.executor.as_ref())?;
-        offered.left = rest(offered, [&spec], &runner, self.state.level())?;
+        offered.left = rest(offered, [&spec], &runner)?;
         let launch = self.at.launch(position);
         let holder = (offered.framework.clone(), offered.role.clone());
         self.engage(&offered.agent, &holder, runner, launch);
@@ -365,7 +363,6 @@ pub(super) fn rest<'a>(
     offered: &OfferedResources,
     tasks: impl IntoIterator<Item = &'a TaskSpec>,
     runner: &ExecutorChoice,
-    level: u32,
 ) -> Result<Resources, Rejection> {
     let tasks: Vec<Resources> = tasks.into_iter().map(|task| task.resources.without_allocation()).collect();
     let executor = match runner {
@@ -376,7 +373,7 @@ pub(super) fn rest<'a>(
     let rest = parts.try_fold(offered.left.clone(), |left, part| left.checked_take(part));
     rest.ok_or_else(|| {
         let wanted = tasks.iter().fold(executor.clone(), |sum, task| sum.saturating_add(task));
-        if let Some(id) = changed_volume(&wanted, &offered.left).filter(|_| level >= LEVEL_CHANGED_VOLUME) {
+        if let Some(id) = changed_volume(&wanted, &offered.left) {
             let message = format!(
                 "Persistent volume '{id}' differs from the offered one; use it with the container_path, mode and principal of the offer"
             );

@@ -14,7 +14,6 @@ use crate::{
     change::Change,
     command::{AgentSpec, AttachAgent, Inventory, Link, RegisterAgent},
     effect::Effect,
-    machine::LEVEL_SECURITY,
     model::{Administration, Agent, Attachment, Ledger, ReportSequence, Task, TaskKey},
     outcome::{CommandRejection, Outcome},
     pending_effects::open_work_of_agent,
@@ -61,10 +60,10 @@ impl ApplyContext<'_> {
         let reported = c.inventory.as_ref().and_then(|inventory| inventory.resources.as_ref());
         self.settle_resources(&c.agent, c.stored, reported);
         if let Some(mut inventory) = c.inventory {
-            if !may_know_more && self.state.level() >= LEVEL_SECURITY {
+            if !may_know_more {
                 self.reject_tasks_of_others(&c.agent, &mut inventory);
             }
-            if self.state.meta.restored_at.is_some() && self.state.level() >= LEVEL_SECURITY {
+            if self.state.meta.restored_at.is_some() {
                 self.reject_claimed_frameworks(&c.agent, &mut inventory);
             }
             if is_restored {

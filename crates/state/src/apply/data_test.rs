@@ -6,9 +6,8 @@ use mesarch_types::{AgentId, FrameworkId, TaskId, TaskState};
 use prost::Message;
 
 use crate::{
-    Command, FEATURE_LEVEL_MAX,
-    command::{ExecutorSpec, SetLevel, TaskSpec, Teardown},
-    machine::LEVEL_DROPPED_DATA,
+    Command,
+    command::{ExecutorSpec, TaskSpec, Teardown},
     model::Task,
     testing::{World, task_with_executor},
 };
@@ -34,8 +33,8 @@ fn data_of(task: &Task) -> [bool; 3] {
 
 impl Scene {
     /// Creates a cluster with the task `t`, which was just launched.
-    fn of_level(level: u32) -> Self {
-        let mut world = World::of_level(level);
+    fn new() -> Self {
+        let mut world = World::new();
         let (agent, framework) = (world.agent(1), world.framework());
         let like = task_with_executor("t", "e");
         let executor = ExecutorInfo { data: DATA, ..ExecutorInfo::default() };
@@ -73,7 +72,7 @@ impl Scene {
 
 #[test]
 fn task_data_is_kept_until_it_is_delivered() {
-    let mut scene = Scene::of_level(FEATURE_LEVEL_MAX);
+    let mut scene = Scene::new();
     assert_eq!(scene.live(), [false, true, true], "the agent has not spoken of the launch");
     scene.record(TaskState::Running, 1);
     assert_eq!(scene.live(), [true, false, false], "the framework has not acknowledged the status");
@@ -89,36 +88,9 @@ fn task_data_is_kept_until_it_is_delivered() {
 
 #[test]
 fn task_data_is_removed_with_its_framework() {
-    let mut scene = Scene::of_level(FEATURE_LEVEL_MAX);
+    let mut scene = Scene::new();
     scene.record(TaskState::Finished, 1);
     scene.world.apply(Command::Teardown(Teardown { framework: scene.framework.clone() }));
-    assert_eq!(scene.ended(), [false, false, false]);
-}
-
-#[test]
-fn task_data_of_older_levels_is_dropped_when_the_level_rises() {
-    let rise = || Command::SetLevel(SetLevel { level: LEVEL_DROPPED_DATA });
-    let mut scene = Scene::of_level(LEVEL_DROPPED_DATA - 1);
-    scene.record(TaskState::Running, 1);
-    let mut pending = scene.world.clone();
-    scene.acknowledge(1);
-    assert_eq!(scene.live(), [true, true, true]);
-    scene.world.apply(rise());
-    assert_eq!(scene.live(), [false, false, false]);
-    pending.apply(rise());
-    scene.world = pending;
-    assert_eq!(scene.live(), [true, false, false]);
-
-    let mut scene = Scene::of_level(LEVEL_DROPPED_DATA - 1);
-    scene.record(TaskState::Finished, 1);
-    scene.acknowledge(1);
-    assert_eq!(scene.ended(), [true, true, true]);
-    let mut gone = scene.world.clone();
-    scene.world.apply(rise());
-    assert_eq!(scene.ended(), [false, false, false]);
-    gone.apply(Command::Teardown(Teardown { framework: scene.framework.clone() }));
-    gone.apply(rise());
-    scene.world = gone;
     assert_eq!(scene.ended(), [false, false, false]);
 }
 

@@ -84,7 +84,7 @@ impl ApplyContext<'_> {
         known: &Framework,
         c: Subscribe,
     ) -> Result<(StreamId, bool), CommandRejection> {
-        check_principal(&c.spec, &known.spec, self.state.level())?;
+        check_principal(&c.spec, &known.spec)?;
         let current = known.stream().map(|(stream, _)| stream.clone());
         let is_own = |stream: &StreamId| c.resume.as_ref() == Some(stream) || *stream == c.stream;
         if c.resume.is_some() && known.last_stream().is_some_and(|last| !is_own(last)) {
@@ -134,7 +134,7 @@ impl ApplyContext<'_> {
     /// Replaces the description of the framework. Withdraws offers for roles that the framework has left.
     pub(crate) fn update_framework(&mut self, c: UpdateFramework) -> Result<Outcome, CommandRejection> {
         let known = self.state.known_framework(&c.framework)?.clone();
-        check_fixed_fields(&c.spec, &known.spec, self.state.level())?;
+        check_fixed_fields(&c.spec, &known.spec)?;
         let left: Vec<Role> = known.spec.roles.difference(&c.spec.roles).cloned().collect();
         if !left.is_empty() {
             left.iter().for_each(|role| self.state.filters.clear(&c.framework, Some(role)));
@@ -257,14 +257,14 @@ impl State {
 }
 
 /// Checks that the principal stays. A framework from before authentication can get one.
-fn check_principal(new: &FrameworkSpec, old: &FrameworkSpec, level: u32) -> Result<(), CommandRejection> {
-    let is_first = old.principal.is_none() && level >= crate::LEVEL_SECURITY;
+fn check_principal(new: &FrameworkSpec, old: &FrameworkSpec) -> Result<(), CommandRejection> {
+    let is_first = old.principal.is_none();
     if is_first || new.principal == old.principal { Ok(()) } else { Err(CommandRejection::PrincipalChanged) }
 }
 
 /// Checks the fields that only a first subscription can set.
-fn check_fixed_fields(new: &FrameworkSpec, old: &FrameworkSpec, level: u32) -> Result<(), CommandRejection> {
-    check_principal(new, old, level)?;
+fn check_fixed_fields(new: &FrameworkSpec, old: &FrameworkSpec) -> Result<(), CommandRejection> {
+    check_principal(new, old)?;
     match () {
         () if new.user != old.user => Err(CommandRejection::UserChanged),
         () if new.checkpoint != old.checkpoint => Err(CommandRejection::CheckpointChanged),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use imbl::{OrdMap, OrdSet};
-use mesarch_types::{AgentId, FrameworkId, Millis, Reason, TaskState};
+use mesarch_types::{AgentId, FrameworkId, Reason, TaskState};
 
 use super::task_lifecycle::{GeneratedStatus, report};
 use crate::{
@@ -11,7 +11,6 @@ use crate::{
     change::Change,
     command::{ExecutorKey, ExpireFailover, Teardown},
     effect::Effect,
-    machine::LEVEL_REMOVED_BY_COUNT,
     model::{Connection, Framework, RemovedFramework},
     outcome::{CommandRejection, Outcome},
 };
@@ -20,9 +19,6 @@ use crate::{
 pub(crate) const REMOVED_FRAMEWORKS_MAX: usize = 100_000;
 /// Maximum number of removed frameworks whose tasks are kept, as in Mesos.
 pub(crate) const REMOVED_RECORDS_MAX: usize = 50;
-/// Time in cluster time after which the id of a removed framework is forgotten. Applies only below
-/// [`LEVEL_REMOVED_BY_COUNT`].
-pub(crate) const REMOVED_AGE_MAX: Millis = Millis::from_secs(28 * 24 * 3600);
 
 impl ApplyContext<'_> {
     pub(crate) fn teardown(&mut self, c: &Teardown) -> Result<Outcome, CommandRejection> {
@@ -146,27 +142,20 @@ impl ApplyContext<'_> {
         let removed = RemovedFramework { epoch, at, wall, record: Some(framework) };
         self.state.removed.insert(id.clone(), Arc::new(removed));
         self.state.removed_by_age.insert((epoch, id));
-        self.bound_removed(at);
+        self.bound_removed();
     }
 
-    fn bound_removed(&mut self, now: Millis) {
+    fn bound_removed(&mut self) {
         let older = self.state.removed_by_age.iter().rev().nth(REMOVED_RECORDS_MAX).map(|(_, id)| id.clone());
         let older = older.and_then(|id| self.state.removed.get_mut(&id)).map(Arc::make_mut);
         if let Some(record) = older.and_then(|removed| removed.record.take()) {
             self.state.ended.removed(&record);
         }
-        let ages = self.state.meta.level < LEVEL_REMOVED_BY_COUNT;
-        while let Some((epoch, id)) = self.state.removed_by_age.get_min().cloned() {
-            let too_old = self.state.removed.get(&id).is_none_or(|old| {
-                (ages && old.at.saturating_add(REMOVED_AGE_MAX) < now)
-                    || self.state.removed.len() > REMOVED_FRAMEWORKS_MAX
-            });
-            if !too_old {
-                return;
-            }
+        while self.state.removed.len() > REMOVED_FRAMEWORKS_MAX
+            && let Some((_, id)) = self.state.removed_by_age.remove_min()
+        {
             let record = self.state.removed.remove(&id).and_then(|removed| removed.record.clone());
             record.iter().for_each(|record| self.state.ended.removed(record));
-            self.state.removed_by_age.remove(&(epoch, id));
         }
     }
 }

@@ -3,12 +3,11 @@
 use mesarch_types::{AgentId, Epoch, FrameworkId, StreamId, TaskId, TaskState};
 
 use crate::{
-    Applied, Change, Command, Effect, FEATURE_LEVEL_MAX, Outcome,
+    Applied, Change, Command, Effect, Outcome,
     command::{
         AgentForgot, Disconnect, ExpireFailover, FrameworkRoles, FrameworkSpec, RescindOffers, Subscribe,
         Teardown, UpdateFramework,
     },
-    machine::LEVEL_REMOVED_BY_COUNT,
     model::Connection,
     outcome::CommandRejection,
     testing::{TOTAL, World, framework_spec, refuse, role, subscribe, task, task_with_executor},
@@ -183,21 +182,6 @@ fn fixed_fields_stay_and_removed_frameworks_cannot_return() {
     world.apply(Command::Teardown(Teardown { framework: framework.clone() }));
     changed.spec.principal = Some("principal".into());
     assert_eq!(refused(&world.apply(Command::Subscribe(changed))), Some(CommandRejection::FrameworkRemoved));
-}
-
-#[test]
-fn removed_frameworks_are_remembered_for_more_than_28_days() {
-    for (level, expect) in
-        [(FEATURE_LEVEL_MAX, Some(CommandRejection::FrameworkRemoved)), (LEVEL_REMOVED_BY_COUNT - 1, None)]
-    {
-        let mut world = World::of_level(level);
-        let (first, second) = (world.framework(), world.framework());
-        world.apply(Command::Teardown(Teardown { framework: first.clone() }));
-        world.now += 29 * 24 * 3600 * 1000;
-        world.apply(Command::Teardown(Teardown { framework: second }));
-        let back = world.apply(Command::Subscribe(again(&first, "back")));
-        assert_eq!(refused(&back), expect, "level {level}");
-    }
 }
 
 #[test]

@@ -73,7 +73,7 @@ impl ApplyContext<'_> {
             return Err(Rejection::new(LaunchRefusal::InvalidGroup, message));
         }
         let runner = self.runner(offered, executor)?;
-        offered.left = rest(offered, &specs, &runner, self.state.level())?;
+        offered.left = rest(offered, &specs, &runner)?;
         let group = TaskGroup {
             framework: offered.framework.clone(),
             launch: self.at.launch(first),

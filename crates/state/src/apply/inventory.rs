@@ -20,7 +20,6 @@ use crate::{
     apply_context::ApplyContext,
     command::{ExecutorKey, Inventory, InventoryExecutor, InventoryTask},
     effect::Effect,
-    machine::LEVEL_INVENTORY_AFTER_RESTORE,
     model::{Executor, Task, TaskKey, ledger::LedgerKind},
 };
 
@@ -198,7 +197,6 @@ impl ApplyContext<'_> {
         let key = &key_of(item);
         self.mark_reported(key);
         self.advance_task(key, item.state);
-        let covers_older = self.state.meta.level >= LEVEL_INVENTORY_AFTER_RESTORE;
         let unheard = self.edit_task(key, |task| {
             if item.acknowledged == task.acknowledged {
                 task.ack_owed = false;
@@ -208,9 +206,7 @@ impl ApplyContext<'_> {
             // the agent has one that was lost in a restore of the masters. Updates are acknowledged in order, so this one
             // covers the update that was pending in the backup.
             let uuid = item.acknowledged.filter(|_| !task.ack_owed)?;
-            if covers_older || task.pending().and_then(|pending| pending.uuid) == Some(uuid) {
-                task.unacknowledged = false;
-            }
+            task.unacknowledged = false;
             Some(uuid)
         });
         if let Some(uuid) = unheard.flatten() {

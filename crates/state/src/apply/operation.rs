@@ -17,13 +17,13 @@ use mesarch_types::{
 };
 
 use super::accept::OfferedResources;
+use super::task_lifecycle::shortened;
 use crate::{
     allocation_policy::Direction,
     apply_context::{ApplyContext, Rescind},
     change::{Change, Holding},
     command::{self, AcknowledgeOperation, ResourcesStored, StoredResources},
     effect::Effect,
-    machine::LEVEL_ENDED_IDS,
     model::{
         Agent, Converted, OPERATIONS_MAX, Operation, OperationKey, OperationNotification, OutboxItem,
         ProviderOperation, unnamed,
@@ -46,7 +46,7 @@ impl ApplyContext<'_> {
     pub(super) fn operate(&mut self, offered: &mut OfferedResources, operation: command::Operation) {
         let command::Operation { id, uuid, info, mut validated, .. } = operation;
         let known = id.as_ref().and_then(|id| self.state.operation(&offered.framework, id));
-        if known.is_some_and(|known| known.finished) && self.state.meta.level >= LEVEL_ENDED_IDS {
+        if known.is_some_and(|known| known.finished) {
             // The offers are valid, so this is a new request. The end of the earlier operation must not answer it.
             validated = Err("Operation has duplicate ID".into());
         } else if id.as_ref().is_some_and(|id| self.send_known_operation(&offered.framework, id)) {
@@ -118,7 +118,7 @@ impl ApplyContext<'_> {
     }
 
     fn notify_operation(&mut self, framework: &FrameworkId, news: OperationNotification) {
-        let message = self.shortened(news.message);
+        let message = shortened(news.message);
         self.post(framework, OutboxItem::Operation(OperationNotification { message, ..news }));
     }
 

@@ -24,7 +24,7 @@ use super::{attach::Returned, inventory::not_found};
 use crate::{
     apply_context::ApplyContext,
     command::{ExecutorKey, Inventory, Window},
-    machine::{LEVEL_INVENTORY_AFTER_RESTORE, State},
+    machine::State,
     model::{Administration, MachineId, MachineMode, Maintenance, Task, TaskKey},
 };
 
@@ -90,9 +90,6 @@ impl ApplyContext<'_> {
         inventory: &Inventory,
         returned: &mut Returned,
     ) {
-        if self.state.meta.level < LEVEL_INVENTORY_AFTER_RESTORE {
-            return;
-        }
         let listed: BTreeSet<_> =
             inventory.tasks.iter().map(|item| (&item.framework, &item.spec.id, item.launch)).collect();
         let named: BTreeSet<_> =
@@ -128,7 +125,7 @@ impl ApplyContext<'_> {
         let state = &mut *self.state;
         let away = || state.unreachable_agent(agent).map(|away| &*away.agent);
         let is_unheard = state.agent(agent).or_else(away).is_some_and(|agent| state.is_unheard(agent));
-        if !is_unheard || state.meta.level < LEVEL_INVENTORY_AFTER_RESTORE {
+        if !is_unheard {
             return;
         }
         let task = state.task(&key.0, &key.1).or_else(|| state.unreachable_task(key));

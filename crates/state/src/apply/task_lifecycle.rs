@@ -11,7 +11,6 @@ use crate::{
     apply_context::ApplyContext,
     change::{Change, Released},
     ended_tasks::ENDED_TASKS_BYTES_MAX,
-    machine::{LEVEL_DROPPED_DATA, LEVEL_ENDED_TASKS, LEVEL_SHORT_HISTORY, LEVEL_SHORT_MESSAGES},
     model::{Holder, OutboxItem, Report, Task, TaskKey, TaskNotification, Undelivered, ledger::LedgerKind},
 };
 
@@ -33,6 +32,19 @@ impl GeneratedStatus {
     pub(crate) fn new(state: TaskState, reason: Reason, message: &str) -> Self {
         Self { state, reason, message: Arc::from(message), unreachable: None }
     }
+}
+
+/// Removes all `data` from a task that has left the task table. None of it can be delivered any more.
+pub(super) fn without_any_data(task: Arc<Task>) -> Arc<Task> {
+    task.without_data(Undelivered::default()).unwrap_or(task)
+}
+
+/// Returns at most [`MESSAGE_BYTES_MAX`] bytes of a message.
+pub(super) fn shortened(message: Arc<str>) -> Arc<str> {
+    if message.len() <= MESSAGE_BYTES_MAX {
+        return message;
+    }
+    message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].into()
 }
 
 impl ApplyContext<'_> {
@@ -139,9 +151,6 @@ impl ApplyContext<'_> {
 
     /// Removes `data` from a task in the task table if it has been delivered.
     pub(crate) fn drop_delivered_data(&mut self, key: &TaskKey) {
-        if self.state.meta.level < LEVEL_DROPPED_DATA {
-            return;
-        }
         let task = self.state.tasks.get(key);
         if let Some(task) = task.and_then(|task| task.without_data(self.state.undelivered(task))) {
             self.state.tasks.insert(key.clone(), task);
@@ -166,21 +175,9 @@ impl ApplyContext<'_> {
 
     /// Adds an ended task to its framework's history. The history of each framework and of all together is limited.
     pub(crate) fn remember(&mut self, task: Arc<Task>) {
-        let mut task = self.without_any_data(task);
-        let level = self.state.meta.level;
-        if level >= LEVEL_SHORT_HISTORY {
-            task.shorten_ended();
-        }
-        let bytes_max = if level >= LEVEL_ENDED_TASKS { ENDED_TASKS_BYTES_MAX } else { usize::MAX };
-        self.state.add_ended_task(task, bytes_max);
-    }
-
-    /// Removes all `data` from a task that has left the task table. None of it can be delivered any more.
-    pub(crate) fn without_any_data(&self, task: Arc<Task>) -> Arc<Task> {
-        if self.state.meta.level < LEVEL_DROPPED_DATA {
-            return task;
-        }
-        task.without_data(Undelivered::default()).unwrap_or(task)
+        let mut task = without_any_data(task);
+        task.shorten_ended();
+        self.state.add_ended_task(task, ENDED_TASKS_BYTES_MAX);
     }
 
     /// Ends a task by a decision of the masters: notifies its framework and moves the task to the history.
@@ -241,19 +238,11 @@ impl ApplyContext<'_> {
             state: self.in_words_of(framework, conclusion.state),
             source: Source::Master,
             reason: Some(conclusion.reason),
-            message: self.shortened(conclusion.message),
+            message: shortened(conclusion.message),
             unreachable: conclusion.unreachable,
             at: self.at.wall,
         };
         self.post(framework, OutboxItem::Update(news));
-    }
-
-    /// Returns at most [`MESSAGE_BYTES_MAX`] bytes of a message.
-    pub(super) fn shortened(&self, message: Arc<str>) -> Arc<str> {
-        if message.len() <= MESSAGE_BYTES_MAX || self.state.meta.level < LEVEL_SHORT_MESSAGES {
-            return message;
-        }
-        message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].into()
     }
 
     /// Translates a state for a framework. Only frameworks with `PARTITION_AWARE` receive the detailed states for lost

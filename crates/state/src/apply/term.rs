@@ -1,22 +1,14 @@
 //! Terms, feature levels and delivered events.
 
-use std::sync::Arc;
-
 use mesarch_types::FrameworkId;
 
 use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::{BeginTerm, EventsDelivered, SetLevel},
-    index::edit_all,
-    machine::LEVEL_DROPPED_DATA,
-    model::{Connection, Framework, Task, Undelivered},
+    model::Connection,
     outcome::{CommandRejection, Outcome},
 };
-
-fn without_any(task: &Arc<Task>) -> Arc<Task> {
-    task.without_data(Undelivered::default()).unwrap_or_else(|| task.clone())
-}
 
 impl ApplyContext<'_> {
     /// Starts a term. Agents and frameworks that were connected to the previous leader count as expected; none of them
@@ -46,39 +38,13 @@ impl ApplyContext<'_> {
         Ok(Outcome::TermBegun)
     }
 
-    /// Raises the feature level permanently, and converts data that lower levels store in another way.
+    /// Raises the feature level permanently.
     pub(crate) fn set_level(&mut self, c: SetLevel) -> Result<Outcome, CommandRejection> {
-        let before = self.state.meta.level;
-        if c.level <= before {
+        if c.level <= self.state.meta.level {
             return Err(CommandRejection::StaleLevel);
         }
         self.state.meta.level = c.level;
-        if before < LEVEL_DROPPED_DATA && c.level >= LEVEL_DROPPED_DATA {
-            self.drop_all_delivered_data();
-        }
         Ok(Outcome::Done)
-    }
-
-    /// Removes the delivered `data` of all tasks. Lower levels keep it as long as the task.
-    fn drop_all_delivered_data(&mut self) {
-        let state = &mut *self.state;
-        let in_table = state.tasks.iter();
-        let in_table = in_table
-            .filter_map(|(key, task)| Some((key.clone(), task.without_data(state.undelivered(task))?)));
-        for (key, task) in in_table.collect::<Vec<_>>() {
-            state.tasks.insert(key, task);
-        }
-        edit_all(&mut state.unreachable, |away| {
-            away.tasks = away.tasks.iter().map(|(key, task)| (key.clone(), without_any(task))).collect();
-        });
-        let history = |framework: &mut Framework| {
-            framework.completed = framework.completed.iter().map(without_any).collect();
-        };
-        edit_all(&mut state.frameworks, history);
-        edit_all(&mut state.removed, |removed| {
-            removed.record.iter_mut().for_each(|record| history(Arc::make_mut(record)));
-        });
-        state.index_ended_tasks();
     }
 
     fn expect_frameworks(&mut self) {

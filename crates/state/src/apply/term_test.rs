@@ -3,7 +3,7 @@
 use mesarch_types::{AgentId, ClusterId, CommandStamp, Epoch, Millis, StreamId, TaskState, WallMillis};
 
 use crate::{
-    Change, Command, Effect, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, Outcome, State,
+    Change, Command, Effect, FEATURE_LEVEL_MAX, Outcome, State,
     command::{
         AttachAgent, BeginTerm, EventsDelivered, Inventory, InventoryTask, Link, MarkAgentGone,
         OutboxPosition, RescindOffers, SetLevel, SetWeights, Subscribe,
@@ -35,8 +35,7 @@ fn a_new_term_expects_all_agents_and_detaches_none() {
     assert_eq!(world.state.term(), 2);
 }
 
-/// The start of a term does not change the agents' records. All replicas, including older versions, must still write
-/// these agents as expected.
+/// The start of a term does not change the agents' records. A snapshot must still show these agents as expected.
 #[test]
 fn a_snapshot_contains_which_agents_are_expected() {
     let mut world = World::new();
@@ -69,9 +68,9 @@ fn another_cluster_or_an_older_incarnation_is_rejected() {
 
 #[test]
 fn the_feature_level_only_rises() {
-    const OLD: u32 = FEATURE_LEVEL_MIN;
-    const NEW: u32 = FEATURE_LEVEL_MAX;
-    let mut world = World::of_level(OLD);
+    const OLD: u32 = FEATURE_LEVEL_MAX;
+    const NEW: u32 = OLD + 1;
+    let mut world = World::new();
     let table = [
         (OLD - 1, Err(CommandRejection::StaleLevel), OLD),
         (OLD, Err(CommandRejection::StaleLevel), OLD),

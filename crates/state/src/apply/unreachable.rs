@@ -5,6 +5,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use mesarch_types::{AgentId, OperationState, Reason, TaskState, digest::SetHash};
 
+use super::task_lifecycle::without_any_data;
 use super::{
     attach::Returned,
     task_lifecycle::{GeneratedStatus, report},
@@ -96,7 +97,7 @@ impl ApplyContext<'_> {
             framework.unreachable.insert(key.1.clone(), agent.clone());
         }
         self.send_outcome(&key.0, &key.1, Some(&agent), conclusion);
-        Some(self.without_any_data(task))
+        Some(without_any_data(task))
     }
 
     pub(crate) fn announce_failure(&mut self, agent: &AgentId) {

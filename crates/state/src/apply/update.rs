@@ -12,7 +12,7 @@ use crate::{
     change::Change,
     command::{AcknowledgeUpdates, Acknowledgement, RecordUpdates, StatusUpdate},
     effect::Effect,
-    machine::{LEVEL_SHORT_HISTORY, LEVEL_WAITING_STATUSES, State},
+    machine::State,
     model::{Report, Task, TaskKey},
     outcome::{AckRefusal, Outcome, UpdateRefusal},
 };
@@ -27,7 +27,7 @@ impl State {
     /// Returns true if a status is large and its framework has too many unacknowledged ones.
     pub fn must_wait(&self, update: &StatusUpdate) -> bool {
         let bytes = update.status.len();
-        if bytes <= SMALL_STATUS_BYTES || self.meta.level < LEVEL_WAITING_STATUSES {
+        if bytes <= SMALL_STATUS_BYTES {
             return false;
         }
         let pending = self.dues.unacknowledged_bytes(&update.framework);
@@ -82,15 +82,13 @@ impl ApplyContext<'_> {
     }
 
     fn store_update(&mut self, key: &TaskKey, update: &StatusUpdate, announced: bool) {
-        let (at, is_short) = (self.at.wall, self.state.meta.level >= LEVEL_SHORT_HISTORY);
+        let at = self.at.wall;
         if update.state.is_terminal() {
             let state = self.in_words_of(&key.0, update.state);
             self.change(Change::TaskOutcome { state, source: update.source, reason: update.reason });
         }
         let stored = self.edit_task(key, |task| {
-            if is_short {
-                task.shorten_statuses();
-            }
+            task.shorten_statuses();
             task.push_report(Report {
                 state: update.state,
                 source: update.source,

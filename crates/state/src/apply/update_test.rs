@@ -15,7 +15,6 @@ use crate::{
         AcknowledgeUpdates, Acknowledgement, AgentForgot, AttachAgent, Disconnect, ExecutorExited,
         ExecutorKey, InventoryTask, Link, RecordUpdates, RequestKill, Subscribe, Teardown,
     },
-    machine::LEVEL_SHORT_MESSAGES,
     model::OutboxItem,
     open_work,
     outcome::{AckRefusal, CommandRejection, UpdateRefusal},
@@ -394,7 +393,6 @@ fn a_terminating_executor_gets_no_more_tasks() {
 fn messages_that_the_masters_write_are_short() {
     let mut world = World::new();
     let (framework, at) = (world.framework(), world.at());
-    world.state.meta.level = LEVEL_SHORT_MESSAGES;
     let refused = GeneratedStatus::new(TaskState::Error, Reason::TaskInvalid, &"\u{fc}".repeat(5000));
     ApplyContext::new(&mut world.state, at).send_status(&framework, &TaskId::from("t"), None, refused);
     assert_eq!(world.news(&framework)[0].message.len(), 4096);

@@ -89,7 +89,7 @@ pub struct AttachAgent {
     #[n(4)]
     pub stored: ResourceVersion,
     /// The agent's [nonce](RegisterAgent::nonce). The command is rejected if the state has another one, and an agent without
-    /// one gets this one. `None` unless [`State::stores_nonces`](crate::State::stores_nonces).
+    /// one gets this one.
     #[cbor(n(5), with = "cbor", skip_if = "cbor::is_default")]
     #[serde(skip)]
     pub nonce: Option<[u8; 16]>,

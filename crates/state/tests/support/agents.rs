@@ -63,7 +63,7 @@ impl Driver {
             _ => known.0,
         };
         let own = self.state.agent(&agent).and_then(|agent| agent.nonce).filter(|_| c % 16 != 3);
-        let nonce = self.state.stores_nonces().then(|| own.unwrap_or([a % 32; 16]));
+        let nonce = Some(own.unwrap_or([a % 32; 16]));
         Command::AttachAgent(AttachAgent { agent, link, spec, inventory, stored, nonce })
     }
 

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, TaskInfo, TaskStatus};
 use mesarch_state::{
-    Applied, Command, FEATURE_LEVEL_MAX, LEVEL_SECURITY, State,
+    Applied, Command, FEATURE_LEVEL_MAX, State,
     command::*,
     model::{self, MachineId, MachineMode, Task},
 };
@@ -73,16 +73,10 @@ fn reserved(resource: Resource, role: &Role) -> Resource {
 
 impl Driver {
     pub(crate) fn new() -> Self {
-        Self::of_level(FEATURE_LEVEL_MAX)
-    }
-
-    /// Creates a cluster with this initial feature level. Later commands raise the level up to the newest one.
-    pub(crate) fn of_level(level: u32) -> Self {
         let at = CommandStamp { index: 0, position: 0, term: 0, now: Millis(1), wall: WallMillis(1) };
         let mut driver = Self { state: State::new(), at, serial: 0 };
-        if let Command::BeginTerm(begin) = driver.begin_term() {
-            driver.apply(Command::BeginTerm(BeginTerm { level, ..begin }));
-        }
+        let begin = driver.begin_term();
+        driver.apply(begin);
         driver
     }
 
@@ -101,16 +95,14 @@ impl Driver {
         let few_agents = self.state.agents().count() < 4;
         if kind % 16 == 15 {
             let command = self.administer(a, b, c);
-            return self.audited(command, c);
+            return self.audited(command, kind / 16);
         }
         if kind % 16 == 14 {
             return self.provide(a, b, c);
         }
         match kind % 50 {
             0 if a < 64 => self.begin_term(),
-            0 if self.state.level() < FEATURE_LEVEL_MAX => {
-                Command::SetLevel(SetLevel { level: self.state.level() + 1 })
-            }
+            0 if a < 96 => Command::SetLevel(SetLevel { level: FEATURE_LEVEL_MAX }),
             0..=3 if few_agents || b < 16 => self.register(a, b),
             0..=3 => self.attach(a, b, c),
             4 if b < 96 => Command::DetachAgent(self.detach(a, b)),
@@ -134,9 +126,7 @@ impl Driver {
             36..=39 => self.acknowledge(a, b),
             46 => self.stored(a, b),
             47 => self.acknowledge_operation(a, b),
-            48 if b % 2 == 0 && self.state.level() >= LEVEL_SECURITY => {
-                self.audited(self.secure(a, b / 2), c)
-            }
+            48 if b % 2 == 0 => self.audited(self.secure(a, b / 2), c),
             48 => self.audited(self.share(a, b, c), a / 8),
             49 => self.audited(self.convert(a, b, c), a / 8),
             _ => self.record(a, b, c),

@@ -10,7 +10,7 @@ use super::*;
 impl Driver {
     /// Returns the command, or in half of the cases the command with a record in the audit trail.
     pub(super) fn audited(&self, command: Command, choice: u8) -> Command {
-        if choice.is_multiple_of(2) || self.state.level() < LEVEL_SECURITY {
+        if choice.is_multiple_of(2) {
             return command;
         }
         let origin =

@@ -119,9 +119,8 @@ fn parse_reservation(inside: &str, piece: &str) -> Result<Option<Reservation>, R
         Some((role, principal)) => (role, Some(principal)),
         None => (inside, None),
     };
-    // Agents of an earlier version may have reservations for longer roles.
-    let role = Role::parse_unlimited(role)
-        .map_err(|source| ResourceTextError::Role { piece: piece.to_owned(), source })?;
+    let role =
+        Role::parse(role).map_err(|source| ResourceTextError::Role { piece: piece.to_owned(), source })?;
     match (role.as_str(), principal) {
         ("*", None) => Ok(None),
         ("*", Some(_)) => Err(ResourceTextError::Syntax { piece: piece.to_owned() }),

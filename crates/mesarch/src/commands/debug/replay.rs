@@ -9,7 +9,7 @@ use mesarch_consensus::{EntryContext, Envelope};
 use mesarch_leader_core::{Config, Leader};
 use mesarch_render::{v0::past, v1::subscribed};
 use mesarch_state::Viewer;
-use mesarch_state::{Command, FEATURE_LEVEL_MAX, State, check, snapshot};
+use mesarch_state::{Command, FEATURE_LEVELS, State, check, snapshot};
 use mesarch_storage::codec::{EntryKind, payload_parts};
 use mesarch_storage::types::{Entry, LogId, log_id};
 use mesarch_storage::{OfflineDataDir, Payload};
@@ -254,8 +254,9 @@ impl Past {
                 self.state.apply(context.at(position), command);
                 let level = self.state.level();
                 ensure!(
-                    level <= FEATURE_LEVEL_MAX,
-                    "feature level {level} exceeds the maximum {FEATURE_LEVEL_MAX} of this version"
+                    level <= *FEATURE_LEVELS.end(),
+                    "feature level {level} exceeds the maximum {} of this version",
+                    FEATURE_LEVELS.end()
                 );
             }
         }
