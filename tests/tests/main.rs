@@ -22,7 +22,6 @@ mod lost_agents;
 mod monitoring;
 mod operations;
 mod protocol;
-mod providers;
 mod repeated_leader_kill;
 mod security;
 mod silent_leader;

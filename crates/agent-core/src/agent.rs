@@ -12,7 +12,7 @@ use mesarch_types::{
 
 use crate::{
     DurableState, ExecutorEvent, ExecutorKey, Input, LinkRefusal, MasterMessage, Now, Output, Record, Run,
-    ToMaster, ToProvider,
+    ToMaster,
     deadlines::{Deadline, Deadlines},
 };
 
@@ -194,8 +194,6 @@ impl Agent {
             Input::ExecutorNeverStarted { run } => self.never_started(&mut out, &run),
             Input::ExecutorExited { run, status } => self.executor_exited(&mut out, &run, status),
             Input::VolumesWiped(volumes) => self.volumes_wiped(&mut out, &volumes),
-            Input::ProviderAdmitted { id, info } => self.commit(&mut out, Record::Provider(id, info)),
-            Input::ProviderGone(id) => self.commit(&mut out, Record::ProviderGone(id)),
             Input::Timer => self.fire(&mut out),
         }
         out.outputs
@@ -272,13 +270,6 @@ impl Agent {
             MasterMessage::Attached(agent) => self.attach(out, agent),
             MasterMessage::InventoryRequest => out.master(ToMaster::Inventory(self.inventory())),
             MasterMessage::Resources(facts) => self.store_resources(out, facts),
-            MasterMessage::ApplyOperation(operation) => {
-                out.outputs.push(Output::ToProvider(ToProvider::Apply(operation)));
-            }
-            MasterMessage::OperationAcknowledged { provider, operation, status } => {
-                let told = ToProvider::Acknowledged { provider, operation, status };
-                out.outputs.push(Output::ToProvider(told));
-            }
             MasterMessage::RunTask(launch) => self.run_task(out, *launch),
             MasterMessage::RunTaskGroup(group) => self.run_group(out, group),
             MasterMessage::KillTask { key, policy } => self.kill_task(out, &key, policy),

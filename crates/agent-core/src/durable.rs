@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, ProviderId, TaskId, TaskKey,
-    TaskState, UpdateUuid,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, TaskId, TaskKey, TaskState,
+    UpdateUuid,
 };
 
 use crate::{ExecutorKey, ExecutorSpec, FrameworkSpec, Record, ResourceFacts, Run, TaskRecord, Update};
@@ -29,11 +29,6 @@ pub struct DurableState {
     pub fence: Option<FencingToken>,
     /// Operations applied to the agent's resources, as last received from the leader.
     pub resources: ResourceFacts,
-    /// Resource providers that registered with this agent, each with its `mesos.v1.ResourceProviderInfo`.
-    pub providers: BTreeMap<ProviderId, Bytes>,
-    /// The last resource provider that was marked gone. The masters must receive a report about it even if no provider
-    /// is left.
-    pub provider_gone: Option<ProviderId>,
     /// Frameworks that have tasks or executors on this agent.
     pub frameworks: BTreeMap<FrameworkId, FrameworkFacts>,
     /// Executor runs that may have a process.
@@ -94,11 +89,6 @@ impl DurableState {
             Record::Identity(agent) => self.agent = Some(agent.clone()),
             Record::Fence(fence) => self.fence = Some(*fence),
             Record::Resources(facts) => self.resources = facts.clone(),
-            Record::Provider(id, info) => drop(self.providers.insert(id.clone(), info.clone())),
-            Record::ProviderGone(id) => {
-                self.providers.remove(id);
-                self.provider_gone = Some(id.clone());
-            }
             Record::Framework(spec) => self.put_framework(spec),
             Record::FrameworkEnding(id) => {
                 if let Some(framework) = self.frameworks.get_mut(id) {
@@ -134,9 +124,6 @@ impl DurableState {
         records.extend(self.fence.map(Record::Fence));
         let told = self.resources != ResourceFacts::default();
         records.extend(told.then(|| Record::Resources(self.resources.clone())));
-        records.extend(self.provider_gone.iter().cloned().map(Record::ProviderGone));
-        let providers = self.providers.iter();
-        records.extend(providers.map(|(id, info)| Record::Provider(id.clone(), info.clone())));
         for (id, framework) in &self.frameworks {
             records.push(Record::Framework(framework.spec.clone()));
             records.extend(framework.ending.then(|| Record::FrameworkEnding(id.clone())));

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, ProviderId, Reason, Resources, TaskId,
-    TaskKey, TaskState, UpdateUuid, WallMillis,
+    AgentId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, Reason, Resources, TaskId, TaskKey,
+    TaskState, UpdateUuid, WallMillis,
 };
 
 use crate::{ExecutorKey, ExecutorSpec, ResourceFacts, Run};
@@ -109,15 +109,6 @@ pub enum Input {
     },
     /// The content of these destroyed volumes does not exist any more.
     VolumesWiped(Resources),
-    /// A resource provider has registered.
-    ProviderAdmitted {
-        /// The provider's id.
-        id: ProviderId,
-        /// `mesos.v1.ResourceProviderInfo`, including the id.
-        info: Bytes,
-    },
-    /// An operator has marked a resource provider as gone.
-    ProviderGone(ProviderId),
     /// The time returned by [`Agent::next_wake`](crate::Agent::next_wake) has been reached.
     Timer,
 }
@@ -153,17 +144,6 @@ pub enum MasterMessage {
     InventoryRequest,
     /// The current set of operations on the agent's resources.
     Resources(ResourceFacts),
-    /// Forwards an operation to a resource provider. The operation is executed once, even if the message is repeated.
-    ApplyOperation(Box<ProviderOperation>),
-    /// The masters have stored the result of an operation that a resource provider reported.
-    OperationAcknowledged {
-        /// The provider that reported the result.
-        provider: ProviderId,
-        /// The operation.
-        operation: UpdateUuid,
-        /// The acknowledged operation status.
-        status: UpdateUuid,
-    },
     /// Launches a task.
     RunTask(Box<RunTask>),
     /// Launches all tasks of a group, or none.
@@ -202,21 +182,6 @@ pub enum MasterMessage {
         /// The value from the report. The confirmation does not apply to the end of a later run.
         newest: LaunchId,
     },
-}
-
-/// An operation that a resource provider must execute.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProviderOperation {
-    /// The resource provider.
-    pub provider: ProviderId,
-    /// Identifies the operation.
-    pub operation: UpdateUuid,
-    /// The framework that requested the operation.
-    pub framework: FrameworkId,
-    /// `mesos.v1.Offer.Operation`.
-    pub info: Bytes,
-    /// The version of the provider's resources on which the operation is based.
-    pub version: UpdateUuid,
 }
 
 /// The facts about a framework that the agent needs.

@@ -80,9 +80,6 @@ pub use attach::{Hello, Inventory, InventoryTask, LISTED_MAX};
 pub use durable::{
     DurableState, FINISHED_MAX, FrameworkFacts, RECENT_UPDATES_MAX, RunFacts, TaskFacts, UPDATES_MAX,
 };
-pub use input::{
-    ExecutorUpdate, FrameworkSpec, Input, MasterMessage, Now, ProviderOperation, Resume, RunTask,
-    RunTaskGroup,
-};
-pub use output::{ExecutorEvent, LinkRefusal, Output, StartExecutor, ToMaster, ToProvider};
+pub use input::{ExecutorUpdate, FrameworkSpec, Input, MasterMessage, Now, Resume, RunTask, RunTaskGroup};
+pub use output::{ExecutorEvent, LinkRefusal, Output, StartExecutor, ToMaster};
 pub use record::{Body, ExecutorKey, ExecutorSpec, Record, ResourceFacts, Run, TaskRecord, Update};

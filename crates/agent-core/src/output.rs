@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 use mesarch_types::{
-    FrameworkId, LaunchId, ProviderId, ResourceVersion, Resources, TaskId, TaskKey, TaskState, UpdateUuid,
+    FrameworkId, LaunchId, ResourceVersion, Resources, TaskId, TaskKey, TaskState, UpdateUuid,
 };
 
-use crate::{ExecutorKey, ExecutorSpec, Hello, Inventory, ProviderOperation, Record, Run, Update};
+use crate::{ExecutorKey, ExecutorSpec, Hello, Inventory, Record, Run, Update};
 
 /// An action for the shell.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,8 +29,6 @@ pub enum Output {
     /// Send SIGKILL to the whole session of the run. The shell reports its end as
     /// [`Input::ExecutorExited`](crate::Input).
     KillExecutor(Run),
-    /// Send a message to a resource provider.
-    ToProvider(ToProvider),
     /// Send a message on the newest link.
     ToMaster(ToMaster),
     /// Close a link.
@@ -72,22 +70,6 @@ pub enum ExecutorEvent {
     Message(Bytes),
     /// Asks the executor to end all tasks and exit.
     Shutdown,
-}
-
-/// A message from the leader to a resource provider.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ToProvider {
-    /// An operation to execute once, even if the message is repeated.
-    Apply(Box<ProviderOperation>),
-    /// The masters have stored the result of an operation.
-    Acknowledged {
-        /// The provider that reported the result.
-        provider: ProviderId,
-        /// The operation.
-        operation: UpdateUuid,
-        /// The acknowledged operation status.
-        status: UpdateUuid,
-    },
 }
 
 /// A message to the leader.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, ProviderId, Reason,
-    ResourceVersion, Resources, TaskKey, TaskState, UpdateUuid, WallMillis,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, Reason, ResourceVersion,
+    Resources, TaskKey, TaskState, UpdateUuid, WallMillis,
 };
 
 use crate::FrameworkSpec;
@@ -87,11 +87,6 @@ pub enum Record {
     Fence(FencingToken),
     /// Operations applied to the agent's resources. They stay valid while no leader is connected.
     Resources(ResourceFacts),
-    /// A resource provider has registered, with this id and this `mesos.v1.ResourceProviderInfo`. It must use the same
-    /// id when it reconnects.
-    Provider(ProviderId, Bytes),
-    /// An operator has marked a resource provider as gone. The agent never accepts it again.
-    ProviderGone(ProviderId),
     /// A framework that has tasks or executors on this agent, as last received.
     Framework(FrameworkSpec),
     /// The framework was removed. After a restart, the agent continues to shut down its executors.

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     agent_info::AgentIdentity,
-    agent_loop::{self, AgentLoop, PendingOutput, RunnerEnd, publish::PendingPublishes},
+    agent_loop::{AgentLoop, PendingOutput, RunnerEnd, waiting_launches::WaitingLaunches},
     background_tasks::Tasks,
     checkpoint::{Checkpoint, CheckpointError},
     clock::Clock,
@@ -51,7 +51,6 @@ use crate::{
     link_codec::{LinkEncoder, Process},
     loop_progress::LoopProgress,
     options::{InvalidOptions, Options},
-    providers::Providers,
     requests::REQUESTS_MAX,
     resource_use::DiskUse,
     sandbox_cleanup::{CleanupSettings, clean_up},
@@ -353,15 +352,10 @@ impl Agent {
         let mut identity = self.identity;
         identity.capabilities.extend(has_limits.then_some(AgentCapability::TaskResourceLimits));
         let encoder = LinkEncoder { identity, nonce: self.checkpoint.nonce(), process, renderer };
-        let providers = Providers::new(core.durable(), sender.clone(), tasks.clone());
-        tasks.spawn("clock of resource providers", agent_loop::providers::clock(sender.clone()));
         let runner = AgentLoop {
             core,
-            providers,
-            publishing: PendingPublishes::default(),
+            waiting_launches: WaitingLaunches::default(),
             calls: Calls::default(),
-            gone: Vec::new(),
-            incarnation: None,
             requests_again: sender.clone(),
             tasks: tasks.clone(),
             checkpoint: Some(self.checkpoint),

@@ -5,9 +5,8 @@
 //! of syncs depends on the speed of the disk and not on the load.
 
 mod executors;
-pub(crate) mod providers;
-pub(crate) mod publish;
 mod storage;
+pub(crate) mod waiting_launches;
 mod wiping;
 
 use std::{collections::BTreeSet, fs, sync::Arc, time::Instant};
@@ -16,7 +15,6 @@ use mesarch_agent_core::{self as core, Input, Output, Record, Run, RunPhase, ToM
 use mesarch_containers::files::runs_meta;
 use mesarch_http_server::ByteBudget;
 use mesarch_proto::link::{FromAgent, from_agent};
-use mesarch_types::ProviderId;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
@@ -31,15 +29,14 @@ use crate::{
     link_codec::{self, LinkEncoder},
     loop_progress::LoopProgress,
     metrics,
-    providers::Providers,
-    requests::{GoneRefusal, LINK_MESSAGES_BYTES_MAX, Request},
+    requests::{LINK_MESSAGES_BYTES_MAX, Request},
     resource_use::DiskUse,
     sandbox::{delete_meta, run_meta},
     snapshot::{AgentSnapshot, StartupInfo},
     streams::Streams,
     task_status::launch_failure,
 };
-use publish::PendingPublishes;
+use waiting_launches::WaitingLaunches;
 
 /// Maximum number of requests whose records share one sync.
 const BATCH_MAX: usize = 256;
@@ -61,12 +58,7 @@ pub(crate) struct AgentLoop {
     pub(crate) facts: Arc<StartupInfo>,
     pub(crate) disk_use: DiskUse,
     pub(crate) link: Option<LeaderConnection>,
-    pub(crate) providers: Providers,
-    pub(crate) publishing: PendingPublishes,
-    /// Resource providers that were marked gone. The callers get their answer when the change is stored.
-    pub(crate) gone: Vec<(ProviderId, oneshot::Sender<Result<(), GoneRefusal>>)>,
-    /// Incarnation of the cluster at the last report of the resource providers.
-    pub(crate) incarnation: Option<u64>,
+    pub(crate) waiting_launches: WaitingLaunches,
     /// Sender for requests that the runner sends to itself.
     pub(crate) requests_again: mpsc::Sender<Request>,
     pub(crate) tasks: Tasks,
@@ -215,23 +207,10 @@ impl AgentLoop {
                 let _ = reply.send(taken);
             }
             Request::Drained { key } => self.history.drained(&key),
-            Request::ProviderSubscribe { call, content_type, reply } => {
-                let _ = reply.send(self.subscribe_provider(*call, content_type));
-            }
-            Request::ProviderCall { call, stream, reply } => {
-                let _ = reply.send(self.provider_call(*call, &stream));
-            }
-            Request::ProviderStreamClosed { provider, stream } => self.providers.closed(&provider, stream),
-            Request::MarkProviderGone { provider, reply } => self.mark_provider_gone(&provider, reply),
             Request::SandboxesDeleted => self.has_cleaned = true,
-            Request::ProvidersTick => self.providers.tick(),
-            Request::PublishDue { uuid } => {
-                self.give_up(uuid, "the resource provider did not answer in time")
-            }
-            Request::DirectoriesReady { uuid, result } => self.directories_ready(uuid, result),
-            Request::LinkAccepted { link } => self.providers.link_accepted(link),
+            Request::DirectoriesReady { launch, result } => self.directories_ready(launch, result),
             Request::StreamClosed { run, stream } => {
-                self.publishing.forget(&run, stream);
+                self.waiting_launches.remove_stream(&run, stream);
                 if self.streams.closed(&run, stream) {
                     self.step(Input::ExecutorStreamClosed { run });
                 }
@@ -262,15 +241,12 @@ impl AgentLoop {
             if std::mem::take(&mut self.has_cleaned) {
                 self.reserve_space().await?;
             }
-            self.renew_providers();
             self.perform(decided);
             // The kill of a waiting launch leads to further outputs.
             if self.decided.is_empty() {
                 break;
             }
         }
-        self.serve_providers();
-        self.report_providers();
         self.measure();
         Ok(())
     }
@@ -310,7 +286,6 @@ impl AgentLoop {
                         self.send_event(&run, event);
                     }
                 }
-                Output::ToProvider(order) => self.order(order),
                 Output::ToMaster(message) => {
                     if on.is_some() && on == self.link_number() {
                         self.queue(&mut messages, message);
@@ -356,9 +331,6 @@ impl AgentLoop {
             containerizer: self.containerizer.clone(),
             disk_use: self.disk_use.clone(),
             launch_failures: self.launch_failures,
-            providers: self.providers.shown(),
-            operations: self.providers.operations(self.core.id()),
-            streams_of_providers: self.providers.streams(),
             calls: self.calls,
             master: self.link.as_ref().map(|link| link.master.clone()),
         }

@@ -92,14 +92,10 @@ impl Driven {
             crate::secrets::TaskSecrets::new([1; 16]),
             clock.now().wall,
         );
-        let providers = Providers::new(core.durable(), sender.clone(), tasks.clone());
         let runner = AgentLoop {
             core,
-            providers,
-            publishing: PendingPublishes::default(),
+            waiting_launches: WaitingLaunches::default(),
             calls: Calls::default(),
-            gone: Vec::new(),
-            incarnation: None,
             requests_again: sender.clone(),
             tasks: tasks.clone(),
             encoder: LinkEncoder {

@@ -154,8 +154,6 @@ impl History {
             Record::Identity(_)
             | Record::Fence(_)
             | Record::Resources(_)
-            | Record::Provider(..)
-            | Record::ProviderGone(_)
             | Record::FrameworkEnding(_)
             | Record::Finished(..)
             | Record::Watermark(_) => {}

@@ -239,9 +239,7 @@ fn converted(task: &TaskInfo) -> Result<Resources, InvalidField> {
     let dynamic = |resource: &Resource| {
         resource.reservations.last().is_some_and(|innermost| innermost.kind == ReservationKind::Dynamic)
     };
-    // Resources of resource providers are checked by their providers.
-    let own = |resource: &Resource| resource.provider.is_none();
-    Ok(all.filter(|resource| own(resource) && (resource.is_persistent() || dynamic(resource))))
+    Ok(all.filter(|resource| resource.is_persistent() || dynamic(resource)))
 }
 
 /// Reason why this agent cannot run a task, if any. A task must not start without a feature that its framework expects.
@@ -253,9 +251,6 @@ fn refusal(task: &TaskInfo) -> Option<String> {
 fn refusal_of_features(task: &TaskInfo) -> Option<String> {
     let executor = task.executor.as_ref();
     let own = executor.map(|executor| executor.resources.as_slice()).unwrap_or_default();
-    if own.iter().any(|resource| resource.provider_id.is_some()) {
-        return Some("not implemented: executors with a resource provider's resources".to_owned());
-    }
     let is_custom = executor.is_some_and(|executor| executor.r#type() != executor_info::Type::Default);
     if gpu_count(own) > 0.0 || gpu_count(&task.resources) > 0.0 && is_custom {
         return Some("not implemented: gpus for custom executors".to_owned());

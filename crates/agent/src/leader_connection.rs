@@ -569,11 +569,7 @@ impl Session {
         else {
             return Ok(());
         };
-        self.submit(Request::Input(Input::Master { link: self.link, fence, message })).await?;
-        if is_accepted {
-            self.submit(Request::LinkAccepted { link: self.link }).await?;
-        }
-        Ok(())
+        self.submit(Request::Input(Input::Master { link: self.link, fence, message })).await
     }
 
     /// Answers a ping, or reports with the number 0 that the agent has begun to refuse launches. `unavailable` is the reason why

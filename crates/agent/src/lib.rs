@@ -50,7 +50,6 @@ mod leader_connection;
 mod limitation;
 mod link_codec;
 mod loop_progress;
-mod providers;
 mod requests;
 mod resource_flag;
 mod resource_use;

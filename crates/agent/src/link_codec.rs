@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mesarch_agent_core::{
-    ExecutorKey, FrameworkSpec, Hello, Inventory, MasterMessage, ProviderOperation, ToMaster,
-};
+use mesarch_agent_core::{ExecutorKey, FrameworkSpec, Hello, Inventory, MasterMessage, ToMaster};
 use mesarch_mesos_api::{
     API_VERSION,
     link::{
@@ -36,18 +34,6 @@ pub(crate) fn master_message(
         Kind::Attached(it) => MasterMessage::Attached(it.agent.into()),
         Kind::InventoryRequest(_) => MasterMessage::InventoryRequest,
         Kind::Resources(it) => MasterMessage::Resources(resources_from(it)?),
-        Kind::ApplyOperation(it) => MasterMessage::ApplyOperation(Box::new(ProviderOperation {
-            provider: it.provider.into(),
-            operation: decode_uuid(&it.operation)?,
-            framework: it.framework.into(),
-            info: it.info,
-            version: decode_uuid(&it.version)?,
-        })),
-        Kind::OperationAcknowledged(it) => MasterMessage::OperationAcknowledged {
-            provider: it.provider.into(),
-            operation: decode_uuid(&it.operation)?,
-            status: decode_uuid(&it.status)?,
-        },
         Kind::RunTask(it) => MasterMessage::RunTask(Box::new(launching.prepare(it, newest, unavailable)?)),
         Kind::RunTaskGroup(it) => {
             MasterMessage::RunTaskGroup(launching.prepare_group(it, newest, unavailable)?)

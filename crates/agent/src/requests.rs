@@ -6,11 +6,8 @@ use bytes::Bytes;
 use mesarch_agent_core::{Input, Run};
 use mesarch_http_server::ByteBudget;
 use mesarch_mesos_api::ContentType;
-use mesarch_proto::{
-    link::FromAgent,
-    mesos::v1::{executor::Call, resource_provider::Call as ProviderCall},
-};
-use mesarch_types::{ContainerId, ProviderId, TaskKey, UpdateUuid};
+use mesarch_proto::{link::FromAgent, mesos::v1::executor::Call};
+use mesarch_types::{ContainerId, TaskKey};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{metrics, snapshot::AgentSnapshot};
@@ -30,13 +27,6 @@ pub(crate) fn admit_message(budget: &ByteBudget, message: Bytes) -> Option<Bytes
     }
     admitted
 }
-
-/// Maximum number of resource providers per agent. The masters have the same limit.
-pub(crate) const PROVIDERS_MAX: usize = 32;
-/// Maximum number of pending operations per provider. Further operations are dropped.
-pub(crate) const OPERATIONS_MAX: usize = 4096;
-/// Maximum size of the reports of all providers together, in bytes. They are sent to the masters in one message.
-pub(crate) const WORDS_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// A request to the main loop.
 #[derive(Debug)]
@@ -74,51 +64,12 @@ pub(crate) enum Request {
         /// Receives the result.
         reply: oneshot::Sender<Result<(), CallRefusal>>,
     },
-    /// A resource provider opens its event stream.
-    ProviderSubscribe {
-        /// A validated SUBSCRIBE call.
-        call: Box<ProviderCall>,
-        /// Encoding of the events.
-        content_type: ContentType,
-        /// Receives the stream id and the encoded event stream.
-        reply: oneshot::Sender<Result<(String, EventStream), ProviderRefusal>>,
-    },
-    /// Another validated call of a resource provider.
-    ProviderCall {
-        /// One of the `UPDATE_…` calls.
-        call: Box<ProviderCall>,
-        /// The stream id in the request.
-        stream: String,
-        /// Receives the result.
-        reply: oneshot::Sender<Result<(), ProviderRefusal>>,
-    },
-    /// The event stream of a resource provider has closed.
-    ProviderStreamClosed {
-        /// The resource provider.
-        provider: ProviderId,
-        /// Number of the stream.
-        stream: u64,
-    },
-    /// An operator marks a resource provider as gone.
-    MarkProviderGone {
-        /// The resource provider.
-        provider: ProviderId,
-        /// Receives the result.
-        reply: oneshot::Sender<Result<(), GoneRefusal>>,
-    },
     /// Old sandboxes were deleted, so the disk can have free space again.
     SandboxesDeleted,
-    /// Triggers the periodic report about resource providers.
-    ProvidersTick,
-    /// The timeout of a request to publish resources has expired.
-    PublishDue {
-        /// Identifies the publish request.
-        uuid: UpdateUuid,
-    },
     /// The directories and volumes of launched tasks are ready, or cannot be used.
     DirectoriesReady {
-        /// Identifies the launch that waits for them.
-        uuid: UpdateUuid,
+        /// Number of the launch that waits for them.
+        launch: u64,
         /// The result.
         result: std::io::Result<()>,
     },
@@ -126,11 +77,6 @@ pub(crate) enum Request {
     Drained {
         /// Identifies the launch.
         key: TaskKey,
-    },
-    /// The leader has accepted this link.
-    LinkAccepted {
-        /// Number of the link.
-        link: u64,
     },
     /// The event stream of an executor has closed.
     StreamClosed {
@@ -151,17 +97,6 @@ pub(crate) enum Request {
         /// Receives the snapshot, which the caller renders.
         reply: oneshot::Sender<Box<AgentSnapshot>>,
     },
-}
-
-/// Reason why a resource provider cannot be marked gone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum GoneRefusal {
-    /// HTTP status 404.
-    #[error("Resource provider cannot be found")]
-    Unknown,
-    /// HTTP status 500, as in Mesos.
-    #[error("Resource provider cannot be marked gone while tasks use its resources")]
-    InUse,
 }
 
 /// An encoded event stream.
@@ -188,36 +123,4 @@ pub(crate) enum CallRefusal {
     /// HTTP status 403.
     #[error("Executor is not subscribed")]
     NotSubscribed,
-}
-
-/// Reason for rejecting a call of a resource provider.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ProviderRefusal {
-    /// HTTP status 409.
-    #[error("At most {PROVIDERS_MAX} resource providers may subscribe to an agent")]
-    TooMany,
-    /// HTTP status 409.
-    #[error("A resource provider with this type and name already exists; subscribe with its id, '{0}'")]
-    NameTaken(ProviderId),
-    /// HTTP status 400.
-    #[error("Resource provider '{0}' is unknown or was marked gone")]
-    Unknown(ProviderId),
-    /// HTTP status 400.
-    #[error("Resource provider '{0}' has another type or name")]
-    OtherName(ProviderId),
-    /// HTTP status 403.
-    #[error("Resource provider is not subscribed")]
-    NotSubscribed,
-    /// HTTP status 400.
-    #[error(
-        "The stream ID '{given}' included in this request didn't match the stream ID currently associated with resource \
-         provider ID '{id}'"
-    )]
-    OtherStream { given: String, id: ProviderId },
-    /// HTTP status 413.
-    #[error("A resource provider may have at most {OPERATIONS_MAX} unfinished operations")]
-    TooManyOperations,
-    /// HTTP status 413.
-    #[error("The data of the agent's resource providers exceeds {WORDS_BYTES_MAX} bytes")]
-    TooLarge,
 }

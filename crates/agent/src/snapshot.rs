@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Instant};
 
 use mesarch_agent_core::Agent;
-use mesarch_proto::mesos::v1::{Operation, Resource, ResourceProviderInfo};
 use mesarch_types::{AgentId, ContainerId, WallMillis};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
@@ -28,12 +27,6 @@ pub(crate) struct AgentSnapshot {
     pub(crate) disk_use: DiskUse,
     /// Number of tasks whose container could not be started, since the start of the agent.
     pub(crate) launch_failures: u64,
-    /// Resource providers with their resources.
-    pub(crate) providers: Vec<(ResourceProviderInfo, Vec<Resource>)>,
-    /// Operations on provider resources that are pending or whose result the masters have not acknowledged.
-    pub(crate) operations: Vec<Operation>,
-    /// Event streams of resource providers: number opened since the start of the agent, and number of open ones.
-    pub(crate) streams_of_providers: (u64, u64),
     /// Counters for calls of executors.
     pub(crate) calls: Calls,
     /// Address of the leader, `host:port`, if the agent has a link.

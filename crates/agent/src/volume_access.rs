@@ -45,11 +45,7 @@ impl VolumeAccess {
             let Some((_, volume)) = volumes::place(work_dir, resource)? else { continue };
             // Fails only if the sender does not exist any more, and `self` has it.
             let _ = self.wiping.subscribe().wait_for(|wiping| !wiping.contains(&volume)).await;
-            match resource.provider_id {
-                // The provider has created the volume.
-                Some(_) => self.run(volume, |volume| fs::metadata(volume).map(drop)).await?,
-                None => self.create(volume).await?,
-            }
+            self.create(volume).await?;
         }
         Ok(())
     }

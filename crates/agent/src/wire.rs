@@ -2,20 +2,10 @@
 
 use mesarch_agent_core::ResourceFacts;
 use mesarch_mesos_api::link::{
-    InvalidField, decode_resources, decode_uuid, decode_version, encode_resources, encode_uuid,
-    encode_version,
+    InvalidField, decode_resources, decode_version, encode_resources, encode_version,
 };
-use mesarch_proto::{link, mesos::v1};
-use mesarch_types::{Resources, UpdateUuid};
-
-pub(crate) fn uuid_to_v1(uuid: UpdateUuid) -> v1::Uuid {
-    v1::Uuid { value: encode_uuid(uuid) }
-}
-
-/// Returns `None` if the uuid does not have 16 bytes.
-pub(crate) fn uuid_from_v1(uuid: &v1::Uuid) -> Option<UpdateUuid> {
-    decode_uuid(&uuid.value).ok()
-}
+use mesarch_proto::link;
+use mesarch_types::Resources;
 
 /// Converts the resource changes. The list of removed volumes is local to the agent and is left out.
 pub(crate) fn resources_to(facts: &ResourceFacts) -> link::Resources {

@@ -3,11 +3,7 @@
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     Command, Effect, State,
-    command::{
-        ExecutorExited, ExecutorKey, Link, ProviderReport, RecordOperations, RecordUpdates, ResourcesStored,
-        StatusUpdate, UpdateProviders,
-    },
-    model::Agent,
+    command::{ExecutorExited, ExecutorKey, Link, RecordUpdates, ResourcesStored, StatusUpdate},
 };
 use mesarch_types::{AgentId, FrameworkId, LaunchId, TaskState};
 
@@ -39,16 +35,6 @@ impl Components {
                 if !known {
                     context.propose_with_retry(Command::ResourcesStored(ResourcesStored { agent, version }));
                 }
-            }
-            FromAgent::Providers { sequence, providers } => {
-                let is_news = context.state.agent(&agent).is_some_and(|known| says_more(known, &providers));
-                if is_news {
-                    let command = UpdateProviders { agent, link, sequence, providers };
-                    context.propose_with_retry(Command::UpdateProviders(command));
-                }
-            }
-            FromAgent::Operations(updates) => {
-                context.propose_with_retry(Command::RecordOperations(RecordOperations { agent, updates }));
             }
             FromAgent::ExecutorExited { framework, executor, newest, status } => {
                 let executor = ExecutorKey { framework, agent, executor };
@@ -131,19 +117,6 @@ impl Components {
             context.proposals.send(link, ToAgent::ExecutorExitNoted { framework, executor, newest });
         }
     }
-}
-
-/// Returns true if an agent's report about its resource providers contains news. Agents repeat these reports regularly.
-fn says_more(agent: &Agent, words: &[ProviderReport]) -> bool {
-    let is_known = |word: &ProviderReport| {
-        agent.providers.get(&word.id).is_some_and(|known| {
-            let version = word.state.as_ref().map(|said| said.version);
-            known.info == word.info
-                && known.connected == word.connected
-                && version.is_none_or(|version| known.version == Some(version))
-        })
-    };
-    agent.providers.len() != words.len() || !words.iter().all(is_known)
 }
 
 /// Returns true if the framework is known and lacks the capability PARTITION_AWARE. A framework can change its

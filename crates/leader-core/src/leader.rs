@@ -363,8 +363,6 @@ impl Components {
                 }
             }
             Effect::SendResources { ref agent }
-            | Effect::ApplyOperation { ref agent, .. }
-            | Effect::AcknowledgeOperation { ref agent, .. }
             | Effect::RunTask { ref agent, .. }
             | Effect::RunTaskGroup { ref agent, .. }
             | Effect::KillTask { ref agent, .. }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mesarch_state::{
     Change, Command, Effect, Outcome,
-    command::{AgentSpec, Inventory, Link, OperationUpdate, OutboxPosition, ProviderReport, StatusUpdate},
+    command::{AgentSpec, Inventory, Link, OutboxPosition, StatusUpdate},
     outcome::CommandRejection,
 };
 use mesarch_types::{
@@ -188,15 +188,6 @@ pub enum FromAgent {
     },
     /// The agent has stored this version of its resources, and its volumes match it.
     ResourcesStored(ResourceVersion),
-    /// The agent's resource providers.
-    Providers {
-        /// Sequence number of the report on this link.
-        sequence: u64,
-        /// All resource providers of the agent.
-        providers: Vec<ProviderReport>,
-    },
-    /// Operation statuses from the agent's resource providers. The agent repeats them until they are acknowledged.
-    Operations(Vec<OperationUpdate>),
     /// An executor has ended and will not return. The agent repeats this until it gets [`ToAgent::ExecutorExitNoted`].
     ExecutorExited {
         /// The executor's framework.

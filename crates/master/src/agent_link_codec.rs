@@ -17,15 +17,12 @@ use mesarch_mesos_api::{
 use mesarch_proto::{link, mesos::v1, wire};
 use mesarch_state::{
     Effect, State,
-    command::{
-        ExecutorKey, Inventory, InventoryExecutor, InventoryTask, OperationUpdate, ProviderReport,
-        ProviderState, StatusUpdate, StoredResources,
-    },
-    model::{Agent, Operation, PROVIDERS_MAX, Task},
+    command::{ExecutorKey, Inventory, InventoryExecutor, InventoryTask, StatusUpdate, StoredResources},
+    model::{Agent, Task},
 };
 use mesarch_types::{
-    ExecutorId, FrameworkId, LaunchId, Millis, OperationState, Reason, Resources, Role, Source, TaskId,
-    TaskKey, TaskState, digest::SetHash,
+    ExecutorId, FrameworkId, LaunchId, Millis, Reason, Resources, Role, Source, TaskId, TaskKey, TaskState,
+    digest::SetHash,
 };
 use prost::Message;
 
@@ -37,8 +34,6 @@ const LISTED_MAX: usize = 256;
 
 /// Maximum size of an AgentInfo, in bytes of protobuf.
 const AGENT_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum total size of the resource providers of an agent, in bytes.
-const PROVIDERS_BYTES_MAX: usize = 4 * AGENT_BYTES_MAX;
 /// Maximum size of an inventory in its log encoding, in bytes. This is enough for tens of thousands of tasks.
 ///
 /// An inventory is committed in a single command, so that it takes effect as a whole. The limit leaves room for the
@@ -106,16 +101,6 @@ fn message_of_effect(state: &State, effect: &Effect) -> Option<link::to_agent::K
     use link::to_agent::Kind;
     Some(match effect {
         Effect::SendResources { agent } => Kind::Resources(resources(state.agent(agent)?)),
-        Effect::ApplyOperation { framework, operation, .. } => {
-            Kind::ApplyOperation(apply_operation(state.operation(framework, operation)?)?)
-        }
-        Effect::AcknowledgeOperation { provider, operation, status, .. } => {
-            Kind::OperationAcknowledged(link::OperationAcknowledged {
-                provider: provider.to_string(),
-                operation: encode_uuid(*operation),
-                status: encode_uuid(*status),
-            })
-        }
         Effect::RunTask { framework, task, launch, .. } => {
             Kind::RunTask(run_task(state, this_launch(state, framework, task, *launch)?)?)
         }
@@ -168,18 +153,6 @@ fn resources(agent: &Agent) -> link::Resources {
         taken: converted.map(|converted| encode_resources(&converted.taken)).unwrap_or_default(),
         made: converted.map(|converted| encode_resources(&converted.made)).unwrap_or_default(),
     }
-}
-
-/// Encodes an operation for a resource provider. Returns `None` if the operation has finished.
-fn apply_operation(operation: &Operation) -> Option<link::ApplyOperation> {
-    let on = operation.on_provider.as_ref().filter(|_| !operation.finished)?;
-    Some(link::ApplyOperation {
-        provider: on.provider.to_string(),
-        operation: encode_uuid(operation.uuid),
-        framework: operation.framework.to_string(),
-        info: operation.info.clone(),
-        version: encode_uuid(on.version),
-    })
 }
 
 fn key(framework: &FrameworkId, task: &TaskId, launch: LaunchId) -> link::TaskKey {
@@ -282,59 +255,6 @@ fn list(list: Vec<Bytes>) -> Result<Resources, InvalidMessage> {
     let list: Result<Vec<v1::Resource>, _> =
         list.iter().map(|bytes| spec_conversion::decode(bytes, "resource")).collect();
     Ok(resources_from_v1(&list?).map_err(InvalidSpec::from)?.without_allocation())
-}
-
-/// Decodes an agent's report about its resource providers.
-pub(crate) fn providers(report: link::Providers) -> Result<FromAgent, InvalidMessage> {
-    if report.providers.len() > PROVIDERS_MAX {
-        let reason =
-            format!("{} resource providers exceed the limit of {PROVIDERS_MAX}", report.providers.len());
-        return Err(InvalidMessage::Field { field: "providers", reason });
-    }
-    within("resource providers", report.encoded_len(), PROVIDERS_BYTES_MAX)?;
-    let providers: Result<_, _> = report.providers.into_iter().map(provider).collect();
-    Ok(FromAgent::Providers { sequence: report.sequence, providers: providers? })
-}
-
-fn provider(provider: link::Provider) -> Result<ProviderReport, InvalidMessage> {
-    let info = spec_conversion::decode::<v1::ResourceProviderInfo>(&provider.info, "resource provider info")?;
-    Ok(ProviderReport {
-        id: decode_id("provider", &provider.id)?,
-        info: info.encode_to_vec().into(),
-        connected: provider.connected,
-        state: provider.state.map(provider_state).transpose()?,
-    })
-}
-
-fn provider_state(state: link::ProviderState) -> Result<ProviderState, InvalidMessage> {
-    let known = |known: link::KnownOperation| Ok((decode_uuid(&known.operation)?, known.ended));
-    Ok(ProviderState {
-        version: decode_uuid(&state.version)?,
-        total: list(state.resources)?,
-        operations: state.operations.into_iter().map(known).collect::<Result<_, InvalidMessage>>()?,
-    })
-}
-
-/// Decodes status updates of operations on resource providers.
-pub(crate) fn operation_updates(updates: link::OperationUpdates) -> FromAgent {
-    FromAgent::Operations(valid(updates.updates.into_iter().map(operation_update)))
-}
-
-fn operation_update(update: link::OperationUpdate) -> Result<OperationUpdate, InvalidMessage> {
-    let status = spec_conversion::decode::<v1::OperationStatus>(&update.status, "operation status")?;
-    let state = OperationState::from_number(status.state).ok_or_else(|| InvalidMessage::Field {
-        field: "status.state",
-        reason: format!("{} is not an operation state", status.state),
-    })?;
-    let converted = resources_from_v1(&status.converted_resources).map_err(InvalidSpec::from)?;
-    Ok(OperationUpdate {
-        provider: decode_id("provider", &update.provider)?,
-        operation: decode_uuid(&update.operation)?,
-        state,
-        status: status.uuid.map(|status| decode_uuid(&status.value)).transpose()?,
-        message: status.message.unwrap_or_default().into(),
-        converted: converted.without_allocation(),
-    })
 }
 
 /// Decodes the resource conversions that an agent has stored.

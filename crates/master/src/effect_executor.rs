@@ -122,8 +122,6 @@ impl EffectExecutor {
                 }
                 // The leader's state machine converts these effects into messages for links.
                 Effect::SendResources { .. }
-                | Effect::ApplyOperation { .. }
-                | Effect::AcknowledgeOperation { .. }
                 | Effect::RunTask { .. }
                 | Effect::RunTaskGroup { .. }
                 | Effect::KillTask { .. }

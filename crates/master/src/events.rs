@@ -8,7 +8,7 @@ use mesarch_types::{AgentId, ExecutorId, FrameworkId, OfferId};
 
 use mesarch_mesos_api::MasterIdentity;
 pub(crate) use mesarch_mesos_api::convert::{agent_id, executor_id, framework_id};
-use mesarch_render::{offers, status};
+use mesarch_render::status;
 
 pub(crate) use mesarch_proto::mesos::v1::scheduler::Event;
 
@@ -86,9 +86,8 @@ pub(crate) fn of_status(state: &State, effect: &Effect) -> Option<Event> {
         }
         Effect::SendOperation { framework, operation, uuid } => {
             let known = state.operation(framework, operation)?;
-            let form = offers::form(state.framework(framework)?);
             let is_awaited = known.finished && known.uuid == *uuid;
-            is_awaited.then(|| update_operation(status::of_known_operation(known, form)))
+            is_awaited.then(|| update_operation(status::of_known_operation(known)))
         }
         _ => None,
     }

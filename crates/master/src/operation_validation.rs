@@ -9,20 +9,16 @@ use mesarch_mesos_api::convert::requested_resources_from_v1;
 use mesarch_proto::mesos::v1::{
     self,
     offer::{self, operation::Type},
-    resource::disk_info::source::Type as SourceType,
     volume::Mode,
 };
 use mesarch_state::command::Operation;
 use mesarch_types::{
-    Conversion, Disk, DiskSource, FrameworkCapabilities, FrameworkCapability, OperationId, Resource,
-    Resources, Role, Scalar, UpdateUuid, acl::Permissions, valid_text_id,
+    Conversion, FrameworkCapabilities, FrameworkCapability, OperationId, Resource, Resources, Role, Scalar,
+    UpdateUuid, acl::Permissions, valid_text_id,
 };
 use prost::Message;
 
-use crate::{
-    agent_resource_limits::ResourcesSize,
-    security::authorization::{check_conversion, check_disk},
-};
+use crate::{agent_resource_limits::ResourcesSize, security::authorization::check_conversion};
 
 /// Maximum size of a new reservation or volume with its labels, in bytes of protobuf. Every offer of the agent repeats it.
 const NEW_RESOURCE_BYTES_MAX: usize = 16 << 10;
@@ -88,26 +84,18 @@ fn convert(operation: &offer::Operation, requester: &mut RequesterInfo) -> Resul
                 .ok_or("'subtract' must be a number of at most 9.2e15 MB")?;
             Conversion::Shrink { volume: single(&shrink.volume, requester)?, subtract }
         }
-        Type::CreateDisk => create_disk(operation.create_disk.as_ref().ok_or_else(missing)?, requester)?,
-        Type::DestroyDisk => destroy_disk(operation.destroy_disk.as_ref().ok_or_else(missing)?, requester)?,
+        Type::CreateDisk | Type::DestroyDisk => {
+            return Err(format!(
+                "{} is not available: Mesarch has no resource providers",
+                kind.as_str_name()
+            ));
+        }
         Type::Unknown | Type::Launch | Type::LaunchGroup => {
             return Err(format!("{} is not an operation on resources", kind.as_str_name()));
         }
     };
-    conversion.provider().map_err(|error| error.to_string())?;
-    let allowed = match &conversion {
-        Conversion::ChangeDisk(disk) => {
-            let is_block = |create: &offer::operation::CreateDisk| create.target_type() == SourceType::Block;
-            let created = operation.create_disk.as_ref().filter(|_| kind == Type::CreateDisk).map(is_block);
-            check_disk(
-                &requester.permissions,
-                disk,
-                created.map(|is_block| if is_block { DiskSource::Block } else { DiskSource::Mount }),
-            )
-        }
-        other => check_conversion(&requester.permissions, other),
-    };
-    allowed.map_err(|denied| denied.to_string())?;
+    conversion.sides().map_err(|error| error.to_string())?;
+    check_conversion(&requester.permissions, &conversion).map_err(|denied| denied.to_string())?;
     requester.agent_resources.count_operation()?;
     if let Conversion::Reserve(made) | Conversion::Create(made) = &conversion {
         requester.agent_resources.add(made)?;
@@ -195,52 +183,6 @@ fn check_shared(requester: &RequesterInfo) -> Result<(), String> {
     }
 }
 
-/// Validates CREATE_DISK, which converts a RAW disk to a MOUNT or BLOCK disk. The profile must be set either on the
-/// disk or in the call.
-fn create_disk(
-    create: &offer::operation::CreateDisk,
-    requester: &RequesterInfo,
-) -> Result<Conversion, String> {
-    let source = single(&create.source, requester)?;
-    if source.disk.as_ref().is_none_or(|disk| disk.source != DiskSource::Raw) {
-        return Err("'source' is not a RAW disk resource".to_owned());
-    }
-    if source.provider.is_none() {
-        return Err("'source' is not managed by a resource provider".to_owned());
-    }
-    if !matches!(create.target_type(), SourceType::Mount | SourceType::Block) {
-        return Err("'target_type' is neither MOUNT nor BLOCK".to_owned());
-    }
-    let own = create.source.disk.as_ref().and_then(|disk| disk.source.as_ref()?.profile.as_ref());
-    if own.is_some() == create.target_profile.is_some() {
-        return Err("Exactly one of the profile of 'source' and 'target_profile' must be set".to_owned());
-    }
-    Ok(Conversion::ChangeDisk(source))
-}
-
-/// Validates DESTROY_DISK, which converts a MOUNT or BLOCK disk back to RAW, or releases the storage behind a RAW disk.
-/// The disk must have an id.
-fn destroy_disk(
-    destroy: &offer::operation::DestroyDisk,
-    requester: &RequesterInfo,
-) -> Result<Conversion, String> {
-    let source = single(&destroy.source, requester)?;
-    if source.provider.is_none() {
-        return Err("'source' is not managed by a resource provider".to_owned());
-    }
-    if source.is_persistent() {
-        return Err("The persistent volume on the disk must be destroyed first".to_owned());
-    }
-    let made = |disk: &Arc<Disk>| {
-        matches!(disk.source, DiskSource::Mount | DiskSource::Block | DiskSource::Raw)
-            && disk.source_id.is_some()
-    };
-    match source.disk.as_ref().is_some_and(made) {
-        true => Ok(Conversion::ChangeDisk(source)),
-        false => Err("'source' is neither a MOUNT, BLOCK nor RAW disk with an id".to_owned()),
-    }
-}
-
 fn check_principal(what: &str, by: Option<&str>, requester: &RequesterInfo) -> Result<(), String> {
     match requester.principal.as_deref() {
         Some(own) if by != Some(own) => {
@@ -274,7 +216,7 @@ mod tests {
 
     fn check_for(requester: &RequesterInfo, text: &str, expect: Result<&str, &str>) {
         let text = text
-            .replace("DISK", r#""name":"disk","type":"SCALAR","scalar":{"value":64}"#)
+            .replace("{DISK", r#"{"name":"disk","type":"SCALAR","scalar":{"value":64}"#)
             .replace("BY", r#""reservations":[{"type":"DYNAMIC","role":"ra","principal":"pp"}]"#)
             .replace("MOUNTED", r#""volume":{"container_path":"data","mode":"RW"}"#);
         let operation: offer::Operation = json::decode(text.as_bytes()).expect("well-formed");
@@ -293,6 +235,7 @@ mod tests {
     fn every_invalid_operation_is_rejected() {
         let reserved = "disk(ra,pp):64";
         check(r#"{"type":"RESERVE","reserve":{"resources":[{DISK,BY}]}}"#, Ok(reserved));
+        check(r#"{"type":"CREATE_DISK"}"#, Err("CREATE_DISK is not available"));
         check(r#"{"type":"UNRESERVE","unreserve":{"resources":[{DISK,BY}]}}"#, Ok("disk:64"));
         check(r#"{"type":"RESERVE"}"#, Err("RESERVE to be present"));
         check(r#"{"type":"RESERVE","reserve":{"resources":[]}}"#, Err("names no resources"));

@@ -64,8 +64,6 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::AgentForgot(_)
         | Command::ExecutorExited(_)
         | Command::ResourcesStored(_)
-        | Command::UpdateProviders(_)
-        | Command::RecordOperations(_)
         | Command::AttachAgent(_)
         | Command::Subscribe(_)
         | Command::DeclineOffers(_)

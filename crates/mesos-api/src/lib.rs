@@ -4,7 +4,7 @@
 //! protobuf. The other modules handle the rest of a request:
 //! - [`content_type`]: content types and `Accept` headers
 //! - [`recordio`]: frames of event streams
-//! - [`scheduler`], [`executor`], [`operator`], [`agent`], [`resource_provider`]: validation of calls, without access
+//! - [`scheduler`], [`executor`], [`operator`], [`agent`]: validation of calls, without access
 //!   to the cluster's state
 //! - [`convert`]: conversion between API messages and our own types
 //! - [`link`]: conversion between our types and messages of the agent link
@@ -34,7 +34,6 @@ pub mod protobuf_writer;
 pub mod query;
 pub mod recordio;
 pub mod required;
-pub mod resource_provider;
 pub mod scheduler;
 pub mod secrets;
 pub mod streaming_encoder;

@@ -1,7 +1,7 @@
 //! Builds the status updates of tasks and operations for frameworks.
 
 use bytes::Bytes;
-use mesarch_mesos_api::convert::{ResourceForm, agent_id, executor_id, resources_to_v1};
+use mesarch_mesos_api::convert::{agent_id, executor_id};
 use mesarch_proto::mesos::v1;
 use mesarch_state::model::{Operation, OperationNotification, Report, Task, TaskNotification};
 use mesarch_types::{
@@ -97,26 +97,10 @@ pub fn of_operation_news(news: &OperationNotification) -> v1::OperationStatus {
 }
 
 /// Builds the current status of an operation. The final status has a UUID, so the framework acknowledges it.
-pub fn of_known_operation(operation: &Operation, form: ResourceForm) -> v1::OperationStatus {
-    let on = operation.on_provider.as_deref();
-    let message = on.map_or("", |on| &on.message);
-    let provider = on.map(|on| v1::ResourceProviderId { value: on.provider.to_string() });
-    let status = v1::OperationStatus {
-        resource_provider_id: provider,
-        operation_id: operation.is_told().then(|| v1::OperationId { value: operation.id.to_string() }),
-        ..of_operation(&operation.id, Some(&operation.agent), operation.state(), message)
-    };
-    match operation.finished {
-        true => v1::OperationStatus {
-            // As in Mesos, only resource providers report the results of conversions.
-            converted_resources: match on {
-                Some(_) => resources_to_v1(&operation.made, form),
-                None => Vec::new(),
-            },
-            uuid: Some(uuid(operation.uuid)),
-            ..status
-        },
-        false => status,
+pub fn of_known_operation(operation: &Operation) -> v1::OperationStatus {
+    v1::OperationStatus {
+        uuid: operation.finished.then(|| uuid(operation.uuid)),
+        ..of_operation(&operation.id, Some(&operation.agent), operation.state(), "")
     }
 }
 

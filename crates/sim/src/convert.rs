@@ -175,8 +175,6 @@ pub(crate) fn message(state: &State, message: ToAgent) -> Option<MasterMessage> 
 fn message_of_effect(state: &State, effect: Effect) -> Option<MasterMessage> {
     Some(match effect {
         Effect::SendResources { agent } => MasterMessage::Resources(resource_facts(state.agent(&agent)?)),
-        // Resource providers are not simulated.
-        Effect::ApplyOperation { .. } | Effect::AcknowledgeOperation { .. } => return None,
         Effect::RunTask { framework, task, launch, .. } => {
             MasterMessage::RunTask(Box::new(run_task(state, framework, task, launch)?))
         }

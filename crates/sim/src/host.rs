@@ -126,7 +126,6 @@ impl World {
                     self.agent_step(agent, Input::VolumesWiped(gone));
                 }
             }
-            Output::ToProvider(_) => {}
             Output::StartExecutor(start) => self.start_executor(agent, *start),
             Output::ToExecutor(run, event) => self.executor_told(agent, &run, event),
             Output::KillExecutor(run) => self.exit(agent, &run),

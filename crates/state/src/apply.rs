@@ -16,7 +16,6 @@ mod maintenance;
 mod offer;
 mod operation;
 mod policy;
-mod provider;
 mod quota;
 mod restore;
 mod security;
@@ -48,8 +47,6 @@ mod maintenance_test;
 mod offer_test;
 #[cfg(test)]
 mod operation_test;
-#[cfg(test)]
-mod provider_test;
 #[cfg(test)]
 mod quota_test;
 #[cfg(test)]

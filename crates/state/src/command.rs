@@ -12,7 +12,6 @@ mod framework;
 mod json;
 mod offer;
 mod operation;
-mod provider;
 mod security;
 mod status_update;
 mod task;
@@ -44,7 +43,6 @@ pub use framework::{
 };
 pub use offer::{AcceptOffers, DeclineOffers, IssueOffers, OfferItem, Refuse, RescindOffers};
 pub use operation::{AcknowledgeOperation, Operation, ResourcesStored, StoredResources};
-pub use provider::{OperationUpdate, ProviderReport, ProviderState, RecordOperations, UpdateProviders};
 pub use security::{AuditSubject, Audited, SecurityChange};
 pub use status_update::{AcknowledgeUpdates, Acknowledgement, AgentForgot, RecordUpdates, StatusUpdate};
 pub use task::{ExecutorExited, ExecutorKey, ExecutorSpec, Launch, RequestKill, TaskSpec, ValidatedTask};
@@ -176,12 +174,6 @@ pub enum Command {
     /// Acknowledges the final status of an operation on behalf of its framework.
     #[n(40)]
     AcknowledgeOperation(#[n(0)] AcknowledgeOperation),
-    /// Reports the state of an agent's resource providers.
-    #[n(41)]
-    UpdateProviders(#[n(0)] UpdateProviders),
-    /// Records the results of operations from resource providers.
-    #[n(42)]
-    RecordOperations(#[n(0)] RecordOperations),
     /// Changes the CA, users, ACLs, join tokens or secrets.
     #[n(43)]
     Secure(#[n(0)] SecurityChange),

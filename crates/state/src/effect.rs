@@ -6,7 +6,7 @@
 //! in their documentation.
 
 use mesarch_types::{
-    AgentId, Epoch, FrameworkId, LaunchId, OfferId, OperationId, ProviderId, StreamId, TaskId, UpdateUuid,
+    AgentId, Epoch, FrameworkId, LaunchId, OfferId, OperationId, StreamId, TaskId, UpdateUuid,
 };
 
 use crate::command::{ExecutorKey, OutboxPosition};
@@ -74,28 +74,6 @@ pub enum Effect {
         /// Recipient of the message.
         agent: AgentId,
     },
-    /// Asks a resource provider to carry out an operation. The agent forwards the operation only once, even if it
-    /// receives this message several times.
-    ApplyOperation {
-        /// Agent of the resource provider.
-        agent: AgentId,
-        /// Owner of the operation.
-        framework: FrameworkId,
-        /// Id of the operation.
-        operation: OperationId,
-    },
-    /// Acknowledges the final status of an operation to its resource provider. May be lost, because the provider
-    /// repeats the status until it is acknowledged.
-    AcknowledgeOperation {
-        /// Agent of the resource provider.
-        agent: AgentId,
-        /// Recipient of the acknowledgement.
-        provider: ProviderId,
-        /// Id of the operation.
-        operation: UpdateUuid,
-        /// Id of the acknowledged status.
-        status: UpdateUuid,
-    },
     /// Sends a task in state STAGING to its agent.
     RunTask {
         /// Agent that runs the task.
@@ -156,8 +134,6 @@ impl Effect {
     pub fn agent(&self) -> Option<&AgentId> {
         match self {
             Self::SendResources { agent }
-            | Self::ApplyOperation { agent, .. }
-            | Self::AcknowledgeOperation { agent, .. }
             | Self::RunTask { agent, .. }
             | Self::RunTaskGroup { agent, .. }
             | Self::KillTask { agent, .. }

@@ -223,8 +223,6 @@ impl ApplyContext<'_> {
             Command::AnswerInverseOffers(c) => Ok(self.answer_inverse_offers(&c)),
             Command::ResourcesStored(c) => self.resources_stored(&c),
             Command::AcknowledgeOperation(c) => self.acknowledge_operation(c),
-            Command::UpdateProviders(c) => self.update_providers(c),
-            Command::RecordOperations(c) => self.record_operations(c),
             Command::Secure(c) => Ok(self.secure(c)),
             Command::Audited(c) => self.audited(c),
         }

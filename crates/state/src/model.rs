@@ -9,7 +9,6 @@ mod framework;
 pub(crate) mod ledger;
 mod maintenance;
 mod operation;
-mod provider;
 mod security;
 mod task;
 mod task_history;
@@ -26,9 +25,7 @@ pub use framework::{
 pub use ledger::{Holder, Ledger};
 pub use maintenance::{InverseAnswer, InverseOffer, Machine, MachineId, MachineMode};
 pub(crate) use maintenance::{InverseOfferKey, Maintenance};
-pub(crate) use operation::unnamed;
 pub use operation::{OPERATIONS_MAX, Operation};
-pub use provider::{PROVIDERS_MAX, Provider, ProviderOperation, ReportSequence};
 pub use security::{
     AGENT_KEYS_MAX, AgentKey, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX, NodeIdStatus, Revocation,
     SECRETS_MAX, Security, StoredAuthority, StoredJoinToken, StoredSecret, USERS_MAX, User, Verifier,

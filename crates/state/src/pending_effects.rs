@@ -12,7 +12,7 @@ use mesarch_types::{AgentId, FrameworkId};
 use crate::{
     effect::Effect,
     machine::State,
-    model::{Agent, Framework, Operation, Task, TaskGroup},
+    model::{Framework, Operation, Task, TaskGroup},
 };
 
 /// All pending effects.
@@ -64,7 +64,7 @@ pub(crate) fn finished(operation: &Operation) -> Effect {
 
 /// Pending effects for one agent; empty if the agent has no link.
 ///
-/// Converted resources and operations of resource providers come first, because launches may use them. Launches come
+/// Converted resources come first, because launches may use them. Launches come
 /// before kills, so that a kill finds its task.
 pub fn open_work_of_agent(state: &State, id: &AgentId) -> Vec<Effect> {
     let Some(agent) = state.agent(id).filter(|known| state.is_attached(known)) else {
@@ -75,12 +75,6 @@ pub fn open_work_of_agent(state: &State, id: &AgentId) -> Vec<Effect> {
         return Vec::new();
     }
     let resources = agent.is_owed_resources().then(|| Effect::SendResources { agent: id.clone() });
-    let operations =
-        operations_on_providers(state, agent).into_iter().map(|operation| Effect::ApplyOperation {
-            agent: id.clone(),
-            framework: operation.framework.clone(),
-            operation: operation.id.clone(),
-        });
     let tasks: Vec<&Task> = state.tasks_due_to_agent(id).collect();
     let launches = launches(state, &tasks);
     let kills = tasks.iter().filter(|task| task.kill.is_some()).map(|task| kill(task));
@@ -98,15 +92,8 @@ pub fn open_work_of_agent(state: &State, id: &AgentId) -> Vec<Effect> {
     let frameworks = agent.pending_shutdowns.iter();
     let frameworks = frameworks
         .map(|framework| Effect::ShutdownFramework { agent: id.clone(), framework: framework.clone() });
-    let first = resources.into_iter().chain(operations).chain(launches).chain(kills).chain(acknowledgements);
+    let first = resources.into_iter().chain(launches).chain(kills).chain(acknowledgements);
     first.chain(forgetting).chain(executors).chain(frameworks).collect()
-}
-
-fn operations_on_providers<'a>(state: &'a State, agent: &Agent) -> Vec<&'a Operation> {
-    let pending = agent.operations.iter().filter_map(|(framework, id)| state.operation(framework, id));
-    let mut pending: Vec<&Operation> = pending.filter(|operation| operation.on_provider.is_some()).collect();
-    pending.sort_by_key(|operation| operation.on_provider.as_ref().map(|on| on.serial));
-    pending
 }
 
 /// Returns true if the agent must receive a message about the task.

@@ -370,7 +370,7 @@ impl World {
 /// update about an unknown launch until it gets an answer.
 fn may_be_lost(command: &Command, effect: &Effect) -> bool {
     match effect {
-        Effect::CloseStream { .. } | Effect::AcknowledgeOperation { .. } => true,
+        Effect::CloseStream { .. } => true,
         Effect::SendAcknowledgement { .. } => matches!(command, Command::RecordUpdates(_)),
         Effect::KillTask { .. } => matches!(command, Command::RecordUpdates(_) | Command::AttachAgent(_)),
         _ => false,

@@ -17,14 +17,8 @@ use crate::{
 };
 
 /// The actions that decide what a copy of the state contains.
-const ACTIONS: [Action; 6] = [
-    Action::ViewFramework,
-    Action::ViewTask,
-    Action::ViewExecutor,
-    Action::ViewRole,
-    Action::GetQuota,
-    Action::ViewProvider,
-];
+const ACTIONS: [Action; 5] =
+    [Action::ViewFramework, Action::ViewTask, Action::ViewExecutor, Action::ViewRole, Action::GetQuota];
 
 /// The fields of `TaskInfo` and `ExecutorInfo` that name a user. Both have their command in field 7.
 #[derive(Clone, PartialEq, Message)]
@@ -145,16 +139,12 @@ impl Viewer<'_> {
         (copy.tasks, copy.executors, copy.offers, copy.operations) = Default::default();
         let visible =
             |all: &Resources| all.filter(|it| it.reserved_role().is_none_or(|role| self.sees_role(role)));
-        let (total, own) = (visible(&agent.spec.total), visible(&agent.own_total()));
+        let (total, own) = (visible(&agent.spec.total), visible(&agent.total()));
         copy.converted = Converted::between(&total, &own);
         if total != agent.spec.total {
             // Static reservations are also among the resources of the `AgentInfo`, its field 3.
             let info = mesarch_proto::wire::without(&agent.spec.info, &[3]).unwrap_or_default().into();
             copy.spec = Arc::new(AgentSpec { total, info, ..AgentSpec::clone(&agent.spec) });
-        }
-        copy.providers.retain(|_, _| self.0.allows(Action::ViewProvider, None));
-        for provider in copy.providers.values_mut() {
-            Arc::make_mut(provider).total = visible(&provider.total);
         }
         for book in [&mut copy.ledger.used, &mut copy.ledger.offered] {
             book.retain(|(_, role), _| self.sees_role(role));

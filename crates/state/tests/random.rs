@@ -23,7 +23,7 @@ fn choices(commands_max: usize) -> impl Strategy<Value = Vec<Choice>> {
 /// Returns true if the effect's documentation allows its loss after this command.
 fn may_be_lost(command: &Command, effect: &Effect) -> bool {
     match effect {
-        Effect::CloseStream { .. } | Effect::AcknowledgeOperation { .. } => true,
+        Effect::CloseStream { .. } => true,
         Effect::SendAcknowledgement { .. } => matches!(command, Command::RecordUpdates(_)),
         Effect::KillTask { .. } => matches!(command, Command::RecordUpdates(_) | Command::AttachAgent(_)),
         _ => false,
@@ -225,14 +225,12 @@ fn kind(command: &Command) -> &'static str {
         Command::UpdateFramework(_) => "UpdateFramework",
         Command::ResourcesStored(_) => "ResourcesStored",
         Command::AcknowledgeOperation(_) => "AcknowledgeOperation",
-        Command::UpdateProviders(_) => "UpdateProviders",
-        Command::RecordOperations(_) => "RecordOperations",
         Command::Secure(_) => "Secure",
         Command::Audited(_) => "Audited",
     }
 }
 
-const KINDS: [&str; 45] = [
+const KINDS: [&str; 43] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -256,7 +254,6 @@ const KINDS: [&str; 45] = [
     "MarkAgentGone",
     "MarkUnreachable",
     "ReactivateAgent",
-    "RecordOperations",
     "RecordUpdates",
     "RegisterAgent",
     "RequestKill",
@@ -277,7 +274,6 @@ const KINDS: [&str; 45] = [
     "Suppress",
     "Teardown",
     "UpdateFramework",
-    "UpdateProviders",
 ];
 
 /// Special cases that a command has triggered, for kinds of commands with several different results.
@@ -331,13 +327,6 @@ fn turns(before: &State, command: &Command, applied: &Applied) -> Vec<&'static s
     if !matches!(command, Command::Subscribe(_)) && applied.effects.iter().any(ends) {
         turns.push("an operation ends");
     }
-    let asks = |effect: &Effect| matches!(effect, Effect::ApplyOperation { .. });
-    if matches!(command, Command::AcceptOffers(_)) && applied.effects.iter().any(asks) {
-        turns.push("a resource provider is asked");
-    }
-    if matches!(command, Command::RecordOperations(_)) && applied.effects.iter().any(ends) {
-        turns.push("a resource provider ends an operation");
-    }
     if let Outcome::Accepted(results) = &applied.outcome {
         turns.extend(results.iter().map(|result| match result {
             LaunchResult::Launched(_) => "a launch succeeds",
@@ -360,7 +349,7 @@ fn turns(before: &State, command: &Command, applied: &Applied) -> Vec<&'static s
     turns
 }
 
-const TURNS: [&str; 30] = [
+const TURNS: [&str; 28] = [
     "a drain withdraws an offer",
     "a drained agent is gone",
     "a framework is adopted",
@@ -375,8 +364,6 @@ const TURNS: [&str; 30] = [
     "a reactivation is denied",
     "a reservation is denied",
     "a reservation withdraws an offer",
-    "a resource provider ends an operation",
-    "a resource provider is asked",
     "a task becomes unreachable",
     "a task is adopted",
     "a task is launched",

@@ -49,6 +49,7 @@ actions! {
     CreateVolume "create_volumes" "roles",
     DestroyVolume "destroy_volumes" "creator_principals",
     ResizeVolume "resize_volumes" "roles",
+    // Lists about resource providers and their disks have no effect. They exist so that the files of Mesos can be imported.
     CreateBlockDisk "create_block_disks" "roles",
     DestroyBlockDisk "destroy_block_disks" "roles",
     CreateMountDisk "create_mount_disks" "roles",

@@ -132,10 +132,6 @@ text_id!(
     OfferId
 );
 text_id!(
-    /// Id of a resource provider, assigned by its agent. It survives restarts of both.
-    ProviderId
-);
-text_id!(
     /// Id of a task, chosen by its framework. Unique among the framework's live tasks.
     TaskId
 );

@@ -140,7 +140,7 @@ pub struct Resource {
     /// True if several tasks may use the resource at the same time (a shared persistent volume).
     #[cbor(n(6), skip_if = "cbor::is_default")]
     pub shared: bool,
-    /// Resource provider of the resource; `None` for the agent itself.
+    /// Resource provider of the resource. Mesarch has no providers, so no agent offers a resource with one.
     #[cbor(n(7), with = "cbor")]
     pub provider: Option<Arc<str>>,
     /// Role to which the resource is offered or allocated; `None` if it is not allocated.

@@ -58,7 +58,6 @@ fn opposite(conversion: &Conversion) -> Conversion {
             Conversion::Shrink { volume: Resource { value: Value::Scalar(size), ..volume }, subtract }
         }
         Conversion::Rereserve { source, target } => Conversion::Rereserve { source: target, target: source },
-        Conversion::ChangeDisk(_) => unreachable!("none is drawn: only a provider can undo it"),
         Conversion::Shrink { volume, subtract } => {
             let size = volume.value.as_scalar().and_then(|size| size.checked_sub(subtract)).expect("fits");
             let addition = one(&r("disk(eng,op):1")).expect("one");

@@ -79,8 +79,6 @@ const LISTS: &[(&str, &str)] = &[
     ("remove_nested_containers", "REMOVE_NESTED_CONTAINER REMOVE_CONTAINER"),
     ("attach_containers_output", "ATTACH_CONTAINER_OUTPUT"),
     ("attach_containers_input", "ATTACH_CONTAINER_INPUT"),
-    ("modify_resource_provider_configs", "PROVIDER"),
-    ("mark_resource_providers_gone", "MARK_RESOURCE_PROVIDER_GONE"),
     ("prune_images", "PRUNE_IMAGES"),
 ];
 
@@ -173,23 +171,15 @@ fn to_protobuf<T: mesarch_mesos_api::ApiMessage>(json: &[u8]) -> Result<Vec<u8>>
     Ok(codec::encode(ContentType::Protobuf, &codec::decode::<T>(ContentType::Json, json)?).to_vec())
 }
 
-/// The calls of resource providers, and ATTACH_CONTAINER_INPUT, whose body is a stream.
-fn other_agent_calls() -> Vec<Case> {
-    let of_providers = rows("calls.tsv").into_iter().filter(|row| row["api"] == "resource_provider");
-    let mut cases: Vec<Case> = of_providers
-        .map(|row| {
-            let body = json!({"type": row["call"]}).to_string();
-            Case::post("PROVIDER", true, JSON, "/api/v1/resource_provider", body.as_bytes())
-        })
-        .collect();
+/// ATTACH_CONTAINER_INPUT, whose body is a stream.
+fn attach_input() -> Case {
     let input = json!({"type": "CONTAINER_ID", "container_id": {"value": "inner"}});
     let record = json!({"type": "ATTACH_CONTAINER_INPUT", "attach_container_input": input}).to_string();
     let (protocol, body) = (Protocol::Http("application/recordio"), format!("{}\n{record}", record.len()));
-    cases.push(Case {
+    Case {
         header: Some(("message-content-type", "application/json".to_owned())),
         ..Case::post("ATTACH_CONTAINER_INPUT", true, protocol, "/api/v1", body.as_bytes())
-    });
-    cases
+    }
 }
 
 /// The first example of each endpoint of the v0 API.
@@ -243,7 +233,7 @@ async fn mesos_api() -> Result<()> {
         |text: &str| values.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value));
     let (matrix, mut wrong) = (Matrix::new(cluster, &task.id).await?, Vec::new());
     let cases: Vec<Case> =
-        calls(&fill)?.into_iter().chain(endpoints(&fill)).chain(other_agent_calls()).collect();
+        calls(&fill)?.into_iter().chain(endpoints(&fill)).chain([attach_input()]).collect();
     ensure!(cases.len() > 200, "{} cases", cases.len());
     for case in &cases {
         let callers = match LISTS.iter().find(|(_, names)| case.is_in(names)) {

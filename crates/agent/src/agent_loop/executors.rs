@@ -12,10 +12,11 @@ use mesarch_proto::mesos::v1::{
     executor::{Call, Event, call, event},
     executor_info,
 };
-use mesarch_types::{TaskKey, TaskState, UpdateUuid};
+use mesarch_types::{TaskKey, TaskState};
 use prost::Message;
 use tokio::time::timeout;
 
+use super::waiting_launches::WaitingLaunch;
 use super::{AgentLoop, PendingOutput};
 use crate::{
     gpus::{self, GpuFile},
@@ -155,12 +156,22 @@ impl AgentLoop {
     }
 
     /// Sends an event to an executor. If it is a launch, its tasks get their GPUs, and their directories are prepared first.
-    pub(super) fn prepare(&mut self, run: &Run, stream: u64, mut event: Event) {
+    fn deliver(&mut self, run: &Run, mut event: Event) {
+        let Some(stream) = self.streams.number(run) else { return };
+        if let Some(kill) = &event.kill
+            && let Some(launch) = self.waiting_launches.remove_task(run, stream, &kill.task_id)
+        {
+            // The executor does not know the task yet, and what the task waits for may never come.
+            return self.abandon(&launch, "killed before its resources were usable");
+        }
+        if event.r#type() == event::Type::Shutdown {
+            self.waiting_launches.remove_stream(run, stream);
+        }
         let gpus = self.gpus.assign(&run.container, launched_mut(&mut event), self.core.durable());
         let Some(directories) = self.directories(run, launched(&event), gpus) else {
             return self.write_to_executor(run, stream, &event);
         };
-        let (uuid, removed) = self.publishing.hold_for_directories(run, stream, event);
+        let (launch, removed) = self.waiting_launches.add(run, stream, event);
         let requests = self.requests_again.clone();
         self.tasks.spawn("directories of tasks", async move {
             let result = tokio::select! {
@@ -168,20 +179,31 @@ impl AgentLoop {
                 () = removed.cancelled() => return,
             };
             // Fails only if the main loop has ended, and then the launch ends too.
-            let _ = requests.send(Request::DirectoriesReady { uuid, result }).await;
+            let _ = requests.send(Request::DirectoriesReady { launch, result }).await;
         });
     }
 
     /// Sends a launch whose directories are ready. Otherwise its tasks fail, because they must not start without their volumes.
-    pub(super) fn directories_ready(&mut self, uuid: UpdateUuid, result: io::Result<()>) {
+    pub(super) fn directories_ready(&mut self, launch: u64, result: io::Result<()>) {
+        let Some(launch) = self.waiting_launches.remove(launch) else { return };
         match result {
-            Ok(()) => {
-                if let Some(launch) = self.publishing.done(uuid) {
-                    self.write_to_executor(&launch.run, launch.stream, &launch.event);
-                }
+            Ok(()) => self.write_to_executor(&launch.run, launch.stream, &launch.event),
+            Err(why) => {
+                tracing::error!(executor = %launch.run.executor, %why, "cannot provide a task's resources");
+                self.abandon(&launch, &format!("cannot provide the resources of a task: {why}"));
             }
-            Err(error) => self.give_up(uuid, &error.to_string()),
         }
+    }
+
+    /// Ends the tasks of a launch. Other tasks of the same executor continue.
+    fn abandon(&mut self, launch: &WaitingLaunch, message: &str) {
+        if self.streams.number(&launch.run) != Some(launch.stream) {
+            // The launch is repeated on the executor's next stream.
+            return;
+        }
+        let tasks = launched(&launch.event).iter().map(|task| task.task_id.value.as_str().into()).collect();
+        let (run, message) = (launch.run.clone(), message.into());
+        self.step(Input::LaunchAbandoned { run, tasks, message });
     }
 
     fn write_to_executor(&mut self, run: &Run, stream: u64, event: &Event) {

@@ -73,10 +73,6 @@ fn to_proto(record: &Record) -> Kind {
         Record::Acknowledged(key, uuid) => Kind::Acknowledged(acknowledged_to(key, *uuid)),
         Record::Finished(key, uuid) => Kind::Finished(acknowledged_to(key, *uuid)),
         Record::Watermark(launch) => Kind::Watermark(encode_launch(*launch)),
-        Record::Provider(id, info) => {
-            Kind::Provider(proto::Provider { id: id.to_string(), info: info.clone() })
-        }
-        Record::ProviderGone(id) => Kind::ProviderGone(id.to_string()),
         Record::Resources(facts) => Kind::Resources(proto::Resources {
             told: Some(resources_to(facts)),
             gone: encode_resources(&facts.gone),
@@ -100,8 +96,6 @@ fn from_proto(kind: Kind) -> Result<Record, RecordError> {
         Kind::Acknowledged(it) => Record::Acknowledged(decode_key(it.key)?, decode_uuid(&it.uuid)?),
         Kind::Finished(it) => Record::Finished(decode_key(it.key)?, decode_uuid(&it.uuid)?),
         Kind::Watermark(launch) => Record::Watermark(decode_launch(launch)),
-        Kind::Provider(it) => Record::Provider(it.id.into(), it.info),
-        Kind::ProviderGone(id) => Record::ProviderGone(id.into()),
         Kind::Resources(it) => {
             let told = resources_from(it.told.ok_or(InvalidField("told"))?)?;
             Record::Resources(ResourceFacts { gone: decode_resources(&it.gone)?, ..told })

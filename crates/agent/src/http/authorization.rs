@@ -74,7 +74,6 @@ impl HandlerContext {
             Type::GetMetrics => self.check(Action::GetEndpoint, Some("/metrics/snapshot")),
             Type::SetLoggingLevel => self.check(Action::SetLogLevel, None),
             Type::PruneImages => self.check(Action::PruneImages, None),
-            Type::MarkResourceProviderGone => self.check(Action::MarkProviderGone, None),
             Type::ListFiles => self.check_sandbox(call.list_files.as_ref().map_or("", |it| &it.path)).await,
             Type::ReadFile => self.check_sandbox(call.read_file.as_ref().map_or("", |it| &it.path)).await,
             _ => Ok(()),
@@ -195,9 +194,6 @@ impl AgentSnapshot {
             View::Metrics => return,
         };
         self.shows_flags = permissions.allows(Action::ViewFlags, None);
-        if !permissions.allows(Action::ViewProvider, None) {
-            (self.providers, self.operations) = Default::default();
-        }
         let sees_role = |role: &str| permissions.allows(Action::ViewRole, Some(role));
         self.identity
             .info

@@ -27,12 +27,6 @@ pub(super) fn gather(snapshot: &AgentSnapshot) -> BTreeMap<String, f64> {
     tasks(snapshot, &mut set);
     executors(snapshot, &mut set);
     amounts(snapshot, &mut set);
-    let (opened, open) = snapshot.streams_of_providers;
-    let of_providers =
-        [("subscribed", open), ("events/subscribe", opened), ("events/disconnect", opened - open)];
-    values.extend(
-        of_providers.map(|(name, value)| (format!("resource_provider_manager/{name}"), value as f64)),
-    );
     values
 }
 

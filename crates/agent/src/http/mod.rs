@@ -10,7 +10,6 @@ mod grpc;
 mod metrics;
 mod operator;
 mod request_parsing;
-mod resource_provider;
 pub(crate) mod server;
 mod sessions;
 mod state;
@@ -45,7 +44,6 @@ async fn route(context: &HandlerContext, request: HttpRequest) -> Response {
     }
     match endpoint {
         Some(Endpoint::Executor) => executor::handle(context, request).await,
-        Some(Endpoint::ResourceProvider) => resource_provider::handle(context, request).await,
         Some(Endpoint::Operator) => operator::handle(context, request).await,
         Some(Endpoint::Health) if context.progress.is_stuck() => context.no_snapshot(),
         Some(Endpoint::Health) => StatusCode::OK.into_response(),
@@ -100,7 +98,6 @@ fn access(path: &str) -> EndpointAccess {
         )
         | None => EndpointAccess::Open,
         Some(Endpoint::Executor) => EndpointAccess::Open,
-        Some(Endpoint::ResourceProvider) => EndpointAccess::Realm("mesos-agent-resource-provider"),
         Some(Endpoint::Operator) => EndpointAccess::Realm(READ_WRITE_REALM),
         Some(_) => EndpointAccess::Realm("mesos-agent-readonly"),
     }
@@ -113,7 +110,6 @@ async fn authorize(context: &HandlerContext, endpoint: Endpoint, query: &Query) 
         context.check_not_executor()?;
     }
     match endpoint {
-        Endpoint::ResourceProvider => context.check(Action::ModifyProvider, None),
         Endpoint::Flags => context.check(Action::ViewFlags, None),
         Endpoint::Browse | Endpoint::Read | Endpoint::Download => {
             context.check_sandbox(query.get("path").unwrap_or_default()).await
@@ -144,7 +140,6 @@ async fn authorize(context: &HandlerContext, endpoint: Endpoint, query: &Query) 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Endpoint {
     Executor,
-    ResourceProvider,
     Operator,
     Health,
     Version,
@@ -175,7 +170,7 @@ enum Endpoint {
 const ENDPOINTS: [(&str, Endpoint, &str); 23] = [
     ("/api/v1/scheduler", Endpoint::OfMasters, ""),
     ("/api/v1/executor", Endpoint::Executor, "executor API"),
-    ("/api/v1/resource_provider", Endpoint::ResourceProvider, "resource provider API"),
+    ("/api/v1/resource_provider", Endpoint::Unimplemented("resource providers"), ""),
     ("/api/v1", Endpoint::Operator, "operator API"),
     ("/health", Endpoint::Health, "returns 200 while the agent works"),
     ("/version", Endpoint::Version, "API level and version"),

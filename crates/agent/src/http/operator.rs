@@ -19,26 +19,22 @@ use mesarch_node_api::{
     request_parsing::{negotiate, refuse},
 };
 use mesarch_proto::mesos::v1::{
-    Image, Resource, ResourceProviderInfo,
+    Image,
     agent::{
         Call, Response as Answer,
-        call::{MarkResourceProviderGone, Type},
-        response::{self, Type as AnswerType, get_resource_providers::ResourceProvider},
+        call::Type,
+        response::{self, Type as AnswerType},
     },
 };
-use tokio::sync::oneshot;
 
 use super::{
     authorization::View,
     containers,
-    context::{HandlerContext, ending, not_implemented},
+    context::{HandlerContext, not_implemented},
     files, metrics, request_parsing, sessions,
     state::v1,
 };
-use crate::{
-    requests::{GoneRefusal, Request},
-    snapshot::AgentSnapshot,
-};
+use crate::snapshot::AgentSnapshot;
 
 /// A response that grows with the number of tasks: its type, its field, and the function that writes the field.
 struct Long {
@@ -146,9 +142,6 @@ pub(super) async fn carry_out(
             prune(context, excluded).await
         }
         Type::GetResourceProviders => short(context, content_type, resource_providers).await,
-        Type::MarkResourceProviderGone => {
-            mark_gone(context, call.mark_resource_provider_gone.unwrap_or_default()).await
-        }
         Type::WaitContainer => {
             let wait = |exit_status| {
                 let wait_container =
@@ -193,6 +186,7 @@ pub(super) async fn carry_out(
         Type::LaunchNestedContainerSession
         | Type::AttachContainerOutput
         | Type::LaunchContainer
+        | Type::MarkResourceProviderGone
         | Type::AddResourceProviderConfig
         | Type::UpdateResourceProviderConfig
         | Type::RemoveResourceProviderConfig => not_implemented(kind.as_str_name()),
@@ -292,40 +286,13 @@ fn get_agent(snapshot: &AgentSnapshot) -> Answer {
     Answer { get_agent: Some(get_agent), ..of(AnswerType::GetAgent) }
 }
 
-/// Operations on resources of resource providers. Other operations are finished as soon as they are accepted, so they
-/// are never listed.
-fn operations(snapshot: &AgentSnapshot) -> Answer {
-    let get_operations = Some(response::GetOperations { operations: snapshot.operations.clone() });
-    Answer { get_operations, ..of(AnswerType::GetOperations) }
+/// Lists nothing, because every operation is finished as soon as the agent has stored it.
+fn operations(_: &AgentSnapshot) -> Answer {
+    Answer { get_operations: Some(Default::default()), ..of(AnswerType::GetOperations) }
 }
 
-/// All resource providers that have subscribed and were not marked gone. Disconnected providers have no resources.
-fn resource_providers(snapshot: &AgentSnapshot) -> Answer {
-    let shown = |(info, resources): &(ResourceProviderInfo, Vec<Resource>)| ResourceProvider {
-        resource_provider_info: info.clone(),
-        total_resources: resources.clone(),
-    };
-    let resource_providers = snapshot.providers.iter().map(shown).collect();
-    let get_resource_providers = Some(response::GetResourceProviders { resource_providers });
+/// Lists nothing, because Mesarch has no resource providers.
+fn resource_providers(_: &AgentSnapshot) -> Answer {
+    let get_resource_providers = Some(Default::default());
     Answer { get_resource_providers, ..of(AnswerType::GetResourceProviders) }
-}
-
-/// Handles MARK_RESOURCE_PROVIDER_GONE. The response is sent when the change is stored.
-async fn mark_gone(context: &HandlerContext, call: MarkResourceProviderGone) -> Response {
-    let (reply, answer) = oneshot::channel();
-    let provider = call.resource_provider_id.value.into();
-    if context.requests.send(Request::MarkProviderGone { provider, reply }).await.is_err() {
-        return ending();
-    }
-    match answer.await {
-        Ok(Ok(())) => StatusCode::OK.into_response(),
-        Ok(Err(refusal)) => {
-            let status = match refusal {
-                GoneRefusal::Unknown => StatusCode::NOT_FOUND,
-                GoneRefusal::InUse => StatusCode::INTERNAL_SERVER_ERROR,
-            };
-            *refuse(status, &refusal.to_string())
-        }
-        Err(_) => ending(),
-    }
 }

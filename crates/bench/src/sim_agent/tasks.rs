@@ -149,9 +149,6 @@ impl Tasks {
             }
             Hear::Shutdown(shutdown) => bail!("the masters shut this agent down: {}", shutdown.reason),
             Hear::Resources(_) => bail!("simulated agents do not support stored resources"),
-            Hear::ApplyOperation(_) | Hear::OperationAcknowledged(_) => {
-                bail!("simulated agents do not support resource providers")
-            }
             Hear::ShutdownExecutor(_) | Hear::Message(_) | Hear::ExecutorExitNoted(_) => Vec::new(),
         })
     }

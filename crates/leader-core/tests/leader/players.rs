@@ -213,7 +213,7 @@ impl Agent {
                 cluster.input(Input::FromAgent { link, message });
             }
             Effect::ShutdownExecutor(_) => {}
-            _ => panic!("{effect:?} is for resource providers or frameworks"),
+            _ => panic!("{effect:?} is for frameworks"),
         }
     }
 

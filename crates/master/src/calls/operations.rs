@@ -54,8 +54,7 @@ impl CallContext<'_> {
 fn named(state: &State, framework: &FrameworkId, requested: Vec<OperationQuery>) -> IntoIter<OperationQuery> {
     match requested.is_empty() {
         true => {
-            let visible = state.operations_of(framework).filter(|operation| operation.is_told());
-            let all = visible.map(|operation| (operation.id.clone(), None));
+            let all = state.operations_of(framework).map(|operation| (operation.id.clone(), None));
             all.collect::<Vec<OperationQuery>>().into_iter()
         }
         false => requested.into_iter(),
@@ -82,7 +81,7 @@ fn answer(
     agent: Option<&AgentId>,
 ) -> v1::OperationStatus {
     let build_status = |agent, state, message: &str| status::of_operation(operation, agent, state, message);
-    if let Some(known) = state.operation(framework, operation).filter(|known| known.is_told()) {
+    if let Some(known) = state.operation(framework, operation) {
         let away = state.agent(&known.agent).is_none() && !known.finished;
         let latest = if away { OperationState::Unreachable } else { known.state() };
         return build_status(Some(&known.agent), latest, "Reconciliation: Latest operation state");

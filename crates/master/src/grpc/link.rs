@@ -329,8 +329,6 @@ impl Reader {
             Kind::Updates(updates) => agent_link_codec::updates(updates),
             Kind::Forgot(forgot) => agent_link_codec::forgot(forgot)?,
             Kind::ResourcesStored(stored) => agent_link_codec::resources_stored(stored)?,
-            Kind::Providers(providers) => agent_link_codec::providers(providers)?,
-            Kind::OperationUpdates(updates) => agent_link_codec::operation_updates(updates),
             Kind::ExecutorExited(exited) => agent_link_codec::executor_exited(exited)?,
             Kind::Register(_) | Kind::Attach(_) => {
                 return Err(InvalidMessage::Field {

@@ -5,7 +5,7 @@ use mesarch_mesos_api::secrets::{commands, containers, secrets};
 use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, container_info, r_limit_info, resource::DiskInfo};
 use mesarch_state::{Command, State, command::FrameworkSpec};
 use mesarch_types::{
-    Conversion, DiskSource, Reservation, Resource, Resources, Role,
+    Conversion, Reservation, Resource, Resources, Role,
     acl::{Action, Denied, Permissions, effective_user},
 };
 use prost::Message;
@@ -117,8 +117,6 @@ pub(crate) fn check_conversion(permissions: &Permissions, conversion: &Conversio
         Conversion::Grow { volume, .. } | Conversion::Shrink { volume, .. } => {
             by_role(Action::ResizeVolume, volume)
         }
-        // The list depends on the requested kind of disk, which only the operation contains; see `check_disk`.
-        Conversion::ChangeDisk(_) => Ok(()),
         Conversion::Rereserve { source, target } => {
             let (removed, added) = changed_reservations(source, target);
             removed.iter().try_for_each(unreserve)?;
@@ -128,22 +126,6 @@ pub(crate) fn check_conversion(permissions: &Permissions, conversion: &Conversio
             check_roles(permissions, Action::Reserve, added.iter().map(|reservation| &reservation.role))
         }
     }
-}
-
-/// Checks CREATE_DISK, for which `created` is the requested kind, or DESTROY_DISK.
-pub(crate) fn check_disk(
-    permissions: &Permissions,
-    disk: &Resource,
-    created: Option<DiskSource>,
-) -> Result<(), Denied> {
-    let action = match (created, disk.disk.as_ref().map(|disk| disk.source)) {
-        (Some(DiskSource::Block), _) => Action::CreateBlockDisk,
-        (Some(_), _) => Action::CreateMountDisk,
-        (None, Some(DiskSource::Block)) => Action::DestroyBlockDisk,
-        (None, Some(DiskSource::Mount)) => Action::DestroyMountDisk,
-        (None, _) => Action::DestroyRawDisk,
-    };
-    permissions.check(action, Some(disk.reserved_role().map_or("*", Role::as_str)))
 }
 
 /// Returns the reservations that only `source` has, and those that only `target` has.

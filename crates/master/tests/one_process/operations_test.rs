@@ -64,7 +64,7 @@ async fn operations_finish_when_stored_and_are_kept_until_acknowledged() {
             (&status["state"], &status["agent_id"]["value"]),
             (&json!("OPERATION_FINISHED"), &json!(agent.id))
         );
-        assert_eq!(status.get("converted_resources"), None, "only resource providers report them");
+        assert_eq!(status.get("converted_resources"), None, "as in Mesos");
         let acknowledge = json!({"agent_id": status["agent_id"], "uuid": status["uuid"]["value"],
             "operation_id": status["operation_id"]});
         scheduler.accepted("ACKNOWLEDGE_OPERATION_STATUS", acknowledge).await;

@@ -8,13 +8,12 @@ use mesarch_mesos_api::{
     url::authority,
 };
 use mesarch_proto::mesos::v1::{
-    self, AgentInfo, DrainConfig, DrainInfo, DurationInfo, ResourceProviderInfo,
-    agent_info::Capability,
-    master::response::get_agents::{Agent as Shown, agent::ResourceProvider},
+    self, AgentInfo, DrainConfig, DrainInfo, DurationInfo, agent_info::Capability,
+    master::response::get_agents::Agent as Shown,
 };
 use mesarch_state::{
     State,
-    model::{Agent, Drain, DrainState, Holder, Provider},
+    model::{Agent, Drain, DrainState, Holder},
 };
 use mesarch_types::resource::Resources;
 use prost::Message;
@@ -45,23 +44,9 @@ pub(super) fn shown(agent: &Agent) -> Shown {
         total_resources: resources_to_v1(&agent.total(), ResourceForm::Both),
         allocated_resources: held(agent.ledger.used()),
         offered_resources: held(agent.ledger.offered()),
-        resource_providers: agent
-            .providers
-            .values()
-            .filter_map(|provider| shown_provider(provider))
-            .collect(),
+        resource_providers: Vec::new(),
         capabilities: spec.capabilities.numbers().map(|number| Capability { r#type: Some(number) }).collect(),
     }
-}
-
-/// Converts a resource provider. A disconnected provider is listed without resources.
-fn shown_provider(provider: &Provider) -> Option<ResourceProvider> {
-    let total = if provider.connected { provider.total.clone() } else { Resources::default() };
-    Some(ResourceProvider {
-        // The master has encoded this message, so it is valid.
-        resource_provider_info: ResourceProviderInfo::decode(provider.info.clone()).ok()?,
-        total_resources: resources_to_v1(&total, ResourceForm::Both),
-    })
 }
 
 /// Converts the drain state of an agent, for both APIs.

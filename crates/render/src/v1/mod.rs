@@ -10,7 +10,7 @@ use std::io::{self, Write};
 
 use mesarch_mesos_api::{
     ContentType,
-    convert::{ResourceForm, agent_id, framework_id},
+    convert::{agent_id, framework_id},
     streaming_encoder::{Field, MessageWriter, message, message_in_pieces},
 };
 use mesarch_proto::mesos::v1::{
@@ -116,7 +116,7 @@ fn operations(state: &State) -> Response {
     let operations = state.operations().filter_map(|operation| {
         // The master has encoded this message, so it is valid.
         let info = v1::offer::Operation::decode(operation.info.clone()).ok()?;
-        let latest = status::of_known_operation(operation, ResourceForm::New);
+        let latest = status::of_known_operation(operation);
         Some(v1::Operation {
             framework_id: Some(framework_id(&operation.framework)),
             agent_id: Some(agent_id(&operation.agent)),

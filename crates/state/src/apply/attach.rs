@@ -1,9 +1,6 @@
 //! Registration of new agents and attachment of known ones.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use imbl::{OrdMap, OrdSet};
 use mesarch_types::{AgentId, Millis, ResourceVersion, digest::SetHash, resource::Resources};
@@ -14,7 +11,7 @@ use crate::{
     change::Change,
     command::{AgentSpec, AttachAgent, Inventory, Link, RegisterAgent},
     effect::Effect,
-    model::{Administration, Agent, Attachment, Ledger, ReportSequence, Task, TaskKey},
+    model::{Administration, Agent, Attachment, Ledger, Task, TaskKey},
     outcome::{CommandRejection, Outcome},
     pending_effects::open_work_of_agent,
 };
@@ -159,8 +156,6 @@ impl ApplyContext<'_> {
             converted_at: ResourceVersion::default(),
             stored: ResourceVersion::default(),
             leaving: Resources::default(),
-            providers: BTreeMap::new(),
-            heard: ReportSequence::default(),
             spec: Arc::new(spec),
             version: epoch,
             link,
@@ -195,9 +190,6 @@ impl ApplyContext<'_> {
         if spec.is_some() {
             self.withdraw_offers_of_agent(&c.agent);
             self.count_agent(&c.agent, Direction::Out);
-        }
-        if known.incarnation != incarnation && !known.providers.is_empty() {
-            self.doubt_providers(&c.agent);
         }
         let redraw = spec.is_some();
         if moved.is_some() {

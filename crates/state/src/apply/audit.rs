@@ -259,7 +259,6 @@ fn conversion_name(conversion: &Conversion) -> &'static str {
         Conversion::Destroy(_) => "destroy_volumes",
         Conversion::Grow { .. } => "grow_volume",
         Conversion::Shrink { .. } => "shrink_volume",
-        Conversion::ChangeDisk(_) => "change_disk",
     }
 }
 

@@ -28,11 +28,6 @@ impl ApplyContext<'_> {
         let planned = match self.state.agents.get(&c.agent) {
             // The new version would replace the reservations and volumes that were made after the backup.
             Some(agent) if self.state.is_unheard(agent) => Err(OperatorError::AgentNotBack(c.agent.clone())),
-            // A resource provider would have to carry out the conversion and confirm it, but there is no framework to
-            // notify.
-            Some(agent) if agent.is_asked_of_provider(&c.conversion) => {
-                Err(OperatorError::Conversion(ConversionError::OfProvider))
-            }
             Some(agent) => self.plan_conversion(agent, &c.conversion).map_err(OperatorError::Conversion),
             None => Err(OperatorError::UnknownAgent(c.agent.clone())),
         };
@@ -94,16 +89,13 @@ impl ApplyContext<'_> {
     pub(super) fn set_total(&mut self, agent: &AgentId, total: &Resources) {
         self.count_agent(agent, crate::allocation_policy::Direction::Out);
         let version = self.epoch();
-        let mut is_own = true;
         if let Some(known) = self.state.agents.get_mut(agent).map(Arc::make_mut) {
-            is_own = known.set_total(total);
+            known.converted = Converted::between(&known.spec.total, total);
             known.version = version;
         }
         self.rebuild_uncounted_ledger(agent);
         self.change(Change::Agent(agent.clone()));
-        if is_own {
-            self.version_resources_of(agent);
-        }
+        self.version_resources_of(agent);
     }
 }
 
@@ -131,25 +123,5 @@ impl Agent {
             true => Err(ConversionError::InUse { volume: shared }),
             false => Ok(()),
         }
-    }
-
-    fn is_asked_of_provider(&self, conversion: &Conversion) -> bool {
-        let sides = conversion.sides();
-        sides.is_ok_and(|(consumed, _)| consumed.iter().any(|one| self.provider_of(one).is_some()))
-    }
-
-    /// Stores a new total for the agent itself and for its resource providers. Returns true if the agent's own part
-    /// changed. The agent must store that part, the providers store theirs.
-    fn set_total(&mut self, total: &Resources) -> bool {
-        let own = total.filter(|resource| self.provider_of(resource).is_none());
-        for (id, provider) in &mut self.providers {
-            let part = total.filter(|resource| resource.provider.as_deref() == Some(id.as_str()));
-            if part != provider.total {
-                Arc::make_mut(provider).total = part;
-            }
-        }
-        let is_own = self.providers.is_empty() || own != self.own_total();
-        self.converted = Converted::between(&self.spec.total, &own);
-        is_own
     }
 }

@@ -10,10 +10,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use mesarch_types::{
-    AgentCapability, AgentId, Conversion, FrameworkId, OperationId, OperationState, ProviderId,
-    ResourceVersion, UpdateUuid, resource::Resources,
+    AgentCapability, AgentId, Conversion, FrameworkId, OperationId, OperationState, ResourceVersion,
+    resource::Resources,
 };
 
 use super::accept::OfferedResources;
@@ -24,21 +23,10 @@ use crate::{
     change::{Change, Holding},
     command::{self, AcknowledgeOperation, ResourcesStored, StoredResources},
     effect::Effect,
-    model::{
-        Agent, Converted, OPERATIONS_MAX, Operation, OperationKey, OperationNotification, OutboxItem,
-        ProviderOperation, unnamed,
-    },
+    model::{Agent, Converted, OPERATIONS_MAX, Operation, OperationKey, OperationNotification, OutboxItem},
     outcome::{CommandRejection, Outcome},
     pending_effects::finished,
 };
-
-/// Result of an applied operation.
-struct Done {
-    made: Resources,
-    version: ResourceVersion,
-    /// Present if a resource provider must carry out the operation.
-    on_provider: Option<ProviderOperation>,
-}
 
 impl ApplyContext<'_> {
     /// Applies one operation to the remaining offered resources. A rejected operation changes nothing. The framework is
@@ -53,43 +41,22 @@ impl ApplyContext<'_> {
             return;
         }
         let done = validated.and_then(|conversion| self.convert_offered(offered, id.as_ref(), &conversion));
-        match (done, id) {
-            (Ok(done), id) => self.note_operation(offered, (id, uuid, info), done),
-            (Err(why), Some(id)) => self.notify_operation(
+        let Some(id) = id else { return };
+        match done {
+            Ok(()) => self.add_operation(Operation {
+                framework: offered.framework.clone(),
+                id,
+                agent: offered.agent.clone(),
+                uuid,
+                info,
+                version: self.resource_version(),
+                finished: false,
+            }),
+            Err(message) => self.notify_operation(
                 &offered.framework,
-                OperationNotification {
-                    operation: id,
-                    agent: None,
-                    state: OperationState::Error,
-                    message: why,
-                },
+                OperationNotification { operation: id, agent: None, state: OperationState::Error, message },
             ),
-            (Err(_), None) => {}
         }
-    }
-
-    /// Stores an operation whose framework wants its status, or which a resource provider must carry out.
-    fn note_operation(
-        &mut self,
-        offered: &OfferedResources,
-        (id, uuid, info): (Option<OperationId>, UpdateUuid, Bytes),
-        done: Done,
-    ) {
-        let Done { made, version, on_provider } = done;
-        if id.is_none() && on_provider.is_none() {
-            return;
-        }
-        self.add_operation(Operation {
-            framework: offered.framework.clone(),
-            id: id.unwrap_or_else(|| unnamed(uuid)),
-            agent: offered.agent.clone(),
-            uuid,
-            info,
-            made,
-            version,
-            finished: false,
-            on_provider: on_provider.map(Arc::new),
-        });
     }
 
     /// Rejects an operation on invalid offers and notifies its framework.
@@ -127,14 +94,11 @@ impl ApplyContext<'_> {
         offered: &mut OfferedResources,
         id: Option<&OperationId>,
         conversion: &Conversion,
-    ) -> Result<Done, Arc<str>> {
+    ) -> Result<(), Arc<str>> {
         let why = |error: mesarch_types::ConversionError| Arc::from(error.to_string());
         let agent = self.state.agents.get(&offered.agent).ok_or("the agent is gone")?;
-        let provider = asked_provider(agent, conversion)?;
-        check_able(agent, id.is_some() || provider.is_some(), conversion)?;
-        if (id.is_some() || provider.is_some())
-            && self.state.operations_of(&offered.framework).count() >= OPERATIONS_MAX
-        {
+        check_able(agent, id.is_some(), conversion)?;
+        if id.is_some() && self.state.operations_of(&offered.framework).count() >= OPERATIONS_MAX {
             return Err(format!("{OPERATIONS_MAX} operations are not yet acknowledged").into());
         }
         let (consumed, made) = conversion.sides().map_err(why)?;
@@ -142,44 +106,27 @@ impl ApplyContext<'_> {
         agent.check_unused(&consumed).map_err(why)?;
         let left = offered.left.apply(conversion).map_err(why)?;
         let total = agent.total().apply(conversion).map_err(why)?;
-        let on_provider = provider.map(|(provider, version)| ProviderOperation {
-            provider,
-            version,
-            serial: self.state.next_serial(agent),
-            taken: consumed.clone(),
-            is_open: matches!(conversion, Conversion::ChangeDisk(_)),
-            told: id.is_some(),
-            end: None,
-            message: Arc::from(""),
-        });
         offered.left = left;
         for offer in self.state.offers_with(&offered.agent, &consumed) {
             self.withdraw_offer(&offer, Rescind::Told);
         }
         self.set_total(&offered.agent, &total);
-        if on_provider.is_none() {
-            self.note_leaving(&offered.agent, conversion);
-        }
+        self.note_leaving(&offered.agent, conversion);
         let holding = Holding {
             framework: offered.framework.clone(),
             role: offered.role.clone(),
             agent: offered.agent.clone(),
             resources: consumed,
         };
-        self.change(Change::Converted { holding, made: made.clone() });
-        Ok(Done { made, version: self.resource_version(), on_provider })
+        self.change(Change::Converted { holding, made });
+        Ok(())
     }
 
     fn add_operation(&mut self, operation: Operation) {
         let (key, agent) = (operation.key(), operation.agent.clone());
-        let of_provider = operation.on_provider.is_some();
         self.state.operations.insert(key.clone(), Arc::new(operation));
         if let Some(known) = self.agent_mut(&agent) {
-            known.operations.insert(key.clone());
-        }
-        if of_provider && self.is_attached(&agent) {
-            let (framework, operation) = key;
-            self.effect(Effect::ApplyOperation { agent, framework, operation });
+            known.operations.insert(key);
         }
     }
 
@@ -272,8 +219,7 @@ impl ApplyContext<'_> {
 
     fn finish_operation(&mut self, key: &OperationKey, stored: ResourceVersion) {
         let operation = self.state.operations.get_mut(key).map(Arc::make_mut);
-        let Some(operation) = operation.filter(|one| one.on_provider.is_none() && one.version <= stored)
-        else {
+        let Some(operation) = operation.filter(|one| one.version <= stored) else {
             return;
         };
         operation.finished = true;
@@ -305,9 +251,7 @@ impl ApplyContext<'_> {
     /// Sends frameworks the state of their pending operations on an agent. The operations stay pending.
     pub(crate) fn notify_operations_on(&mut self, agent: &AgentId, state: OperationState, message: &str) {
         let pending = self.state.agents.get(agent).map(|agent| agent.operations.clone());
-        let is_told = |key: &OperationKey| self.state.operations.get(key).is_some_and(|one| one.is_told());
-        let pending: Vec<OperationKey> = pending.unwrap_or_default().into_iter().filter(is_told).collect();
-        for (framework, operation) in pending {
+        for (framework, operation) in pending.unwrap_or_default() {
             let news = OperationNotification {
                 operation,
                 agent: Some(agent.clone()),
@@ -326,41 +270,17 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Deletes the operations of a removed framework; their results stay. Operations that a resource provider is
-    /// carrying out continue.
+    /// Deletes the operations of a removed framework; their results stay.
     pub(crate) fn forget_operations_of(&mut self, framework: &FrameworkId) {
         let own = self.state.operations_of(framework);
-        let list =
-            |one: &Operation| (one.key(), one.agent.clone(), one.on_provider.is_some() && !one.finished);
-        for (key, agent, goes_on) in own.map(list).collect::<Vec<_>>() {
-            if goes_on {
-                self.orphan_operation(&key);
-                continue;
-            }
+        let list = |one: &Operation| (one.key(), one.agent.clone());
+        for (key, agent) in own.map(list).collect::<Vec<_>>() {
             self.state.operations.remove(&key);
             if let Some(agent) = self.state.agent_record_mut(&agent) {
                 agent.operations.remove(&key);
             }
             self.emptied.push(agent);
         }
-    }
-}
-
-/// Returns the resource provider that must carry out the conversion, with the version of its last report. `None` if the
-/// agent itself is responsible.
-fn asked_provider(
-    agent: &Agent,
-    conversion: &Conversion,
-) -> Result<Option<(ProviderId, UpdateUuid)>, Arc<str>> {
-    let asked = match agent.providers.is_empty() {
-        true => None,
-        false => conversion.provider().map_err(|error| Arc::from(error.to_string()))?,
-    };
-    let known = asked.as_ref().and_then(|id| agent.providers.get(id)?.version);
-    match (asked, known) {
-        (Some(id), Some(version)) => Ok(Some((id, version))),
-        (None, _) if !matches!(conversion, Conversion::ChangeDisk(_)) => Ok(None),
-        _ => Err("the resource provider is not there".into()),
     }
 }
 
@@ -371,10 +291,6 @@ fn check_able(agent: &Agent, feedback: bool, conversion: &Conversion) -> Result<
     let has = |capability| agent.spec.capabilities.has(capability);
     if (feedback || volumes || resizes) && !has(AgentCapability::AgentOperationFeedback) {
         return Err("the agent does not have AGENT_OPERATION_FEEDBACK".into());
-    }
-    let changes_disk = matches!(conversion, Conversion::ChangeDisk(_));
-    if changes_disk && !has(AgentCapability::ResourceProvider) {
-        return Err("the agent does not have RESOURCE_PROVIDER".into());
     }
     if resizes && !has(AgentCapability::ResizeVolume) {
         return Err("the agent does not have RESIZE_VOLUME".into());

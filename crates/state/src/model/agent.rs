@@ -1,15 +1,12 @@
 //! Agents: attached, detached, unreachable and gone.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use imbl::{OrdMap, OrdSet};
 use mesarch_proto::mesos::v1::DomainInfo;
 use mesarch_types::{
     AgentCapability, AgentId, Conversion, ConversionError, Epoch, ExecutorId, FrameworkId, LaunchId, Millis,
-    OfferId, ProviderId, Resource, ResourceVersion, TaskId, UpdateUuid, WallMillis, cbor,
+    OfferId, Resource, ResourceVersion, TaskId, UpdateUuid, WallMillis, cbor,
     digest::SetHash,
     resource::Resources,
     view::{AgentView, Unavailability},
@@ -17,7 +14,7 @@ use mesarch_types::{
 use minicbor::{Decode, Encode};
 use prost::Message;
 
-use super::{Ledger, OperationKey, Provider, ReportSequence, Task, TaskKey};
+use super::{Ledger, OperationKey, Task, TaskKey};
 use crate::command::{AgentSpec, Link};
 
 /// A registered agent. Unreachable and gone agents have types of their own.
@@ -50,12 +47,6 @@ pub struct Agent {
     /// volume of the same name can be created.
     #[n(7)]
     pub leaving: Resources,
-    /// Resource providers of the agent.
-    #[cbor(n(8), with = "cbor")]
-    pub providers: BTreeMap<ProviderId, Arc<Provider>>,
-    /// The agent's last report about its resource providers that was applied.
-    #[n(9)]
-    pub heard: ReportSequence,
     /// The agent's last link. A `DetachAgent` with an older link is rejected.
     #[n(10)]
     pub link: Link,
@@ -243,28 +234,10 @@ pub enum Attachment {
 }
 
 impl Agent {
-    /// Total resources: the agent's own ones with reservations and volumes, and those of all its resource providers.
+    /// Total resources, with reservations and volumes.
     pub fn total(&self) -> Resources {
-        self.providers.values().fold(self.own_total(), |sum, provider| sum.saturating_add(&provider.total))
-    }
-
-    /// Total resources without those that cannot be offered: those of unavailable resource providers, and of providers
-    /// that use the name of another resource for another kind of value.
-    pub fn offerable(&self) -> Resources {
-        let offered = self.providers.values().filter(|provider| provider.is_offered());
-        offered.fold(self.own_total(), |sum, provider| sum.checked_add(&provider.total).unwrap_or(sum))
-    }
-
-    /// The agent's own resources with reservations and volumes.
-    pub(crate) fn own_total(&self) -> Resources {
         let converted = self.converted.as_ref().and_then(|converted| converted.of(&self.spec.total));
         converted.unwrap_or_else(|| self.spec.total.clone())
-    }
-
-    /// The resource provider of `resource`; `None` if the resource belongs to the agent itself.
-    pub(crate) fn provider_of(&self, resource: &Resource) -> Option<&ProviderId> {
-        let provider = resource.provider.as_deref()?;
-        self.providers.get_key_value(provider).map(|(id, _)| id)
     }
 
     /// Returns true if the agent is attached or expected.
@@ -323,7 +296,7 @@ impl Agent {
             id: self.id.clone(),
             hostname: self.spec.hostname.clone(),
             attributes: self.spec.attributes.clone(),
-            total: self.offerable(),
+            total: self.total(),
             capabilities: self.spec.capabilities,
             active: self.is_active(),
             region,

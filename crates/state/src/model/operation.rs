@@ -1,26 +1,22 @@
-//! Operations on resources that wait for an acknowledgement by their framework or for a resource provider.
-
-use std::sync::Arc;
+//! Operations on resources that wait for an acknowledgement by their framework.
 
 use bytes::Bytes;
-use mesarch_types::{
-    AgentId, FrameworkId, OperationId, OperationState, ResourceVersion, UpdateUuid, cbor, resource::Resources,
-};
+use mesarch_types::{AgentId, FrameworkId, OperationId, OperationState, ResourceVersion, UpdateUuid, cbor};
 use minicbor::{Decode, Encode};
 
-use super::{OperationKey, ProviderOperation};
+use super::OperationKey;
 
 /// Maximum number of unacknowledged operations of one framework. Further operations are rejected.
 pub const OPERATIONS_MAX: usize = 1000;
 
-/// An applied operation on an agent's resources. The operation finishes when the agent has stored the result, or when
-/// the resource provider reports the end. It is kept until the framework has acknowledged the final status.
+/// An applied operation on an agent's resources. The operation finishes when the agent has stored the result.
+/// It is kept until the framework has acknowledged the final status.
 #[derive(Clone, Debug, PartialEq, Encode, Decode)]
 pub struct Operation {
     /// Owner of the operation.
     #[n(0)]
     pub framework: FrameworkId,
-    /// Id chosen by the framework. Operations without one get an id that no framework can choose (see `unnamed`).
+    /// Id chosen by the framework.
     #[n(1)]
     pub id: OperationId,
     /// Agent of the resources.
@@ -32,23 +28,12 @@ pub struct Operation {
     /// Canonical encoding of `mesos.v1.Offer.Operation`.
     #[cbor(n(4), with = "cbor")]
     pub info: Bytes,
-    /// Resources that the operation made, without an allocated role.
-    #[n(5)]
-    pub made: Resources,
     /// The first version of the agent's converted resources that contains the result.
     #[n(6)]
     pub version: ResourceVersion,
-    /// True if the agent has stored the result, or if the resource provider has reported the end.
+    /// True if the agent has stored the result.
     #[n(7)]
     pub finished: bool,
-    /// Additional data for an operation on the resources of a provider.
-    #[cbor(n(8), with = "cbor")]
-    pub on_provider: Option<Arc<ProviderOperation>>,
-}
-
-/// Returns the storage id of an operation that has no id from its framework.
-pub(crate) fn unnamed(uuid: UpdateUuid) -> OperationId {
-    OperationId::from(format!("/{}", uuid.to_string().replace('-', "")))
 }
 
 impl Operation {
@@ -57,14 +42,8 @@ impl Operation {
         (self.framework.clone(), self.id.clone())
     }
 
-    /// State of the operation: PENDING until the agent has stored the result or the provider has reported the end.
+    /// State of the operation: PENDING until the agent has stored the result.
     pub fn state(&self) -> OperationState {
-        let end = self.on_provider.as_ref().and_then(|on| on.end);
-        if self.finished { end.unwrap_or(OperationState::Finished) } else { OperationState::Pending }
-    }
-
-    /// Returns true if the framework wants status updates about the operation.
-    pub fn is_told(&self) -> bool {
-        self.on_provider.as_ref().is_none_or(|on| on.told)
+        if self.finished { OperationState::Finished } else { OperationState::Pending }
     }
 }

@@ -4,7 +4,6 @@ mod agents;
 mod frameworks;
 mod offers;
 mod operators;
-mod providers;
 mod tasks;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -14,13 +13,13 @@ use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, TaskInfo, TaskStatus
 use mesarch_state::{
     Applied, Command, FEATURE_LEVEL_MAX, State,
     command::*,
-    model::{self, MachineId, MachineMode, Task},
+    model::{MachineId, MachineMode, Task},
 };
 use mesarch_types::{
-    AgentId, BoundedRegex, ClusterId, CommandStamp, Constraint, Constraints, Conversion, Disk, DiskSource,
-    Epoch, FrameworkId, LaunchId, Millis, OfferId, OperationId, OperationState, Predicate, Priority,
-    ProviderId, Quantities, Quota, Reservation, Reservations, Resource, ResourceVersion, Role, Scalar,
-    Selector, Source, StreamId, TaskId, TaskState, Unavailability, UpdateUuid, WallMillis, Weight,
+    AgentId, BoundedRegex, ClusterId, CommandStamp, Constraint, Constraints, Conversion, Disk, Epoch,
+    FrameworkId, LaunchId, Millis, OfferId, OperationId, Predicate, Priority, Quantities, Quota, Reservation,
+    Resource, ResourceVersion, Role, Scalar, Selector, Source, StreamId, TaskId, TaskState, Unavailability,
+    UpdateUuid, WallMillis, Weight,
     capability::{AgentCapabilities, FrameworkCapabilities, FrameworkCapability},
     resource::{Resources, parse_resources},
 };
@@ -63,14 +62,6 @@ fn encoded(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// Adds a dynamic reservation for `role` to the resource.
-fn reserved(resource: Resource, role: &Role) -> Resource {
-    let like = resources(&format!("disk({role},op):1"));
-    let innermost = like.iter().flat_map(|one| one.reservations.iter()).cloned();
-    let reservations = resource.reservations.iter().cloned().chain(innermost).collect();
-    Resource { reservations, ..resource }
-}
-
 impl Driver {
     pub(crate) fn new() -> Self {
         let at = CommandStamp { index: 0, position: 0, term: 0, now: Millis(1), wall: WallMillis(1) };
@@ -96,9 +87,6 @@ impl Driver {
         if kind % 16 == 15 {
             let command = self.administer(a, b, c);
             return self.audited(command, kind / 16);
-        }
-        if kind % 16 == 14 {
-            return self.provide(a, b, c);
         }
         match kind % 50 {
             0 if a < 64 => self.begin_term(),

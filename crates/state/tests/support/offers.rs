@@ -88,12 +88,7 @@ impl Driver {
         let one = |resource: Resource| Resources::new([resource]).expect("one of an offer");
         let dynamic = |one: &Resource| one.to_string().contains(",op)") && !one.is_persistent();
         let volume = pick_of(Resource::is_persistent);
-        let provided = pick_of(|one| one.provider.is_some() && !one.is_persistent());
         let conversion = match (a.wrapping_add(number) % 8, volume) {
-            (6, _) if provided.is_some() => Conversion::ChangeDisk(provided.expect("looked at")),
-            (7, _) if provided.is_some() => {
-                Conversion::Reserve(one(reserved(provided.expect("looked at"), &role)))
-            }
             (0, _) => Conversion::Reserve(resources(&format!("cpus({role},op):{}", 1 + b % 3))),
             (1, _) => Conversion::Unreserve(pick_of(dynamic).map(one).unwrap_or_default()),
             (2, Some(volume)) => Conversion::Destroy(one(volume)),

@@ -9,7 +9,6 @@ use serde::Serialize;
 use super::{
     Disk, Quantities, Reservation, ReservationKind, Reservations, Resource, Resources, Scalar, Value,
 };
-use crate::ProviderId;
 
 /// A requested conversion. The replicated state and the allocator apply the same value.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
@@ -46,10 +45,6 @@ pub enum Conversion {
         #[n(1)]
         subtract: Scalar,
     },
-    /// Converts a disk of a resource provider into another kind of disk (CREATE_DISK, DESTROY_DISK). The disk is
-    /// consumed at once. Only the provider knows the resulting disk, and reports it later.
-    #[n(6)]
-    ChangeDisk(#[n(0)] Resource),
     /// Replaces dynamic reservations by others. Outer reservations that both sides have in common stay.
     #[n(7)]
     Rereserve {
@@ -81,7 +76,7 @@ pub enum ConversionError {
     /// The resource is not a persistent volume on reserved disk.
     #[error("{resource} is not a persistent volume on reserved disk")]
     NotVolume { resource: String },
-    /// Volumes that are whole disks, shared volumes, and volumes of resource providers cannot be resized.
+    /// Volumes that are whole disks, and shared volumes, cannot be resized.
     #[error("{resource} cannot be resized")]
     FixedSize { resource: String },
     /// The added disk is not of the kind that the volume is made of.
@@ -96,15 +91,6 @@ pub enum ConversionError {
     /// The resources do not all have the same reservations.
     #[error("{resources} are not all reserved in the same way")]
     MixedReservations { resources: Resources },
-    /// Only disks of resource providers can be converted into another kind of disk.
-    #[error("{resource} is no disk of a resource provider")]
-    NoProvider { resource: String },
-    /// A conversion must be about the agent itself or about a single resource provider.
-    #[error("the operation names resources of several resource providers, or of one and of the agent")]
-    SeveralProviders,
-    /// Operators can only convert the agent's own resources. Frameworks can also convert those of resource providers.
-    #[error("not implemented: operators' changes of what a resource provider brings")]
-    OfProvider,
     /// The resources to convert are not available.
     #[error("{missing} is not among {available}")]
     NotThere { missing: Resources, available: Resources },
@@ -130,20 +116,8 @@ impl Conversion {
             Self::Destroy(named) => (named.clone(), map(named, without_volume)?),
             Self::Grow { volume, addition } => grow(volume, addition)?,
             Self::Shrink { volume, subtract } => shrink(volume, *subtract)?,
-            Self::ChangeDisk(disk) => (changeable(disk)?, Resources::default()),
             Self::Rereserve { source, target } => rereserve(source, target)?,
         })
-    }
-
-    /// The resource provider that must carry out the conversion; `None` for the agent itself.
-    pub fn provider(&self) -> Result<Option<ProviderId>, ConversionError> {
-        let (consumed, _) = self.sides()?;
-        let mut providers = consumed.iter().map(|resource| resource.provider.as_deref());
-        let first = providers.next().flatten();
-        match providers.all(|other| other == first) {
-            true => Ok(first.map(ProviderId::from)),
-            false => Err(ConversionError::SeveralProviders),
-        }
     }
 
     /// Returns the conversion without an allocated role on its resources.
@@ -158,7 +132,6 @@ impl Conversion {
                 Self::Grow { volume: plain(volume), addition: plain(addition) }
             }
             Self::Shrink { volume, subtract } => Self::Shrink { volume: plain(volume), subtract: *subtract },
-            Self::ChangeDisk(disk) => Self::ChangeDisk(plain(disk)),
             Self::Rereserve { source, target } => {
                 Self::Rereserve { source: source.without_allocation(), target: target.without_allocation() }
             }
@@ -169,8 +142,7 @@ impl Conversion {
 impl Resources {
     /// Applies a conversion to some of these resources.
     ///
-    /// The total amount of each kind stays the same, and other resources do not change. A disk of
-    /// [`Conversion::ChangeDisk`] is an exception: it is missing until its provider reports the new disk.
+    /// The total amount of each kind stays the same, and other resources do not change.
     pub fn apply(&self, operation: &Conversion) -> Result<Self, ConversionError> {
         let (consumed, made) = operation.sides()?;
         if let Conversion::Create(volumes) = operation {
@@ -181,10 +153,7 @@ impl Resources {
             available: self.clone(),
         })?;
         let result = rest.checked_add(&made).ok_or(ConversionError::Overflow)?;
-        debug_assert!(
-            matches!(operation, Conversion::ChangeDisk(_)) || amounts(&result) == amounts(self),
-            "{result} is not as much as {self}"
-        );
+        debug_assert!(amounts(&result) == amounts(self), "{result} is not as much as {self}");
         Ok(result)
     }
 
@@ -310,20 +279,9 @@ fn shrink(volume: &Resource, subtract: Scalar) -> Result<(Resources, Resources),
 fn resizable(volume: &Resource) -> Result<Resource, ConversionError> {
     let below = without_volume(volume)?;
     let whole = below.is_indivisible() || volume.shared || below.value.as_scalar().is_none();
-    match whole || below.provider.is_some() {
+    match whole {
         true => Err(ConversionError::FixedSize { resource: volume.to_string() }),
         false => Ok(below),
-    }
-}
-
-/// The disk that a resource provider can convert.
-fn changeable(disk: &Resource) -> Result<Resources, ConversionError> {
-    if disk.is_persistent() {
-        return Err(ConversionError::IsVolume { resource: disk.to_string() });
-    }
-    match disk.provider.is_some() && disk.disk.is_some() {
-        true => some([disk.clone()]),
-        false => Err(ConversionError::NoProvider { resource: disk.to_string() }),
     }
 }
 
@@ -426,29 +384,6 @@ mod tests {
         assert_eq!(created.apply(&Conversion::Destroy(volume("v1", 30))), Ok(before));
         let again = created.apply(&Conversion::Create(volume("v1", 10)));
         assert_eq!(again, Err(ConversionError::VolumeExists { id: "v1".into() }));
-    }
-
-    #[test]
-    fn a_disk_under_conversion_is_removed_until_the_provider_reports_it() {
-        let raw = Disk { source: DiskSource::Raw, source_id: Some("d1".into()), ..Disk::default() };
-        let plain = one(&r("disk:100"));
-        let disk = Resource { disk: Some(Arc::new(raw)), provider: Some("p1".into()), ..plain.clone() };
-        let before = Resources::new([disk.clone(), one(&r("cpus:1"))]).expect("good");
-        let change = Conversion::ChangeDisk(disk.clone());
-        assert_eq!(before.apply(&change), Ok(r("cpus:1")));
-        assert_eq!(change.provider(), Ok(Some("p1".into())));
-        assert_eq!(Conversion::Reserve(r("cpus(eng,ops):1")).provider(), Ok(None));
-        let without = Conversion::ChangeDisk(plain).sides();
-        assert!(matches!(without, Err(ConversionError::NoProvider { .. })), "{without:?}");
-        let mixed = Conversion::Unreserve(
-            r("disk(eng,ops):1")
-                .checked_add(
-                    &Resources::new([Resource { provider: Some("p1".into()), ..one(&r("disk(eng,ops):2")) }])
-                        .expect("good"),
-                )
-                .expect("small"),
-        );
-        assert_eq!(mixed.provider(), Err(ConversionError::SeveralProviders));
     }
 
     #[test]

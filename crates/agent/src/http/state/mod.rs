@@ -10,10 +10,7 @@ use std::collections::BTreeMap;
 
 use mesarch_agent_core::{ExecutorKey, ExecutorSpec, FrameworkSpec, Run, RunFacts, RunPhase};
 use mesarch_mesos_api::{API_VERSION, convert::attributes_from_v1, v0::Attributes};
-use mesarch_proto::mesos::v1::{
-    ExecutorInfo, FrameworkInfo, Resource, agent::response::get_resource_providers::ResourceProvider,
-    executor_info, framework_info,
-};
+use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, Resource, executor_info, framework_info};
 use mesarch_types::{AgentId, ContainerId, FrameworkId, Resources, TaskKey, TaskState};
 use prost::Message;
 use serde_json::{Value, json};
@@ -31,16 +28,6 @@ type Task<'a> = (&'a TaskKey, &'a TaskHistoryEntry);
 type TasksByRun<'a> = BTreeMap<&'a ContainerId, Vec<Task<'a>>>;
 
 impl AgentSnapshot {
-    fn resource_providers(&self) -> Vec<Value> {
-        let shown = self.providers.iter().map(|(info, resources)| {
-            json_of(&ResourceProvider {
-                resource_provider_info: info.clone(),
-                total_resources: resources.clone(),
-            })
-        });
-        shown.collect()
-    }
-
     /// Renders the response of `/state`.
     pub(crate) fn render(&self) -> Value {
         let info = &self.identity.info;
@@ -66,7 +53,7 @@ impl AgentSnapshot {
             "unreserved_resources_full": full(&unreserved(&total)),
             "reserved_resources_allocated": by_role(&allocated, amounts),
             "unreserved_resources_allocated": amounts(&unreserved(&allocated)),
-            "resource_providers": self.resource_providers(),
+            "resource_providers": [],
             "attributes": self.attributes(),
             "flags": if self.shows_flags { &self.facts.flags } else { &none },
             "frameworks": self.frameworks(),
