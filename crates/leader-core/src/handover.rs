@@ -227,8 +227,10 @@ impl LeaderView<'_> {
         // A round includes the running writes. Without a limit, it would grow faster than the stall that they cause.
         let round = self.round.min(DELAY_MAX);
         let delay_max = if self.own.stall > WORK_WAITS_AFTER { DELAY_MAX } else { hang_limit };
+        // Without a quorum, the lease ends and the others elect a leader.
+        let has_quorum = self.own.quorum_delay != Duration::MAX;
         let all = [
-            (Trouble::Slow, self.own.longest_delay() > delay_max),
+            (Trouble::Slow, has_quorum && self.own.longest_delay() > delay_max),
             (Trouble::Stalled, self.own.stall > STALL_MAX + STALL_ROUNDS * round),
             (Trouble::CutOff, misses_agents && self.term_age > AGENTS_GRACE),
             (Trouble::LacksResources, self.own.lacks_resources),

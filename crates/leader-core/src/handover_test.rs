@@ -63,6 +63,12 @@ fn a_leader_need_not_reach_the_quorum_of_its_successor() {
 }
 
 #[test]
+fn a_leader_without_a_quorum_is_not_slow() {
+    let alone = Vitals { quorum_delay: Duration::MAX, ..well() };
+    assert_eq!(decision(alone, &[slow(9000)]), Lead);
+}
+
+#[test]
 fn a_leader_that_commits_hands_over_only_if_its_disk_hangs_and_later_each_time() {
     let others = [(NodeId(2), well()), (NodeId(3), well())];
     let (mut rule, mut now) = (HandoverRule::default(), Duration::ZERO);
