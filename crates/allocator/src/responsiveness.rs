@@ -44,6 +44,8 @@ pub(crate) struct Activity {
     /// First time since the last answer at which the framework began to want offers, or revived them. Later times do not
     /// count, because a timer can send REVIVE for a scheduler that is stuck.
     pub(crate) renewed_at: Option<Millis>,
+    /// True if a stream has ended with unanswered offers since the last answer.
+    pub(crate) has_abandoned_offers: bool,
 }
 
 /// The newest round of an agent. All sets contain clients.
@@ -176,6 +178,7 @@ impl Allocator {
     fn note_answer(&mut self, framework: FrameworkIx) {
         let activity = &mut self.clients.frameworks[framework].activity;
         (activity.answered_at, activity.renewed_at) = (Some(self.now), None);
+        activity.has_abandoned_offers = false;
         self.clients.set_responsiveness(framework, Responsiveness::Answers);
     }
 
@@ -238,7 +241,7 @@ impl Allocator {
     /// Divides the clients that may get offers into groups. A group is offered only what the groups before it do not take,
     /// and the policy orders the clients of each group. Returns `None` if there is only one group.
     pub(crate) fn groups(&self, slot: AgentIx, stock: &FreeResources, now: Millis) -> Option<Vec<BitSet>> {
-        let Clients { wanting, silent, hoarding, .. } = &self.clients;
+        let Clients { wanting, untested, silent, hoarding, .. } = &self.clients;
         let round = self.rounds.by_agent.get(&slot).filter(|round| round.is_open(now));
         let paused = &self.rounds.quota.paused;
         if round.is_none() && hoarding.is_empty() && paused.is_empty() {
@@ -257,6 +260,7 @@ impl Allocator {
         };
         let older = self.untested_except_newest(slot, round, stock, now);
         Some(vec![
+            take_all_but(&[expired, declined, silent, untested]),
             take_all_but(&[expired, declined, silent, &older]),
             take_all_but(&[expired, declined, hoarding]),
             take_all_but(&[expired, declined]),

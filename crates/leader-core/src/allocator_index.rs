@@ -155,6 +155,7 @@ impl AllocatorIndex {
             }
             Change::OfferRemoved { offer, .. } => self.allocator.offer_ended(offer),
             Change::AnsweredLate(framework) => self.allocator.answered_late(framework, now),
+            Change::OffersAbandoned(framework) => self.allocator.offers_abandoned(framework, now),
             Change::TermBegan
             | Change::Audited(_)
             | Change::TaskUpdated { .. }

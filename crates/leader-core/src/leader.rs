@@ -294,6 +294,7 @@ impl Components {
             | Change::OfferAdded(_)
             | Change::OfferRemoved { .. }
             | Change::AnsweredLate(_)
+            | Change::OffersAbandoned(_)
             | Change::InverseOfferAdded { .. }
             | Change::InverseOfferRemoved { .. }
             | Change::Revived { .. }

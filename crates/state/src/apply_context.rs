@@ -250,7 +250,11 @@ impl<'a> ApplyContext<'a> {
         let Some(known) = self.state.frameworks.get(framework) else {
             return;
         };
-        for offer in known.offers.clone() {
+        let offers = known.offers.clone();
+        if !offers.is_empty() {
+            self.change(Change::OffersAbandoned(framework.clone()));
+        }
+        for offer in offers {
             self.withdraw_offer(&offer, Rescind::Silent);
         }
     }

@@ -138,6 +138,7 @@ impl Fold {
             | Change::TaskOutcome { .. }
             | Change::TermBegan
             | Change::AnsweredLate(_)
+            | Change::OffersAbandoned(_)
             | Change::Revived { .. }
             | Change::Audited(_)
             | Change::Policy => {}

@@ -310,6 +310,40 @@ fn a_timer_that_revives_offers_gives_silent_frameworks_no_extra_time() {
     }
 }
 
+/// Creates a cluster with a worker that has a task, and therefore a larger share than a new framework.
+fn cluster_with_worker() -> (Cluster, FrameworkId) {
+    let mut cluster = cluster();
+    let worker = subscribe(&mut cluster, "worker");
+    launch(&mut cluster, &worker);
+    (cluster, worker)
+}
+
+#[test]
+fn a_silent_framework_gains_no_time_by_subscribing_again() {
+    let (mut cluster, worker) = cluster_with_worker();
+    let silent = subscribe(&mut cluster, "silent");
+    decline_all(&mut cluster, &worker, 0);
+    let has_offer = [(); 2].map(|()| {
+        cluster.pass(7 * SECOND);
+        let stream = format!("stream-at-{}", cluster.now.0).into();
+        subscribe_with(&mut cluster, "silent", |again| {
+            (again.framework, again.stream) = (Some(silent.clone()), stream);
+        });
+        !offers(&cluster, &worker).is_empty()
+    });
+    assert_eq!(has_offer, [false, true], "one failover of a scheduler is no disadvantage");
+}
+
+#[test]
+fn new_silent_frameworks_do_not_overtake_one_that_answers() {
+    let (mut cluster, worker) = cluster_with_worker();
+    subscribe(&mut cluster, "first");
+    decline_all(&mut cluster, &worker, 0);
+    cluster.pass(8 * SECOND);
+    subscribe(&mut cluster, "second");
+    assert_eq!(seconds_until_offer(&mut cluster, &worker), 2);
+}
+
 #[test]
 fn an_offer_of_an_agent_outside_the_whitelist_expires_if_it_keeps_quota() {
     let mut cluster = cluster();

@@ -63,6 +63,7 @@ impl<'a> EventBuilder<'a> {
             | Change::OfferAdded(_)
             | Change::OfferRemoved { .. }
             | Change::AnsweredLate(_)
+            | Change::OffersAbandoned(_)
             | Change::InverseOfferAdded { .. }
             | Change::InverseOfferRemoved { .. }
             | Change::Converted { .. }
