@@ -5,8 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mesarch_types::{
     AgentId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, Reason, Resources, TaskId, TaskKey,
-    TaskState, UpdateUuid, WallMillis,
+    TaskState, UpdateUuid, WallMillis, cbor,
 };
+use minicbor::{Decode, Encode};
 
 use crate::{ExecutorKey, ExecutorSpec, ResourceFacts, Run};
 
@@ -185,13 +186,16 @@ pub enum MasterMessage {
 }
 
 /// The facts about a framework that the agent needs.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FrameworkSpec {
     /// The framework's id.
+    #[n(0)]
     pub id: FrameworkId,
     /// `mesos.v1.FrameworkInfo`, including the id.
+    #[cbor(n(1), with = "cbor")]
     pub info: Bytes,
     /// The framework's executors continue to run when the agent restarts.
+    #[n(2)]
     pub checkpoint: bool,
 }
 

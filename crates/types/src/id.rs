@@ -243,13 +243,16 @@ pub struct LaunchId {
 }
 
 /// Identifies one launch of a task. Several launches may use the same task id, one after the other.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct TaskKey {
     /// The task's framework.
+    #[n(0)]
     pub framework: FrameworkId,
     /// Id of the task.
+    #[n(1)]
     pub task: TaskId,
     /// Id of the launch.
+    #[n(2)]
     pub launch: LaunchId,
 }
 
@@ -270,13 +273,16 @@ pub struct Epoch(#[n(0)] pub u64);
 
 /// Fencing token of a leader. An agent stores the highest token that it has seen, and rejects messages with a lower
 /// one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct FencingToken {
     /// Id of the cluster. Tokens of different clusters are not comparable; an agent rejects them.
+    #[n(0)]
     pub cluster: ClusterId,
     /// Incarnation of the cluster. Restore and recovery raise it.
+    #[n(1)]
     pub incarnation: u64,
     /// The leader's Raft term.
+    #[n(2)]
     pub term: u64,
 }
 

@@ -1,7 +1,7 @@
 //! The file format of the log: a header followed by frames.
 
 /// Current version of the file format.
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 const MAGIC: [u8; 8] = *b"MESAGENT";
 const VERSION_BYTES: usize = 4;
 /// Length and checksum.

@@ -1,7 +1,7 @@
 //! The checkpoint: an append-only log of record batches in `<work_dir>/meta/agent.log`.
 //!
 //! The file contains a magic number, the format version, a random marker, and frames. A frame consists of the marker, a length,
-//! a CRC32C over length and batch, and a `mesarch.checkpoint.Batch`. Each batch is written and synced as a whole.
+//! a CRC32C over length and batch, and a [`Batch`]. Each batch is written and synced as a whole.
 //!
 //! No effect depends on an incomplete frame at the end of the log, so the next batch overwrites it. A damaged frame before the end
 //! means corruption, and the agent refuses to start. When the log has grown much larger than its content, it is rewritten to another
@@ -12,10 +12,10 @@
 //! agent must still be able to store that the task was killed. If the disk is full already, the agent reserves the space after
 //! the next deletion of sandboxes.
 
-mod codec;
 mod frames;
 
 use std::{
+    borrow::Cow,
     fs::{self, File, OpenOptions},
     io::{self, Seek, SeekFrom, Write},
     os::unix::fs::{MetadataExt, OpenOptionsExt},
@@ -27,6 +27,8 @@ use std::{
 use mesarch_agent_core::Record;
 use mesarch_containers::users::PRIVATE;
 use mesarch_fault_injection::{Fault, on};
+use mesarch_types::cbor;
+use minicbor::{Decode, Encode};
 use rand::Rng;
 use rustix::{
     fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with},
@@ -51,6 +53,22 @@ const RESERVE_PART_BYTES: usize = 1 << 20;
 const BTRFS_MAGIC: i64 = 0x9123_683e;
 /// Unit in which the kernel reports the disk space of a file.
 const BLOCK_BYTES: u64 = 512;
+
+/// The records of one frame.
+#[derive(Encode, Decode)]
+enum Batch<'a> {
+    /// The beginning of a log.
+    #[n(0)]
+    First {
+        /// Random number from before the agent's first registration. With it, the cluster assigns only one id.
+        #[cbor(n(0), with = "cbor")]
+        nonce: [u8; 16],
+        #[n(1)]
+        records: Cow<'a, [Record]>,
+    },
+    #[n(1)]
+    Next(#[n(0)] Cow<'a, [Record]>),
+}
 
 /// An open checkpoint. It holds the lock on the work directory until it is dropped.
 #[derive(Debug)]
@@ -179,17 +197,22 @@ impl Checkpoint {
                 }
                 FrameError::Broken(offset) => corrupt(offset, "checksum mismatch".to_owned()),
             })?;
-        let mut log = codec::Log::default();
+        let (mut nonce, mut records) = (None, Vec::new());
         for (offset, batch) in batches {
-            log.read(batch).map_err(|error| corrupt(offset, error.to_string()))?;
+            match cbor::from_slice(batch).map_err(|error| corrupt(offset, error.to_string()))? {
+                Batch::First { nonce: stored, records: first } => {
+                    (nonce, records) = (Some(stored), first.into_owned());
+                }
+                Batch::Next(next) => records.extend(next.into_owned()),
+            }
         }
-        let nonce = log.nonce.ok_or_else(|| corrupt(good, "the first record is missing".to_owned()))?;
+        let nonce = nonce.ok_or_else(|| corrupt(good, "the first record is missing".to_owned()))?;
         let bytes = good as u64;
         let file = open_at(&path, bytes)?;
         let mut checkpoint =
             Self { log: file, path, marker, bytes, compact_bytes: bytes, nonce, lock, lacks_space: false };
         checkpoint.reserve();
-        Ok((checkpoint, log.records))
+        Ok((checkpoint, records))
     }
 
     /// The lock on the work directory. It is released when the checkpoint and all clones of the lock are dropped.
@@ -215,7 +238,7 @@ impl Checkpoint {
                 &kept
             }
         };
-        let frame = frames::frame(&self.marker, &codec::batch(None, records));
+        let frame = frames::frame(&self.marker, &cbor::to_vec(&Batch::Next(records.into())));
         self.log.write_all(&frame).map_err(|error| failed(&self.path, "writing", error))?;
         self.log.sync_data().map_err(|error| failed(&self.path, "syncing", error))?;
         self.bytes += frame.len() as u64;
@@ -309,7 +332,7 @@ fn replace(
     let folder_file = File::open(folder).map_err(|error| failed(folder, "opening the folder", error))?;
     let mut file = open_private(&fresh).map_err(|error| failed(&fresh, "creating", error))?;
     let header = frames::header(&marker);
-    let frame = frames::frame(&marker, &codec::batch(Some(nonce), records));
+    let frame = frames::frame(&marker, &cbor::to_vec(&Batch::First { nonce, records: records.into() }));
     let written = file.write_all(&header).and_then(|()| file.write_all(&frame)).and_then(|()| sync(&file));
     written.map_err(|error| failed(&fresh, "writing", error))?;
     exchange(&fresh, path).map_err(|error| failed(path, "renaming over", error))?;
