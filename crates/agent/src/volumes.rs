@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeSet,
-    ffi::OsStr,
     fs,
     io::{self, ErrorKind},
     os::{

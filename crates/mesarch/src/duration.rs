@@ -1,18 +1,15 @@
-//! Parses durations on the command line: Mesos' format (`10mins`, `5secs`) and short units (`500ms`, `1s`, `2h`). Also
-//! parses points in time.
+//! Durations and points in time as values of flags.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use mesarch_types::duration::{self, InvalidDuration};
 
 /// Duration of a flag, in whole milliseconds and at most 100 years.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span(pub(crate) Duration);
-
-/// Longest accepted duration, in ms.
-const LONGEST_MS: f64 = 100.0 * 365.0 * 86_400_000.0;
 
 impl Span {
     pub(crate) const fn from_ms(ms: u64) -> Self {
@@ -26,34 +23,11 @@ impl Span {
 }
 
 impl FromStr for Span {
-    type Err = String;
+    type Err = InvalidDuration;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || "expected a number and a unit, such as 500ms, 5secs or 10mins".to_owned();
-        let text = text.trim();
-        let split = text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(invalid)?;
-        let (number, unit) = text.split_at(split);
-        let number: f64 = number.trim().parse().map_err(|_| invalid())?;
-        let ms = number * unit_ms(unit).ok_or_else(invalid)?;
-        if !(0.0..=LONGEST_MS).contains(&ms) {
-            return Err("must be between 0 and 100 years".to_owned());
-        }
-        Ok(Self(Duration::from_micros((ms * 1000.0).round() as u64)))
+    fn from_str(text: &str) -> Result<Self, InvalidDuration> {
+        duration::parse(text).map(Self)
     }
-}
-
-fn unit_ms(unit: &str) -> Option<f64> {
-    Some(match unit {
-        "ns" => 1e-6,
-        "us" => 1e-3,
-        "ms" => 1.0,
-        "s" | "sec" | "secs" => 1e3,
-        "m" | "min" | "mins" => 60e3,
-        "h" | "hr" | "hrs" => 3_600e3,
-        "d" | "day" | "days" => 86_400e3,
-        "w" | "week" | "weeks" => 604_800e3,
-        _ => return None,
-    })
 }
 
 impl fmt::Display for Span {
@@ -105,28 +79,6 @@ fn parse_time(text: &str, direction: f64) -> Result<f64, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn long_and_short_units_are_parsed() {
-        let table = [
-            ("10mins", Some(600_000)),
-            ("5secs", Some(5_000)),
-            ("1s", Some(1_000)),
-            ("500ms", Some(500)),
-            ("1.5secs", Some(1_500)),
-            ("2 h", Some(7_200_000)),
-            ("1weeks", Some(604_800_000)),
-            ("0secs", Some(0)),
-            ("5", None),
-            ("secs", None),
-            ("-1s", None),
-            ("1e300days", None),
-            ("1fortnight", None),
-        ];
-        for (text, expect) in table {
-            assert_eq!(text.parse::<Span>().ok().map(Span::as_ms), expect, "{text}");
-        }
-    }
 
     #[test]
     fn formatted_durations_parse_to_the_same_value() {

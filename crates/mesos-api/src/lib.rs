@@ -23,7 +23,6 @@ pub mod agent;
 pub mod codec;
 pub mod content_type;
 pub mod convert;
-pub mod duration;
 pub mod essentials;
 pub mod executor;
 pub mod json;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::duration;
+use mesarch_types::duration;
 
 /// Query parameters or form fields. If a name occurs several times, the last value is used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -85,7 +85,7 @@ impl Query {
                 let level =
                     level.parse().map_err(|_| format!("level: {level:?} is not a non-negative integer"))?;
                 let duration = duration::parse(text)
-                    .ok_or_else(|| format!("duration: {text:?} is not a duration, for example 5mins"))?;
+                    .map_err(|_| format!("duration: {text:?} is not a duration, for example 5mins"))?;
                 Ok(Toggle::Set { level, duration })
             }
             (None, Some(_)) => Err("Expecting 'level=value' in query".to_owned()),

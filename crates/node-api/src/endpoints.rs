@@ -6,7 +6,7 @@ use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use mesarch_http_server::refusal;
 use mesarch_mesos_api::{
-    API_VERSION, Query, duration,
+    API_VERSION, Query,
     query::Toggle,
     v0::{HelpView, SystemView},
 };
@@ -78,7 +78,7 @@ pub fn prometheus(render: Option<impl FnOnce() -> String>) -> Response<Body> {
 /// # Errors
 /// Returns a 400 response if it is not a duration.
 pub fn check_timeout(query: &Query) -> Result<(), Box<Response<Body>>> {
-    let Some(text) = query.get("timeout").filter(|text| duration::parse(text).is_none()) else {
+    let Some(text) = query.get("timeout").filter(|text| mesarch_types::duration::parse(text).is_err()) else {
         return Ok(());
     };
     let reason = format!("timeout: {text:?} is not a duration, for example 5secs");

@@ -18,6 +18,7 @@ pub mod cbor;
 pub mod constraint;
 pub mod digest;
 pub mod domain;
+pub mod duration;
 pub mod filter;
 pub mod id;
 pub mod quota;

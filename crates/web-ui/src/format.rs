@@ -1,8 +1,8 @@
 //! Numbers, durations and times as text.
 
+use chrono::DateTime;
 use maud::{Markup, html};
 use mesarch_types::WallMillis;
-use time::OffsetDateTime;
 
 pub(crate) const MINUTE_MS: u64 = 60_000;
 pub(crate) const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -82,10 +82,8 @@ pub(crate) fn precise_duration(ms: u64) -> String {
 /// Formats a time as `2026-12-21T22:35:49`, in UTC. Later times than the year 9999 are reduced.
 pub(crate) fn utc(at: WallMillis) -> String {
     const SECONDS_MAX: u64 = 253_402_300_799;
-    let at = OffsetDateTime::from_unix_timestamp((at.0 / 1000).min(SECONDS_MAX).cast_signed());
-    let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let (year, month, day, (hour, minute, second)) = (at.year(), u8::from(at.month()), at.day(), at.to_hms());
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}")
+    let at = DateTime::from_timestamp((at.0 / 1000).min(SECONDS_MAX).cast_signed(), 0);
+    at.unwrap_or_default().format("%Y-%m-%dT%H:%M:%S").to_string()
 }
 
 /// The wording of a time. The script keeps the text up to date.

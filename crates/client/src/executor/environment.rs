@@ -74,7 +74,9 @@ impl Environment {
         };
         let duration = |name: &'static str, default: Duration| match get(name) {
             None => Ok(default),
-            Some(text) => parse_duration(&text).ok_or(EnvironmentError::Duration { name, text }),
+            Some(text) => {
+                mesarch_types::duration::parse(&text).map_err(|_| EnvironmentError::Duration { name, text })
+            }
         };
         Ok(Self {
             agent: required("MESOS_AGENT_ENDPOINT")?,
@@ -88,25 +90,6 @@ impl Environment {
             shutdown_grace: duration("MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD", GRACE_DEFAULT)?,
         })
     }
-}
-
-/// Parses a duration in Mesos' format: a decimal number and a unit (`ns us ms secs mins hrs days weeks`).
-fn parse_duration(text: &str) -> Option<Duration> {
-    let text = text.trim();
-    let split = text.find(|c: char| c.is_ascii_alphabetic())?;
-    let (number, unit) = text.split_at(split);
-    let seconds = match unit {
-        "ns" => 1e-9,
-        "us" => 1e-6,
-        "ms" => 1e-3,
-        "secs" => 1.0,
-        "mins" => 60.0,
-        "hrs" => 3600.0,
-        "days" => 86_400.0,
-        "weeks" => 604_800.0,
-        _ => return None,
-    };
-    Duration::try_from_secs_f64(number.trim().parse::<f64>().ok()? * seconds).ok()
 }
 
 #[cfg(test)]
@@ -133,20 +116,6 @@ mod tests {
 
     #[test]
     fn durations_have_the_format_of_mesos() {
-        let table = [
-            ("5secs", Some(5_000)),
-            ("15mins", Some(900_000)),
-            ("1.5secs", Some(1_500)),
-            ("2weeks", Some(1_209_600_000)),
-            ("250ms", Some(250)),
-            ("5", None),
-            ("secs", None),
-            ("-1secs", None),
-            ("5parsecs", None),
-        ];
-        for (text, millis) in table {
-            assert_eq!(parse_duration(text), millis.map(Duration::from_millis), "{text}");
-        }
         let checkpointing =
             [&IDS[..], &[("MESOS_CHECKPOINT", "1"), ("MESOS_RECOVERY_TIMEOUT", "1mins")]].concat();
         let environment = read(&checkpointing).unwrap();

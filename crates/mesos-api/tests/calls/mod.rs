@@ -2,7 +2,7 @@
 #![allow(unreachable_pub, reason = "a test crate and a program share it")]
 
 use mesarch_mesos_api::{
-    ApiMessage, ContentType, Query, agent, content_type, decode, duration, encode, executor, operator,
+    ApiMessage, ContentType, Query, agent, content_type, decode, encode, executor, operator,
     recordio::{self, Decoder},
     scheduler,
 };
@@ -73,7 +73,7 @@ pub fn read_all(text: &str) {
     }
     let query = Query::parse(Some(text));
     let _ = (query.get("path"), query.jsonp(), query.toggle(), query.wrap(b"{}".to_vec()));
-    let _ = duration::parse(text);
+    let _ = mesarch_types::duration::parse(text);
     let _ = (ContentType::parse(text), ContentType::negotiate(Some(text)));
     let _ = content_type::accepts(Some(text), "application/json");
 }
