@@ -42,10 +42,14 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 const RETRY_RESOURCES_AFTER: Duration = Duration::from_secs(10);
 /// A trouble that begins within this time after the election has probably come with the leadership.
 const YOUNG_TERM: Duration = Duration::from_secs(5);
-/// Probation of a master that had worked as the leader.
-const PROBATION: Duration = Duration::from_secs(15);
-/// First and longest probation of a master whose trouble began in a young term. It doubles each time.
-const REPEATED_PROBATION: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(600));
+/// Shortest probation of a master that had worked as the leader.
+const PROBATION_MIN: Duration = Duration::from_secs(15);
+/// Shortest probation of a master whose trouble began in a young term.
+const YOUNG_PROBATION_MIN: Duration = Duration::from_secs(60);
+/// Longest probation. If the trouble ends on the other masters only, a sick leader stays for this long.
+const PROBATION_MAX: Duration = Duration::from_secs(120);
+/// Time after the end of a probation within which the next one is twice as long.
+const PROBATION_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 
 /// Measurements of one master that show whether it could lead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -167,8 +171,8 @@ pub struct HandoverRule {
     troubled_since: Option<Duration>,
     retry_at: Duration,
     probation_ends: Duration,
-    /// Length of the last probation that followed a young term; zero if the last one did not.
-    repeated_probation: Duration,
+    /// Length of the last probation.
+    probation: Duration,
     /// The raised [`HANG_LIMIT`], and the time until which it applies.
     raised_hang_limit: Duration,
     raised_until: Duration,
@@ -204,19 +208,17 @@ impl HandoverRule {
             self.raised_until = now + HANG_REMEMBERED_FOR;
         }
         if trouble.can_follow_leadership() {
-            self.begin_probation(now, view.term_age.saturating_sub(troubled_for));
+            self.begin_probation(now, view.term_age.saturating_sub(troubled_for.max(view.own.stall)));
         }
         HandoverDecision::HandOver(trouble, successor)
     }
 
     fn begin_probation(&mut self, now: Duration, worked_for: Duration) {
-        let (first, longest) = REPEATED_PROBATION;
-        self.repeated_probation = if worked_for < YOUNG_TERM {
-            (2 * self.repeated_probation).clamp(first, longest)
-        } else {
-            Duration::ZERO
-        };
-        self.probation_ends = now + PROBATION.max(self.repeated_probation);
+        let shortest = if worked_for < YOUNG_TERM { YOUNG_PROBATION_MIN } else { PROBATION_MIN };
+        let is_repeated = now < self.probation_ends + PROBATION_REMEMBERED_FOR;
+        self.probation =
+            if is_repeated { (2 * self.probation).clamp(shortest, PROBATION_MAX) } else { shortest };
+        self.probation_ends = now + self.probation;
     }
 }
 

@@ -126,20 +126,30 @@ fn a_master_on_probation_succeeds_only_a_leader_with_a_local_trouble() {
     assert_eq!(decision(blocked(3000), &[tried, tried]), HandOver(Trouble::Slow, NodeId(2)));
 }
 
-#[test]
-fn attempts_are_spaced_and_probations_grow_while_terms_stay_young() {
+/// Returns the probations in seconds after handovers with these term ages, and these pauses after each probation.
+fn probations<const N: usize>(term_ages_and_pauses: [(u64, u64); N]) -> [u64; N] {
     let others = [(NodeId(2), well()), (NodeId(3), well())];
     let (mut rule, mut now) = (HandoverRule::default(), Duration::ZERO);
-    let probations = [3, 3, 3, 3, 3, 60, 3].map(|term_age| {
+    term_ages_and_pauses.map(|(term_age, pause)| {
         let view = LeaderView { term_age: Duration::from_secs(term_age), ..view(stalled(3000), &others) };
         rule.decide(now, Some(&view));
         now += ms(1000);
         assert_eq!(rule.decide(now, Some(&view)), HandOver(Trouble::Stalled, NodeId(2)));
         assert_eq!(rule.decide(now + ms(4000), Some(&view)), Lead, "too early for another attempt");
         let seconds = (0..1000).find(|seconds| !rule.is_on_probation(now + Duration::from_secs(*seconds)));
-        now += Duration::from_secs(1000);
+        now += Duration::from_secs(seconds.unwrap() + pause);
         rule.decide(now, None);
         seconds.unwrap()
-    });
-    assert_eq!(probations, [60, 120, 240, 480, 600, 15, 60]);
+    })
+}
+
+#[test]
+fn a_trouble_that_comes_with_the_leadership_leads_to_a_long_probation() {
+    assert_eq!(probations([(3, 0), (3, 0), (3, 0)]), [60, 120, 120]);
+    assert_eq!(probations([(7, 0)]), [60], "the stall is no time of work");
+}
+
+#[test]
+fn probations_grow_also_if_each_leader_works_for_a_while() {
+    assert_eq!(probations([(10, 20), (10, 20), (10, 20), (10, 200), (10, 0)]), [15, 30, 60, 120, 15]);
 }
