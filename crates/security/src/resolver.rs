@@ -1,7 +1,7 @@
 //! Resolves host names, so that a slow DNS server delays only the first connection to a host.
 //!
 //! Each use of a name starts a new lookup, so a changed address is noticed as soon as DNS reports it. If the lookup takes
-//! long, the previous addresses are used meanwhile.
+//! long or fails, the previous addresses are used.
 
 use std::{
     collections::HashMap,
@@ -57,11 +57,12 @@ struct Cache {
 #[derive(Default)]
 struct Name {
     addresses: Vec<SocketAddr>,
-    /// The reason if there are no addresses.
+    /// The reason if the last lookup has failed.
     error: Option<String>,
     answered: Option<Instant>,
     is_running: bool,
     is_slow: bool,
+    was_reported_slow: bool,
 }
 
 impl Resolver {
@@ -97,9 +98,10 @@ impl Resolver {
         let shared = cache.names.entry(address.to_owned()).or_default().clone();
         shared.send_if_modified(|name| {
             if !name.is_running && name.answered.is_none_or(|at| at.elapsed() >= FRESH_FOR) {
-                name.error =
-                    self.spawn(&mut cache, address, shared.clone()).err().map(|error| error.to_string());
-                name.is_running = name.error.is_none();
+                match self.spawn(&mut cache, address, shared.clone()) {
+                    Ok(()) => name.is_running = true,
+                    Err(error) => name.error = Some(error.to_string()),
+                }
             }
             false
         });
@@ -116,7 +118,7 @@ impl Resolver {
             let began = Instant::now();
             let result = (resolver.lookup)(&address);
             resolver.cache.lock().lookups -= 1;
-            shared.send_modify(|name| name.finish(result, began.elapsed()));
+            shared.send_modify(|name| name.finish(&address, result, began.elapsed()));
         })?;
         cache.lookups += 1;
         Ok(())
@@ -124,13 +126,23 @@ impl Resolver {
 }
 
 impl Name {
-    fn finish(&mut self, result: io::Result<Vec<SocketAddr>>, took: Duration) {
-        (self.is_running, self.is_slow, self.answered) = (false, took >= SLOW_AFTER, Some(Instant::now()));
-        self.error =
-            Some(result.as_ref().map_or_else(ToString::to_string, |_| "the name has no address".to_owned()));
-        // A slow failure means that DNS is down, which does not change the addresses.
-        if result.is_ok() || !self.is_slow {
-            self.addresses = result.unwrap_or_default();
+    fn finish(&mut self, name: &str, result: io::Result<Vec<SocketAddr>>, took: Duration) {
+        let is_slow = took >= SLOW_AFTER;
+        if is_slow && !std::mem::replace(&mut self.was_reported_slow, true) {
+            tracing::warn!(name, ms = took.as_millis(), "slow DNS: the lookup of a name took long");
+        }
+        (self.is_running, self.is_slow, self.answered) = (false, is_slow, Some(Instant::now()));
+        match result {
+            Ok(addresses) if !addresses.is_empty() => (self.addresses, self.error) = (addresses, None),
+            failed => {
+                let error =
+                    failed.map_or_else(|error| error.to_string(), |_| "the name has no address".to_owned());
+                // Without known addresses, the caller gets the error.
+                if self.error.is_none() && !self.addresses.is_empty() {
+                    tracing::warn!(name, error, known = ?self.addresses, "DNS cannot resolve a name");
+                }
+                self.error = Some(error);
+            }
         }
     }
 }
@@ -189,11 +201,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_quick_failure_removes_the_addresses_of_a_name() {
-        for (took, expect) in [(Duration::ZERO, Vec::new()), (LOOKUP_TIMEOUT, host(1))] {
-            let mut name = Name { addresses: host(1), ..Name::default() };
-            name.finish(Err(io::Error::other("failed")), took);
-            assert_eq!(name.addresses, expect);
-        }
+    fn a_failed_lookup_keeps_the_known_addresses() {
+        let mut name = Name { addresses: host(1), ..Name::default() };
+        name.finish(NAME, Err(io::Error::other("failed")), Duration::ZERO);
+        assert_eq!(name.addresses, host(1));
     }
 }

@@ -1,13 +1,13 @@
 //! The connections to one member. They stay open, so that an election waits for no name lookup and no handshake.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use super::resolver::Resolver;
 use super::tcp::TcpStream;
 use super::transport::Transport;
 use super::{KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, WINDOW_BYTES};
@@ -19,7 +19,7 @@ pub(super) const CONNECT_DEADLINE: Duration = Duration::from_millis(1500);
 /// used, and again after it broke. Clones share the connections.
 #[derive(Clone)]
 pub(crate) struct Link {
-    resolver: Resolver,
+    address: Arc<str>,
     transport: Transport,
     /// For all small messages.
     pub(super) control: Channel,
@@ -30,29 +30,60 @@ pub(crate) struct Link {
 impl Link {
     /// Creates the link to `address`, which is `host:port`. Its tasks run on the current runtime.
     pub(super) fn new(address: &str, transport: Transport) -> Self {
-        let resolver = Resolver::new(address);
-        let [control, replication] = [(); 2].map(|()| channel(&resolver, &transport));
-        Self { resolver, transport, control, replication }
+        let address = Arc::from(address);
+        let [control, replication] = [(); 2].map(|()| channel(&address, &transport));
+        Self { address, transport, control, replication }
     }
 
     /// Creates a further connection, which closes when it is dropped.
     pub(super) fn separate_channel(&self) -> Channel {
-        channel(&self.resolver, &self.transport)
+        channel(&self.address, &self.transport)
     }
 
     /// Opens a TCP connection without a handshake.
     pub(crate) async fn connect_tcp(&self) -> io::Result<TcpStream> {
         let connect =
             |address: String| async { timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await? };
-        self.resolver.connect(connect).await
+        connect_to_any(addresses_of(&self.address).await?, connect).await
     }
 }
 
-fn channel(resolver: &Resolver, transport: &Transport) -> Channel {
-    let (resolver, transport) = (resolver.clone(), transport.clone());
+/// Resolves `host:port`. Only the first lookup of a name waits for a slow name server.
+async fn addresses_of(name: &str) -> io::Result<Vec<String>> {
+    // The simulated network resolves its names itself.
+    if cfg!(feature = "turmoil") {
+        return Ok(vec![name.to_owned()]);
+    }
+    let found = mesarch_security::resolve(name).await;
+    let found = found.map_err(|error| io::Error::other(format!("cannot resolve {name}: {error}")))?;
+    Ok(found.iter().map(ToString::to_string).collect())
+}
+
+/// Calls `connect` with one address after the other, until a call succeeds. The result is a refused connection only if
+/// every address has refused.
+async fn connect_to_any<T, F>(addresses: Vec<String>, connect: impl Fn(String) -> F) -> io::Result<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    let mut failure = io::Error::from(io::ErrorKind::ConnectionRefused);
+    for address in addresses {
+        match connect(address).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) if failure.kind() == io::ErrorKind::ConnectionRefused => failure = error,
+            Err(_) => {}
+        }
+    }
+    Err(failure)
+}
+
+fn channel(name: &Arc<str>, transport: &Transport) -> Channel {
+    let (name, transport) = (name.clone(), transport.clone());
     let connect = move |_| {
-        let (resolver, transport) = (resolver.clone(), transport.clone());
-        async move { resolver.connect(|address| transport.connect(address)).await.map(TokioIo::new) }
+        let (name, transport) = (name.clone(), transport.clone());
+        async move {
+            let addresses = addresses_of(&name).await?;
+            connect_to_any(addresses, |address| transport.connect(address)).await.map(TokioIo::new)
+        }
     };
     Endpoint::from_static("http://master")
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -61,4 +92,25 @@ fn channel(resolver: &Resolver, transport: &Transport) -> Channel {
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(2 * WINDOW_BYTES)
         .connect_with_connector_lazy(tower::service_fn(connect))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_member_refuses_connections_only_if_all_its_addresses_do() {
+        use io::ErrorKind::{ConnectionRefused, TimedOut};
+        for (kinds, expected) in [
+            ([ConnectionRefused, ConnectionRefused], ConnectionRefused),
+            ([ConnectionRefused, TimedOut], TimedOut),
+            ([TimedOut, ConnectionRefused], TimedOut),
+        ] {
+            let fail = |address: String| async move {
+                Err::<(), _>(kinds[address.parse::<usize>().unwrap()].into())
+            };
+            let failure = connect_to_any(vec!["0".into(), "1".into()], fail).await.unwrap_err();
+            assert_eq!(failure.kind(), expected);
+        }
+    }
 }

@@ -20,7 +20,6 @@ pub(crate) mod link;
 #[cfg(not(feature = "turmoil"))]
 mod listener;
 pub(crate) mod peer_verifier;
-mod resolver;
 pub(crate) mod server;
 mod snapshot_transfers;
 pub(crate) mod staleness;
