@@ -20,7 +20,7 @@ use std::{
 
 use mesarch_containers::files::delete_tree;
 use mesarch_proto::mesos::v1::{self, resource::DiskInfo};
-use mesarch_types::{Disk, DiskSource, Resource, Resources, id::TEXT_ID_BYTES_MAX, valid_text_id};
+use mesarch_types::{Disk, DiskSource, Resource, Resources, valid_text_id};
 use nix::unistd::User;
 use prost::Message;
 use rustix::{
@@ -44,27 +44,11 @@ pub(crate) fn path(work_dir: &Path, resource: &Resource) -> Option<PathBuf> {
     let root = root(work_dir, disk.source, &disk.info)?;
     match disk.source {
         DiskSource::Mount => Some(root),
-        DiskSource::Root | DiskSource::Path if valid_text_id(id) => {
-            Some(root.join(VOLUMES).join("roles").join(directory_of(&role)?).join(id))
+        DiskSource::Root | DiskSource::Path if valid_text_id(id) && valid_text_id(&role) => {
+            Some(root.join(VOLUMES).join("roles").join(role).join(id))
         }
         DiskSource::Root | DiskSource::Path | DiskSource::Block | DiskSource::Raw => None,
     }
-}
-
-/// Directory for the volumes of a role. A role that is too long for a directory name is split into several directories. All
-/// but the last of them end with a space, which no role does, so no role has a directory in the one of another role.
-fn directory_of(role: &str) -> Option<PathBuf> {
-    if role.len() <= TEXT_ID_BYTES_MAX {
-        return valid_text_id(role).then(|| role.into());
-    }
-    let mut directory = PathBuf::new();
-    let mut rest = role.as_bytes();
-    while rest.len() > TEXT_ID_BYTES_MAX {
-        let (part, others) = rest.split_at(TEXT_ID_BYTES_MAX - 1);
-        directory.push(OsStr::from_bytes(&[part, b" "].concat()));
-        rest = others;
-    }
-    Some(directory.join(OsStr::from_bytes(rest)))
 }
 
 /// Root directory of a disk. Relative paths start at the work directory.
@@ -392,15 +376,11 @@ mod tests {
     }
 
     #[test]
-    fn roles_of_any_length_have_volumes_of_their_own() {
+    fn the_longest_role_has_volumes() {
         let dir = tempfile::tempdir().unwrap();
-        // The second role is the beginning of the third.
-        let volumes = [255, 256, 600].map(|length| volume("v1", &"r".repeat(length)));
-        create(dir.path(), &all(&volumes));
-        let [short, long, longest] = volumes.clone().map(|volume| path(dir.path(), &volume).unwrap());
-        assert!(!long.starts_with(&short) && !longest.starts_with(&long));
-        wipe(dir.path(), &all(&volumes[1..2]), &mut Vec::new()).unwrap();
-        assert!(short.exists() && !long.exists() && longest.exists());
+        let volumes = all(&[volume("v1", &"r".repeat(255))]);
+        create(dir.path(), &volumes);
+        wipe(dir.path(), &volumes, &mut Vec::new()).unwrap();
         assert_eq!(left_behind(dir.path(), &[]).len(), 1);
     }
 

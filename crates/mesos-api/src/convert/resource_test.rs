@@ -133,14 +133,11 @@ fn zero_amounts_are_accepted_and_dropped() {
 }
 
 #[test]
-fn existing_reservations_for_long_roles_are_accepted() {
+fn reservations_for_too_long_roles_are_rejected() {
     let long = "a/".repeat(200) + "a";
     let cpus =
         with(scalar("cpus", 1.0), |r| r.reservations = vec![reserved(Some(Type::Dynamic), Some(&long))]);
-    assert_eq!(
-        resources_to_v1(&resources_from_v1(std::slice::from_ref(&cpus)).expect("good"), ResourceForm::New),
-        [cpus]
-    );
+    assert!(resources_from_v1(&[cpus]).unwrap_err().to_string().contains("role"));
 }
 
 #[test]

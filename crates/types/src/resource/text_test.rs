@@ -26,8 +26,8 @@ fn resource_texts_are_printed_in_canonical_form() {
 }
 
 #[test]
-fn existing_reservations_for_long_roles_are_accepted() {
-    assert!(parse(&format!("cpus({}):1", "a".repeat(256))).is_ok());
+fn reservations_for_too_long_roles_are_rejected() {
+    assert!(parse(&format!("cpus({}):1", "a".repeat(256))).is_err());
 }
 
 #[test]
