@@ -181,9 +181,15 @@ impl Authorization {
         }
     }
 
-    /// Returns true if this is a proof for the agent, made with the token of this proof key.
-    pub fn proves(&self, proof_key: &[u8], agent: Fingerprint) -> bool {
-        let key = UnparsedPublicKey::new(&ED25519, proof_key);
-        matches!(self, Self::Proof { signature, .. } if key.verify(&agent.0, signature).is_ok())
+    /// Returns true if the client has the token with this [hash](UserToken::hash) and [proof key](UserToken::proof_key).
+    /// `agent` is the agent that has received the header. A proof is valid only there, and never at a master.
+    pub fn proves_token(&self, hash: &[u8; 32], proof_key: &[u8], agent: Option<Fingerprint>) -> bool {
+        match (self, agent) {
+            (Self::Secret { secret, .. }, _) => secret.has_hash(hash),
+            (Self::Proof { signature, .. }, Some(agent)) => {
+                UnparsedPublicKey::new(&ED25519, proof_key).verify(&agent.0, signature).is_ok()
+            }
+            (Self::Proof { .. }, None) => false,
+        }
     }
 }

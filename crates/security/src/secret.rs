@@ -19,6 +19,11 @@ impl Secret {
     pub fn expose(&self) -> &str {
         &self.0
     }
+
+    /// Returns true if `hash` is the SHA-256 hash of the text. Compares in constant time.
+    pub fn has_hash(&self, hash: &[u8; 32]) -> bool {
+        is_equal(hash, &sha256(self.0.as_bytes()))
+    }
 }
 
 impl<T: Into<String>> From<T> for Secret {

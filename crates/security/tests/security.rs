@@ -1,11 +1,15 @@
 //! Handshakes between identities, and the parsers of credentials with random input.
 
-use std::io;
+use std::{
+    io,
+    pin::pin,
+    task::{Context, Waker},
+};
 
 use mesarch_security::{
     Authority, Authorization, Certificates, Connector, Credential, Fingerprint, Identity, JoinToken,
     MachineRole::{self, Agent, Master},
-    Peer, SecurityMode, Trust, UserToken, is_untrusted, password,
+    Peer, SandboxUser, SecurityMode, Trust, UserToken, is_untrusted, password,
 };
 use proptest::prelude::*;
 use tokio::{io::AsyncWriteExt, net::TcpListener};
@@ -132,21 +136,115 @@ fn an_identity_survives_a_restart() {
     assert!(after.has_certified(&ca.machine(Master).as_peer(), Master));
 }
 
+#[tokio::test]
+async fn a_new_machine_refuses_a_complete_chain_of_another_ca() {
+    let (ca, new) = (Ca::new(), Identity::in_memory(Agent).unwrap());
+    let joining = Connector::joining(&new, Trust::pinned(Fingerprint::of_pem(&ca.roots).unwrap()));
+    connect(&joining, &ca.machine(Master)).await.unwrap();
+    assert!(is_untrusted(&connect(&joining, &Ca::new().machine(Master)).await.unwrap_err()));
+    assert!(is_untrusted(&connect(&joining, &ca.machine(Agent)).await.unwrap_err()));
+}
+
+#[tokio::test]
+async fn the_pinned_ca_replaces_the_cas_of_a_machine() {
+    let (old, new) = (Ca::new(), Ca::new());
+    let pinned = Trust::pinned(Fingerprint::of_pem(&new.roots).unwrap());
+    let joining = Connector::joining(&old.machine(Agent), pinned);
+    connect(&joining, &new.machine(Master)).await.unwrap();
+    assert!(is_untrusted(&connect(&joining, &old.machine(Master)).await.unwrap_err()));
+}
+
+#[tokio::test]
+async fn only_optional_security_falls_back_to_plain_connections() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let server = tokio::spawn(async move {
+        let mut open = Vec::new();
+        while let Ok((mut stream, _)) = listener.accept().await {
+            drop(stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await);
+            open.push(stream);
+        }
+    });
+    let ca = Ca::new();
+    let (joined, new) = (ca.machine(Agent), Identity::in_memory(Agent).unwrap());
+    for (connector, falls_back) in [
+        (Connector::of_machine(&joined, SecurityMode::Optional), true),
+        (Connector::of_machine(&new, SecurityMode::Optional), true),
+        (machine(&joined), false),
+        (machine(&new), false),
+        (Connector::joining(&new, Trust::from_pem(&ca.roots).unwrap()), false),
+        (ca.client(), false),
+    ] {
+        assert_eq!(connector.connect(&address).await.is_ok(), falls_back, "{connector:?}");
+    }
+    server.abort();
+}
+
+#[test]
+fn a_machine_without_a_cluster_certifies_nobody() {
+    let (new, master) = (Identity::in_memory(Master).unwrap(), Ca::new().machine(Master));
+    assert!(!new.has_certified(&new.as_peer(), Master));
+    assert!(!new.has_certified(&master.as_peer(), Master));
+    assert!(!master.has_certified(&Peer::default(), Master));
+}
+
+#[test]
+fn a_peer_is_distrusted_when_its_ca_is_retired_and_not_before() {
+    let ca = Ca::new();
+    let (master, peer) = (ca.machine(Master), ca.machine(Master).as_peer());
+    let mut distrusts = pin!(master.distrusts(&peer, Master));
+    let mut is_distrusted = || distrusts.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
+    assert!(!is_distrusted());
+    ca.certify(&master, Master, &["renamed".to_owned()]);
+    assert!(!is_distrusted());
+    ca.rotated().certify(&master, Master, &[]);
+    assert!(is_distrusted());
+}
+
+/// Returns the header with this token for a master or an agent, as the server reads it.
+fn sent(token: &UserToken, agent: Option<Fingerprint>) -> Authorization {
+    Authorization::parse(Credential::Token(token.clone()).header(agent).as_bytes()).expect("a valid header")
+}
+
+#[test]
+fn a_token_matches_only_its_hash() {
+    let (token, other) = (UserToken::generate("alice"), UserToken::generate("alice"));
+    for agent in [None, Some(Fingerprint([1; 32]))] {
+        assert!(sent(&token, None).proves_token(&token.hash(), &token.proof_key(), agent));
+        assert!(!sent(&other, None).proves_token(&token.hash(), &token.proof_key(), agent));
+    }
+}
+
 #[test]
 fn a_proof_is_valid_for_one_agent_and_one_token() {
-    let (token, agent) = (UserToken::generate("alice"), Fingerprint([1; 32]));
-    let header = Credential::Token(token.clone()).header(Some(agent));
-    let proof = Authorization::parse(header.as_bytes()).unwrap();
-    assert!(proof.proves(&token.proof_key(), agent));
-    assert!(!proof.proves(&token.proof_key(), Fingerprint([2; 32])));
-    assert!(!proof.proves(&UserToken::generate("alice").proof_key(), agent));
+    let (token, agent) = (UserToken::generate("alice"), Some(Fingerprint([1; 32])));
+    let is_valid = |proof: Authorization, at| proof.proves_token(&token.hash(), &token.proof_key(), at);
+    assert!(is_valid(sent(&token, agent), agent));
+    assert!(!is_valid(sent(&token, agent), Some(Fingerprint([2; 32]))));
+    assert!(!is_valid(sent(&token, agent), None));
+    assert!(!is_valid(sent(&UserToken::generate("alice"), agent), agent));
+    assert!(!is_valid(Authorization::Proof { user: "alice".to_owned(), signature: Vec::new() }, agent));
+}
+
+#[test]
+fn a_header_needs_its_own_scheme() {
+    let token = Credential::Token(UserToken::generate("alice"));
+    let proof = token.header(Some(Fingerprint([1; 32])));
+    assert_eq!(Authorization::parse(proof.as_bytes()).unwrap().user(), "alice");
+    assert_eq!(Authorization::parse(proof.to_str().unwrap().replace("Proof", "Other").as_bytes()), None);
+    let user = SandboxUser("alice".to_owned());
+    assert_eq!(SandboxUser::parse(user.header().as_bytes()), Some(user.clone()));
+    assert_eq!(SandboxUser::parse(user.header().to_str().unwrap().replace("User", "Name").as_bytes()), None);
+    assert_eq!(Authorization::parse(user.header().as_bytes()), None);
 }
 
 #[test]
 fn a_password_matches_only_its_hash() {
     let hash = password::hash(&"s1".into()).unwrap();
     assert!(password::verify(&"s1".into(), &hash) && !password::verify(&"s2".into(), &hash));
+    assert!(!password::verify(&"s1".into(), "s1"), "a damaged hash matches nothing");
     assert_eq!(password::hash(&"".into()), None);
+    assert_eq!(password::hash(&"a".repeat(password::PASSWORD_BYTES_MAX + 1).into()), None);
 }
 
 /// Changes, removes or cuts a text at one position.

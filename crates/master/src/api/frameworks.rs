@@ -2,25 +2,16 @@
 
 use std::time::Duration;
 
-use mesarch_http_server::Caller;
 use mesarch_leader_core::Why;
-use mesarch_state::{Command, Viewer, command::Teardown};
+use mesarch_state::{Command, command::Teardown};
 use mesarch_types::{AgentId, FrameworkId};
 use tokio::sync::oneshot;
 
 use super::{ApiError, Operator};
-use crate::{
-    leader::LeaderInput,
-    security::authorization::{Forbidden, require_admin},
-};
+use crate::{leader::LeaderInput, security::authorization::check_may_explain};
 
 /// Maximum time that a request waits for the leader's explanation.
 const EXPLANATION_WAIT: Duration = Duration::from_secs(10);
-
-/// Checks that the caller may see the whole cluster, because explanations name other roles and their quotas.
-pub(crate) fn check_may_explain(caller: &Caller) -> Result<(), Forbidden> {
-    if Viewer(&caller.permissions).sees_all() { Ok(()) } else { require_admin(caller) }
-}
 
 impl Operator<'_> {
     /// Removes a framework and kills all its tasks.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use mesarch_security::{Certificates, Fingerprint, MachineRole, Secret, SecurityMode, is_equal, sha256};
+use mesarch_security::{Certificates, MachineRole, Secret, SecurityMode};
 use mesarch_state::{
     Command,
     command::{AuditSubject, SecurityChange},
@@ -14,6 +14,7 @@ use mesarch_types::{NodeId, id::valid_host_name};
 use tokio::{net::lookup_host, time::timeout};
 
 use super::{ApiError, Operator, validation::invalid};
+use crate::security::machines::{Applicant, Machine, check_join, has_joined};
 
 /// Maximum number of names in a certificate.
 const NAMES_MAX: usize = 16;
@@ -29,12 +30,6 @@ pub(crate) struct JoinRequest {
     pub(crate) names: Vec<String>,
 }
 
-#[derive(Clone, Copy)]
-pub(crate) enum Machine {
-    Master(NodeId),
-    Agent { nonce: [u8; 16] },
-}
-
 impl Operator<'_> {
     /// Returns the certificates of a machine. Admits it first, unless it is an agent that has joined before.
     pub(crate) async fn join(&self, request: JoinRequest) -> Result<Certificates, ApiError> {
@@ -48,9 +43,9 @@ impl Operator<'_> {
         let authority = security.authority.clone().filter(|_| self.server.keys.mode != SecurityMode::Off);
         let authority =
             authority.ok_or_else(|| ApiError::Unavailable(SecurityError::NoAuthority.to_string()))?;
-        let known = security.agent_keys.get(&key.0).filter(|known| known.revocation.is_none());
-        if !matches!((machine, known), (Machine::Agent { nonce }, Some(known)) if known.nonce == nonce) {
-            self.admit(&security, machine, key, token, &names[0]).await?;
+        if !has_joined(&security, machine, key) {
+            let is_certified_agent = self.server.keys.has_certified(peer, MachineRole::Agent);
+            self.admit(&security, &Applicant { machine, key, token, is_certified_agent }, &names[0]).await?;
         }
         let role = match machine {
             Machine::Master(_) => MachineRole::Master,
@@ -62,46 +57,19 @@ impl Operator<'_> {
         Ok(self.server.keys.certify(&authority, role, peer, &names)?)
     }
 
-    async fn admit(
-        &self,
-        security: &Security,
-        machine: Machine,
-        key: Fingerprint,
-        token: Option<(String, Secret)>,
-        name: &str,
-    ) -> Result<(), ApiError> {
-        let denied = |error: SecurityError| ApiError::Denied(OperatorError::Security(error));
-        let nonce = if let Machine::Agent { nonce } = machine { Some(nonce) } else { None };
-        let is_valid = |(id, secret): &(String, Secret)| {
-            security
-                .join_tokens
-                .get(id)
-                .is_some_and(|stored| is_equal(&stored.hash, &sha256(secret.expose().as_bytes())))
-        };
-        let identity = self.server.keys.identity.as_ref();
-        let is_certified =
-            || identity.is_some_and(|own| own.has_certified(&self.context.client.peer, MachineRole::Agent));
+    async fn admit(&self, security: &Security, applicant: &Applicant, name: &str) -> Result<(), ApiError> {
         // Nothing that a stranger sends reaches the log.
-        let token = match token {
-            Some(token) if is_valid(&token) => Some(token.0),
-            _ if nonce.is_some() && !security.agent_keys.contains_key(&key.0) && is_certified() => None,
-            Some(_) => return Err(denied(SecurityError::InvalidToken)),
-            None => return Err(denied(SecurityError::TokenNeeded)),
+        let token = check_join(security, applicant, self.server.newest().state.now())
+            .map_err(|error| ApiError::Denied(OperatorError::Security(error)))?;
+        let key = applicant.key.0;
+        let (nonce, node) = match applicant.machine {
+            Machine::Agent { nonce } => (Some(nonce), None),
+            Machine::Master(node) => (None, Some(node.0)),
         };
-        let node = if let Machine::Master(node) = machine { Some(node.0) } else { None };
-        let earlier_token = node.and_then(|node| security.admitting_token(node, &key.0));
-        if let Some(stored) = token.as_ref().and_then(|id| security.join_tokens.get(id)) {
-            if stored.expires <= self.server.newest().state.now() {
-                return Err(denied(SecurityError::TokenExpired));
-            }
-            if stored.uses_left == 0 && stored.last_key != Some(key.0) && earlier_token != token.as_deref() {
-                return Err(denied(SecurityError::TokenUsed));
-            }
-        }
-        if let Some(node) = node.filter(|_| earlier_token.is_none()) {
+        if let Some(node) = node.filter(|node| security.admitting_token(*node, &key).is_none()) {
             self.check_free(security, NodeId(node))?;
         }
-        let change = SecurityChange::Join { token, key: key.0, nonce, name: name.to_owned(), node };
+        let change = SecurityChange::Join { token, key, nonce, name: name.to_owned(), node };
         self.record(AuditSubject::Command(Box::new(Command::Secure(change)))).await.map(drop)
     }
 

@@ -11,7 +11,11 @@ use mesarch_state::{Command, command::SecurityChange, outcome::SecurityError};
 use mesarch_types::NodeId;
 
 use super::{ApiError, Operator, leader};
-use crate::{context::ServerContext, leadership::settled, security::authorization::require_admin};
+use crate::{
+    context::ServerContext,
+    leadership::settled,
+    security::{authorization::require_admin, machines::check_admitted_master},
+};
 
 /// Time after which an unhealthy master cannot get the leadership, in milliseconds. A new leader does not know the health
 /// of the others at first.
@@ -65,16 +69,11 @@ impl Operator<'_> {
             return Ok(());
         }
         let published = self.server.newest();
-        let security = published.state.security();
-        if security.is_retired(node.0) {
-            return Err(ApiError::NotFound(SecurityError::NodeIdRetired(node.0).to_string()));
-        }
-        let key = self.context.client.peer.fingerprint();
-        let token = key.and_then(|key| security.join_tokens.get(security.admitting_token(node.0, &key.0)?));
-        if token.is_none_or(|token| token.expires <= published.state.now()) {
-            return Err(ApiError::NotAdmitted(SecurityError::InvalidToken));
-        }
-        Ok(())
+        let (state, key) = (&published.state, self.context.client.peer.fingerprint());
+        check_admitted_master(state.security(), node, key, state.now()).map_err(|error| match error {
+            SecurityError::NodeIdRetired(_) => ApiError::NotFound(error.to_string()),
+            _ => ApiError::NotAdmitted(error),
+        })
     }
 
     fn check_not_retired(&self, node: NodeId) -> Result<(), ApiError> {

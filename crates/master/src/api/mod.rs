@@ -28,8 +28,7 @@ use mesarch_state::{Command, Outcome, Viewer, command::AuditSubject, outcome::Op
 use mesarch_types::ConversionError;
 
 pub(crate) use error::{ApiError, ErrorKind, Invalid};
-pub(crate) use frameworks::check_may_explain;
-pub(crate) use machines::{JoinRequest, Machine};
+pub(crate) use machines::JoinRequest;
 pub(crate) use members::{MemberChange, transfer_leader};
 pub(crate) use snapshots::{BACKUP_ACTION, backup};
 pub(crate) use state_subscription::{StateSubscription, subscribe};

@@ -47,7 +47,7 @@ use crate::{
     metrics,
     requirements::LevelTooLow,
     scheduler_streams::{LastCall, Stream, Suppressed},
-    security::authorization::Forbidden,
+    security::authorization::{Forbidden, check_owner},
     spec_conversion,
     state_machine::CommandResult,
 };
@@ -348,12 +348,7 @@ fn admit(
     let id = FrameworkId::from(id.value.as_str());
     let published = server.newest();
     let framework = published.state.framework(&id).ok_or(CallError::UnknownFramework)?;
-    if let (Some(authenticated), Some(claimed)) = (caller.principal(), &framework.spec.principal)
-        && authenticated != claimed
-    {
-        let (authenticated, claimed) = (authenticated.to_string(), claimed.to_string());
-        return Err(InvalidCall::PrincipalMismatch { authenticated, claimed }.into());
-    }
+    check_owner(caller, &framework.spec)?;
     let (current, epoch) =
         framework.stream().filter(|_| framework.is_connected()).ok_or(CallError::NotSubscribed)?;
     let given = stream_id.ok_or(CallError::NoStreamId)?;

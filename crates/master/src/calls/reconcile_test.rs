@@ -74,6 +74,10 @@ impl World {
             failover_timeout: Millis::ZERO,
             rules: Default::default(),
         };
+        self.subscribe(spec)
+    }
+
+    pub(crate) fn subscribe(&mut self, spec: FrameworkSpec) -> FrameworkId {
         // A repeated stream id would subscribe the same framework again.
         let stream = format!("stream-{}", self.index).as_str().into();
         let subscribe = Subscribe { framework: None, spec, suppressed: [].into(), stream, resume: None };

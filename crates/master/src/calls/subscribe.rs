@@ -19,7 +19,7 @@ use crate::{
     leader::{Encoded, EnqueueError, LeaderHandle, LeaderInput},
     metrics,
     scheduler_streams::{EventReceiver, Reader, Stream},
-    security::authorization::{Forbidden, check_framework},
+    security::authorization::{Forbidden, check_subscription},
     spec_conversion,
 };
 
@@ -118,13 +118,7 @@ pub(crate) async fn subscribe(
         }
     };
     let spec = spec_conversion::framework_spec(info, options.rules);
-    // Every user could take over a framework without a principal, so its present roles count too.
-    let unowned = stored.filter(|stored| stored.principal.is_none());
-    if let Err(denied) = unowned
-        .into_iter()
-        .chain([&spec])
-        .try_for_each(|spec| check_framework(&reader.caller.permissions, spec))
-    {
+    if let Err(denied) = check_subscription(&reader.caller.permissions, stored, &spec) {
         tracing::info!(principal = reader.caller.name(), %denied, "rejected a subscription");
         return Ok(Subscription::Rejected { id, error: denied.to_string() });
     }

@@ -22,7 +22,7 @@ use mesarch_proto::wire::Records;
 use mesarch_security::{Fingerprint, SecurityMode};
 use mesarch_state::{
     command::{ExecutorKey, Link},
-    model::{Agent, AgentKey, Revocation},
+    model::{Agent, AgentKey},
     outcome::SecurityError,
 };
 use mesarch_types::{AgentId, valid_text_id};
@@ -39,6 +39,7 @@ use crate::{
     leader::{LeaderHandle, LeaderInput},
     leadership::Leadership,
     metrics::KeylessLink,
+    security::machines::{may_open_link, valid_agent_key},
     state_machine::CommandResult,
 };
 
@@ -118,8 +119,7 @@ impl Service {
     fn check_in(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
         let client = context(&request)?.client;
         let peer = &client.peer;
-        let key = peer.fingerprint().and_then(|key| stored_key(&self.server, key));
-        let nonce = key.filter(|key| key.revocation.is_none()).map(|key| key.nonce);
+        let nonce = peer.fingerprint().and_then(|key| valid_nonce(&self.server, key));
         if nonce.is_none() && self.server.keys.mode == SecurityMode::Required {
             return Err(unknown_key(peer.is_encrypted));
         }
@@ -148,6 +148,11 @@ impl Service {
 
 fn stored_key(server: &ServerContext, key: Fingerprint) -> Option<AgentKey> {
     server.handles.security.borrow().agent_keys.get(&key.0).cloned()
+}
+
+/// Returns the nonce of the agent with this key, unless the key is unknown or revoked.
+fn valid_nonce(server: &ServerContext, key: Fingerprint) -> Option<[u8; 16]> {
+    valid_agent_key(&server.handles.security.borrow(), key).map(|key| key.nonce)
 }
 
 fn unknown_key(is_encrypted: bool) -> Status {
@@ -279,7 +284,7 @@ impl Reader {
         loop {
             let kind = messages.next().await?;
             // An inventory completes an attachment, which the agent may have delayed until after its revocation.
-            let is_revoked = |key| stored_key(&self.server, key).is_none_or(|key| key.revocation.is_some());
+            let is_revoked = |key| valid_nonce(&self.server, key).is_none();
             if matches!(kind, Kind::Inventory(_)) && self.key.is_some_and(is_revoked) {
                 return Err(End::WrongKey);
             }
@@ -295,16 +300,12 @@ impl Reader {
     fn check_key(&self, hello: &LinkHandshake) -> Result<(), End> {
         let Some(key) = self.key else { return Ok(()) };
         let key = stored_key(&self.server, key).ok_or(End::WrongKey)?;
-        let is_valid = match (hello, &key.revocation) {
-            (LinkHandshake::Register { nonce, .. }, None) => *nonce == key.nonce,
-            (LinkHandshake::Attach(attach), None) => attach.nonce == key.nonce,
-            // The leader only tells this agent to end its tasks.
-            (LinkHandshake::Attach(attach), Some(Revocation::Gone(id))) => {
-                attach.agent == *id && self.server.newest().state.gone_agent(id).is_some()
-            }
-            (_, Some(_)) => false,
+        let (nonce, agent) = match hello {
+            LinkHandshake::Register { nonce, .. } => (nonce, None),
+            LinkHandshake::Attach(attach) => (&attach.nonce, Some(&attach.agent)),
         };
-        if is_valid { Ok(()) } else { Err(End::WrongKey) }
+        let gone = agent.filter(|agent| self.server.newest().state.gone_agent(agent).is_some());
+        if may_open_link(&key, nonce, gone) { Ok(()) } else { Err(End::WrongKey) }
     }
 
     /// Converts a message into an input for the leader task, if it needs one.

@@ -19,8 +19,9 @@ use tonic::{Request, Response, Status};
 
 use super::{context, failure};
 use crate::{
-    api::{self, ApiError, Machine, Operator, validation::invalid},
+    api::{self, ApiError, Operator, validation::invalid},
     context::ServerContext,
+    security::machines::{Machine, valid_agent_key},
 };
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -228,10 +229,7 @@ impl Machines for Service {
 
     async fn authenticate(&self, request: Request<AuthenticateRequest>) -> Reply<AuthenticateReply> {
         let (client, security) = (context(&request)?.client, self.server.handles.security.borrow().clone());
-        let is_valid = |key: &mesarch_security::Fingerprint| {
-            security.agent_keys.get(&key.0).is_some_and(|it| it.revocation.is_none())
-        };
-        let agent = client.peer.fingerprint().filter(is_valid);
+        let agent = client.peer.fingerprint().filter(|key| valid_agent_key(&security, *key).is_some());
         let agent = agent
             .ok_or_else(|| Status::permission_denied("the master does not know the key of this agent"))?;
         let caller = self

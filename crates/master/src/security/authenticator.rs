@@ -10,7 +10,7 @@ use std::{
 use mesarch_http_server::{AuthenticationError, Caller, CallerKind, Client};
 use mesarch_security::{
     Authorization, FailedLogins, Fingerprint, MachineRole, Peer, Secret, SecurityMode, is_equal, mac,
-    password, random_bytes, sha256,
+    password, random_bytes,
 };
 use mesarch_state::model::{Security, User, Verifier};
 use parking_lot::{Mutex, MutexGuard};
@@ -73,12 +73,7 @@ impl Authenticator {
         client: &Client,
         header: Option<&[u8]>,
     ) -> Result<Arc<Caller>, AuthenticationError> {
-        let is_master = || {
-            self.keys
-                .identity
-                .as_ref()
-                .is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master))
-        };
+        let is_master = || self.keys.has_certified(&client.peer, MachineRole::Master);
         match header {
             None if is_master() => Ok(Arc::new(Caller::admin(CallerKind::Master))),
             None => self.anonymous(AuthenticationError::Missing),
@@ -107,12 +102,7 @@ impl Authenticator {
             return self.anonymous(AuthenticationError::Invalid).map_err(|error| self.failed(address, error));
         };
         let is_valid = match (&known.user.verifier, &given) {
-            (Verifier::Token { hash, .. }, Authorization::Secret { secret, .. }) => {
-                is_equal(hash, &sha256(secret.expose().as_bytes()))
-            }
-            (Verifier::Token { proof_key, .. }, Authorization::Proof { .. }) => {
-                agent.is_some_and(|agent| given.proves(proof_key, agent))
-            }
+            (Verifier::Token { hash, proof_key }, _) => given.proves_token(hash, proof_key, agent),
             (Verifier::Password(hash), Authorization::Secret { user, secret }) => {
                 self.verify_password(&known, user, secret, hash, address).await?
             }

@@ -1,9 +1,13 @@
 //! Applies the ACLs to the commands of operators, and to the roles, tasks and operations of frameworks.
 
-use mesarch_http_server::Caller;
-use mesarch_mesos_api::secrets::{commands, containers, secrets};
+use http::HeaderValue;
+use mesarch_http_server::{Caller, CallerKind};
+use mesarch_mesos_api::{
+    scheduler::InvalidCall,
+    secrets::{commands, containers, secrets},
+};
 use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, container_info, r_limit_info, resource::DiskInfo};
-use mesarch_state::{Command, State, command::FrameworkSpec};
+use mesarch_state::{Command, State, Viewer, command::FrameworkSpec};
 use mesarch_types::{
     Conversion, Reservation, Resource, Resources, Role,
     acl::{Action, Denied, Permissions, effective_user},
@@ -31,6 +35,23 @@ fn check_not_revoked(caller: &Caller) -> Result<(), Forbidden> {
 pub(crate) fn require_admin(caller: &Caller) -> Result<(), Forbidden> {
     check_not_revoked(caller)?;
     if caller.is_admin { Ok(()) } else { Err(Forbidden::NotAdmin) }
+}
+
+/// Returns the header `Authorization` with which a master forwards a request. Without a header, the leader would take this
+/// master's certificate as the caller, which is an administrator.
+pub(crate) fn forwarded_credential(
+    caller: &CallerKind,
+    received: Option<&HeaderValue>,
+) -> Option<HeaderValue> {
+    if *caller == CallerKind::Master {
+        return None;
+    }
+    Some(received.cloned().unwrap_or(HeaderValue::from_static("Anonymous")))
+}
+
+/// Checks that the caller may see the whole cluster, because explanations name other roles and their quotas.
+pub(crate) fn check_may_explain(caller: &Caller) -> Result<(), Forbidden> {
+    if Viewer(&caller.permissions).sees_all() { Ok(()) } else { require_admin(caller) }
 }
 
 /// Checks the command of an operator. A command without an arm here is only for administrators.
@@ -85,6 +106,29 @@ fn check_roles<'a>(
 /// Checks the roles of a framework. One without roles could still take over tasks, so it needs a rule for all roles.
 pub(crate) fn check_framework(permissions: &Permissions, spec: &FrameworkSpec) -> Result<(), Denied> {
     check_roles(permissions, Action::RegisterFramework, &spec.roles)
+}
+
+/// Checks a subscription. Every user could take over a `stored` framework without a principal, so its present roles count too.
+pub(crate) fn check_subscription(
+    permissions: &Permissions,
+    stored: Option<&FrameworkSpec>,
+    requested: &FrameworkSpec,
+) -> Result<(), Denied> {
+    if let Some(unowned) = stored.filter(|stored| stored.principal.is_none()) {
+        check_framework(permissions, unowned)?;
+    }
+    check_framework(permissions, requested)
+}
+
+/// Checks that a user sends no calls for the framework of another principal.
+pub(crate) fn check_owner(caller: &Caller, spec: &FrameworkSpec) -> Result<(), InvalidCall> {
+    if let (Some(authenticated), Some(claimed)) = (caller.principal(), &spec.principal)
+        && authenticated != claimed
+    {
+        let (authenticated, claimed) = (authenticated.to_string(), claimed.to_string());
+        return Err(InvalidCall::PrincipalMismatch { authenticated, claimed });
+    }
+    Ok(())
 }
 
 /// Checks a change of reservations or volumes, of an operator or a framework.
@@ -211,44 +255,4 @@ fn is_privileged(container: &ContainerInfo) -> bool {
         || container.volumes.iter().any(has_host_path)
         // `runc` creates mount points as root, at paths that another task of the user can change meanwhile.
         || (images(container).next().is_some() && !container.volumes.is_empty())
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    #[test]
-    fn images_need_their_acl_and_volumes_in_images_are_privileged() {
-        let acls = json!({"permissive": false,
-            "run_tasks": [{"principals": {"type": "ANY"}, "users": {"values": ["nobody"]}}],
-            "use_images": [{"principals": {"type": "ANY"}, "names": {"values": ["registry/team/%"]}}]});
-        let permissions =
-            mesarch_mesos_api::acl::parse_acls(&acls.to_string()).unwrap().permissions_of(Some("ann"));
-        let check = |image: Option<&str>, volumes: Value| {
-            let image = image.map(|name| json!({"type": "DOCKER", "docker": {"name": name}}));
-            let container =
-                json!({"type": "MESOS", "mesos": {"image": image}, "volumes": volumes}).to_string();
-            let container = Some(mesarch_mesos_api::json::decode(container.as_bytes()).unwrap());
-            let checked = check_task(&permissions, "nobody", &TaskInfo { container, ..TaskInfo::default() });
-            checked.map_err(|denied| denied.to_string())
-        };
-        let volumes = json!([{"mode": "RW", "container_path": "a", "host_path": "b"}]);
-        assert_eq!(check(Some("registry/team/app:1"), json!([])), Ok(()));
-        assert_eq!(check(None, volumes.clone()), Ok(()));
-        assert!(check(Some("registry/other/app"), json!([])).unwrap_err().contains("use_images"));
-        assert!(check(Some("registry/team/app"), volumes).unwrap_err().contains("run_privileged_containers"));
-    }
-
-    #[test]
-    fn requests_that_change_nothing_need_a_permission_too() {
-        let (nothing, reserved) =
-            (Permissions::default(), mesarch_types::parse_resources("cpus(web):1", &Role::any()).unwrap());
-        assert!(check_roles(&nothing, Action::UpdateWeight, []).is_err());
-        let same = Conversion::Rereserve { source: reserved.clone(), target: reserved };
-        for conversion in [same, Conversion::Destroy(Resources::default())] {
-            assert!(check_conversion(&nothing, &conversion).is_err(), "{conversion:?}");
-        }
-    }
 }

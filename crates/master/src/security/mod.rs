@@ -2,14 +2,20 @@
 //!
 //! - `authenticator`: identifies the sender of a request
 //! - `authorization`: decides whether a caller may have a command applied
+//! - `machines`: decides whether a master or agent may join, and whether the key of an agent is valid
 //! - `secrets`: seals the secrets of tasks, and opens them for agents
 //! - `keeper`: creates the CA, and keeps this master's certificate up to date
 //! - `joining`: joins this master to a cluster
 
 mod authenticator;
+#[cfg(test)]
+mod authenticator_test;
 pub(crate) mod authorization;
+#[cfg(test)]
+mod authorization_test;
 pub(crate) mod joining;
 pub(crate) mod keeper;
+pub(crate) mod machines;
 pub(crate) mod secrets;
 
 use std::path::PathBuf;
@@ -146,6 +152,11 @@ impl MasterKeys {
 
     pub(crate) fn transport(&self) -> Transport {
         self.identity.clone().map(|identity| Transport::new(identity, self.mode)).unwrap_or_default()
+    }
+
+    /// Returns true if the CA of this cluster has certified the peer for `role`.
+    pub(crate) fn has_certified(&self, peer: &Peer, role: MachineRole) -> bool {
+        self.identity.as_ref().is_some_and(|identity| identity.has_certified(peer, role))
     }
 
     /// Opens the stored CA.

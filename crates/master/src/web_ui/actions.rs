@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use hyper::body::Incoming;
 use mesarch_consensus::NodeInfo;
-use mesarch_http_server::{CallerKind, Client, RequestContext, refusal, request_id::REQUEST_ID};
+use mesarch_http_server::{Client, RequestContext, refusal, request_id::REQUEST_ID};
 use mesarch_mesos_api::convert::{ResourceForm, resources_to_v1};
 use mesarch_node_api::endpoints::empty;
 use mesarch_security::{MachineRole, SecurityMode};
@@ -28,6 +28,7 @@ use crate::{
     leadership::Leadership,
     operator_calls,
     protocol::{FRESHNESS, codes},
+    security::authorization::forwarded_credential,
 };
 
 /// Header of a forwarded form, with the IP address of the browser.
@@ -165,20 +166,16 @@ impl UiRequest<'_> {
         headers.extend(
             HeaderValue::try_from(context.client.address.to_string()).map(|address| (FORWARDED_FOR, address)),
         );
-        // Without this header, the leader would take this master's certificate as the caller, which is an administrator.
-        if context.caller.kind != CallerKind::Master {
-            let credential = self.headers.get(header::AUTHORIZATION).cloned();
-            headers
-                .insert(header::AUTHORIZATION, credential.unwrap_or(HeaderValue::from_static("Anonymous")));
-        }
+        let credential = forwarded_credential(&context.caller.kind, self.headers.get(header::AUTHORIZATION));
+        headers.extend(credential.map(|credential| (header::AUTHORIZATION, credential)));
         headers
     }
 
     /// Executes a forwarded form. Never forwards it again.
     async fn answer_follower(&self, action: &Action, form: &Bytes) -> Response<Body> {
         let (keys, RequestContext { id, caller, client, bodies, .. }) = (&self.server.keys, self.context);
-        let is_trusted = keys.mode == SecurityMode::Off
-            || keys.identity.as_ref().is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master));
+        let is_trusted =
+            keys.mode == SecurityMode::Off || keys.has_certified(&client.peer, MachineRole::Master);
         let address = self
             .header(FORWARDED_FOR)
             .parse::<IpAddr>()

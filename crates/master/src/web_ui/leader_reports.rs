@@ -24,13 +24,13 @@ use super::{
     connection::{Connection, reason},
 };
 use crate::{
-    api::{Operator, check_may_explain},
+    api::Operator,
     clock::wall_now,
     context::ServerContext,
     leader::{LeaderHandle, LeaderInput},
     leadership::Leadership,
     membership::MembershipReport,
-    security::authorization::require_admin,
+    security::authorization::{check_may_explain, require_admin},
 };
 
 /// Time for which a report is used, and for which a failed request for it is not repeated.

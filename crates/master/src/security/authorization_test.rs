@@ -1,0 +1,324 @@
+//! Tests that each request needs exactly its permissions.
+
+use std::sync::Arc;
+
+use http::HeaderValue;
+use mesarch_http_server::{Caller, CallerKind};
+use mesarch_proto::mesos::v1::{
+    TaskInfo,
+    resource::{DiskInfo, disk_info::Persistence},
+};
+use mesarch_state::{
+    Command, State,
+    command::{
+        self as commands, ConvertResources, FrameworkSpec, Machines, SecurityChange, SetPolicy,
+        SetPriorities, SetQuota, SetSchedule, SetWeights, SetWhitelist, Teardown,
+    },
+};
+use mesarch_types::{
+    Conversion, Disk, FrameworkCapabilities, Millis, Quantities, Quota, Reservation, ReservationKind,
+    Resource, Resources, Role, Weight,
+    acl::{Acls, Action, Action::*, Denied, Entity, Permissions, Rule},
+    parse_resources,
+};
+use prost::Message;
+use serde_json::{Value, json};
+
+use super::authorization::*;
+
+/// An action with its object. `None` stands for all objects.
+type Grant = (Action, Option<&'static str>);
+
+/// Returns permissions with `grants` as the only exceptions from the decision `permissive`.
+fn except(permissive: bool, grants: &[Grant]) -> Permissions {
+    let mut acls = Acls { permissive, ..Acls::default() };
+    for (action, object) in grants {
+        let principals = if permissive { Entity::None } else { Entity::Any };
+        let objects = object.map_or(Entity::Any, |object| Entity::Some([object.to_owned()].into()));
+        acls.lists.entry(action.list().to_owned()).or_default().push(Rule { principals, objects });
+    }
+    acls.permissions_of(Some("ann"))
+}
+
+fn ann(permissions: &Permissions) -> Caller {
+    Caller::new(CallerKind::User("ann".into()), Arc::new(permissions.clone()))
+}
+
+fn admin() -> Caller {
+    Caller::admin(CallerKind::User("root".into()))
+}
+
+/// Asserts that `grants` are enough for a check, and that the check fails if only one of them is denied.
+#[track_caller]
+fn needs<E: Into<Forbidden>>(grants: &[Grant], check: impl Fn(&Permissions) -> Result<(), E>) {
+    assert_eq!(check(&except(false, grants)).map_err(Into::into), Ok(()), "{grants:?}");
+    for &(action, object) in grants {
+        let denied = Denied { action, object: object.map(str::to_owned) };
+        assert_eq!(check(&except(true, &[(action, object)])).map_err(Into::into), Err(denied.into()));
+    }
+}
+
+/// Returns a disk with these reservations, each with its role and principal.
+fn reserved(reservations: &[(&str, &str)]) -> Resource {
+    let reservation = |(role, principal): &(&str, &str)| Reservation {
+        kind: ReservationKind::Dynamic,
+        role: Role::from(*role),
+        principal: Some((*principal).into()),
+        labels: Default::default(),
+    };
+    let disks = parse_resources("disk:1", &Role::any()).expect("well-formed");
+    let disk = disks.iter().next().expect("one resource").clone();
+    Resource { reservations: reservations.iter().map(reservation).collect(), ..disk }
+}
+
+fn volume(role: &str, creator: &str) -> Resource {
+    let persistence = Some(Persistence { id: "v".to_owned(), principal: Some(creator.to_owned()) });
+    let info = DiskInfo { persistence, ..DiskInfo::default() }.encode_to_vec().into();
+    let disk = Disk { info, persistence_id: Some("v".into()), ..Disk::default() };
+    Resource { disk: Some(Arc::new(disk)), ..reserved(&[(role, "reserver")]) }
+}
+
+fn list<const N: usize>(resources: [Resource; N]) -> Resources {
+    Resources::new(resources).expect("valid resources")
+}
+
+fn rereserve(source: &[(&str, &str)], target: &[(&str, &str)]) -> Conversion {
+    Conversion::Rereserve { source: list([reserved(source)]), target: list([reserved(target)]) }
+}
+
+fn convert(conversion: Conversion) -> Command {
+    Command::ConvertResources(ConvertResources { agent: "S1".into(), conversion })
+}
+
+fn framework(principal: Option<&str>, roles: &[&str]) -> FrameworkSpec {
+    FrameworkSpec {
+        info: Default::default(),
+        name: "f".into(),
+        user: "u".into(),
+        principal: principal.map(Into::into),
+        roles: roles.iter().map(|role| Role::from(*role)).collect(),
+        capabilities: FrameworkCapabilities::NONE,
+        checkpoint: true,
+        failover_timeout: Millis::ZERO,
+        rules: Default::default(),
+    }
+}
+
+#[test]
+fn each_command_needs_its_own_acl() {
+    let (agent, machines) = (|| "S1".into(), || Machines { machines: Vec::new() });
+    let drain = |mark_gone| {
+        Command::DrainAgent(commands::DrainAgent { agent: agent(), max_grace_ns: None, mark_gone })
+    };
+    let weights = ["a", "b"].map(|role| (Role::from(role), Weight::ONE)).to_vec();
+    let quota = |role| Quota::stored(Role::from(role), &Quantities::default(), Quantities::default());
+    let quotas = SetQuota { quotas: ["a", "b"].map(quota).to_vec(), force: false, there: None };
+    let table: &[(Command, &[Grant])] = &[
+        (
+            Command::SetWeights(SetWeights { weights }),
+            &[(UpdateWeight, Some("a")), (UpdateWeight, Some("b"))],
+        ),
+        (Command::SetWeights(SetWeights { weights: Vec::new() }), &[(UpdateWeight, None)]),
+        (Command::SetQuota(quotas), &[(UpdateQuota, Some("a")), (UpdateQuota, Some("b"))]),
+        (Command::SetPriorities(SetPriorities::default()), &[(UpdateAllocation, None)]),
+        (Command::SetWhitelist(SetWhitelist { hosts: None }), &[(UpdateAllocation, None)]),
+        (Command::SetPolicy(SetPolicy { name: "drf".into() }), &[(UpdateAllocation, None)]),
+        (convert(Conversion::Reserve(list([reserved(&[("a", "ann")])]))), &[(Reserve, Some("a"))]),
+        (drain(false), &[(Action::DrainAgent, None)]),
+        (drain(true), &[(Action::DrainAgent, None), (Action::MarkAgentGone, None)]),
+        (
+            Command::DeactivateAgent(commands::DeactivateAgent { agent: agent() }),
+            &[(Action::DeactivateAgent, None)],
+        ),
+        (
+            Command::ReactivateAgent(commands::ReactivateAgent { agent: agent() }),
+            &[(Action::ReactivateAgent, None)],
+        ),
+        (
+            Command::MarkAgentGone(commands::MarkAgentGone { agent: agent() }),
+            &[(Action::MarkAgentGone, None)],
+        ),
+        (Command::SetSchedule(SetSchedule { windows: Vec::new() }), &[(UpdateSchedule, None)]),
+        (Command::StartMaintenance(machines()), &[(StartMaintenance, None)]),
+        (Command::StopMaintenance(machines()), &[(StopMaintenance, None)]),
+    ];
+    for (command, grants) in table {
+        needs(grants, |permissions| check_command(&ann(permissions), &State::new(), command));
+    }
+}
+
+#[test]
+fn a_teardown_needs_the_acl_for_the_principal_of_the_framework() {
+    let mut world = crate::calls::reconcile_test::World::new();
+    let framework = world.subscribe(framework(Some("bob"), &["a"]));
+    let teardown = Command::Teardown(Teardown { framework });
+    needs(&[(TeardownFramework, Some("bob"))], |permissions| {
+        check_command(&ann(permissions), &world.state, &teardown)
+    });
+}
+
+#[test]
+fn no_acl_replaces_an_administrator() {
+    let (user, command) =
+        (ann(&Permissions::all()), Command::Secure(SecurityChange::RemoveUser("bob".into())));
+    assert_eq!((require_admin(&admin()), require_admin(&user)), (Ok(()), Err(Forbidden::NotAdmin)));
+    assert_eq!(check_command(&admin(), &State::new(), &command), Ok(()));
+    assert_eq!(check_command(&user, &State::new(), &command), Err(Forbidden::NotAdmin));
+}
+
+#[test]
+fn a_revoked_administrator_may_do_nothing() {
+    let (caller, command) = (admin(), Command::SetWhitelist(SetWhitelist { hosts: None }));
+    caller.revoked.cancel();
+    assert_eq!(require_admin(&caller), Err(Forbidden::Revoked));
+    assert_eq!(check_command(&caller, &State::new(), &command), Err(Forbidden::Revoked));
+}
+
+#[test]
+fn explanations_are_only_for_callers_who_see_everything() {
+    assert_eq!(check_may_explain(&ann(&Permissions::all())), Ok(()));
+    assert_eq!(check_may_explain(&ann(&except(true, &[(ViewRole, Some("a"))]))), Err(Forbidden::NotAdmin));
+}
+
+#[test]
+fn only_the_request_of_a_master_is_forwarded_without_a_credential() {
+    let header = HeaderValue::from_static("Bearer t");
+    assert_eq!(forwarded_credential(&CallerKind::Master, None), None);
+    assert_eq!(forwarded_credential(&CallerKind::User("ann".into()), Some(&header)), Some(header));
+    assert_eq!(forwarded_credential(&CallerKind::Anonymous, None).unwrap(), "Anonymous");
+}
+
+#[test]
+fn a_subscription_needs_its_roles_and_those_of_a_framework_without_an_owner() {
+    let (a, b) = ((RegisterFramework, Some("a")), (RegisterFramework, Some("b")));
+    let subscribe = |stored: Option<FrameworkSpec>, roles: &'static [&str]| {
+        move |permissions: &Permissions| {
+            check_subscription(permissions, stored.as_ref(), &framework(Some("ann"), roles))
+        }
+    };
+    needs(&[a, b], subscribe(None, &["a", "b"]));
+    needs(&[(RegisterFramework, None)], subscribe(None, &[]));
+    needs(&[a], subscribe(Some(framework(Some("ann"), &["b"])), &["a"]));
+    needs(&[a, b], subscribe(Some(framework(None, &["b"])), &["a"]));
+}
+
+#[test]
+fn no_user_sends_calls_for_the_framework_of_another_principal() {
+    let user = ann(&Permissions::all());
+    assert!(check_owner(&user, &framework(Some("ann"), &["a"])).is_ok());
+    assert!(check_owner(&user, &framework(None, &["a"])).is_ok());
+    assert!(check_owner(&user, &framework(Some("bob"), &["a"])).is_err());
+    assert!(check_owner(&admin(), &framework(Some("bob"), &["a"])).is_err());
+}
+
+#[test]
+fn each_conversion_needs_its_acl_for_all_of_its_resources() {
+    let reservations = || list([reserved(&[("a", "bob")]), reserved(&[("b", "dora"), ("b/c", "carl")])]);
+    let volumes = || list([volume("a", "bob"), volume("b", "carl")]);
+    let (outer, inner) = (("a", "bob"), ("a/b", "carl"));
+    let subtract = Default::default();
+    let table: &[(Conversion, &[Grant])] = &[
+        (Conversion::Reserve(reservations()), &[(Reserve, Some("a")), (Reserve, Some("b/c"))]),
+        (Conversion::Unreserve(reservations()), &[(Unreserve, Some("bob")), (Unreserve, Some("carl"))]),
+        (Conversion::Create(volumes()), &[(CreateVolume, Some("a")), (CreateVolume, Some("b"))]),
+        (Conversion::Destroy(volumes()), &[(DestroyVolume, Some("bob")), (DestroyVolume, Some("carl"))]),
+        (
+            Conversion::Grow { volume: volume("a", "bob"), addition: reserved(&[outer]) },
+            &[(ResizeVolume, Some("a"))],
+        ),
+        (Conversion::Shrink { volume: volume("a", "bob"), subtract }, &[(ResizeVolume, Some("a"))]),
+        (rereserve(&[outer], &[outer, inner]), &[(Reserve, Some("a/b"))]),
+        (rereserve(&[outer, inner], &[outer]), &[(Unreserve, Some("carl"))]),
+        (rereserve(&[outer], &[("b", "ann")]), &[(Unreserve, Some("bob")), (Reserve, Some("b"))]),
+        // Requests that change nothing still write to the log.
+        (rereserve(&[outer], &[outer]), &[(Reserve, None)]),
+        (Conversion::Destroy(Resources::default()), &[(Reserve, None)]),
+    ];
+    for (conversion, grants) in table {
+        needs(grants, |permissions| check_conversion(permissions, conversion));
+    }
+}
+
+#[test]
+fn only_administrators_reserve_and_create_under_another_principal() {
+    let conversions = |principal| {
+        [
+            Conversion::Reserve(list([reserved(&[("a", "ann")]), reserved(&[("b", principal)])])),
+            rereserve(&[("a", "carl")], &[("a", "carl"), ("a/b", principal)]),
+            Conversion::Create(list([volume("a", principal)])),
+        ]
+    };
+    let check = |caller: &Caller, conversion| check_command(caller, &State::new(), &convert(conversion));
+    let user = ann(&Permissions::all());
+    for (own, foreign) in conversions("ann").into_iter().zip(conversions("bob")) {
+        assert_eq!(check(&user, own), Ok(()));
+        assert_eq!(check(&admin(), foreign.clone()), Ok(()));
+        assert_eq!(check(&user, foreign), Err(Forbidden::OtherPrincipal("ann".to_owned())));
+    }
+}
+
+/// Asserts that a task with these fields needs exactly `grants`.
+#[track_caller]
+fn task_needs(grants: &[Grant], framework_user: &str, mut task: Value) {
+    (task["name"], task["task_id"], task["agent_id"]) =
+        (json!("t"), json!({"value": "t"}), json!({"value": "S1"}));
+    let task: TaskInfo = mesarch_mesos_api::json::decode(task.to_string().as_bytes()).expect("a task");
+    needs(grants, |permissions| check_task(permissions, framework_user, &task));
+}
+
+#[test]
+fn a_task_needs_the_acl_for_each_of_its_users_and_secrets() {
+    let [web, bob, root] = ["web", "bob", "root"].map(|user| (RunTask, Some(user)));
+    let executor = |command| json!({"executor_id": {"value": "e"}, "command": command});
+    task_needs(&[web], "web", json!({"command": {}}));
+    task_needs(&[root], "", json!({"command": {}}));
+    task_needs(&[web], "web", json!({"command": {"user": ""}}));
+    task_needs(&[bob], "web", json!({"command": {"user": "bob"}}));
+    task_needs(&[bob], "web", json!({"executor": executor(json!({"user": "bob"}))}));
+    task_needs(&[web, bob], "web", json!({"command": {"user": "bob"}, "executor": executor(json!({}))}));
+    task_needs(&[web, bob], "web", json!({"command": {}, "health_check": {"command": {"user": "bob"}}}));
+    task_needs(
+        &[web, bob],
+        "web",
+        json!({"command": {}, "check": {"command": {"command": {"user": "bob"}}}}),
+    );
+    let variables = ["a", "b"].map(|name| json!({"name": name, "secret": {"reference": {"name": name}}}));
+    let task = json!({"command": {"environment": {"variables": variables}}});
+    task_needs(&[web, (UseSecret, Some("a")), (UseSecret, Some("b"))], "web", task);
+}
+
+#[test]
+fn a_container_needs_the_acls_for_its_image_and_for_access_to_the_host() {
+    let (image, privileged) = ((UseImage, Some("app")), (RunPrivileged, None));
+    let mesos = json!({"image": {"type": "DOCKER", "docker": {"name": "app"}}});
+    let volumes = |key: &str, value| json!([{"mode": "RW", "container_path": "a", key: value}]);
+    let with_source = |source| json!({"type": "MESOS", "volumes": volumes("source", source)});
+    let with_limit = |kind| json!({"type": "MESOS", "rlimit_info": {"rlimits": [{"type": kind}]}});
+    let table: &[(Value, &[Grant])] = &[
+        (json!({"type": "MESOS", "mesos": mesos}), &[image]),
+        (
+            json!({"type": "MESOS", "mesos": mesos, "volumes": volumes("host_path", json!("b"))}),
+            &[image, privileged],
+        ),
+        (json!({"type": "MESOS", "volumes": volumes("host_path", json!("b"))}), &[]),
+        (json!({"type": "MESOS", "volumes": volumes("host_path", json!("/b"))}), &[privileged]),
+        (with_source(json!({"sandbox_path": {"path": "b"}})), &[]),
+        (with_source(json!({"host_path": {"path": "b"}})), &[privileged]),
+        (with_source(json!({"docker_volume": {"name": "b"}})), &[privileged]),
+        (with_limit("RLMT_NOFILE"), &[]),
+        (with_limit("RLMT_MEMLOCK"), &[privileged]),
+        (with_limit("RLMT_NICE"), &[privileged]),
+        (with_limit("RLMT_RTPRIO"), &[privileged]),
+        (json!({"type": "DOCKER"}), &[privileged]),
+        (json!({"type": "MESOS", "docker": {"image": "app"}}), &[image, privileged]),
+    ];
+    for (container, grants) in table {
+        let grants = [grants, &[(RunTask, Some("web"))][..]].concat();
+        task_needs(&grants, "web", json!({"container": container}));
+        task_needs(
+            &grants,
+            "web",
+            json!({"executor": {"executor_id": {"value": "e"}, "container": container}}),
+        );
+    }
+}
