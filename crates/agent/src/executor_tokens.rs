@@ -152,8 +152,18 @@ mod tests {
                 String::new(),
             ] {
                 assert_eq!(authenticate(&wrong), Err(TokenError::Invalid), "{wrong}");
+                assert!(!tokens.admits(Some(wrong.as_bytes())), "{wrong}");
             }
+            assert!(tokens.admits(Some(format!("Bearer {token}").as_bytes())));
         }
+    }
+
+    #[test]
+    fn a_call_without_a_token_is_refused_unless_tokens_are_optional() {
+        let [required, optional] =
+            [ExecutorAuth::Required, ExecutorAuth::Optional].map(|mode| ExecutorTokens::new([1; 16], mode));
+        assert_eq!((required.authenticate(None), required.admits(None)), (Err(TokenError::Missing), false));
+        assert_eq!((optional.authenticate(None), optional.admits(None)), (Ok(None), true));
     }
 
     #[test]

@@ -48,6 +48,20 @@ fn only_sandboxes_of(SandboxUser(user): SandboxUser) -> Permissions {
     Acls { permissive: false, lists }.permissions_of(None)
 }
 
+/// Identifies the callers for which the agent needs no master: the masters themselves, and its executors.
+fn local_caller(is_master: bool, header: Option<&[u8]>, tokens: &ExecutorTokens) -> Option<Caller> {
+    let Some(header) = header else { return is_master.then(|| Caller::admin(CallerKind::Master)) };
+    if let Some(user) = SandboxUser::parse(header).filter(|_| is_master) {
+        return Some(Caller::new(CallerKind::Master, Arc::new(only_sandboxes_of(user))));
+    }
+    tokens.verify(header).map(|container| Caller::new(CallerKind::Executor(container), Arc::default()))
+}
+
+fn is_password(header: &[u8]) -> bool {
+    matches!(Authorization::parse(header),
+        Some(Authorization::Secret { secret, .. }) if UserToken::parse(secret.expose()).is_none())
+}
+
 impl Authenticator {
     pub(crate) fn new(
         mode: SecurityMode,
@@ -71,27 +85,18 @@ impl Authenticator {
         header: Option<&[u8]>,
     ) -> Result<Arc<Caller>, AuthenticationError> {
         let identity = self.identity.as_ref().filter(|identity| identity.generation() > 0);
-        let is_master = || identity.is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master));
-        let Some(header) = header else {
-            return match is_master() {
-                true => Ok(Arc::new(Caller::admin(CallerKind::Master))),
-                false => self.anonymous(AuthenticationError::Missing),
-            };
-        };
-        if let Some(user) = SandboxUser::parse(header).filter(|_| is_master()) {
-            return Ok(Arc::new(Caller::new(CallerKind::Master, Arc::new(only_sandboxes_of(user)))));
+        let is_master = identity.is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master));
+        if let Some(caller) = local_caller(is_master, header, &self.tokens) {
+            return Ok(Arc::new(caller));
         }
-        if let Some(container) = self.tokens.verify(header) {
-            return Ok(Arc::new(Caller::new(CallerKind::Executor(container), Arc::default())));
-        }
+        let Some(header) = header else { return self.anonymous(AuthenticationError::Missing) };
         if identity.is_none() {
             return self.anonymous(AuthenticationError::Unavailable(
                 "this agent has not joined its cluster yet".to_owned(),
             ));
         }
         // Before the cache, which would otherwise confirm guessed passwords without a limit.
-        let is_password = matches!(Authorization::parse(header),
-            Some(Authorization::Secret { secret, .. }) if UserToken::parse(secret.expose()).is_none());
+        let is_password = is_password(header);
         if is_password && let Some(wait) = self.failures.wait(client.address, None, Instant::now()) {
             return Err(AuthenticationError::TooManyFailures(wait));
         }
@@ -167,5 +172,81 @@ impl Authenticator {
         let permissions = permissions
             .ok_or_else(|| AuthenticationError::Unavailable("cannot read the master's answer".to_owned()))?;
         Ok(Arc::new(Caller::new(CallerKind::User(reply.principal.into()), Arc::new(permissions))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_security::{Credential, Fingerprint, Peer};
+    use mesarch_types::cbor;
+
+    use super::*;
+    use crate::ExecutorAuth;
+
+    fn tokens(nonce: u8) -> ExecutorTokens {
+        ExecutorTokens::new([nonce; 16], ExecutorAuth::Required)
+    }
+
+    /// Returns the authenticator of an agent that has not joined a cluster.
+    fn authenticator(mode: SecurityMode) -> Arc<Authenticator> {
+        Authenticator::new(mode, None, tokens(1), watch::channel(Vec::new()).1, Tasks::default())
+    }
+
+    #[test]
+    fn only_a_master_needs_no_credential() {
+        assert!(local_caller(true, None, &tokens(1)).unwrap().is_admin);
+        assert!(local_caller(false, None, &tokens(1)).is_none());
+        assert!(local_caller(true, Some(b"Unknown scheme"), &tokens(1)).is_none());
+    }
+
+    #[test]
+    fn only_a_master_names_a_sandbox_user_and_then_may_do_nothing_else() {
+        let header = SandboxUser("ann".to_owned()).header();
+        assert!(local_caller(false, Some(header.as_bytes()), &tokens(1)).is_none());
+        let caller = local_caller(true, Some(header.as_bytes()), &tokens(1)).unwrap();
+        assert!(!caller.is_admin && !caller.permissions.allows(Action::AccessSandbox, Some("bob")));
+        let allowed = Action::ALL.iter().filter(|action| caller.permissions.allows(**action, Some("ann")));
+        assert_eq!(allowed.collect::<Vec<_>>(), [&Action::AccessSandbox]);
+    }
+
+    #[test]
+    fn an_executor_needs_a_token_of_this_agent_and_gets_no_permissions() {
+        let header = format!("Bearer {}", tokens(1).issue(&"c1".into()));
+        assert!(local_caller(false, Some(header.as_bytes()), &tokens(2)).is_none());
+        let caller = local_caller(false, Some(header.as_bytes()), &tokens(1)).unwrap();
+        assert_eq!((caller.kind, caller.permissions), (CallerKind::Executor("c1".into()), Arc::default()));
+    }
+
+    #[test]
+    fn only_passwords_count_as_guesses() {
+        let token = Credential::Token(UserToken::generate("ann"));
+        let password = Credential::new(Some("ann"), "s1").unwrap();
+        let headers = [password.header(None), token.header(None), token.header(Some(Fingerprint([1; 32])))];
+        assert_eq!(headers.map(|header| is_password(header.as_bytes())), [true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn strangers_are_refused_unless_security_is_optional() {
+        let client = Client { address: [127, 0, 0, 1].into(), peer: Peer::default() };
+        for (mode, is_served) in [(SecurityMode::Required, false), (SecurityMode::Optional, true)] {
+            let authenticator = authenticator(mode);
+            for header in [None, Some(&b"Bearer unknown"[..])] {
+                assert_eq!(authenticator.authenticate(&client, header).await.is_ok(), is_served, "{mode:?}");
+            }
+            // A master whose own security is optional reports a stranger as a caller without a principal.
+            let permissions = cbor::to_vec(&*Permissions::all()).into();
+            let reply = AuthenticateReply { principal: String::new(), permissions };
+            assert_eq!(authenticator.caller(reply).is_ok(), is_served, "{mode:?}");
+        }
+    }
+
+    #[test]
+    fn unreadable_permissions_admit_nobody() {
+        let caller = |permissions: Vec<u8>| {
+            let reply = AuthenticateReply { principal: "ann".to_owned(), permissions: permissions.into() };
+            authenticator(SecurityMode::Required).caller(reply)
+        };
+        assert_eq!(caller(cbor::to_vec(&Permissions::default())).unwrap().permissions, Arc::default());
+        assert!(matches!(caller(Vec::new()), Err(AuthenticationError::Unavailable(_))));
     }
 }

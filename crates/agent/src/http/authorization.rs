@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use mesarch_agent_core::{ExecutorSpec, FrameworkSpec, Run};
+use mesarch_agent_core::{FrameworkSpec, Run};
 use mesarch_http_server::CallerKind;
 use mesarch_node_api::request_parsing::{ErrorResponse, refuse};
 use mesarch_proto::mesos::v1::{
@@ -15,29 +15,27 @@ use mesarch_types::{
 };
 use prost::Message;
 
-use super::{context::HandlerContext, files};
+use super::{
+    context::HandlerContext,
+    files,
+    permissions::{self, Forbidden, LaunchTarget},
+};
 use crate::{sessions::Parent, snapshot::AgentSnapshot};
 
 /// The result of a check. The error has the status 403.
 pub(super) type Authorized = Result<(), ErrorResponse>;
 
-fn forbidden(reason: &str) -> Authorized {
-    Err(refuse(StatusCode::FORBIDDEN, reason))
+fn forbidden(reason: impl Into<Forbidden>) -> ErrorResponse {
+    refuse(StatusCode::FORBIDDEN, &reason.into().to_string())
 }
 
 impl HandlerContext {
     pub(super) fn check(&self, action: Action, object: Option<&str>) -> Authorized {
-        self.caller.permissions.check(action, object).or_else(|denied| forbidden(&denied.to_string()))
+        self.caller.permissions.check(action, object).map_err(forbidden)
     }
 
-    /// Rejects executors. Their tokens are only for calls about their own containers.
     pub(super) fn check_not_executor(&self) -> Authorized {
-        match self.caller.kind {
-            CallerKind::Executor(_) => {
-                forbidden("Not authorized: an executor may only manage its nested containers")
-            }
-            _ => Ok(()),
-        }
+        permissions::check_not_executor(&self.caller).map_err(forbidden)
     }
 
     /// Checks a valid call. Reads of the state are filtered instead, and [`HandlerContext::check_launch`] checks launches.
@@ -83,14 +81,10 @@ impl HandlerContext {
     /// Checks a call about a nested container. As in Mesos, the object is the user of the executor.
     pub(super) async fn check_container(&self, action: Action, id: &ContainerId) -> Authorized {
         let root = root_of(id);
-        match &self.caller.kind {
-            // The session may belong to an operator and run as another user.
-            CallerKind::Executor(_) if matches!(action, Action::AttachInput | Action::AttachOutput) => {
-                forbidden("Not authorized: an executor may not attach to sessions")
-            }
-            CallerKind::Executor(own) if own.as_str() == root => Ok(()),
-            _ => self.check_runs(action, |run| run.container.as_str() == root).await,
+        if permissions::is_own_container(&self.caller, action, root).map_err(forbidden)? {
+            return Ok(());
         }
+        self.check_runs(action, |run| run.container.as_str() == root).await
     }
 
     /// Checks the access to a file in a sandbox.
@@ -110,14 +104,9 @@ impl HandlerContext {
         }
         let snapshot = self.snapshot().await.ok_or_else(|| Box::new(self.no_snapshot()))?;
         let runs = snapshot.history.all_runs().filter(|known| is_meant(&known.run));
-        let users: Vec<String> = runs.map(|known| executor_user(&known.framework, &known.spec)).collect();
-        if users.is_empty() {
-            let list = action.list();
-            return forbidden(&format!(
-                "Not authorized: the container is unknown, and the ACL '{list}' does not allow all users"
-            ));
-        }
-        users.iter().try_for_each(|user| self.check(action, Some(user)))
+        let users: Vec<String> =
+            runs.map(|known| executor_user(&known.framework, &known.spec.info)).collect();
+        permissions::check_users(&self.caller, action, &users).map_err(forbidden)
     }
 
     /// Checks the start of a command in `parent`. `actions` are the lists for the parent's user and for the command's user.
@@ -127,22 +116,14 @@ impl HandlerContext {
         parent: &Parent,
         command: &CommandInfo,
     ) -> Authorized {
-        let (executor, task) = parent.users();
-        let user = command.user.as_deref().filter(|user| !user.is_empty()).unwrap_or(task);
-        let [executor, task, user] = [executor, task, user].map(effective_user);
-        if let CallerKind::Executor(own) = &self.caller.kind {
-            let is_allowed = *own == parent.run.container && user == executor && task == executor;
-            return if is_allowed {
-                Ok(())
-            } else {
-                forbidden("Not authorized: an executor may only use its own container and user")
-            };
+        let (container, (executor_user, task_user)) = (&parent.run.container, parent.users());
+        let target = LaunchTarget { container, executor_user, task_user };
+        let user = permissions::check_launch(&self.caller, actions, &target, command.user.as_deref())
+            .map_err(forbidden)?;
+        if !matches!(self.caller.kind, CallerKind::Executor(_)) {
+            let principal = self.caller.name();
+            tracing::info!(principal, %container, user, command = ?command.value(), "starting a command in the container of a task");
         }
-        self.check(actions[0], Some(executor))?;
-        self.check(actions[0], Some(task))?;
-        self.check(actions[1], Some(user))?;
-        let (principal, container) = (self.caller.name(), &parent.run.container);
-        tracing::info!(principal, %container, user, command = ?command.value(), "starting a command in the container of a task");
         Ok(())
     }
 }
@@ -159,8 +140,8 @@ fn framework_user(framework: &FrameworkSpec) -> String {
     effective_user(&FrameworkInfo::decode(framework.info.clone()).unwrap_or_default().user).to_owned()
 }
 
-fn executor_user(framework: &FrameworkSpec, executor: &ExecutorSpec) -> String {
-    let command = ExecutorInfo::decode(executor.info.clone()).unwrap_or_default().command;
+fn executor_user(framework: &FrameworkSpec, info: &Bytes) -> String {
+    let command = ExecutorInfo::decode(info.clone()).unwrap_or_default().command;
     named_user(command).unwrap_or_else(|| framework_user(framework))
 }
 
@@ -211,7 +192,7 @@ impl AgentSnapshot {
         };
         self.history.retain(
             |framework, executor| {
-                sees_framework(framework) && allows(of_run, executor_user(framework, executor))
+                sees_framework(framework) && allows(of_run, executor_user(framework, &executor.info))
             },
             |framework, task| sees_framework(framework) && allows(of_task, task_user(framework, task)),
         );
@@ -222,7 +203,7 @@ impl AgentSnapshot {
         durable.runs.retain(|key, run| {
             frameworks
                 .get(&key.framework)
-                .is_some_and(|it| allows(of_run, executor_user(&it.spec, &run.spec)))
+                .is_some_and(|it| allows(of_run, executor_user(&it.spec, &run.spec.info)))
         });
         let tasks = std::mem::take(&mut durable.tasks);
         let visible = tasks.iter().filter(|(key, task)| {
@@ -234,5 +215,46 @@ impl AgentSnapshot {
         let resources = &mut durable.resources;
         (resources.taken, resources.made) =
             (resources.taken.filter(is_visible), resources.made.filter(is_visible));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command(user: &str) -> Option<CommandInfo> {
+        Some(CommandInfo { user: Some(user.to_owned()), ..CommandInfo::default() })
+    }
+
+    #[test]
+    fn the_most_specific_user_is_the_object_of_the_acls() {
+        for ([of_task, of_executor, of_framework], expected) in [
+            (["ann", "bob", "carl"], ["ann", "bob"]),
+            (["", "bob", "carl"], ["bob", "bob"]),
+            (["", "", "carl"], ["carl", "carl"]),
+            (["", "", ""], ["root", "root"]),
+        ] {
+            let info = FrameworkInfo { user: of_framework.to_owned(), ..FrameworkInfo::default() };
+            let framework =
+                FrameworkSpec { id: "F".into(), info: info.encode_to_vec().into(), checkpoint: false };
+            let executor = ExecutorInfo { command: command(of_executor), ..ExecutorInfo::default() };
+            let executor_info = executor.encode_to_vec().into();
+            let task =
+                TaskInfo { command: command(of_task), executor: Some(executor), ..TaskInfo::default() };
+            let users = [
+                task_user(&framework, &task.encode_to_vec().into()),
+                executor_user(&framework, &executor_info),
+            ];
+            assert_eq!(users, expected);
+        }
+    }
+
+    #[test]
+    fn a_nested_container_belongs_to_its_outermost_parent() {
+        let nested = |value: &str, parent: Option<ContainerId>| ContainerId {
+            value: value.to_owned(),
+            parent: parent.map(Box::new),
+        };
+        assert_eq!(root_of(&nested("c", Some(nested("b", Some(nested("a", None)))))), "a");
     }
 }

@@ -9,6 +9,7 @@ mod files;
 mod grpc;
 mod metrics;
 mod operator;
+mod permissions;
 mod request_parsing;
 pub(crate) mod server;
 mod sessions;

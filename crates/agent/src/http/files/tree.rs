@@ -133,6 +133,22 @@ mod tests {
         assert_eq!(find(Path::new("/w/d"), None, "/frameworks/F/executors/e/runs/c"), None);
     }
 
+    #[test]
+    fn a_sandbox_belongs_only_to_its_own_run() {
+        let run = Run { framework: "F".into(), executor: "e".into(), container: "c".into() };
+        for (runs, container, expect) in [
+            ("slaves/S1/frameworks/F/executors/e/runs", "c", true),
+            ("slaves/S1/frameworks/F/executors/e/runs", "latest", true),
+            ("slaves/S1/frameworks/F/executors/e/runs", "other", false),
+            ("slaves/S1/frameworks/F/executors/other/runs", "latest", false),
+            ("slaves/S1/frameworks/other/executors/e/runs", "c", false),
+            ("slaves/S0/frameworks/F/executors/e/runs", "c", false),
+        ] {
+            let sandbox = place(runs, container, "").expect("a sandbox");
+            assert_eq!(sandbox.may_be_of(Some(&"S1".into()), &run), expect, "{sandbox:?}");
+        }
+    }
+
     /// Returns the content of a file, or the error number.
     fn shown(work_dir: &Path, path: &str) -> Result<String, Option<i32>> {
         let place = find(work_dir, Some(&"S1".into()), path).expect("a place");
