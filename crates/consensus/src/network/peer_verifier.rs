@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use mesarch_proto::raft as pb;
 use mesarch_storage::restore::TERMS_SKIPPED;
-use mesarch_storage::{DataDir, DiskId};
+use mesarch_storage::{DataDir, DiskId, Identity};
 use mesarch_types::{ClusterId, NodeId};
 use parking_lot::Mutex;
 use prost::Message;
@@ -66,6 +66,39 @@ struct PeerHeader {
     to_disk: Option<DiskId>,
 }
 
+/// Checks of a header against the identity of the receiving node.
+impl PeerHeader {
+    fn check_target(&self, own: &Identity) -> Result<(), Refusal> {
+        let this = own.node.0;
+        if self.to == this { Ok(()) } else { Err(Refusal::OtherNode { meant: self.to, this }) }
+    }
+
+    fn check_cluster(&self, own: &Identity) -> Result<(), Refusal> {
+        let ours = own.cluster.ok_or(Refusal::NoCluster)?;
+        if self.cluster != ours {
+            return Err(Refusal::OtherCluster { theirs: self.cluster, ours });
+        }
+        if self.incarnation != own.incarnation {
+            return Err(Refusal::OtherIncarnation { theirs: self.incarnation, ours: own.incarnation });
+        }
+        Ok(())
+    }
+
+    fn check_member(&self, own: &Identity, members: &[u64]) -> Result<(), Refusal> {
+        let knows_disk = self.to_disk == Some(own.disk);
+        let is_member = members.is_empty() || members.contains(&self.from) || knows_disk;
+        // No disk id is stored for this node itself, so a stranger could use its node id with any disk.
+        if is_member && self.from != self.to { Ok(()) } else { Err(Refusal::NotMember { node: self.from }) }
+    }
+
+    fn check_own_disk(&self, own: &Identity) -> Result<(), Refusal> {
+        match self.to_disk {
+            Some(disk) if disk != own.disk => Err(Refusal::NewDisk { node: self.to }),
+            _ => Ok(()),
+        }
+    }
+}
+
 /// Minimum time between two log messages about the same refusal.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of refusals whose last message is remembered.
@@ -108,18 +141,18 @@ impl PeerVerifier {
         let verifier = self.clone();
         let checked = run_blocking(move || {
             let claim = claim?;
-            verifier.check_target(&claim)?;
+            claim.check_target(&verifier.dir.identity())?;
             if verifier.dir.identity().cluster.is_none() {
-                verifier.check_own_disk(&claim)?;
+                claim.check_own_disk(&verifier.dir.identity())?;
                 let adopted = verifier.dir.adopt(claim.cluster, claim.incarnation);
                 adopted.map_err(|error| Refusal::Disk(error.to_string()))?;
                 *verifier.obstacle.lock() = None;
             }
-            verifier.check_cluster(&claim)?;
-            verifier.check_member(&claim, &members)?;
+            claim.check_cluster(&verifier.dir.identity())?;
+            claim.check_member(&verifier.dir.identity(), &members)?;
             verifier.check_disk(&claim)?;
             // This check comes last, because its failure tells the operator to replace this master.
-            verifier.check_own_disk(&claim)?;
+            claim.check_own_disk(&verifier.dir.identity())?;
             Ok(claim.from)
         });
         let checked: Result<u64, Refusal> =
@@ -142,10 +175,10 @@ impl PeerVerifier {
             if claim.from != from {
                 return Err(Refusal::OtherNode { meant: from, this: claim.from });
             }
-            verifier.check_target(&claim)?;
-            verifier.check_cluster(&claim)?;
+            claim.check_target(&verifier.dir.identity())?;
+            claim.check_cluster(&verifier.dir.identity())?;
             verifier.check_disk(&claim)?;
-            verifier.check_own_disk(&claim)
+            claim.check_own_disk(&verifier.dir.identity())
         });
         let checked = checked.await.map_err(|error| Refusal::Disk(error.to_string()))?;
         checked.inspect_err(|refusal| self.note(refusal))
@@ -195,29 +228,6 @@ impl PeerVerifier {
         Ok(())
     }
 
-    fn check_target(&self, claim: &PeerHeader) -> Result<(), Refusal> {
-        let this = self.dir.identity().node.0;
-        if claim.to == this { Ok(()) } else { Err(Refusal::OtherNode { meant: claim.to, this }) }
-    }
-
-    fn check_own_disk(&self, claim: &PeerHeader) -> Result<(), Refusal> {
-        match claim.to_disk {
-            Some(disk) if disk != self.dir.identity().disk => Err(Refusal::NewDisk { node: claim.to }),
-            _ => Ok(()),
-        }
-    }
-
-    fn check_member(&self, claim: &PeerHeader, members: &[u64]) -> Result<(), Refusal> {
-        let knows_disk = claim.to_disk == Some(self.dir.identity().disk);
-        let is_member = members.is_empty() || members.contains(&claim.from) || knows_disk;
-        // No disk id is stored for this node itself, so a stranger could use its node id with any disk.
-        if is_member && claim.from != claim.to {
-            Ok(())
-        } else {
-            Err(Refusal::NotMember { node: claim.from })
-        }
-    }
-
     /// Counts a refusal, and logs it unless the same one was logged recently.
     fn note(&self, refusal: &Refusal) {
         metrics::counter!(REFUSED_PEERS).increment(1);
@@ -235,18 +245,6 @@ impl PeerVerifier {
             _ => tracing::warn!(refusal = %text, "rejected a message of a master"),
         }
         noted.insert(text, now);
-    }
-
-    fn check_cluster(&self, claim: &PeerHeader) -> Result<(), Refusal> {
-        let identity = self.dir.identity();
-        let ours = identity.cluster.ok_or(Refusal::NoCluster)?;
-        if claim.cluster != ours {
-            return Err(Refusal::OtherCluster { theirs: claim.cluster, ours });
-        }
-        if claim.incarnation != identity.incarnation {
-            return Err(Refusal::OtherIncarnation { theirs: claim.incarnation, ours: identity.incarnation });
-        }
-        Ok(())
     }
 
     fn check_disk(&self, claim: &PeerHeader) -> Result<(), Refusal> {
@@ -345,5 +343,58 @@ mod tests {
         new.verifier.learn_disks(leader.verifier.disks()).await.unwrap();
         assert!(send(&empty, 3, &new).await.unwrap_err().message().contains("needs a new node id"));
         assert_eq!(send(&lost, 3, &new).await.unwrap(), 2);
+    }
+
+    /// Returns a valid header from node 2 to `receiver`, which is node 1, after `change` has edited it.
+    fn header_for(receiver: &Node, change: impl FnOnce(&mut pb::Header)) -> MetadataMap {
+        let own = receiver.dir.identity();
+        let mut header = pb::Header {
+            cluster: own.cluster.unwrap().0.to_vec().into(),
+            incarnation: own.incarnation,
+            from: 2,
+            to: 1,
+            disk: vec![2; 16].into(),
+            to_disk: Default::default(),
+        };
+        change(&mut header);
+        let mut metadata = MetadataMap::new();
+        metadata.insert_bin(KEY, MetadataValue::from_bytes(&header.encode_to_vec()));
+        metadata
+    }
+
+    #[tokio::test]
+    async fn each_wrong_field_is_refused_in_requests_and_in_replies() {
+        let receiver = bootstrapped(1);
+        let valid = header_for(&receiver, |_| {});
+        assert_eq!(receiver.verifier.admit(&valid, vec![1, 2]).await.unwrap(), 2);
+        assert_eq!(receiver.verifier.check_reply(2, &valid).await, Ok(()));
+        assert!(matches!(receiver.verifier.check_reply(3, &valid).await, Err(Refusal::OtherNode { .. })));
+        for (header, reason) in [
+            (header_for(&receiver, |header| header.cluster = vec![9; 16].into()), "belongs to cluster"),
+            (header_for(&receiver, |header| header.incarnation += 1), "belongs to incarnation"),
+            (header_for(&receiver, |header| header.to = 3), "is for node 3"),
+            (header_for(&receiver, |header| header.disk = vec![9; 16].into()), "returned with another disk"),
+            (header_for(&receiver, |header| header.to_disk = vec![9; 16].into()), "another data directory"),
+            (header_for(&receiver, |header| header.disk.clear()), "no valid header"),
+        ] {
+            let of_request = receiver.verifier.admit(&header, vec![1, 2]).await.unwrap_err();
+            let of_reply = receiver.verifier.check_reply(2, &header).await.unwrap_err();
+            assert!(of_request.message().contains(reason), "{of_request}");
+            assert!(of_reply.to_string().contains(reason), "{of_reply}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_sender_must_be_a_member_or_know_the_disk_of_the_receiver() {
+        let receiver = bootstrapped(1);
+        let disk = receiver.dir.identity().disk.0.to_vec();
+        for (header, members, is_admitted) in [
+            (header_for(&receiver, |_| {}), vec![1, 2], true),
+            (header_for(&receiver, |_| {}), vec![1, 3], false),
+            (header_for(&receiver, |header| header.to_disk = disk.into()), vec![1, 3], true),
+            (header_for(&receiver, |header| header.from = 1), vec![1, 2], false),
+        ] {
+            assert_eq!(receiver.verifier.admit(&header, members).await.is_ok(), is_admitted);
+        }
     }
 }
