@@ -158,3 +158,37 @@ impl Config {
         Ok(Access::new(&trust, self.secret.as_ref().map(credential).transpose()?))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mesarch_security::{Authority, UserToken};
+
+    use super::*;
+
+    #[test]
+    fn a_secret_needs_a_valid_ca_and_a_password_needs_its_user() {
+        let authority = Authority::generate().unwrap();
+        let valid = Config {
+            ca: Some(authority.certify(&authority).unwrap()),
+            secret: Some(UserToken::generate("ann").text().clone()),
+            ..Config::default()
+        };
+        assert!(valid.access().unwrap().uses_tls());
+        assert!(matches!(Config { ca: None, ..valid.clone() }.access(), Err(ResolveError::NoCa)));
+        for ca in ["-----BEGIN nothing", "/no/such/file"] {
+            let config = Config { ca: Some(ca.to_owned()), ..valid.clone() };
+            assert!(matches!(config.access(), Err(ResolveError::Config { .. })), "{ca}");
+        }
+        assert!(matches!(Config { secret: Some("s1".into()), ..valid }.access(), Err(ResolveError::NoUser)));
+    }
+
+    #[test]
+    fn a_context_does_not_inherit_the_secret() {
+        let dir = tempfile::tempdir().unwrap();
+        let main = dir.path().join("config.toml");
+        std::fs::write(&main, "secret = 's1'\nca = 'ca.pem'\ncontexts.other = 'other.toml'").unwrap();
+        std::fs::write(dir.path().join("other.toml"), "master = 'm1'").unwrap();
+        let other = Config::read(&main).unwrap().of_context("other").unwrap();
+        assert_eq!((other.master.as_deref(), other.secret, other.ca), (Some("m1"), None, None));
+    }
+}

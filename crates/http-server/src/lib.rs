@@ -23,6 +23,8 @@
 //! - On shutdown, [`serve`] returns within [`Limits::drain_wait`]. Requests that need more time are aborted.
 
 mod admission;
+#[cfg(test)]
+mod admission_test;
 mod body;
 mod byte_budget;
 mod bytes_codec;

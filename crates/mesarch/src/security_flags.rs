@@ -85,3 +85,41 @@ pub(crate) fn warning(mode: &str) -> Option<&'static str> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEFAULT: Security = Security {
+        join: None,
+        insecure: false,
+        accept_insecure: false,
+        plain_http: false,
+        tls_cert: None,
+        tls_key: None,
+    };
+
+    #[test]
+    fn only_their_own_flags_weaken_security() {
+        assert_eq!(DEFAULT.mode(), SecurityMode::Required);
+        assert_eq!(Security { plain_http: true, ..DEFAULT }.mode(), SecurityMode::Required);
+        assert_eq!(Security { accept_insecure: true, ..DEFAULT }.mode(), SecurityMode::Optional);
+        assert_eq!(Security { insecure: true, ..DEFAULT }.mode(), SecurityMode::Off);
+        assert!(!DEFAULT.apply_to(PortOptions::default()).plain_http);
+    }
+
+    #[test]
+    fn conflicting_flags_and_damaged_tokens_are_refused() {
+        let keys = Path::new("/no/such/folder");
+        assert_eq!(Security { insecure: true, ..DEFAULT }.token(keys).unwrap(), None);
+        for (flags, reason) in [
+            (Security { insecure: true, accept_insecure: true, ..DEFAULT }, "cannot be used with"),
+            (Security { insecure: true, tls_cert: Some("a.pem".into()), ..DEFAULT }, "cannot be used with"),
+            (Security { join: Some("agent.hidden".to_owned()), ..DEFAULT }, "not a complete join token"),
+            (Security { join: Some("file:///no/such/file".to_owned()), ..DEFAULT }, "--join"),
+        ] {
+            let error = flags.token(keys).unwrap_err().to_string();
+            assert!(error.contains(reason) && !error.contains("hidden"), "{error}");
+        }
+    }
+}

@@ -132,3 +132,18 @@ fn host(name: &str) -> Option<SanType> {
     let is_valid = DnsName::try_from(name.as_str()).is_ok() && !name.ends_with("mesarch.invalid");
     name.try_into().ok().filter(|_| is_valid).map(SanType::DnsName)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_host_names_and_addresses_are_certified() {
+        for name in ["m1.example.org", "10.0.0.1", "[::1]"] {
+            assert!(host(name).is_some(), "{name}");
+        }
+        for name in ["*.example.org", "master.mesarch.invalid", "MASTER.Mesarch.invalid."] {
+            assert!(host(name).is_none(), "{name}");
+        }
+    }
+}

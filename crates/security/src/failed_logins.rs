@@ -72,5 +72,6 @@ mod tests {
         assert_eq!(failures.wait(neighbor, None, now), Some(INTERVAL));
         assert_eq!((failures.wait(other, None, now), failures.wait(address, Some("bob"), now)), (None, None));
         assert_eq!(failures.wait(address, None, now + INTERVAL), None);
+        assert_eq!(failures.wait("2001:db8:0:1::1".parse().unwrap(), None, now), None);
     }
 }

@@ -122,6 +122,15 @@ mod tests {
         }
     }
 
+    /// The nonce is constant, so the IV must give each content its own key.
+    #[test]
+    fn other_data_or_another_purpose_gets_another_iv() {
+        let key = SealingKey::generate();
+        let iv = |purpose, data| key.seal(purpose, data)[..IV_BYTES].to_vec();
+        assert_ne!(iv("a", b"1"), iv("a", b"2"));
+        assert_ne!(iv("a", b"1"), iv("b", b"1"));
+    }
+
     #[test]
     fn only_the_owner_can_read_the_file() {
         let dir = tempfile::tempdir().unwrap();
@@ -130,5 +139,13 @@ mod tests {
         key.write(&path).unwrap();
         assert_eq!(SealingKey::read(&path).unwrap(), Some(key));
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn a_file_with_the_public_key_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.key");
+        SealingKey::PUBLIC.write(&path).unwrap();
+        assert!(SealingKey::read(&path).is_err());
     }
 }

@@ -210,10 +210,83 @@ impl ClientCertVerifier for AnyClient {
 
 #[cfg(test)]
 mod tests {
-    use rustls::{HandshakeKind, NamedGroup};
-    use tokio_rustls::TlsConnector;
+    use rustls::{HandshakeKind, NamedGroup, ServerConfig, pki_types::PrivatePkcs8KeyDer, version::TLS12};
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-    use crate::{Authority, Certificates, Identity, MachineRole::Master, identity::server_name};
+    use super::*;
+    use crate::{
+        Authority, Certificates, Identity, MachineRole::Master, Peer, authority::machine_parameters,
+        identity::server_name, key::generate_key,
+    };
+
+    /// Returns a certificate of a master with its key, and the same certificate with another key.
+    fn owner_and_thief(authority: &Authority) -> [CertifiedKey; 2] {
+        let keys = [generate_key().unwrap(), generate_key().unwrap()];
+        let self_signed = machine_parameters(Master, &[]).self_signed(&keys[0]).unwrap();
+        let issued = authority.issue(Master, &Peer::with_chain(&[self_signed.der().clone()]), &[]).unwrap();
+        keys.map(|key| {
+            let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
+            CertifiedKey::new(
+                certificates(&issued).unwrap(),
+                provider().key_provider.load_private_key(key).unwrap(),
+            )
+        })
+    }
+
+    fn trust_in(authority: &Authority) -> Trust {
+        Trust::from_pem(&authority.certify(authority).unwrap()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_server_needs_the_key_of_its_certificate() {
+        let authority = Authority::generate().unwrap();
+        for (key, is_accepted) in owner_and_thief(&authority).into_iter().zip([true, false]) {
+            let server = ServerConfig::builder_with_details(provider(), Arc::new(FixedTime))
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+            let (near, far) = tokio::io::duplex(1 << 16);
+            let client = TlsConnector::from(trust_in(&authority).client_config(None));
+            let accept = TlsAcceptor::from(Arc::new(server)).accept(far);
+            let (connected, _) = tokio::join!(client.connect(server_name(Master), near), accept);
+            assert_eq!(connected.is_ok(), is_accepted);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_needs_the_key_of_its_certificate() {
+        let (authority, master) = (Authority::generate().unwrap(), Identity::in_memory(Master).unwrap());
+        let chain = authority.issue(Master, &master.as_peer(), &[]).unwrap();
+        let roots = authority.certify(&authority).unwrap();
+        master.install(&Certificates { generation: 1, chain, roots }).unwrap();
+        for version in [&TLS12, &TLS13] {
+            for (key, is_accepted) in owner_and_thief(&authority).into_iter().zip([true, false]) {
+                let client = ClientConfig::builder_with_details(provider(), Arc::new(FixedTime))
+                    .with_protocol_versions(&[version])
+                    .unwrap()
+                    .dangerous()
+                    .with_custom_certificate_verifier(Arc::new(trust_in(&authority)))
+                    .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+                let (near, far) = tokio::io::duplex(1 << 16);
+                let connect = TlsConnector::from(Arc::new(client)).connect(server_name(Master), near);
+                let (_connected, accepted) = tokio::join!(connect, master.accept(far));
+                let is_master = accepted.is_ok_and(|(_, peer)| master.has_certified(&peer, Master));
+                assert_eq!(is_master, is_accepted, "{version:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_client_may_send_five_intermediate_certificates() {
+        let certificate = CertificateDer::from(Vec::new());
+        let is_accepted = |count| {
+            AnyClient
+                .verify_client_cert(&certificate, &vec![certificate.clone(); count], VERIFICATION_TIME)
+                .is_ok()
+        };
+        assert_eq!([0, 5, 6].map(is_accepted), [true, true, false]);
+    }
 
     #[tokio::test]
     async fn a_handshake_takes_one_round_trip_and_a_fast_group() {

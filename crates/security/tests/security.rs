@@ -127,6 +127,14 @@ async fn old_clients_follow_rotations_and_old_machines_lose_their_role() {
 }
 
 #[test]
+fn certificates_of_the_same_generation_replace_the_present_ones() {
+    let (first, second) = (Ca::new(), Ca::new());
+    let master = first.machine(Master);
+    second.certify(&master, Master, &[]);
+    assert!(master.has_certified(&second.machine(Master).as_peer(), Master));
+}
+
+#[test]
 fn an_identity_survives_a_restart() {
     let (ca, dir) = (Ca::new().rotated(), tempfile::tempdir().unwrap());
     let before = Identity::open(dir.path(), Agent).unwrap();

@@ -1,6 +1,6 @@
 //! Compares the decisions of ACLs with a model that follows the description of Mesos' local authorizer.
 
-use mesarch_types::acl::{Acls, Action, Entity, Rule};
+use mesarch_types::acl::{Acls, Action, Entity, Permissions, Rule, effective_user};
 use proptest::prelude::*;
 
 const PRINCIPALS: [&str; 3] = ["alice", "bob", "carol"];
@@ -60,6 +60,18 @@ fn rules() -> impl Strategy<Value = Vec<Rule>> {
     prop::collection::vec(rule.prop_map(|(principals, objects)| Rule { principals, objects }), 0..6)
 }
 
+#[test]
+fn only_the_permissions_of_administrators_allow_everything() {
+    for action in Action::ALL {
+        assert!(Permissions::all().allows_all(*action) && !Permissions::default().allows(*action, None));
+    }
+}
+
+#[test]
+fn a_task_without_a_user_counts_as_root() {
+    assert_eq!(["", "ann"].map(effective_user), ["root", "ann"]);
+}
+
 proptest! {
     #[test]
     fn decisions_agree_with_the_model(permissive: bool, of_roles in rules(), of_users in rules()) {
@@ -71,6 +83,7 @@ proptest! {
                 for object in ROLES.map(Some).into_iter().chain([None, Some("a/%")]) {
                     let (rule, decision) = model(&acls, principal, action, object);
                     prop_assert_eq!(permissions.allows(action, object), decision, "{:?} {:?}", principal, object);
+                    prop_assert_eq!(permissions.check(action, object).is_ok(), decision);
                     prop_assert_eq!(acls.deciding_rule(principal, action, object), rule);
                     prop_assert!(decision || !permissions.allows_all(action));
                 }

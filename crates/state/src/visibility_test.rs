@@ -1,0 +1,94 @@
+//! Tests that each ACL for reads hides its objects, and only these.
+
+use mesarch_proto::mesos::v1::{CommandInfo, ExecutorInfo, TaskInfo};
+use mesarch_types::{
+    Quantities, Quota, Weight,
+    acl::{Acls, Action, Entity, Permissions, Rule},
+};
+use prost::Message;
+
+use crate::{
+    Command, State, Viewer,
+    command::{AgentSpec, RegisterAgent, SecurityChange, SetQuota, SetWeights, TaskSpec},
+    testing::*,
+};
+
+/// Returns permissions that allow everything except this action for this object.
+fn without(action: Action, object: &str) -> Permissions {
+    let rule = Rule { principals: Entity::None, objects: Entity::Some([object.to_owned()].into()) };
+    Acls { permissive: true, lists: [(action.list().to_owned(), vec![rule])].into() }.permissions_of(None)
+}
+
+fn command(user: &str) -> Option<CommandInfo> {
+    Some(CommandInfo { user: Some(user.to_owned()), ..CommandInfo::default() })
+}
+
+/// Returns a state with a framework of the Unix user `user`. Its tasks are named after the users as which they run.
+fn state() -> State {
+    let mut world = World::new();
+    let (agent, framework) = (world.agent(1), world.framework());
+    for (id, user) in [("user", ""), ("ann", "ann")] {
+        let info = TaskInfo { command: command(user), ..TaskInfo::default() }.encode_to_vec().into();
+        world.launch(&framework, &agent, &TaskSpec { info, ..task(id, "cpus:0.1;mem:32") });
+    }
+    let mut of_bob = task_with_executor("bob", "e");
+    of_bob.executor.as_mut().expect("the task has one").info =
+        ExecutorInfo { command: command("bob"), ..ExecutorInfo::default() }.encode_to_vec().into();
+    world.launch(&framework, &agent, &of_bob);
+    world.offer(&framework, &agent, "cpus:0.1;mem:32");
+    let spec = AgentSpec { total: resources("cpus:1;cpus(eng):1"), ..agent_spec() };
+    world.apply(Command::RegisterAgent(RegisterAgent { nonce: [2; 16], spec, link: link(2) }));
+    world.apply(Command::SetWeights(SetWeights {
+        weights: vec![(role(), Weight::from_f64(2.0).expect("valid"))],
+    }));
+    let quota = Quota::stored(role(), &Quantities::default(), resources("cpus:100").quantities());
+    world.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+    world.apply(Command::Secure(SecurityChange::SetSecret("s".to_owned(), Default::default())));
+    world.state
+}
+
+/// Lists the kinds of objects in a state, and the ids of its tasks.
+fn content(state: &State) -> Vec<String> {
+    let is_reserved = |resource: &mesarch_types::Resource| resource.reserved_role().is_some();
+    let kinds = [
+        ("framework", !state.frameworks.is_empty()),
+        ("offer", !state.offers.is_empty()),
+        ("executor", !state.executors.is_empty()),
+        ("weight", !state.sharing.weights.is_empty()),
+        ("quota", !state.sharing.quotas.is_empty()),
+        ("reservation", state.agents.values().any(|agent| agent.spec.total.iter().any(is_reserved))),
+        ("allocation", state.agents.values().any(|agent| !agent.ledger.used.is_empty())),
+        ("secret", !state.security.secrets.is_empty()),
+    ];
+    let tasks: Vec<_> = state.tasks().map(|task| &task.spec.id).collect();
+    assert_eq!(state.frameworks().flat_map(|framework| &framework.tasks).collect::<Vec<_>>(), tasks);
+    let kinds = kinds.into_iter().filter(|(_, exists)| *exists).map(|(kind, _)| kind.to_owned());
+    kinds.chain(tasks.into_iter().map(ToString::to_string)).collect()
+}
+
+#[test]
+fn each_acl_hides_its_objects_and_no_others() {
+    let state = state();
+    for (action, object, expected) in [
+        (Action::ViewFramework, "other", ""),
+        (Action::ViewFramework, "user", "framework offer executor ann bob user"),
+        (Action::ViewTask, "user", "user"),
+        (Action::ViewTask, "ann", "ann"),
+        (Action::ViewTask, "bob", "bob"),
+        (Action::ViewExecutor, "user", ""),
+        (Action::ViewExecutor, "bob", "executor"),
+        (Action::ViewRole, "eng", "weight reservation allocation"),
+        (Action::GetQuota, "eng", "quota"),
+    ] {
+        let permissions = without(action, object);
+        assert!(!Viewer(&permissions).sees_all());
+        let visible = content(&Viewer(&permissions).restrict(&state));
+        let mut hidden = content(&state);
+        hidden.retain(|name| !visible.contains(name));
+        // No copy has the security settings.
+        let secret = hidden.iter().position(|name| name == "secret").expect("the secret is hidden");
+        hidden.remove(secret);
+        assert_eq!(hidden.join(" "), expected, "{action:?} {object}");
+    }
+    assert!(Viewer(&without(Action::RunTask, "root")).sees_all());
+}
