@@ -2,6 +2,7 @@
 
 mod backups;
 mod bootstrap;
+mod credentials;
 mod joining;
 mod machines;
 mod matrix;

@@ -1,0 +1,163 @@
+//! Credentials that are wrong in one respect, sent to real servers. These tests show that each decision is connected to its
+//! request; the unit tests of the decision have its other cases.
+//!
+//! | credential | test |
+//! |---|---|
+//! | join token, pinned CA, key of an agent, proof, password | this module |
+//! | token of a user | `permissions`, for every call |
+//! | certificate of a master | this module for the APIs, `machines` for the Raft port, `web_ui::permissions` for sandboxes |
+//! | token of an executor | `permissions`, and `executor_api` in the tests of the agent |
+
+use anyhow::{Context, Result, ensure};
+use mesarch_client::{MachineRole, join};
+use mesarch_proto::link::{FromAgent, Register, agent_link_client::AgentLinkClient, from_agent::Kind};
+use mesarch_proto::mesos::v1::AgentInfo;
+use mesarch_proto::security::{
+    AuthenticateRequest, JoinRequest, join_request::Machine, machines_client::MachinesClient,
+};
+use mesarch_security::{
+    Connector, Credential, Fingerprint, Identity, JoinToken, SecurityMode, Trust, UserToken,
+};
+use mesarch_testkit::{Cluster, DEADLINE, Node, RawHttp};
+use prost::Message;
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{
+    Code,
+    codegen::tokio_stream::{self, StreamExt},
+};
+
+use super::{administer, administer_with, secure};
+
+const NONCE: [u8; 16] = [1; 16];
+
+fn join_request(machine: Machine) -> JoinRequest {
+    JoinRequest { names: vec!["127.0.0.1".to_owned()], machine: Some(machine), ..JoinRequest::default() }
+}
+
+async fn join_tokens() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    for (role, machine) in [
+        (MachineRole::Agent, Machine::AgentNonce(NONCE.to_vec().into())),
+        (MachineRole::Master, Machine::MasterNode(2)),
+    ] {
+        let token: JoinToken =
+            administer(&cluster, &["token", "create", &role.to_string()]).await?.parse()?;
+        let (identity, request) = (Identity::in_memory(role)?, join_request(machine));
+        let join = async |token| timeout(DEADLINE, join::join(&identity, &token, &[], request.clone())).await;
+        let mut wrong = vec![(JoinToken { secret: "wrong".into(), ..token.clone() }, "join token")];
+        // This refusal takes five seconds, and both roles share its code.
+        if role == MachineRole::Agent {
+            wrong.push((JoinToken { ca: Fingerprint([1; 32]), ..token.clone() }, "another cluster"));
+        }
+        for (token, reason) in wrong {
+            let refusal =
+                join(token).await?.err().with_context(|| format!("{role}: no refusal with {reason:?}"))?;
+            ensure!(refusal.0.contains(reason), "{refusal}");
+        }
+        let reply = join(token).await??;
+        ensure!(
+            reply.cluster_key.is_empty() == (role == MachineRole::Agent),
+            "only masters get the cluster key"
+        );
+    }
+    Ok(())
+}
+
+async fn channel(cluster: &Cluster, connector: &Connector) -> Result<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.masters[0].address))?;
+    Ok(endpoint.connect_with_connector(connector.clone()).await?)
+}
+
+/// Registers an agent. Returns the code of the refusal, or `Ok` if the leader sends a message.
+async fn register(channel: Channel, nonce: [u8; 16]) -> Result<Code> {
+    let info = AgentInfo { hostname: "host".to_owned(), ..AgentInfo::default() }.encode_to_vec().into();
+    let register = Register { nonce: nonce.to_vec().into(), info, ..Register::default() };
+    let messages =
+        tokio_stream::once(FromAgent { kind: Some(Kind::Register(register)) }).chain(tokio_stream::pending());
+    let first = async { AgentLinkClient::new(channel).connect(messages).await?.into_inner().message().await };
+    Ok(timeout(DEADLINE, first).await?.map_or_else(|status| status.code(), |_| Code::Ok))
+}
+
+async fn agent_keys() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let token: JoinToken = administer(&cluster, &["token", "create", "agent"]).await?.parse()?;
+    let (joined, stranger) =
+        (Identity::in_memory(MachineRole::Agent)?, Identity::in_memory(MachineRole::Agent)?);
+    join::join(&joined, &token, &[], join_request(Machine::AgentNonce(NONCE.to_vec().into()))).await?;
+    let connect =
+        async |identity| channel(&cluster, &Connector::joining(identity, Trust::pinned(token.ca))).await;
+    let (joined, stranger) = (connect(&joined).await?, connect(&stranger).await?);
+    for (channel, nonce, expected) in [
+        (&stranger, NONCE, Code::Unauthenticated),
+        (&joined, [2; 16], Code::Unauthenticated),
+        (&joined, NONCE, Code::Ok),
+    ] {
+        let code = register(channel.clone(), nonce).await?;
+        ensure!(code == expected, "{code:?} instead of {expected:?} for the nonce {nonce:?}");
+    }
+    // Only agents may have the masters check the credentials of users.
+    let header = cluster.access().credential().context("the administrator has a token")?.header(None);
+    let request = AuthenticateRequest { authorization: header.as_bytes().to_vec().into() };
+    MachinesClient::new(joined).authenticate(request.clone()).await?;
+    let refused = MachinesClient::new(stranger).authenticate(request).await.map_err(|status| status.code());
+    ensure!(refused.as_ref().err() == Some(&Code::PermissionDenied), "{refused:?}");
+    Ok(())
+}
+
+/// Returns the status of a request that every user may send.
+async fn status(connector: &Connector, node: &Node, authorization: Option<&str>) -> Result<u16> {
+    let header = authorization.map(|value| format!("Authorization: {value}"));
+    let mut http = RawHttp::connect_with(connector, &node.address.to_string()).await?;
+    Ok(http.request("GET", "/state", header.as_deref().as_slice(), b"").await?.status)
+}
+
+async fn callers() -> Result<()> {
+    let cluster = Cluster::start(1, 1, secure()).await?;
+    let master = (&cluster.masters[0], MachineRole::Master);
+    let agent = (&cluster.agents[0], MachineRole::Agent);
+    let master_keys = Identity::open(&cluster.data_dir(0).join("security"), MachineRole::Master)?;
+    let agent_keys = Identity::open(&cluster.work_dir(0).join("security"), MachineRole::Agent)?;
+    let token = UserToken::parse(&administer(&cluster, &["user", "add", "ann"]).await?).context("a token")?;
+    administer_with(&cluster, &["user", "import"], "bob s1\n").await?;
+
+    let (ann, forger) = (Credential::Token(token), Credential::Token(UserToken::generate("ann")));
+    let password = |text: &str| Credential::Password { user: "bob".to_owned(), password: text.into() };
+    let (this_agent, other_agent) = (Some(agent_keys.fingerprint()), Some(Fingerprint([1; 32])));
+    for (case, (node, role), header, expected) in [
+        ("proof", agent, ann.header(this_agent), 200),
+        ("proof of another token", agent, forger.header(this_agent), 401),
+        ("proof for another agent", agent, ann.header(other_agent), 401),
+        ("proof that an agent passes on", master, ann.header(this_agent), 401),
+        ("password", master, password("s1").header(None), 200),
+        ("wrong password", master, password("s2").header(None), 401),
+        ("password", agent, password("s1").header(None), 200),
+        ("wrong password", agent, password("s2").header(None), 401),
+    ] {
+        let status = status(&cluster.access().connector(role), node, Some(header.to_str()?)).await?;
+        ensure!(status == expected, "{case} at the {role}: {status}");
+    }
+    for (node, role) in [master, agent] {
+        for (keys, expected) in [(&master_keys, 200), (&agent_keys, 401)] {
+            let status =
+                status(&Connector::of_machine(keys, SecurityMode::Required).to(role), node, None).await?;
+            ensure!(status == expected, "{keys:?} at the {role}: {status}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_token_needs_its_secret_and_its_ca() {
+    join_tokens().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_agent_needs_the_key_with_which_it_has_joined() {
+    agent_keys().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wrong_proofs_passwords_and_certificates_are_refused() {
+    callers().await.unwrap();
+}
