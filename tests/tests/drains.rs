@@ -9,7 +9,9 @@ use mesarch_testkit::{Cluster, DEADLINE, Settings, wait_for};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use crate::binary::command::run;
 use crate::support::admin::operate;
+use crate::support::long_running_task::LongRunningTask;
 
 /// A task that ignores SIGTERM, so that its end takes the whole grace period.
 const STUBBORN: &str = "trap '' TERM; while :; do sleep 0.1; done";
@@ -94,6 +96,21 @@ async fn drain_over_a_failover() -> Result<()> {
     }
 }
 
+/// A drain waits until the framework acknowledges the end of its task, so it outlasts every timeout while the framework is away.
+async fn drain_with_timeout() -> Result<()> {
+    let cluster = Cluster::start(1, 1, Settings::default()).await?;
+    drop(LongRunningTask::start_in(&cluster, "absent", 600.0).await?);
+    wait_for("the framework to disconnect", async || {
+        (cluster.operator().state().await.ok()?["frameworks"][0]["connected"] == false).then_some(())
+    })
+    .await?;
+    let agent = slave(&cluster).await.context("the agent is registered")?;
+    let id = agent["id"].as_str().context("an agent has an id")?;
+    let ended = run(&cluster.addresses()[0], &["drain", id, "--yes", "--wait", "--timeout=500ms"]).await?;
+    ensure!(ended.status == 1 && ended.err.contains("is not drained after"), "{ended:?}");
+    Ok(())
+}
+
 async fn end_a_gone_agent() -> Result<()> {
     let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
     let mut scheduler = Scheduler::connect(Options::new(cluster.addresses(), framework("gone"))).await?;
@@ -125,4 +142,9 @@ async fn a_drain_survives_a_failover() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gone_agent_ends_with_its_tasks_and_cannot_return() {
     end_a_gone_agent().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_for_a_drain_fails_at_its_timeout() {
+    drain_with_timeout().await.unwrap();
 }
