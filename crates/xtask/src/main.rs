@@ -1,12 +1,13 @@
 //! Commands for developers and the CI, started with `cargo xtask`.
 //!
 //! The CI runs `verify`, which runs all checks and tests. `fix` formats the code, and `dist` builds the packages. The other
-//! commands run more random test cases, an upgrade test, or a test of the chaos suite itself. Each variant of `Command` describes one command.
+//! commands run more random test cases, an upgrade test, or tests of the tests themselves. Each variant of `Command` describes one command.
 //!
 //! `verify` writes only to `target/`, so it checks the source tree as it is. As root, it also installs Debian packages
 //! that the tests need.
 
 mod background_fuzz;
+mod mutants;
 mod packages;
 mod profile;
 mod report;
@@ -102,6 +103,15 @@ enum Command {
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
         seeds: u64,
     },
+    /// Checks that tests notice every change to a decision about identity or permission.
+    ///
+    /// Installs `cargo-mutants` in `target/tools` first. Changes one source file at a time and restores it, so do not edit
+    /// or build meanwhile.
+    Mutants {
+        /// Crates to check, for example `security`. By default, all crates with such decisions.
+        #[arg(value_name = "CRATE")]
+        only: Vec<String>,
+    },
     /// Upgrades a cluster under load from an older version.
     ///
     /// Builds the older version first. During the upgrade, one master and one agent return to the older version for a
@@ -124,6 +134,7 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::Sim { options } => steps::sim(&options),
         Command::Turmoil { seeds, first } => steps::turmoil(first, seeds),
         Command::SelfTest { only, seeds } => self_test::self_test(only.as_deref(), seeds),
+        Command::Mutants { only } => mutants::mutants(&only),
         Command::UpgradeTest { from } => upgrade::upgrade_test(&from),
     }
 }
