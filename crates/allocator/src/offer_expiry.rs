@@ -164,24 +164,26 @@ impl Allocator {
         self.offers.remove(offer);
     }
 
-    /// Records that a framework is about to lose its offers with its stream. If this has happened before and it has not
-    /// answered since, the offers count as expired. Otherwise a scheduler that subscribes again and again would never
-    /// have an old offer.
+    /// Records that a framework is about to lose its offers with its stream. The ages of such offers add up for each agent
+    /// until a framework answers there, and at the timeout the offers count as expired. Otherwise schedulers that come and
+    /// go would never have an old offer.
     pub fn offers_abandoned(&mut self, framework: &FrameworkId, now: Millis) {
         let (Some(timeout), Some(holder)) = (self.config.offer_timeout, self.clients.framework(framework))
         else {
             return;
         };
-        let activity = &mut self.clients.frameworks[holder].activity;
-        if !std::mem::replace(&mut activity.has_abandoned_offers, true) {
-            return;
-        }
         self.advance_interval(now);
         let is_own = |offer: &&OutstandingOffer| self.clients.get(offer.client).framework == holder;
         let own_offers =
             |agent: &AgentOffers| agent.offers.iter().filter(is_own).cloned().collect::<Vec<_>>();
         let agents = self.offers.by_agent.iter().map(|(slot, agent)| (*slot, own_offers(agent)));
         for (slot, mut offers) in agents.filter(|(_, offers)| !offers.is_empty()).collect::<Vec<_>>() {
+            let age = offers.iter().map(|offer| self.now.saturating_sub(offer.issued)).max();
+            let abandoned = self.rounds.abandoned.entry(slot).or_default();
+            *abandoned = abandoned.saturating_add(age.unwrap_or_default());
+            if *abandoned < timeout {
+                continue;
+            }
             let Demand { rivals, .. } = self.demand(slot, &offers, self.clients.wanting.clone(), holder);
             offers.retain(|offer| rivals.iter().any(|rival| self.is_wanted_by(offer, rival)));
             if !offers.is_empty() {

@@ -44,8 +44,6 @@ pub(crate) struct Activity {
     /// First time since the last answer at which the framework began to want offers, or revived them. Later times do not
     /// count, because a timer can send REVIVE for a scheduler that is stuck.
     pub(crate) renewed_at: Option<Millis>,
-    /// True if a stream has ended with unanswered offers since the last answer.
-    pub(crate) has_abandoned_offers: bool,
 }
 
 /// The newest round of an agent. All sets contain clients.
@@ -86,6 +84,8 @@ pub(crate) struct QuotaPause {
 pub(crate) struct Rounds {
     pub(crate) by_agent: BTreeMap<AgentIx, Round>,
     pub(crate) quota: QuotaPause,
+    /// Total age of the offers that were lost with their streams since the last answer on the agent.
+    pub(crate) abandoned: BTreeMap<AgentIx, Millis>,
 }
 
 impl Round {
@@ -178,13 +178,13 @@ impl Allocator {
     fn note_answer(&mut self, framework: FrameworkIx) {
         let activity = &mut self.clients.frameworks[framework].activity;
         (activity.answered_at, activity.renewed_at) = (Some(self.now), None);
-        activity.has_abandoned_offers = false;
         self.clients.set_responsiveness(framework, Responsiveness::Answers);
     }
 
     /// Records that a client has declined resources of an agent.
     pub(crate) fn note_decline_in_round(&mut self, client: ClientIx, slot: AgentIx) {
         self.note_answer(self.clients.get(client).framework);
+        self.rounds.abandoned.remove(&slot);
         if let Some(round) = self.rounds.by_agent.get_mut(&slot) {
             round.asked.clear(client.0);
             round.declined.set(client.0);
@@ -194,6 +194,7 @@ impl Allocator {
     /// Records that a client has used resources of an agent. Silent clients that had kept them now hoard.
     pub(crate) fn note_use_in_round(&mut self, client: ClientIx, slot: AgentIx) {
         self.note_answer(self.clients.get(client).framework);
+        self.rounds.abandoned.remove(&slot);
         let (now, mut kept) = (self.now, BitSet::default());
         let round = self.rounds.by_agent.get_mut(&slot);
         if let Some(round) = round.filter(|round| round.is_open(now) && round.asked.has(client.0)) {
@@ -258,10 +259,10 @@ impl Allocator {
         let Some(round @ Round { expired, declined, .. }) = round else {
             return Some(vec![take_all_but(&[hoarding]), take_all_but(&[])]);
         };
-        let older = self.untested_except_newest(slot, round, stock, now);
+        let later = self.untested_except_next(slot, round, stock, now);
         Some(vec![
             take_all_but(&[expired, declined, silent, untested]),
-            take_all_but(&[expired, declined, silent, &older]),
+            take_all_but(&[expired, declined, silent, &later]),
             take_all_but(&[expired, declined, hoarding]),
             take_all_but(&[expired, declined]),
             take_all_but(&[declined, hoarding]),
@@ -270,9 +271,9 @@ impl Allocator {
         ])
     }
 
-    /// The clients that have never had to answer, except the newest one that can get resources. The newest one is the most
-    /// likely to work.
-    fn untested_except_newest(
+    /// The clients that have never had to answer, except the next one that can get resources. The newest one is the most
+    /// likely to work. But those that came during the round wait in order, so that they cannot overtake the others for ever.
+    fn untested_except_next(
         &self,
         slot: AgentIx,
         round: &Round,
@@ -284,9 +285,14 @@ impl Allocator {
         untested.subtract(&round.expired);
         let mut by_age: Vec<ClientIx> = untested.ones().map(ClientIx).collect();
         by_age.sort_unstable_by_key(|client| self.clients.get(*client).life);
+        let (late, early): (Vec<_>, Vec<_>) = by_age
+            .into_iter()
+            .partition(|client| self.clients.activity(*client).renewed_at > Some(round.began));
         let case = self.case(slot, now);
-        if let Some(newest) = by_age.into_iter().rfind(|client| case.in_any_stage(*client, stock).is_ok()) {
-            untested.clear(newest.0);
+        if let Some(next) =
+            early.iter().rev().chain(&late).find(|client| case.in_any_stage(**client, stock).is_ok())
+        {
+            untested.clear(next.0);
         }
         untested
     }

@@ -7,7 +7,7 @@ use mesarch_state::{
     Command,
     command::{
         AcceptOffers, DeclineOffers, FrameworkRoles, Launch, Refuse, SetQuota, SetWhitelist, Subscribe,
-        TaskSpec, ValidatedTask,
+        TaskSpec, Teardown, ValidatedTask,
     },
 };
 use mesarch_types::{Constraint, Constraints, FrameworkId, Millis, OfferId, Predicate, Quota, Selector};
@@ -332,6 +332,34 @@ fn a_silent_framework_gains_no_time_by_subscribing_again() {
         !offers(&cluster, &worker).is_empty()
     });
     assert_eq!(has_offer, [false, true], "one failover of a scheduler is no disadvantage");
+}
+
+#[test]
+fn short_lived_silent_frameworks_share_one_timeout() {
+    let (mut cluster, worker) = cluster_with_worker();
+    let mut holder = subscribe(&mut cluster, "silent");
+    decline_all(&mut cluster, &worker, 0);
+    let has_offer = [(); 3].map(|()| {
+        cluster.pass(4 * SECOND);
+        let stream = format!("stream-at-{}", cluster.now.0).into();
+        let next = subscribe_with(&mut cluster, "silent", |new| new.stream = stream);
+        cluster.command(Command::Teardown(Teardown { framework: std::mem::replace(&mut holder, next) }));
+        cluster.pass(5);
+        !offers(&cluster, &worker).is_empty()
+    });
+    assert_eq!(has_offer, [false, false, true]);
+}
+
+#[test]
+fn later_silent_frameworks_do_not_overtake_one_that_waits_for_its_first_offer() {
+    let mut cluster = cluster();
+    subscribe(&mut cluster, "silent");
+    let worker = subscribe(&mut cluster, "worker");
+    for _ in 0..2 {
+        cluster.pass(8 * SECOND);
+        subscribe(&mut cluster, "silent");
+    }
+    assert_eq!(seconds_until_offer(&mut cluster, &worker), 2, "after the turn of the second silent one");
 }
 
 #[test]
