@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::{
     net::{TcpSocket, TcpStream},
+    task::JoinSet,
     time::timeout,
 };
 use tokio_rustls::TlsConnector;
@@ -23,6 +24,8 @@ use crate::{Identity, MachineRole, Peer, SecurityMode, Stream, Trust, identity::
 
 /// Default timeout for a TCP connection. It starts when the name is resolved.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which the next address of a name is tried too, as in RFC 8305.
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 /// Default timeout for a TLS handshake. It is long, because thousands of agents connect at once after a master has
 /// restarted, and a retry would only add load.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -126,14 +129,7 @@ impl Connector {
 
     async fn tcp(&self, address: &str) -> io::Result<TcpStream> {
         let remotes = resolve(address).await?;
-        let connect = async {
-            let Some(local) = self.local else { return TcpStream::connect(&remotes[..]).await };
-            let remote = remotes.iter().copied().find(|remote| remote.is_ipv4() == local.is_ipv4());
-            let socket = if local.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            socket.bind(SocketAddr::new(local, 0))?;
-            socket.connect(remote.ok_or(io::ErrorKind::AddrNotAvailable)?).await
-        };
-        let stream = within(self.connect_timeout, "connection", connect).await?;
+        let stream = within(self.connect_timeout, "connection", connect_to_any(remotes, self.local)).await?;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
@@ -167,6 +163,35 @@ impl Connector {
 
 type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// Returns the first connection to one of these addresses, or the last error. A machine that is down must not hide the other
+/// addresses of a name.
+async fn connect_to_any(remotes: Vec<SocketAddr>, local: Option<IpAddr>) -> io::Result<TcpStream> {
+    let is_reachable = |remote: &SocketAddr| local.is_none_or(|local| local.is_ipv4() == remote.is_ipv4());
+    let mut remotes = remotes.into_iter().filter(is_reachable);
+    let (mut attempts, mut failure) = (JoinSet::new(), io::ErrorKind::AddrNotAvailable.into());
+    loop {
+        if let Some(remote) = remotes.next() {
+            attempts.spawn(connect_from(local, remote));
+        }
+        match timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await {
+            Ok(Some(ended)) => match ended? {
+                Ok(stream) => return Ok(stream),
+                Err(error) => failure = error,
+            },
+            Ok(None) => return Err(failure),
+            Err(_) => {}
+        }
+    }
+}
+
+async fn connect_from(local: Option<IpAddr>, remote: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if remote.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if let Some(local) = local {
+        socket.bind(SocketAddr::new(local, 0))?;
+    }
+    socket.connect(remote).await
+}
+
 async fn within<T>(time: Duration, what: &str, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let late =
         |_| io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {} ms", time.as_millis()));
@@ -198,5 +223,28 @@ impl tower::Service<Uri> for Connector {
             let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
             Ok(TokioIo::new(connector.connect(address.as_str()).await?.0))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bound() -> TcpSocket {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        socket
+    }
+
+    #[tokio::test]
+    async fn addresses_that_are_silent_or_refuse_do_not_hide_the_next_one() {
+        let (closed, full, open) = (bound(), bound().listen(0).unwrap(), bound().listen(1).unwrap());
+        let remotes = [full.local_addr(), closed.local_addr(), open.local_addr()].map(Result::unwrap);
+        // Linux drops requests for connections while the queue of a listener is full.
+        let _queued = TcpStream::connect(remotes[0]).await.unwrap();
+        let stream = timeout(Duration::from_secs(30), connect_to_any(remotes.into(), None)).await.unwrap();
+        assert_eq!(stream.unwrap().peer_addr().unwrap(), remotes[2]);
+        let refused = connect_to_any(vec![remotes[1]], None).await.unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }
