@@ -14,7 +14,7 @@ use tonic::{
 use crate::http::{CONNECT_MAX, HANDSHAKE_MAX};
 
 /// Maximum time for which [`resolve_ahead`] waits.
-const RESOLVE_WITHIN: Duration = Duration::from_secs(7);
+pub(crate) const RESOLVE_WITHIN: Duration = Duration::from_secs(7);
 
 /// Resolves the names in `addresses` (`host:port`), all at once, so that later connections do not wait for DNS. Call this before
 /// a short timeout starts. The connections report errors.

@@ -10,12 +10,13 @@ use http::{Method, StatusCode};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::access::RESOLVE_WITHIN;
 use crate::backoff::Backoff;
 use crate::error::OperatorError;
 use crate::http::{
     Connection, REASON_BYTES_MAX, TransportError, not_a_master, read_body, redirect_target, request,
 };
-use crate::{Access, MachineRole, resolve_ahead};
+use crate::{Access, MachineRole};
 
 /// Maximum size of a response in bytes, sufficient for `/state` of a very large cluster.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
@@ -178,7 +179,9 @@ impl Operator {
 
 /// Asks one master for the leader's address. Returns the reason if it names none.
 async fn named_by(access: &Access, master: &str) -> Result<String, String> {
-    resolve_ahead(&[master]).await;
+    if timeout(RESOLVE_WITHIN, mesarch_security::resolve(master)).await.is_err() {
+        return Err(format!("{master}: no answer from DNS within {} s", RESOLVE_WITHIN.as_secs()));
+    }
     let reply = match timeout(LEADER_NAMED_WITHIN, access.get(MachineRole::Master, master, "/redirect")).await
     {
         Ok(Ok(reply)) => reply,
