@@ -8,7 +8,7 @@
 //!   and waits longer each time. Disks that all stop now and then would otherwise move the leadership in a circle.
 //! - Some troubles appear only while a master leads. A master that handed over because of one is *on probation*, and is
 //!   no successor for such a trouble. If all masters have it, each leads once, and the last one stays until a probation
-//!   ends. Probations grow, so the attempts become rare.
+//!   ends. Probations grow up to a minute.
 //!
 //! Unlike the rest of this crate, a [`HandoverRule`] lives as long as the process.
 
@@ -44,10 +44,9 @@ const RETRY_RESOURCES_AFTER: Duration = Duration::from_secs(10);
 const YOUNG_TERM: Duration = Duration::from_secs(5);
 /// Shortest probation of a master that had worked as the leader.
 const PROBATION_MIN: Duration = Duration::from_secs(15);
-/// Shortest probation of a master whose trouble began in a young term.
-const YOUNG_PROBATION_MIN: Duration = Duration::from_secs(60);
-/// Longest probation. If the trouble ends on the other masters only, a sick leader stays for this long.
-const PROBATION_MAX: Duration = Duration::from_secs(120);
+/// Longest probation, and that of a master whose trouble began in a young term. If the trouble ends on the other masters
+/// only, a sick leader stays for this long. By default, it would mark agents unreachable after 75 s.
+const PROBATION_MAX: Duration = Duration::from_secs(60);
 /// Time after the end of a probation within which the next one is twice as long.
 const PROBATION_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 
@@ -214,7 +213,7 @@ impl HandoverRule {
     }
 
     fn begin_probation(&mut self, now: Duration, worked_for: Duration) {
-        let shortest = if worked_for < YOUNG_TERM { YOUNG_PROBATION_MIN } else { PROBATION_MIN };
+        let shortest = if worked_for < YOUNG_TERM { PROBATION_MAX } else { PROBATION_MIN };
         let is_repeated = now < self.probation_ends + PROBATION_REMEMBERED_FOR;
         self.probation =
             if is_repeated { (2 * self.probation).clamp(shortest, PROBATION_MAX) } else { shortest };

@@ -145,11 +145,11 @@ fn probations<const N: usize>(term_ages_and_pauses: [(u64, u64); N]) -> [u64; N]
 
 #[test]
 fn a_trouble_that_comes_with_the_leadership_leads_to_a_long_probation() {
-    assert_eq!(probations([(3, 0), (3, 0), (3, 0)]), [60, 120, 120]);
+    assert_eq!(probations([(3, 0), (3, 0)]), [60, 60]);
     assert_eq!(probations([(7, 0)]), [60], "the stall is no time of work");
 }
 
 #[test]
 fn probations_grow_also_if_each_leader_works_for_a_while() {
-    assert_eq!(probations([(10, 20), (10, 20), (10, 20), (10, 200), (10, 0)]), [15, 30, 60, 120, 15]);
+    assert_eq!(probations([(10, 20), (10, 20), (10, 20), (10, 200), (10, 0)]), [15, 30, 60, 60, 15]);
 }
