@@ -36,6 +36,8 @@ impl Process {
             executor_reregistration_timeout_ms: 15_000,
             // Many tests send the calls of an executor themselves.
             executor_auth: ExecutorAuth::Optional,
+            // On a nearly full disk, the agent would delete sandboxes before the tests read them.
+            gc_disk_headroom: 0.0,
             ..Options::default()
         };
         change(&mut options);
