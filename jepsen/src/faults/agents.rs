@@ -27,8 +27,8 @@ use crate::{
 
 /// Path of the persistent volume below the work directory of the first agent.
 const VOLUME: &str = "volumes/roles/chaos/kept";
-/// Role, principal and id of the volume.
-const VOLUME_OF: (&str, &str, &str) = ("chaos", "chaos", "kept");
+/// Role, principal and id of the volume. With security, the principal must be the user of the suite.
+const VOLUME_OF: (&str, &str, &str) = ("chaos", "admin", "kept");
 const VOLUME_MB: f64 = 8.0;
 /// Maximum number of tasks that are started until one of them ends as expected.
 const ATTEMPTS_MAX: usize = 100;
