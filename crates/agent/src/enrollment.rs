@@ -6,6 +6,7 @@ use std::{
 };
 
 use mesarch_client::join::{self, JoinRefused};
+use mesarch_containers::files::SECURITY_FOLDER;
 use mesarch_proto::security::{
     JoinReply, JoinRequest, join_request::Machine, machines_client::MachinesClient,
 };
@@ -14,8 +15,6 @@ use tonic::{Status, transport::Channel};
 
 /// Timeout for a renewal.
 const RENEW_WITHIN: Duration = Duration::from_secs(30);
-/// Folder in the work directory with the key and the certificates.
-pub const SECURITY_FOLDER: &str = "security";
 /// File in [`SECURITY_FOLDER`] with one address per line.
 const MASTERS_FILE: &str = "masters";
 

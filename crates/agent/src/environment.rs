@@ -9,11 +9,6 @@ use mesarch_types::{AgentId, Millis};
 
 use crate::executor_tokens::ExecutorTokens;
 
-/// Variable with the [`Settings`](mesarch_containers::Settings) of a built-in executor, as JSON.
-pub(crate) const SETTINGS: &str = "MESARCH_SETTINGS";
-/// The user as which a built-in executor starts tasks. Missing if all tasks run as the agent's user.
-pub(crate) const TASK_USER: &str = "MESARCH_TASK_USER";
-
 /// Settings that are the same for all executors of an agent.
 #[derive(Clone, Debug)]
 pub(crate) struct ExecutorEnvDefaults {

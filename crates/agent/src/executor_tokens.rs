@@ -12,11 +12,11 @@ use std::{
 };
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use mesarch_containers::files::runs_meta;
+use mesarch_containers::files::{SECURITY_FOLDER, runs_meta};
 use mesarch_security::{FileError, is_equal, mac, random_bytes, write_private};
 use mesarch_types::ContainerId;
 
-use crate::{SECURITY_FOLDER, options::ExecutorAuth};
+use crate::options::ExecutorAuth;
 
 /// File with the agent's own key, followed by the containers that are older than the key. Each is one line.
 const KEY_FILE: &str = "executors.key";

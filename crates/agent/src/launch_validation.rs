@@ -8,17 +8,15 @@ use std::{
 
 use bytes::Bytes;
 use mesarch_agent_core::{ExecutorSpec, FrameworkSpec, RunTask, RunTaskGroup};
-use mesarch_containers::{gpu_count, inherited, properties, refusal_of_uris};
+use mesarch_containers::{gpu_count, inherited, properties, refusal_of_uris, volume_paths};
+use mesarch_executor::task_info::{KILL_GRACE_MS, kill_grace, millis};
 use mesarch_mesos_api::{
     convert::resources_from_v1,
     link::{InvalidField, decode_key},
 };
 use mesarch_proto::{
     link,
-    mesos::v1::{
-        self, CommandInfo, DurationInfo, ExecutorInfo, FrameworkInfo, KillPolicy, TaskInfo, executor_info,
-        framework_info, value,
-    },
+    mesos::v1::{self, CommandInfo, ExecutorInfo, FrameworkInfo, TaskInfo, executor_info, value},
 };
 use mesarch_types::{FrameworkId, Millis, ReservationKind, Resource, Resources};
 use prost::Message;
@@ -27,14 +25,11 @@ use tokio::time::timeout;
 
 use crate::{secrets::TaskSecrets, volumes};
 
-/// Default time between SIGTERM and SIGKILL, in milliseconds.
-pub(crate) const KILL_GRACE_MS: u64 = 3_000;
 /// Additional time that the command executor gets to end after its task, in milliseconds.
 const COMMAND_EXECUTOR_EXTRA_MS: u64 = 2_000;
 /// Resources that Mesos counts for its command executor.
 const COMMAND_EXECUTOR_CPUS: f64 = 0.1;
 const COMMAND_EXECUTOR_MEM_MB: f64 = 32.0;
-const NANOS_PER_MS: i64 = 1_000_000;
 const MB: u64 = 1 << 20;
 /// Free disk space, in megabytes, below which the agent refuses launches. An executor cannot start without files.
 const FREE_DISK_MB_MIN: u64 = 16;
@@ -202,21 +197,6 @@ fn framework_spec(id: &FrameworkId, info: Bytes) -> Result<FrameworkSpec, Invali
     Ok(FrameworkSpec { id: id.clone(), checkpoint: info.checkpoint(), info: info.encode_to_vec().into() })
 }
 
-/// Converts a duration. Returns `None` if it is negative.
-pub(crate) fn millis(duration: &DurationInfo) -> Option<Millis> {
-    u64::try_from(duration.nanoseconds / NANOS_PER_MS).ok().map(Millis)
-}
-
-/// The grace period of a kill policy, if it has one.
-pub(crate) fn kill_grace(policy: Option<&KillPolicy>) -> Option<Millis> {
-    policy.and_then(|policy| policy.grace_period.as_ref()).and_then(millis)
-}
-
-/// Returns true if the framework has declared the capability.
-pub(crate) fn has(framework: &FrameworkInfo, wanted: framework_info::capability::Type) -> bool {
-    framework.capabilities.iter().any(|capability| capability.r#type == Some(wanted as i32))
-}
-
 /// Resources counted for the built-in executor in addition to its task, in the task's role. They are not taken from an
 /// offer.
 fn own_use(task: &TaskInfo) -> Vec<v1::Resource> {
@@ -264,7 +244,7 @@ fn refusal_of_features(task: &TaskInfo) -> Option<String> {
     let default = executor.is_some_and(|executor| executor.r#type() == executor_info::Type::Default);
     // The directories of the tasks are there.
     let hides_tasks = |path: &str| Path::new(path).starts_with("tasks");
-    if default && own.iter().filter_map(volumes::container_path).any(hides_tasks) {
+    if default && own.iter().filter_map(volume_paths::container_path).any(hides_tasks) {
         return Some("a volume of the default executor cannot be at 'tasks' in its sandbox".to_owned());
     }
     let command =

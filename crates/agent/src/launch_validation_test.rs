@@ -1,7 +1,8 @@
 //! Tests for the choice of the executor and for the rejection of unsupported features.
 
 use mesarch_proto::mesos::v1::{
-    ContainerInfo, ExecutorId, LinuxInfo, NetworkInfo, TaskId, command_info::Uri, container_info, linux_info,
+    ContainerInfo, DurationInfo, ExecutorId, KillPolicy, LinuxInfo, NetworkInfo, TaskId, command_info::Uri,
+    container_info, linux_info,
 };
 
 use super::*;

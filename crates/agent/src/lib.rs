@@ -5,7 +5,7 @@
 //! and updates, and `mesarch-containers` runs the programs. This crate owns the files and sockets around them.
 //!
 //! Start reading at `agent_loop.rs` (the main loop), then `leader_connection.rs`, `http/executor.rs`,
-//! `containerizer/` and `builtin_executor/`.
+//! and `containerizer/`.
 //!
 //! # Invariants
 //!
@@ -47,7 +47,6 @@ mod home;
 mod http;
 mod launch_validation;
 mod leader_connection;
-mod limitation;
 mod link_codec;
 mod loop_progress;
 mod requests;
@@ -66,15 +65,15 @@ mod volume_access;
 mod volumes;
 mod wire;
 
-pub mod builtin_executor;
 pub mod master_watch;
 pub mod metrics;
 pub mod options;
 
 pub use agent::{Agent, RunError, StartError};
 pub use checkpoint::CheckpointError;
-pub use enrollment::{SECURITY_FOLDER, stored_masters};
+pub use enrollment::stored_masters;
 pub use http::context::RenderMetrics;
 pub use link_codec::add_message;
+pub use mesarch_containers::files::SECURITY_FOLDER;
 pub use mesarch_http_server::PortOptions;
 pub use options::{ExecutorAuth, InvalidOptions, Options};

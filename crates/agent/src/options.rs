@@ -137,7 +137,7 @@ impl Default for Options {
             domain: None,
             switch_user: true,
             limits: true,
-            output_mb_max: 100,
+            output_mb_max: mesarch_executor::OUTPUT_MB_DEFAULT,
             docker_socket: PathBuf::from("/var/run/docker.sock"),
             docker_config: None,
             docker_registry: None,

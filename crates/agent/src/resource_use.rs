@@ -12,13 +12,13 @@ use std::{
 
 use mesarch_agent_core::{Input, Run};
 use mesarch_containers::cgroup::RunGroups;
+use mesarch_executor::Limitation;
 use mesarch_mesos_api::convert::resources_from_v1;
 use mesarch_types::ContainerId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    limitation::Limitation,
     metrics::{TASKS_CPU_SECONDS, TASKS_DISK_BYTES, TASKS_MEMORY_BYTES},
     requests::Request,
     sandbox::SandboxPaths,

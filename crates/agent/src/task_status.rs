@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use mesarch_agent_core::{Body, ExecutorUpdate, Run, Update};
+use mesarch_executor::Limitation;
 use mesarch_proto::mesos::v1::{
     AgentId, ContainerId, ContainerStatus, ExecutorId, NetworkInfo, TaskId, TaskStatus,
     network_info::{IpAddress, Protocol},
@@ -12,8 +13,6 @@ use mesarch_proto::mesos::v1::{
 };
 use mesarch_types::{Reason, TaskKey, TaskState, WallMillis};
 use prost::Message;
-
-use crate::limitation::Limitation;
 
 /// Maximum number of levels in a reported container id. Responses nest it further, and protobuf parsers accept only 100 levels.
 const CONTAINER_LEVELS_MAX: usize = 32;

@@ -8,11 +8,12 @@ use std::{
     time::Duration,
 };
 
+use mesarch_containers::volume_paths;
 use mesarch_proto::mesos::v1::Resource;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 
-use crate::{disk_thread::without_files, volumes};
+use crate::disk_thread::without_files;
 
 /// Maximum time for the file system of a volume to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
@@ -42,7 +43,7 @@ impl VolumeAccess {
     /// While a destroyed volume in the same place is being wiped, the function waits without a limit.
     pub(crate) async fn open_all(&self, work_dir: &Path, resources: &[Resource]) -> io::Result<()> {
         for resource in resources {
-            let Some((_, volume)) = volumes::place(work_dir, resource)? else { continue };
+            let Some((_, volume)) = volume_paths::locate(work_dir, resource)? else { continue };
             // Fails only if the sender does not exist any more, and `self` has it.
             let _ = self.wiping.subscribe().wait_for(|wiping| !wiping.contains(&volume)).await;
             self.create(volume).await?;

@@ -1,8 +1,7 @@
 //! Persistent volumes on disk: creation, wiping, and links from sandboxes.
 //!
-//! A volume is the directory `volumes/roles/<role>/<id>` (slashes in the role become spaces), under the work directory
-//! or under the root of its disk. A volume of type MOUNT is a whole file system. Volumes outlive tasks, executors,
-//! frameworks and the agent process. They are deleted with their content when the masters say so.
+//! Volumes outlive tasks, executors, frameworks and the agent process. They are deleted with their content when
+//! the masters say so.
 
 use std::{
     collections::BTreeSet,
@@ -15,14 +14,16 @@ use std::{
             fs::{MetadataExt, chown},
         },
     },
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
 };
 
-use mesarch_containers::files::delete_tree;
-use mesarch_proto::mesos::v1::{self, resource::DiskInfo};
-use mesarch_types::{Disk, DiskSource, Resource, Resources, valid_text_id};
+use mesarch_containers::{
+    files::delete_tree,
+    volume_paths::{VOLUMES, container_path, is_inside, locate, path, root},
+};
+use mesarch_proto::mesos::v1;
+use mesarch_types::{Disk, DiskSource, Resource, Resources};
 use nix::unistd::User;
-use prost::Message;
 use rustix::{
     fs::{AtFlags, Mode, OFlags, mkdirat, open, openat, readlinkat, symlinkat, unlinkat},
     io::Errno,
@@ -30,38 +31,8 @@ use rustix::{
 
 use crate::disk_thread::without_files;
 
-/// Directory for volumes under the root of a disk.
-const VOLUMES: &str = "volumes";
 /// Directory next to `roles` for wiped volumes. They get a unique name there and are deleted in the background.
 const WIPED: &str = ".going";
-
-/// Directory of a persistent volume. `None` if the resource is not a volume, or if its id or role is not a valid
-/// directory name.
-pub(crate) fn path(work_dir: &Path, resource: &Resource) -> Option<PathBuf> {
-    let disk = resource.disk.as_ref()?;
-    let id = disk.persistence_id.as_deref()?;
-    let role = resource.reserved_role()?.as_str().replace('/', " ");
-    let root = root(work_dir, disk.source, &disk.info)?;
-    match disk.source {
-        DiskSource::Mount => Some(root),
-        DiskSource::Root | DiskSource::Path if valid_text_id(id) && valid_text_id(&role) => {
-            Some(root.join(VOLUMES).join("roles").join(role).join(id))
-        }
-        DiskSource::Root | DiskSource::Path | DiskSource::Block | DiskSource::Raw => None,
-    }
-}
-
-/// Root directory of a disk. Relative paths start at the work directory.
-fn root(work_dir: &Path, source: DiskSource, info: &[u8]) -> Option<PathBuf> {
-    let told = || DiskInfo::decode(info).ok()?.source;
-    let root = match source {
-        DiskSource::Root => return Some(work_dir.to_owned()),
-        DiskSource::Path => told()?.path?.root?,
-        DiskSource::Mount => told()?.mount?.root?,
-        DiskSource::Block | DiskSource::Raw => return None,
-    };
-    Some(work_dir.join(root))
-}
 
 /// Reason why a configured disk of type MOUNT cannot be used, if any. `all` contains the disk, and `mounts` is the content of `/proc/self/mountinfo`.
 ///
@@ -190,32 +161,6 @@ pub(crate) fn refusal(resources: &[v1::Resource]) -> Option<String> {
     })
 }
 
-/// Path of a persistent volume in the sandbox.
-pub(crate) fn container_path(resource: &v1::Resource) -> Option<&str> {
-    let disk = resource.disk.as_ref()?;
-    disk.persistence.as_ref()?;
-    Some(disk.volume.as_ref()?.container_path.as_str())
-}
-
-fn is_inside(path: &Path) -> bool {
-    path.components().next().is_some() && path.components().all(|part| matches!(part, Component::Normal(_)))
-}
-
-/// Path in the sandbox, and directory, of a persistent volume. `None` for other resources.
-pub(crate) fn place<'resource>(
-    work_dir: &Path,
-    resource: &'resource v1::Resource,
-) -> io::Result<Option<(&'resource Path, PathBuf)>> {
-    let Some(inside) = container_path(resource).map(Path::new).filter(|path| is_inside(path)) else {
-        return Ok(None);
-    };
-    let read = mesarch_mesos_api::convert::resources_from_v1(std::slice::from_ref(resource));
-    let read = read.map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
-    let volume = read.iter().next().and_then(|volume| path(work_dir, volume));
-    let missing = || io::Error::new(ErrorKind::Unsupported, "the volume has no valid path on this agent");
-    Ok(Some((inside, volume.ok_or_else(missing)?)))
-}
-
 /// Creates links to the volumes among `resources` in a sandbox, and gives the volumes to `owner`, except those whose
 /// directories are `in_use`. Existing links to the same volumes stay. Blocking; [`VolumeAccess::open_all`](crate::volume_access::VolumeAccess::open_all) must have opened the volumes.
 pub(crate) fn link(
@@ -239,7 +184,7 @@ fn link_all(
     in_use: &[PathBuf],
 ) -> io::Result<()> {
     for resource in resources {
-        let Some((inside, volume)) = place(work_dir, resource)? else { continue };
+        let Some((inside, volume)) = locate(work_dir, resource)? else { continue };
         // A volume of root may change its owner: it is new, or its tasks keep their access anyway.
         let keeps_owner = in_use.contains(&volume) && volume.metadata()?.uid() != 0;
         let owner = owner.filter(|_| !keeps_owner);
@@ -289,7 +234,9 @@ mod tests {
     use std::sync::Arc;
 
     use mesarch_mesos_api::json;
+    use mesarch_proto::mesos::v1::resource::DiskInfo;
     use mesarch_types::{Role, parse_resources};
+    use prost::Message;
 
     use super::*;
 

@@ -10,6 +10,10 @@ use crate::environment::PATH;
 
 /// File with the identity of an executor or monitor, written by that process.
 pub const PROCESS: &str = "process";
+/// Folder in the work directory with the key and the certificates.
+pub const SECURITY_FOLDER: &str = "security";
+/// Socket in [`SECURITY_FOLDER`] to which built-in executors reconnect. It exists only with security.
+pub const EXECUTOR_SOCKET: &str = "executors.socket";
 
 /// Directories with the identities of the runs' processes.
 pub fn runs_meta(work_dir: &Path) -> PathBuf {

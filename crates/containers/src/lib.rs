@@ -40,6 +40,7 @@ pub mod output_index;
 pub mod process;
 pub mod usage;
 pub mod users;
+pub mod volume_paths;
 
 pub use container::{Container, ContainerKind, Ending, Running, Signals, Started, task_directory};
 pub use exec::{Chunk, Exec, ExecError, ExecMode, ExecStreams, KILLED, OutputStream, Resize};

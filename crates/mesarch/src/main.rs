@@ -96,7 +96,7 @@ fn fault(name: &str) -> Result<mesarch_fault_injection::Fault, String> {
 }
 
 fn main() -> ExitCode {
-    if let Some(status) = mesarch_agent::builtin_executor::run_if_requested() {
+    if let Some(status) = mesarch_executor::run_if_requested() {
         return status;
     }
     commands::completion::answer_if_requested(Cli::command);

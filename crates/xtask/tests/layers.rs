@@ -31,6 +31,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ),
     ("containers", &["types", "proto", "mesos-api"]),
     ("client", &["types", "proto", "security", "mesos-api"]),
+    ("executor", &["types", "proto", "mesos-api", "telemetry", "containers", "client"]),
     (
         "master",
         &[
@@ -58,6 +59,7 @@ const TABLE: &[(&str, &[&str])] = &[
             "fault-injection",
             "agent-core",
             "containers",
+            "executor",
             "client",
             "mesos-api",
             "node-api",

@@ -4,7 +4,7 @@ use std::{io, path::PathBuf, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
 use mesarch_agent_core::{ExecutorEvent, Input, Output, Resume, Run, RunPhase};
-use mesarch_containers::{cgroup::Limits, task_directory};
+use mesarch_containers::{cgroup::Limits, task_directory, volume_paths};
 use mesarch_mesos_api::{ContentType, executor::validate_status, link::encode_uuid};
 use mesarch_proto::mesos::v1::{
     AgentId, ContainerId, ExecutorInfo, FrameworkId, FrameworkInfo, KillPolicy, TaskGroupInfo, TaskId,
@@ -22,7 +22,6 @@ use crate::{
     gpus::{self, GpuFile},
     requests::{CallRefusal, EventStream, Request, admit_message},
     sandbox::SandboxPaths,
-    volumes,
 };
 
 /// Maximum time to create the directories of a launch and to link its volumes. Some disks do not answer.
@@ -327,7 +326,7 @@ impl AgentLoop {
         let infos = earlier.filter_map(|(_, task)| TaskInfo::decode(task.info.clone()).ok());
         let resources = infos.flat_map(|task| task.resources);
         resources
-            .filter_map(|resource| Some(volumes::place(&self.facts.work_dir, &resource).ok()??.1))
+            .filter_map(|resource| Some(volume_paths::locate(&self.facts.work_dir, &resource).ok()??.1))
             .collect()
     }
 

@@ -4,6 +4,7 @@
 use std::{fs::File, io, path::PathBuf, sync::Arc, time::Duration};
 
 use mesarch_agent_core::Input;
+use mesarch_containers::volume_paths;
 use mesarch_types::{Resource, Resources};
 use tokio::time::{sleep, timeout};
 
@@ -18,7 +19,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 impl AgentLoop {
     /// Starts to create the volumes in `made` and to wipe those in `gone`.
     pub(super) fn align_volumes(&self, made: &Resources, gone: &Resources) {
-        let path = |volume: &Resource| volumes::path(&self.facts.work_dir, volume);
+        let path = |volume: &Resource| volume_paths::path(&self.facts.work_dir, volume);
         let (volumes, mut paths) = (self.containerizer.volumes().clone(), Vec::new());
         // This also includes volumes from earlier calls.
         volumes.set_wiping(self.core.durable().resources.gone.iter().filter_map(path).collect());

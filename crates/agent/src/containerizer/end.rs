@@ -8,10 +8,11 @@ use mesarch_containers::{
     cgroup::{Cgroup, EXECUTOR, MemoryWatch, TASKS, memory_exceeded},
     process::end_run,
 };
+use mesarch_executor::Limitation;
 use tokio_util::sync::CancellationToken;
 
 use super::{BUSY_PAUSE, BUSY_TRIES, Inner};
-use crate::{limitation::Limitation, requests::Request};
+use crate::requests::Request;
 
 impl Inner {
     /// Begins to watch the memory of a custom executor and its tasks. Returns `None` for built-in executors, which control the

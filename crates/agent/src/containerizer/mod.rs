@@ -24,9 +24,7 @@ use mesarch_containers::{
     cgroup::{Cgroup, Limits, RunGroups},
     resume_removals, users,
 };
-use mesarch_proto::mesos::v1::{
-    CommandInfo, ContainerInfo, ExecutorInfo, FrameworkInfo, TaskInfo, executor_info,
-};
+use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, ExecutorInfo, FrameworkInfo, TaskInfo};
 use mesarch_types::{AgentId, ContainerId};
 use nix::unistd::User;
 use parking_lot::Mutex;
@@ -35,8 +33,8 @@ use tokio::sync::{SetOnce, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    background_tasks::Tasks, builtin_executor::ExecutorKind, environment::ExecutorEnvDefaults,
-    requests::Request, sandbox::SandboxPaths, volume_access::VolumeAccess, volumes,
+    background_tasks::Tasks, environment::ExecutorEnvDefaults, requests::Request, sandbox::SandboxPaths,
+    volume_access::VolumeAccess, volumes,
 };
 
 /// Pause before the next attempt to remove a control group that was in use.
@@ -278,14 +276,5 @@ impl Inner {
     /// The control group of a run.
     fn group(&self, run: &Run) -> Option<Cgroup> {
         self.settings.groups.as_ref().map(|groups| groups.of(&run.container))
-    }
-}
-
-/// The built-in executor that a run needs, if any.
-pub(crate) fn builtin(command: bool, info: &ExecutorInfo) -> Option<ExecutorKind> {
-    match info.r#type() {
-        _ if command => Some(ExecutorKind::Command),
-        executor_info::Type::Default => Some(ExecutorKind::Default),
-        _ => None,
     }
 }

@@ -11,11 +11,12 @@ use std::{
     fs::{self, File},
     io,
     os::fd::AsRawFd,
-    path::{Path, PathBuf},
+    path::Path,
     time::Duration,
 };
 
 use bytes::Bytes;
+use mesarch_containers::files::{EXECUTOR_SOCKET, SECURITY_FOLDER};
 use mesarch_mesos_api::{ContentType, decode, executor::validate, recordio};
 use mesarch_proto::mesos::v1::executor::{Call, Event, event};
 use mesarch_security::FileError;
@@ -31,35 +32,27 @@ use tokio::{
 };
 
 use crate::{
-    SECURITY_FOLDER,
     executor_tokens::{ExecutorTokens, TokenError},
     requests::{EventStream, Request},
 };
 
 /// Size of the buffer for reading calls, in bytes. Most updates fit.
 const READ_BYTES: usize = 1024;
-/// Name of the socket in the folder [`SECURITY_FOLDER`].
-const SOCKET: &str = "executors.socket";
 /// Pause after a connection could not be accepted, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// Returns the socket to which the executors of this work directory reconnect. It exists only with security.
-pub(crate) fn path(work_dir: &Path) -> PathBuf {
-    work_dir.join(SECURITY_FOLDER).join(SOCKET)
-}
 
 /// Replaces the socket of an earlier agent process.
 pub(crate) fn listen(work_dir: &Path) -> Result<std::os::unix::net::UnixListener, FileError> {
     let bind = || {
         // The address of a socket has at most 107 bytes.
         let folder = File::open(work_dir.join(SECURITY_FOLDER))?;
-        let short = format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd());
+        let short = format!("/proc/self/fd/{}/{EXECUTOR_SOCKET}", folder.as_raw_fd());
         // A failure shows in the next step.
         let _ = fs::remove_file(&short);
         let listener = std::os::unix::net::UnixListener::bind(short)?;
         listener.set_nonblocking(true).map(|()| listener)
     };
-    bind().map_err(FileError::at(&path(work_dir)))
+    bind().map_err(FileError::at(&work_dir.join(SECURITY_FOLDER).join(EXECUTOR_SOCKET)))
 }
 
 /// Serves the executors that reconnect. Only the agent's own user can reach the socket. Never returns.

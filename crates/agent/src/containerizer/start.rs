@@ -12,16 +12,16 @@ use mesarch_containers::{
     process::end_run,
     users,
 };
+use mesarch_executor::{ExecutorKind, SETTINGS, TASK_USER};
 use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, TaskInfo};
 use mesarch_types::AgentId;
 use prost::Message;
 use tokio::process::{Child, Command};
 use tokio_util::sync::CancellationToken;
 
-use super::{Inner, UNKNOWN_STATUS, builtin, end::must_end, socket};
+use super::{Inner, UNKNOWN_STATUS, end::must_end, socket};
 use crate::{
-    builtin_executor::ExecutorKind,
-    environment::{self, SETTINGS, TASK_USER},
+    environment,
     run_record::Starter,
     sandbox::{SandboxPaths, revoke_start, run_meta},
     volumes,
@@ -148,7 +148,7 @@ impl Inner {
         let framework = FrameworkInfo::decode(start.framework_info.clone())?;
         let owner = self.user(&[info.command.as_ref()], &framework).map_err(StartError::User)?;
         let user = owner.as_ref().map(|owner| owner.name.clone());
-        let kind = builtin(start.executor.command, &info);
+        let kind = ExecutorKind::of(start.executor.command, &info);
         let paths = SandboxPaths::new(&self.work_dir, agent, &start.run);
         paths.create().map_err(StartError::Sandbox)?;
         let (stdout, stderr) = paths.outputs(owner.as_ref()).map_err(StartError::Sandbox)?;

@@ -8,17 +8,12 @@ use mesarch_containers::{
     process::{ProcessId, environment_of},
     properties,
 };
+use mesarch_executor::ExecutorKind;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo};
 use prost::Message;
 
 use super::gone_error;
-use crate::{
-    builtin_executor::ExecutorKind,
-    containerizer::{Containerizer, builtin},
-    gpus,
-    sandbox::SandboxPaths,
-    snapshot::AgentSnapshot,
-};
+use crate::{containerizer::Containerizer, gpus, sandbox::SandboxPaths, snapshot::AgentSnapshot};
 
 /// A running container of an executor or a task.
 #[derive(Clone, Debug)]
@@ -59,7 +54,7 @@ impl Parent {
     ) -> Option<Self> {
         let run = key.run(&facts.container);
         let executor = ExecutorInfo::decode(facts.spec.info.clone()).ok()?;
-        let kind = builtin(facts.spec.command, &executor);
+        let kind = ExecutorKind::of(facts.spec.command, &executor);
         let framework = snapshot.core.durable().frameworks.get(&run.framework)?;
         let sandbox = SandboxPaths::new(&snapshot.facts.work_dir, snapshot.core.id()?, &run).sandbox;
         let tasks = snapshot

@@ -371,7 +371,7 @@ async fn command_executors_end_when_their_agent_hangs() {
     // A server that accepts connections and never answers.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let mut executor = tokio::process::Command::new(env!("CARGO_BIN_EXE_mesarch-executor"));
+    let mut executor = tokio::process::Command::new(crate::process::executor_program());
     executor.arg("command-executor").env("MESOS_AGENT_ENDPOINT", silent.local_addr().unwrap().to_string());
     executor.envs([("MESOS_FRAMEWORK_ID", "F"), ("MESOS_EXECUTOR_ID", "t"), ("MESOS_CHECKPOINT", "1")]);
     executor.env("MESOS_SANDBOX", dir.path()).env("MESOS_RECOVERY_TIMEOUT", "100ms").kill_on_drop(true);

@@ -1,4 +1,6 @@
 //! Integration tests of a complete agent with real processes, HTTP and gRPC. The master is simulated by the test.
+//!
+//! The tests run the program `mesarch-executor` of the same profile, so `cargo build` must come first.
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 

@@ -25,7 +25,7 @@ async fn a_program_does_not_start_in_a_directory_that_its_user_cannot_reach() {
         let program = json!({ "path": "/bin/cat", "arguments": ["cat", "secret"], "variables": {},
             "directory": directory, "user": "nobody", "uris": [], "input": "Nothing", "layers": 0 });
         let program: Program = serde_json::from_value(program).unwrap();
-        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_mesarch-executor"));
+        let mut command = tokio::process::Command::new(crate::process::executor_program());
         command.arg(SUBCOMMAND).current_dir(&hidden).stderr(std::process::Stdio::null());
         let mut launch = Launch::spawn(command).unwrap();
         let started = launch.run(&program).await;

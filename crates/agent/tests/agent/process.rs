@@ -1,7 +1,11 @@
 //! An agent in its own runtime, which can be stopped at any moment and then leaves the same state behind as a killed
 //! process.
 
-use std::{net::SocketAddr, path::Path, time::Duration};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use mesarch_agent::{Agent, ExecutorAuth, Options, RunError, StartError};
 use mesarch_proto::mesos::v1::{AgentId, CommandInfo, TaskId, TaskInfo, TaskStatus};
@@ -32,7 +36,7 @@ impl Process {
             masters: masters.iter().map(|master| master.address.to_string()).collect(),
             listen: "127.0.0.1:0".parse().unwrap(),
             work_dir: work_dir.to_owned(),
-            executor_program: Some(env!("CARGO_BIN_EXE_mesarch-executor").into()),
+            executor_program: Some(executor_program()),
             executor_reregistration_timeout_ms: 15_000,
             // Many tests send the calls of an executor themselves.
             executor_auth: ExecutorAuth::Optional,
@@ -93,6 +97,14 @@ impl Drop for Process {
             end_executors(&self.options.work_dir);
         }
     }
+}
+
+/// The program `mesarch-executor` of the same profile. `cargo test` builds only the programs of the tested package.
+pub(crate) fn executor_program() -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    let program = test.parent().unwrap().with_file_name("mesarch-executor");
+    assert!(program.is_file(), "{} is missing; run `cargo build` first", program.display());
+    program
 }
 
 /// Kills all executors, because they would otherwise outlive the test.

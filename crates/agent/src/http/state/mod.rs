@@ -9,6 +9,7 @@ pub(super) mod v1;
 use std::collections::BTreeMap;
 
 use mesarch_agent_core::{ExecutorKey, ExecutorSpec, FrameworkSpec, Run, RunFacts, RunPhase};
+use mesarch_executor::task_info::has_capability;
 use mesarch_mesos_api::{API_VERSION, convert::attributes_from_v1, v0::Attributes};
 use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, Resource, executor_info, framework_info};
 use mesarch_types::{AgentId, ContainerId, FrameworkId, Resources, TaskKey, TaskState};
@@ -132,7 +133,7 @@ impl AgentSnapshot {
             "executors": executors,
             "completed_executors": over.collect::<Vec<_>>(),
         });
-        if crate::launch_validation::has(&info, framework_info::capability::Type::MultiRole) {
+        if has_capability(&info, framework_info::capability::Type::MultiRole) {
             view["roles"] = json!(info.roles);
         } else {
             view["role"] = info_json.get("role").cloned().unwrap_or_else(|| json!("*"));

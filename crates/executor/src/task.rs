@@ -14,8 +14,8 @@ use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
 use super::checks::{self, CheckReport};
 use crate::{
-    launch_validation::{kill_grace, millis},
     limitation::Limitation,
+    task_info::{kill_grace, millis},
 };
 
 /// A task that was launched and has not ended.

@@ -1,5 +1,5 @@
 //! The built-in executors: separate processes that run the tasks of frameworks without an executor of their own, and
-//! survive restarts of the agent.
+//! survive restarts of the agent. The programs `mesarch-executor` and `mesarch` both call [`run_if_requested`].
 //!
 //! The command executor runs one task. The default executor runs task groups; each of their tasks has its own directory.
 //! The tasks of a group start together. If one of them fails or is killed, the executor kills the others.
@@ -17,7 +17,9 @@
 
 mod checks;
 mod executor;
+mod limitation;
 mod task;
+pub mod task_info;
 
 #[cfg(test)]
 mod executor_test;
@@ -27,25 +29,33 @@ use std::{io::Write as _, path::PathBuf, process::ExitCode, sync::Arc, time::Dur
 use mesarch_client::{
     ContentType,
     executor::{Ended, Environment, Event, Executor as Subscription},
-    v1::TaskStatus,
+    v1::{ExecutorInfo, TaskStatus, executor_info},
 };
 use mesarch_containers::{
     Container, ContainerKind, RunContainers, Settings,
     cgroup::Cgroup,
-    environment, launcher,
+    environment,
+    files::{EXECUTOR_SOCKET, SECURITY_FOLDER},
+    launcher,
     process::{ProcessId, adopt_orphans, kill_descendants},
+    volume_paths,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::mpsc,
+    task::JoinSet,
 };
 
+pub use self::limitation::Limitation;
 use self::{executor::Executor, task::Task};
-use crate::{
-    background_tasks::Tasks,
-    environment::{SETTINGS, TASK_USER},
-    volumes,
-};
+
+/// Variable with the [`Settings`] of a built-in executor, as JSON.
+pub const SETTINGS: &str = "MESARCH_SETTINGS";
+/// The user as which a built-in executor starts tasks. Missing if all tasks run as the agent's user.
+pub const TASK_USER: &str = "MESARCH_TASK_USER";
+
+/// Default for [`Settings::output_bytes_max`], in megabytes.
+pub const OUTPUT_MB_DEFAULT: u64 = 100;
 
 /// Maximum number of queued events from the agent.
 const EVENTS_MAX: usize = 64;
@@ -59,7 +69,7 @@ type AgentEvent = Result<Event, Ended>;
 
 /// The built-in executors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ExecutorKind {
+pub enum ExecutorKind {
     /// Runs one task, in the sandbox of the executor.
     Command,
     /// Runs task groups.
@@ -67,8 +77,17 @@ pub(crate) enum ExecutorKind {
 }
 
 impl ExecutorKind {
+    /// The built-in executor that a run needs, if any.
+    pub fn of(is_command: bool, info: &ExecutorInfo) -> Option<Self> {
+        match info.r#type() {
+            _ if is_command => Some(Self::Command),
+            executor_info::Type::Default => Some(Self::Default),
+            _ => None,
+        }
+    }
+
     /// The hidden subcommand that runs this executor.
-    pub(crate) const fn subcommand(self) -> &'static str {
+    pub const fn subcommand(self) -> &'static str {
         match self {
             Self::Command => "command-executor",
             Self::Default => "default-executor",
@@ -97,7 +116,7 @@ impl ExecutorConfig {
     /// Describes the container of a task. `process` is its first process, if it runs.
     fn container(&self, task: &Task, process: Option<ProcessId>) -> Arc<Container> {
         // The agent has failed the launch if a volume has no valid path.
-        let volume = |resource| Some(volumes::place(&self.run.settings.work_dir, resource).ok()??.1);
+        let volume = |resource| Some(volume_paths::locate(&self.run.settings.work_dir, resource).ok()??.1);
         Arc::new(Container {
             run: self.run.clone(),
             kind: task.container.clone().map_or(ContainerKind::Task, |id| ContainerKind::GroupTask(id.value)),
@@ -127,7 +146,7 @@ pub fn run_if_requested() -> Option<ExitCode> {
         let _runtime = runtime.enter();
         let subscription = match launcher::take_socket()? {
             Some(first) => {
-                let later = Some(crate::containerizer::socket::path(&config.run.settings.work_dir));
+                let later = Some(config.run.settings.work_dir.join(SECURITY_FOLDER).join(EXECUTOR_SOCKET));
                 Subscription::start_on(first, later, environment)?
             }
             None => Subscription::start(environment, ContentType::Protobuf),
@@ -143,13 +162,13 @@ pub fn run_if_requested() -> Option<ExitCode> {
 
 /// Runs until no task is running and all updates are acknowledged, or until the agent is gone for good.
 async fn run(subscription: Subscription, config: ExecutorConfig) -> ExitCode {
-    let tasks = Tasks::default();
+    let mut tasks = JoinSet::new();
     if config.run.group.is_none() {
-        tasks.spawn("adopted processes", adopt_orphans());
+        tasks.spawn(adopt_orphans());
     }
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (updates, outgoing) = mpsc::channel(UPDATES_MAX);
-    tasks.spawn("connection to the agent", async {
+    tasks.spawn(async {
         tokio::select! {
             () = exchange(subscription, sender, outgoing) => {}
             // A machine that shuts down signals all processes. The tasks need the executor for their output until they have ended.
@@ -161,7 +180,7 @@ async fn run(subscription: Subscription, config: ExecutorConfig) -> ExitCode {
     if !has_groups {
         kill_descendants();
     }
-    tasks.end().await;
+    tasks.shutdown().await;
     status
 }
 
@@ -181,10 +200,7 @@ fn prepare(kind: ExecutorKind) -> Result<(Environment, ExecutorConfig), Box<dyn 
     let settings = match std::env::var(SETTINGS) {
         Ok(text) => serde_json::from_str(&text)?,
         // A framework runs this program as its custom executor.
-        Err(_) => Settings {
-            output_bytes_max: crate::Options::default().output_mb_max << 20,
-            ..Settings::default()
-        },
+        Err(_) => Settings { output_bytes_max: OUTPUT_MB_DEFAULT << 20, ..Settings::default() },
     };
     // This program, even if its file was replaced.
     let settings = Settings { program: vec!["/proc/self/exe".into()], ..settings };

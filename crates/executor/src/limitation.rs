@@ -11,17 +11,19 @@ use mesarch_types::Reason;
 ///
 /// Its text is the message of the status update, as in Mesos. [`FromStr`] parses the text, because the agent stores only that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Limitation {
+#[expect(missing_docs, reason = "the names say it all")]
+pub enum Limitation {
     Memory { limit: u64, used: u64 },
     Disk { limit: u64, used: u64 },
 }
 
 /// The text does not name a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NoLimitation;
+pub struct NoLimitation;
 
 impl Limitation {
-    pub(crate) fn reason(self) -> Reason {
+    /// The reason for the status update.
+    pub fn reason(self) -> Reason {
         match self {
             Self::Memory { .. } => Reason::ContainerLimitationMemory,
             Self::Disk { .. } => Reason::ContainerLimitationDisk,
@@ -29,7 +31,7 @@ impl Limitation {
     }
 
     /// The resource of which the task has used too much, with its limit.
-    pub(crate) fn resource(self) -> TaskResourceLimitation {
+    pub fn resource(self) -> TaskResourceLimitation {
         let (name, limit) = match self {
             Self::Memory { limit, .. } => ("mem", limit),
             Self::Disk { limit, .. } => ("disk", limit),

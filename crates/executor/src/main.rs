@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 #[expect(clippy::print_stderr, reason = "a message for the user")]
 fn main() -> ExitCode {
-    mesarch_agent::builtin_executor::run_if_requested().unwrap_or_else(|| {
+    mesarch_executor::run_if_requested().unwrap_or_else(|| {
         eprintln!(
             "mesarch-executor: agents start this program; see --executor-program in `mesarch agent --help`"
         );

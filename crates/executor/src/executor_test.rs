@@ -39,7 +39,7 @@ use super::{AgentEvent, ExecutorConfig, ExecutorKind, executor::Executor};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Name of [`launcher`]. With this name as an argument, the test program runs nothing else.
-const LAUNCHER: &str = "builtin_executor::executor_test::launcher";
+const LAUNCHER: &str = "executor_test::launcher";
 /// Last line of a task's command. It signals that the earlier lines are done. TASK_RUNNING is not sufficient: it is
 /// reported before the shell has set its traps.
 const READY: &str = "echo > ready";

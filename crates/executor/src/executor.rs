@@ -24,7 +24,7 @@ use super::{
     checks::{self, CheckReport},
     task::Task,
 };
-use crate::launch_validation::{KILL_GRACE_MS, has};
+use crate::task_info::{KILL_GRACE_MS, has_capability};
 
 /// The part of the shutdown grace period that the executor needs for itself. Its tasks get the rest.
 const OWN_GRACE: Duration = Duration::from_secs(2);
@@ -160,7 +160,7 @@ impl Executor {
     }
 
     fn subscribed(&mut self, subscribed: Subscribed) {
-        self.reports_killing = has(&subscribed.framework, Capability::TaskKillingState);
+        self.reports_killing = has_capability(&subscribed.framework, Capability::TaskKillingState);
         self.container = subscribed.container;
     }
 
