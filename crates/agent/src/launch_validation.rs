@@ -20,21 +20,16 @@ use mesarch_proto::{
 };
 use mesarch_types::{FrameworkId, Millis, ReservationKind, Resource, Resources};
 use prost::Message;
-use rustix::fs::{StatVfs, statvfs};
+use rustix::fs::statvfs;
 use tokio::time::timeout;
 
-use crate::{secrets::TaskSecrets, volumes};
+use crate::{disk_space::disk_shortage, secrets::TaskSecrets, volumes};
 
 /// Additional time that the command executor gets to end after its task, in milliseconds.
 const COMMAND_EXECUTOR_EXTRA_MS: u64 = 2_000;
 /// Resources that Mesos counts for its command executor.
 const COMMAND_EXECUTOR_CPUS: f64 = 0.1;
 const COMMAND_EXECUTOR_MEM_MB: f64 = 32.0;
-const MB: u64 = 1 << 20;
-/// Free disk space, in megabytes, below which the agent refuses launches. An executor cannot start without files.
-const FREE_DISK_MB_MIN: u64 = 16;
-/// Minimum number of files that must still fit on the disk of the work directory for a launch.
-const FREE_INODES_MIN: u64 = 100;
 /// Number of files that the agent must still be able to open; below, it refuses launches. Executors could not reach it otherwise.
 const FREE_FILES_MIN: u64 = 64;
 
@@ -170,25 +165,6 @@ fn shortage(work_dir: &Path) -> Option<String> {
         ));
     }
     disk_shortage(&statvfs(work_dir).ok()?, work_dir)
-}
-
-/// Reason why the disk of the work directory is too full for a launch, if any.
-pub(crate) fn disk_shortage(disk: &StatVfs, work_dir: &Path) -> Option<String> {
-    // Some file systems do not know their size.
-    if disk.f_blocks == 0 {
-        return None;
-    }
-    if disk.f_files > 0 && disk.f_favail < FREE_INODES_MIN {
-        let (free, work_dir) = (disk.f_favail, work_dir.display());
-        return Some(format!(
-            "the disk of the agent is full: {free} more files can be created at {work_dir}, and a launch needs {FREE_INODES_MIN}"
-        ));
-    }
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize) / MB;
-    (free < FREE_DISK_MB_MIN).then(|| {
-        let work_dir = work_dir.display();
-        format!("the disk of the agent is full: {free} MB are free at {work_dir}, and a launch needs {FREE_DISK_MB_MIN} MB")
-    })
 }
 
 fn framework_spec(id: &FrameworkId, info: Bytes) -> Result<FrameworkSpec, InvalidField> {

@@ -35,6 +35,7 @@ mod background_tasks;
 mod checkpoint;
 mod clock;
 mod containerizer;
+mod disk_space;
 mod disk_thread;
 mod enrollment;
 mod environment;

@@ -34,9 +34,8 @@ const BLOCK_BYTES: u64 = 512;
 pub(crate) struct DiskUse(Arc<Mutex<BTreeMap<ContainerId, u64>>>);
 
 impl DiskUse {
-    /// The space that a run used, if it was measured.
-    pub(crate) fn of(&self, container: &ContainerId) -> Option<u64> {
-        self.0.lock().get(container).copied()
+    pub(crate) fn by_run(&self) -> BTreeMap<ContainerId, u64> {
+        self.0.lock().clone()
     }
 
     /// Measures all runs again and again, until the task is aborted. If `enforce` is set, runs that use more than they may
@@ -48,7 +47,7 @@ impl DiskUse {
             // Both fail only if the main loop has ended.
             let _ = requests.send(Request::State { reply }).await;
             let Ok(state) = state.await else { return };
-            let groups = state.containerizer.groups().cloned();
+            let groups = state.groups.clone();
             if let Some(Err(error)) = groups.as_ref().map(RunGroups::balance) {
                 tracing::warn!(%error, "cannot divide the CPU time between the tasks");
             }
@@ -84,7 +83,7 @@ fn measure(state: &AgentSnapshot) -> Vec<(Run, u64, Option<u64>)> {
         let given = resources_from_v1(&given).unwrap_or_default().quantities();
         let limit = (given.get("disk").to_f64() * MB as f64) as u64;
         let sandbox = SandboxPaths::new(&state.facts.work_dir, agent, &run).sandbox;
-        let written = state.containerizer.containers(&run.container).written_directories();
+        let written = state.containers(&run.container).written_directories();
         let used = written.iter().chain([&sandbox]).map(|directory| bytes_below(directory)).sum();
         (run, used, (limit > 0).then_some(limit))
     });

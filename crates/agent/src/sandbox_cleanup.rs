@@ -14,7 +14,7 @@ use mesarch_containers::{clear_fetch_caches, files::delete_tree, prune_images};
 use rustix::fs::{StatVfs, statvfs};
 use tokio::sync::mpsc;
 
-use crate::{containerizer::Containerizer, launch_validation::disk_shortage, requests::Request};
+use crate::{containerizer::Containerizer, disk_space::disk_shortage, requests::Request};
 
 /// Settings for the deletion of sandboxes.
 #[derive(Clone, Copy, Debug)]

@@ -46,7 +46,7 @@ pub(super) fn nested(snapshot: &AgentSnapshot) -> Vec<Container> {
 
 /// Resource usage of all runs whose processes exist.
 fn usages(snapshot: &AgentSnapshot) -> BTreeMap<&ContainerId, Usage> {
-    if let Some(groups) = snapshot.containerizer.groups() {
+    if let Some(groups) = &snapshot.groups {
         let pids = snapshot.pids.keys();
         return pids.filter_map(|container| Some((container, groups.of(container).usage()?))).collect();
     }
@@ -69,8 +69,7 @@ fn container(
     usage: Option<&Usage>,
 ) -> Container {
     let info = ExecutorInfo::decode(facts.spec.info.clone()).unwrap_or_default();
-    let usage =
-        snapshot.containerizer.containers(&facts.container).usage(info.container.as_ref(), usage.copied());
+    let usage = snapshot.containers(&facts.container).usage(info.container.as_ref(), usage.copied());
     let container_id = v1::ContainerId { value: facts.container.to_string(), ..Default::default() };
     let pid = snapshot.pids.get(&facts.container).and_then(|pid| u32::try_from(*pid).ok());
     Container {
@@ -110,7 +109,7 @@ fn statistics(
         mem_limit_bytes: Some(bytes(scalar("mem"))),
         mem_soft_limit_bytes: Some(bytes(scalar("mem"))),
         mem_rss_bytes: Some(usage.resident_bytes),
-        disk_used_bytes: snapshot.disk_use.of(&facts.container),
+        disk_used_bytes: snapshot.disk_use.get(&facts.container).copied(),
         disk_limit_bytes: Some(bytes(scalar("disk"))).filter(|limit| *limit > 0),
         ..Default::default()
     }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use mesarch_agent_core::{ExecutorKey, ExecutorSpec, FrameworkSpec, Run, RunFacts, RunPhase};
 use mesarch_executor::task_info::has_capability;
 use mesarch_mesos_api::{API_VERSION, convert::attributes_from_v1, v0::Attributes};
-use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, Resource, executor_info, framework_info};
+use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, executor_info, framework_info};
 use mesarch_types::{AgentId, ContainerId, FrameworkId, Resources, TaskKey, TaskState};
 use prost::Message;
 use serde_json::{Value, json};
@@ -19,13 +19,11 @@ use serde_json::{Value, json};
 use crate::{
     history::{CompletedExecutor, TaskHistoryEntry},
     sandbox::SandboxPaths,
-    snapshot::AgentSnapshot,
+    snapshot::{AgentSnapshot, Task},
     task_status::seconds,
 };
 use json::{amounts, by_role, copy, full, json_of, resources, task_info, text, unreserved};
 
-/// A task with its key.
-type Task<'a> = (&'a TaskKey, &'a TaskHistoryEntry);
 type TasksByRun<'a> = BTreeMap<&'a ContainerId, Vec<Task<'a>>>;
 
 impl AgentSnapshot {
@@ -174,19 +172,6 @@ impl AgentSnapshot {
         executor
     }
 
-    /// The tasks of an executor run, including those that wait for its end.
-    fn tasks_of(&self, run: &Run) -> Vec<Task<'_>> {
-        let framework = self.core.durable().frameworks.get_key_value(&run.framework).map(|(id, _)| id);
-        let tasks = framework.into_iter().flat_map(|id| self.history.live_of(id));
-        let is_latest =
-            self.core.durable().runs.get(&run.key()).is_some_and(|it| it.container == run.container);
-        let belongs = |entry: &TaskHistoryEntry| match &entry.container {
-            Some(container) => *container == run.container,
-            None => is_latest && entry.executor == run.executor && !entry.state.is_terminal(),
-        };
-        tasks.filter(|(_, entry)| belongs(entry)).collect()
-    }
-
     /// Returns true if the task has not been sent to its executor yet.
     fn is_queued(&self, key: &TaskKey, entry: &TaskHistoryEntry) -> bool {
         let phase = self.core.run(&key.framework, &entry.executor).map(|view| view.phase);
@@ -204,14 +189,6 @@ impl AgentSnapshot {
         let durable = self.core.durable();
         let of_run = |(key, facts): (&ExecutorKey, &RunFacts)| self.given(key, facts);
         resources(&durable.runs.iter().flat_map(of_run).collect::<Vec<_>>())
-    }
-
-    /// Resources allocated to an executor and its unfinished tasks.
-    pub(crate) fn given(&self, key: &ExecutorKey, facts: &RunFacts) -> Vec<Resource> {
-        let info = ExecutorInfo::decode(facts.spec.info.clone()).unwrap_or_default();
-        let tasks = self.tasks_of(&key.run(&facts.container));
-        let live = tasks.into_iter().filter(|(_, entry)| !entry.state.is_terminal());
-        live.flat_map(|(_, entry)| task_info(entry).resources).chain(info.resources).collect()
     }
 
     fn attributes(&self) -> Value {
