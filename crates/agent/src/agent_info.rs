@@ -19,7 +19,7 @@ use prost::Message;
 use crate::{
     options::{Advertised, InvalidOptions, Options},
     resource_flag,
-    volumes::refusal_of_mount,
+    work_dir::volumes::refusal_of_mount,
 };
 
 const MB: u64 = 1024 * 1024;

@@ -4,16 +4,16 @@
 //! (`/api/v1/executor`) and the operator API (`/api/v1`). The crate `mesarch-agent-core` decides what happens to tasks
 //! and updates, and `mesarch-containers` runs the programs. This crate owns the files and sockets around them.
 //!
-//! Start reading at `agent_loop.rs` (the main loop), then `leader_connection.rs`, `http/executor.rs`,
-//! and `containerizer/`.
+//! Start reading at `agent_loop/mod.rs` (the main loop), then `link/leader_connection.rs`, `api/executor.rs`,
+//! and `executors/containerizer/`.
 //!
 //! # Invariants
 //!
-//! - No effect is performed before its records are on disk. `agent_loop.rs` is the only place that performs the core's
+//! - No effect is performed before its records are on disk. `agent_loop/mod.rs` is the only place that performs the core's
 //!   outputs.
 //! - Every executor has its own session. Executors of checkpointing frameworks survive a restart of the agent: a new
 //!   agent process in the same work directory finds them again. Tasks continue while the link to the masters is down.
-//! - The agent stores no credentials of users; `http/authenticator.rs` asks a master. The values of secrets are sealed
+//! - The agent stores no credentials of users; `api/authenticator.rs` asks a master. The values of secrets are sealed
 //!   everywhere except on their way to an executor.
 //! - This crate never decides the state of a task, never kills a process that it did not start, and never serves a file
 //!   outside a sandbox.
@@ -31,50 +31,25 @@
 mod agent;
 mod agent_info;
 mod agent_loop;
+mod api;
 mod background_tasks;
-mod checkpoint;
 mod clock;
-mod containerizer;
-mod disk_space;
-mod disk_thread;
-mod enrollment;
-mod environment;
-mod executor_address;
-mod executor_call_counts;
-mod executor_tokens;
-mod gpus;
-mod history;
-mod home;
-mod http;
-mod launch_validation;
-mod leader_connection;
-mod link_codec;
-mod loop_progress;
-mod requests;
+mod executors;
+mod link;
+mod model;
 mod resource_flag;
-mod resource_use;
-mod run_record;
-mod sandbox;
-mod sandbox_cleanup;
-mod secrets;
-mod sessions;
-mod shorten;
-mod snapshot;
-mod streams;
-mod task_status;
-mod volume_access;
-mod volumes;
-mod wire;
+mod transport;
+mod work_dir;
 
-pub mod master_watch;
 pub mod metrics;
 pub mod options;
 
 pub use agent::{Agent, RunError, StartError};
-pub use checkpoint::CheckpointError;
-pub use enrollment::stored_masters;
-pub use http::context::RenderMetrics;
-pub use link_codec::add_message;
+pub use api::context::RenderMetrics;
+pub use link::enrollment::stored_masters;
+pub use link::link_codec::add_message;
+pub use link::master_watch;
 pub use mesarch_containers::files::SECURITY_FOLDER;
 pub use mesarch_http_server::PortOptions;
 pub use options::{ExecutorAuth, InvalidOptions, Options};
+pub use work_dir::checkpoint::CheckpointError;

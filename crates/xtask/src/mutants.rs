@@ -96,13 +96,16 @@ const TARGETS: &[Target] = &[
     Target {
         name: "agent",
         programs: &["--lib"],
-        tests: &["executor_tokens", "http::auth", "http::permissions", "http::files::tree"],
+        tests: &["executor_tokens", "api::auth", "api::permissions", "api::files::tree"],
         functions: &[
-            ("executor_tokens.rs", "tag authenticate admits verify"),
-            ("http/authenticator.rs", "only_sandboxes_of local_caller is_password anonymous caller"),
-            ("http/authorization.rs", "root_of named_user framework_user executor_user task_user"),
-            ("http/files/tree.rs", "may_be_of"),
-            ("http/permissions.rs", "check_not_executor is_own_container check_users check_launch"),
+            ("executors/executor_tokens.rs", "tag authenticate admits verify"),
+            ("api/authenticator.rs", "only_sandboxes_of local_caller is_password anonymous caller"),
+            ("api/authorization.rs", "root_of named_user framework_user executor_user task_user"),
+            ("api/files/tree.rs", "may_be_of"),
+            (
+                "api/permissions.rs",
+                "requirement check_not_executor is_own_container check_users check_launch",
+            ),
         ],
         accepted: &[],
     },

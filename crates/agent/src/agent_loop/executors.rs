@@ -19,9 +19,9 @@ use tokio::time::timeout;
 use super::waiting_launches::WaitingLaunch;
 use super::{AgentLoop, PendingOutput};
 use crate::{
-    gpus::{self, GpuFile},
-    requests::{CallRefusal, EventStream, Request, admit_message},
-    sandbox::SandboxPaths,
+    executors::gpus::{self, GpuFile},
+    model::requests::{CallRefusal, EventStream, Request, admit_message},
+    work_dir::sandbox::SandboxPaths,
 };
 
 /// Maximum time to create the directories of a launch and to link its volumes. Some disks do not answer.

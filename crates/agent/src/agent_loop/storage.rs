@@ -11,9 +11,11 @@ use mesarch_agent_core::{ExecutorEvent, Output, Record};
 
 use super::{AgentLoop, PendingOutput, RunnerEnd};
 use crate::{
-    checkpoint::{Checkpoint, CheckpointError},
     metrics,
-    sandbox::{delete_meta, run_meta},
+    work_dir::{
+        checkpoint::{Checkpoint, CheckpointError},
+        sandbox::{delete_meta, run_meta},
+    },
 };
 
 /// Pause before the next attempt to write to a full disk.

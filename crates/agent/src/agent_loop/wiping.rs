@@ -9,7 +9,10 @@ use mesarch_types::{Resource, Resources};
 use tokio::time::{sleep, timeout};
 
 use super::AgentLoop;
-use crate::{checkpoint::Checkpoint, disk_thread::without_files, requests::Request, volumes};
+use crate::{
+    model::requests::Request,
+    work_dir::{checkpoint::Checkpoint, disk_thread::without_files, volumes},
+};
 
 /// Pause after a failed attempt to wipe volumes.
 const FAILED_PAUSE: Duration = Duration::from_secs(10);

@@ -1,0 +1,361 @@
+//! The agent's main loop. Only this module performs the outputs of the core, in their order.
+//!
+//! The loop takes requests in batches. The core processes each request, the records of the whole batch are written with
+//! one sync, and then the outputs are performed in order. The next batch collects while the disk works, so the number
+//! of syncs depends on the speed of the disk and not on the load.
+
+mod executors;
+mod storage;
+pub(crate) mod waiting_launches;
+mod wiping;
+
+use std::{collections::BTreeSet, fs, sync::Arc, time::Instant};
+
+use mesarch_agent_core::{self as core, Input, Output, Record, Run, RunPhase, ToMaster};
+use mesarch_containers::files::runs_meta;
+use mesarch_http_server::ByteBudget;
+use mesarch_proto::link::{FromAgent, from_agent};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::{
+    background_tasks::Tasks,
+    clock::Clock,
+    executors::{containerizer::Containerizer, gpus::Gpus, resource_use::DiskUse, streams::Streams},
+    link::link_codec::{self, LinkEncoder},
+    metrics,
+    model::{
+        executor_call_counts::Calls,
+        history::History,
+        loop_progress::LoopProgress,
+        requests::{LINK_MESSAGES_BYTES_MAX, Request},
+        snapshot::{AgentSnapshot, StartupInfo},
+        task_status::launch_failure,
+    },
+    work_dir::{
+        checkpoint::{Checkpoint, CheckpointError},
+        home::{self, Home},
+        sandbox::{delete_meta, run_meta},
+    },
+};
+use waiting_launches::WaitingLaunches;
+
+/// Maximum number of requests whose records share one sync.
+const BATCH_MAX: usize = 256;
+
+/// The main loop and everything it owns.
+pub(crate) struct AgentLoop {
+    pub(crate) core: core::Agent,
+    /// `None` only while a background thread writes the checkpoint.
+    pub(crate) checkpoint: Option<Checkpoint>,
+    pub(crate) clock: Clock,
+    pub(crate) requests: mpsc::Receiver<Request>,
+    pub(crate) streams: Streams,
+    pub(crate) containerizer: Containerizer,
+    pub(crate) encoder: LinkEncoder,
+    pub(crate) history: History,
+    pub(crate) calls: Calls,
+    /// Number of tasks whose container could not be started, since the start of the agent.
+    pub(crate) launch_failures: u64,
+    pub(crate) facts: Arc<StartupInfo>,
+    pub(crate) disk_use: DiskUse,
+    pub(crate) link: Option<LeaderConnection>,
+    pub(crate) waiting_launches: WaitingLaunches,
+    /// Sender for requests that the runner sends to itself.
+    pub(crate) requests_again: mpsc::Sender<Request>,
+    pub(crate) tasks: Tasks,
+    /// Outputs that have not been performed yet.
+    pub(crate) decided: Vec<PendingOutput>,
+    /// The time since which no leader is attached.
+    pub(crate) detached: Option<Instant>,
+    /// The origin of the work directory.
+    pub(crate) home: Home,
+    /// The disk can have free space again.
+    pub(crate) has_cleaned: bool,
+    /// Executor runs whose tasks have changed, so that they need other limits.
+    pub(crate) limits_due: BTreeSet<Run>,
+    pub(crate) gpus: Gpus,
+    pub(crate) progress: LoopProgress,
+}
+
+/// An output of the core, with the link or event stream for which it was created.
+///
+/// A message is never sent on a later link or stream, because those start with their own first message. The core treats
+/// a message that was not sent before the link closed as lost, and repeats it if needed.
+#[derive(Debug)]
+pub(crate) struct PendingOutput {
+    output: Output,
+    /// Number of the link or stream; `None` if the output is not a message.
+    on: Option<u64>,
+}
+
+impl PendingOutput {
+    /// Wraps an output that was created before any link or stream existed.
+    pub(crate) fn early(output: Output) -> Self {
+        Self { output, on: None }
+    }
+}
+
+/// The newest link.
+pub(crate) struct LeaderConnection {
+    number: u64,
+    /// Address of the leader, `host:port`.
+    master: Arc<str>,
+    sender: mpsc::Sender<FromAgent>,
+    /// Memory of the executor messages that are not sent yet.
+    messages: ByteBudget,
+    _open: oneshot::Sender<()>,
+}
+
+/// Reason why the main loop ended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RunnerEnd {
+    #[error(transparent)]
+    Checkpoint(#[from] CheckpointError),
+    #[error("the masters shut this agent down: {0}")]
+    ShutDown(Arc<str>),
+    #[error("a background task of the agent ended unexpectedly")]
+    Broken,
+}
+
+impl AgentLoop {
+    /// Processes requests until an error occurs. Cancelling this future between two requests breaks no guarantee.
+    pub(crate) async fn run(mut self) -> Result<std::convert::Infallible, RunnerEnd> {
+        // An alert on a missing counter would not notice the first failure.
+        ::metrics::counter!(metrics::LAUNCH_FAILURES).increment(0);
+        for state in mesarch_types::TaskState::ALL.into_iter().filter(|state| state.is_terminal()) {
+            ::metrics::counter!(metrics::TASK_OUTCOMES, "state" => state.name()).increment(0);
+        }
+        self.facts.set_id(self.core.id().cloned());
+        self.progress.begin();
+        self.flush().await?;
+        let mut batch = Vec::with_capacity(BATCH_MAX);
+        loop {
+            let wake = self.core.next_wake().map(|wake| self.clock.at(wake));
+            let timer = async {
+                match wake {
+                    Some(wake) => tokio::time::sleep_until(wake).await,
+                    None => std::future::pending().await,
+                }
+            };
+            self.progress.end();
+            tokio::select! {
+                taken = self.requests.recv_many(&mut batch, BATCH_MAX) => {
+                    if taken == 0 {
+                        return Err(RunnerEnd::Broken);
+                    }
+                }
+                () = timer => self.step(Input::Timer),
+            }
+            self.progress.begin();
+            batch.drain(..).for_each(|request| self.take(request));
+            self.flush().await?;
+            if let Some(reason) = self.core.ended() {
+                return Err(RunnerEnd::ShutDown(reason.clone()));
+            }
+        }
+    }
+
+    /// Searches for the executors of a previous agent process. Those that have ended are reported to the core. Must be called
+    /// before [`AgentLoop::run`].
+    pub(crate) fn adopt(&self) {
+        self.containerizer.resume_removals();
+        let rebooted = home::has_rebooted(&self.facts.work_dir);
+        let runs: Vec<_> = self.core.runs().map(|view| run_meta(&self.facts.work_dir, &view.run)).collect();
+        let noted = fs::read_dir(runs_meta(&self.facts.work_dir)).into_iter().flatten().flatten();
+        // The previous process may have ended before it deleted these.
+        noted.map(|entry| entry.path()).filter(|path| !runs.contains(path)).for_each(delete_meta);
+        let earlier = self.core.runs().filter(|view| view.phase != RunPhase::Starting);
+        for view in earlier {
+            let facts = self.core.durable().runs.get(&view.run.key());
+            if let Some((facts, agent)) = facts.zip(self.core.id()) {
+                self.containerizer.adopt(agent, view.run, &facts.spec, rebooted);
+            }
+        }
+    }
+
+    pub(crate) fn step(&mut self, input: Input) {
+        for output in self.core.step(self.clock.now(), input) {
+            let on = match &output {
+                Output::ToMaster(_) => self.link_number(),
+                Output::ToExecutor(run, _) => self.streams.number(run),
+                _ => None,
+            };
+            self.decided.push(PendingOutput { output, on });
+        }
+    }
+
+    fn link_number(&self) -> Option<u64> {
+        self.link.as_ref().map(|link| link.number)
+    }
+
+    fn take(&mut self, request: Request) {
+        // Failed replies are ignored, because the caller has gone away.
+        match request {
+            Request::Input(input) => self.step(input),
+            Request::LinkOpened { link, master, sender, open } => {
+                let messages = ByteBudget::new(LINK_MESSAGES_BYTES_MAX);
+                self.link = Some(LeaderConnection { number: link, master, sender, messages, _open: open });
+                self.encoder.process.link = link;
+                self.step(Input::LinkOpened { link });
+            }
+            Request::Subscribe { call, sender, content_type, reply } => {
+                let _ = reply.send(self.subscribe(*call, sender, content_type));
+            }
+            Request::Call { call, sender, reply } => {
+                let is_message = call.message.is_some();
+                let taken = self.call(*call, sender);
+                self.calls.count(is_message, taken.is_ok());
+                let _ = reply.send(taken);
+            }
+            Request::Drained { key } => self.history.drained(&key),
+            Request::SandboxesDeleted => self.has_cleaned = true,
+            Request::DirectoriesReady { launch, result } => self.directories_ready(launch, result),
+            Request::StreamClosed { run, stream } => {
+                self.waiting_launches.remove_stream(&run, stream);
+                if self.streams.closed(&run, stream) {
+                    self.step(Input::ExecutorStreamClosed { run });
+                }
+            }
+            Request::Heartbeat { run, stream } => self.heartbeat(&run, stream),
+            Request::State { reply } => {
+                let _ = reply.send(Box::new(self.snapshot()));
+            }
+        }
+    }
+
+    /// Stores all pending records, and then performs the other outputs.
+    async fn flush(&mut self) -> Result<(), RunnerEnd> {
+        loop {
+            let decided = std::mem::take(&mut self.decided);
+            let stored = |decided: &PendingOutput| match &decided.output {
+                Output::Persist(record) => Some(record.clone()),
+                _ => None,
+            };
+            let records: Vec<Record> = decided.iter().filter_map(stored).collect();
+            if !records.is_empty() {
+                for record in &records {
+                    self.note_outcome(record);
+                    self.history.apply(record);
+                }
+                self.store(records, &decided).await?;
+            }
+            if std::mem::take(&mut self.has_cleaned) {
+                self.reserve_space().await?;
+            }
+            self.perform(decided);
+            // The kill of a waiting launch leads to further outputs.
+            if self.decided.is_empty() {
+                break;
+            }
+        }
+        self.measure();
+        Ok(())
+    }
+
+    /// Counts the end of a task. Logs a container that could not be started, because the cause may be this machine and affect
+    /// all tasks.
+    fn note_outcome(&mut self, record: &Record) {
+        let Record::Update(key, update) = record else { return };
+        if update.state.is_terminal() {
+            ::metrics::counter!(metrics::TASK_OUTCOMES, "state" => update.state.name()).increment(1);
+        }
+        if let Some(why) = launch_failure(update) {
+            self.launch_failures += 1;
+            ::metrics::counter!(metrics::LAUNCH_FAILURES).increment(1);
+            tracing::warn!(framework = %key.framework, task = %key.task, why, "cannot start a task");
+        }
+    }
+
+    fn perform(&mut self, decided: Vec<PendingOutput>) {
+        self.set_limits(&decided);
+        let mut messages = Vec::new();
+        for PendingOutput { output, on } in decided {
+            match output {
+                Output::Persist(_) => {}
+                Output::Volumes { made, gone } => self.align_volumes(&made, &gone),
+                Output::StartExecutor(mut start) => {
+                    self.reveal_secrets(&mut start);
+                    ::metrics::counter!(metrics::LAUNCHES).increment(1);
+                    if let Some(agent) = self.core.id() {
+                        let limits = self.limits(&start.run).unwrap_or_default();
+                        self.containerizer.start(agent.clone(), *start, limits);
+                    }
+                }
+                Output::KillExecutor(run) => self.containerizer.kill(&run),
+                Output::ToExecutor(run, event) => {
+                    if on.is_some() && on == self.streams.number(&run) {
+                        self.send_event(&run, event);
+                    }
+                }
+                Output::ToMaster(message) => {
+                    if on.is_some() && on == self.link_number() {
+                        self.queue(&mut messages, message);
+                    }
+                }
+                Output::CloseLink { link, why } => {
+                    tracing::warn!(link, %why, "closing the link to the leader");
+                    self.link.take_if(|open| open.number == link);
+                }
+            }
+        }
+        self.send(messages);
+    }
+
+    fn queue(&self, messages: &mut Vec<from_agent::Kind>, message: ToMaster) {
+        if matches!(message, ToMaster::Update { .. }) {
+            ::metrics::counter!(metrics::UPDATES_SENT).increment(1);
+        }
+        link_codec::add_message(messages, self.encoder.message(message));
+    }
+
+    /// Sends messages to the leader. If the queue is full, the agent closes the link and repeats everything on the next
+    /// one.
+    fn send(&mut self, messages: Vec<from_agent::Kind>) {
+        for kind in messages {
+            let Some(link) = &self.link else { return };
+            if link.sender.try_send(FromAgent { kind: Some(kind) }).is_err() {
+                tracing::warn!(link = link.number, "closing the link to the leader: its queue is full");
+                self.link = None;
+            }
+        }
+    }
+
+    fn snapshot(&self) -> AgentSnapshot {
+        AgentSnapshot {
+            shows_flags: true,
+            core: self.core.clone(),
+            history: self.history.clone(),
+            identity: self.encoder.identity.clone(),
+            renderer: self.encoder.renderer.clone(),
+            facts: Arc::clone(&self.facts),
+            pids: self.containerizer.pids(),
+            disk_use: self.disk_use.by_run(),
+            groups: self.containerizer.groups().cloned(),
+            settings: self.containerizer.settings().clone(),
+            launch_failures: self.launch_failures,
+            calls: self.calls,
+            master: self.link.as_ref().map(|link| link.master.clone()),
+        }
+    }
+
+    fn measure(&mut self) {
+        let attached = self.core.attached();
+        if attached && let Some(since) = self.detached.take() {
+            ::metrics::histogram!(metrics::ATTACH_SECONDS).record(since.elapsed().as_secs_f64());
+            tracing::info!(agent = ?self.core.id(), "attached to the leader");
+            self.encoder.process.has_moved = false;
+            self.home.settle();
+            self.containerizer.accept();
+        }
+        if !attached {
+            self.detached.get_or_insert_with(Instant::now);
+        }
+        ::metrics::gauge!(metrics::ATTACHED).set(f64::from(u8::from(attached)));
+        ::metrics::gauge!(metrics::EXECUTORS).set(self.core.durable().runs.len() as f64);
+        ::metrics::gauge!(metrics::TASKS).set(self.core.durable().tasks.len() as f64);
+    }
+}
+
+#[cfg(test)]
+#[path = "agent_loop_test.rs"]
+mod tests;

@@ -1,0 +1,78 @@
+//! Calls of executors. They are passed to the main loop.
+
+use mesarch_mesos_api::{ContentType, executor::validate};
+use mesarch_proto::mesos::v1::executor::{Call, call::Type};
+use mesarch_types::ContainerId;
+use prost::Message;
+use tokio::sync::oneshot;
+
+use super::context::HandlerContext;
+use crate::model::requests::{CallRefusal, EventStream, Request};
+
+/// Reason for rejecting a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum CallError {
+    /// The call does not match the agent's state.
+    #[error("{0}")]
+    Refused(CallRefusal),
+    #[error("the call is larger than {max} bytes")]
+    TooLarge {
+        /// The limit in bytes.
+        max: usize,
+    },
+    #[error("not implemented: UNKNOWN")]
+    Unknown,
+    #[error("Agent is shutting down")]
+    Ending,
+}
+
+/// Validates a call and returns its type, or the reason why it is invalid.
+pub(crate) fn kind(call: &Call) -> Result<Type, String> {
+    validate(call).map_err(|error| format!("Failed to validate executor::Call: {error}"))
+}
+
+/// Opens the event stream for a valid SUBSCRIBE call. Updates above the size limit for a call are dropped.
+pub(crate) async fn open(
+    context: &HandlerContext,
+    mut call: Box<Call>,
+    sender: Option<ContainerId>,
+    content_type: ContentType,
+) -> Result<EventStream, CallError> {
+    let max = context.bodies.limits().bytes_max;
+    call.subscribe.iter_mut().for_each(|subscribe| {
+        subscribe.unacknowledged_updates.retain(|update| {
+            let (bytes, task) = (update.encoded_len(), &update.status.task_id.value);
+            if bytes > max {
+                tracing::warn!(task, bytes, max, "dropping a status update that is larger than the limit");
+            }
+            bytes <= max
+        });
+    });
+    let (reply, answer) = oneshot::channel();
+    let asked = context.requests.send(Request::Subscribe { call, sender, content_type, reply }).await;
+    asked.map_err(|_| CallError::Ending)?;
+    answer.await.map_err(|_| CallError::Ending)?.map_err(CallError::Refused)
+}
+
+/// Processes a valid call of any other type.
+pub(crate) async fn submit(
+    context: &HandlerContext,
+    call: Box<Call>,
+    sender: Option<ContainerId>,
+    kind: Type,
+) -> Result<(), CallError> {
+    let max = context.bodies.limits().bytes_max;
+    if call.encoded_len() > max {
+        return Err(CallError::TooLarge { max });
+    }
+    match kind {
+        Type::Heartbeat => Ok(()),
+        Type::Unknown | Type::Subscribe => Err(CallError::Unknown),
+        Type::Update | Type::Message => {
+            let (reply, answer) = oneshot::channel();
+            let asked = context.requests.send(Request::Call { call, sender, reply }).await;
+            asked.map_err(|_| CallError::Ending)?;
+            answer.await.map_err(|_| CallError::Ending)?.map_err(CallError::Refused)
+        }
+    }
+}

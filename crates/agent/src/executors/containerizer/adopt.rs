@@ -1,0 +1,128 @@
+//! Tracks the runs that an earlier agent process has started.
+
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    path::Path,
+    sync::Arc,
+};
+
+use mesarch_agent_core::{Input, Run};
+use mesarch_containers::{
+    RunEnd,
+    cgroup::Cgroup,
+    files::PROCESS,
+    process::{ProcessId, ProcessState, end_run, processes_in, processes_of, send},
+};
+use rustix::process::Signal;
+use tokio_util::sync::CancellationToken;
+
+use super::{BUSY_PAUSE, BUSY_TRIES, END_PAUSE, Inner, UNKNOWN_STATUS, end::must_end};
+use crate::work_dir::{
+    run_record::RunRecord,
+    sandbox::{is_elsewhere, revoke_start, run_meta, work_dir_of},
+};
+
+impl Inner {
+    pub(super) async fn watch_foreign(self: Arc<Self>, run: Run, killed: CancellationToken, rebooted: bool) {
+        let meta = run_meta(&self.work_dir, &run);
+        // After a reboot, files that were not synced may be missing.
+        if !rebooted && revoke_start(&meta) {
+            end_run(None, self.group(&run)).await;
+            return self
+                .report(&run, None, RunEnd::Clean, Input::ExecutorNeverStarted { run: run.clone() })
+                .await;
+        }
+        let (mut session, memory) = (None, self.watch_memory(&run));
+        let note = meta.join(PROCESS);
+        let record = self.identify(&run, &note, if rebooted { 1 } else { BUSY_TRIES }).await;
+        let is_of_earlier_boot =
+            record.as_ref().map_or(rebooted, |record| record.process.is_of_earlier_boot());
+        let mut end = if is_of_earlier_boot { RunEnd::Rebooted } else { RunEnd::Unclean };
+        if let Some(RunRecord { process, starter }) = record {
+            let mut fate = process.fate_at_last().await;
+            if starter.is_some_and(|starter| is_elsewhere(&starter.work_dir, &self.work_dir)) {
+                tracing::warn!(executor = %run.executor, "ignoring an executor of the agent from which this work directory was copied");
+                fate = ProcessState::Replaced;
+                end = RunEnd::Copied;
+            }
+            if fate == ProcessState::Runs {
+                // Their connections have ended with the previous agent.
+                let sessions = self.group(&run).map(|group| group.session_processes()).unwrap_or_default();
+                sessions.into_iter().for_each(|pid| send(pid, Signal::KILL));
+                if let Some(watched) = self.runs.lock().get_mut(&run.container) {
+                    watched.pid = Some(process.pid);
+                }
+                tokio::select! {
+                    () = process.ended_at_last() => {}
+                    () = must_end(memory.as_ref(), &killed) => {}
+                }
+            }
+            session = (fate != ProcessState::Replaced).then_some(process.pid);
+        }
+        // The task of an ended executor may still run.
+        end_run(session, self.group(&run)).await;
+        self.report(&run, memory, end, Input::ExecutorExited { run: run.clone(), status: UNKNOWN_STATUS })
+            .await;
+    }
+
+    /// Identifies the executor of a run by the file that it has written, or else by its control group. Without control groups,
+    /// only the environment is left, which a framework can change.
+    async fn identify(&self, run: &Run, note: &Path, tries: u32) -> Option<RunRecord> {
+        match noted(note, tries).await {
+            Ok(Some(record)) => return Some(record),
+            Ok(None) => {}
+            Err(error) => {
+                tracing::error!(path = %note.display(), %error, "cannot read the identity of an executor; searching for it");
+            }
+        }
+        loop {
+            let (container, work_dir) = (run.container.clone(), self.work_dir.clone());
+            let is_of_run = move |directory: &Path| {
+                // The directories of tasks can be below the sandbox.
+                let sandbox = directory.ancestors().find(|path| path.ends_with(container.as_str()));
+                sandbox.and_then(work_dir_of).is_some_and(|found| !is_elsewhere(found, &work_dir))
+            };
+            let group = self.group(run).filter(Cgroup::exists);
+            let found = tokio::task::spawn_blocking(move || match group {
+                Some(group) => processes_of(&group),
+                None => processes_in(is_of_run),
+            })
+            .await;
+            match found.map_err(io::Error::other).flatten() {
+                Ok(found) if found.is_empty() => return None,
+                Ok(found) => match found.iter().find(|(pid, stat)| stat.session == *pid) {
+                    Some((leader, _)) => {
+                        if let Ok(process) = ProcessId::of(*leader) {
+                            return Some(RunRecord { process, starter: None });
+                        }
+                    }
+                    // The executor has ended, so the run has too.
+                    None => found.iter().for_each(|(pid, _)| send(*pid, Signal::KILL)),
+                },
+                Err(error) => {
+                    tracing::error!(executor = %run.executor, %error, "cannot search for an executor; trying again");
+                }
+            }
+            tokio::time::sleep(END_PAUSE).await;
+        }
+    }
+}
+
+/// Identifies the executor of a run by the file that it has written. It may just be writing the file, so this is tried several
+/// times. Returns `None` if the file is missing.
+async fn noted(path: &Path, tries: u32) -> io::Result<Option<RunRecord>> {
+    for _ in 0..tries {
+        match fs::read_to_string(path) {
+            Ok(text) => {
+                if let Ok(record) = text.parse() {
+                    return Ok(Some(record));
+                }
+            }
+            Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {}
+            Err(error) => return Err(error),
+        }
+        tokio::time::sleep(BUSY_PAUSE).await;
+    }
+    Ok(None)
+}

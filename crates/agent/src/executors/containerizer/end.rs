@@ -1,0 +1,75 @@
+//! Ends runs, and reports their end.
+
+use std::{fs, io::ErrorKind, time::SystemTime};
+
+use mesarch_agent_core::{Input, Run};
+use mesarch_containers::{
+    RunEnd,
+    cgroup::{Cgroup, EXECUTOR, MemoryWatch, TASKS, memory_exceeded},
+    process::end_run,
+};
+use mesarch_executor::Limitation;
+use tokio_util::sync::CancellationToken;
+
+use super::{BUSY_PAUSE, BUSY_TRIES, Inner};
+use crate::model::requests::Request;
+
+impl Inner {
+    /// Begins to watch the memory of a custom executor and its tasks. Returns `None` for built-in executors, which control the
+    /// memory of their tasks themselves.
+    pub(super) fn watch_memory(&self, run: &Run) -> Option<MemoryWatch> {
+        let group = self.group(run).map(|group| group.child(TASKS).child(EXECUTOR));
+        group.filter(Cgroup::exists).map(|group| group.watch_memory())
+    }
+
+    /// Removes the control group and the containers of a run, and reports its end. `memory` is the watch of a custom executor.
+    pub(super) async fn report(&self, run: &Run, memory: Option<MemoryWatch>, end: RunEnd, input: Input) {
+        if let Some((limit, used)) = memory.and_then(|memory| memory.exceeded_mb()) {
+            let limitation = Limitation::Memory { limit, used };
+            let (reason, message) = (limitation.reason(), limitation.to_string().into());
+            let exceeded = Input::LimitExceeded { run: run.clone(), reason, message };
+            // Fails only if the main loop has ended, like the report below.
+            let _ = self.requests.send(Request::Input(exceeded)).await;
+        }
+        if let Some(group) = self.group(run)
+            && let Err(error) = end_group(group).await
+        {
+            tracing::warn!(executor = %run.executor, %error, "cannot remove the control group of an ended executor");
+        }
+        let container = self.runs.lock().get(&run.container).and_then(|tracked| tracked.container.clone());
+        self.spawn_removals(self.containers(&run.container).remove(container.as_ref(), end).await);
+        let sandbox = self.runs.lock().get(&run.container).map(|tracked| tracked.sandbox.clone());
+        if let Some(sandbox) = sandbox.and_then(|sandbox| fs::File::open(sandbox).ok()) {
+            // The time for which the sandbox is kept begins now. If this fails, it began with the last new file.
+            let _ = sandbox.set_modified(SystemTime::now());
+        }
+        self.runs.lock().remove(&run.container);
+        // Fails only if the main loop has ended. The next agent process then finds that the run has ended.
+        let _ = self.requests.send(Request::Input(input)).await;
+    }
+}
+
+/// Waits until a run must be killed: on request, or because the kernel has killed one of its processes for exceeding the memory
+/// limit. As in Mesos, the limit ends the whole run.
+pub(super) async fn must_end(memory: Option<&MemoryWatch>, killed: &CancellationToken) {
+    tokio::select! {
+        () = killed.cancelled() => {}
+        () = memory_exceeded(memory) => {}
+    }
+}
+
+/// Removes the control group of an ended run. A process may have entered it after the search for processes, and is killed.
+async fn end_group(group: Cgroup) -> std::io::Result<()> {
+    let mut tries = 0;
+    loop {
+        let removed = group.clone();
+        match tokio::task::spawn_blocking(move || removed.in_all_hierarchies().remove()).await? {
+            Err(error) if error.kind() == ErrorKind::ResourceBusy && tries < BUSY_TRIES => {
+                end_run(None, Some(group.clone())).await;
+                tokio::time::sleep(BUSY_PAUSE).await;
+                tries += 1;
+            }
+            other => return other,
+        }
+    }
+}

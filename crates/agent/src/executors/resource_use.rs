@@ -1,0 +1,128 @@
+//! Measures what the tasks of this agent use, for its metrics, and ends runs that use more disk space than their tasks have
+//! requested.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use mesarch_agent_core::{Input, Run};
+use mesarch_containers::cgroup::RunGroups;
+use mesarch_executor::Limitation;
+use mesarch_mesos_api::convert::resources_from_v1;
+use mesarch_types::ContainerId;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::{
+    metrics::{TASKS_CPU_SECONDS, TASKS_DISK_BYTES, TASKS_MEMORY_BYTES},
+    model::{requests::Request, snapshot::AgentSnapshot},
+    work_dir::sandbox::SandboxPaths,
+};
+
+const MB: u64 = 1 << 20;
+/// Size of the blocks in which the kernel counts the space of a file.
+const BLOCK_BYTES: u64 = 512;
+
+/// The disk space that each run used at the last measurement, in bytes. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DiskUse(Arc<Mutex<BTreeMap<ContainerId, u64>>>);
+
+impl DiskUse {
+    pub(crate) fn by_run(&self) -> BTreeMap<ContainerId, u64> {
+        self.0.lock().clone()
+    }
+
+    /// Measures all runs again and again, until the task is aborted. If `enforce` is set, runs that use more than they may
+    /// are killed.
+    pub(crate) async fn measure(self, interval: Duration, enforce: bool, requests: mpsc::Sender<Request>) {
+        loop {
+            tokio::time::sleep(interval).await;
+            let (reply, state) = oneshot::channel();
+            // Both fail only if the main loop has ended.
+            let _ = requests.send(Request::State { reply }).await;
+            let Ok(state) = state.await else { return };
+            let groups = state.groups.clone();
+            if let Some(Err(error)) = groups.as_ref().map(RunGroups::balance) {
+                tracing::warn!(%error, "cannot divide the CPU time between the tasks");
+            }
+            let measured = tokio::task::spawn_blocking(move || measure(&state)).await.unwrap_or_default();
+            let used: BTreeMap<_, _> =
+                measured.iter().map(|(run, used, _)| (run.container.clone(), *used)).collect();
+            metrics::gauge!(TASKS_DISK_BYTES).set(used.values().sum::<u64>() as f64);
+            if let Some(all) = groups.and_then(|groups| groups.usage()) {
+                metrics::gauge!(TASKS_MEMORY_BYTES).set(all.resident_bytes as f64);
+                metrics::counter!(TASKS_CPU_SECONDS).absolute((all.user + all.system).as_secs());
+            }
+            *self.0.lock() = used;
+            for (run, used, limit) in measured.into_iter().filter(|_| enforce) {
+                let Some(limit) = limit.filter(|limit| used > *limit) else { continue };
+                let limitation = Limitation::Disk { limit: limit / MB, used: used.div_ceil(MB) };
+                let (reason, message) = (limitation.reason(), limitation.to_string().into());
+                let _ = requests.send(Request::Input(Input::LimitExceeded { run, reason, message })).await;
+            }
+        }
+    }
+}
+
+/// All runs with the space that they use and the space that they may use, in bytes.
+fn measure(state: &AgentSnapshot) -> Vec<(Run, u64, Option<u64>)> {
+    let Some(agent) = state.core.id() else { return Vec::new() };
+    let runs = state.core.durable().runs.iter();
+    let measured = runs.map(|(key, facts)| {
+        let run = key.run(&facts.container);
+        // Persistent volumes have their own space. In the sandbox, there are only links to them.
+        let mut given = state.given(key, facts);
+        given.retain(|resource| resource.disk.is_none());
+        // These resources were checked before the launch.
+        let given = resources_from_v1(&given).unwrap_or_default().quantities();
+        let limit = (given.get("disk").to_f64() * MB as f64) as u64;
+        let sandbox = SandboxPaths::new(&state.facts.work_dir, agent, &run).sandbox;
+        let written = state.containers(&run.container).written_directories();
+        let used = written.iter().chain([&sandbox]).map(|directory| bytes_below(directory)).sum();
+        (run, used, (limit > 0).then_some(limit))
+    });
+    measured.collect()
+}
+
+/// The space of a directory with everything in it. Symbolic links are not followed, and a file with several names counts once.
+fn bytes_below(directory: &Path) -> u64 {
+    let (mut sum, mut open) = (0, vec![directory.to_owned()]);
+    let mut linked = BTreeSet::new();
+    while let Some(directory) = open.pop() {
+        // The task can delete anything at any time.
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let Ok(facts) = entry.metadata() else { continue };
+            if facts.is_dir() || facts.nlink() == 1 || linked.insert((facts.dev(), facts.ino())) {
+                sum += facts.blocks() * BLOCK_BYTES;
+            }
+            if facts.is_dir() {
+                open.push(entry.path());
+            }
+        }
+    }
+    sum
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_files_below_a_directory_count_but_not_what_links_point_at() {
+        let dir = tempfile::tempdir().unwrap();
+        let sandbox = dir.path().join("sandbox");
+        fs::create_dir_all(sandbox.join("a/b")).unwrap();
+        fs::write(dir.path().join("other"), vec![1; 4 << 20]).unwrap();
+        std::os::unix::fs::symlink("../other", sandbox.join("link")).unwrap();
+        fs::write(sandbox.join("a/b/file"), vec![1; 1 << 20]).unwrap();
+        fs::hard_link(sandbox.join("a/b/file"), sandbox.join("same")).unwrap();
+        fs::File::create(sandbox.join("sparse")).unwrap().set_len(1 << 30).unwrap();
+        let bytes = bytes_below(&sandbox);
+        assert!((1 << 20..2 << 20).contains(&bytes), "{bytes}");
+    }
+}

@@ -1,0 +1,165 @@
+//! Finds the container in which a session runs.
+
+use std::{io, path::PathBuf, sync::Arc};
+
+use mesarch_agent_core::{ExecutorKey, Run, RunFacts};
+use mesarch_containers::{
+    Container, ContainerKind, environment,
+    process::{ProcessId, environment_of},
+    properties,
+};
+use mesarch_executor::ExecutorKind;
+use mesarch_proto::mesos::v1::{CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo};
+use prost::Message;
+
+use super::gone_error;
+use crate::{
+    executors::{containerizer::Containerizer, gpus},
+    model::snapshot::AgentSnapshot,
+    work_dir::sandbox::SandboxPaths,
+};
+
+/// A running container of an executor or a task.
+#[derive(Clone, Debug)]
+pub(crate) struct Parent {
+    pub(crate) run: Run,
+    /// The executor's process.
+    pid: i32,
+    /// `None` for the framework's own executors.
+    kind: Option<ExecutorKind>,
+    executor: ExecutorInfo,
+    framework: FrameworkInfo,
+    /// The task of the container. `None` for an executor with several tasks.
+    task: Option<TaskInfo>,
+    /// Id of the task's container, if it is nested in the one of the executor.
+    nested: Option<String>,
+    /// The first process of such a task.
+    program: Option<i32>,
+    sandbox: PathBuf,
+}
+
+impl Parent {
+    /// Finds a running container. Sessions that are nested in another session run in the container of that session's task.
+    pub(crate) fn find(snapshot: &AgentSnapshot, id: &ContainerId) -> Option<Self> {
+        let mut root = id;
+        while let Some(parent) = &root.parent {
+            root = parent;
+        }
+        let runs = snapshot.core.durable().runs.iter();
+        let (key, facts) = runs.into_iter().find(|(_, facts)| facts.container.as_str() == root.value)?;
+        Self::of_run(snapshot, key, facts, id)
+    }
+
+    fn of_run(
+        snapshot: &AgentSnapshot,
+        key: &ExecutorKey,
+        facts: &RunFacts,
+        id: &ContainerId,
+    ) -> Option<Self> {
+        let run = key.run(&facts.container);
+        let executor = ExecutorInfo::decode(facts.spec.info.clone()).ok()?;
+        let kind = ExecutorKind::of(facts.spec.command, &executor);
+        let framework = snapshot.core.durable().frameworks.get(&run.framework)?;
+        let sandbox = SandboxPaths::new(&snapshot.facts.work_dir, snapshot.core.id()?, &run).sandbox;
+        let tasks = snapshot
+            .history
+            .live_of(&run.framework)
+            .filter(|(_, task)| task.container.as_ref() == Some(&run.container) && !task.state.is_terminal());
+        let tasks: Vec<_> = tasks.collect();
+        // The id itself, or the nearest ancestor that belongs to a task.
+        let ancestors = std::iter::successors(Some(id), |id| id.parent.as_deref());
+        // Other executors could report any container.
+        let ancestors = ancestors.filter(|id| id.parent.is_some() && kind == Some(ExecutorKind::Default));
+        let nested = ancestors.into_iter().find_map(|id| {
+            tasks.iter().find_map(|(_, task)| {
+                let status =
+                    task.container_status().filter(|status| status.container_id.as_ref() == Some(id))?;
+                Some((id.value.clone(), *task, status.executor_pid))
+            })
+        });
+        let (task, program) = match (&nested, kind) {
+            (Some((_, task, program)), _) => (Some(*task), *program),
+            (None, Some(ExecutorKind::Command)) => (Some(tasks.first()?.1), None),
+            (None, _) => (None, None),
+        };
+        let mut task = task.map(|task| snapshot.facts.secrets.reveal(&task.info)).transpose().ok()?;
+        if let Some(task) = &mut task {
+            gpus::describe_recorded(&snapshot.facts.work_dir, &run.container, task);
+        }
+        Some(Self {
+            pid: *snapshot.pids.get(&run.container)?,
+            run: run.clone(),
+            kind,
+            executor,
+            framework: FrameworkInfo::decode(framework.spec.info.clone()).ok()?,
+            task,
+            program: program.and_then(|pid| i32::try_from(pid).ok()),
+            nested: nested.map(|(id, ..)| id),
+            sandbox,
+        })
+    }
+
+    /// Waits until the container has ended.
+    pub(super) fn ended(&self, containerizer: &Containerizer) -> impl Future<Output = ()> + use<> {
+        let (containerizer, run) = (containerizer.clone(), self.run.container.clone());
+        let process = self.program.and_then(|pid| ProcessId::of(pid).ok());
+        async move {
+            let task_ended = async {
+                match process {
+                    // If the process cannot be watched, the session ends with the run.
+                    Some(process) if process.ended().await.is_ok() => {}
+                    _ => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = containerizer.ended(&run) => {}
+                () = task_ended => {}
+            }
+        }
+    }
+
+    /// Returns true if `id` is the container itself, and not a session in it.
+    pub(crate) fn has_id(&self, id: &ContainerId) -> bool {
+        id.parent.is_none() || self.nested.as_ref() == Some(&id.value)
+    }
+
+    /// The user of the executor, and the user of the container. Both are empty if nothing names one.
+    pub(crate) fn users(&self) -> (&str, &str) {
+        fn named(command: Option<&CommandInfo>) -> Option<&str> {
+            command?.user.as_deref().filter(|user| !user.is_empty())
+        }
+        let executor = named(self.executor.command.as_ref()).unwrap_or(&self.framework.user);
+        (executor, named(self.task.as_ref().and_then(|task| task.command.as_ref())).unwrap_or(executor))
+    }
+
+    /// Returns true if the container has its own file system.
+    pub(crate) fn has_image(&self) -> bool {
+        properties(self.task.as_ref().and_then(|task| task.container.as_ref())).has_image
+    }
+
+    /// Describes the container as its executor does.
+    pub(super) async fn container(&self, containerizer: &Containerizer) -> io::Result<Arc<Container>> {
+        let (parent, containerizer) = (self.clone(), containerizer.clone());
+        tokio::task::spawn_blocking(move || parent.describe(&containerizer).map(Arc::new)).await?
+    }
+
+    fn describe(self, containerizer: &Containerizer) -> io::Result<Container> {
+        let ExecutorInfo { command, container, .. } = self.executor;
+        let variables = environment_of(self.pid).ok_or_else(|| gone_error("the executor of the task"))?;
+        let (kind, process) = match (self.nested, self.kind) {
+            (Some(id), _) => (ContainerKind::GroupTask(id), self.program),
+            (None, Some(ExecutorKind::Command)) => (ContainerKind::Task, None),
+            (None, _) => (ContainerKind::Executor, Some(self.pid)),
+        };
+        Ok(Container {
+            run: containerizer.containers(&self.run.container),
+            kind,
+            persistent_volumes: Vec::new(),
+            default_user: containerizer.user(&[command.as_ref()], &self.framework)?.map(|user| user.name),
+            task: self.task.unwrap_or_else(|| TaskInfo { command, container, ..Default::default() }),
+            sandbox: self.sandbox,
+            executor_variables: environment::collect(variables),
+            process: process.and_then(|pid| ProcessId::of(pid).ok()),
+        })
+    }
+}

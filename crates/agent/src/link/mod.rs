@@ -1,0 +1,9 @@
+//! The connection to the masters: enrollment, choice of the leader, the link and its codec.
+
+pub(crate) mod enrollment;
+pub(crate) mod launch_validation;
+pub(crate) mod leader_connection;
+pub(crate) mod link_codec;
+pub mod master_watch;
+mod shorten;
+mod wire;

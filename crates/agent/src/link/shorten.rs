@@ -1,0 +1,180 @@
+//! Shortens the descriptions in inventories that are too large for the masters.
+//!
+//! Masters store an inventory in one log entry, whose size is limited. They need the descriptions only for tasks,
+//! executors and frameworks that they do not know, and these are few unless the cluster was restored from a backup. A
+//! large inventory is therefore sent without the `data` of tasks. If it is still too large, only the fields that masters
+//! need to count resources and to control tasks are kept, and finally only the names. An agent must always be able to
+//! attach.
+
+use bytes::Bytes;
+use mesarch_agent_core::Inventory;
+use mesarch_mesos_api::{
+    ApiMessage, ContentType,
+    essentials::{container_essentials, executor_essentials},
+};
+use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, TaskInfo};
+use prost::Message;
+
+use crate::link::wire::resources_to;
+
+/// Maximum size of the descriptions in an unshortened inventory, in bytes. Masters accept 20 MiB in the encoding of
+/// their log, which needs up to three times as much space.
+const INVENTORY_BYTES_MAX: usize = 6 << 20;
+
+/// Descriptions up to this size in bytes are never shortened.
+const SHORT_BYTES: usize = 1024;
+
+/// Steps by which an inventory is shortened until it is small enough.
+const STEPS: [fn(&mut Inventory); 4] = [
+    |all| all.tasks.iter_mut().for_each(|task| shorten(&mut task.info, without_data)),
+    |all| all.frameworks.iter_mut().for_each(|(_, info)| shorten(info, framework_essentials)),
+    |all| {
+        all.tasks.iter_mut().for_each(|task| shorten(&mut task.info, essentials));
+        all.executors.iter_mut().for_each(|(_, info)| shorten(info, executor_essentials));
+    },
+    |all| {
+        all.tasks.iter_mut().for_each(|task| shorten(&mut task.info, task_name));
+        all.executors.iter_mut().for_each(|(_, info)| shorten(info, executor_name));
+        // Masters that do not know the framework learn its description when it subscribes again.
+        all.frameworks.retain(|(_, info)| info.len() <= SHORT_BYTES);
+    },
+];
+
+/// Shortens the descriptions if they exceed [`INVENTORY_BYTES_MAX`].
+pub(crate) fn inventory(mut inventory: Inventory) -> Inventory {
+    for step in STEPS {
+        if bytes(&inventory) <= INVENTORY_BYTES_MAX {
+            break;
+        }
+        step(&mut inventory);
+    }
+    inventory
+}
+
+fn bytes(inventory: &Inventory) -> usize {
+    let tasks = inventory.tasks.iter().map(|task| task.info.len());
+    let others = inventory.executors.iter().chain(&inventory.frameworks).map(|(_, info)| info.len());
+    let resources = inventory.resources.as_ref().map(|resources| resources_to(resources).encoded_len());
+    tasks.chain(others).chain(resources).sum()
+}
+
+fn shorten<M: ApiMessage>(info: &mut Bytes, shorter: fn(M) -> M) {
+    // The agent has decoded the description when it arrived, so this does not fail.
+    if info.len() > SHORT_BYTES
+        && let Ok(read) = M::decode(info.clone())
+    {
+        *info = mesarch_mesos_api::encode(ContentType::Protobuf, &shorter(read));
+    }
+}
+
+fn without_data(mut info: TaskInfo) -> TaskInfo {
+    info.data = None;
+    if let Some(executor) = &mut info.executor {
+        executor.data = None;
+    }
+    info
+}
+
+fn essentials(info: TaskInfo) -> TaskInfo {
+    TaskInfo {
+        name: info.name,
+        task_id: info.task_id,
+        agent_id: info.agent_id,
+        resources: info.resources,
+        limits: info.limits,
+        executor: info.executor.map(executor_essentials),
+        container: info.container.map(container_essentials),
+        kill_policy: info.kill_policy,
+        max_completion_time: info.max_completion_time,
+        ..TaskInfo::default()
+    }
+}
+
+fn task_name(info: TaskInfo) -> TaskInfo {
+    TaskInfo {
+        task_id: info.task_id,
+        agent_id: info.agent_id,
+        executor: info.executor.map(executor_name),
+        ..TaskInfo::default()
+    }
+}
+
+fn executor_name(info: ExecutorInfo) -> ExecutorInfo {
+    ExecutorInfo { r#type: info.r#type, executor_id: info.executor_id, ..ExecutorInfo::default() }
+}
+
+fn framework_essentials(info: FrameworkInfo) -> FrameworkInfo {
+    FrameworkInfo { webui_url: None, labels: None, offer_filters: Default::default(), ..info }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_agent_core::InventoryTask;
+    use mesarch_proto::mesos::v1::{CommandInfo, Label, Labels, Resource, TaskId};
+    use mesarch_types::{LaunchId, TaskKey, TaskState};
+
+    use super::*;
+
+    fn listed(number: usize, info: &TaskInfo) -> InventoryTask {
+        let launch = LaunchId { index: number as u64, position: 0 };
+        let key = TaskKey { framework: "F".into(), task: info.task_id.value.as_str().into(), launch };
+        InventoryTask {
+            key,
+            info: info.encode_to_vec().into(),
+            state: TaskState::Running,
+            acknowledged: None,
+        }
+    }
+
+    #[test]
+    fn a_large_inventory_is_shortened_to_the_message_limit() {
+        let task = TaskInfo {
+            task_id: TaskId { value: "t".into() },
+            resources: vec![Resource { name: "cpus".into(), ..Resource::default() }],
+            ..TaskInfo::default()
+        };
+        let long = CommandInfo { value: Some("x".repeat(1 << 20)), ..CommandInfo::default() };
+        let with_data = TaskInfo { data: Some(vec![0; 1 << 20].into()), ..task.clone() };
+        let with_command = TaskInfo { command: Some(long), ..task.clone() };
+        for (info, count, expect) in [
+            (&with_data, 5, &with_data),
+            (&with_data, 40, &task),
+            (&with_command, 5, &with_command),
+            (&with_command, 40, &task),
+        ] {
+            let tasks = (0..count).map(|number| listed(number, info)).collect();
+            let sent = inventory(Inventory { tasks, ..Inventory::default() });
+            assert_eq!(sent.tasks.len(), count);
+            assert!(bytes(&sent) <= INVENTORY_BYTES_MAX);
+            let infos = sent.tasks.iter().map(|task| TaskInfo::decode(task.info.clone()).unwrap());
+            infos.for_each(|info| assert!(info == *expect, "{count}"));
+        }
+    }
+
+    #[test]
+    fn large_descriptions_of_frameworks_and_resources_are_shortened() {
+        const COUNT: usize = 24;
+        let long = || "x".repeat(1 << 20);
+        let labels = Labels { labels: vec![Label { key: long(), value: None }] };
+        let framework = FrameworkInfo { roles: vec!["r".into()], ..FrameworkInfo::default() };
+        let labelled = FrameworkInfo { labels: Some(labels), ..framework.clone() };
+        let named = FrameworkInfo { name: long(), ..framework.clone() };
+        let task = TaskInfo { task_id: TaskId { value: "t".into() }, ..TaskInfo::default() };
+        let reserved = Resource { name: long(), ..Resource::default() };
+        let large = TaskInfo { resources: vec![reserved], ..task.clone() };
+        for (info, task, kept) in [(labelled, &task, COUNT), (named, &task, 0), (framework, &large, COUNT)] {
+            let frameworks =
+                (0..COUNT).map(|number| (number.to_string().as_str().into(), info.encode_to_vec().into()));
+            let tasks = (0..COUNT).map(|number| listed(number, task)).collect();
+            let sent =
+                inventory(Inventory { tasks, frameworks: frameworks.collect(), ..Inventory::default() });
+            assert!(bytes(&sent) <= INVENTORY_BYTES_MAX);
+            assert_eq!((sent.tasks.len(), sent.frameworks.len()), (COUNT, kept));
+            let ids =
+                sent.tasks.iter().map(|task| TaskInfo::decode(task.info.clone()).unwrap().task_id.value);
+            ids.for_each(|id| assert_eq!(id, "t"));
+            let infos = sent.frameworks.iter().map(|(_, info)| FrameworkInfo::decode(info.clone()).unwrap());
+            infos.for_each(|info| assert_eq!(info.roles, ["r"]));
+        }
+    }
+}

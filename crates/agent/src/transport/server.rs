@@ -1,0 +1,144 @@
+//! Connects the agent's HTTP API to the server in `mesarch_http_server`. Streams run as background tasks of the agent.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use mesarch_http_server::{
+    Admission, AuthenticationError, BodyReader, Caller, Client, ClientKind, ConnectionService,
+    ConnectionTimeouts, EndpointAccess, Limits, PortOptions, RequestContext,
+    grpc::{HEALTH, Services, is_call, is_method_of},
+    is_same_name,
+};
+use mesarch_types::ContainerId;
+use rustix::process::{Resource, getrlimit};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use mesarch_proto::api::executor_server;
+
+use super::{
+    grpc,
+    http::{READ_WRITE_REALM, access, route},
+};
+use crate::api::context::HandlerContext;
+
+/// File descriptors reserved for links, checkpoints and executor output. Processes with less than twice as many reserve
+/// half.
+const DESCRIPTORS_KEPT: usize = 256;
+
+/// Serves requests until `stop` is cancelled. Open requests then get a moment to finish. `names` are the host names of the agent.
+///
+/// Idle connections are closed after a timeout, except those of subscribed executors. Each executor may keep two
+/// connections.
+pub(crate) async fn serve(
+    listener: TcpListener,
+    context: HandlerContext,
+    options: PortOptions,
+    admission: Admission,
+    names: Vec<String>,
+    stop: CancellationToken,
+) {
+    let most = connections_max(getrlimit(Resource::Nofile).current);
+    // The reserve is for frameworks, which do not connect to agents.
+    let limits = Limits { reserve: 0, ..options.limits(most) };
+    let services = grpc::services(&context);
+    let port = AgentPort { context, services, names: names.into() };
+    mesarch_http_server::serve(listener, port, limits, options.cross_origin_policy(), admission, stop).await;
+}
+
+/// Maximum number of connections for a limit on file descriptors.
+fn connections_max(descriptors: Option<u64>) -> usize {
+    let descriptors = descriptors.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+    descriptors - DESCRIPTORS_KEPT.min(descriptors / 2)
+}
+
+/// Request handler and gRPC services of the agent's port.
+#[derive(Clone)]
+struct AgentPort {
+    context: HandlerContext,
+    services: Services,
+    names: Arc<[String]>,
+}
+
+impl ConnectionService for AgentPort {
+    fn audience(&self, _: &str) -> ClientKind {
+        ClientKind::Others
+    }
+
+    fn access(&self, path: &str) -> EndpointAccess {
+        match is_call(path) {
+            true if is_method_of(HEALTH, path) => EndpointAccess::Open,
+            true if is_method_of(executor_server::SERVICE_NAME, path) => EndpointAccess::Open,
+            true => EndpointAccess::Realm(READ_WRITE_REALM),
+            false => access(path),
+        }
+    }
+
+    async fn authenticate(
+        &self,
+        client: &Client,
+        authorization: Option<&[u8]>,
+    ) -> Result<Arc<Caller>, AuthenticationError> {
+        self.context.authenticator.authenticate(client, authorization).await
+    }
+
+    fn is_member(&self, _: &Client, authorization: Option<&[u8]>) -> bool {
+        self.context.authenticator.admits_executor(authorization)
+    }
+
+    fn executor(&self, authorization: Option<&[u8]>) -> Option<ContainerId> {
+        self.context.tokens.verify(authorization?)
+    }
+
+    fn is_own_name(&self, name: &str) -> bool {
+        self.names.iter().any(|own| is_same_name(own, name))
+    }
+
+    fn bodies(&self) -> &BodyReader {
+        &self.context.bodies
+    }
+
+    fn services(&self) -> &Services {
+        &self.services
+    }
+
+    async fn answer(
+        &self,
+        request: Request<Incoming>,
+        _: Arc<ConnectionTimeouts>,
+        context: RequestContext,
+    ) -> Response<Body> {
+        // The input of a session is one long request.
+        let (revoked, context) = (context.caller.revoked.clone(), self.context.of(context));
+        let response = revoked.run_until_cancelled(route(&context, request.map(Body::new))).await;
+        response.map(|handled| handled.unwrap_or_else(|refused| *refused)).unwrap_or_else(|| {
+            mesarch_http_server::refusal(axum::http::StatusCode::FORBIDDEN, "the credential was revoked")
+        })
+    }
+
+    fn spawn(&self, stream: BoxFuture<'static, ()>) {
+        self.context.tasks.spawn("stream", stream);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_connection_limit_reserves_file_descriptors() {
+        let table = [
+            (Some(0), 0),
+            (Some(100), 50),
+            (Some(1024), 768),
+            (Some(1 << 20), 1_048_320),
+            (None, usize::MAX - 256),
+        ];
+        for (limit, expect) in table {
+            assert_eq!(connections_max(limit), expect, "{limit:?}");
+        }
+    }
+}
