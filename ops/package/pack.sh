@@ -17,10 +17,11 @@ export SOURCE_DATE_EPOCH
 # Fills the folder $1 with the files that belong below /usr or /usr/local.
 install_files() {
   local share=$1/share
-  mkdir -p "$1"/{bin,lib/systemd/system} "$share"/{mesarch,doc/mesarch/ops}
+  mkdir -p "$1"/{bin,libexec,lib/systemd/system} "$share"/{mesarch,doc/mesarch/ops}
   mkdir -p "$share"/{bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
   # The names of functions stay, for backtraces and for perf.
   strip --strip-debug -o "$1/bin/mesarch" "$programs/mesarch"
+  strip --strip-debug -o "$1/libexec/mesarch-executor" "$programs/mesarch-executor"
   cp "$source"/ops/systemd/* "$1/lib/systemd/system"
   "$programs/mesarch" completion bash >"$share/bash-completion/completions/mesarch"
   "$programs/mesarch" completion zsh >"$share/zsh/vendor-completions/_mesarch"
@@ -42,9 +43,6 @@ write_archive() {
   name=mesarch-$version-$(uname -m)-linux
   cp -al "$work/usr" "$work/$name"
   sed -i 's|=/usr/bin/|=/usr/local/bin/|' "$work/$name"/lib/systemd/system/*
-  # The package lacks this program: an upgrade would replace it while an agent of the previous version still starts it.
-  mkdir "$work/$name/libexec"
-  strip --strip-debug -o "$work/$name/libexec/mesarch-executor-$version" "$programs/mesarch-executor"
   tar --create --directory "$work" --sort=name --owner=0 --group=0 --mtime="@$SOURCE_DATE_EPOCH" "$name" |
     xz --threads=0 >"$work/out/$name.tar.xz"
 }

@@ -26,6 +26,7 @@ install_and_start() {
   mesarch weights set kept=3
   mesarch run --detach --user nobody --mem 48 sleep 1000
   eventually has_task
+  [[ $(readlink "/proc/$(pgrep -x mesarch-exec)/exe") = /usr/libexec/mesarch-executor ]]
 }
 
 check_upgrade() {

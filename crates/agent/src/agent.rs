@@ -40,6 +40,7 @@ use crate::{
         executor_address,
         executor_tokens::ExecutorTokens,
         gpus::Gpus,
+        program::ExecutorProgram,
         resource_use::DiskUse,
         sandbox_cleanup::{CleanupSettings, clean_up},
         sessions::Sessions,
@@ -68,7 +69,7 @@ use crate::{
 /// An agent that has locked its work directory and bound its address, but does not run yet.
 pub struct Agent {
     options: Options,
-    program: PathBuf,
+    program: ExecutorProgram,
     settings: Settings,
     listener: TcpListener,
     identity: AgentIdentity,
@@ -194,11 +195,9 @@ impl Agent {
     /// Returns an error if any of these steps fails. The work directory and the address are free again then.
     pub fn new(options: Options) -> Result<Self, StartError> {
         options.validate()?;
-        let program = match &options.executor_program {
-            Some(program) => program.clone(),
-            None => std::env::current_exe().map_err(StartError::Program)?,
-        };
-        let settings = settings(&options);
+        let program =
+            ExecutorProgram::find(options.executor_program.as_deref()).map_err(StartError::Program)?;
+        let settings = settings(&options, &program);
         // Each task needs several files, and its user must be able to enter the agent's new directories.
         mesarch_http_server::raise_open_files();
         inherited::set_umask();
@@ -277,7 +276,7 @@ impl Agent {
         let (work_dir, flags) = (self.options.work_dir.clone(), self.options.flags());
         let secrets = TaskSecrets::new(self.checkpoint.nonce());
         let facts = Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
-        let rules = rules(&self.options, &self.program, secrets);
+        let rules = rules(&self.options, &self.program.shown, secrets);
         let progress = LoopProgress::default();
         let own_keys = self.enrollment.as_ref().map(|enrollment| enrollment.identity.clone());
         let follower = LeaderConnector::new(
@@ -454,11 +453,10 @@ fn config(options: &Options) -> Config {
     }
 }
 
-fn settings(options: &Options) -> Settings {
+fn settings(options: &Options, program: &ExecutorProgram) -> Settings {
     Settings {
         work_dir: options.work_dir.clone(),
-        // This version, even if an upgrade has already replaced its file.
-        program: vec![options.executor_program.clone().unwrap_or_else(|| "/proc/self/exe".into())],
+        program: vec![program.path.clone()],
         // Executors have another current directory.
         docker_socket: absolute(&options.docker_socket),
         docker_config: options.docker_config.as_deref().map(absolute),

@@ -80,7 +80,7 @@ pub struct Options {
     /// Maximum time without data from a server during the download of a file or an image.
     pub fetcher_stall_timeout_ms: u64,
     /// Absolute path of the program that runs built-in executors and the launcher: `mesarch` or the smaller `mesarch-executor`, of
-    /// the same version. The default is this program.
+    /// the same version. The default is `mesarch-executor` beside this program or in `../libexec`, or else this program.
     pub executor_program: Option<PathBuf>,
     /// Policy for calls of executors without a token.
     pub executor_auth: ExecutorAuth,

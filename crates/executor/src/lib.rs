@@ -54,6 +54,8 @@ pub const SETTINGS: &str = "MESARCH_SETTINGS";
 /// The user as which a built-in executor starts tasks. Missing if all tasks run as the agent's user.
 pub const TASK_USER: &str = "MESARCH_TASK_USER";
 
+/// Output of `mesarch-executor --version`. An agent uses the program only if it has the same value.
+pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("SOURCE_HASH"));
 /// Default for [`Settings::output_bytes_max`], in megabytes.
 pub const OUTPUT_MB_DEFAULT: u64 = 100;
 

@@ -5,6 +5,7 @@ pub(crate) mod environment;
 pub(crate) mod executor_address;
 pub(crate) mod executor_tokens;
 pub(crate) mod gpus;
+pub(crate) mod program;
 pub(crate) mod resource_use;
 pub(crate) mod sandbox_cleanup;
 pub(crate) mod sessions;

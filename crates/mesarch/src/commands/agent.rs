@@ -67,7 +67,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_parser = mesos_flags::domain, value_name = "REGION/ZONE")]
     domain: Option<String>,
     /// Absolute path of `mesarch-executor` of the same version, with which tasks start faster and need less memory
-    /// [default: this program]
+    /// [default: the one beside this program or in ../libexec; without one, this program]
     #[arg(long, value_name = "FILE")]
     executor_program: Option<PathBuf>,
     /// `optional` admits custom executors that do not send their token. Every process that reaches this agent can then send

@@ -1,0 +1,71 @@
+//! Finds the program that runs built-in executors and the launcher.
+
+use std::{
+    fs::File,
+    io,
+    os::fd::AsRawFd,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// Paths of the small program, relative to the folder of the agent's program: after a build, and after an installation.
+const CANDIDATES: [&str; 2] = ["mesarch-executor", "../libexec/mesarch-executor"];
+
+/// The program for executors.
+#[derive(Debug)]
+pub(crate) struct ExecutorProgram {
+    /// The path that descriptions of executors show.
+    pub(crate) shown: PathBuf,
+    /// The path to start. Unless it is configured, it names the same file after an upgrade has replaced the program.
+    pub(crate) path: PathBuf,
+    _file: Option<File>,
+}
+
+impl ExecutorProgram {
+    /// Returns the configured program, or else the small program of this version, or else the agent's own program. Blocking.
+    pub(crate) fn find(configured: Option<&Path>) -> io::Result<Self> {
+        if let Some(path) = configured {
+            return Ok(Self { shown: path.to_owned(), path: path.to_owned(), _file: None });
+        }
+        let own = std::env::current_exe()?;
+        let small = CANDIDATES.iter().find_map(|path| Self::open(own.with_file_name(path)));
+        Ok(small.unwrap_or_else(|| {
+            tracing::info!(
+                "found no mesarch-executor of this version; tasks start with the agent's own, larger program"
+            );
+            Self { shown: own, path: "/proc/self/exe".into(), _file: None }
+        }))
+    }
+
+    /// Opens a program if it has the version of this agent.
+    fn open(shown: PathBuf) -> Option<Self> {
+        let file = File::open(&shown).ok()?;
+        let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let version = Command::new(&path).arg("--version").output().ok()?.stdout;
+        (version.trim_ascii() == mesarch_executor::VERSION.as_bytes()).then_some(Self {
+            shown,
+            path,
+            _file: Some(file),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Needs `cargo build` first.
+    #[test]
+    fn only_a_program_of_this_version_is_used_and_it_outlives_its_file() {
+        assert!(ExecutorProgram::open("/bin/true".into()).is_none());
+        let folder = std::env::current_exe().unwrap().parent().unwrap().to_owned();
+        let dir = tempfile::tempdir_in(&folder).unwrap();
+        let installed = dir.path().join("mesarch-executor");
+        fs::hard_link(folder.with_file_name("mesarch-executor"), &installed).unwrap();
+        let program = ExecutorProgram::open(installed.clone()).unwrap();
+        fs::remove_file(installed).unwrap();
+        assert!(Command::new(&program.path).arg("--version").output().unwrap().status.success());
+    }
+}
