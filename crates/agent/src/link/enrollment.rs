@@ -2,17 +2,26 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
-use mesarch_client::join::{self, JoinRefused};
+use mesarch_client::{
+    backoff::Backoff,
+    join::{self, JoinRefused},
+};
 use mesarch_containers::files::SECURITY_FOLDER;
 use mesarch_proto::security::{
     JoinReply, JoinRequest, join_request::Machine, machines_client::MachinesClient,
 };
 use mesarch_security::{Connector, Identity, JoinToken, SecurityMode, write_private};
+use tokio::{sync::watch, time::sleep};
 use tonic::{Status, transport::Channel};
 
+use super::master_watch::MasterStatus;
+
+/// First and longest pause before a renewal of the certificate. It is random, because all agents renew at the same time.
+const RENEW_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// Timeout for a renewal.
 const RENEW_WITHIN: Duration = Duration::from_secs(30);
 /// File in [`SECURITY_FOLDER`] with one address per line.
@@ -80,4 +89,35 @@ impl Enrollment {
             tracing::warn!(%error, "cannot store the certificate of this agent");
         }
     }
+}
+
+/// Stores the members after each change.
+pub(super) async fn keep_masters(enrollment: Enrollment, mut members: watch::Receiver<Arc<[String]>>) {
+    while members.changed().await.is_ok() {
+        let newest = members.borrow_and_update().clone();
+        enrollment.store_masters(&newest).await;
+    }
+}
+
+/// Renews the certificate unless it `is_fresh`, and whenever the leader reports a newer CA.
+pub(super) async fn keep_certificate(
+    enrollment: Option<&Enrollment>,
+    leader: &Channel,
+    mut standing: watch::Receiver<MasterStatus>,
+    is_fresh: &mut bool,
+) -> std::convert::Infallible {
+    if let Some(enrollment) = enrollment {
+        let mut backoff = Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1);
+        let is_due = |now: &MasterStatus, is_fresh: bool| {
+            now.ca_generation > if is_fresh { enrollment.identity.generation() } else { 0 }
+        };
+        while standing.wait_for(|now| is_due(now, *is_fresh)).await.is_ok() {
+            sleep(backoff.next()).await;
+            match enrollment.renew(leader.clone()).await {
+                Ok(()) => (*is_fresh, backoff) = (true, Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1)),
+                Err(status) => tracing::debug!(%status, "cannot renew the certificate; trying again"),
+            }
+        }
+    }
+    std::future::pending().await
 }

@@ -1,0 +1,215 @@
+//! Chooses the leader among the watched masters, and keeps the set of these masters up to date.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until, timeout},
+};
+use tonic::transport::Channel;
+
+use super::{
+    enrollment::Enrollment,
+    master_watch::{self, DOUBT_AFTER, MasterStatus, WatchedMasters},
+};
+use crate::background_tasks::Tasks;
+
+/// Time without a leader until the first warning. Later warnings follow at the longer interval below.
+const COMPLAIN_AFTER: Duration = Duration::from_secs(5);
+const COMPLAIN_EVERY: Duration = Duration::from_secs(60);
+
+/// An agent that no leader has accepted exits after this time with only leaders of another cluster. The time is longer
+/// than an election of its own masters takes.
+const LOST_FOR: Duration = Duration::from_secs(5);
+
+/// Masters and their clusters.
+type Foreign = BTreeSet<(Arc<str>, Arc<str>)>;
+
+fn is_foreign(foreign: &Foreign, standing: &MasterStatus) -> bool {
+    foreign.contains(&(standing.master().clone(), standing.cluster.clone()))
+}
+
+/// A leading master, with the connection of its watch.
+pub(super) struct Leader {
+    pub(super) term: u64,
+    pub(super) master: Arc<str>,
+    pub(super) channel: Channel,
+    /// Number of the connection, to detect that it was replaced.
+    connection: u64,
+    pub(super) standing: watch::Receiver<MasterStatus>,
+}
+
+impl Leader {
+    fn of(standing: &watch::Receiver<MasterStatus>) -> Option<Self> {
+        let now = standing.borrow();
+        let (term, channel) = now.leads.clone()?;
+        let (master, connection) = (now.master().clone(), now.connection);
+        Some(Self { term, master, channel, connection, standing: standing.clone() })
+    }
+
+    /// Completes when the watch has given up this connection. If nothing arrives in time, the connection is probed.
+    pub(super) async fn lost(&self) {
+        let mut standing = self.standing.clone();
+        let mut lost = std::pin::pin!(standing.wait_for(|now| now.connection != self.connection));
+        if timeout(DOUBT_AFTER, &mut lost).await.is_err() {
+            self.standing.borrow().doubt();
+            // The connection was replaced, or the master is no longer watched.
+            drop(lost.await);
+        }
+    }
+}
+
+/// The masters that an agent watches.
+#[derive(Default)]
+pub(super) struct LeaderFinder {
+    standings: Vec<watch::Receiver<MasterStatus>>,
+    /// A copy of `standings` for the checks of credentials.
+    watched: watch::Sender<Vec<watch::Receiver<MasterStatus>>>,
+    /// `None` if security is off.
+    pub(super) enrollment: Option<Enrollment>,
+    /// Masters from the configuration.
+    pub(super) given: Arc<[String]>,
+    /// The newest members that a master has reported.
+    pub(super) members: watch::Sender<Arc<[String]>>,
+    pub(super) tasks: Tasks,
+    /// Set when a leader has accepted this agent for the first time since its start.
+    pub(super) attached: Arc<AtomicBool>,
+    /// The time since which only masters of another cluster lead.
+    lost_since: Option<Instant>,
+    /// Masters that refused this agent as one of another cluster, with the cluster that they belonged to. They are used only
+    /// if no other master leads. A master that joins another cluster counts as a new one.
+    pub(super) foreign: Foreign,
+}
+
+impl LeaderFinder {
+    pub(super) fn new(masters: &[String], enrollment: Option<Enrollment>, tasks: Tasks) -> Self {
+        Self { given: masters.into(), enrollment, tasks, ..Self::default() }
+    }
+
+    /// Returns the watched masters, now and later.
+    pub(super) fn watched(&self) -> WatchedMasters {
+        self.watched.subscribe()
+    }
+
+    /// Starts a watch for each master that is not watched yet.
+    pub(super) fn watch_also(&mut self, masters: &[String]) {
+        for master in masters {
+            if self.standings.iter().any(|known| **known.borrow().master() == **master) {
+                continue;
+            }
+            let (sender, receiver) = watch::channel(MasterStatus::unknown(master));
+            let connector = self.enrollment.as_ref().map(Enrollment::connector).unwrap_or_default();
+            self.tasks.spawn("watch on a master", master_watch::follow(master.clone(), connector, sender));
+            self.standings.push(receiver);
+        }
+    }
+
+    /// Updates the set of watched masters: the configured ones and the members that the master with the highest term
+    /// reports.
+    ///
+    /// If no master reports any members, the set stays as it is.
+    fn update_watched_masters(&mut self) {
+        let all: Vec<_> = self.standings.iter().map(|standing| standing.borrow().clone()).collect();
+        let Some(members) = newest_members(&all, &self.foreign) else { return };
+        self.watch_also(&members);
+        self.members.send_if_modified(|known| std::mem::replace(known, members.clone()) != members);
+        let given = self.given.clone();
+        self.standings.retain(|standing| {
+            let master = standing.borrow().master().clone();
+            given.iter().chain(members.iter()).any(|wanted| **wanted == *master)
+        });
+        self.watched.send_replace(self.standings.clone());
+    }
+
+    /// The leader with the highest term. Masters of another cluster are considered only if no other master leads.
+    pub(super) fn best(&self) -> Option<Leader> {
+        let leading = self.standings.iter().filter_map(Leader::of);
+        leading.max_by_key(|leader| (!is_foreign(&self.foreign, &leader.standing.borrow()), leader.term))
+    }
+
+    /// Returns true if no leader has accepted this agent, all configured masters answer, and for some time only masters
+    /// of another cluster have led.
+    pub(super) fn is_lost_for_long(&mut self) -> bool {
+        let is_lost = !self.attached.load(Ordering::Relaxed)
+            && self.standings.iter().all(|standing| {
+                let standing = standing.borrow();
+                let was_given = self.given.iter().any(|given| **given == **standing.master());
+                (standing.answers() || !was_given)
+                    && (standing.leads.is_none() || is_foreign(&self.foreign, &standing))
+            });
+        self.lost_since = self.lost_since.or_else(|| Some(Instant::now())).filter(|_| is_lost);
+        self.lost_since.is_some_and(|since| since.elapsed() >= LOST_FOR)
+    }
+
+    /// Waits for a leader with a higher term than `term`.
+    pub(super) async fn leader_above(&mut self, term: Option<u64>) -> Leader {
+        let mut complain_at = Instant::now() + COMPLAIN_AFTER;
+        loop {
+            self.standings.iter_mut().for_each(|standing| {
+                standing.borrow_and_update();
+            });
+            self.update_watched_masters();
+            if let Some(best) = self.best().filter(|best| term.is_none_or(|term| best.term > term)) {
+                return best;
+            }
+            tokio::select! {
+                () = master_watch::news(&mut self.standings) => {}
+                // No warning is needed while the agent still has a leader.
+                () = sleep_until(complain_at), if term.is_none() => {
+                    tracing::warn!(masters = %self.troubles(), "no leader found; still searching");
+                    complain_at = Instant::now() + COMPLAIN_EVERY;
+                }
+            }
+        }
+    }
+
+    /// Describes the status of each master, for the log.
+    fn troubles(&self) -> String {
+        let troubles = self.standings.iter().map(|standing| standing.borrow().to_string());
+        troubles.collect::<Vec<_>>().join("; ")
+    }
+}
+
+/// The members reported by the master with the highest term.
+///
+/// Masters of clusters that refused this agent are ignored, because terms of different clusters cannot be compared.
+fn newest_members(all: &[MasterStatus], foreign: &Foreign) -> Option<Arc<[String]>> {
+    let refused = all.iter().filter(|standing| is_foreign(foreign, standing));
+    let refused: BTreeSet<_> =
+        refused.map(|standing| &standing.cluster).filter(|it| !it.is_empty()).collect();
+    let own = all.iter().filter(|standing| !refused.contains(&standing.cluster));
+    let named = own.filter(|standing| !standing.told.1.is_empty());
+    // A follower knows the term before it has the whole log. A new one does not even list itself.
+    let newest =
+        named.max_by_key(|standing| (standing.told.0, standing.leads.is_some(), standing.told.1.len()));
+    newest.map(|standing| standing.told.1.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_not_learned_from_a_cluster_that_refused_the_agent() {
+        let master = |name: &str, term, cluster: &str| {
+            let mut standing = MasterStatus::unknown(name);
+            (standing.told, standing.cluster) = ((term, [name.to_owned()].into()), cluster.into());
+            standing
+        };
+        let all = [master("a", 5, "ours"), master("x", 90, "theirs"), master("y", 99, "theirs")];
+        let members = |foreign: &[(&str, &str)]| {
+            let foreign = foreign.iter().map(|(name, cluster)| (Arc::from(*name), Arc::from(*cluster)));
+            newest_members(&all, &foreign.collect()).unwrap()[0].clone()
+        };
+        assert_eq!(members(&[]), "y");
+        assert_eq!(members(&[("x", "theirs")]), "a");
+        assert_eq!(members(&[("a", "theirs")]), "y", "its address is right again");
+    }
+}

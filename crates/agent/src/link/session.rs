@@ -1,0 +1,305 @@
+//! Serves one link: answers the leader's pings, and passes its other messages to the main loop.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use mesarch_agent_core::{FrameworkSpec, Input};
+use mesarch_http_server::ByteBudget;
+use mesarch_mesos_api::link::{InvalidField, decode_fence, decode_key};
+use mesarch_proto::link::{
+    Attached, FromAgent, Pong, ToAgent, agent_link_client::AgentLinkClient, from_agent, to_agent,
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::timeout,
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Streaming};
+
+use super::{launch_validation::LaunchValidator, leader_finder::Leader, link_codec};
+use crate::{
+    clock::wall_now,
+    model::{
+        loop_progress::LoopProgress,
+        requests::{LINK_MESSAGES_BYTES_MAX, Request, admit_message},
+    },
+};
+
+/// Maximum number of unsent messages. If a leader reads too slowly and the queue is full, the agent closes the link.
+const OUTGOING_MAX: usize = 4096;
+/// Maximum silence of the leader if it has not announced another value.
+const SILENCE_MAX: Duration = Duration::from_secs(75);
+/// Maximum size of a message in either direction. Inventories are the largest messages.
+const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// Difference between the clocks of the agent and the leader that causes a warning.
+const CLOCK_DIFFERENCE_SECONDS: u64 = 5;
+
+/// Reason why a link ended.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LinkEnd {
+    #[error("this agent's work directory belongs to another cluster than its masters")]
+    OtherCluster,
+    #[error("{0}")]
+    Copied(String),
+    #[error("the leader did not answer in time")]
+    NoAnswer,
+    #[error("no message from the leader within the timeout")]
+    Silent,
+    #[error("the leader closed the stream")]
+    Ended,
+    #[error("the agent closed the link")]
+    GivenUp,
+    #[error("cannot decode a message of the leader")]
+    Unreadable(#[from] InvalidField),
+    #[error("{}", .0.message())]
+    Refused(tonic::Status),
+}
+
+impl LinkEnd {
+    /// Returns true if agent and leader are connected, but one of them cannot accept a message of the other.
+    pub(super) fn is_refusal(&self) -> bool {
+        match self {
+            Self::Unreadable(_) => true,
+            Self::Refused(status) => {
+                matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::Unauthenticated)
+            }
+            _ => false,
+        }
+    }
+}
+
+impl From<tonic::Status> for LinkEnd {
+    fn from(status: tonic::Status) -> Self {
+        match status.code() {
+            Code::PermissionDenied => Self::OtherCluster,
+            Code::AlreadyExists => Self::Copied(status.message().to_owned()),
+            _ => Self::Refused(status),
+        }
+    }
+}
+
+/// The task that serves one link.
+pub(super) struct Session {
+    link: u64,
+    requests: mpsc::Sender<Request>,
+    rules: Arc<LaunchValidator>,
+    progress: LoopProgress,
+    attached: Arc<AtomicBool>,
+    first_word_max: Duration,
+    /// Memory of the scheduler messages that wait for the runner or for their executor.
+    messages: ByteBudget,
+    /// The framework of the newest launch on this link.
+    launching: Option<FrameworkSpec>,
+    /// True if the leader was last told that this agent refuses launches.
+    refuses_launches: bool,
+}
+
+impl Session {
+    pub(super) fn new(
+        link: u64,
+        requests: mpsc::Sender<Request>,
+        rules: Arc<LaunchValidator>,
+        progress: LoopProgress,
+        attached: Arc<AtomicBool>,
+        first_word_max: Duration,
+    ) -> Self {
+        let messages = ByteBudget::new(LINK_MESSAGES_BYTES_MAX);
+        Self {
+            link,
+            requests,
+            rules,
+            progress,
+            attached,
+            first_word_max,
+            messages,
+            launching: None,
+            refuses_launches: false,
+        }
+    }
+
+    pub(super) async fn run(self, leader: Leader) -> LinkEnd {
+        match self.talk(leader).await {
+            Ok(never) => match never {},
+            Err(end) => end,
+        }
+    }
+
+    async fn talk(mut self, leader: Leader) -> Result<std::convert::Infallible, LinkEnd> {
+        let (sender, receiver) = mpsc::channel(OUTGOING_MAX);
+        let (open, mut given_up) = oneshot::channel();
+        let pongs = sender.downgrade();
+        let master = leader.master.clone();
+        self.submit(Request::LinkOpened { link: self.link, master, sender, open }).await?;
+        let mut client = AgentLinkClient::new(leader.channel.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        metrics::counter!(crate::metrics::LINKS).increment(1);
+        let opening = async {
+            let mut stream = client.connect(ReceiverStream::new(receiver)).await?.into_inner();
+            let first = next(&mut stream).await?;
+            Ok::<_, LinkEnd>((stream, first))
+        };
+        let (mut stream, mut message) = tokio::select! {
+            opened = timeout(self.first_word_max, opening) => opened.map_err(|_| LinkEnd::NoAnswer)??,
+            () = leader.lost() => return Err(LinkEnd::NoAnswer),
+        };
+        let mut silence = SILENCE_MAX;
+        loop {
+            if let Some(to_agent::Kind::Attached(attached)) = &message.kind {
+                silence = announced_silence(attached).unwrap_or(silence);
+                if let Some(warning) = clock_warning(wall_now().0, attached.wall_ms) {
+                    tracing::warn!("{warning}");
+                }
+            }
+            self.take(message, &pongs).await?;
+            message = tokio::select! {
+                message = timeout(silence, next(&mut stream)) => message.map_err(|_| LinkEnd::Silent)??,
+                _ = &mut given_up => return Err(LinkEnd::GivenUp),
+            };
+        }
+    }
+
+    async fn take(&mut self, message: ToAgent, pongs: &mpsc::WeakSender<FromAgent>) -> Result<(), LinkEnd> {
+        use to_agent::Kind;
+        let mut kind = message.kind.ok_or(InvalidField("kind"))?;
+        if let Kind::Message(message) = &mut kind {
+            let Some(data) = admit_message(&self.messages, std::mem::take(&mut message.data)) else {
+                return Ok(());
+            };
+            message.data = data;
+        }
+        if let Kind::KillTask(kill) = &kind
+            && kill.draining
+        {
+            self.submit(Request::Drained { key: decode_key(kill.key.clone())? }).await?;
+        }
+        if matches!(kind, Kind::Ping(_)) && self.progress.is_stuck() {
+            tracing::error!(
+                work_dir = %self.rules.work_dir.display(),
+                "not answering the leader, because the agent is waiting for the disk of its work directory"
+            );
+            return Ok(());
+        }
+        let unavailable = match kind {
+            Kind::Attached(_) | Kind::Ping(_) | Kind::RunTask(_) | Kind::RunTaskGroup(_) => {
+                self.rules.shortage().await
+            }
+            _ => None,
+        };
+        if let Kind::Ping(ping) = &kind {
+            return self.pong(pongs, ping.number, unavailable.as_deref());
+        }
+        if unavailable.is_some() && !self.refuses_launches {
+            // The leader should hear this before it offers the resources of a refused launch again.
+            self.pong(pongs, 0, unavailable.as_deref())?;
+        }
+        let is_accepted = matches!(kind, Kind::Attached(_));
+        self.attached.fetch_or(is_accepted, Ordering::Relaxed);
+        let fence = decode_fence(message.fence.as_ref().ok_or(InvalidField("fence"))?)?;
+        let Some(message) =
+            link_codec::master_message(kind, &self.rules, &mut self.launching, unavailable.as_ref())?
+        else {
+            return Ok(());
+        };
+        self.submit(Request::Input(Input::Master { link: self.link, fence, message })).await
+    }
+
+    /// Answers a ping, or reports with the number 0 that the agent has begun to refuse launches. `unavailable` is the reason why
+    /// nothing can start at the moment.
+    fn pong(
+        &mut self,
+        pongs: &mpsc::WeakSender<FromAgent>,
+        number: u64,
+        unavailable: Option<&str>,
+    ) -> Result<(), LinkEnd> {
+        let refuses_launches = unavailable.is_some();
+        match unavailable {
+            Some(reason) if !self.refuses_launches => {
+                tracing::warn!(
+                    reason,
+                    "the agent starts no tasks, and the masters do not offer its resources"
+                )
+            }
+            None if self.refuses_launches => tracing::info!("the agent starts tasks again"),
+            _ => {}
+        }
+        self.refuses_launches = refuses_launches;
+        metrics::gauge!(crate::metrics::REFUSES_LAUNCHES).set(f64::from(u8::from(refuses_launches)));
+        let pong = FromAgent { kind: Some(from_agent::Kind::Pong(Pong { number, refuses_launches })) };
+        let sender = pongs.upgrade().ok_or(LinkEnd::GivenUp)?;
+        sender.try_send(pong).map_err(|_| LinkEnd::GivenUp)
+    }
+
+    async fn submit(&self, request: Request) -> Result<(), LinkEnd> {
+        self.requests.send(request).await.map_err(|_| LinkEnd::GivenUp)
+    }
+}
+
+/// The maximum silence that the leader announces, if it does.
+fn announced_silence(attached: &Attached) -> Option<Duration> {
+    (attached.silence_ms_max > 0).then(|| Duration::from_millis(attached.silence_ms_max.into()))
+}
+
+/// Returns a warning if the clock of this machine differs much from the leader's. Timestamps of tasks and logs are then
+/// misleading, and certificates may seem to be invalid.
+fn clock_warning(here: u64, leader: u64) -> Option<String> {
+    let seconds = here.abs_diff(leader) / 1000;
+    let direction = if here > leader { "ahead of" } else { "behind" };
+    let differs = leader > 0 && seconds >= CLOCK_DIFFERENCE_SECONDS;
+    differs.then(|| {
+        format!("the clock of this machine is {seconds} s {direction} the leader's; check its time service")
+    })
+}
+
+async fn next(stream: &mut Streaming<ToAgent>) -> Result<ToAgent, LinkEnd> {
+    stream.message().await?.ok_or(LinkEnd::Ended)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_differs_from_the_leaders_causes_a_warning() {
+        assert_eq!(clock_warning(10_000, 14_000), None);
+        assert_eq!(clock_warning(10_000, 0), None, "the leader has not sent its time");
+        assert!(clock_warning(3_610_000, 10_000).unwrap().contains("3600 s ahead of"));
+        assert!(clock_warning(10_000, 3_610_000).unwrap().contains("3600 s behind"));
+    }
+
+    #[tokio::test]
+    async fn pings_are_answered_only_while_the_main_loop_makes_progress() {
+        let (requests, _queue) = mpsc::channel(1);
+        let work_dir = std::env::temp_dir();
+        let rules = LaunchValidator {
+            shutdown_grace: Default::default(),
+            program: String::new(),
+            work_dir,
+            secrets: crate::model::secrets::TaskSecrets::new([1; 16]),
+        };
+        let progress = LoopProgress::default();
+        let mut session =
+            Session::new(1, requests, Arc::new(rules), progress.clone(), Arc::default(), Duration::ZERO);
+        let (sender, mut sent) = mpsc::channel(1);
+        let pongs = sender.downgrade();
+        let ping = |number| {
+            let kind = Some(to_agent::Kind::Ping(mesarch_proto::link::Ping { number }));
+            ToAgent { kind, ..Default::default() }
+        };
+        progress.begin();
+        session.take(ping(1), &pongs).await.unwrap();
+        assert!(sent.try_recv().is_ok(), "a disk may be slow");
+        assert!(progress.pass_time());
+        session.take(ping(2), &pongs).await.unwrap();
+        assert!(sent.try_recv().is_err());
+        progress.end();
+        session.take(ping(3), &pongs).await.unwrap();
+        assert!(sent.try_recv().is_ok());
+    }
+}
