@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     agent_info::AgentIdentity,
-    agent_loop::{AgentLoop, PendingOutput, RunnerEnd, waiting_launches::WaitingLaunches},
+    agent_loop::{AgentLoop, LoopEnd, PendingOutput, waiting_launches::WaitingLaunches},
     api::{
         authenticator::Authenticator,
         context::{HandlerContext, PortSettings, RenderMetrics},
@@ -279,7 +279,7 @@ impl Agent {
         let rules = rules(&self.options, &self.program.shown, secrets);
         let progress = LoopProgress::default();
         let own_keys = self.enrollment.as_ref().map(|enrollment| enrollment.identity.clone());
-        let follower = LeaderConnector::new(
+        let connector = LeaderConnector::new(
             &self.options.masters,
             self.enrollment,
             sender.clone(),
@@ -296,7 +296,7 @@ impl Agent {
             self.options.security,
             own_keys,
             tokens.clone(),
-            follower.watched(),
+            connector.watched(),
             tasks.clone(),
         );
         let common = common(&self.options, &self.identity, tokens.clone());
@@ -319,7 +319,7 @@ impl Agent {
         let (place, resources) = (work_dir.clone(), self.identity.info.resources.clone());
         // A disk may not answer.
         tokio::task::spawn_blocking(move || {
-            without_files(|| Ok(volumes::left_behind(&place, &resources))).map(volumes::delete)
+            without_files(|| Ok(volumes::undeleted(&place, &resources))).map(volumes::delete)
         });
         let settings = TaskSettings {
             groups: self.options.limits.then(|| groups(&work_dir)).flatten(),
@@ -358,7 +358,7 @@ impl Agent {
             core,
             waiting_launches: WaitingLaunches::default(),
             calls: Calls::default(),
-            requests_again: sender.clone(),
+            request_sender: sender.clone(),
             tasks: tasks.clone(),
             checkpoint: Some(self.checkpoint),
             clock,
@@ -387,7 +387,7 @@ impl Agent {
                 self.options.work_dir.clone(),
                 cleanup(&self.options),
                 runner.containerizer.clone(),
-                runner.requests_again.clone(),
+                runner.request_sender.clone(),
             ),
         );
         let stop = CancellationToken::new();
@@ -405,7 +405,7 @@ impl Agent {
                 Ok(never) => match never {},
                 Err(end) => Err(end.into()),
             },
-            refusal = follower.run() => Err(refused(refusal)),
+            refusal = connector.run() => Err(refused(refusal)),
             () = serving.as_mut() => Err(RunError::Broken),
             () = shutdown => Ok(()),
         };
@@ -420,12 +420,12 @@ impl Agent {
     }
 }
 
-impl From<RunnerEnd> for RunError {
-    fn from(end: RunnerEnd) -> Self {
+impl From<LoopEnd> for RunError {
+    fn from(end: LoopEnd) -> Self {
         match end {
-            RunnerEnd::Checkpoint(error) => Self::Checkpoint(error),
-            RunnerEnd::ShutDown(reason) => Self::ShutDown(reason),
-            RunnerEnd::Broken => Self::Broken,
+            LoopEnd::Checkpoint(error) => Self::Checkpoint(error),
+            LoopEnd::ShutDown(reason) => Self::ShutDown(reason),
+            LoopEnd::Broken => Self::Broken,
         }
     }
 }

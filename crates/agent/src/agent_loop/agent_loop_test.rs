@@ -100,7 +100,7 @@ impl Driven {
             core,
             waiting_launches: WaitingLaunches::default(),
             calls: Calls::default(),
-            requests_again: sender.clone(),
+            request_sender: sender.clone(),
             tasks: tasks.clone(),
             encoder: LinkEncoder {
                 identity,
@@ -425,7 +425,7 @@ async fn a_launch_that_is_not_synced_to_disk_does_not_reach_its_executor() {
     assert_eq!(events(&mut executor), [event::Type::Subscribed, event::Type::Launch]);
     driven.runner.checkpoint.as_mut().unwrap().fail_syncs();
     driven.launch(1, "t2", None);
-    assert!(matches!(driven.runner.flush().await, Err(RunnerEnd::Checkpoint(_))));
+    assert!(matches!(driven.runner.flush().await, Err(LoopEnd::Checkpoint(_))));
     assert_eq!(events(&mut executor), []);
 }
 
@@ -442,8 +442,8 @@ async fn a_new_link_starts_with_hello() {
     assert!(matches!(messages(&mut second)[..], [from_agent::Kind::Attach(_)]));
     driven.hear(2, MasterMessage::Attached("S1".into()));
     driven.runner.flush().await.unwrap();
-    let told = messages(&mut second);
-    assert!(told.iter().any(|kind| matches!(kind, from_agent::Kind::Updates(_))), "told again: {told:?}");
+    let entry = messages(&mut second);
+    assert!(entry.iter().any(|kind| matches!(kind, from_agent::Kind::Updates(_))), "entry again: {entry:?}");
 }
 
 #[tokio::test]

@@ -171,7 +171,7 @@ impl AgentLoop {
             return self.write_to_executor(run, stream, &event);
         };
         let (launch, removed) = self.waiting_launches.add(run, stream, event);
-        let requests = self.requests_again.clone();
+        let requests = self.request_sender.clone();
         self.tasks.spawn("directories of tasks", async move {
             let result = tokio::select! {
                 result = directories => result,

@@ -61,7 +61,7 @@ pub(crate) struct AgentLoop {
     pub(crate) link: Option<LeaderConnection>,
     pub(crate) waiting_launches: WaitingLaunches,
     /// Sender for requests that the runner sends to itself.
-    pub(crate) requests_again: mpsc::Sender<Request>,
+    pub(crate) request_sender: mpsc::Sender<Request>,
     pub(crate) tasks: Tasks,
     /// Outputs that have not been performed yet.
     pub(crate) decided: Vec<PendingOutput>,
@@ -108,7 +108,7 @@ pub(crate) struct LeaderConnection {
 
 /// Reason why the main loop ended.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RunnerEnd {
+pub(crate) enum LoopEnd {
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     #[error("the masters shut this agent down: {0}")]
@@ -119,7 +119,7 @@ pub(crate) enum RunnerEnd {
 
 impl AgentLoop {
     /// Processes requests until an error occurs. Cancelling this future between two requests breaks no guarantee.
-    pub(crate) async fn run(mut self) -> Result<std::convert::Infallible, RunnerEnd> {
+    pub(crate) async fn run(mut self) -> Result<std::convert::Infallible, LoopEnd> {
         // An alert on a missing counter would not notice the first failure.
         ::metrics::counter!(metrics::LAUNCH_FAILURES).increment(0);
         for state in mesarch_types::TaskState::ALL.into_iter().filter(|state| state.is_terminal()) {
@@ -141,7 +141,7 @@ impl AgentLoop {
             tokio::select! {
                 taken = self.requests.recv_many(&mut batch, BATCH_MAX) => {
                     if taken == 0 {
-                        return Err(RunnerEnd::Broken);
+                        return Err(LoopEnd::Broken);
                     }
                 }
                 () = timer => self.step(Input::Timer),
@@ -150,7 +150,7 @@ impl AgentLoop {
             batch.drain(..).for_each(|request| self.take(request));
             self.flush().await?;
             if let Some(reason) = self.core.ended() {
-                return Err(RunnerEnd::ShutDown(reason.clone()));
+                return Err(LoopEnd::ShutDown(reason.clone()));
             }
         }
     }
@@ -224,7 +224,7 @@ impl AgentLoop {
     }
 
     /// Stores all pending records, and then performs the other outputs.
-    async fn flush(&mut self) -> Result<(), RunnerEnd> {
+    async fn flush(&mut self) -> Result<(), LoopEnd> {
         loop {
             let decided = std::mem::take(&mut self.decided);
             let stored = |decided: &PendingOutput| match &decided.output {
@@ -344,7 +344,7 @@ impl AgentLoop {
             ::metrics::histogram!(metrics::ATTACH_SECONDS).record(since.elapsed().as_secs_f64());
             tracing::info!(agent = ?self.core.id(), "attached to the leader");
             self.encoder.process.has_moved = false;
-            self.home.settle();
+            self.home.store();
             self.containerizer.accept();
         }
         if !attached {

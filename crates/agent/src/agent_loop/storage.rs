@@ -9,7 +9,7 @@ use std::{
 
 use mesarch_agent_core::{ExecutorEvent, Output, Record};
 
-use super::{AgentLoop, PendingOutput, RunnerEnd};
+use super::{AgentLoop, LoopEnd, PendingOutput};
 use crate::{
     metrics,
     work_dir::{
@@ -32,8 +32,8 @@ impl AgentLoop {
         &mut self,
         records: Vec<Record>,
         decided: &[PendingOutput],
-    ) -> Result<(), RunnerEnd> {
-        let checkpoint = self.checkpoint.take().ok_or(RunnerEnd::Broken)?;
+    ) -> Result<(), LoopEnd> {
+        let checkpoint = self.checkpoint.take().ok_or(LoopEnd::Broken)?;
         let began = Instant::now();
         // Until the end of a run is stored, a missing directory means that the run has never started.
         let ended: Vec<PathBuf> = records.iter().filter_map(|record| self.meta_of_ended(record)).collect();
@@ -69,7 +69,7 @@ impl AgentLoop {
         self.checkpoint = Some(checkpoint);
         if !ended.is_empty() {
             let deleted = tokio::task::spawn_blocking(move || ended.into_iter().for_each(delete_meta));
-            deleted.await.map_err(|_| RunnerEnd::Broken)?;
+            deleted.await.map_err(|_| LoopEnd::Broken)?;
         }
         ::metrics::histogram!(metrics::CHECKPOINT_SECONDS).record(began.elapsed().as_secs_f64());
         if self.encoder.renderer.agent.as_ref() != self.core.id() {
@@ -80,7 +80,7 @@ impl AgentLoop {
     }
 
     /// Reserves disk space for the log, if there was too little before.
-    pub(super) async fn reserve_space(&mut self) -> Result<(), RunnerEnd> {
+    pub(super) async fn reserve_space(&mut self) -> Result<(), LoopEnd> {
         if let Some(checkpoint) = self.checkpoint.take_if(|checkpoint| checkpoint.lacks_space()) {
             let (checkpoint, _) = write(checkpoint, |checkpoint| {
                 checkpoint.reserve();
@@ -131,7 +131,7 @@ impl AgentLoop {
     }
 }
 
-async fn compact(checkpoint: Checkpoint, all: &Arc<Vec<Record>>) -> Result<(Checkpoint, Written), RunnerEnd> {
+async fn compact(checkpoint: Checkpoint, all: &Arc<Vec<Record>>) -> Result<(Checkpoint, Written), LoopEnd> {
     let all = all.clone();
     write(checkpoint, move |checkpoint| checkpoint.compact(&all)).await
 }
@@ -140,12 +140,12 @@ async fn compact(checkpoint: Checkpoint, all: &Arc<Vec<Record>>) -> Result<(Chec
 async fn write(
     mut checkpoint: Checkpoint,
     work: impl FnOnce(&mut Checkpoint) -> Written + Send + 'static,
-) -> Result<(Checkpoint, Written), RunnerEnd> {
+) -> Result<(Checkpoint, Written), LoopEnd> {
     let written = tokio::task::spawn_blocking(move || {
         let written = work(&mut checkpoint);
         (checkpoint, written)
     });
-    written.await.map_err(|_| RunnerEnd::Broken)
+    written.await.map_err(|_| LoopEnd::Broken)
 }
 
 fn shortage(written: &Written) -> Option<&io::Error> {

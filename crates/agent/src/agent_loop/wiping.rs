@@ -47,7 +47,7 @@ impl AgentLoop {
 
     /// Wipes volumes in the background. If a volume is a whole file system, all its files must be deleted, which may take long.
     fn wipe(&self, gone: Resources) {
-        let (work_dir, requests) = (self.facts.work_dir.clone(), self.requests_again.clone());
+        let (work_dir, requests) = (self.facts.work_dir.clone(), self.request_sender.clone());
         // The job may outlive this agent. Until the job or the process ends, no other agent may use the work directory.
         let lock = self.checkpoint.as_ref().map(Checkpoint::lock);
         self.tasks.spawn("wiping of volumes", async move {

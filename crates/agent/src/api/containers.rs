@@ -54,9 +54,9 @@ fn usages(snapshot: &AgentSnapshot) -> BTreeMap<&ContainerId, Usage> {
         return pids.filter_map(|container| Some((container, groups.of(container).usage()?))).collect();
     }
     match ProcessTable::take() {
-        Ok(census) => {
+        Ok(processes) => {
             let pids = snapshot.pids.iter();
-            pids.filter_map(|(container, pid)| Some((container, census.usage(*pid)?))).collect()
+            pids.filter_map(|(container, pid)| Some((container, processes.usage(*pid)?))).collect()
         }
         Err(error) => {
             tracing::warn!(%error, "cannot list the processes; the response has no statistics");

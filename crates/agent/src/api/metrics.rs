@@ -32,7 +32,7 @@ pub(crate) fn gather(snapshot: &AgentSnapshot) -> BTreeMap<String, f64> {
 
 fn tasks(snapshot: &AgentSnapshot, set: &mut impl FnMut(&str, f64)) {
     let mut now = BTreeMap::<TaskState, u64>::new();
-    snapshot.history.live().for_each(|(_, told)| *now.entry(told.state).or_default() += 1);
+    snapshot.history.live().for_each(|(_, entry)| *now.entry(entry.state).or_default() += 1);
     let name =
         |state: TaskState| format!("tasks_{}", state.name().trim_start_matches("TASK_").to_lowercase());
     for state in [TaskState::Staging, TaskState::Starting, TaskState::Running, TaskState::Killing] {

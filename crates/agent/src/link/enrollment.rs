@@ -103,7 +103,7 @@ pub(super) async fn keep_masters(enrollment: Enrollment, mut members: watch::Rec
 pub(super) async fn keep_certificate(
     enrollment: Option<&Enrollment>,
     leader: &Channel,
-    mut standing: watch::Receiver<MasterStatus>,
+    mut status: watch::Receiver<MasterStatus>,
     is_fresh: &mut bool,
 ) -> std::convert::Infallible {
     if let Some(enrollment) = enrollment {
@@ -111,7 +111,7 @@ pub(super) async fn keep_certificate(
         let is_due = |now: &MasterStatus, is_fresh: bool| {
             now.ca_generation > if is_fresh { enrollment.identity.generation() } else { 0 }
         };
-        while standing.wait_for(|now| is_due(now, *is_fresh)).await.is_ok() {
+        while status.wait_for(|now| is_due(now, *is_fresh)).await.is_ok() {
             sleep(backoff.next()).await;
             match enrollment.renew(leader.clone()).await {
                 Ok(()) => (*is_fresh, backoff) = (true, Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1)),

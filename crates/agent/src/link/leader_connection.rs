@@ -27,12 +27,12 @@ use crate::{
 
 /// Maximum time from opening the stream to the leader's first message.
 ///
-/// The limit is long because broken connections are detected earlier, after [`DOUBT_AFTER`](super::master_watch::DOUBT_AFTER). It applies to a leader
+/// The limit is long because broken connections are detected earlier, after [`PROBE_AFTER`](super::master_watch::PROBE_AFTER). It applies to a leader
 /// that is alive but does not answer.
-const FIRST_WORD_TIMEOUT: Duration = Duration::from_secs(15);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Upper bound of the first-message timeout, which doubles after each failure. The backoff avoids overloading a leader
 /// to which many agents connect at once.
-const FIRST_WORD_LONGEST: Duration = Duration::from_secs(80);
+const FIRST_MESSAGE_TIMEOUT_MAX: Duration = Duration::from_secs(80);
 
 /// Connects to the current leader, and to each new leader, until it is dropped.
 pub(crate) struct LeaderConnector {
@@ -44,7 +44,7 @@ pub(crate) struct LeaderConnector {
     progress: LoopProgress,
     links: u64,
     /// Timeout for the first message of the next leader.
-    first_word_max: Duration,
+    first_message_timeout: Duration,
 }
 
 /// Reason why no leader accepts this agent.
@@ -74,7 +74,7 @@ impl LeaderConnector {
             rules: Arc::new(rules),
             progress,
             links: 0,
-            first_word_max: FIRST_WORD_TIMEOUT,
+            first_message_timeout: FIRST_MESSAGE_TIMEOUT,
         }
     }
 
@@ -104,9 +104,9 @@ impl LeaderConnector {
         let mut backoff = Backoff::new();
         loop {
             let leader = self.finder.leader_above(None).await;
-            let (channel, standing) = (leader.channel.clone(), leader.standing.clone());
+            let (channel, status) = (leader.channel.clone(), leader.status.clone());
             let (term, master) = (leader.term, leader.master.clone());
-            let cluster = leader.standing.borrow().cluster.clone();
+            let cluster = leader.status.borrow().cluster.clone();
             self.links += 1;
             let link = self.links;
             let session = self.session(link);
@@ -114,10 +114,10 @@ impl LeaderConnector {
             let end = tokio::select! {
                 end = session.run(leader) => Some(end),
                 _ = self.finder.leader_above(Some(term)) => None,
-                never = keep_certificate(enrollment.as_ref(), &channel, standing, &mut is_fresh) => match never {},
+                never = keep_certificate(enrollment.as_ref(), &channel, status, &mut is_fresh) => match never {},
             };
             self.submit(Request::Input(Input::LinkClosed { link })).await;
-            self.first_word_max = first_word_max(self.first_word_max, end.as_ref());
+            self.first_message_timeout = first_message_timeout(self.first_message_timeout, end.as_ref());
             if began.elapsed() > backoff::LONGEST {
                 backoff.reset();
                 self.last_end.1 = 0;
@@ -155,7 +155,14 @@ impl LeaderConnector {
 
     fn session(&self, link: u64) -> Session {
         let (requests, rules, progress) = (self.requests.clone(), self.rules.clone(), self.progress.clone());
-        Session::new(link, requests, rules, progress, self.finder.attached.clone(), self.first_word_max)
+        Session::new(
+            link,
+            requests,
+            rules,
+            progress,
+            self.finder.attached.clone(),
+            self.first_message_timeout,
+        )
     }
 
     /// Returns the watched masters, now and later.
@@ -191,10 +198,10 @@ impl LeaderConnector {
 
 /// Timeout for the first message of the next link. `last` is the previous timeout, and `end` is the reason why the link
 /// ended; `None` means that a newer leader was found.
-fn first_word_max(last: Duration, end: Option<&LinkEnd>) -> Duration {
+fn first_message_timeout(last: Duration, end: Option<&LinkEnd>) -> Duration {
     match end {
-        Some(LinkEnd::NoAnswer) => (last * 2).min(FIRST_WORD_LONGEST),
-        _ => FIRST_WORD_TIMEOUT,
+        Some(LinkEnd::NoAnswer) => (last * 2).min(FIRST_MESSAGE_TIMEOUT_MAX),
+        _ => FIRST_MESSAGE_TIMEOUT,
     }
 }
 
@@ -204,7 +211,7 @@ mod tests {
 
     #[test]
     fn the_timeout_grows_for_a_slow_leader_up_to_a_limit() {
-        let after = |last: u64, end| first_word_max(Duration::from_secs(last), end).as_secs();
+        let after = |last: u64, end| first_message_timeout(Duration::from_secs(last), end).as_secs();
         assert_eq!(after(15, Some(&LinkEnd::NoAnswer)), 30);
         assert_eq!(after(80, Some(&LinkEnd::NoAnswer)), 80);
         assert_eq!(after(40, Some(&LinkEnd::Silent)), 15, "it had answered");

@@ -17,13 +17,13 @@ use tonic::transport::Channel;
 
 use super::{
     enrollment::Enrollment,
-    master_watch::{self, DOUBT_AFTER, MasterStatus, WatchedMasters},
+    master_watch::{self, MasterStatus, PROBE_AFTER, WatchedMasters},
 };
 use crate::background_tasks::Tasks;
 
 /// Time without a leader until the first warning. Later warnings follow at the longer interval below.
-const COMPLAIN_AFTER: Duration = Duration::from_secs(5);
-const COMPLAIN_EVERY: Duration = Duration::from_secs(60);
+const WARN_AFTER: Duration = Duration::from_secs(5);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An agent that no leader has accepted exits after this time with only leaders of another cluster. The time is longer
 /// than an election of its own masters takes.
@@ -32,8 +32,8 @@ const LOST_FOR: Duration = Duration::from_secs(5);
 /// Masters and their clusters.
 type Foreign = BTreeSet<(Arc<str>, Arc<str>)>;
 
-fn is_foreign(foreign: &Foreign, standing: &MasterStatus) -> bool {
-    foreign.contains(&(standing.master().clone(), standing.cluster.clone()))
+fn is_foreign(foreign: &Foreign, status: &MasterStatus) -> bool {
+    foreign.contains(&(status.master().clone(), status.cluster.clone()))
 }
 
 /// A leading master, with the connection of its watch.
@@ -43,23 +43,23 @@ pub(super) struct Leader {
     pub(super) channel: Channel,
     /// Number of the connection, to detect that it was replaced.
     connection: u64,
-    pub(super) standing: watch::Receiver<MasterStatus>,
+    pub(super) status: watch::Receiver<MasterStatus>,
 }
 
 impl Leader {
-    fn of(standing: &watch::Receiver<MasterStatus>) -> Option<Self> {
-        let now = standing.borrow();
+    fn of(status: &watch::Receiver<MasterStatus>) -> Option<Self> {
+        let now = status.borrow();
         let (term, channel) = now.leads.clone()?;
         let (master, connection) = (now.master().clone(), now.connection);
-        Some(Self { term, master, channel, connection, standing: standing.clone() })
+        Some(Self { term, master, channel, connection, status: status.clone() })
     }
 
     /// Completes when the watch has given up this connection. If nothing arrives in time, the connection is probed.
     pub(super) async fn lost(&self) {
-        let mut standing = self.standing.clone();
-        let mut lost = std::pin::pin!(standing.wait_for(|now| now.connection != self.connection));
-        if timeout(DOUBT_AFTER, &mut lost).await.is_err() {
-            self.standing.borrow().doubt();
+        let mut status = self.status.clone();
+        let mut lost = std::pin::pin!(status.wait_for(|now| now.connection != self.connection));
+        if timeout(PROBE_AFTER, &mut lost).await.is_err() {
+            self.status.borrow().probe();
             // The connection was replaced, or the master is no longer watched.
             drop(lost.await);
         }
@@ -69,8 +69,8 @@ impl Leader {
 /// The masters that an agent watches.
 #[derive(Default)]
 pub(super) struct LeaderFinder {
-    standings: Vec<watch::Receiver<MasterStatus>>,
-    /// A copy of `standings` for the checks of credentials.
+    statuses: Vec<watch::Receiver<MasterStatus>>,
+    /// A copy of `statuses` for the checks of credentials.
     watched: watch::Sender<Vec<watch::Receiver<MasterStatus>>>,
     /// `None` if security is off.
     pub(super) enrollment: Option<Enrollment>,
@@ -101,13 +101,13 @@ impl LeaderFinder {
     /// Starts a watch for each master that is not watched yet.
     pub(super) fn watch_also(&mut self, masters: &[String]) {
         for master in masters {
-            if self.standings.iter().any(|known| **known.borrow().master() == **master) {
+            if self.statuses.iter().any(|known| **known.borrow().master() == **master) {
                 continue;
             }
             let (sender, receiver) = watch::channel(MasterStatus::unknown(master));
             let connector = self.enrollment.as_ref().map(Enrollment::connector).unwrap_or_default();
             self.tasks.spawn("watch on a master", master_watch::follow(master.clone(), connector, sender));
-            self.standings.push(receiver);
+            self.statuses.push(receiver);
         }
     }
 
@@ -116,33 +116,33 @@ impl LeaderFinder {
     ///
     /// If no master reports any members, the set stays as it is.
     fn update_watched_masters(&mut self) {
-        let all: Vec<_> = self.standings.iter().map(|standing| standing.borrow().clone()).collect();
+        let all: Vec<_> = self.statuses.iter().map(|status| status.borrow().clone()).collect();
         let Some(members) = newest_members(&all, &self.foreign) else { return };
         self.watch_also(&members);
         self.members.send_if_modified(|known| std::mem::replace(known, members.clone()) != members);
         let given = self.given.clone();
-        self.standings.retain(|standing| {
-            let master = standing.borrow().master().clone();
+        self.statuses.retain(|status| {
+            let master = status.borrow().master().clone();
             given.iter().chain(members.iter()).any(|wanted| **wanted == *master)
         });
-        self.watched.send_replace(self.standings.clone());
+        self.watched.send_replace(self.statuses.clone());
     }
 
     /// The leader with the highest term. Masters of another cluster are considered only if no other master leads.
     pub(super) fn best(&self) -> Option<Leader> {
-        let leading = self.standings.iter().filter_map(Leader::of);
-        leading.max_by_key(|leader| (!is_foreign(&self.foreign, &leader.standing.borrow()), leader.term))
+        let leading = self.statuses.iter().filter_map(Leader::of);
+        leading.max_by_key(|leader| (!is_foreign(&self.foreign, &leader.status.borrow()), leader.term))
     }
 
     /// Returns true if no leader has accepted this agent, all configured masters answer, and for some time only masters
     /// of another cluster have led.
     pub(super) fn is_lost_for_long(&mut self) -> bool {
         let is_lost = !self.attached.load(Ordering::Relaxed)
-            && self.standings.iter().all(|standing| {
-                let standing = standing.borrow();
-                let was_given = self.given.iter().any(|given| **given == **standing.master());
-                (standing.answers() || !was_given)
-                    && (standing.leads.is_none() || is_foreign(&self.foreign, &standing))
+            && self.statuses.iter().all(|status| {
+                let status = status.borrow();
+                let was_given = self.given.iter().any(|given| **given == **status.master());
+                (status.answers() || !was_given)
+                    && (status.leads.is_none() || is_foreign(&self.foreign, &status))
             });
         self.lost_since = self.lost_since.or_else(|| Some(Instant::now())).filter(|_| is_lost);
         self.lost_since.is_some_and(|since| since.elapsed() >= LOST_FOR)
@@ -150,30 +150,30 @@ impl LeaderFinder {
 
     /// Waits for a leader with a higher term than `term`.
     pub(super) async fn leader_above(&mut self, term: Option<u64>) -> Leader {
-        let mut complain_at = Instant::now() + COMPLAIN_AFTER;
+        let mut warn_at = Instant::now() + WARN_AFTER;
         loop {
-            self.standings.iter_mut().for_each(|standing| {
-                standing.borrow_and_update();
+            self.statuses.iter_mut().for_each(|status| {
+                status.borrow_and_update();
             });
             self.update_watched_masters();
             if let Some(best) = self.best().filter(|best| term.is_none_or(|term| best.term > term)) {
                 return best;
             }
             tokio::select! {
-                () = master_watch::news(&mut self.standings) => {}
+                () = master_watch::news(&mut self.statuses) => {}
                 // No warning is needed while the agent still has a leader.
-                () = sleep_until(complain_at), if term.is_none() => {
-                    tracing::warn!(masters = %self.troubles(), "no leader found; still searching");
-                    complain_at = Instant::now() + COMPLAIN_EVERY;
+                () = sleep_until(warn_at), if term.is_none() => {
+                    tracing::warn!(masters = %self.descriptions(), "no leader found; still searching");
+                    warn_at = Instant::now() + WARN_INTERVAL;
                 }
             }
         }
     }
 
     /// Describes the status of each master, for the log.
-    fn troubles(&self) -> String {
-        let troubles = self.standings.iter().map(|standing| standing.borrow().to_string());
-        troubles.collect::<Vec<_>>().join("; ")
+    fn descriptions(&self) -> String {
+        let descriptions = self.statuses.iter().map(|status| status.borrow().to_string());
+        descriptions.collect::<Vec<_>>().join("; ")
     }
 }
 
@@ -181,15 +181,14 @@ impl LeaderFinder {
 ///
 /// Masters of clusters that refused this agent are ignored, because terms of different clusters cannot be compared.
 fn newest_members(all: &[MasterStatus], foreign: &Foreign) -> Option<Arc<[String]>> {
-    let refused = all.iter().filter(|standing| is_foreign(foreign, standing));
-    let refused: BTreeSet<_> =
-        refused.map(|standing| &standing.cluster).filter(|it| !it.is_empty()).collect();
-    let own = all.iter().filter(|standing| !refused.contains(&standing.cluster));
-    let named = own.filter(|standing| !standing.told.1.is_empty());
+    let refused = all.iter().filter(|status| is_foreign(foreign, status));
+    let refused: BTreeSet<_> = refused.map(|status| &status.cluster).filter(|it| !it.is_empty()).collect();
+    let own = all.iter().filter(|status| !refused.contains(&status.cluster));
+    let named = own.filter(|status| !status.membership.1.is_empty());
     // A follower knows the term before it has the whole log. A new one does not even list itself.
     let newest =
-        named.max_by_key(|standing| (standing.told.0, standing.leads.is_some(), standing.told.1.len()));
-    newest.map(|standing| standing.told.1.clone())
+        named.max_by_key(|status| (status.membership.0, status.leads.is_some(), status.membership.1.len()));
+    newest.map(|status| status.membership.1.clone())
 }
 
 #[cfg(test)]
@@ -199,9 +198,9 @@ mod tests {
     #[test]
     fn members_are_not_learned_from_a_cluster_that_refused_the_agent() {
         let master = |name: &str, term, cluster: &str| {
-            let mut standing = MasterStatus::unknown(name);
-            (standing.told, standing.cluster) = ((term, [name.to_owned()].into()), cluster.into());
-            standing
+            let mut status = MasterStatus::unknown(name);
+            (status.membership, status.cluster) = ((term, [name.to_owned()].into()), cluster.into());
+            status
         };
         let all = [master("a", 5, "ours"), master("x", 90, "theirs"), master("y", 99, "theirs")];
         let members = |foreign: &[(&str, &str)]| {

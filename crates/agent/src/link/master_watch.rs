@@ -4,7 +4,7 @@
 //!
 //! After a network partition, an old connection may stay silent for as long as the partition lasted: TCP retransmits
 //! lost data after pauses that double, and newer data waits behind it. A caller that misses an answer can therefore
-//! [probe](MasterStatus::doubt) the connection.
+//! [probe](MasterStatus::probe) the connection.
 //!
 //! The agent also checks in at every master. A leader that most agents do not reach learns this from the others, and hands over.
 //!
@@ -42,17 +42,17 @@ use tonic::{
 ///
 /// The pauses are long because tens of thousands of agents may try at once, and the other masters suffice meanwhile.
 /// When the others report that the master leads again, the agent tries at once.
-const AWAY_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const RECONNECT_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// See [`CheckInRequest::padding`].
 const CHECK_IN_PADDING: [u8; 2048] = [0; 2048];
 /// Time without expected news until a connection is probed. Each wait causes only one probe, because thousands of
 /// agents may wait for the same busy leader.
-pub(crate) const DOUBT_AFTER: Duration = Duration::from_secs(1);
-/// Timeout for the answer to a [probe](MasterStatus::doubt).
+pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(1);
+/// Timeout for the answer to a [probe](MasterStatus::probe).
 ///
 /// The first answer on a new connection has no such limit. After a restart of a master, tens of thousands of agents may
 /// connect at once, and a retry would only add load.
-const DOUBT_MAX: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval of HTTP/2 keep-alive pings. A connected master that does not answer them counts as unreachable.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a keep-alive answer.
@@ -81,16 +81,16 @@ pub struct MasterStatus {
     /// The generation of the CA according to this master.
     pub(crate) ca_generation: u64,
     /// The newest term that this master knows, and the members' addresses in that term.
-    pub told: (u64, Arc<[String]>),
+    pub membership: (u64, Arc<[String]>),
     /// The leader of that term according to this master; empty if unknown.
     pub(crate) names: Arc<str>,
     /// The master's cluster; empty if the master does not report it.
     pub(crate) cluster: Arc<str>,
     /// Reason why the master cannot be watched at the moment; `None` if it answers.
-    trouble: Option<Arc<str>>,
+    error: Option<Arc<str>>,
     /// Number of the connection. Each new connection has another number.
     pub(crate) connection: u64,
-    doubted: Arc<Notify>,
+    probe_requested: Arc<Notify>,
     /// The newest term that this master reported, or for which a reconnect was triggered because other masters named
     /// this one as the leader.
     handled_term: Arc<AtomicU64>,
@@ -104,24 +104,24 @@ impl MasterStatus {
 
     /// Returns true if the master can be watched.
     pub fn answers(&self) -> bool {
-        self.trouble.is_none()
+        self.error.is_none()
     }
 
     /// Probes the connection, or reconnects at once if the master is unreachable.
     ///
     /// If a connection that worked before does not answer the probe in time, it is closed. A connection that has never
     /// delivered an answer is closed only when keep-alive fails.
-    pub fn doubt(&self) {
-        self.doubted.notify_one();
+    pub fn probe(&self) {
+        self.probe_requested.notify_one();
     }
 
     /// Handles a report of other masters that this one leads in `term`.
     ///
     /// If this master is unreachable, the agent reconnects at once, but only once per term. Terms that this master has
     /// reported itself do not count: other masters may repeat them before they notice that it has died.
-    fn leads_by_hearsay(&self, term: u64) {
+    fn handle_indirect_report(&self, term: u64) {
         if !self.answers() && self.handled_term.fetch_max(term, Relaxed) < term {
-            self.doubt();
+            self.probe();
         }
     }
 
@@ -132,12 +132,12 @@ impl MasterStatus {
             leads: None,
             channel: None,
             ca_generation: 0,
-            told: (0, Arc::default()),
+            membership: (0, Arc::default()),
             names: Arc::default(),
             cluster: Arc::default(),
-            trouble: Some("not contacted yet".into()),
+            error: Some("not contacted yet".into()),
             connection: 0,
-            doubted: Arc::default(),
+            probe_requested: Arc::default(),
             handled_term: Arc::default(),
         }
     }
@@ -146,29 +146,29 @@ impl MasterStatus {
 impl fmt::Display for MasterStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let does_not_lead = if self.leads.is_some() { "leads" } else { "does not lead" };
-        write!(f, "{}: {}", self.master, self.trouble.as_deref().unwrap_or(does_not_lead))
+        write!(f, "{}: {}", self.master, self.error.as_deref().unwrap_or(does_not_lead))
     }
 }
 
-/// Waits until one of the masters reports a change. Meanwhile, [probes](MasterStatus::doubt) masters whose report is
+/// Waits until one of the masters reports a change. Meanwhile, [probes](MasterStatus::probe) masters whose report is
 /// missing.
-pub async fn news(standings: &mut [watch::Receiver<MasterStatus>]) {
-    let all: Vec<_> = standings.iter().map(|standing| standing.borrow().clone()).collect();
-    let (term, leader) = newest_word(&all);
+pub async fn news(statuses: &mut [watch::Receiver<MasterStatus>]) {
+    let all: Vec<_> = statuses.iter().map(|status| status.borrow().clone()).collect();
+    let (term, leader) = newest_report(&all);
     let missed = missed(all, term, &leader);
     missed
         .iter()
-        .filter(|standing| standing.master == leader)
-        .for_each(|standing| standing.leads_by_hearsay(term));
+        .filter(|status| status.master == leader)
+        .for_each(|status| status.handle_indirect_report(term));
     // The delay is random, so that not all agents probe at the same moment.
-    let wait = Backoff::between(DOUBT_AFTER, DOUBT_AFTER).next();
-    let doubt = async {
+    let wait = Backoff::between(PROBE_AFTER, PROBE_AFTER).next();
+    let probe = async {
         sleep(wait).await;
-        missed.iter().for_each(MasterStatus::doubt);
+        missed.iter().for_each(MasterStatus::probe);
         pending::<()>().await;
     };
     // A closed channel means that the master is no longer watched.
-    let mut changes: FuturesUnordered<_> = standings.iter_mut().map(|standing| standing.changed()).collect();
+    let mut changes: FuturesUnordered<_> = statuses.iter_mut().map(|status| status.changed()).collect();
     let change = async {
         loop {
             match changes.next().await {
@@ -180,14 +180,14 @@ pub async fn news(standings: &mut [watch::Receiver<MasterStatus>]) {
     };
     tokio::select! {
         () = change => {}
-        () = doubt => {}
+        () = probe => {}
     }
 }
 
 /// The newest term that any master reported, and its leader; empty if the leader is unknown.
-fn newest_word(all: &[MasterStatus]) -> (u64, Arc<str>) {
-    let spoken = all.iter().map(|standing| (standing.told.0, standing.names.clone()));
-    spoken.max_by_key(|(term, leader)| (*term, !leader.is_empty())).unwrap_or_default()
+fn newest_report(all: &[MasterStatus]) -> (u64, Arc<str>) {
+    let reports = all.iter().map(|status| (status.membership.0, status.names.clone()));
+    reports.max_by_key(|(term, leader)| (*term, !leader.is_empty())).unwrap_or_default()
 }
 
 /// Masters whose report is missing.
@@ -195,19 +195,19 @@ fn newest_word(all: &[MasterStatus]) -> (u64, Arc<str>) {
 /// If a master leads in the newest `term`, none is missing. Otherwise, these are all unreachable masters, and `leader`
 /// if it has not reported that term itself. A leader knows its own term, so its report must be delayed on the way.
 fn missed(mut all: Vec<MasterStatus>, term: u64, leader: &Arc<str>) -> Vec<MasterStatus> {
-    if all.iter().any(|standing| standing.leads.as_ref().is_some_and(|(leads, _)| *leads >= term)) {
+    if all.iter().any(|status| status.leads.as_ref().is_some_and(|(leads, _)| *leads >= term)) {
         return Vec::new();
     }
-    all.retain(|standing| !standing.answers() || (standing.master == *leader && standing.told.0 < term));
+    all.retain(|status| !status.answers() || (status.master == *leader && status.membership.0 < term));
     all
 }
 
-/// Watches one master until all receivers of `standing` are dropped.
-pub async fn follow(master: String, connector: Connector, standing: watch::Sender<MasterStatus>) {
-    let blank = standing.borrow().clone();
+/// Watches one master until all receivers of `status` are dropped.
+pub async fn follow(master: String, connector: Connector, status: watch::Sender<MasterStatus>) {
+    let blank = status.borrow().clone();
     tokio::select! {
-        () = follow_for_ever(&master, connector, blank, &standing) => {}
-        () = standing.closed() => {}
+        () = follow_for_ever(&master, connector, blank, &status) => {}
+        () = status.closed() => {}
     }
 }
 
@@ -216,25 +216,25 @@ async fn follow_for_ever(
     master: &str,
     connector: Connector,
     mut blank: MasterStatus,
-    standing: &watch::Sender<MasterStatus>,
+    status: &watch::Sender<MasterStatus>,
 ) {
     // The first pauses are short, because the master may be starting at the same time as this agent.
-    let mut backoff = Backoff::up_to(AWAY_PAUSES.1);
+    let mut backoff = Backoff::up_to(RECONNECT_PAUSES.1);
     loop {
         let watched = async {
             let channel = endpoint(master)?.connect_with_connector(connector.clone()).await?;
             tokio::select! {
-                ended = watch_once(channel.clone(), &blank, standing) => ended,
+                ended = watch_once(channel.clone(), &blank, status) => ended,
                 never = check_in(channel) => match never {},
             }
         };
         let Err(ended) = watched.await;
-        let trouble = with_causes(&*ended);
-        tracing::debug!(%master, %trouble, "the watch on a master ended");
+        let error = with_causes(&*ended);
+        tracing::debug!(%master, %error, "the watch on a master ended");
         blank.connection += 1;
-        let last = standing.send_replace(MasterStatus { trouble: Some(trouble.into()), ..blank.clone() });
+        let last = status.send_replace(MasterStatus { error: Some(error.into()), ..blank.clone() });
         let pause = if last.answers() {
-            backoff = Backoff::between(AWAY_PAUSES.0, AWAY_PAUSES.1);
+            backoff = Backoff::between(RECONNECT_PAUSES.0, RECONNECT_PAUSES.1);
             // Retry soon, because perhaps only the connection broke.
             Backoff::new().next()
         } else {
@@ -242,7 +242,7 @@ async fn follow_for_ever(
         };
         tokio::select! {
             () = sleep(pause) => {}
-            () = blank.doubted.notified() => {}
+            () = blank.probe_requested.notified() => {}
         }
     }
 }
@@ -251,33 +251,33 @@ async fn follow_for_ever(
 async fn watch_once(
     channel: Channel,
     blank: &MasterStatus,
-    standing: &watch::Sender<MasterStatus>,
+    status: &watch::Sender<MasterStatus>,
 ) -> Result<Infallible, Box<dyn Error + Send + Sync>> {
-    standing.send_modify(|now| now.trouble = Some("connected, but no response yet".into()));
+    status.send_modify(|now| now.error = Some("connected, but no response yet".into()));
     let mut client = AgentLinkClient::new(channel.clone());
     let (mut changes, mut now) = ask(&mut client).await?;
     loop {
         // Discard probe requests from before this answer.
-        let _ = blank.doubted.notified().now_or_never();
+        let _ = blank.probe_requested.notified().now_or_never();
         let LeaderChange { term, leader, here, masters, cluster, ca_generation } = now;
         tracing::debug!(master = %blank.master, term, %leader, here, "received a leader report");
         let leads = here.then(|| (term, channel.clone()));
-        let (told, names) = ((term, masters.into()), leader.into());
+        let (membership, names) = ((term, masters.into()), leader.into());
         blank.handled_term.fetch_max(term, Relaxed);
         let cluster = cluster.into();
-        standing.send_replace(MasterStatus {
+        status.send_replace(MasterStatus {
             leads,
             channel: Some(channel.clone()),
             ca_generation,
-            told,
+            membership,
             names,
             cluster,
-            trouble: None,
+            error: None,
             ..blank.clone()
         });
         let again = async {
-            blank.doubted.notified().await;
-            timeout(DOUBT_MAX, ask(&mut client)).await.map_err(|_| "no response")?
+            blank.probe_requested.notified().await;
+            timeout(PROBE_TIMEOUT, ask(&mut client)).await.map_err(|_| "no response")?
         };
         // Any message that arrives meanwhile also answers the probe.
         tokio::select! {
@@ -327,50 +327,50 @@ mod tests {
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let master = closed.local_addr().unwrap().to_string();
-        let (sender, mut standing) = watch::channel(MasterStatus::unknown(&master));
-        assert_eq!(standing.borrow().to_string(), format!("{master}: not contacted yet"));
+        let (sender, mut status) = watch::channel(MasterStatus::unknown(&master));
+        assert_eq!(status.borrow().to_string(), format!("{master}: not contacted yet"));
         let watching = tokio::spawn(follow(master.clone(), Connector::default(), sender));
-        timeout(SOON, standing.changed()).await.unwrap().unwrap();
+        timeout(SOON, status.changed()).await.unwrap().unwrap();
         watching.abort();
-        let told = standing.borrow().to_string();
-        assert!(told.starts_with(&master) && told.contains("refused"), "{told}");
+        let membership = status.borrow().to_string();
+        assert!(membership.starts_with(&master) && membership.contains("refused"), "{membership}");
     }
 
     #[tokio::test]
     async fn the_status_shows_a_connected_master_without_response() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let master = silent.local_addr().unwrap().to_string();
-        let (sender, mut standing) = watch::channel(MasterStatus::unknown(&master));
+        let (sender, mut status) = watch::channel(MasterStatus::unknown(&master));
         let watching = tokio::spawn(follow(master.clone(), Connector::default(), sender));
-        timeout(SOON, standing.changed()).await.unwrap().unwrap();
+        timeout(SOON, status.changed()).await.unwrap().unwrap();
         watching.abort();
-        let told = standing.borrow().clone();
-        assert!(!told.answers() && told.to_string().contains("no response"), "{told}");
+        let membership = status.borrow().clone();
+        assert!(!membership.answers() && membership.to_string().contains("no response"), "{membership}");
     }
 
     #[tokio::test]
     async fn masters_with_missing_reports_are_detected() {
         let spoke = |master: &str, term, names: &str| MasterStatus {
-            told: (term, Arc::default()),
+            membership: (term, Arc::default()),
             names: names.into(),
-            trouble: None,
+            error: None,
             ..MasterStatus::unknown(master)
         };
         let leads = |master: &str, term| {
             let channel = endpoint(master).unwrap().connect_lazy();
             MasterStatus { leads: Some((term, channel)), ..spoke(master, term, master) }
         };
-        let missed_of = |standings: [MasterStatus; 2]| {
-            let (term, leader) = newest_word(&standings);
-            let missed = missed(standings.into(), term, &leader);
-            missed.iter().map(|standing| &*standing.master).collect::<String>()
+        let missed_of = |statuses: [MasterStatus; 2]| {
+            let (term, leader) = newest_report(&statuses);
+            let missed = missed(statuses.into(), term, &leader);
+            missed.iter().map(|status| &*status.master).collect::<String>()
         };
         let away = MasterStatus::unknown;
         assert_eq!(missed_of([away("a"), away("b")]), "ab", "nobody answers");
         assert_eq!(missed_of([spoke("a", 5, "b"), away("b")]), "b", "it is back");
         assert_eq!(missed_of([spoke("a", 5, ""), away("b")]), "b", "it may be the quorum that is missing");
         assert_eq!(missed_of([spoke("a", 5, "b"), spoke("b", 4, "a")]), "b", "its word is stuck");
-        assert_eq!(missed_of([spoke("a", 5, "b"), spoke("b", 5, "")]), "", "it has spoken of that term");
+        assert_eq!(missed_of([spoke("a", 5, "b"), spoke("b", 5, "")]), "", "it has reports of that term");
         assert_eq!(missed_of([spoke("a", 5, "b"), leads("b", 5)]), "");
         assert_eq!(missed_of([away("a"), leads("b", 5)]), "", "nobody needs it");
     }
@@ -382,15 +382,15 @@ mod tests {
         away.handled_term.store(4, Relaxed);
         let tried = |term| {
             let follows = MasterStatus {
-                told: (term, Arc::default()),
+                membership: (term, Arc::default()),
                 names: "b".into(),
-                trouble: None,
+                error: None,
                 ..MasterStatus::unknown("a")
             };
-            let (_watching, mut standings) =
+            let (_watching, mut statuses) =
                 [follows, away.clone()].map(watch::channel).into_iter().unzip::<_, _, Vec<_>, Vec<_>>();
-            assert!(news(&mut standings).now_or_never().is_none());
-            away.doubted.notified().now_or_never().is_some()
+            assert!(news(&mut statuses).now_or_never().is_none());
+            away.probe_requested.notified().now_or_never().is_some()
         };
         assert_eq!([4, 5, 5, 6].map(tried), [false, true, false, true]);
     }

@@ -91,7 +91,7 @@ pub(super) struct Session {
     rules: Arc<LaunchValidator>,
     progress: LoopProgress,
     attached: Arc<AtomicBool>,
-    first_word_max: Duration,
+    first_message_timeout: Duration,
     /// Memory of the scheduler messages that wait for the runner or for their executor.
     messages: ByteBudget,
     /// The framework of the newest launch on this link.
@@ -107,7 +107,7 @@ impl Session {
         rules: Arc<LaunchValidator>,
         progress: LoopProgress,
         attached: Arc<AtomicBool>,
-        first_word_max: Duration,
+        first_message_timeout: Duration,
     ) -> Self {
         let messages = ByteBudget::new(LINK_MESSAGES_BYTES_MAX);
         Self {
@@ -116,7 +116,7 @@ impl Session {
             rules,
             progress,
             attached,
-            first_word_max,
+            first_message_timeout,
             messages,
             launching: None,
             refuses_launches: false,
@@ -124,13 +124,13 @@ impl Session {
     }
 
     pub(super) async fn run(self, leader: Leader) -> LinkEnd {
-        match self.talk(leader).await {
+        match self.exchange(leader).await {
             Ok(never) => match never {},
             Err(end) => end,
         }
     }
 
-    async fn talk(mut self, leader: Leader) -> Result<std::convert::Infallible, LinkEnd> {
+    async fn exchange(mut self, leader: Leader) -> Result<std::convert::Infallible, LinkEnd> {
         let (sender, receiver) = mpsc::channel(OUTGOING_MAX);
         let (open, mut given_up) = oneshot::channel();
         let pongs = sender.downgrade();
@@ -146,7 +146,7 @@ impl Session {
             Ok::<_, LinkEnd>((stream, first))
         };
         let (mut stream, mut message) = tokio::select! {
-            opened = timeout(self.first_word_max, opening) => opened.map_err(|_| LinkEnd::NoAnswer)??,
+            opened = timeout(self.first_message_timeout, opening) => opened.map_err(|_| LinkEnd::NoAnswer)??,
             () = leader.lost() => return Err(LinkEnd::NoAnswer),
         };
         let mut silence = SILENCE_MAX;

@@ -119,7 +119,7 @@ impl History {
                 self.prune(&run.framework);
             }
             Record::Task(task) => {
-                let told = TaskHistoryEntry {
+                let entry = TaskHistoryEntry {
                     info: task.info.clone(),
                     executor: task.executor.id.clone(),
                     container: task.container.clone(),
@@ -127,7 +127,7 @@ impl History {
                     statuses: VecDeque::new(),
                     drained: false,
                 };
-                self.live.insert(task.key.clone(), told);
+                self.live.insert(task.key.clone(), entry);
             }
             Record::Bound(key, container) => {
                 if let Some(task) = self.live.get_mut(key) {

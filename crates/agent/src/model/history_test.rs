@@ -62,8 +62,8 @@ fn a_task_is_completed_once_its_end_is_acknowledged() {
         assert_eq!(found, (live, completed), "after {length} records");
     }
     let history = History::of(&all);
-    let (_, told) = history.completed().next().unwrap();
-    assert_eq!((told.state, told.statuses.len(), &told.info[..]), (TaskState::Finished, 2, &b"info"[..]));
+    let (_, entry) = history.completed().next().unwrap();
+    assert_eq!((entry.state, entry.statuses.len(), &entry.info[..]), (TaskState::Finished, 2, &b"info"[..]));
     assert_eq!(history.ended().count(), 1);
     assert!(history.frameworks.is_empty() && history.runs.is_empty() && history.live.is_empty());
 }
@@ -126,8 +126,8 @@ fn old_statuses_are_dropped_if_they_are_large() {
         let update = Update { uuid: UpdateUuid([uuid; 16]), state, wall: WallMillis(1), body };
         history.apply(&Record::Update(key(1), update));
     }
-    let (_, told) = history.live().next().unwrap();
-    assert_eq!(told.statuses.iter().map(|update| update.state).collect::<Vec<_>>(), [TaskState::Running]);
+    let (_, entry) = history.live().next().unwrap();
+    assert_eq!(entry.statuses.iter().map(|update| update.state).collect::<Vec<_>>(), [TaskState::Running]);
 }
 
 #[test]
@@ -161,12 +161,12 @@ fn only_drained_tasks_have_the_drain_reason() {
         for state in [TaskState::Running, TaskState::Killed] {
             history.apply(&Record::Update(key(1), sent(state)));
         }
-        let (_, told) = history.live().next().unwrap();
+        let (_, entry) = history.live().next().unwrap();
         let reason = |update: &Update| match &update.body {
             Body::Executor(status) => TaskStatus::decode(status.clone()).unwrap().reason,
             Body::Agent { .. } => panic!("the executor sent it"),
         };
-        told.statuses.iter().map(reason).collect::<Vec<_>>()
+        entry.statuses.iter().map(reason).collect::<Vec<_>>()
     };
     assert_eq!(reasons(true), [None, Some(Reason::AgentDraining as i32)]);
     assert_eq!(reasons(false), [None, None]);

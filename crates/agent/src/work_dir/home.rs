@@ -86,7 +86,7 @@ impl Home {
     }
 
     /// Records that the agent belongs to this work directory on the current machine.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn store(&mut self) {
         if self.recorded == self.current {
             return;
         }
@@ -117,7 +117,7 @@ mod tests {
         fs::create_dir(dir.path().join("meta")).unwrap();
         let on = |uuid: &str, id: &str| Home::new(dir.path(), [uuid, id, ""].map(str::to_owned));
         assert!(!on("a", "1").has_moved(), "a first start, or one after an upgrade");
-        on("a", "1").settle();
+        on("a", "1").store();
         for (uuid, id, has_moved) in [
             ("a", "1", false),
             ("a", "2", false),
@@ -128,7 +128,7 @@ mod tests {
         ] {
             assert_eq!(on(uuid, id).has_moved(), has_moved, "{uuid:?} {id:?}");
         }
-        on("b", "1").settle();
+        on("b", "1").store();
         assert!(on("a", "1").has_moved() && !on("b", "1").has_moved());
     }
 
@@ -148,13 +148,13 @@ mod tests {
         let [original, copy, renamed] = ["original", "copy", "renamed"].map(|name| dir.path().join(name));
         let home = |dir: &Path| Home::new(dir, origin(dir));
         fs::create_dir_all(original.join(META)).unwrap();
-        home(&original).settle();
+        home(&original).store();
         // The clock for creation times advances only every few milliseconds.
         std::thread::sleep(Duration::from_millis(50));
         assert!(Command::new("cp").arg("-a").args([&original, &copy]).status().unwrap().success());
         fs::rename(&original, &renamed).unwrap();
         assert!(home(&copy).has_moved() && !home(&renamed).has_moved());
-        home(&copy).settle();
+        home(&copy).store();
         assert!(!home(&copy).has_moved());
     }
 }

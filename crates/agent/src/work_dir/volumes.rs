@@ -92,7 +92,7 @@ pub(crate) fn wipe(work_dir: &Path, gone: &Resources, wiped: &mut Vec<PathBuf>) 
 
 /// Directories of wiped volumes that a previous agent process has not deleted, under the work directory and the disks
 /// in `resources`.
-pub(crate) fn left_behind(work_dir: &Path, resources: &[v1::Resource]) -> Vec<PathBuf> {
+pub(crate) fn undeleted(work_dir: &Path, resources: &[v1::Resource]) -> Vec<PathBuf> {
     let disks = resources.iter().filter_map(|resource| resource.disk.as_ref()?.source.as_ref());
     let roots = disks.filter_map(|source| Some(work_dir.join(source.path.as_ref()?.root.as_ref()?)));
     let roots: BTreeSet<PathBuf> = roots.chain([work_dir.to_owned()]).collect();
@@ -328,7 +328,7 @@ mod tests {
         let volumes = all(&[volume("v1", &"r".repeat(255))]);
         create(dir.path(), &volumes);
         wipe(dir.path(), &volumes, &mut Vec::new()).unwrap();
-        assert_eq!(left_behind(dir.path(), &[]).len(), 1);
+        assert_eq!(undeleted(dir.path(), &[]).len(), 1);
     }
 
     #[test]
@@ -358,7 +358,7 @@ mod tests {
         assert!(file.exists());
         wipe(dir.path(), &all(&[odd]), &mut wiped).unwrap();
         assert!(!file.exists() && wiped.iter().all(|place| place.exists()));
-        let left = left_behind(dir.path(), &[]);
+        let left = undeleted(dir.path(), &[]);
         assert!(
             left.len() == 2 && left.contains(&wiped[0]),
             "the next start deletes what a dead agent did not"

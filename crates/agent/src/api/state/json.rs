@@ -34,8 +34,8 @@ pub(super) fn by_role(resources: &Resources, show: impl Fn(&Resources) -> Value)
     Value::Object(entries.collect())
 }
 
-pub(super) fn task_info(told: &TaskHistoryEntry) -> TaskInfo {
-    TaskInfo::decode(told.info.clone()).unwrap_or_default()
+pub(super) fn task_info(entry: &TaskHistoryEntry) -> TaskInfo {
+    TaskInfo::decode(entry.info.clone()).unwrap_or_default()
 }
 
 /// Parses resources that were validated when they arrived. Returns no resources if they are invalid nevertheless.

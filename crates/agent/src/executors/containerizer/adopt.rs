@@ -24,7 +24,7 @@ use crate::work_dir::{
 };
 
 impl Inner {
-    pub(super) async fn watch_foreign(self: Arc<Self>, run: Run, killed: CancellationToken, rebooted: bool) {
+    pub(super) async fn watch_adopted(self: Arc<Self>, run: Run, killed: CancellationToken, rebooted: bool) {
         let meta = run_meta(&self.work_dir, &run);
         // After a reboot, files that were not synced may be missing.
         if !rebooted && revoke_start(&meta) {

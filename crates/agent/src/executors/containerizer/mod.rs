@@ -119,7 +119,7 @@ impl Containerizer {
     /// Starts a run in the background, as soon as [`Containerizer::accept`] was called.
     pub(crate) fn start(&self, agent: AgentId, start: StartExecutor, limits: Limits) {
         let (inner, killed) =
-            (self.0.clone(), self.0.enlist(&agent, &start.run, &start.executor, Some(limits)));
+            (self.0.clone(), self.0.track(&agent, &start.run, &start.executor, Some(limits)));
         self.0.tasks.spawn("executor", inner.run(agent, start, limits, killed));
     }
 
@@ -187,8 +187,8 @@ impl Containerizer {
     /// Tracks a run that a previous agent process may have started. `rebooted` means that this process ran before the last
     /// boot of the machine.
     pub(crate) fn adopt(&self, agent: &AgentId, run: Run, executor: &ExecutorSpec, rebooted: bool) {
-        let (inner, killed) = (self.0.clone(), self.0.enlist(agent, &run, executor, None));
-        self.0.tasks.spawn("adopted executor", inner.watch_foreign(run, killed, rebooted));
+        let (inner, killed) = (self.0.clone(), self.0.track(agent, &run, executor, None));
+        self.0.tasks.spawn("adopted executor", inner.watch_adopted(run, killed, rebooted));
     }
 
     /// Removes the containers that earlier agent processes could not remove.
@@ -228,7 +228,7 @@ impl Containerizer {
 }
 
 impl Inner {
-    fn enlist(
+    fn track(
         &self,
         agent: &AgentId,
         run: &Run,

@@ -25,9 +25,9 @@ use crate::api::{
 };
 
 /// Maximum number of chunks that a download reads ahead.
-const PIECES_MAX: usize = 2;
+const CHUNKS_MAX: usize = 2;
 /// Maximum time that a download waits until the client takes a chunk.
-const PIECE_WITHIN: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn path_of(query: &Query) -> Result<String, FileError> {
     query.get("path").filter(|path| !path.is_empty()).map(str::to_owned).ok_or(FileError::NoPath)
@@ -79,7 +79,7 @@ pub(super) async fn download(context: &HandlerContext, query: Query) -> Handled 
     let work = move || {
         let path = path_of(&query)?;
         let (file, bytes) = open_file(&facts, &path)?;
-        let (pieces, body) = mpsc::channel(PIECES_MAX);
+        let (pieces, body) = mpsc::channel(CHUNKS_MAX);
         tasks.spawn("download", async move {
             send(file, bytes, &pieces).await;
             drop(permit);
@@ -104,7 +104,7 @@ async fn send(file: File, bytes: u64, pieces: &mpsc::Sender<io::Result<Bytes>>) 
             Err(error) => Err(error),
         };
         offset += piece.as_ref().map_or(bytes, |piece| piece.len() as u64);
-        let taken = tokio::time::timeout(PIECE_WITHIN, pieces.send(piece)).await;
+        let taken = tokio::time::timeout(CHUNK_TIMEOUT, pieces.send(piece)).await;
         if !matches!(taken, Ok(Ok(()))) {
             return;
         }
