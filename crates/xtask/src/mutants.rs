@@ -100,7 +100,11 @@ const TARGETS: &[Target] = &[
         functions: &[
             ("executors/executor_tokens.rs", "tag authenticate admits verify"),
             ("api/authenticator.rs", "only_sandboxes_of local_caller is_password anonymous caller"),
-            ("api/authorization.rs", "root_of named_user framework_user executor_user task_user"),
+            (
+                "api/authorization.rs",
+                "root_of named_user framework_user executor_user task_user action sees_all sees_role sees_framework \
+                 sees_executor sees_task",
+            ),
             ("api/files/tree.rs", "may_be_of"),
             (
                 "api/permissions.rs",

@@ -134,53 +134,82 @@ pub(crate) enum View {
     Metrics,
 }
 
+/// Decides which parts of a snapshot a caller may see.
+struct ReadFilter<'a> {
+    permissions: &'a Permissions,
+    view: View,
+}
+
+impl ReadFilter<'_> {
+    /// The ACL that applies in this view instead of `of_state`.
+    fn action(&self, of_state: Action) -> Action {
+        match self.view {
+            View::State | View::Metrics => of_state,
+            View::Containers => Action::ViewContainer,
+            View::Sandboxes => Action::AccessSandbox,
+        }
+    }
+
+    fn sees_all(&self) -> bool {
+        let actions =
+            [Action::ViewFramework, Action::ViewExecutor, Action::ViewTask].map(|action| self.action(action));
+        actions.into_iter().chain([Action::ViewRole]).all(|action| self.permissions.allows_all(action))
+    }
+
+    fn sees_role(&self, role: &str) -> bool {
+        self.permissions.allows(Action::ViewRole, Some(role))
+    }
+
+    fn sees_framework(&self, framework: &FrameworkSpec) -> bool {
+        self.view != View::State
+            || self.permissions.allows(Action::ViewFramework, Some(&framework_user(framework)))
+    }
+
+    fn sees_executor(&self, framework: &FrameworkSpec, info: &Bytes) -> bool {
+        let user = executor_user(framework, info);
+        self.sees_framework(framework)
+            && self.permissions.allows(self.action(Action::ViewExecutor), Some(&user))
+    }
+
+    fn sees_task(&self, framework: &FrameworkSpec, info: &Bytes) -> bool {
+        let user = task_user(framework, info);
+        self.sees_framework(framework) && self.permissions.allows(self.action(Action::ViewTask), Some(&user))
+    }
+}
+
 impl AgentSnapshot {
     /// Removes everything that the caller may not see.
     pub(crate) fn restrict(&mut self, permissions: &Permissions, view: View) {
-        let [of_framework, of_run, of_task] = match view {
-            View::State => [Action::ViewFramework, Action::ViewExecutor, Action::ViewTask],
-            View::Containers => [Action::ViewContainer; 3],
-            View::Sandboxes => [Action::AccessSandbox; 3],
-            View::Metrics => return,
-        };
-        self.shows_flags = permissions.allows(Action::ViewFlags, None);
-        let sees_role = |role: &str| permissions.allows(Action::ViewRole, Some(role));
-        self.identity
-            .info
-            .resources
-            .retain(|it| it.reservations.last().is_none_or(|last| sees_role(last.role())));
-        if [of_framework, of_run, of_task, Action::ViewRole]
-            .iter()
-            .all(|action| permissions.allows_all(*action))
-        {
+        if view == View::Metrics {
             return;
         }
-        let allows = |action, user: String| permissions.allows(action, Some(&user));
-        let sees_framework = |framework: &FrameworkSpec| {
-            view != View::State || allows(of_framework, framework_user(framework))
-        };
+        let filter = ReadFilter { permissions, view };
+        self.shows_flags = permissions.allows(Action::ViewFlags, None);
+        let offered = &mut self.identity.info.resources;
+        offered
+            .retain(|resource| resource.reservations.last().is_none_or(|last| filter.sees_role(last.role())));
+        if filter.sees_all() {
+            return;
+        }
         self.history.retain(
-            |framework, executor| {
-                sees_framework(framework) && allows(of_run, executor_user(framework, &executor.info))
-            },
-            |framework, task| sees_framework(framework) && allows(of_task, task_user(framework, task)),
+            |framework, executor| filter.sees_executor(framework, &executor.info),
+            |framework, task| filter.sees_task(framework, task),
         );
         let durable = self.core.durable_for_readers();
-        durable.frameworks.retain(|_, facts| sees_framework(&facts.spec));
+        durable.frameworks.retain(|_, facts| filter.sees_framework(&facts.spec));
         let frameworks = &durable.frameworks;
-        let framework = |id| frameworks.get(id).map(|facts| &facts.spec);
         durable.runs.retain(|key, run| {
             frameworks
                 .get(&key.framework)
-                .is_some_and(|it| allows(of_run, executor_user(&it.spec, &run.spec.info)))
+                .is_some_and(|facts| filter.sees_executor(&facts.spec, &run.spec.info))
         });
         let tasks = std::mem::take(&mut durable.tasks);
         let visible = tasks.iter().filter(|(key, task)| {
-            framework(&key.framework).is_some_and(|it| allows(of_task, task_user(it, &task.info)))
+            frameworks.get(&key.framework).is_some_and(|facts| filter.sees_task(&facts.spec, &task.info))
         });
         durable.tasks = visible.map(|(key, task)| (key.clone(), task.clone())).collect();
         let is_visible =
-            |resource: &Resource| resource.reserved_role().is_none_or(|role| sees_role(role.as_str()));
+            |resource: &Resource| resource.reserved_role().is_none_or(|role| filter.sees_role(role.as_str()));
         let resources = &mut durable.resources;
         (resources.taken, resources.made) =
             (resources.taken.filter(is_visible), resources.made.filter(is_visible));
@@ -189,6 +218,8 @@ impl AgentSnapshot {
 
 #[cfg(test)]
 mod tests {
+    use mesarch_types::acl::{Acls, Entity, Rule};
+
     use super::*;
 
     fn command(user: &str) -> Option<CommandInfo> {
@@ -215,6 +246,34 @@ mod tests {
                 executor_user(&framework, &executor_info),
             ];
             assert_eq!(users, expected);
+        }
+    }
+
+    #[test]
+    fn each_acl_hides_only_its_own_part_of_a_view() {
+        let framework = FrameworkSpec { id: "F".into(), info: Bytes::new(), checkpoint: false };
+        // The columns: everything, the role, the framework, the executor, the task.
+        for (view, denied, expected) in [
+            (View::State, Action::ViewContainer, [true; 5]),
+            (View::State, Action::ViewRole, [false, false, true, true, true]),
+            (View::State, Action::ViewFramework, [false, true, false, false, false]),
+            (View::State, Action::ViewExecutor, [false, true, true, false, true]),
+            (View::State, Action::ViewTask, [false, true, true, true, false]),
+            (View::Containers, Action::ViewFramework, [true; 5]),
+            (View::Containers, Action::ViewContainer, [false, true, true, false, false]),
+            (View::Sandboxes, Action::AccessSandbox, [false, true, true, false, false]),
+        ] {
+            let rule = Rule { principals: Entity::None, objects: Entity::Some(["root".to_owned()].into()) };
+            let acls = Acls { permissive: true, lists: [(denied.list().to_owned(), vec![rule])].into() };
+            let filter = ReadFilter { permissions: &acls.permissions_of(Some("ann")), view };
+            let seen = [
+                filter.sees_all(),
+                filter.sees_role("root"),
+                filter.sees_framework(&framework),
+                filter.sees_executor(&framework, &Bytes::new()),
+                filter.sees_task(&framework, &Bytes::new()),
+            ];
+            assert_eq!(seen, expected, "{denied:?}");
         }
     }
 
