@@ -17,7 +17,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until};
 use tonic::{
-    Code, Status,
+    Status,
     metadata::{AsciiMetadataKey, MetadataMap},
     server::{Grpc, NamedService, ServerStreamingService, UnaryService},
     service::Routes,
@@ -195,48 +195,6 @@ fn timeout(text: &str) -> Option<Duration> {
         "n" => Some(Duration::from_nanos(number)),
         _ => None,
     }
-}
-
-/// Returns the gRPC status code for the HTTP status of an error response.
-pub fn code_of(status: StatusCode) -> Code {
-    match status {
-        StatusCode::BAD_REQUEST
-        | StatusCode::METHOD_NOT_ALLOWED
-        | StatusCode::NOT_ACCEPTABLE
-        | StatusCode::UNSUPPORTED_MEDIA_TYPE => Code::InvalidArgument,
-        StatusCode::UNAUTHORIZED => Code::Unauthenticated,
-        StatusCode::FORBIDDEN => Code::PermissionDenied,
-        StatusCode::NOT_FOUND => Code::NotFound,
-        StatusCode::REQUEST_TIMEOUT => Code::DeadlineExceeded,
-        StatusCode::CONFLICT | StatusCode::TEMPORARY_REDIRECT => Code::FailedPrecondition,
-        StatusCode::PAYLOAD_TOO_LARGE => Code::OutOfRange,
-        StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
-        StatusCode::NOT_IMPLEMENTED => Code::Unimplemented,
-        StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
-        StatusCode::INTERNAL_SERVER_ERROR => Code::Internal,
-        _ => Code::Unknown,
-    }
-}
-
-/// Converts the response of an HTTP handler to a gRPC response. The body becomes the message, and the headers `kept`
-/// become metadata. An error keeps its text.
-///
-/// # Errors
-/// Returns a status for each response that is not a success.
-pub async fn of_http(
-    response: Response<Body>,
-    kept: &[&'static str],
-) -> Result<tonic::Response<Bytes>, Status> {
-    let (parts, body) = response.into_parts();
-    let bytes = axum::body::to_bytes(body, usize::MAX).await;
-    let bytes = bytes.map_err(|_| Status::internal("the response could not be written"))?;
-    if !parts.status.is_success() {
-        let text = String::from_utf8_lossy(&bytes);
-        return Err(Status::new(code_of(parts.status), text.trim_end()));
-    }
-    let mut answer = tonic::Response::new(bytes);
-    copy(&parts.headers, kept, answer.metadata_mut());
-    Ok(answer)
 }
 
 /// Copies the headers `names` to the metadata of a response.
@@ -424,7 +382,7 @@ mod tests {
         let respond = |bytes| count_unread(&budget, Frame::data(vec![0; bytes].into()));
         let unread = respond(2 * UNCOUNTED_BYTES);
         let refusal = respond(2 * UNCOUNTED_BYTES).into_trailers().unwrap();
-        assert_eq!(Status::from_header_map(&refusal).unwrap().code(), Code::ResourceExhausted);
+        assert_eq!(Status::from_header_map(&refusal).unwrap().code(), tonic::Code::ResourceExhausted);
         assert!(unread.is_data() && respond(UNCOUNTED_BYTES).is_data());
         drop(unread);
         assert!(respond(2 * UNCOUNTED_BYTES).is_data());
