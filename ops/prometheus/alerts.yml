@@ -193,6 +193,14 @@ groups:
           summary: 'The agent on {{ $labels.hostname }} is disconnected or unreachable'
           runbook: ops/docs/alerts.md#mesarchagentmissing
 
+      - alert: MesarchDrainStuck
+        expr: max by (job) (max_over_time(mesarch_cluster_problems{code="drain_stuck"}[1m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A drain in {{ $labels.job }} waits for a framework'
+          runbook: ops/docs/alerts.md#mesarchdrainstuck
+
       - alert: MesarchAgentNotScraped
         expr: up{mesarch_component="agent"} == 0 and on (job) max_over_time(mesarch_master_leading[1m]) == 1
         for: 15m

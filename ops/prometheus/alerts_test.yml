@@ -240,6 +240,14 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchFrameworkMissing",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
 
+  - name: MesarchDrainStuck
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_problems{job="m",instance="a",code="drain_stuck"}', values: 0x50 1x4 0x5 1x120}
+    alert_rule_test: [{alertname: MesarchDrainStuck, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchDrainStuck",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
   - name: MesarchBackupsStopped
     interval: 1m
     input_series:

@@ -76,6 +76,12 @@ impl Allocator {
         hoarding.collect::<BTreeSet<_>>().len()
     }
 
+    /// Returns the ids of the [`hoarding_frameworks`](Self::hoarding_frameworks), once for each of their roles.
+    pub fn hoarding_ids(&self) -> impl Iterator<Item = &FrameworkId> {
+        let clients = self.clients.hoarding.ones().map(|client| self.clients.get(ClientIx(client)));
+        clients.map(|client| &self.clients.frameworks[client.framework].id)
+    }
+
     /// Returns statistics for metrics.
     pub fn stats(&self) -> Stats {
         Stats {

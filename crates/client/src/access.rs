@@ -11,6 +11,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+use crate::OperatorError;
 use crate::http::{CONNECT_MAX, HANDSHAKE_MAX};
 
 /// Maximum time for which [`resolve_ahead`] waits.
@@ -77,6 +78,15 @@ impl Access {
     pub async fn channel(&self, endpoint: &Endpoint) -> Result<GrpcChannel, tonic::transport::Error> {
         let channel = endpoint.connect_with_connector(self.connector(MachineRole::Master)).await?;
         Ok(self.with_credential(channel))
+    }
+
+    /// Connects to the master at `host:port` for gRPC.
+    ///
+    /// # Errors
+    /// Fails if the master cannot be reached, or is not trusted.
+    pub async fn connect(&self, address: &str) -> Result<GrpcChannel, OperatorError> {
+        let connect = async { self.channel(&Endpoint::from_shared(format!("http://{address}"))?).await };
+        connect.await.map_err(|source| OperatorError::Connect { address: address.to_owned(), source })
     }
 
     /// Like [`Access::channel`], for an agent. Connects at the first call, and again after an error.

@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mesarch_proto::cluster::ErrorCode;
+
 use crate::master_discovery::Masters;
 
 /// Formats an error with all its causes, because the outermost error alone says little.
@@ -110,6 +112,13 @@ pub enum Ended {
     Closed,
 }
 
+impl Ended {
+    /// Returns true if the masters have removed the framework. The ERROR event of Mesos has no code, only this text.
+    pub fn is_removal(&self) -> bool {
+        matches!(self, Self::Refused(message) if message.contains("has been removed"))
+    }
+}
+
 /// Reason why a request to a master or an agent failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OperatorError {
@@ -120,6 +129,41 @@ pub enum OperatorError {
         masters: String,
         /// Result of the last attempt.
         last: String,
+    },
+    /// A master has refused a gRPC request.
+    #[error("{}", refusal(address, *code, message))]
+    Refused {
+        /// Address of the master.
+        address: String,
+        /// The stable code of the error.
+        code: ErrorCode,
+        /// Text for people.
+        message: String,
+    },
+    /// No gRPC connection could be opened.
+    #[error("cannot connect to the master {address}")]
+    Connect {
+        /// Address of the master.
+        address: String,
+        /// The cause.
+        #[source]
+        source: tonic::transport::Error,
+    },
+    /// A request that is safe to repeat got no answer.
+    #[error("the leader {address} {what}")]
+    NoAnswer {
+        /// Address of the last leader.
+        address: String,
+        /// The failure.
+        what: &'static str,
+    },
+    /// A change was sent, and got no answer.
+    #[error("the leader {address} {what}; the change may have been made")]
+    OutcomeUnknown {
+        /// Address of the leader.
+        address: String,
+        /// The failure.
+        what: &'static str,
     },
     /// A node responded with an error status.
     #[error("{address} answered {path} with status {status}: {reason}")]
@@ -155,11 +199,46 @@ pub enum OperatorError {
     },
 }
 
+fn rejects(code: ErrorCode) -> bool {
+    use ErrorCode::{
+        Ambiguous, Busy, Conflict, Denied, Invalid, NotDeactivated, NotFound, QuotaConflict, TooLarge,
+    };
+    matches!(
+        code,
+        Invalid | NotFound | Ambiguous | Denied | NotDeactivated | QuotaConflict | Conflict | TooLarge | Busy
+    )
+}
+
+/// Names the master only if the error is not about the request.
+fn refusal(address: &str, code: ErrorCode, message: &str) -> String {
+    match code {
+        _ if rejects(code) => message.to_owned(),
+        ErrorCode::NotImplemented => {
+            format!("the master {address} does not support this request; it may be older than this tool")
+        }
+        _ => format!("the master {address}: {message}"),
+    }
+}
+
 impl OperatorError {
+    /// Returns true if the leader has examined the request, and has rejected it without an effect.
+    pub fn is_rejection(&self) -> bool {
+        self.code().is_some_and(rejects)
+    }
+
     /// Says whether repeating the request can help, and at which node.
     pub fn retry(&self) -> Retry {
         match self {
-            OperatorError::NoLeader { .. } | OperatorError::Transport { .. } => Retry::FindLeader,
+            OperatorError::NoLeader { .. }
+            | OperatorError::Transport { .. }
+            | OperatorError::Connect { .. }
+            | OperatorError::NoAnswer { .. }
+            | OperatorError::Refused {
+                code: ErrorCode::NoLeader | ErrorCode::NotLeader | ErrorCode::Elsewhere,
+                ..
+            } => Retry::FindLeader,
+            OperatorError::Refused { code: ErrorCode::Busy | ErrorCode::Unavailable, .. } => Retry::SameNode,
+            OperatorError::Refused { .. } | OperatorError::OutcomeUnknown { .. } => Retry::Never,
             OperatorError::Status { status: 429 | 503, .. } => Retry::SameNode,
             OperatorError::Status { .. } | OperatorError::Malformed { .. } => Retry::Never,
         }

@@ -259,6 +259,11 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.health_tracker.health(&self.shared.control.status())
     }
 
+    /// Returns the vitals of this node and of the members that answer its heartbeats.
+    pub fn vitals(&self) -> BTreeMap<NodeId, mesarch_leader_core::Vitals> {
+        self.shared.control.vitals()
+    }
+
     /// Returns true while a membership change is in progress (joint consensus). If this leader fails, the next leader
     /// has to finish the change.
     pub fn is_changing_members(&self) -> bool {

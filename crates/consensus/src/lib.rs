@@ -56,7 +56,7 @@ mod status;
 
 pub use blocking::lower_thread_priority;
 pub use control::{MembershipError, ReadError, SnapshotError};
-pub use election::handover::{CountAgents, TransferError};
+pub use election::handover::{CountAgents, SLOW_WRITE, TransferError};
 pub use envelope::{Envelope, Origin};
 pub use handle::{Handle, ProposalError, ProposeError, ProposeOptions, Ticket};
 pub use leadership::RaftLeadership;

@@ -25,7 +25,7 @@ pub(crate) struct AllocatorIndex {
     registry: Registry,
     applied: AppliedPolicy,
     /// Agents that refuse launches at the moment, for example because their disk is full. They are not offered.
-    refuse_launches: BTreeSet<AgentId>,
+    pub(crate) refuse_launches: BTreeSet<AgentId>,
 }
 
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.

@@ -96,7 +96,7 @@ impl Vitals {
     }
 
     /// Returns true if most of the agents that reach `other` do not reach this master.
-    fn misses_agents_of(&self, other: &Self) -> bool {
+    pub fn misses_agents_of(&self, other: &Self) -> bool {
         let missing = other.agents.steady.saturating_sub(self.agents.recent);
         missing >= MISSING_AGENTS_MIN && missing > self.agents.recent
     }

@@ -130,6 +130,16 @@ impl Leader {
         self.parts.index.allocator.hoarding_frameworks()
     }
 
+    /// Returns the ids of the [`hoarding_frameworks`](Self::hoarding_frameworks).
+    pub fn hoarding_ids(&self) -> impl Iterator<Item = &FrameworkId> {
+        self.parts.index.allocator.hoarding_ids()
+    }
+
+    /// Returns the agents that refuse launches at the moment, for example because their disk is full.
+    pub fn full_agents(&self) -> impl Iterator<Item = &AgentId> {
+        self.parts.index.refuse_launches.iter()
+    }
+
     /// The offer plan in flight, if any. One step may end a plan and start the next one.
     pub fn plan_in_flight(&self) -> Option<PlanInFlight> {
         self.parts.planner.in_flight()

@@ -28,6 +28,7 @@ use crate::{
     leadership::{Leadership, settled},
     operator_streams::Subscribers,
     queue_memory::QueueMemory,
+    replica::{health::HealthCache, view_cache::ViewCache},
     scheduler_streams::SchedulerStreams,
     security::{Authenticator, MasterKeys},
     state_machine::{CommandResult, StateHandles},
@@ -90,6 +91,10 @@ pub(crate) struct ServerContext {
     pub(crate) state_copies: QueueMemory,
     /// Held while a change that is derived from the present maintenance schedule is committed.
     pub(crate) schedule_edit: tokio::sync::Mutex<()>,
+    pub(crate) views: Arc<ViewCache>,
+    /// Builds views, and writes answers and pages from them.
+    pub(crate) view_pool: BlockingPool,
+    pub(crate) health: HealthCache,
     pub(crate) web_ui: WebUi,
 }
 

@@ -57,6 +57,7 @@ mod options;
 mod protocol;
 mod queue_memory;
 mod raft_runtime;
+mod replica;
 mod requirements;
 mod scheduler_streams;
 mod security;

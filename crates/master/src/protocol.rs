@@ -4,30 +4,32 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use mesarch_render::StateVersion;
 use tonic::Code;
 
-use crate::api::{ErrorKind, reads::ReadSource};
+use crate::api::{ErrorCode, reads::ReadSource};
 
 /// Headers that describe how old a stale response is: the log index of the last entry that the response contains, and
 /// the maximum age of the data in milliseconds.
 pub(crate) const FRESHNESS: [&str; 2] = ["mesarch-applied-index", "mesarch-staleness-ms"];
 
 /// Returns the codes of an error in HTTP and in gRPC.
-pub(crate) const fn codes(kind: ErrorKind) -> (StatusCode, Code) {
-    match kind {
-        ErrorKind::Invalid => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
-        ErrorKind::UnknownFramework => (StatusCode::BAD_REQUEST, Code::NotFound),
-        ErrorKind::Denied => (StatusCode::BAD_REQUEST, Code::FailedPrecondition),
-        ErrorKind::Conflict => (StatusCode::CONFLICT, Code::FailedPrecondition),
-        ErrorKind::NotFound => (StatusCode::NOT_FOUND, Code::NotFound),
-        ErrorKind::Forbidden => (StatusCode::FORBIDDEN, Code::PermissionDenied),
-        ErrorKind::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, Code::OutOfRange),
-        ErrorKind::NotImplemented => (StatusCode::NOT_IMPLEMENTED, Code::Unimplemented),
-        ErrorKind::Elsewhere => (StatusCode::TEMPORARY_REDIRECT, Code::FailedPrecondition),
-        ErrorKind::NotLeader => (StatusCode::SERVICE_UNAVAILABLE, Code::FailedPrecondition),
-        ErrorKind::Busy => (StatusCode::SERVICE_UNAVAILABLE, Code::ResourceExhausted),
-        ErrorKind::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable),
-        ErrorKind::Late => (StatusCode::SERVICE_UNAVAILABLE, Code::DeadlineExceeded),
-        ErrorKind::Unknown => (StatusCode::SERVICE_UNAVAILABLE, Code::Unknown),
-        ErrorKind::Internal => (StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),
+pub(crate) const fn codes(code: ErrorCode) -> (StatusCode, Code) {
+    match code {
+        ErrorCode::Invalid | ErrorCode::Ambiguous => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
+        ErrorCode::UnknownFramework => (StatusCode::BAD_REQUEST, Code::NotFound),
+        ErrorCode::Denied | ErrorCode::NotDeactivated | ErrorCode::QuotaConflict => {
+            (StatusCode::BAD_REQUEST, Code::FailedPrecondition)
+        }
+        ErrorCode::Conflict => (StatusCode::CONFLICT, Code::FailedPrecondition),
+        ErrorCode::NotFound => (StatusCode::NOT_FOUND, Code::NotFound),
+        ErrorCode::Forbidden => (StatusCode::FORBIDDEN, Code::PermissionDenied),
+        ErrorCode::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, Code::OutOfRange),
+        ErrorCode::NotImplemented => (StatusCode::NOT_IMPLEMENTED, Code::Unimplemented),
+        ErrorCode::Elsewhere => (StatusCode::TEMPORARY_REDIRECT, Code::FailedPrecondition),
+        ErrorCode::NotLeader => (StatusCode::SERVICE_UNAVAILABLE, Code::FailedPrecondition),
+        ErrorCode::Busy => (StatusCode::SERVICE_UNAVAILABLE, Code::ResourceExhausted),
+        ErrorCode::Unavailable | ErrorCode::NoLeader => (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable),
+        ErrorCode::TimedOut => (StatusCode::SERVICE_UNAVAILABLE, Code::DeadlineExceeded),
+        ErrorCode::OutcomeUnknown => (StatusCode::SERVICE_UNAVAILABLE, Code::Unknown),
+        ErrorCode::Internal => (StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),
     }
 }
 

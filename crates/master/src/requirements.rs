@@ -68,6 +68,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::Subscribe(_)
         | Command::DeclineOffers(_)
         | Command::RequestKill(_)
+        | Command::KillTasks(_)
         | Command::RequestShutdown(_)
         | Command::Teardown(_)
         | Command::SetWeights(_)

@@ -250,6 +250,9 @@ impl Master {
         let renderer = RenderPool::new(source, view_of_master, lower_thread_priority);
         let renderer = renderer.map_err(StartError::Threads)?;
         let server = Arc::new(ServerContext {
+            views: Arc::default(),
+            view_pool: BlockingPool::new(),
+            health: Default::default(),
             web_ui: crate::web_ui::WebUi::new(&options),
             schedule_edit: Default::default(),
             member_change: Default::default(),
@@ -281,6 +284,7 @@ impl Master {
             state_copies: QueueMemory::new(STATE_COPIES_BYTES_MAX),
         });
         let services = grpc::routes(&server);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(leader::cluster_metrics::run(server.clone())));
         tracing::info!(client = %client_address, raft = %raft_address, "this master serves");
         Ok(Running {
             client: client_address,

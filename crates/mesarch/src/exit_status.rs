@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use mesarch_client::{Ended, OperatorError};
 use mesarch_consensus::StartError::{Damaged, Removed};
 use mesarch_master::{SecurityError, StartError, StopError};
+use mesarch_proto::cluster::ErrorCode;
 use rustix::process::Signal;
 
 /// Exit status for a failure.
@@ -31,8 +32,13 @@ pub(crate) fn usage(text: impl Into<String>) -> anyhow::Error {
     Usage(text.into()).into()
 }
 
+/// Returns the code with which a master has refused a request.
+pub(crate) fn code(error: &anyhow::Error) -> Option<ErrorCode> {
+    error.downcast_ref().and_then(OperatorError::code)
+}
+
 /// Hint for errors without a reachable leader.
-pub(crate) const NO_LEADER_HINT: &str = "check that the cluster runs and that --master or $MESARCH_MASTER names its masters; `mesarch dev` starts a local cluster";
+pub(crate) const NO_LEADER_HINT: &str = "`mesarch status` shows which masters are missing. If none answers, check that --master or $MESARCH_MASTER names them; `mesarch dev` starts a local cluster";
 
 /// Hint for EIO. A file system can keep a block whose write has failed unreadable for as long as it is mounted.
 const IO_ERROR_HINT: &str = "after a failed write, this error can last until the file system is mounted again, although the \
@@ -54,7 +60,11 @@ fn status(error: &anyhow::Error) -> u8 {
         _ if matches!(error.downcast_ref(), Some(StopError::Security(SecurityError::Removed(_)))) => {
             STATUS_REPLACE
         }
-        _ if error.is::<Usage>() => STATUS_USAGE,
+        _ if error.is::<Usage>()
+            || matches!(code(error), Some(ErrorCode::Invalid | ErrorCode::Ambiguous)) =>
+        {
+            STATUS_USAGE
+        }
         _ => STATUS_FAILED,
     }
 }

@@ -15,7 +15,9 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-use prost_types::{DescriptorProto, FileDescriptorSet};
+use heck::ToSnakeCase;
+use prost_types::{DescriptorProto, FileDescriptorSet, field_descriptor_proto::Type};
+use tonic_prost_build::Builder;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?).join("../../proto").canonicalize()?;
@@ -78,13 +80,39 @@ fn exports(descriptors: &FileDescriptorSet) -> &'static str {
 /// addition, the generated function `connect` would conflict with a gRPC method of that name.
 fn generate_messages(mut descriptors: FileDescriptorSet) -> io::Result<()> {
     descriptors.file.iter_mut().flat_map(|file| &mut file.message_type).for_each(forget_deprecation);
-    tonic_prost_build::configure()
+    with_cluster_json(tonic_prost_build::configure(), &descriptors)
         .bytes(".")
         .btree_map(".")
         .build_transport(false)
         .codec_path("crate::codec::PreallocatingCodec")
         .include_file("modules.rs")
         .compile_fds(descriptors)
+}
+
+/// Derives JSON for the messages of `mesarch.cluster`, and names in lower case for its enums.
+fn with_cluster_json(builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
+    const PACKAGE: &str = ".mesarch.cluster";
+    let names = "#[derive(strum::Display, strum::EnumString, strum::IntoStaticStr, strum::VariantArray)]\n\
+                 #[strum(serialize_all = \"snake_case\")]";
+    let mut builder = builder
+        .enum_attribute(PACKAGE, names)
+        .message_attribute(PACKAGE, "#[derive(serde::Serialize)]")
+        .message_attribute(format!("{PACKAGE}.Amounts"), "#[serde(transparent)]");
+    let files = descriptors.file.iter().filter(|file| file.package() == &PACKAGE[1..]);
+    for message in files.flat_map(|file| &file.message_type) {
+        for field in message.field.iter().filter(|field| field.r#type() == Type::Enum) {
+            let name = &field.type_name()[PACKAGE.len() + 1..];
+            let path = match name.split_once('.') {
+                Some((outer, inner)) => format!("{}::{inner}", outer.to_snake_case()),
+                None => name.to_owned(),
+            };
+            builder = builder.field_attribute(
+                format!("{PACKAGE}.{}.{}", message.name(), field.name()),
+                format!("#[serde(serialize_with = \"crate::cluster_json::name::<{path}, _>\")]"),
+            );
+        }
+    }
+    builder
 }
 
 /// Removes the deprecation of fields. Fields that Mesos has deprecated are still part of its API, so a warning for each

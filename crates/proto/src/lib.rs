@@ -3,6 +3,7 @@
 //! - `mesos::v1`: all messages of the Mesos v1 API for schedulers, executors, operators and resource providers
 //! - `raft`, `link` and others: our own packages `mesarch.*`, with gRPC clients and servers
 //! - [`json`]: the JSON mapping for `mesos::v1`
+//! - [`fields`]: single fields of encoded messages
 //! - [`required`]: the check for required fields
 //!
 //! Start reading at `proto/mesos/v1/scheduler/scheduler.proto`, then [`json`] and [`required`].
@@ -17,7 +18,9 @@
 pub use generated::*;
 
 pub mod budget;
+mod cluster_json;
 pub mod codec;
+pub mod fields;
 pub mod json;
 pub mod required;
 pub mod wire;

@@ -45,7 +45,9 @@ pub use offer::{AcceptOffers, DeclineOffers, IssueOffers, OfferItem, Refuse, Res
 pub use operation::{AcknowledgeOperation, Operation, ResourcesStored, StoredResources};
 pub use security::{AuditSubject, Audited, SecurityChange};
 pub use status_update::{AcknowledgeUpdates, Acknowledgement, AgentForgot, RecordUpdates, StatusUpdate};
-pub use task::{ExecutorExited, ExecutorKey, ExecutorSpec, Launch, RequestKill, TaskSpec, ValidatedTask};
+pub use task::{
+    ExecutorExited, ExecutorKey, ExecutorSpec, KillTasks, Launch, RequestKill, TaskSpec, ValidatedTask,
+};
 
 /// One command of the log.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
@@ -117,6 +119,9 @@ pub enum Command {
     /// Requests that a task is killed.
     #[n(21)]
     RequestKill(#[n(0)] RequestKill),
+    /// Kills tasks for an operator.
+    #[n(45)]
+    KillTasks(#[n(0)] KillTasks),
     /// Requests that an executor is shut down.
     #[n(22)]
     RequestShutdown(#[n(0)] ExecutorKey),

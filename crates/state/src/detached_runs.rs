@@ -6,8 +6,8 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use mesarch_proto::wire::{Records, Value};
-use mesarch_types::FrameworkId;
+use mesarch_proto::fields;
+use mesarch_types::{DETACHED, FrameworkId, RUN_LABEL};
 
 use crate::{
     command::Acknowledgement,
@@ -15,30 +15,10 @@ use crate::{
     model::{Connection, Framework, Task},
 };
 
-/// Key of the label with which `mesarch run` marks its frameworks.
-pub const RUN_LABEL: &str = "mesarch.run";
-/// Value of [`RUN_LABEL`] for a framework that continues without a scheduler.
-pub const DETACHED: &str = "detached";
-
-/// Field numbers of `FrameworkInfo.labels`, `Label.key` and `Label.value`.
-const INFO_LABELS: u32 = 11;
-const LABEL_KEY: u32 = 1;
-const LABEL_VALUE: u32 = 2;
-
-fn field(message: &[u8], number: u32) -> Option<&[u8]> {
-    Records::of(message).find(|record| record.0 == number)?.1.bytes()
-}
-
 impl Framework {
     /// Returns true if the framework is disconnected and its first [`RUN_LABEL`] has the value [`DETACHED`].
     pub fn is_detached_run(&self) -> bool {
-        if self.is_active() {
-            return false;
-        }
-        let labels = Records::of(field(&self.spec.info, INFO_LABELS).unwrap_or_default());
-        let mut labels = labels.map(|record| record.1).filter_map(Value::bytes);
-        let label = labels.find(|label| field(label, LABEL_KEY) == Some(RUN_LABEL.as_bytes()));
-        label.is_some_and(|label| field(label, LABEL_VALUE) == Some(DETACHED.as_bytes()))
+        !self.is_active() && fields::FrameworkInfo(&self.spec.info).label(RUN_LABEL) == Some(DETACHED)
     }
 
     /// Returns true for a detached run without tasks that run, or that may still run on an unreachable agent.

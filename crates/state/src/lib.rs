@@ -52,7 +52,6 @@ pub use allocation_policy::POLICY_DEFAULT;
 pub use apply::DroppedRequests;
 pub use change::{Change, Holding, Released};
 pub use command::Command;
-pub use detached_runs::{DETACHED, RUN_LABEL};
 pub use effect::Effect;
 pub use filters::ReplicatedFilter;
 pub use invariants::{Violation, check};

@@ -87,6 +87,9 @@ pub struct State {
     pub(crate) audit: Vector<Arc<AuditRecord>>,
 }
 
+/// Number of terms whose start the state remembers, so that operators learn of frequent elections.
+pub(crate) const TERM_STARTS_MAX: usize = 16;
+
 /// Single values of the state: cluster identity, term, clock and id counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Meta {
@@ -121,6 +124,9 @@ pub(crate) struct Meta {
     /// Cluster time of the first term after the last restore.
     #[n(12)]
     pub(crate) restored_at: Option<Millis>,
+    /// The times of day at which the last [`TERM_STARTS_MAX`] terms began, oldest first.
+    #[n(13)]
+    pub(crate) term_starts: Vec<WallMillis>,
 }
 
 /// The result of applying one command.
@@ -204,6 +210,7 @@ impl ApplyContext<'_> {
             Command::AcknowledgeUpdates(c) => Ok(self.acknowledge_updates(c)),
             Command::AgentForgot(c) => self.agent_forgot(c),
             Command::RequestKill(c) => self.request_kill(c),
+            Command::KillTasks(c) => self.kill_tasks(c),
             Command::RequestShutdown(c) => self.request_shutdown(c),
             Command::ExecutorExited(c) => self.executor_exited(c),
             Command::SetWeights(c) => Ok(self.set_weights(c)),

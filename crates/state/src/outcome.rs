@@ -66,8 +66,12 @@ pub enum OperatorError {
     Conversion(ConversionError),
     #[error("agent: {0} is not deactivated")]
     NotDeactivated(AgentId),
-    #[error("agent: {0} is being drained; it can be reactivated once it is drained")]
+    #[error("agent: {0} is being drained; it can be reactivated once its tasks have ended")]
     Draining(AgentId),
+    #[error(
+        "task: the agent of {0} is unreachable; stop the task when the agent is back, or mark the agent gone"
+    )]
+    TaskUnreachable(TaskId),
     #[error("agent: the machine of {0} is in the maintenance schedule")]
     Scheduled(AgentId),
     #[error("machine: {0} is down and must stay in the schedule until its maintenance is stopped")]

@@ -81,6 +81,11 @@ impl State {
         self.meta.term_began
     }
 
+    /// The times of day at which the last terms began, oldest first.
+    pub fn term_starts(&self) -> &[WallMillis] {
+        &self.meta.term_starts
+    }
+
     /// The CA, users, ACLs, join tokens, secrets and keys of agents. Each change replaces the `Arc`.
     pub fn security(&self) -> &Arc<crate::model::Security> {
         &self.security

@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
+use mesarch_proto::fields;
 use mesarch_types::{
     Resources, Role,
     acl::{Action, Permissions, effective_user},
 };
-use prost::Message;
 
 use crate::{
     command::AgentSpec,
@@ -19,23 +19,6 @@ use crate::{
 /// The actions that decide what a copy of the state contains.
 const ACTIONS: [Action; 5] =
     [Action::ViewFramework, Action::ViewTask, Action::ViewExecutor, Action::ViewRole, Action::GetQuota];
-
-/// The fields of `TaskInfo` and `ExecutorInfo` that name a user. Both have their command in field 7.
-#[derive(Clone, PartialEq, Message)]
-struct OnlyCommand {
-    #[prost(message, optional, tag = "7")]
-    command: Option<OnlyUser>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct OnlyUser {
-    #[prost(string, optional, tag = "5")]
-    user: Option<String>,
-}
-
-fn named_user(info: &[u8]) -> Option<String> {
-    OnlyCommand::decode(info).ok()?.command?.user.filter(|user| !user.is_empty())
-}
 
 /// Decides which objects a caller with these permissions may see.
 #[derive(Clone, Copy, Debug)]
@@ -59,13 +42,14 @@ impl Viewer<'_> {
 
     /// Returns true if a task of this framework is visible.
     pub fn sees_task(self, framework: &Framework, task: &Task) -> bool {
-        let user = || named_user(&task.spec.info).or_else(|| named_user(&task.spec.executor.as_ref()?.info));
+        let of_executor = || fields::ExecutorInfo(&task.spec.executor.as_ref()?.info).user();
+        let user = || fields::TaskInfo(&task.spec.info).user().or_else(of_executor);
         self.sees(Action::ViewTask, framework, user)
     }
 
-    fn sees(self, action: Action, framework: &Framework, user: impl FnOnce() -> Option<String>) -> bool {
-        let allows = |user: Option<String>| {
-            self.0.allows(action, Some(effective_user(user.as_deref().unwrap_or(&framework.spec.user))))
+    fn sees<'u>(self, action: Action, framework: &Framework, user: impl FnOnce() -> Option<&'u str>) -> bool {
+        let allows = |user: Option<&str>| {
+            self.0.allows(action, Some(effective_user(user.unwrap_or(&framework.spec.user))))
         };
         self.sees_framework(framework) && (self.0.allows_all(action) || allows(user()))
     }
@@ -83,7 +67,7 @@ impl Viewer<'_> {
             Some(Arc::new(crate::model::RemovedFramework { record, ..(**removed).clone() }))
         });
         copy.executors = pick(&state.executors, |key, executor| {
-            let user = || named_user(&executor.spec.info);
+            let user = || fields::ExecutorInfo(&executor.spec.info).user();
             self.sees(Action::ViewExecutor, state.framework(&key.framework)?, user).then(|| executor.clone())
         });
         copy.offers = pick(&state.offers, |_, offer| visible(&offer.framework).map(|_| offer.clone()));
@@ -142,8 +126,8 @@ impl Viewer<'_> {
         let (total, own) = (visible(&agent.spec.total), visible(&agent.total()));
         copy.converted = Converted::between(&total, &own);
         if total != agent.spec.total {
-            // Static reservations are also among the resources of the `AgentInfo`, its field 3.
-            let info = mesarch_proto::wire::without(&agent.spec.info, &[3]).unwrap_or_default().into();
+            // Static reservations are also among the resources of the `AgentInfo`.
+            let info = fields::AgentInfo(&agent.spec.info).without_resources().unwrap_or_default().into();
             copy.spec = Arc::new(AgentSpec { total, info, ..AgentSpec::clone(&agent.spec) });
         }
         for book in [&mut copy.ledger.used, &mut copy.ledger.offered] {

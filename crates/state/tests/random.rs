@@ -206,6 +206,7 @@ fn kind(command: &Command) -> &'static str {
         Command::AcknowledgeUpdates(_) => "AcknowledgeUpdates",
         Command::AgentForgot(_) => "AgentForgot",
         Command::RequestKill(_) => "RequestKill",
+        Command::KillTasks(_) => "KillTasks",
         Command::RequestShutdown(_) => "RequestShutdown",
         Command::ExecutorExited(_) => "ExecutorExited",
         Command::SetWeights(_) => "SetWeights",
@@ -231,7 +232,7 @@ fn kind(command: &Command) -> &'static str {
     }
 }
 
-const KINDS: [&str; 43] = [
+const KINDS: [&str; 44] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -258,6 +259,7 @@ const KINDS: [&str; 43] = [
     "RecordUpdates",
     "RegisterAgent",
     "RequestKill",
+    "KillTasks",
     "RequestShutdown",
     "RescindOffers",
     "ResourcesStored",

@@ -291,8 +291,9 @@ pub const METRICS: &[Metric] = &[
         "mesarch_cluster_agents",
         Kind::Gauge,
         Unit::Count,
-        "Agents by state. An agent that an operator has taken out of service is never disconnected or unreachable.",
+        "Agents by state, as in `mesarch get agents`.",
     ),
+    metric("mesarch_cluster_problems", Kind::Gauge, Unit::Count, "Problems by code, as in `mesarch status`."),
     metric(
         "mesarch_cluster_agent_missing",
         Kind::Gauge,

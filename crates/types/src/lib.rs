@@ -53,3 +53,8 @@ pub use view::{AgentView, FrameworkView, Unavailability, can_handle, is_allocata
 fn hex<S: serde::Serializer>(bytes: &bytes::Bytes, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&format_args!("{bytes:x}"))
 }
+
+/// Key of the label with which `mesarch run` marks its frameworks.
+pub const RUN_LABEL: &str = "mesarch.run";
+/// Value of [`RUN_LABEL`] for a framework that continues without a scheduler.
+pub const DETACHED: &str = "detached";

@@ -203,7 +203,7 @@ impl PageContext {
 
     pub(crate) fn agent_status(&self, row: &AgentRow) -> Markup {
         html! {
-            (status(row.status.tone(), row.status.label()))
+            (status(crate::view::agent_tone(row.state), crate::view::agent_label(row.state)))
             @if let Some(since) = row.since { " " small { (self.since(since)) } }
         }
     }

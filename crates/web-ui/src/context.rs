@@ -5,8 +5,8 @@ use std::{
     sync::Arc,
 };
 
+use mesarch_cluster_view::Health;
 use mesarch_types::{WallMillis, acl::Permissions};
-use serde::{Deserialize, Serialize};
 
 use crate::{Assets, Parameters, View, format::MINUTE_MS};
 
@@ -18,7 +18,7 @@ pub struct PageContext {
     /// The user who requests the page.
     pub visitor: Visitor,
     /// The masters and their health.
-    pub masters: Arc<Masters>,
+    pub masters: Arc<Health>,
     /// Node id of the master that serves the page.
     pub own_node: u64,
     /// Time since this master was last known to be up to date, in milliseconds.
@@ -57,42 +57,6 @@ pub enum Theme {
     Dark,
 }
 
-/// The masters, with the facts that only the leader knows.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Masters {
-    /// The Raft term.
-    pub term: u64,
-    /// Node id of the leader.
-    pub leader: Option<u64>,
-    /// Number of voters that can still fail. `None` if the leader has not answered.
-    pub failures_tolerated: Option<u32>,
-    /// The members, by node id.
-    pub members: Vec<Member>,
-    /// Ids of the frameworks that want offers, hold nothing, and have got nothing for ten allocation intervals.
-    pub starving: Vec<String>,
-}
-
-/// A master.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Member {
-    /// Node id.
-    pub node: u64,
-    /// Address for other masters.
-    pub raft: String,
-    /// Address for clients.
-    pub client: String,
-    /// True if the master counts for the quorum.
-    pub is_voter: bool,
-    /// True if the master answers the leader and has nearly the whole log. `None` if the leader has not answered.
-    pub is_healthy: Option<bool>,
-    /// Time at which `is_healthy` last changed, in milliseconds since 1970.
-    pub health_changed_ms: Option<u64>,
-    /// Time since the last answer to the leader, in milliseconds.
-    pub silent_ms: Option<u64>,
-    /// Number of log entries that the master lacks.
-    pub lag_entries: Option<u64>,
-}
-
 impl Theme {
     /// Returns the theme in a header `Cookie`. The script sets the cookie.
     pub fn of_cookies(header: &str) -> Option<Self> {
@@ -101,20 +65,6 @@ impl Theme {
             "mesarch-theme=dark" => Some(Self::Dark),
             _ => None,
         })
-    }
-}
-
-impl Masters {
-    pub(crate) fn voters(&self) -> usize {
-        self.members.iter().filter(|member| member.is_voter).count()
-    }
-
-    pub(crate) fn quorum(&self) -> usize {
-        self.voters() / 2 + 1
-    }
-
-    pub(crate) fn unhealthy(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| member.is_healthy == Some(false))
     }
 }
 
@@ -132,7 +82,8 @@ impl PageContext {
         let masters = &*self.masters;
         (self.view.index, self.now.0 / MINUTE_MS, self.own_node, self.assets.version()).hash(&mut hasher);
         (&self.visitor, self.theme, self.is_stale(), more).hash(&mut hasher);
-        (masters.term, masters.leader, masters.failures_tolerated, &masters.starving).hash(&mut hasher);
+        (masters.term, masters.leader, masters.failures_tolerated, &masters.allocation).hash(&mut hasher);
+        self.view.problems(masters).iter().for_each(|problem| (problem.code, &problem.ids).hash(&mut hasher));
         masters.members.iter().for_each(|it| (it.node, it.is_voter, it.is_healthy).hash(&mut hasher));
         format!("W/\"{:016x}\"", hasher.finish())
     }

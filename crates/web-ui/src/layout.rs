@@ -3,7 +3,7 @@
 use maud::{DOCTYPE, Markup, html};
 use mesarch_types::WallMillis;
 
-use crate::{PageContext, Section, Theme, format::count, view::AgentStatus};
+use crate::{PageContext, Section, Theme, format::count, view::AgentState};
 
 /// Interval at which the script requests a live page again, in seconds.
 const REFRESH_SECONDS: u32 = 5;
@@ -99,8 +99,10 @@ impl PageContext {
     fn problems_in(&self, section: Section) -> usize {
         let agents = |status| self.view.agents_with(status);
         match section {
-            Section::Agents => agents(AgentStatus::Unreachable) + agents(AgentStatus::Disconnected),
-            Section::Frameworks => self.view.frameworks.iter().filter(|row| self.has_problem(row)).count(),
+            Section::Agents => agents(AgentState::Unreachable) + agents(AgentState::Disconnected),
+            Section::Frameworks => {
+                self.view.frameworks.iter().filter(|row| row.problem(&self.masters).is_some()).count()
+            }
             Section::Masters => self.masters.unhealthy().count(),
             _ => 0,
         }

@@ -2,7 +2,7 @@
 //! operations. The master routes the requests, executes the operations and asks the leader and the agents.
 //!
 //! - [`Route`]: the meaning of a path
-//! - [`View`]: the part of one state that a user may see, with the sums and rows that the pages share
+//! - [`View`]: the model of `mesarch_cluster_view`, with the paths of its objects
 //! - [`PageContext::render`]: writes a page; the files in `pages/` have one topic each
 //! - [`Action`]: a confirmation page and its form; [`Action::operation`] parses the form
 //! - [`TaskSandbox`]: the place of a task's files, and the user whose permission they need
@@ -16,11 +16,9 @@
 //! - A list has at most [`PAGE_ROWS`] rows, so the size of a page does not depend on the size of the cluster.
 
 mod actions;
-mod amounts;
 mod assets;
 mod components;
 mod context;
-mod fields;
 mod format;
 mod layout;
 mod list;
@@ -29,9 +27,11 @@ mod route;
 mod sandbox;
 mod view;
 
+use mesarch_cluster_view::{Member, amounts, reports};
+
 pub use actions::{Action, ActionKind, FormError, Operation};
 pub use assets::{Asset, Assets, BarColor, BarColorError, CONTENT_SECURITY_POLICY};
-pub use context::{Masters, Member, PageContext, Theme, Visitor};
+pub use context::{PageContext, Theme, Visitor};
 pub use list::{PAGE_ROWS, Parameters};
 pub use pages::{Content, Explanation, Page, Problem, ProblemKind};
 pub use route::{Route, Section, TaskAddress, explanation_path, is_ui_path};

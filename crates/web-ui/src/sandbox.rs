@@ -1,5 +1,6 @@
 //! The files of tasks. The master reads them from the agent, because a browser often cannot reach agents.
 
+use mesarch_cluster_view::framework_in_path;
 use mesarch_state::{
     State, Viewer,
     model::{Framework, Task},
@@ -10,7 +11,7 @@ use mesarch_types::{
     valid_text_id,
 };
 
-use crate::{Parameters, Problem, ProblemKind, TaskAddress, fields, view::find_framework};
+use crate::{Parameters, Problem, ProblemKind, TaskAddress, reports};
 
 /// The files with the output of a task.
 pub const OUTPUT_FILES: [&str; 2] = ["stdout", "stderr"];
@@ -72,7 +73,7 @@ impl TaskSandbox {
         parameters: &Parameters,
     ) -> Result<Self, Problem> {
         let find = || {
-            let framework = find_framework(state, &address.framework)?;
+            let framework = framework_in_path(state, &address.framework)?;
             let task = find_task(state, framework, &address.task, parameters.get("launch"))?;
             Viewer(permissions).sees_task(framework, task).then_some((framework, task))
         };
@@ -81,7 +82,7 @@ impl TaskSandbox {
         Ok(Self {
             task: task.clone(),
             agent: agent.map(|agent| (agent.spec.hostname.to_string(), agent.spec.port)),
-            user: effective_user(fields::executor_user(task).unwrap_or(&framework.spec.user)).to_owned(),
+            user: effective_user(reports::executor_user(task).unwrap_or(&framework.spec.user)).to_owned(),
         })
     }
 
@@ -105,7 +106,7 @@ impl TaskSandbox {
         let task = &self.task;
         let executor =
             task.spec.executor.as_ref().map_or(task.spec.id.as_str(), |executor| executor.id.as_str());
-        let (container, is_nested) = fields::executor_container(task).unwrap_or(("latest", false));
+        let (container, nested) = reports::containers(task).unwrap_or(("latest", None));
         // Executors and agents choose these ids.
         let are_ids_valid =
             [task.framework.as_str(), executor, container, task.spec.id.as_str()].map(valid_text_id);
@@ -115,7 +116,7 @@ impl TaskSandbox {
         {
             return Err(Problem::new(ProblemKind::Invalid, "The path must stay inside the sandbox"));
         }
-        let nested = if is_nested { format!("tasks/{}/", task.spec.id) } else { String::new() };
+        let nested = if nested.is_some() { format!("tasks/{}/", task.spec.id) } else { String::new() };
         Ok(format!("/frameworks/{}/executors/{executor}/runs/{container}/{nested}{relative}", task.framework))
     }
 }

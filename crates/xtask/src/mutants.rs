@@ -45,7 +45,10 @@ const TARGETS: &[Target] = &[
             ("secret.rs", "has_hash is_equal sha256 mac"),
             ("verifier.rs", "verify verify_server_cert verify_client_cert"),
         ],
-        accepted: &[],
+        accepted: &[(
+            "replace == with != in Identity::has_certified",
+            "the two roles only swap their slots in a cache",
+        )],
     },
     Target {
         name: "types",
@@ -62,7 +65,7 @@ const TARGETS: &[Target] = &[
         programs: &["--lib"],
         tests: &["admission", "cross_origin"],
         functions: &[("admission.rs", "admit"), ("cross_origin.rs", "check check_host is_same_name")],
-        accepted: &[],
+        accepted: &[("replace == with != in Admission::admit", "only a metric changes")],
     },
     Target {
         name: "state",
@@ -72,9 +75,22 @@ const TARGETS: &[Target] = &[
             ("apply/framework.rs", "check_principal"),
             ("apply/security.rs", "join revoke_key admit_master use_join_token"),
             ("model/security.rs", "is_retired admitting_token"),
-            ("visibility.rs", "named_user sees_all sees_role sees_framework sees_task sees framework"),
+            ("visibility.rs", "sees_all sees_role sees_framework sees_task sees framework"),
         ],
-        accepted: &[],
+        accepted: &[
+            (
+                "replace > with == in ApplyContext<'_>::join",
+                "removes revoked keys earlier or never; a removed key is refused as well",
+            ),
+            (
+                "replace > with < in ApplyContext<'_>::join",
+                "removes revoked keys earlier or never; a removed key is refused as well",
+            ),
+            (
+                "replace > with >= in ApplyContext<'_>::join",
+                "removes revoked keys earlier or never; a removed key is refused as well",
+            ),
+        ],
     },
     Target {
         name: "consensus",
@@ -124,7 +140,7 @@ const TARGETS: &[Target] = &[
             ),
             (
                 "security/authorization.rs",
-                "check_not_revoked require_admin forwarded_credential check_may_explain check_command check_roles \
+                "check_not_revoked require_admin forwarded_credential check_may_explain check_may_stop check_command check_roles \
                  check_framework check_subscription check_conversion changed_reservations creator \
                  check_owner check_new_principals check_task images is_privileged",
             ),

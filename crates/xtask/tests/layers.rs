@@ -23,7 +23,8 @@ const TABLE: &[(&str, &[&str])] = &[
     ("mesos-api", &["types", "proto"]),
     ("node-api", &["types", "proto", "telemetry", "http-server", "mesos-api"]),
     ("render", &["types", "proto", "state", "mesos-api"]),
-    ("web-ui", &["types", "proto", "allocator", "state"]),
+    ("cluster-view", &["types", "proto", "allocator", "state", "mesos-api"]),
+    ("web-ui", &["types", "proto", "allocator", "state", "cluster-view"]),
     ("storage", &["fault-injection", "types", "telemetry"]),
     (
         "consensus",
@@ -44,6 +45,7 @@ const TABLE: &[(&str, &[&str])] = &[
             "mesos-api",
             "node-api",
             "render",
+            "cluster-view",
             "web-ui",
             "storage",
             "consensus",

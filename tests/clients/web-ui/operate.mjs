@@ -186,7 +186,7 @@ async function actions() {
   await check(/spare-2\s+Planned/, "/ui/maintenance", "Cancel", { machines: "other" });
   assert.equal(await check(/spare-2\s+Down/, "/ui/maintenance", "Take down", { confirm: "down" }), "mesarch maintenance down spare-2");
   await check(/No maintenance is planned/, "/ui/maintenance", "Bring up");
-  await check(/reports\s+Ended/, "/ui/frameworks/1-0001", "Tear down", { confirm: "reports" });
+  await check(/reports\s+Removed/, "/ui/frameworks/1-0001", "Tear down", { confirm: "reports" });
 }
 
 async function members() {
@@ -208,7 +208,7 @@ async function failover() {
   await page.goto(`${origin(serving)}/`);
   await page.evaluate(() => window.isSamePage = true);
   process.kill(settings.masters[first - 1].pid, "SIGKILL");
-  await shows(page, new RegExp(`Master [^${first}] has led[^]*Master ${first} is not healthy`));
+  await shows(page, new RegExp(`Master [^${first}] has led[^]*Master ${first} \\S+ is unreachable`));
   process.kill(settings.masters[second - 1].pid, "SIGKILL");
   await shows(page, /No master leads/, "#banner");
   await shows(page, /No leader/, "#live");

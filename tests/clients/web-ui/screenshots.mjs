@@ -22,7 +22,7 @@ await page.waitForSelector("dialog[open]");
 await page.screenshot({ path: `${settings.directory}/drain.png` });
 await Promise.all([page.waitForEvent("load"), page.click("dialog button")]);
 await take("agent", null, /node-07\s+Drained/);
-await take("overview", "/", /node-04 is[^]*ml-train gets no offers/);
+await take("overview", "/", /node-04 \S+ is[^]*ml-train gets no offers/);
 // Only this cluster is large enough for the map. Its first cell is the agent with the most urgent status.
 await page.click(".zone:has-text('eu-west/b') svg", { position: { x: 5, y: 5 } });
 await page.waitForURL("**#here");

@@ -203,8 +203,8 @@ async fn stopping() -> Result<()> {
     let _foreign = LongRunningTask::start(cluster.addresses(), "steady", 0.0, cluster.dir()).await?;
     let tasks = shell.json("get tasks").await?;
     let text = |key: &str| tasks[0][key].as_str().context("a task of another framework");
-    let refused = shell.exits(1, &format!("stop {}", text("id")?), "").await?;
-    ensure!(refused.err.contains(text("framework_name")?) && refused.err.contains("teardown"), "{refused:?}");
+    let asked = shell.exits(2, &format!("stop {}", text("id")?), "").await?;
+    ensure!(asked.err.contains(text("framework_name")?) && asked.err.contains("--yes"), "{asked:?}");
     let teardown = format!("teardown {}", text("framework_name")?);
     ensure!(shell.exits(2, &teardown, "").await?.err.contains("(you see 1); confirm with --yes"));
     shell.out(&format!("{teardown} --yes")).await?;
@@ -305,6 +305,48 @@ async fn an_administrator_moves_the_work_of_users_off_a_machine() {
     maintenance().await.unwrap();
 }
 
+async fn stopping_for_others() -> Result<()> {
+    let cluster = Cluster::start(1, 1, Settings { secure: true, ..Settings::default() }).await?;
+    let [admin, mut ann, mut bob] = [(); 3].map(|()| Shell::of(&cluster));
+    for (user, name) in [(&mut ann, "ann"), (&mut bob, "bob")] {
+        user.variables
+            .push(("MESARCH_SECRET", admin.out(&format!("user add {name}")).await?.trim().to_owned()));
+    }
+    let nobody = json!([{ "principals": { "type": "ANY" }, "framework_principals": { "type": "NONE" } }]);
+    administer_with(
+        &cluster,
+        &["acl", "set"],
+        &json!({ "permissive": true, "teardown_frameworks": nobody }).to_string(),
+    )
+    .await?;
+    let ids = ann.out("run --detach --tasks 2 --user nobody sleep 600").await?;
+    let (first, second) = ids.trim().split_once('\n').context("two ids")?;
+    ensure!(bob.exits(1, &format!("stop {first} --yes"), "").await?.err.contains("teardown_frameworks"));
+    ann.out(&format!("stop {first}")).await?;
+    ensure!(admin.out(&format!("stop {second} --yes")).await?.ends_with(" killed\n"));
+    admin.shows(&format!("describe task {second}"), &["kill_task  by admin"]).await?;
+    ensure!(!bob.out("events").await?.contains("kill_task"));
+
+    let (access, master) = (cluster.access(), cluster.addresses().remove(0));
+    for (path, status, pointer, expect) in [
+        ("/v1/tasks?state=killed&limit=1", 200, "/total", json!(2)),
+        ("/v1/summary?min_index=99999&wait_ms=10", 200, "/masters/0/state", json!("leader")),
+        ("/v1/tasks?name=run-", 400, "/error/code", json!("ambiguous")),
+        ("/v1/agents?name=x", 404, "/error/code", json!("not_found")),
+        ("/v1/events?wait_ms=60001", 400, "/error/code", json!("invalid")),
+    ] {
+        let reply = access.get(mesarch_client::MachineRole::Master, &master, path).await?;
+        let body: Value = serde_json::from_slice(&reply.body)?;
+        ensure!(reply.status == status && body.pointer(pointer) == Some(&expect), "{path}: {body}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn owners_and_administrators_stop_tasks_and_the_history_names_them() {
+    stopping_for_others().await.unwrap();
+}
+
 async fn diagnosis() -> Result<()> {
     let master_flags = vec!["--agent-reregister-timeout=1s".to_owned()];
     let mut cluster = Cluster::start(3, 1, Settings { master_flags, ..Settings::default() }).await?;
@@ -325,14 +367,30 @@ async fn diagnosis() -> Result<()> {
     watched.skip_to("active").await?;
 
     cluster.agents[0].kill()?;
-    shell.shows("status", &["1 agent unreachable"]).await?;
+    shell.shows("status", &["(1-S0) is unreachable"]).await?;
     watched.skip_to("unreachable").await?;
     let follower = (cluster.wait_for_leader().await? + 1) % 3;
     cluster.masters[follower].kill()?;
-    let silent = format!("master {} is unreachable", cluster.masters[follower].address);
-    ensure!(shell.exits(1, "doctor", "").await?.out.contains(&silent));
+    let silent = format!("({}) is unreachable", cluster.masters[follower].address);
+    shell.shows("doctor", &[&silent]).await?;
+    shell.exits(1, "doctor", "").await?;
     cluster.kill_leader().await?;
-    shell.shows("status", &["no leader: tasks keep running"]).await
+    shell.shows("status", &["No master leads", &silent, "1 unreachable", "last known state"]).await?;
+    ensure!(
+        shell
+            .json("get masters")
+            .await?
+            .as_array()
+            .into_iter()
+            .flatten()
+            .all(|master| master["state"] != "leader")
+    );
+    let described = shell.exits(0, "describe agent 1-S0", "").await?;
+    ensure!(
+        described.out.contains("unreachable since") && described.err.contains("last known state"),
+        "{described:?}"
+    );
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

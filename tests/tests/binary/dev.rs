@@ -350,20 +350,17 @@ async fn get_tells_the_truth() -> Result<()> {
         Ok(rows)
     };
     let masters = json("masters").await?;
-    let leaders: Vec<_> = masters.iter().filter(|master| master["role"] == "leader").collect();
+    let leaders: Vec<_> = masters.iter().filter(|master| master["state"] == "leader").collect();
     ensure!(
         masters.len() == 3 && leaders.len() == 1 && leaders[0]["address"] == dev.ready["leader"],
         "{masters:?}"
     );
     let agents = json("agents").await?;
-    ensure!(agents.len() == 2 && agents.iter().all(|agent| agent["active"] == true), "{agents:?}");
+    ensure!(agents.len() == 2 && agents.iter().all(|agent| agent["state"] == "active"), "{agents:?}");
     let frameworks = json("frameworks").await?;
-    ensure!(frameworks.len() == 1 && frameworks[0]["active"] == true, "{frameworks:?}");
+    ensure!(frameworks.len() == 1 && frameworks[0]["state"] == "active", "{frameworks:?}");
     let tasks = json("tasks").await?;
-    ensure!(
-        tasks.len() == 1 && tasks[0]["name"] == "sleeper" && tasks[0]["state"] == "TASK_RUNNING",
-        "{tasks:?}"
-    );
+    ensure!(tasks.len() == 1 && tasks[0]["name"] == "sleeper" && tasks[0]["state"] == "running", "{tasks:?}");
     let roles = json("roles").await?;
     ensure!(roles.iter().any(|role| role["name"] == "*"), "{roles:?}");
     wait_for("no offers while the only framework wants none", async || {

@@ -27,7 +27,7 @@ async fn succeed(cluster: &Cluster, line: &str) -> Result<String> {
 }
 
 /// Gives Prometheus its user, with the commands and the ACL of the page.
-async fn admit(cluster: &Cluster, prometheus: &Prometheus) -> Result<()> {
+async fn admit(cluster: &Cluster, prometheus: &Prometheus, targets: f64) -> Result<()> {
     let block = |language: &str| PAGE.split(&format!("```{language}\n")).nth(1)?.split("```").next();
     let script = block("sh")
         .context("commands")?
@@ -39,7 +39,7 @@ async fn admit(cluster: &Cluster, prometheus: &Prometheus) -> Result<()> {
     let ended = finish(bash).await?;
     ensure!(ended.status == 0, "{ended:?}");
     administer_with(cluster, &["acl", "set"], block("json").context("an ACL")?).await?;
-    prometheus.shows("sum(up)", 5.0).await
+    prometheus.shows("sum(up)", targets).await
 }
 
 async fn fill(cluster: &Cluster, prometheus: &Prometheus) -> Result<Running> {
@@ -171,7 +171,7 @@ async fn watch_a_cluster() -> Result<()> {
     let agents: Value = serde_json::from_str(&succeed(&cluster, "get agents -o json").await?)?;
     let prometheus = Prometheus::start(&cluster, Some(&succeed(&cluster, "ca show").await?)).await?;
     prometheus.wait_for_alert("MesarchNotDiscovered", true).await?;
-    admit(&cluster, &prometheus).await?;
+    admit(&cluster, &prometheus, 5.0).await?;
     prometheus.wait_for_alert("MesarchNotDiscovered", false).await?;
 
     let backup = format!("snapshot save {}", cluster.dir().join("backup").display());
@@ -186,4 +186,16 @@ async fn watch_a_cluster() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn alerts_and_dashboards_show_a_full_cluster_that_loses_masters_and_agents() {
     watch_a_cluster().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drain_that_waits_for_an_absent_framework_raises_an_alert_and_can_be_taken_back() -> Result<()> {
+    let cluster = Cluster::start(1, 1, secure()).await?;
+    drop(LongRunningTask::start_in(&cluster, "absent", 600.0).await?);
+    succeed(&cluster, "drain 1-S0 --yes").await?;
+    let prometheus = Prometheus::start(&cluster, Some(&succeed(&cluster, "ca show").await?)).await?;
+    admit(&cluster, &prometheus, 2.0).await?;
+    prometheus.wait_for_alert("MesarchDrainStuck", true).await?;
+    ensure!(succeed(&cluster, "status").await?.contains("waits for absent"));
+    succeed(&cluster, "reactivate 1-S0").await.map(drop)
 }

@@ -346,11 +346,10 @@ async fn framework_apis() -> Result<()> {
 }
 
 /// Methods of our own services that every user may call.
-const METHODS_OF_EVERY_USER: &str =
-    "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority";
+const METHODS_OF_EVERY_USER: &str = "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority Summarize List Get Resolve Complete ListEvents";
 /// Methods whose ACLs depend on their arguments. `mesos_api` covers their operations.
 const METHODS_WITH_OBJECTS: &str =
-    "SetWeights SetQuota Reserve Unreserve CreateVolumes DestroyVolumes Explain";
+    "SetWeights SetQuota Reserve Unreserve CreateVolumes DestroyVolumes Explain KillTasks RemoveFramework";
 
 /// Returns a request that passes the validation of a method, which comes before the check of the caller.
 fn valid_request(method: &str) -> Vec<u8> {
@@ -374,6 +373,7 @@ async fn own_services() -> Result<()> {
     let matrix = Matrix { cluster, tokens, hidden: ["admin.toml", "PRIVATE KEY"].map(str::to_owned) };
     let services = [
         ("mesarch.admin.Admin", include_str!("../../../proto/mesarch/admin.proto")),
+        ("mesarch.cluster.Cluster", include_str!("../../../proto/mesarch/cluster.proto")),
         ("mesarch.security.Security", include_str!("../../../proto/mesarch/security.proto")),
     ];
     let (mut wrong, mut count) = (Vec::new(), 0);
@@ -390,7 +390,7 @@ async fn own_services() -> Result<()> {
             count += 1;
         }
     }
-    ensure!(count >= 39 && wrong.is_empty(), "{count} methods: {}", wrong.join("\n"));
+    ensure!(count >= 47 && wrong.is_empty(), "{count} methods: {}", wrong.join("\n"));
     Ok(())
 }
 

@@ -4,7 +4,7 @@
 //! election at once. None of this needs the old leader's disk or its Raft. If no node takes over, the leader continues.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +37,11 @@ const TRANSFER_ROUNDS: u32 = 5;
 const ROUND_MAX: Duration = Duration::from_secs(3);
 /// Interval between two measurements of the vitals.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
+
+/// Time of a write from which a disk is reported as slow.
+pub const SLOW_WRITE: Duration = Duration::from_millis(500);
+/// Time without a write after which a slow disk is measured again. A write that arrives meanwhile has to wait.
+const MEASURE_SLOW_DISK_EVERY: Duration = Duration::from_secs(5);
 
 /// Returns the numbers of the agents that reach this master. Must not block.
 pub type CountAgents = Arc<dyn Fn() -> AgentContacts + Send + Sync>;
@@ -134,6 +139,15 @@ impl RaftControl {
             .ok_or(TransferError::NoTarget)
     }
 
+    /// Returns the vitals of this node and of the members that respond.
+    pub(crate) fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
+        let (members, now) = (self.members(), Instant::now());
+        let state = self.election.borrow();
+        let others =
+            members.all().filter_map(|(node, _)| Some((*node, state.responsive(node.0, now)?.vitals)));
+        others.chain([(NodeId(*self.raft.node_id()), state.vitals)]).collect()
+    }
+
     /// Returns the other voters that respond, the one with the longest log first.
     fn other_voters(&self) -> Vec<(NodeId, Vitals)> {
         let mut voters: Vec<_> = {
@@ -210,7 +224,7 @@ impl Supervisor {
     async fn supervise(&self, asked_at: &Mutex<Option<Instant>>) {
         let (began, mut rule, mut timers) = (Instant::now(), HandoverRule::default(), Default::default());
         let (mut transfer, mut last) = (None, HandoverDecision::Lead);
-        let mut ticks = interval(MEASURE_EVERY);
+        let (mut ticks, mut last_write) = (interval(MEASURE_EVERY), (Duration::ZERO, began));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -229,7 +243,12 @@ impl Supervisor {
                 is_on_probation: rule.is_on_probation(now - began),
             };
             self.control.election.send_modify(|state| state.vitals = vitals);
-            if vitals.delay > DELAY_MAX {
+            if vitals.delay != last_write.0 {
+                last_write = (vitals.delay, now);
+            }
+            if vitals.delay > DELAY_MAX
+                || vitals.delay > SLOW_WRITE && now > last_write.1 + MEASURE_SLOW_DISK_EVERY
+            {
                 // In a quiet cluster, no other write would show that the disk has recovered.
                 self.control.log.sync_if_idle();
             }

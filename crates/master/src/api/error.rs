@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mesarch_mesos_api::convert::InvalidResource;
+use mesarch_proto::cluster::ErrorCode;
 use mesarch_state::outcome::{CommandRejection, OperatorError, SecurityError};
 use mesarch_types::{ConversionError, acl::Denied};
 
@@ -43,6 +44,9 @@ pub(crate) enum ApiError {
     /// The object does not exist.
     #[error("{0}")]
     NotFound(String),
+    /// A name means several objects.
+    #[error("{0}")]
+    Ambiguous(String),
     /// The change conflicts with the current state.
     #[error("{0}")]
     Conflict(String),
@@ -87,45 +91,29 @@ impl From<security::SecurityError> for ApiError {
     }
 }
 
-/// Kinds of errors. Each protocol has one code for each kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ErrorKind {
-    Invalid,
-    UnknownFramework,
-    Denied,
-    Conflict,
-    NotFound,
-    Forbidden,
-    TooLarge,
-    NotImplemented,
-    Elsewhere,
-    NotLeader,
-    Busy,
-    Unavailable,
-    Late,
-    Unknown,
-    Internal,
-}
-
 impl ApiError {
-    pub(crate) fn kind(&self) -> ErrorKind {
+    pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            Self::Invalid(_) => ErrorKind::Invalid,
-            Self::Denied(OperatorError::Conversion(ConversionError::NotThere { .. })) => ErrorKind::Conflict,
+            Self::Invalid(_) => ErrorCode::Invalid,
+            Self::Denied(OperatorError::Conversion(ConversionError::NotThere { .. })) => ErrorCode::Conflict,
+            Self::Denied(OperatorError::NotDeactivated(_)) => ErrorCode::NotDeactivated,
+            Self::Denied(OperatorError::Quota { .. }) => ErrorCode::QuotaConflict,
+            Self::Ambiguous(_) => ErrorCode::Ambiguous,
+            Self::NoLeader => ErrorCode::NoLeader,
             Self::Denied(_)
             | Self::Rejected(CommandRejection::UnknownFramework | CommandRejection::FrameworkRemoved) => {
-                ErrorKind::Denied
+                ErrorCode::Denied
             }
-            Self::Rejected(_) | Self::Conflict(_) => ErrorKind::Conflict,
-            Self::Forbidden(_) | Self::NotAdmitted(_) => ErrorKind::Forbidden,
-            Self::NotFound(_) => ErrorKind::NotFound,
-            Self::Elsewhere(_) => ErrorKind::Elsewhere,
-            Self::NoLeader | Self::TooManyReads | Self::Unavailable(_) => ErrorKind::Unavailable,
-            Self::Late(_) => ErrorKind::Late,
-            Self::Unknown(_) => ErrorKind::Unknown,
-            Self::Internal(_) => ErrorKind::Internal,
-            Self::NotImplemented(_) => ErrorKind::NotImplemented,
-            Self::Call(error) => error.kind(),
+            Self::Rejected(_) | Self::Conflict(_) => ErrorCode::Conflict,
+            Self::Forbidden(_) | Self::NotAdmitted(_) => ErrorCode::Forbidden,
+            Self::NotFound(_) => ErrorCode::NotFound,
+            Self::Elsewhere(_) => ErrorCode::Elsewhere,
+            Self::TooManyReads | Self::Unavailable(_) => ErrorCode::Unavailable,
+            Self::Late(_) => ErrorCode::TimedOut,
+            Self::Unknown(_) => ErrorCode::OutcomeUnknown,
+            Self::Internal(_) => ErrorCode::Internal,
+            Self::NotImplemented(_) => ErrorCode::NotImplemented,
+            Self::Call(error) => error.code(),
         }
     }
 }

@@ -1,19 +1,93 @@
-//! Removes frameworks, and explains why they get no offers.
+//! Removes frameworks and kills their tasks, and explains why they get no offers.
 
 use std::time::Duration;
 
+use mesarch_cluster_view::explanation;
 use mesarch_leader_core::Why;
-use mesarch_state::{Command, command::Teardown};
-use mesarch_types::{AgentId, FrameworkId};
+use mesarch_proto::{
+    cluster::KillTasksRequest,
+    mesos::v1::{DurationInfo, KillPolicy},
+};
+use mesarch_state::{
+    Command, Viewer,
+    command::{AuditSubject, KillTasks, Teardown},
+};
+use mesarch_types::{AgentId, FrameworkId, LaunchId, valid_text_id};
+use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{ApiError, Operator};
-use crate::{leader::LeaderInput, security::authorization::check_may_explain};
+use super::{ApiError, Invalid, Operator, validation::invalid};
+use crate::{
+    leader::LeaderInput,
+    security::authorization::{check_may_explain, check_may_stop},
+};
 
 /// Maximum time that a request waits for the leader's explanation.
 const EXPLANATION_WAIT: Duration = Duration::from_secs(10);
 
+/// Maximum number of tasks in one request.
+const KILLS_MAX: usize = 1000;
+
+fn parse_launch(text: &str) -> Result<Option<LaunchId>, Invalid> {
+    let parse = |(index, position): (&str, &str)| {
+        Some(LaunchId { index: index.parse().ok()?, position: position.parse().ok()? })
+    };
+    match text.split_once('.').and_then(parse) {
+        None if !text.is_empty() => {
+            Err(invalid("launch: must be empty, or the launch of a task, such as 17.0"))
+        }
+        launch => Ok(launch),
+    }
+}
+
 impl Operator<'_> {
+    /// Kills tasks of a framework. Tasks that have ended are skipped.
+    pub(crate) async fn kill_tasks(&self, request: KillTasksRequest) -> Result<(), ApiError> {
+        if !(1..=KILLS_MAX).contains(&request.tasks.len()) {
+            return Err(invalid(format!(
+                "tasks: {} are named, and from 1 to {KILLS_MAX} are allowed",
+                request.tasks.len()
+            ))
+            .into());
+        }
+        if !request.tasks.iter().all(|task| valid_text_id(&task.id)) {
+            return Err(invalid("id: must be the id of a task").into());
+        }
+        let tasks =
+            request.tasks.iter().map(|task| Ok((task.id.as_str().into(), parse_launch(&task.launch)?)));
+        let policy = request.grace_period_ms.map(|ms| {
+            let nanoseconds = i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000);
+            KillPolicy { grace_period: Some(DurationInfo { nanoseconds }) }.encode_to_vec().into()
+        });
+        let framework = FrameworkId::from(request.framework);
+        let kill =
+            KillTasks { framework: framework.clone(), tasks: tasks.collect::<Result<_, Invalid>>()?, policy };
+        self.stop(&framework, Command::KillTasks(kill)).await
+    }
+
+    /// Like [`Self::teardown`], but also for the framework's own principal, and safe to repeat.
+    pub(crate) async fn remove_framework(&self, framework: FrameworkId) -> Result<(), ApiError> {
+        self.stop(&framework, Command::Teardown(Teardown { framework: framework.clone() })).await
+    }
+
+    /// Commits a command that ends work of a framework, unless the framework is already removed.
+    async fn stop(&self, id: &FrameworkId, command: Command) -> Result<(), ApiError> {
+        let (caller, published) = (&self.context.caller, self.server.newest());
+        let is_removed = || self.server.newest().state.removed_framework(id).is_some();
+        let visible = published
+            .state
+            .framework(id)
+            .filter(|framework| Viewer(&caller.permissions).sees_framework(framework));
+        let stopped = match visible {
+            Some(framework) => {
+                check_may_stop(caller, &framework.spec)?;
+                self.record(AuditSubject::Command(Box::new(command))).await.map(drop)
+            }
+            None => Err(ApiError::NotFound("framework: there is none with this full id".to_owned())),
+        };
+        stopped.or_else(|error| if is_removed() { Ok(()) } else { Err(error) })
+    }
+
     /// Removes a framework and kills all its tasks.
     pub(crate) async fn teardown(&self, framework: FrameworkId) -> Result<(), ApiError> {
         self.commit(Command::Teardown(Teardown { framework })).await.map(drop)
@@ -33,7 +107,7 @@ impl Operator<'_> {
         let (answer, why) = oneshot::channel();
         self.leader.send(LeaderInput::Explain { framework, agent, answer }).await;
         match tokio::time::timeout(EXPLANATION_WAIT, why).await {
-            Ok(Ok(why)) => Ok(why),
+            Ok(Ok(why)) => Ok(explanation::ranked(&self.server.newest().state, why)),
             Ok(Err(_)) => Err(ApiError::Unavailable("this master does not lead any more".to_owned())),
             Err(_) => Err(ApiError::Late("the leader did not answer in time; try again".to_owned())),
         }

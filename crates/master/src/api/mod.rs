@@ -2,12 +2,13 @@
 //!
 //! There is one file per kind of object, and one function per operation. Nothing here knows HTTP, gRPC or status codes.
 //! All changes go through [`Operator::commit`], which authorizes them and records them in the audit trail.
-//! Reads are in `reads.rs`.
+//! Reads are in `cluster.rs`, and in `reads.rs` for the endpoints of Mesos.
 
 mod agents;
 mod allocation;
 mod audit;
 mod authority;
+pub(crate) mod cluster;
 mod error;
 mod frameworks;
 mod machines;
@@ -27,9 +28,10 @@ use mesarch_http_server::RequestContext;
 use mesarch_state::{Command, Outcome, Viewer, command::AuditSubject, outcome::OperatorError};
 use mesarch_types::ConversionError;
 
-pub(crate) use error::{ApiError, ErrorKind, Invalid};
+pub(crate) use error::{ApiError, Invalid};
 pub(crate) use machines::JoinRequest;
 pub(crate) use members::{MemberChange, transfer_leader};
+pub(crate) use mesarch_proto::cluster::ErrorCode;
 pub(crate) use snapshots::{BACKUP_ACTION, backup};
 pub(crate) use state_subscription::{StateSubscription, subscribe};
 

@@ -41,7 +41,7 @@ use prost::Message;
 
 use crate::{
     agent_link_codec,
-    api::ErrorKind,
+    api::ErrorCode,
     context::ServerContext,
     leader::{Encoded, EnqueueError, LeaderHandle},
     metrics,
@@ -158,7 +158,7 @@ pub(crate) enum CallError {
 }
 
 impl CallError {
-    pub(crate) fn kind(&self) -> ErrorKind {
+    pub(crate) fn code(&self) -> ErrorCode {
         match self {
             Self::Invalid(_)
             | Self::Framework(_)
@@ -168,17 +168,17 @@ impl CallError {
             | Self::NotTogether(_)
             | Self::Unreadable
             | Self::NoStreamId
-            | Self::WrongStreamId => ErrorKind::Invalid,
-            Self::UnknownFramework => ErrorKind::UnknownFramework,
-            Self::NotSubscribed | Self::Forbidden(_) => ErrorKind::Forbidden,
-            Self::Level(_) => ErrorKind::Denied,
+            | Self::WrongStreamId => ErrorCode::Invalid,
+            Self::UnknownFramework => ErrorCode::UnknownFramework,
+            Self::NotSubscribed | Self::Forbidden(_) => ErrorCode::Forbidden,
+            Self::Level(_) => ErrorCode::Denied,
             Self::TooManyTasks { .. } | Self::TooManyOperations { .. } | Self::TooLarge { .. } => {
-                ErrorKind::TooLarge
+                ErrorCode::TooLarge
             }
-            Self::UnknownType | Self::NotImplemented(_) => ErrorKind::NotImplemented,
-            Self::Busy | Self::Full(_) => ErrorKind::Busy,
-            Self::NotLeader => ErrorKind::NotLeader,
-            Self::Unknown => ErrorKind::Unknown,
+            Self::UnknownType | Self::NotImplemented(_) => ErrorCode::NotImplemented,
+            Self::Busy | Self::Full(_) => ErrorCode::Busy,
+            Self::NotLeader => ErrorCode::NotLeader,
+            Self::Unknown => ErrorCode::OutcomeUnknown,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! gRPC services of the client port. [`routes`] lists them.
 
 mod admin;
+mod cluster;
 mod health;
 mod link;
 mod operator;
@@ -15,6 +16,7 @@ use mesarch_proto::{
     FILE_DESCRIPTOR_SET,
     admin::admin_server::{self, AdminServer},
     api::{operator_server, scheduler_server},
+    cluster::cluster_server::{self, ClusterServer},
     link::agent_link_server,
     security::{
         machines_server::{self, MachinesServer},
@@ -36,8 +38,12 @@ pub(crate) use mesarch_http_server::grpc::Outgoing;
 /// Maximum size of a call, in bytes.
 const CALL_BYTES_MAX: usize = RECORD_BYTES_MAX;
 
+/// Metadata with the stable code of an error.
+const ERROR_CODE: &str = "mesarch-error-code";
+
 /// Names of the services, without health and reflection.
-const SERVICES: [&str; 6] = [
+const SERVICES: [&str; 7] = [
+    cluster_server::SERVICE_NAME,
     scheduler_server::SERVICE_NAME,
     operator_server::SERVICE_NAME,
     admin_server::SERVICE_NAME,
@@ -52,6 +58,7 @@ pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
         .add_service(Service::new(scheduler::Calls { server: server.clone() }, CALL_BYTES_MAX))
         .add_service(Service::new(operator::Calls { server: server.clone() }, CALL_BYTES_MAX))
         .add_service(AdminServer::new(admin::Service { server: server.clone() }))
+        .add_service(ClusterServer::new(cluster::Service { server: server.clone() }))
         .add_service(SecurityServer::new(security::Service { server: server.clone() }))
         .add_service(MachinesServer::new(security::Service { server: server.clone() }))
         .add_service(HealthServer::new(health::Service { leadership: server.leadership.clone() }));
@@ -74,7 +81,8 @@ async fn failure(server: &ServerContext, error: &ApiError) -> Status {
 }
 
 fn status(error: &ApiError) -> Status {
-    let mut status = Status::new(codes(error.kind()).1, error.to_string());
+    let mut status = Status::new(codes(error.code()).1, error.to_string());
+    status.metadata_mut().insert(ERROR_CODE, MetadataValue::from_static(error.code().into()));
     if let ApiError::Elsewhere(leader) = error
         && let Ok(leader) = leader.parse()
     {

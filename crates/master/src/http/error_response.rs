@@ -10,7 +10,7 @@ use mesarch_node_api::endpoints::empty;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::{
-    api::{self, ApiError, ErrorKind},
+    api::{self, ApiError, ErrorCode},
     calls::CallError,
     context::ServerContext,
     protocol::codes,
@@ -70,10 +70,10 @@ pub(super) fn redirect(location: &str) -> Response<Body> {
 
 /// Returns the response to a failed request, without a redirect.
 pub(super) fn of(error: &ApiError) -> Response<Body> {
-    let kind = error.kind();
+    let kind = error.code();
     let mut response = refusal(codes(kind).0, &error.to_string());
     match error {
-        _ if kind == ErrorKind::Unknown => drop(response.headers_mut().remove(header::RETRY_AFTER)),
+        _ if kind == ErrorCode::OutcomeUnknown => drop(response.headers_mut().remove(header::RETRY_AFTER)),
         ApiError::Call(CallError::Full(full)) => add_exhausted_resource(&mut response, full),
         _ => {}
     }

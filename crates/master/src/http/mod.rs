@@ -1,6 +1,7 @@
 //! HTTP codec of the client port. [`handle`] is the entry point.
 
 mod body;
+mod cluster;
 mod error_response;
 mod operator;
 mod prometheus;
@@ -40,6 +41,10 @@ pub(crate) async fn handle(
         Endpoint::Scheduler => Box::pin(scheduler::call(server, request, target, connection, context)).await,
         Endpoint::Operator => Box::pin(operator::call(server, request, target, connection, context)).await,
         Endpoint::WebUi => Box::pin(crate::web_ui::answer(&server, request, &context)).await,
+        Endpoint::Cluster(path) => {
+            let method = request.method().clone();
+            Box::pin(cluster::answer(&server, path, &method, &target, &context)).await
+        }
         Endpoint::Local(local) => Box::pin(v0::answer_locally(&server, local, &target, &context)).await,
         Endpoint::UnimplementedHere(name) => error_response::of(&ApiError::NotImplemented(name.to_owned())),
         Endpoint::Read(_) | Endpoint::Change(_) | Endpoint::Audit | Endpoint::Unimplemented(_) => {

@@ -6,6 +6,7 @@
 
 use mesarch_http_server::EndpointAccess;
 use mesarch_mesos_api::url::normal_path;
+use mesarch_proto::cluster::Kind;
 use mesarch_render::v0::Read;
 
 /// An endpoint of the client port.
@@ -21,6 +22,8 @@ pub(super) enum Endpoint {
     Change(Change),
     /// The audit trail. Only the leader serves it.
     Audit,
+    /// The model of the cluster. Every master serves the reads.
+    Cluster(ClusterPath),
     /// A page of the web UI. Every master serves it.
     WebUi,
     /// Information about the master that receives the request.
@@ -43,9 +46,11 @@ impl Endpoint {
             Self::Read(Read::Quota | Read::Weights | Read::MaintenanceSchedule)
             | Self::Operator
             | Self::WebUi
+            | Self::Cluster(ClusterPath::Kill)
             | Self::Change(_) => EndpointAccess::Realm(READ_WRITE_REALM),
             Self::Read(_)
             | Self::Audit
+            | Self::Cluster(_)
             | Self::Local(_)
             | Self::Unimplemented(_)
             | Self::UnimplementedHere(_) => EndpointAccess::Realm("mesos-master-readonly"),
@@ -55,6 +60,16 @@ impl Endpoint {
 
 const SCHEDULER_REALM: &str = "mesos-master-scheduler";
 pub(super) const READ_WRITE_REALM: &str = "mesos-master-readwrite";
+
+/// Paths of the model of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClusterPath {
+    Summary,
+    Objects(Kind),
+    Resolve,
+    Events,
+    Kill,
+}
 
 /// Changes of the v0 API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,6 +158,28 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
         Endpoint::Local(Local::Members),
         "members with role and health; consistency=stale",
     ),
+    ("/master/v1/summary", Endpoint::Cluster(ClusterPath::Summary), "masters, counts, load and problems"),
+    (
+        "/master/v1/masters",
+        Endpoint::Cluster(ClusterPath::Objects(Kind::Master)),
+        "masters with their states",
+    ),
+    (
+        "/master/v1/agents",
+        Endpoint::Cluster(ClusterPath::Objects(Kind::Agent)),
+        "agents; name, search, state, limit, page",
+    ),
+    (
+        "/master/v1/frameworks",
+        Endpoint::Cluster(ClusterPath::Objects(Kind::Framework)),
+        "frameworks; also all",
+    ),
+    ("/master/v1/tasks", Endpoint::Cluster(ClusterPath::Objects(Kind::Task)), "tasks; also framework, agent"),
+    ("/master/v1/offers", Endpoint::Cluster(ClusterPath::Objects(Kind::Offer)), "open offers"),
+    ("/master/v1/roles", Endpoint::Cluster(ClusterPath::Objects(Kind::Role)), "roles with their quotas"),
+    ("/master/v1/resolve", Endpoint::Cluster(ClusterPath::Resolve), "the objects with a name; kind, name"),
+    ("/master/v1/events", Endpoint::Cluster(ClusterPath::Events), "events; since, search"),
+    ("/master/v1/tasks/kill", Endpoint::Cluster(ClusterPath::Kill), "POST framework, id"),
     ("/master/v1/audit", Endpoint::Audit, "the newest changes of operators; search, limit"),
     (
         "/master/v1/service-discovery/prometheus",
@@ -214,8 +251,10 @@ pub(super) fn resolve(path: &str) -> Option<Route> {
     };
     let endpoint = longest_prefix(&long_path)?;
     // `/redirect` has no nested paths. Otherwise a redirect could point to itself.
-    let exact = long_path == "/master/redirect";
-    (endpoint != Endpoint::Local(Local::Redirect) || exact).then_some(Route { endpoint, long_path })
+    // Below `/v1/tasks`, a nested path would list all tasks to a client that expects one.
+    let has_nested_paths = !matches!(endpoint, Endpoint::Local(Local::Redirect) | Endpoint::Cluster(_));
+    (has_nested_paths || TABLE.iter().any(|(known, ..)| *known == long_path))
+        .then_some(Route { endpoint, long_path })
 }
 
 fn longest_prefix(path: &str) -> Option<Endpoint> {

@@ -12,7 +12,7 @@ use mesarch_http_server::{
     grpc::{self, Services, is_method_of},
     is_same_name,
 };
-use mesarch_proto::{admin::admin_server, security::security_server};
+use mesarch_proto::{admin::admin_server, cluster::cluster_server, security::security_server};
 use mesarch_proto::{api::scheduler_server, link::agent_link_server, security::machines_server};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -75,7 +75,14 @@ impl ConnectionService for ClientPort {
                 EndpointAccess::Open
             }
             // The decoders of these services have no memory limit.
-            true if [admin_server::SERVICE_NAME, security_server::SERVICE_NAME].into_iter().any(is_of) => {
+            true if [
+                admin_server::SERVICE_NAME,
+                cluster_server::SERVICE_NAME,
+                security_server::SERVICE_NAME,
+            ]
+            .into_iter()
+            .any(is_of) =>
+            {
                 EndpointAccess::Administration(READ_WRITE_REALM)
             }
             true => EndpointAccess::Realm(READ_WRITE_REALM),

@@ -132,6 +132,7 @@ pub(super) async fn answer_at_leader(
         Endpoint::Scheduler
         | Endpoint::Operator
         | Endpoint::WebUi
+        | Endpoint::Cluster(_)
         | Endpoint::Local(_)
         | Endpoint::UnimplementedHere(_) => Ok(refusal(StatusCode::NOT_FOUND, "Not Found")),
     };

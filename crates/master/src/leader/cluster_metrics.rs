@@ -4,21 +4,25 @@
 //! leader renders them in the background, and a scrape only copies the text. `mesarch_telemetry::names` describes them.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use mesarch_state::{
-    State,
-    model::{Agent, Attachment, DrainState},
+use mesarch_cluster_view::{
+    AgentState, FrameworkState, Health, View,
+    amounts::{Amounts, Kind},
 };
-use mesarch_types::{FrameworkId, Quantities, Role, TaskState, resource::Resources};
+use mesarch_proto::cluster::problem::Code;
+use mesarch_state::State;
+use mesarch_types::{Quantities, TaskState, acl::Permissions};
 use metrics::gauge;
-use tokio::{sync::oneshot, task::spawn_blocking, time::sleep};
+use strum::VariantArray;
+use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{LeaderHandle, LeaderInput};
+use super::LeaderHandle;
 use crate::api::BACKUP_ACTION;
+use crate::{context::ServerContext, leadership::Leadership, replica::health};
 
 /// Minimum time between two renderings. It also keeps the first one out of the failover.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -37,50 +41,59 @@ const MB: f64 = (1 << 20) as f64;
 /// The reported resources, each with the factor from the unit of the API to that of the metrics.
 const RESOURCES: [(&str, f64); 4] = [("cpus", 1.0), ("mem", MB), ("disk", MB), ("gpus", 1.0)];
 
-/// Amounts in the order and the units of [`RESOURCES`].
-#[derive(Clone, Copy, Default)]
-struct Amounts([f64; RESOURCES.len()]);
+fn named(amounts: Amounts) -> impl Iterator<Item = (&'static str, f64)> {
+    Kind::ALL
+        .into_iter()
+        .zip(RESOURCES)
+        .map(move |(kind, (name, factor))| (name, amounts.rounded(kind) * factor))
+}
 
-impl Amounts {
-    fn add(&mut self, resources: &Resources) {
-        for resource in resources.iter().filter(|resource| !resource.revocable) {
-            let position = RESOURCES.iter().position(|(name, _)| **name == *resource.name);
-            if let Some((position, amount)) = position.zip(resource.value.as_scalar()) {
-                self.0[position] += amount.to_f64() * RESOURCES[position].1;
+/// Keeps [`LeaderHandle::cluster_metrics`] up to date in every term of this master, until it stops.
+pub(crate) async fn run(server: Arc<ServerContext>) {
+    let mut leadership = server.leadership.clone();
+    loop {
+        let current = leadership.borrow_and_update().clone();
+        let leading = async {
+            match &current {
+                Leadership::Leading(leader) => refresh(&server, leader).await,
+                _ => std::future::pending().await,
             }
+        };
+        tokio::select! {
+            () = leading => {}
+            changed = leadership.changed() => if changed.is_err() { return },
         }
-    }
-
-    fn named(self) -> impl Iterator<Item = (&'static str, f64)> {
-        RESOURCES.map(|(name, _)| name).into_iter().zip(self.0)
     }
 }
 
-/// Keeps [`LeaderHandle::cluster_metrics`] up to date until the term ends. Never returns.
-pub(super) async fn refresh(leader: &LeaderHandle) {
+async fn refresh(server: &ServerContext, leader: &LeaderHandle) {
     let mut pause = PAUSE_MIN;
     loop {
         sleep(pause).await;
-        let (answer, starving) = oneshot::channel();
-        leader.send(LeaderInput::Starving { answer }).await;
-        let (starving, published) = (starving.await.unwrap_or_default(), leader.handles.newest());
+        let (health, views, published) = (health::local(server), server.views.clone(), server.newest());
         let began = Instant::now();
-        if let Ok(text) = spawn_blocking(move || render(&published.state, &starving)).await {
+        let write = move || {
+            let view =
+                views.get(&Permissions::all(), &health.allocation.full_agents, published.index, || published);
+            render(&view, &health)
+        };
+        if let Ok(text) = spawn_blocking(write).await {
             leader.cluster_metrics.store(Arc::new(text));
         }
         pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
     }
 }
 
-fn render(state: &State, starving: &[(FrameworkId, Role)]) -> String {
+fn render(view: &View, health: &Health) -> String {
     mesarch_telemetry::metrics::render_separately(|| {
-        record_resources(state);
-        record_agents(state);
-        record_frameworks(state);
-        record_tasks(state);
-        record_quotas(state);
-        record_starving(state, starving);
-        record_backup(state);
+        record_resources(view);
+        record_agents(view);
+        record_frameworks(view);
+        record_tasks(view);
+        record_quotas(&view.state);
+        record_starving(view, health);
+        record_problems(view, health);
+        record_backup(&view.state);
     })
 }
 
@@ -89,100 +102,62 @@ fn label(name: &str) -> String {
     name[..name.floor_char_boundary(NAME_BYTES_MAX)].replace('\\', "\\\\")
 }
 
-fn record_resources(state: &State) {
-    let [mut capacity, mut allocated, mut offered] = [Amounts::default(); 3];
-    let mut by_role = BTreeMap::<&Role, Amounts>::new();
-    for agent in state.agents() {
-        for ((_, role), held) in agent.ledger.used() {
-            by_role.entry(role).or_default().add(held);
-        }
-        if agent.is_active() {
-            capacity.add(&agent.total());
-            agent.ledger.used().values().for_each(|held| allocated.add(held));
-            agent.ledger.offered().values().for_each(|held| offered.add(held));
-        }
-    }
+fn record_resources(view: &View) {
+    let totals = view.totals();
     for (metric, amounts) in [
-        ("mesarch_cluster_capacity", capacity),
-        ("mesarch_cluster_allocated", allocated),
-        ("mesarch_cluster_offered", offered),
+        ("mesarch_cluster_capacity", totals.capacity),
+        ("mesarch_cluster_allocated", totals.usage.used),
+        ("mesarch_cluster_offered", totals.usage.offered),
     ] {
-        amounts.named().for_each(|(name, amount)| gauge!(metric, "resource" => name).set(amount));
+        named(amounts).for_each(|(name, amount)| gauge!(metric, "resource" => name).set(amount));
     }
-    for (role, amounts) in by_role.into_iter().take(ROLES_MAX) {
-        for (name, amount) in amounts.named().filter(|(_, amount)| *amount > 0.0) {
+    for (role, usage) in view.role_usage.iter().take(ROLES_MAX) {
+        for (name, amount) in named(usage.used).filter(|(_, amount)| *amount > 0.0) {
             gauge!("mesarch_role_allocated", "role" => label(role.as_str()), "resource" => name).set(amount);
         }
     }
 }
 
-/// All values of the label `state` of agents.
-const AGENT_STATES: [&str; 7] =
-    ["active", "draining", "drained", "deactivated", "down", "disconnected", "unreachable"];
-
-/// `absence` is the state of an agent without a link. It does not count if an operator has taken the agent out of service,
-/// and it has no tasks.
-fn agent_state(state: &State, agent: &Agent, absence: Option<&'static str>, has_tasks: bool) -> &'static str {
-    match (agent.administration.drain.map(|drain| drain.state), absence) {
-        (_, Some(_)) if state.is_down(&agent.spec.hostname) => "down",
-        (Some(DrainState::Draining), _) => absence.unwrap_or("draining"),
-        (Some(DrainState::Drained), _) => "drained",
-        (None, Some(absence)) if has_tasks => absence,
-        (None, _) if agent.administration.deactivated => "deactivated",
-        (None, _) => absence.unwrap_or("active"),
+fn record_agents(view: &View) {
+    for state in AgentState::VARIANTS {
+        gauge!("mesarch_cluster_agents", "state" => state.to_string()).set(view.agents_with(*state) as f64);
+    }
+    let missing = view
+        .agents
+        .iter()
+        .filter(|row| matches!(row.state, AgentState::Disconnected | AgentState::Unreachable));
+    for row in missing.take(NAMED_MAX) {
+        let (id, hostname) = (label(row.agent.id.as_str()), label(&row.agent.spec.hostname));
+        gauge!("mesarch_cluster_agent_missing", "agent" => id, "hostname" => hostname).set(1);
     }
 }
 
-fn record_agents(state: &State) {
-    let is_detached = |agent| matches!(state.attachment(agent), Attachment::Detached { .. });
-    let present = state
-        .agents()
-        .map(|agent| (agent, is_detached(agent).then_some("disconnected"), !agent.ledger.used().is_empty()));
-    let unreachable =
-        state.unreachable_agents().map(|away| (&*away.agent, Some("unreachable"), !away.tasks.is_empty()));
-    let (mut counts, mut named) = (BTreeMap::from(AGENT_STATES.map(|name| (name, 0_u32))), 0);
-    for (agent, absence, has_tasks) in present.chain(unreachable) {
-        let name = agent_state(state, agent, absence, has_tasks);
-        *counts.entry(name).or_default() += 1;
-        if absence == Some(name) && named < NAMED_MAX {
-            let (id, hostname) = (label(agent.id.as_str()), label(&agent.spec.hostname));
-            gauge!("mesarch_cluster_agent_missing", "agent" => id, "hostname" => hostname).set(1);
-            named += 1;
-        }
+fn record_frameworks(view: &View) {
+    let in_state = |state| view.frameworks.iter().filter(move |row| row.state == state);
+    for state in [FrameworkState::Active, FrameworkState::Detached, FrameworkState::Disconnected] {
+        gauge!("mesarch_cluster_frameworks", "state" => state.to_string())
+            .set(in_state(state).count() as f64);
     }
-    counts.into_iter().for_each(|(name, count)| gauge!("mesarch_cluster_agents", "state" => name).set(count));
-}
-
-fn record_frameworks(state: &State) {
-    let (mut active, mut detached, mut disconnected) = (0_usize, 0, 0);
-    for framework in state.frameworks().filter(|framework| !framework.is_ended_run()) {
-        if framework.is_active() {
-            active += 1;
-        } else if framework.is_detached_run() {
-            detached += 1;
-        } else {
-            disconnected += 1;
-            if disconnected <= NAMED_MAX {
-                let (id, name) = (label(framework.id.as_str()), label(&framework.spec.name));
-                gauge!("mesarch_cluster_framework_missing", "framework" => id, "name" => name).set(1);
-            }
-        }
-    }
-    for (name, count) in [("active", active), ("detached", detached), ("disconnected", disconnected)] {
-        gauge!("mesarch_cluster_frameworks", "state" => name).set(count as f64);
+    for row in in_state(FrameworkState::Disconnected).take(NAMED_MAX) {
+        let (id, name) = (label(row.framework.id.as_str()), label(&row.framework.spec.name));
+        gauge!("mesarch_cluster_framework_missing", "framework" => id, "name" => name).set(1);
     }
 }
 
-fn record_tasks(state: &State) {
-    let live =
-        TaskState::ALL.into_iter().filter(|state| !state.is_terminal() && *state != TaskState::Unknown);
-    let mut counts: BTreeMap<TaskState, usize> = live.map(|state| (state, 0)).collect();
-    for task in state.tasks() {
-        counts.entry(task.state).and_modify(|count| *count += 1);
+fn record_tasks(view: &View) {
+    for state in
+        TaskState::ALL.into_iter().filter(|state| !state.is_terminal() && *state != TaskState::Unknown)
+    {
+        let tasks = view.totals().live_tasks.get(&state).copied().unwrap_or_default();
+        gauge!("mesarch_cluster_tasks", "state" => state.name()).set(tasks as f64);
     }
-    counts.insert(TaskState::Unreachable, state.unreachable_agents().map(|agent| agent.tasks.len()).sum());
-    for (state, count) in counts {
-        gauge!("mesarch_cluster_tasks", "state" => state.name()).set(count as f64);
+}
+
+fn record_problems(view: &View, health: &Health) {
+    let problems = view.problems(health);
+    for code in Code::VARIANTS {
+        let found = problems.iter().filter(|problem| problem.code() == *code).count();
+        gauge!("mesarch_cluster_problems", "code" => code.to_string()).set(found as f64);
     }
 }
 
@@ -209,11 +184,11 @@ fn record_quotas(state: &State) {
     }
 }
 
-fn record_starving(state: &State, starving: &[(FrameworkId, Role)]) {
-    // An idle framework that declines all offers for a long time does not starve.
-    let declining: HashSet<_> = state.filters().map(|filter| (filter.framework, filter.role)).collect();
-    let mut by_role = BTreeMap::<&Role, u32>::new();
-    for (_, role) in starving.iter().filter(|client| !declining.contains(*client)) {
+fn record_starving(view: &View, health: &Health) {
+    let starves =
+        |id: &str| view.framework(id).is_some_and(|row| row.problem(health) == Some(Code::FrameworkStarving));
+    let mut by_role = BTreeMap::<&String, u32>::new();
+    for (_, role) in health.allocation.starving.iter().filter(|(id, _)| starves(id)) {
         *by_role.entry(role).or_default() += 1;
     }
     for (role, count) in by_role.into_iter().take(ROLES_MAX) {

@@ -1,4 +1,4 @@
-//! Acts for frameworks that have no scheduler, see [`mesarch_state::DETACHED`].
+//! Acts for frameworks that have no scheduler, see [`mesarch_types::DETACHED`].
 
 use std::time::Duration;
 

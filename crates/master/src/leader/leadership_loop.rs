@@ -11,7 +11,7 @@ use mesarch_state::{Command, command::BeginTerm};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{EnqueueError, LeaderHandle, cluster_metrics, detached_runs, feature_level, term::Term};
+use super::{EnqueueError, LeaderHandle, detached_runs, feature_level, term::Term};
 use crate::{
     agent_links::Links,
     clock::Clock,
@@ -135,7 +135,6 @@ async fn lead(
         () = feature_level::rise(deps, &leader) => {}
         () = detached_runs::acknowledge(&leader) => {}
         () = detached_runs::remove_old(&leader) => {}
-        () = cluster_metrics::refresh(&leader) => {}
         () = &mut over => tracing::info!(term, "this master does not lead any more"),
         // Close all streams and links. If clients stayed connected to a leader without a quorum, the next leader would
         // treat them as disconnected.

@@ -3,7 +3,7 @@
 //! `leadership_loop` follows Raft's elections, and `term` runs the leader's state machine ([`mesarch_leader_core`]) for one term.
 //! Request handlers use a [`LeaderHandle`] to propose commands and to send input to the leader task.
 
-mod cluster_metrics;
+pub(crate) mod cluster_metrics;
 mod detached_runs;
 mod feature_level;
 mod leadership_loop;
@@ -15,11 +15,12 @@ use std::{fmt, sync::Arc};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::{FutureExt, future::Shared};
+use mesarch_cluster_view::AllocationHealth;
 use mesarch_consensus::{Handle, ProposalError, ProposeError, ProposeOptions, ReserveUse, Ticket};
 use mesarch_leader_core::{Input, Why};
 use mesarch_proto::mesos::v1::scheduler::Event;
 use mesarch_state::Command;
-use mesarch_types::{AgentId, FrameworkId, Millis, Role, WallMillis};
+use mesarch_types::{AgentId, FrameworkId, Millis, WallMillis};
 use tokio::sync::{mpsc, oneshot};
 
 pub(crate) use leadership_loop::{Deps, run};
@@ -57,6 +58,8 @@ pub(crate) struct LeaderHandle {
     declines_wait: bool,
     /// Clients that this master refuses. The leader task then postpones the removal of absent agents and frameworks.
     pub(crate) refused_clients: RefusedClients,
+    /// The facts of the allocator that operators see. The leader task updates them once per second.
+    pub(crate) allocation: ArcSwap<AllocationHealth>,
     /// The metrics about the whole cluster, in the format of Prometheus. Empty at the start of the term.
     pub(crate) cluster_metrics: ArcSwap<String>,
 }
@@ -75,11 +78,6 @@ pub(crate) enum LeaderInput {
         agent: Option<AgentId>,
         /// Receives the reasons.
         answer: oneshot::Sender<Vec<Why>>,
-    },
-    /// Asks for the frameworks that want offers, hold nothing and get nothing.
-    Starving {
-        /// Receives each framework with the role in which it starves.
-        answer: oneshot::Sender<Vec<(FrameworkId, Role)>>,
     },
     /// Opens the event stream of a subscription that has been applied.
     Open {
@@ -131,7 +129,7 @@ impl LeaderHandle {
     ) -> (Arc<Self>, mpsc::Receiver<LeaderInput>) {
         let (inbox, messages) = mpsc::channel(INBOX_MAX);
         let declines_wait = allocation_interval >= PATIENT_INTERVAL;
-        let (refused_clients, cluster_metrics) = Default::default();
+        let (refused_clients, allocation, cluster_metrics) = Default::default();
         let leader = Self {
             term,
             since: wall_now(),
@@ -140,6 +138,7 @@ impl LeaderHandle {
             handles,
             declines_wait,
             refused_clients,
+            allocation,
             cluster_metrics,
         };
         (Arc::new(leader), messages)

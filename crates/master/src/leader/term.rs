@@ -10,6 +10,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use mesarch_cluster_view::AllocationHealth;
 use mesarch_consensus::ProposalError;
 use mesarch_leader_core::{Input, Leader, Output, PlanInFlight, ProposalFailure, ProposalId};
 use mesarch_state::{Change, Command, State, model::Attachment};
@@ -35,6 +36,9 @@ const BACKLOG_MAX: usize = 4096;
 const BURST_MAX: usize = 16;
 /// Interval between two updates of the leader's metrics. They also change while the leader has nothing to do.
 const FIGURES_EVERY: Duration = Duration::from_secs(1);
+
+/// Maximum number of ids in each list of [`AllocationHealth`].
+const REPORTED_MAX: usize = 5000;
 
 /// The leader's state machine with the queues for its outputs.
 pub(super) struct Term {
@@ -196,7 +200,7 @@ impl Term {
         inbox.close();
         let waiting = std::iter::from_fn(|| inbox.try_recv().ok()).filter_map(|message| match message {
             LeaderInput::Open { stream, .. } => Some(stream),
-            LeaderInput::Input(_) | LeaderInput::Explain { .. } | LeaderInput::Starving { .. } => None,
+            LeaderInput::Input(_) | LeaderInput::Explain { .. } => None,
         });
         let queued = works.into_iter().filter_map(|work| match work {
             EffectTask::Open { stream, .. } => Some(stream),
@@ -240,9 +244,6 @@ impl Term {
                 // The receiver may be gone.
                 drop(answer.send(why));
             }
-            Event::Input(LeaderInput::Starving { answer }) => {
-                drop(answer.send(self.core.starving_clients(self.clock.now())));
-            }
             Event::Input(LeaderInput::Open { stream, subscribed }) => self.open_stream(stream, subscribed),
             Event::Room => self.send_works(),
         }
@@ -251,11 +252,19 @@ impl Term {
     fn publish_figures(&mut self) {
         if self.figures.elapsed() >= FIGURES_EVERY {
             self.figures = Instant::now();
-            metrics::starving(self.core.starving(self.clock.now()));
+            let starving = self.core.starving_clients(self.clock.now());
+            metrics::starving(starving.len() as u32);
             let expired = self.core.counters().offers_expired;
             let new = expired - std::mem::replace(&mut self.offers_expired, expired);
             metrics::unanswered_offers(new, self.core.hoarding_frameworks());
             self.publish_held_removals();
+            let starving = starving.iter().map(|(framework, role)| (framework.to_string(), role.to_string()));
+            self.leader.allocation.store(Arc::new(AllocationHealth {
+                starving: starving.take(REPORTED_MAX).collect(),
+                hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
+                full_agents: self.core.full_agents().take(REPORTED_MAX).map(ToString::to_string).collect(),
+                removals_held: self.removals_held,
+            }));
         }
     }
 

@@ -54,6 +54,15 @@ pub(crate) fn check_may_explain(caller: &Caller) -> Result<(), Forbidden> {
     if Viewer(&caller.permissions).sees_all() { Ok(()) } else { require_admin(caller) }
 }
 
+/// Checks that the caller may end the tasks of a framework: as its principal, or as somebody who may tear it down.
+pub(crate) fn check_may_stop(caller: &Caller, spec: &FrameworkSpec) -> Result<(), Forbidden> {
+    check_not_revoked(caller)?;
+    if caller.principal().is_some_and(|own| spec.principal.as_ref() == Some(own)) {
+        return Ok(());
+    }
+    Ok(caller.permissions.check(Action::TeardownFramework, spec.principal.as_deref())?)
+}
+
 /// Checks the command of an operator. A command without an arm here is only for administrators.
 pub(crate) fn check_command(caller: &Caller, state: &State, command: &Command) -> Result<(), Forbidden> {
     check_not_revoked(caller)?;

@@ -212,6 +212,18 @@ fn no_user_sends_calls_for_the_framework_of_another_principal() {
 }
 
 #[test]
+fn tasks_are_stopped_by_their_owner_or_with_the_right_to_tear_down() {
+    let stop =
+        |owner| move |permissions: &Permissions| check_may_stop(&ann(permissions), &framework(owner, &["a"]));
+    needs(&[], stop(Some("ann")));
+    needs(&[(TeardownFramework, Some("bob"))], stop(Some("bob")));
+    needs(&[(TeardownFramework, None)], stop(None));
+    let revoked = ann(&Permissions::all());
+    revoked.revoked.cancel();
+    assert_eq!(check_may_stop(&revoked, &framework(Some("ann"), &["a"])), Err(Forbidden::Revoked));
+}
+
+#[test]
 fn each_conversion_needs_its_acl_for_all_of_its_resources() {
     let reservations = || list([reserved(&[("a", "bob")]), reserved(&[("b", "dora"), ("b/c", "carl")])]);
     let volumes = || list([volume("a", "bob"), volume("b", "carl")]);

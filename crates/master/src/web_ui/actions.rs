@@ -24,7 +24,7 @@ use super::{
     connection::{Connection, reason},
 };
 use crate::{
-    api::{self, ApiError, ErrorKind, MemberChange, Operator, validation::invalid},
+    api::{self, ApiError, ErrorCode, MemberChange, Operator, validation::invalid},
     leadership::Leadership,
     operator_calls,
     protocol::{FRESHNESS, codes},
@@ -61,9 +61,9 @@ struct Failure {
 impl From<ApiError> for Failure {
     fn from(error: ApiError) -> Self {
         let is_not_leader = error == ApiError::NoLeader
-            || matches!(error.kind(), ErrorKind::Elsewhere | ErrorKind::NotLeader);
+            || matches!(error.code(), ErrorCode::Elsewhere | ErrorCode::NotLeader);
         Self {
-            status: if is_not_leader { NOT_AT_LEADER } else { codes(error.kind()).0 },
+            status: if is_not_leader { NOT_AT_LEADER } else { codes(error.code()).0 },
             text: error.to_string(),
         }
     }
@@ -97,7 +97,7 @@ impl UiRequest<'_> {
         if timeout(APPLY_WAIT, published.wait_for(|published| published.index >= index)).await.is_err() {
             tracing::debug!(index, "this master has not applied a change of the web UI in time");
         }
-        self.server.web_ui.views.require(index);
+        self.server.web_ui.require(index);
         let mut response = empty(StatusCode::SEE_OTHER);
         response
             .headers_mut()
@@ -208,10 +208,10 @@ impl UiRequest<'_> {
     ) -> Result<u64, Failure> {
         let (server, ui) = (self.server, &self.server.web_ui);
         let operator = Operator::at_leader(server, context).await?;
-        ui.views.require(server.newest().index);
+        ui.require(server.newest().index);
         let view = self.view().await.map_err(|Busy| ApiError::TooManyReads)?;
         let (action, form) = (action.clone(), form.clone());
-        let parsed = ui.pool.run(move || action.operation(&view, &Parameters::parse(&form))).await;
+        let parsed = server.view_pool.run(move || action.operation(&view, &Parameters::parse(&form))).await;
         let operation = parsed.map_err(ApiError::from)?.map_err(|error| ApiError::from(invalid(error)))?;
         execute(&operator, operation).await?;
         Ok(server.newest().index)

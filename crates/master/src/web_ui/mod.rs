@@ -1,18 +1,17 @@
 //! Serves the web UI. `mesarch_web_ui` writes the pages; this module fetches their inputs and executes the actions.
 //!
-//! - `view_cache`: this master's state, as each user may see it
-//! - `leader_reports`: the facts that only the leader knows
+//! - `leader_reports`: the allocator's reasons, which only the leader knows
 //! - `actions`: executes a form at the leader
 //! - `sandboxes`: reads the files of tasks from agents
-//! - `connection`: requests to the leader and to agents
 
 mod actions;
-mod connection;
 mod leader_reports;
 mod sandboxes;
-mod view_cache;
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
@@ -24,29 +23,33 @@ use mesarch_web_ui::{
     TaskAddress, TaskSandbox, Theme, View, Visitor,
 };
 
-use crate::{Options, blocking_pool::BlockingPool, clock::wall_now, context::ServerContext};
+use crate::{
+    Options,
+    api::cluster::cached_view,
+    clock::wall_now,
+    context::ServerContext,
+    replica::{connection, health},
+};
 
 /// The caches and limits of the web UI.
 #[derive(Debug)]
 pub(crate) struct WebUi {
     assets: Arc<Assets>,
-    /// Builds views and writes pages.
-    pool: BlockingPool,
-    views: Arc<view_cache::ViewCache>,
+    /// Pages show no state before this log index.
+    index_min: AtomicU64,
     reports: leader_reports::ReportCache,
     agent_requests: sandboxes::AgentRequestLimits,
 }
 
 impl WebUi {
     pub(crate) fn new(options: &Options) -> Self {
-        let (views, reports, agent_requests) = Default::default();
-        Self {
-            assets: Arc::new(Assets::new(options.ui_color)),
-            pool: BlockingPool::new(),
-            views,
-            reports,
-            agent_requests,
-        }
+        let (index_min, reports, agent_requests) = Default::default();
+        Self { assets: Arc::new(Assets::new(options.ui_color)), index_min, reports, agent_requests }
+    }
+
+    /// Makes all later pages show the log entry `index`, once this master has applied it.
+    fn require(&self, index: u64) {
+        self.index_min.fetch_max(index, Ordering::Relaxed);
     }
 }
 
@@ -170,9 +173,9 @@ impl UiRequest<'_> {
 
     /// Returns this master's state as the caller may see it.
     async fn view(&self) -> Result<Arc<View>, Busy> {
-        let (ui, handles) = (&self.server.web_ui, self.server.handles.clone());
-        let (views, permissions) = (ui.views.clone(), self.context.caller.permissions.clone());
-        ui.pool.run(move || views.get(&permissions, || handles.newest())).await.map_err(|_| Busy)
+        let (server, index_min) = (self.server, self.server.web_ui.index_min.load(Ordering::Relaxed));
+        let view = cached_view(server, &self.context.caller, health::current(server).await, index_min).await;
+        view.map(|view| Arc::new(View::new(view))).map_err(|_| Busy)
     }
 
     async fn page_context(&self) -> Result<PageContext, Busy> {
@@ -180,7 +183,7 @@ impl UiRequest<'_> {
         let mut cookies = self.headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
         let (name, permissions) = (caller.name().to_owned(), caller.permissions.clone());
         Ok(PageContext {
-            masters: self.masters().await,
+            masters: health::current(server).await,
             view: self.view().await?,
             visitor: Visitor { name, is_admin: caller.is_admin, permissions },
             own_node: server.options.node_id,
@@ -208,7 +211,7 @@ impl UiRequest<'_> {
             true => empty(StatusCode::NOT_MODIFIED),
             false => {
                 let page =
-                    self.server.web_ui.pool.run(move || context.render(&content)).await.map_err(|_| Busy)?;
+                    self.server.view_pool.run(move || context.render(&content)).await.map_err(|_| Busy)?;
                 let mut response = with_type("text/html; charset=utf-8", page.html);
                 *response.status_mut() = page.problem.map_or(StatusCode::OK, status_of);
                 response

@@ -1,25 +1,26 @@
 //! Shared code of the commands that change a cluster: they find the leader, send one request and print the response.
 
-use std::error::Error;
 use std::io::IsTerminal;
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_client::master_discovery::{self, Masters};
 use mesarch_client::v1::master;
 use mesarch_client::{Access, GrpcChannel};
-use mesarch_client::{MachineRole, operator::Operator};
+use mesarch_client::{
+    OperatorError,
+    operator::{Delivery, Operator},
+};
 use mesarch_proto::admin::{Quantity, admin_client::AdminClient};
 use mesarch_proto::api::operator_client::OperatorClient;
 use mesarch_proto::security::security_client::SecurityClient;
 use mesarch_types::{Quantities, Scalar};
 use serde_json::Value;
-use tonic::transport::Endpoint;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use crate::commands::table::{Screen, Style, render};
 use crate::commands::{completion, eprint, masters};
@@ -27,26 +28,10 @@ use crate::exit_status::usage;
 
 /// Maximum time to search for a leader, unless the command sets another one.
 const LEADER_WITHIN: Duration = Duration::from_secs(10);
+/// Time to search for a leader before the last known state is shown.
+const ELECTION_WITHIN: Duration = Duration::from_secs(2);
 /// Timeout for a question to one master.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
-/// Timeout for the leader's response. The leader answers a change after it is committed.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(75);
-/// Timeout for the health check of a leader that has not answered a read. An election takes much less.
-const SILENT_AFTER: Duration = Duration::from_secs(7);
-/// Maximum number of redirects from former leaders.
-const REDIRECTS_MAX: usize = 5;
-/// Pause after a failed connection to the leader, and after the response that there is no leader.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
-/// gRPC metadata in which a master that does not lead names the leader.
-const LEADER_METADATA: &str = "mesarch-leader";
-/// gRPC metadata of a master that has not executed the request, because it knows no leader.
-const NO_LEADER_METADATA: &str = "mesarch-no-leader";
-
-/// The leader rejected a valid request because of its current state.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct Refused(pub(super) String);
-
 /// Flags that select the cluster.
 #[derive(Clone, clap::Args)]
 pub(super) struct Target {
@@ -87,6 +72,16 @@ impl Target {
         Ok(Masters::clone(self.resolved.get_or_init(|| Box::new(found))))
     }
 
+    /// Returns a client that accepts only answers of the leader.
+    pub(super) fn operator(&self) -> Result<Operator> {
+        Ok(self.masters()?.operator().patient(LEADER_WITHIN))
+    }
+
+    /// Returns a client for commands that only show something. Without a leader, they show the last known state.
+    pub(super) fn viewer(&self) -> Result<Operator> {
+        Ok(self.masters()?.operator().patient(ELECTION_WITHIN).accepting_stale())
+    }
+
     /// Prints which cluster is about to be changed.
     pub(super) fn announce_change(&self) -> Result<()> {
         eprint(&format!("changing the cluster at {}", self.masters()?));
@@ -94,25 +89,16 @@ impl Target {
     }
 }
 
-/// Retry rule of a request. Only an idempotent one is sent again to a new leader.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Retry {
-    Idempotent,
-    Never,
-}
-
 /// Sends a request that changes the cluster to the leader. Prints first which cluster is changed.
-///
-/// A master that no longer leads has not executed the request and names the leader, so the request is sent there. If it
-/// knows no leader, the search starts again. After any other response or error there is no retry, because a change must be
-/// sent only once.
 pub(super) async fn change<T>(
     target: &Target,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     target.announce_change()?;
-    ask_leader(target, LEADER_WITHIN, Retry::Never, async |channel| call(AdminClient::new(channel)).await)
-        .await
+    ask_leader(target, LEADER_WITHIN, Delivery::AtMostOnce, async |channel| {
+        call(AdminClient::new(channel)).await
+    })
+    .await
 }
 
 /// Sends an idempotent request to the leader. If another master becomes the leader before the response, the request
@@ -130,7 +116,7 @@ pub(super) async fn ask_within<T>(
     leader_within: Duration,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    ask_leader(target, leader_within, Retry::Idempotent, async |channel| {
+    ask_leader(target, leader_within, Delivery::Repeatable, async |channel| {
         call(AdminClient::new(channel)).await
     })
     .await
@@ -142,8 +128,10 @@ pub(super) async fn change_security<T>(
     call: impl AsyncFn(SecurityClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     target.announce_change()?;
-    ask_leader(target, LEADER_WITHIN, Retry::Never, async |channel| call(SecurityClient::new(channel)).await)
-        .await
+    ask_leader(target, LEADER_WITHIN, Delivery::AtMostOnce, async |channel| {
+        call(SecurityClient::new(channel)).await
+    })
+    .await
 }
 
 /// Like [`ask`], for users, ACLs, secrets and the CA.
@@ -153,7 +141,7 @@ pub(super) async fn ask_security<T>(
 ) -> Result<T> {
     // The whole audit trail is larger than the default limit.
     let client = |channel| SecurityClient::new(channel).max_decoding_message_size(64 << 20);
-    ask_leader(target, LEADER_WITHIN, Retry::Idempotent, async |channel| call(client(channel)).await).await
+    ask_leader(target, LEADER_WITHIN, Delivery::Repeatable, async |channel| call(client(channel)).await).await
 }
 
 /// Creates a call of Mesos' operator API without arguments.
@@ -164,8 +152,8 @@ pub(super) fn empty_call(kind: master::call::Type) -> master::Call {
 /// Like [`ask`] or [`change`], for a call of Mesos' operator API.
 pub(super) async fn call_operator(target: &Target, call: master::Call) -> Result<master::Response> {
     let is_read = call.r#type().as_str_name().starts_with("GET_");
-    let retry = if is_read { Retry::Idempotent } else { Retry::Never };
-    ask_leader(target, LEADER_WITHIN, retry, async |channel| {
+    let delivery = if is_read { Delivery::Repeatable } else { Delivery::AtMostOnce };
+    ask_leader(target, LEADER_WITHIN, delivery, async |channel| {
         OperatorClient::new(channel).submit(call.clone()).await
     })
     .await
@@ -174,99 +162,22 @@ pub(super) async fn call_operator(target: &Target, call: master::Call) -> Result
 async fn ask_leader<T>(
     target: &Target,
     leader_within: Duration,
-    retry: Retry,
+    delivery: Delivery,
     call: impl AsyncFn(GrpcChannel) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    let masters = target.masters()?;
-    let (operator, deadline) = (masters.operator().patient(leader_within), Instant::now() + leader_within);
-    let mut leader = operator.leader().await?;
-    let mut redirects = 0;
-    while redirects < REDIRECTS_MAX {
-        // Until they have elected another one, the masters name a leader that has just died or hangs. Nothing was sent to it.
-        let channel = loop {
-            let connected = tokio::select! {
-                connected = connect(&masters.access, &leader) => connected,
-                next = operator.next_leader(&leader), if Instant::now() < deadline => {
-                    leader = next;
-                    continue;
-                }
-            };
-            match connected {
-                Err(_) if Instant::now() < deadline => tokio::time::sleep(RECONNECT_PAUSE).await,
-                connected => break connected?,
-            }
-            leader = operator.leader().await?;
-        };
-        let answer = tokio::select! {
-            answer = tokio::time::timeout(ANSWERED_WITHIN, call(channel)) => answer,
-            next = successor(&operator, &leader), if retry == Retry::Idempotent => {
-                leader = next?;
-                redirects += 1;
-                continue;
-            }
-            () = replaced(&operator, &leader), if retry == Retry::Never => {
-                bail!("{leader} no longer leads and did not answer; the change may have been made")
-            }
-        };
-        let status = match answer {
-            Ok(Ok(reply)) => return Ok(reply.into_inner()),
-            Ok(Err(status)) => status,
-            Err(_) if retry == Retry::Idempotent => {
-                bail!("the leader {leader} did not answer in time")
-            }
-            Err(_) => bail!("the leader {leader} did not answer in time; the change may have been made"),
-        };
-        match status.metadata().get(LEADER_METADATA).and_then(|value| value.to_str().ok()) {
-            Some(other) => (leader, redirects) = (other.to_owned(), redirects + 1),
-            None if status.metadata().contains_key(NO_LEADER_METADATA) && Instant::now() < deadline => {
-                tokio::time::sleep(RECONNECT_PAUSE).await;
-                leader = operator.leader().await?;
-            }
-            // Only a status that the client has created for a broken connection has a source.
-            None if retry == Retry::Never && status.source().is_some() => {
-                bail!("the connection to the leader {leader} broke; the change may have been made")
-            }
-            None => return Err(failure(&leader, &status)),
-        }
-    }
-    bail!("the masters name different leaders; nothing was changed")
+    Ok(target.operator()?.patient(leader_within).ask_leader(delivery, call).await?)
 }
 
-/// Waits until the masters name another leader. Fails if `leader` is silent and is not replaced, as after the loss of the quorum.
-pub(super) async fn successor(operator: &Operator, leader: &str) -> Result<String> {
-    let silence = async {
-        loop {
-            tokio::time::sleep(CONNECTED_WITHIN).await;
-            let health = operator.access().get(MachineRole::Master, leader, "/health");
-            if !matches!(tokio::time::timeout(SILENT_AFTER, health).await, Ok(Ok(_))) {
-                return;
-            }
-        }
-    };
-    tokio::select! {
-        next = operator.next_leader(leader) => Ok(next),
-        () = silence => bail!("the last leader {leader} does not answer, and no other master leads"),
-    }
-}
-
-/// Waits until the masters name another leader, and `leader` has had time for its last answers. A change of the members may
-/// itself replace the leader.
-async fn replaced(operator: &Operator, leader: &str) {
-    operator.next_leader(leader).await;
-    tokio::time::sleep(SILENT_AFTER).await;
-}
-
-/// Sends a request to all masters at once and returns the first successful response.
+/// Sends a request to all masters at once and returns the first successful response. The caller limits the time.
 pub(super) async fn ask_any_master<T>(
     target: &Target,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
     let masters = target.masters()?;
     let asked = masters.addresses.iter().map(async |master| {
-        let client = AdminClient::new(connect(&masters.access, master).await?);
-        let answer = tokio::time::timeout(ANSWERED_WITHIN, call(client)).await;
-        let answer = answer.map_err(|_| anyhow!("the master {master} did not answer in time"))?;
-        anyhow::Ok(answer.map_err(|status| failure(master, &status))?.into_inner())
+        let client = AdminClient::new(masters.access.connect(master).await?);
+        let answer = call(client).await;
+        anyhow::Ok(answer.map_err(|status| OperatorError::of_status(master, &status))?.into_inner())
     });
     let mut answers: FuturesUnordered<_> = asked.collect();
     let mut last = anyhow!("no master addresses");
@@ -286,30 +197,9 @@ pub(super) async fn ask_master<T>(
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
 ) -> Option<T> {
     mesarch_client::resolve_ahead(&[address]).await;
-    let asked = async { call(AdminClient::new(connect(access, address).await.ok()?)).await.ok() };
+    let asked = async { call(AdminClient::new(access.connect(address).await.ok()?)).await.ok() };
     let answer = tokio::time::timeout(CONNECTED_WITHIN, asked).await.ok()??;
     Some(answer.into_inner())
-}
-
-/// Converts the error of a master.
-pub(super) fn failure(leader: &str, status: &Status) -> anyhow::Error {
-    match status.code() {
-        Code::InvalidArgument => usage(status.message()),
-        Code::FailedPrecondition | Code::ResourceExhausted | Code::OutOfRange => {
-            Refused(status.message().to_owned()).into()
-        }
-        Code::Unimplemented => {
-            anyhow!("the leader {leader} does not support this request; it may be older than this tool")
-        }
-        _ => anyhow!("the leader {leader}: {}", status.message()),
-    }
-}
-
-/// Connects to a master.
-pub(super) async fn connect(access: &Access, address: &str) -> Result<GrpcChannel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .with_context(|| format!("invalid address {address}"))?;
-    access.channel(&endpoint).await.with_context(|| format!("cannot connect to the leader {address}"))
 }
 
 /// Parses amounts such as `cpus:4;mem:1024`. `field` is the flag's name for errors.

@@ -7,9 +7,10 @@ use std::process::ExitCode;
 use anyhow::Result;
 use mesarch_allocator::scenario::{self, Scenario};
 use mesarch_proto::admin::ExplainRequest;
+use mesarch_proto::cluster::Kind;
 
 use crate::commands::admin_request::{Output, Target, ask};
-use crate::commands::cluster_view::fetch::{agent_id, framework_id};
+use crate::commands::model::full_id;
 use crate::commands::{command_logs, command_runtime, completion, print};
 use crate::exit_status::usage;
 
@@ -89,9 +90,12 @@ fn read(file: &Path) -> Result<Scenario> {
 }
 
 async fn explain(target: &Target, framework: &str, agent: Option<&str>, output: Output) -> Result<()> {
-    let mut request = ExplainRequest { framework: framework_id(target, framework).await?, agent: None };
+    let mut request = ExplainRequest {
+        framework: full_id(&target.operator()?, Kind::Framework, framework).await?,
+        agent: None,
+    };
     if let Some(agent) = agent {
-        request.agent = Some(agent_id(target, agent).await?);
+        request.agent = Some(full_id(&target.operator()?, Kind::Agent, agent).await?);
     }
     let reply = ask(target, async |mut client| client.explain(request.clone()).await).await?;
     match output {

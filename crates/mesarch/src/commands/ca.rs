@@ -10,7 +10,7 @@ use mesarch_proto::admin::MembersRequest;
 use mesarch_proto::security::Empty;
 use tokio::time::{Instant, sleep};
 
-use crate::commands::admin_request::{Refused, Target, ask, ask_security, change_security};
+use crate::commands::admin_request::{Target, ask, ask_security, change_security};
 use crate::commands::{command_logs, command_runtime, context, eprint, print};
 use crate::exit_status::usage;
 
@@ -76,7 +76,9 @@ async fn rotate(target: &Target) -> Result<()> {
     while let Err(error) =
         ask_security(target, async |mut client| client.retire_authority(Empty {}).await).await
     {
-        if !error.is::<Refused>() || Instant::now() >= deadline {
+        if !error.downcast_ref().is_some_and(mesarch_client::OperatorError::is_rejection)
+            || Instant::now() >= deadline
+        {
             return Err(error).context("the rotation is not finished; repeat the command");
         }
         sleep(RETRY_PAUSE).await;

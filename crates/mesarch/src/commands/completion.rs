@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap_complete::env::Shells;
-use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
+use clap_complete::{ArgValueCandidates, ArgValueCompleter, CompleteEnv, CompletionCandidate};
 use mesarch_client::config::Config;
+use mesarch_proto::cluster::Kind;
 
 use crate::commands::admin_request::Target;
-use crate::commands::cluster_view::{ClusterView, FrameworkCondition};
+use crate::commands::model::named;
 use crate::commands::{command_runtime, print};
 
 const EXAMPLES: &str = "\
@@ -75,45 +76,32 @@ fn candidates(names: impl IntoIterator<Item = String>) -> Vec<CompletionCandidat
 }
 
 /// Completes names from the cluster. After an error there are none.
-fn live(names: fn(ClusterView) -> Vec<String>) -> ArgValueCandidates {
-    ArgValueCandidates::new(move || {
-        let target = Target::new(typed("--master"), typed("--context"));
-        let fetch =
-            async { tokio::time::timeout(ANSWER_WITHIN, ClusterView::fetch(&target)).await.ok()?.ok() };
-        candidates(
-            command_runtime().ok().and_then(|runtime| runtime.block_on(fetch)).map(names).unwrap_or_default(),
-        )
+fn live(kind: Kind) -> ArgValueCompleter {
+    ArgValueCompleter::new(move |prefix: &std::ffi::OsStr| {
+        let fetch = async {
+            let operator =
+                Target::new(typed("--master"), typed("--context")).viewer().ok()?.patient(Duration::ZERO);
+            let request = named(kind, prefix.to_str()?, None);
+            Some(tokio::time::timeout(ANSWER_WITHIN, operator.complete(&request)).await.ok()?.ok()?.names)
+        };
+        candidates(command_runtime().ok().and_then(|runtime| runtime.block_on(fetch)).unwrap_or_default())
     })
 }
 
-pub(super) fn agents() -> ArgValueCandidates {
-    live(|view| view.agents.into_iter().flat_map(|agent| [agent.hostname, agent.short_id]).collect())
+pub(super) fn agents() -> ArgValueCompleter {
+    live(Kind::Agent)
 }
 
-pub(super) fn hosts() -> ArgValueCandidates {
-    live(|view| view.agents.into_iter().map(|agent| agent.hostname).collect())
+pub(super) fn frameworks() -> ArgValueCompleter {
+    live(Kind::Framework)
 }
 
-pub(super) fn frameworks() -> ArgValueCandidates {
-    live(|view| {
-        let registered = view.frameworks.into_iter().filter(|it| it.condition != FrameworkCondition::Removed);
-        registered.flat_map(|framework| [framework.name, framework.short_id]).collect()
-    })
+pub(super) fn tasks() -> ArgValueCompleter {
+    live(Kind::Task)
 }
 
-/// Completes the names of all tasks, and the ids of those in the task table.
-pub(super) fn tasks() -> ArgValueCandidates {
-    live(|view| {
-        view.tasks
-            .into_iter()
-            .flat_map(|it| [Some(it.name), (!it.is_completed).then_some(it.id)])
-            .flatten()
-            .collect()
-    })
-}
-
-pub(super) fn roles() -> ArgValueCandidates {
-    live(|view| view.frameworks.into_iter().flat_map(|framework| framework.roles).collect())
+pub(super) fn roles() -> ArgValueCompleter {
+    live(Kind::Role)
 }
 
 pub(super) fn contexts() -> ArgValueCandidates {

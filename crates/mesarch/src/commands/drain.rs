@@ -4,21 +4,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use mesarch_client::operator::Operator;
 use mesarch_client::v1::AgentId;
 use mesarch_client::v1::master::{Call, call, call::Type};
+use mesarch_proto::cluster::{Agent, ErrorCode, Kind, ListRequest, NameRequest, Objects, agent::State};
 use mesarch_proto::security::ListAuditRequest;
-use mesarch_state::outcome::OperatorError;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
 use crate::commands::admin_request::{Target, ask_security, call_operator, empty_call};
-use crate::commands::cluster_view::{
-    Agent, AgentCondition, ClusterView, Task, fetch::next_poll, without_cluster,
-};
 use crate::commands::confirmation::Confirmation;
 use crate::commands::format::{count, first_few, printable};
+use crate::commands::model::{self, agent_label, first, named, newer_than, not_older_than, without_cluster};
+use crate::commands::status::sentence;
 use crate::commands::{command_logs, command_runtime, completion, eprint, print};
 use crate::duration::Span;
-use crate::exit_status::Usage;
+use crate::exit_status::{code, usage};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -87,17 +87,31 @@ fn with_agent(
 ) -> Result<ExitCode> {
     command_logs(log)?;
     command_runtime()?.block_on(async {
-        let view = ClusterView::fetch(&selection.target).await?;
-        let agent = match (view.agent(&selection.agent), removal) {
+        let operator = selection.target.operator()?;
+        if removal.is_some() {
+            // The host name of a reinstalled machine means its new agent, but the old one is the usual object of a removal.
+            let all = operator.resolve(&named(Kind::Agent, &selection.agent, None)).await?.agents;
+            if all.len() > 1 {
+                let ids =
+                    first_few(all.iter().map(|agent| format!("{} ({})", agent.short_id, agent.state())));
+                return Err(usage(format!(
+                    "{:?} matches {} agents; use one of their ids: {ids}",
+                    selection.agent,
+                    all.len()
+                )));
+            }
+        }
+        let agent = &match (model::agent(&operator, &selection.agent).await, removal) {
             (Err(error), Some(removal))
-                if !error.is::<Usage>() && is_in_audit_trail(selection, removal).await =>
+                if code(&error) == Some(ErrorCode::NotFound)
+                    && is_in_audit_trail(selection, removal).await =>
             {
                 return print(&format!("{} is gone\n", printable(&selection.agent)));
             }
             (found, _) => found?,
         };
         let result = action(&selection.target, agent, AgentId { value: agent.id.clone() }).await?;
-        print(&format!("{} {result}\n", agent.label()))
+        print(&format!("{} {result}\n", agent_label(agent)))
     })?;
     Ok(ExitCode::SUCCESS)
 }
@@ -123,18 +137,19 @@ pub(crate) fn deactivate(arguments: &AgentArguments, log: Option<&str>) -> Resul
         target.announce_change()?;
         let deactivate_agent = Some(call::DeactivateAgent { agent_id });
         call_operator(target, Call { deactivate_agent, ..empty_call(Type::DeactivateAgent) }).await?;
-        Ok(format!("is deactivated, and keeps {}", count(agent.tasks, "task")))
+        Ok(format!("is deactivated, and keeps {}", count(agent.tasks as usize, "task")))
     })
 }
 
 pub(crate) fn reactivate(arguments: &AgentArguments, log: Option<&str>) -> Result<ExitCode> {
     with_agent(arguments, None, log, async |target, _, agent_id| {
         target.announce_change()?;
-        // Mesos' API treats a repetition as an error.
-        let repetition = OperatorError::NotDeactivated(agent_id.value.as_str().into()).to_string();
         let reactivate_agent = Some(call::ReactivateAgent { agent_id });
         match call_operator(target, Call { reactivate_agent, ..empty_call(Type::ReactivateAgent) }).await {
-            Err(error) if error.to_string().contains(&repetition) => Ok("is not deactivated".to_owned()),
+            // Mesos' API treats a repetition as an error.
+            Err(error) if code(&error) == Some(ErrorCode::NotDeactivated) => {
+                Ok("is not deactivated".to_owned())
+            }
             reply => reply.map(|_| "is reactivated".to_owned()),
         }
     })
@@ -142,7 +157,7 @@ pub(crate) fn reactivate(arguments: &AgentArguments, log: Option<&str>) -> Resul
 
 pub(crate) fn gone(arguments: &GoneArguments, log: Option<&str>) -> Result<ExitCode> {
     with_agent(&arguments.selection, Some("mark_agent_gone"), log, async |target, agent, agent_id| {
-        let (label, condition, tasks) = (agent.label(), agent.condition.name(), agent.tasks);
+        let (label, condition, tasks) = (agent_label(agent), agent.state(), agent.tasks);
         let consequence = format!(
             "removes the {condition} agent {label} for good, with its persistent volumes and all tasks (you see {tasks})"
         );
@@ -161,15 +176,14 @@ pub(crate) fn drain(arguments: &DrainArguments, log: Option<&str>) -> Result<Exi
         async |target, agent, agent_id| {
             let has_options = arguments.mark_gone || arguments.max_grace_period.is_some();
             // A repeated command only waits.
-            if has_options || !matches!(agent.condition, AgentCondition::Draining | AgentCondition::Drained) {
-                let when = if agent.condition == AgentCondition::Unreachable {
-                    " as soon as it returns"
-                } else {
-                    ""
-                };
+            if has_options || !agent.has_drain {
+                let when = if !agent.is_connected { " as soon as it returns" } else { "" };
                 let then = if arguments.mark_gone { ", and then removes the agent for good" } else { "" };
-                let consequence =
-                    format!("kills all tasks on {} (you see {}){when}{then}", agent.label(), agent.tasks);
+                let consequence = format!(
+                    "kills all tasks on {} (you see {}){when}{then}",
+                    agent_label(agent),
+                    agent.tasks
+                );
                 arguments.confirmation.ask(target, &consequence)?;
                 let max_grace_period =
                     arguments.max_grace_period.map(|span| span.0.try_into()).transpose()?;
@@ -181,7 +195,7 @@ pub(crate) fn drain(arguments: &DrainArguments, log: Option<&str>) -> Result<Exi
                 call_operator(target, Call { drain_agent, ..empty_call(Type::DrainAgent) }).await?;
             }
             match (arguments.wait, arguments.timeout) {
-                (false, _) if agent.condition == AgentCondition::Drained => Ok("is drained".to_owned()),
+                (false, _) if agent.state() == State::Drained => Ok("is drained".to_owned()),
                 (false, _) => {
                     Ok(format!("is draining; `mesarch drain {} --wait` waits for the end", agent.short_id))
                 }
@@ -190,7 +204,7 @@ pub(crate) fn drain(arguments: &DrainArguments, log: Option<&str>) -> Result<Exi
                     match tokio::time::timeout(limit.0, wait_until_drained(target, agent)).await {
                         Ok(result) => result,
                         Err(_) => {
-                            bail!("{} is not drained after {limit}; the drain continues", agent.label())
+                            bail!("{} is not drained after {limit}; the drain continues", agent_label(agent))
                         }
                     }
                 }
@@ -207,43 +221,57 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
             reported = text;
         }
     };
+    let (operator, mut freshness) = (target.operator()?, None);
     loop {
-        let began = Instant::now();
-        let view = match ClusterView::fetch(target).await {
-            Ok(view) => view,
-            Err(error) => {
-                report(format!("{error:#}; trying again"));
-                sleep(PAUSE).await;
-                continue;
+        let found =
+            match operator.find(&NameRequest { freshness, ..named(Kind::Agent, &agent.id, None) }).await {
+                Ok(found) => found,
+                Err(error) if error.code() == Some(ErrorCode::NotFound) => return Ok("is gone".to_owned()),
+                Err(error) => {
+                    report(format!("{error}; trying again"));
+                    sleep(PAUSE).await;
+                    continue;
+                }
+            };
+        let now = first(found.agents.clone())?;
+        match now.state() {
+            State::Drained => return Ok("is drained".to_owned()),
+            _ if !now.has_drain => {
+                bail!("the drain of {} is over: somebody has reactivated the agent", agent_label(agent))
             }
-        };
-        match view.agents.iter().find(|it| it.id == agent.id).map(|it| it.condition) {
-            None => return Ok("is gone".to_owned()),
-            Some(AgentCondition::Drained) => return Ok("is drained".to_owned()),
-            Some(AgentCondition::Draining) => report(progress(&view, agent)),
-            Some(AgentCondition::Unreachable) => {
-                bail!(
-                    "{} is unreachable; the drain continues if it returns, and `mesarch gone` gives it up",
-                    agent.label()
-                )
+            State::Draining | State::Disconnected => {
+                progress(&operator, &found, agent).await.into_iter().for_each(&mut report)
             }
-            Some(_) => bail!("the drain of {} is over: somebody has reactivated the agent", agent.label()),
+            state => bail!(
+                "{} is {state}; the drain continues if it returns, and `mesarch gone` gives it up",
+                agent_label(agent)
+            ),
         }
-        sleep_until(next_poll(PAUSE, began)).await;
+        freshness = newer_than(found.source.as_ref());
+        sleep(PAUSE).await;
     }
 }
 
-fn progress(view: &ClusterView, agent: &Agent) -> String {
-    let remaining = view.tasks.iter().filter(|task| task.slave_id == agent.id && !task.is_completed);
-    let (ended, live): (Vec<&Task>, Vec<&Task>) = remaining.partition(|task| task.has_ended());
-    if !live.is_empty() {
-        let names = first_few(live.iter().map(|task| &task.name));
-        return format!("waiting for {} to end: {names}", count(live.len(), "task"));
+/// Says what a drain waits for. `found` has the agent.
+async fn progress(operator: &Operator, found: &Objects, agent: &Agent) -> Option<String> {
+    if let Some(problem) = found.problems.first() {
+        return Some(format!("{} {}.", sentence(problem), problem.remedy));
     }
-    if ended.is_empty() {
-        return "waiting for the agent, or for tasks that you may not see".to_owned();
-    }
-    let owners = view.frameworks.iter().filter(|it| ended.iter().any(|task| task.framework_id == it.id));
-    let owners = first_few(owners.map(|it| format!("{}, {}", it.label(), it.condition.name())));
-    format!("waiting for frameworks to acknowledge the end of {}: {owners}", count(ended.len(), "task"))
+    let (freshness, agent) = (not_older_than(found.source.as_ref()), Some(agent.id.clone()));
+    let live = operator
+        .list(&ListRequest { freshness, kind: Kind::Task.into(), agent, ..ListRequest::default() })
+        .await
+        .ok()?
+        .tasks;
+    Some(match live.len() {
+        0 => {
+            "waiting for frameworks to acknowledge the ends of their tasks, or for tasks that you may not see"
+                .to_owned()
+        }
+        tasks => format!(
+            "waiting for {} to end: {}",
+            count(tasks, "task"),
+            first_few(live.iter().map(|task| &task.name))
+        ),
+    })
 }

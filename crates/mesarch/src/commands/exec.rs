@@ -10,9 +10,10 @@ use anyhow::{Context, Result, anyhow, bail};
 use mesarch_client::{
     OperatorError,
     exec::{Input, Output, Session},
-    v1::{CommandInfo, ContainerId, Environment, TaskState, environment::Variable, tty_info::WindowSize},
+    v1::{CommandInfo, ContainerId, Environment, environment::Variable, tty_info::WindowSize},
 };
 use mesarch_containers::CommandExit;
+use mesarch_proto::cluster::{Task, task::State};
 use rustix::process::Signal;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::{
@@ -21,10 +22,7 @@ use tokio::{
 };
 
 use crate::commands::{
-    StopSignals,
-    admin_request::Target,
-    cluster_view::{ClusterView, Task, state_name},
-    command_logs, command_runtime, completion, eprint,
+    StopSignals, admin_request::Target, command_logs, command_runtime, completion, eprint, model,
 };
 use crate::exit_status::status_of_signal;
 
@@ -82,9 +80,10 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
 }
 
 async fn execute(arguments: &Arguments) -> Result<ExitCode> {
-    let (access, view) = (arguments.target.masters()?.access, ClusterView::fetch(&arguments.target).await?);
-    let task = view.task(&arguments.task, arguments.framework.as_deref())?;
-    let (container, agent) = (container(task)?, view.agent_address(task)?);
+    let operator = arguments.target.viewer()?;
+    let task = &model::task(&operator, &arguments.task, arguments.framework.as_deref()).await?;
+    let (access, container, agent) =
+        (operator.access().clone(), container(task)?, model::agent_address(task)?);
     let has_terminal =
         !arguments.no_tty && !arguments.no_stdin && io::stdin().is_terminal() && io::stdout().is_terminal();
     let size = has_terminal.then(terminal_size).transpose()?;
@@ -150,10 +149,17 @@ fn write(mut output: impl Write, data: &[u8]) -> io::Result<()> {
 
 /// The container of a running task.
 fn container(task: &Task) -> Result<ContainerId> {
-    if task.state != TaskState::TaskRunning {
-        bail!("the task is not running, but {}; `mesarch logs` prints its output", state_name(task.state));
+    if task.state() != State::Running {
+        bail!("the task is not running, but {}; `mesarch logs` prints its output", task.state());
     }
-    task.container.clone().context("the masters do not know the container of the task yet; try again")
+    let executor = ContainerId { value: task.container_id.clone(), parent: None };
+    match &*task.nested_container_id {
+        _ if executor.value.is_empty() => {
+            bail!("the masters do not know the container of the task yet; try again")
+        }
+        "" => Ok(executor),
+        nested => Ok(ContainerId { value: nested.to_owned(), parent: Some(Box::new(executor)) }),
+    }
 }
 
 fn command(arguments: &Arguments, has_terminal: bool) -> CommandInfo {

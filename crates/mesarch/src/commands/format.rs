@@ -1,5 +1,7 @@
 //! Formats times, amounts and untrusted texts for people.
 
+use std::collections::BTreeMap;
+
 use chrono::{DateTime, SecondsFormat, Utc};
 
 /// The current time in seconds since 1970, as Mesos represents times.
@@ -47,6 +49,20 @@ pub(super) fn amount(resource: &str, amount: f64) -> String {
     let units = [("T", 1_048_576.0), ("G", 1024.0)];
     let (unit, size) = units.into_iter().find(|(_, size)| amount >= *size).unwrap_or(("M", 1.0));
     format!("{}{unit}", (amount / size * 10.0).round() / 10.0)
+}
+
+/// Amounts of scalar resources by name.
+pub(super) type Amounts = BTreeMap<String, f64>;
+
+/// Formats one of several amounts. A missing one is zero.
+pub(super) fn amount_of(amounts: &Amounts, resource: &str) -> String {
+    amount(resource, amounts.get(resource).copied().unwrap_or_default())
+}
+
+/// Formats all amounts above zero, such as `cpus 2, mem 4G`.
+pub(super) fn all_amounts(amounts: &Amounts) -> String {
+    let present = amounts.iter().filter(|(_, number)| **number > 0.0);
+    present.map(|(name, number)| format!("{name} {}", amount(name, *number))).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats a number with its noun, such as `1 task` or `2 tasks`.

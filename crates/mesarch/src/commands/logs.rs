@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use futures::future::try_join_all;
-use mesarch_client::builders::is_terminal;
-use mesarch_client::v1::TaskState;
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{ErrorCode, Kind, NameRequest, Task, task::State};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
 use crate::commands::admin_request::Target;
-use crate::commands::cluster_view::{ClusterView, Task, fetch::next_poll, state_name};
+use crate::commands::model::{self, has_ended, named, newer_than};
 use crate::commands::task_output::{Copier, Sandbox, Start, Stream, is_broken_pipe};
 use crate::commands::{command_logs, command_runtime, completion, eprint, is_stdout_closed};
 use crate::duration::PastTime;
@@ -69,13 +69,12 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
 }
 
 async fn copy(arguments: &Arguments) -> Result<()> {
-    let target = &arguments.target;
-    let view = ClusterView::fetch(target).await?;
-    let task = view.task(&arguments.task, arguments.framework.as_deref())?;
-    if task.id != arguments.task && task.has_ended() {
-        eprint(&format!("task {} on {}: {}", task.short_id, task.host(), state_name(task.state)));
+    let operator = arguments.target.viewer()?;
+    let task = &model::task(&operator, &arguments.task, arguments.framework.as_deref()).await?;
+    if task.id != arguments.task && has_ended(task) {
+        eprint(&format!("task {} on {}: {}", task.short_id, task.host, task.state()));
     }
-    let sandbox = Sandbox::of_task(&target.masters()?.access, &view, task)?;
+    let sandbox = Sandbox::of_task(operator.access(), task)?;
     let streams: &[_] = match (arguments.stdout, arguments.stderr) {
         (true, _) => &[(Stream::Stdout, Stream::Stdout)],
         (_, true) => &[(Stream::Stderr, Stream::Stdout)],
@@ -86,7 +85,7 @@ async fn copy(arguments: &Arguments) -> Result<()> {
         let mut copier = Copier::new(&sandbox, *from, *to, None);
         match copier.seek(start).await? {
             Some(end) => copier.copy_until(end).await?,
-            None if task.has_ended() => bail!(
+            None if has_ended(task) => bail!(
                 "the agent has no output of the task; the task never started, or its sandbox was deleted. \
                  `mesarch describe task {}` shows its history",
                 task.short_id
@@ -95,25 +94,25 @@ async fn copy(arguments: &Arguments) -> Result<()> {
         }
         copiers.push(copier);
     }
-    if arguments.follow && !task.has_ended() {
-        follow(target, task, copiers).await?;
+    if arguments.follow && !has_ended(task) {
+        follow(&arguments.target.operator()?, task, copiers).await?;
     }
     Ok(())
 }
 
 fn start(arguments: &Arguments, task: &Task) -> Result<Start> {
-    if arguments.since.is_some() && !task.executor_id.is_empty() && !task.is_nested() {
+    if arguments.since.is_some() && !task.executor_id.is_empty() && task.nested_container_id.is_empty() {
         return Err(usage("--since: the task has a custom executor, whose output has no times; use --tail"));
     }
-    let started = task.statuses.iter().find(|status| status.state != TaskState::TaskStarting);
+    let started = task.statuses.iter().find(|status| status.state() != State::Starting);
     Ok(Start {
         tail: arguments.tail,
         since: arguments.since.map(|time| time.0 as u64),
-        task_started: started.map_or(u64::MAX, |status| status.timestamp as u64),
+        task_started: started.map_or(u64::MAX, |status| status.time as u64),
     })
 }
 
-async fn follow(target: &Target, task: &Task, copiers: Vec<Copier>) -> Result<()> {
+async fn follow(operator: &Operator, task: &Task, copiers: Vec<Copier>) -> Result<()> {
     let (end, has_ended) = watch::channel(false);
     let copied = try_join_all(copiers.into_iter().map(|copier| copier.follow(has_ended.clone())));
     let reader_left = async {
@@ -122,7 +121,7 @@ async fn follow(target: &Target, task: &Task, copiers: Vec<Copier>) -> Result<()
         }
     };
     let ended = async {
-        wait_for_end(target, task).await;
+        wait_for_end(operator, task).await;
         end.send_replace(true);
         std::future::pending().await
     };
@@ -134,26 +133,19 @@ async fn follow(target: &Target, task: &Task, copiers: Vec<Copier>) -> Result<()
 }
 
 /// Waits until the masters report the end of the task, or no longer know it. While they do not answer, the task may run.
-async fn wait_for_end(target: &Target, task: &Task) {
-    let query = form_urlencoded::Serializer::new(String::new())
-        .extend_pairs([("framework_id", &task.framework_id), ("task_id", &task.id)])
-        .finish();
-    let is_live = |listed: &serde_json::Value| {
-        let mut statuses = listed["statuses"].as_array().into_iter().flatten();
-        let container =
-            statuses.find_map(|status| status["container_status"]["container_id"]["value"].as_str());
-        // The framework may have used the id again.
-        let is_same = task.container.as_ref().zip(container).is_none_or(|(own, listed)| own.value == listed);
-        is_same && !listed["state"].as_str().and_then(TaskState::from_str_name).is_some_and(is_terminal)
-    };
+async fn wait_for_end(operator: &Operator, task: &Task) {
+    let mut freshness = None;
     loop {
-        let began = Instant::now();
-        if let Ok(masters) = target.masters()
-            && let Ok(response) = masters.operator().get_json(&format!("/tasks?{query}")).await
-            && response["tasks"].as_array().is_some_and(|tasks| !tasks.iter().any(is_live))
+        match operator
+            .resolve(&NameRequest { freshness, ..named(Kind::Task, &task.id, Some(&task.framework_id)) })
+            .await
         {
-            return;
+            Ok(found) if found.tasks.iter().any(|now| now.launch == task.launch && !has_ended(now)) => {
+                freshness = newer_than(found.source.as_ref());
+            }
+            Err(error) if error.code() != Some(ErrorCode::NotFound) => {}
+            _ => return,
         }
-        sleep_until(next_poll(END_POLL, began)).await;
+        sleep(END_POLL).await;
     }
 }

@@ -6,10 +6,10 @@ use anyhow::{Result, bail};
 use mesarch_client::v1::maintenance::{Schedule, Window};
 use mesarch_client::v1::master::{Call, call, call::Type};
 use mesarch_client::v1::{DurationInfo, MachineId, TimeInfo, Unavailability};
+use mesarch_proto::cluster::{Agent, Kind, ListRequest};
 use serde_json::json;
 
 use crate::commands::admin_request::{Output, Target, call_operator, empty_call, listing};
-use crate::commands::cluster_view::ClusterView;
 use crate::commands::confirmation::Confirmation;
 use crate::commands::format::{count, first_few, utc_seconds};
 use crate::commands::{command_logs, command_runtime, completion, eprint, print};
@@ -43,7 +43,7 @@ pub(crate) struct Arguments {
 #[derive(clap::Args)]
 struct Hosts {
     /// Host names, as `mesarch get agents` shows them
-    #[arg(required = true, value_name = "HOST", add = completion::hosts())]
+    #[arg(required = true, value_name = "HOST", add = completion::agents())]
     hosts: Vec<String>,
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
 async fn execute(target: &Target, action: &Action) -> Result<String> {
     // This can take seconds. A change by another operator is lost if it falls between the read and the write below.
     if let Action::Schedule { hosts, .. } = action {
-        check_hosts(&ClusterView::fetch(target).await?, hosts)?;
+        check_hosts(&all_agents(target).await?, hosts)?;
     }
     let response = call_operator(target, empty_call(Type::GetMaintenanceSchedule)).await?;
     let mut schedule = response.get_maintenance_schedule.unwrap_or_default().schedule;
@@ -117,7 +117,7 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             if machines.is_empty() {
                 return Ok(format!("{}: already down\n", first_few(&hosts.hosts)));
             }
-            let (agents, tasks) = load(&ClusterView::fetch(target).await?, &machines);
+            let (agents, tasks) = load(&all_agents(target).await?, &machines);
             confirmation.ask(
                 target,
                 &format!("removes {} and ends all tasks there (you see {tasks})", count(agents, "agent")),
@@ -192,11 +192,21 @@ fn remove(schedule: &mut Schedule, machines: &[MachineId]) {
     schedule.windows.retain(|window| !window.machine_ids.is_empty());
 }
 
+async fn all_agents(target: &Target) -> Result<Vec<Agent>> {
+    Ok(target
+        .operator()?
+        .list_all(&ListRequest { kind: Kind::Agent.into(), ..ListRequest::default() })
+        .await?
+        .agents)
+}
+
 /// Rejects ids of agents. An unknown host is only reported, because its agent may be stopped.
-fn check_hosts(view: &ClusterView, hosts: &Hosts) -> Result<()> {
+fn check_hosts(all: &[Agent], hosts: &Hosts) -> Result<()> {
     for host in &hosts.hosts {
-        if !view.agents.iter().any(|agent| agent.hostname.eq_ignore_ascii_case(host)) {
-            if let Ok(agent) = view.agent(host) {
+        if !all.iter().any(|agent| agent.hostname.eq_ignore_ascii_case(host)) {
+            if let Some(agent) =
+                all.iter().find(|agent| [&agent.id, &agent.short_id, &agent.address].contains(&host))
+            {
                 return Err(usage(format!(
                     "maintenance is for whole machines; the host name of {host} is {}",
                     agent.hostname
@@ -209,22 +219,22 @@ fn check_hosts(view: &ClusterView, hosts: &Hosts) -> Result<()> {
 }
 
 /// Counts the agents on machines, and their live tasks.
-fn load(view: &ClusterView, machines: &[MachineId]) -> (usize, usize) {
+fn load(all: &[Agent], machines: &[MachineId]) -> (usize, usize) {
     let is_named =
         |host: &str| machines.iter().any(|it| it.hostname().eq_ignore_ascii_case(host) || it.ip() == host);
-    let agents = view.agents.iter().filter(|agent| is_named(&agent.hostname));
-    agents.fold((0, 0), |(agents, tasks), agent| (agents + 1, tasks + agent.tasks))
+    let agents = all.iter().filter(|agent| is_named(&agent.hostname));
+    agents.fold((0, 0), |(agents, tasks), agent| (agents + 1, tasks + agent.tasks as usize))
 }
 
 async fn list(target: &Target, schedule: &Schedule, output: Output) -> Result<String> {
     let down = down_machines(target).await?;
-    let view = ClusterView::fetch(target).await?;
+    let all = all_agents(target).await?;
     let machines =
         schedule.windows.iter().flat_map(|it| it.machine_ids.iter().map(|id| (id, &it.unavailability)));
     let rows = machines.map(|(machine, window)| {
         let start = window.start.nanoseconds as f64 / 1e9;
         let end = window.duration.map(|duration| utc_seconds(start + duration.nanoseconds as f64 / 1e9));
-        let (agents, tasks) = load(&view, std::slice::from_ref(machine));
+        let (agents, tasks) = load(&all, std::slice::from_ref(machine));
         json!({
             "host": if machine.hostname().is_empty() { machine.ip() } else { machine.hostname() },
             "state": if down.contains(machine) { "down" } else { "scheduled" },

@@ -4,10 +4,11 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use mesarch_proto::admin::{FrameworkPriority, GetPrioritiesRequest, RolePriority, SetPrioritiesRequest};
+use mesarch_proto::cluster::Kind;
 use serde_json::json;
 
 use crate::commands::admin_request::{Output, Target, ask, assignment, change, table};
-use crate::commands::cluster_view::fetch::framework_id;
+use crate::commands::model::full_id;
 use crate::commands::{command_logs, command_runtime, print};
 use crate::exit_status::usage;
 
@@ -77,7 +78,7 @@ async fn set(target: &Target, roles: &[String], frameworks: &[String]) -> Result
         frameworks: frameworks.iter().map(framework).collect::<Result<_>>()?,
     };
     for priority in &mut request.frameworks {
-        priority.framework = framework_id(target, &priority.framework).await?;
+        priority.framework = full_id(&target.operator()?, Kind::Framework, &priority.framework).await?;
     }
     change(target, async |mut client| client.set_priorities(request.clone()).await).await?;
     let all: Vec<&str> = roles.iter().chain(frameworks).map(String::as_str).collect();

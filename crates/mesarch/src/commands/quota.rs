@@ -6,9 +6,7 @@ use anyhow::{Result, anyhow};
 use mesarch_proto::admin::{GetQuotaRequest, RoleQuota, SetQuotaRequest};
 use serde_json::json;
 
-use crate::commands::admin_request::{
-    self, Output, Refused, Target, amounts, ask, change, rescinded, show, table,
-};
+use crate::commands::admin_request::{self, Output, Target, amounts, ask, change, rescinded, show, table};
 use crate::commands::{command_logs, command_runtime, print};
 use crate::exit_status::usage;
 
@@ -99,7 +97,7 @@ async fn set(target: &Target, quota: RoleQuota, force: bool) -> Result<u32> {
     let reply = change(target, async |mut client| client.set_quota(request.clone()).await).await;
     // `--force` overrides a conflict with the current state of the cluster, but not invalid input.
     let refused = |error: &anyhow::Error| {
-        error.downcast_ref::<Refused>().is_some_and(|refused| refused.0.starts_with("quota of "))
+        crate::exit_status::code(&error) == Some(mesarch_proto::cluster::ErrorCode::QuotaConflict)
     };
     match reply {
         Err(error) if !force && refused(&error) => Err(anyhow!("{error} (use --force to set it anyway)")),

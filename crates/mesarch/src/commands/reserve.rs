@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use anyhow::Result;
 use mesarch_mesos_api::convert::{ResourceForm, resources_to_v1};
 use mesarch_proto::admin::ConvertRequest;
+use mesarch_proto::cluster::Kind;
 use mesarch_types::{ReservationKind, Resource, Role, parse_resources};
 use tonic::metadata::AsciiMetadataValue;
 
-use crate::commands::admin_request::{Refused, Target, change, rescinded};
-use crate::commands::cluster_view::fetch::agent_id;
+use crate::commands::admin_request::{Target, change, rescinded};
+use crate::commands::model::full_id;
 use crate::commands::{command_logs, command_runtime, completion, print};
 use crate::exit_status::{Usage, usage};
 
@@ -79,7 +80,7 @@ pub(crate) fn run(arguments: &Arguments, direction: Direction, log: Option<&str>
     let header = AsciiMetadataValue::try_from(header)?;
     let call = async {
         let message = ConvertRequest {
-            agent: agent_id(&arguments.target, &arguments.agent).await?,
+            agent: full_id(&arguments.target.operator()?, Kind::Agent, &arguments.agent).await?,
             resources: resources_to_v1(&resources, ResourceForm::New),
             once: true,
         };
@@ -92,7 +93,9 @@ pub(crate) fn run(arguments: &Arguments, direction: Direction, log: Option<&str>
             }
         });
         reply.await.map_err(|error| {
-            if error.is::<Refused>() || error.is::<Usage>() {
+            if error.downcast_ref().is_some_and(mesarch_client::OperatorError::is_rejection)
+                || error.is::<Usage>()
+            {
                 return error;
             }
             error.context(format!("to repeat this command safely, add --request-id={id}"))

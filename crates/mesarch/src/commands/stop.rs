@@ -1,22 +1,22 @@
-//! `mesarch stop`: kills tasks of `mesarch run`.
+//! `mesarch stop`: kills tasks.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use futures::future::try_join_all;
-use mesarch_client::CallError;
-use mesarch_client::v1::{AgentId, TaskId, TaskState};
-use tokio::time::{Instant, sleep, sleep_until};
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{
+    Framework, KillTasksRequest, Kind, ListRequest, Task, TaskLaunch, framework, task,
+};
+use tokio::time::{Instant, sleep};
 
 use crate::commands::admin_request::Target;
-use crate::commands::cluster_view::{
-    ClusterView, Framework, FrameworkCondition, Task, fetch::next_poll, state_name,
-};
-use crate::commands::format::{first_few, printable};
+use crate::commands::confirmation::Confirmation;
+use crate::commands::format::{count, first_few, printable};
+use crate::commands::model::{self, framework_label, has_ended, named, newer_than};
 use crate::commands::run::framework_name;
-use crate::commands::{command_logs, command_runtime, completion, detached, eprint, print};
+use crate::commands::{command_logs, command_runtime, completion, eprint, print};
 use crate::duration::Span;
 use crate::exit_status::usage;
 
@@ -26,19 +26,20 @@ Examples:
   mesarch stop run-3f9a1c2e.0 run-3f9a1c2e.1
   mesarch stop --grace-period 30s web    wait longer between SIGTERM and SIGKILL
 
-The command waits until the tasks have ended. It stops only tasks of `mesarch run`, because other frameworks would start
-theirs again: stop those with their own tools, or remove the framework with `mesarch teardown`.";
+The command waits until the tasks have ended. You can stop the tasks of your own frameworks, and of those that you may tear
+down. It asks first, unless the tasks are of your own `mesarch run`. Most other frameworks start a stopped task again.
+`mesarch describe task` shows who has stopped a task.";
 
 /// Time to wait for the end of the next task, in addition to the grace period.
 const END_WITHIN: Duration = Duration::from_secs(60);
 /// Time after which the command says what it waits for.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
-/// Minimum pause between two polls of the tasks, and between two attempts to kill.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Time for attempts to kill without progress. Other commands may take over the framework meanwhile.
-const KILL_WITHIN: Duration = Duration::from_secs(30);
+/// Minimum pause between two polls of the tasks.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of tasks in one request.
+const KILLS_MAX: usize = 1000;
 
-/// Stops tasks that `mesarch run` has started
+/// Stops tasks, and waits until they have ended
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
@@ -48,6 +49,11 @@ pub(crate) struct Arguments {
     /// Time between SIGTERM and SIGKILL [default: that of the agent]
     #[arg(long, value_name = "TIME")]
     grace_period: Option<Span>,
+    /// Framework of the tasks, if several have a task with this name
+    #[arg(long, value_name = "FRAMEWORK", add = completion::frameworks())]
+    framework: Option<String>,
+    #[command(flatten)]
+    confirmation: Confirmation,
     #[command(flatten)]
     target: Target,
 }
@@ -59,78 +65,69 @@ pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> 
 }
 
 async fn stop(arguments: &Arguments) -> Result<()> {
-    let (target, grace) = (&arguments.target, arguments.grace_period.map(|span| span.0));
-    let view = ClusterView::fetch(target).await?;
-    // All names are checked before the first task is killed.
-    let mut runs = BTreeMap::<&str, Vec<&Task>>::new();
-    let mut waiting = BTreeMap::<&str, &Framework>::new();
+    let (target, operator) = (&arguments.target, &arguments.target.operator()?);
+    // All names are checked before the first task is killed. The tasks are sorted by framework and id.
+    let (mut tasks, mut waiting) = (BTreeMap::<String, BTreeMap<String, Task>>::new(), BTreeMap::new());
     for name in &arguments.tasks {
-        if let Some(run) = waiting_run(target, &view, name)? {
-            waiting.insert(&run.id, run);
+        let found = operator.resolve(&named(Kind::Task, name, arguments.framework.as_deref())).await?.tasks;
+        if arguments.framework.is_none()
+            && let Some(run) = waiting_run(operator, name, &found).await?
+        {
+            waiting.insert(run.id.clone(), run);
             continue;
         }
-        for task in select(target, &view, name)? {
-            let tasks = runs.entry(&task.framework_id).or_default();
-            if !tasks.iter().any(|known| known.id == task.id) {
-                tasks.push(task);
-            }
+        for task in select(operator, name, arguments.framework.as_deref(), found).await? {
+            tasks.entry(task.framework_id.clone()).or_default().insert(task.id.clone(), task);
         }
     }
-    target.announce_change()?;
-    for task in runs.values().flatten().filter(|task| task.has_ended()) {
-        eprint(&format!("{} had already ended", task.id));
-    }
-    for run in waiting.into_values() {
-        detached::remove(target, run).await.context("cannot remove the run")?;
-        print(&format!("{} removed\n", printable(&run.label())))?;
-    }
-    for (framework, tasks) in &runs {
-        let live: Vec<&Task> = tasks.iter().copied().filter(|task| !task.has_ended()).collect();
-        if !live.is_empty() {
-            kill(target, view.framework(framework)?, &live, grace).await?;
+    let mut foreign = Vec::new();
+    for (id, tasks) in &tasks {
+        let (framework, live) =
+            (model::framework(operator, id).await?, tasks.values().filter(|task| !has_ended(task)).count());
+        if live > 0 && !is_own_run(operator, &framework) {
+            foreign.push(format!("{} of the framework {}", count(live, "task"), framework_label(&framework)));
         }
     }
-    let mut tasks: Vec<&Task> = runs.values().flatten().copied().collect();
-    // A connected run launches tasks until the first kill has interrupted it.
-    let is_connected =
-        |id: &&str| view.framework(id).is_ok_and(|it| it.condition == FrameworkCondition::Active);
-    let later;
-    if runs.keys().any(is_connected) {
-        later =
-            ClusterView::fetch(target).await.context("the kills are stored, but their result is unknown")?;
-        for (framework, known) in &runs {
-            let is_new = |task: &&Task| {
-                let is_named = task.framework_id == *framework && arguments.tasks.contains(&task.name);
-                is_named && !task.has_ended() && known.iter().all(|it| it.id != task.id)
-            };
-            let new: Vec<&Task> = later.tasks.iter().filter(is_new).collect();
-            if !new.is_empty() {
-                kill(target, view.framework(framework)?, &new, grace).await?;
-            }
-            tasks.extend(new);
-        }
+    if foreign.is_empty() {
+        target.announce_change()?;
+    } else {
+        arguments.confirmation.ask(target, &format!("kills {}", foreign.join(", and ")))?;
     }
-    wait_for_ends(target, tasks, END_WITHIN + grace.unwrap_or_default()).await
+    for run in waiting.values() {
+        operator.remove_framework(&run.id).await.context("cannot remove the run")?;
+        print(&format!("{} removed\n", printable(&framework_label(run))))?;
+    }
+    let tasks: Vec<Vec<Task>> = tasks.into_values().map(|tasks| tasks.into_values().collect()).collect();
+    for of_framework in &tasks {
+        kill(operator, of_framework, arguments.grace_period).await?;
+    }
+    for of_framework in tasks {
+        wait_for_ends(operator, arguments, of_framework).await?;
+    }
+    Ok(())
 }
 
-/// Returns the unfinished run with this name that has no live task. Such a run waits for offers or for the reader of its output,
-/// or the caller may not see its tasks.
-fn waiting_run<'a>(target: &Target, view: &'a ClusterView, name: &str) -> Result<Option<&'a Framework>> {
-    let is_own = |it: &Framework| it.is_run() && detached::other_owner(target, it).is_none();
-    let is_live = |task: &&Task| !task.has_ended() && view.framework(&task.framework_id).is_ok_and(is_own);
-    let has_live_tasks = view.tasks_named(name, None).is_ok_and(|tasks| tasks.iter().any(is_live));
+fn is_own_run(operator: &Operator, framework: &Framework) -> bool {
+    let caller = operator.access().credential().map(|credential| credential.user());
+    framework.is_run
+        && framework.principal.as_deref().zip(caller).is_none_or(|(owner, caller)| owner == caller)
+}
+
+/// Returns the caller's unfinished run with this name that has no live task. Such a run waits for offers or for the reader of
+/// its output, or the caller may not see its tasks. `tasks` are those that the name can mean.
+async fn waiting_run(operator: &Operator, name: &str, tasks: &[Task]) -> Result<Option<Framework>> {
     let name = framework_name(name);
-    let is_named = |it: &&Framework| {
-        let is_unfinished = match it.condition {
-            FrameworkCondition::Active => true,
-            FrameworkCondition::Detached => it.tasks > 0 || !has_live_tasks,
-            _ => false,
-        };
-        is_own(it) && is_unfinished && it.name == name
+    let mut runs = operator.resolve(&named(Kind::Framework, &name, None)).await?.frameworks;
+    runs.retain(|run| {
+        is_own_run(operator, run)
+            && matches!(run.state(), framework::State::Active | framework::State::Detached)
+    });
+    let is_live = |task: &Task| {
+        !has_ended(task)
+            && (task.framework_name != name || runs.iter().any(|run| run.id == task.framework_id))
     };
-    let runs: Vec<&Framework> = view.frameworks.iter().filter(is_named).collect();
-    match runs[..] {
-        [run] if !has_live_tasks => Ok(Some(run)),
+    match &runs[..] {
+        [_] if !tasks.iter().any(is_live) => Ok(runs.pop()),
         [_, _, ..] if runs.iter().any(|run| run.tasks == 0) => Err(usage(format!(
             "{} runs have this name; name the id of a task, or choose one for `mesarch teardown`: {}",
             runs.len(),
@@ -140,113 +137,100 @@ fn waiting_run<'a>(target: &Target, view: &'a ClusterView, name: &str) -> Result
     }
 }
 
-/// Returns the tasks that a name means: several only if they belong to one run.
-fn select<'a>(target: &Target, view: &'a ClusterView, name: &str) -> Result<Vec<&'a Task>> {
-    let mut tasks = view.tasks_named(name, None)?;
+/// Returns the tasks that a name means: several only if they belong to one framework.
+async fn select(
+    operator: &Operator,
+    name: &str,
+    framework: Option<&str>,
+    mut tasks: Vec<Task>,
+) -> Result<Vec<Task>> {
     // A prefix must not mean another task because the intended one has ended.
     if tasks.iter().all(|task| task.name == name || task.framework_id == tasks[0].framework_id) {
-        tasks.retain(|task| !task.has_ended());
+        tasks.retain(|task| !has_ended(task));
     }
     if tasks.is_empty() || tasks.iter().any(|task| task.framework_id != tasks[0].framework_id) {
-        tasks = vec![view.task(name, None)?];
-    }
-    let framework = view.framework(&tasks[0].framework_id)?;
-    if !framework.is_run() && !tasks[0].has_ended() {
-        let web = framework.info.webui_url.as_ref().map(|url| format!(" ({url})")).unwrap_or_default();
-        bail!(
-            "the task {} belongs to the framework {}; stop it there{web}, or remove the framework with all its tasks: \
-             `mesarch teardown {}`",
-            tasks[0].short_id,
-            framework.label(),
-            framework.short_id
-        );
-    }
-    if let Some(owner) = detached::other_owner(target, framework).filter(|_| !tasks[0].has_ended()) {
-        bail!(
-            "only {owner} can stop single tasks of this run; `mesarch teardown {}` ends all of them",
-            framework.short_id
-        );
+        return Ok(vec![model::task(operator, name, framework).await?]);
     }
     Ok(tasks)
 }
 
-async fn kill(
-    target: &Target,
-    framework: &Framework,
-    mut tasks: &[&Task],
-    grace: Option<Duration>,
-) -> Result<()> {
-    let mut deadline = Instant::now() + KILL_WITHIN;
-    loop {
-        let killed = async {
-            let scheduler = detached::resume(target, framework).await?;
-            let kill = async |task: &&Task| {
-                let (id, agent) =
-                    (TaskId { value: task.id.clone() }, AgentId { value: task.slave_id.clone() });
-                scheduler.calls().kill(&id, Some(&agent), grace).await
-            };
-            while !tasks.is_empty() {
-                let (now, rest) = tasks.split_at(tasks.len().min(detached::KILLS_AT_ONCE));
-                try_join_all(now.iter().map(kill)).await?;
-                (tasks, deadline) = (rest, Instant::now() + KILL_WITHIN);
-            }
-            anyhow::Ok(())
+/// Kills tasks of one framework.
+async fn kill(operator: &Operator, tasks: &[Task], grace_period: Option<Span>) -> Result<()> {
+    let (ended, live): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| has_ended(task));
+    ended.iter().for_each(|task| eprint(&format!("{} had already ended", task.id)));
+    for chunk in live.chunks(KILLS_MAX) {
+        let request = KillTasksRequest {
+            framework: chunk[0].framework_id.clone(),
+            tasks: chunk
+                .iter()
+                .map(|task| TaskLaunch { id: task.id.clone(), launch: task.launch.clone() })
+                .collect(),
+            grace_period_ms: grace_period.map(Span::as_ms),
         };
-        match killed.await {
-            Err(error) if is_replaced(&error) && Instant::now() < deadline => {
-                // Commands that replace each other must not try again at the same time.
-                sleep(PAUSE * (1 + uuid::Uuid::new_v4().as_fields().0 % 8)).await;
-            }
-            killed => return killed.context("cannot kill the task"),
-        }
+        operator.kill_tasks(&request).await.context("cannot kill the task")?;
     }
+    Ok(())
 }
 
-/// Returns true if another command may have subscribed for the framework.
-fn is_replaced(error: &anyhow::Error) -> bool {
-    error.is::<CallError>() || error.downcast_ref().is_some_and(detached::is_takeover)
-}
-
-async fn wait_for_ends(target: &Target, mut waiting: Vec<&Task>, within: Duration) -> Result<()> {
-    let (announce_at, mut deadline) = (Instant::now() + ANNOUNCE_AFTER, Instant::now() + within);
-    let mut is_announced = false;
+/// Waits for tasks of one framework, and prints how each has ended.
+async fn wait_for_ends(operator: &Operator, arguments: &Arguments, mut waiting: Vec<Task>) -> Result<()> {
+    let within = END_WITHIN + arguments.grace_period.map_or(Duration::ZERO, |span| span.0);
+    let (mut announce_at, mut deadline) = (Some(Instant::now() + ANNOUNCE_AFTER), Instant::now() + within);
+    let framework = model::framework(operator, &waiting[0].framework_id).await?;
+    let mut request = ListRequest {
+        kind: Kind::Task.into(),
+        all: true,
+        framework: Some(framework.id),
+        ..ListRequest::default()
+    };
+    if let [task] = &waiting[..]
+        && !framework.is_run
+    {
+        request.search.clone_from(&task.id);
+    }
     loop {
-        let began = Instant::now();
-        let view =
-            ClusterView::fetch(target).await.context("the kills are stored, but their result is unknown")?;
-        let next = next_poll(PAUSE, began);
-        let mut live = Vec::new();
-        for task in waiting.iter().copied() {
-            match view.tasks.iter().find(|it| (&it.id, &it.framework_id) == (&task.id, &task.framework_id)) {
-                Some(now) if now.state == TaskState::TaskUnreachable => {
+        let found =
+            operator.list_all(&request).await.context("the kills are stored, but their result is unknown")?;
+        let by_launch: BTreeMap<&str, &Task> = found.tasks.iter().map(|task| (&*task.launch, task)).collect();
+        // A connected run launches tasks until the first one is killed.
+        let is_new = |task: &&Task| {
+            framework.is_run
+                && arguments.tasks.contains(&task.name)
+                && !has_ended(task)
+                && waiting.iter().all(|known| known.launch != task.launch)
+        };
+        let mut live: Vec<Task> = found.tasks.iter().filter(is_new).cloned().collect();
+        kill(operator, &live, arguments.grace_period).await?;
+        for task in waiting {
+            match by_launch.get(&*task.launch) {
+                Some(now) if now.state() == task::State::Unreachable => {
                     bail!(
                         "the agent of {} is unreachable; stop the task again when the agent is back",
                         task.id
                     )
                 }
-                Some(now) if !now.has_ended() => live.push(task),
-                now => print(&format!(
-                    "{} {}\n",
-                    task.id,
-                    now.map_or("ended".to_owned(), |it| state_name(it.state))
-                ))?,
+                Some(now) if !has_ended(now) => live.push(task),
+                now => {
+                    print(&format!(
+                        "{} {}\n",
+                        printable(&task.id),
+                        now.map_or("ended", |now| now.state().into())
+                    ))?;
+                    deadline = Instant::now() + within;
+                }
             }
         }
         let names = first_few(live.iter().map(|task| &task.id));
         if live.is_empty() {
             return Ok(());
         }
-        if live.len() < waiting.len() {
-            deadline = Instant::now() + within;
-        }
         if Instant::now() >= deadline {
             bail!("the kill is stored, but {names} did not end within {}; check the agent", Span(within));
         }
-        if !is_announced && Instant::now() >= announce_at {
+        if announce_at.take_if(|at| Instant::now() >= *at).is_some() {
             eprint(&format!("waiting for {names} to end"));
-            is_announced = true;
         }
-        waiting = live;
-        sleep_until(next).await;
+        (waiting, request.freshness) = (live, newer_than(found.source.as_ref()));
+        sleep(PAUSE).await;
     }
 }

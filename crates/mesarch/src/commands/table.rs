@@ -54,9 +54,8 @@ impl Screen {
         let color = match name {
             "running" | "active" | "leader" | "follower" | "ok" => 32,
             "staging" | "starting" | "killing" | "draining" | "drained" | "deactivated" | "catching up"
-            | "disconnected" | "scheduled" | "warning" => 33,
-            "failed" | "error" | "lost" | "dropped" | "gone" | "unreachable" | "no leader" | "refused"
-            | "down" => 31,
+            | "disconnected" | "full" | "scheduled" | "warning" => 33,
+            "failed" | "error" | "lost" | "dropped" | "gone" | "unreachable" | "no leader" | "down" => 31,
             _ => return name.to_owned(),
         };
         if self.has_colors { format!("\x1b[{color}m{name}\x1b[0m") } else { name.to_owned() }

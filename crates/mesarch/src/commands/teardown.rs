@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use anyhow::Result;
 use mesarch_client::v1::FrameworkId;
 use mesarch_client::v1::master::{Call, call};
+use mesarch_proto::cluster::framework::State;
 
 use crate::commands::admin_request::{Target, call_operator, empty_call};
-use crate::commands::cluster_view::{ClusterView, FrameworkCondition};
 use crate::commands::confirmation::Confirmation;
 use crate::commands::format::printable;
+use crate::commands::model::{self, framework_label};
 use crate::commands::{command_logs, command_runtime, completion, print};
 
 const EXAMPLES: &str = "\
@@ -35,10 +36,10 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> {
     command_logs(log)?;
     let runtime = command_runtime()?;
-    let view = runtime.block_on(ClusterView::fetch(&arguments.target))?;
-    let framework = view.framework(&arguments.framework)?;
-    let label = printable(&framework.label());
-    if framework.condition == FrameworkCondition::Removed {
+    let framework =
+        runtime.block_on(model::framework(&arguments.target.operator()?, &arguments.framework))?;
+    let label = printable(&framework_label(&framework));
+    if framework.state() == State::Removed {
         print(&format!("the framework {label} is already removed\n"))?;
         return Ok(ExitCode::SUCCESS);
     }

@@ -4,10 +4,11 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::Result;
+use mesarch_proto::cluster::{Freshness, Source};
 use tokio::time::{Instant, sleep_until};
 
-use crate::commands::cluster_view::fetch::next_poll;
 use crate::commands::format::{now, printable, utc_seconds};
+use crate::commands::model::not_older_than;
 use crate::commands::{eprint, is_stdout_closed, print};
 
 /// Minimum time between two updates.
@@ -18,16 +19,19 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 /// Prints `page` until the user interrupts or the reader has left. Only an error of the first page ends the loop.
 ///
 /// A terminal shows the newest page. Other readers get each page that differs from the previous one.
-pub(super) async fn watch(page: impl AsyncFn() -> Result<String>) -> Result<()> {
+pub(super) async fn watch(
+    page: impl AsyncFn(Option<Freshness>) -> Result<(String, Option<Source>)>,
+) -> Result<()> {
     let is_terminal = std::io::stdout().is_terminal();
-    let mut shown: Option<String> = None;
+    let (mut shown, mut freshness): (Option<String>, _) = (None, None);
     while !is_stdout_closed() {
         let began = Instant::now();
-        match (page().await, &shown) {
+        match (page(freshness).await, &shown) {
             (Err(error), None) => return Err(error),
             (Err(error), Some(old)) if is_terminal => draw(old, &format!("no update: {error:#}"))?,
             (Err(error), Some(_)) => eprint(&format!("no update: {error:#}")),
-            (Ok(new), old) => {
+            (Ok((new, source)), old) => {
+                freshness = not_older_than(source.as_ref());
                 if is_terminal {
                     draw(&new, &format!("{}  Ctrl-C ends", utc_seconds(now())))?;
                 } else if old.as_ref() != Some(&new) {
@@ -39,6 +43,16 @@ pub(super) async fn watch(page: impl AsyncFn() -> Result<String>) -> Result<()> 
         sleep_until(next_poll(INTERVAL, began)).await;
     }
     Ok(())
+}
+
+/// Returns the time of the next poll, right after the previous one. The pause grows if a poll is slow, so that a large
+/// cluster spends little of its time on one client.
+fn next_poll(pause_min: Duration, poll_began: Instant) -> Instant {
+    /// Time for connections and handshakes, which does not depend on the size of the cluster.
+    const OVERHEAD: Duration = Duration::from_millis(300);
+    /// Limits the pause after a poll that has waited for a failed master.
+    const PAUSE_MAX: Duration = Duration::from_secs(10);
+    Instant::now() + (poll_began.elapsed().saturating_sub(OVERHEAD) * 9).min(PAUSE_MAX).max(pause_min)
 }
 
 fn draw(page: &str, footer: &str) -> Result<()> {

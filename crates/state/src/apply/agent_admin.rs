@@ -8,7 +8,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mesarch_proto::mesos::v1::{DurationInfo, KillPolicy};
+use mesarch_proto::{
+    fields,
+    mesos::v1::{DurationInfo, KillPolicy},
+};
 use mesarch_types::{AgentId, FrameworkId, OperationState, Reason, TaskState};
 use prost::Message;
 
@@ -29,13 +32,6 @@ pub(crate) const GONE_AGENTS_MAX: usize = 100_000;
 
 /// Message of the status updates for everything that ran on a gone agent.
 const GONE: &str = "Agent has been marked gone";
-
-/// Partial `TaskInfo` that decodes only the kill policy.
-#[derive(Clone, PartialEq, Message)]
-struct OnlyKillPolicy {
-    #[prost(message, optional, tag = "12")]
-    kill_policy: Option<KillPolicy>,
-}
 
 impl ApplyContext<'_> {
     /// Starts a drain. All tasks of the agent are killed, now or when the agent attaches again.
@@ -63,13 +59,15 @@ impl ApplyContext<'_> {
         Ok(Outcome::Changed { rescinded })
     }
 
-    /// Rejected while a drain is in progress, because its tasks have already received a kill.
+    /// Rejected while a drain waits for tasks to end, because they have already received a kill. A drain that only waits for
+    /// frameworks can be taken back.
     pub(crate) fn reactivate_agent(&mut self, c: &ReactivateAgent) -> Result<Outcome, OperatorError> {
         let known = self.any_agent(&c.agent)?;
         if !known.administration.deactivated {
             return Err(OperatorError::NotDeactivated(c.agent.clone()));
         }
-        if known.administration.is_draining() {
+        let is_live = |key| self.state.tasks.get(key).is_some_and(|task| !task.state.is_terminal());
+        if known.administration.is_draining() && known.tasks.iter().any(is_live) {
             return Err(OperatorError::Draining(c.agent.clone()));
         }
         let rescinded = self.administer(&c.agent, Administration::default());
@@ -304,7 +302,7 @@ fn bounded_policy(requested: Option<Bytes>, task: &Bytes, max_ns: Option<u64>) -
     // Both messages were encoded by the masters. One that does not decode counts as empty.
     let policy = match &requested {
         Some(requested) => KillPolicy::decode(requested.clone()).ok(),
-        None => OnlyKillPolicy::decode(task.clone()).ok().and_then(|info| info.kill_policy),
+        None => fields::TaskInfo(task).kill_policy(),
     };
     let own = policy.and_then(|policy| policy.grace_period).map(|grace| grace.nanoseconds);
     let nanoseconds = own.map_or(max, |own| own.min(max));

@@ -129,6 +129,16 @@ fn describe(state: &State, command: &Command) -> Description {
             ),
             None => Description::new("teardown", &c.framework, "removed"),
         },
+        Command::KillTasks(c) => {
+            let condition = |id| match state.task(&c.framework, id) {
+                Some(task) if !task.state.is_terminal() && task.kill.is_some() => "killing",
+                Some(task) if !task.state.is_terminal() => "live",
+                _ => "ended",
+            };
+            let mut all = Description::of_all("kill_task", c.tasks.iter().map(|(id, _)| (id, condition(id))));
+            all.object = format!("{} ({})", c.framework, all.object);
+            all
+        }
         Command::ConvertResources(c) => {
             let reserved =
                 state.agent(&c.agent).map(|agent| agent.total().filter(|it| it.reserved_role().is_some()));

@@ -6,6 +6,7 @@ use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::{BeginTerm, EventsDelivered, SetLevel},
+    machine::TERM_STARTS_MAX,
     model::Connection,
     outcome::{CommandRejection, Outcome},
 };
@@ -32,6 +33,10 @@ impl ApplyContext<'_> {
         meta.term = at.term;
         meta.term_index = at.index;
         meta.term_began = at.now;
+        if meta.term_starts.len() == TERM_STARTS_MAX {
+            meta.term_starts.remove(0);
+        }
+        meta.term_starts.push(at.wall);
         // Agents need no change here. See `State::attachment`.
         self.expect_frameworks();
         self.change(Change::TermBegan);

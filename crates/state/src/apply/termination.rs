@@ -2,10 +2,10 @@
 
 use crate::{
     apply_context::ApplyContext,
-    command::{ExecutorExited, ExecutorKey, RequestKill},
+    command::{ExecutorExited, ExecutorKey, KillTasks, RequestKill},
     effect::Effect,
     model::{Kill, OutboxItem},
-    outcome::{CommandRejection, Outcome},
+    outcome::{CommandRejection, OperatorError, Outcome},
 };
 
 impl ApplyContext<'_> {
@@ -23,6 +23,22 @@ impl ApplyContext<'_> {
         self.edit_task(&key, |task| task.kill = Some(Kill { policy }));
         if self.is_attached(&agent) {
             self.effect(Effect::KillTask { agent, framework: key.0, task: key.1, launch });
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Kills all of the tasks that have not ended, or none.
+    pub(crate) fn kill_tasks(&mut self, c: KillTasks) -> Result<Outcome, CommandRejection> {
+        let framework = self.state.known_framework(&c.framework)?;
+        if let Some((task, _)) = c.tasks.iter().find(|(task, _)| framework.unreachable.contains_key(task)) {
+            return Ok(Outcome::Denied(OperatorError::TaskUnreachable(task.clone())));
+        }
+        for (task, launch) in c.tasks {
+            let known = self.state.task(&c.framework, &task);
+            if known.is_some_and(|known| launch.is_none_or(|launch| launch == known.launch)) {
+                let (framework, policy) = (c.framework.clone(), c.policy.clone());
+                self.request_kill(RequestKill { framework, task, agent: None, policy })?;
+            }
         }
         Ok(Outcome::Done)
     }

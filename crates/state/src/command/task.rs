@@ -115,6 +115,21 @@ pub struct RequestKill {
     pub policy: Option<Bytes>,
 }
 
+/// See [`Command::KillTasks`](super::Command::KillTasks).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct KillTasks {
+    /// Owner of the tasks.
+    #[n(0)]
+    pub framework: FrameworkId,
+    /// The tasks. If a launch is named, another task with the same id is not killed.
+    #[n(1)]
+    pub tasks: Vec<(TaskId, Option<LaunchId>)>,
+    /// Canonical encoding of `mesos.v1.KillPolicy`, if the operator has chosen a grace period.
+    #[cbor(n(2), with = "cbor")]
+    #[serde(serialize_with = "json::optional_message::<KillPolicy, _>")]
+    pub policy: Option<Bytes>,
+}
+
 /// Identifies an executor: its framework, its agent and its id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 pub struct ExecutorKey {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use imbl::{OrdMap, OrdSet};
-use mesarch_proto::mesos::v1::DomainInfo;
+use mesarch_proto::fields;
 use mesarch_types::{
     AgentCapability, AgentId, Conversion, ConversionError, Epoch, ExecutorId, FrameworkId, LaunchId, Millis,
     OfferId, Resource, ResourceVersion, TaskId, UpdateUuid, WallMillis, cbor,
@@ -12,7 +12,6 @@ use mesarch_types::{
     view::{AgentView, Unavailability},
 };
 use minicbor::{Decode, Encode};
-use prost::Message;
 
 use super::{Ledger, OperationKey, Task, TaskKey};
 use crate::command::{AgentSpec, Link};
@@ -166,20 +165,6 @@ pub struct GoneAgent {
     pub wall: WallMillis,
 }
 
-/// Partial `AgentInfo` that decodes only the fault domain. Decoding the whole message is too slow when a term begins
-/// and views of thousands of agents are created.
-#[derive(Clone, PartialEq, Message)]
-struct OnlyDomain {
-    #[prost(message, optional, tag = "10")]
-    domain: Option<DomainInfo>,
-}
-
-/// Returns region and zone, if the agent has a fault domain.
-fn fault_domain(info: &[u8]) -> Option<(Arc<str>, Arc<str>)> {
-    let domain = OnlyDomain::decode(info).ok()?.domain?.fault_domain?;
-    Some((domain.region.name.into(), domain.zone.name.into()))
-}
-
 /// Reservations and volumes on an agent's own resources, stored as a difference.
 #[derive(Clone, Debug, PartialEq, Encode, Decode)]
 pub struct Converted {
@@ -291,7 +276,8 @@ impl Agent {
 
     /// The agent's data for the allocator.
     pub fn view(&self) -> AgentView {
-        let (region, zone) = fault_domain(&self.spec.info).unzip();
+        let domain = fields::AgentInfo(&self.spec.info).fault_domain();
+        let (region, zone) = domain.map(|(region, zone)| (region.into(), zone.into())).unzip();
         AgentView {
             id: self.id.clone(),
             hostname: self.spec.hostname.clone(),
@@ -325,28 +311,4 @@ pub struct UnreachableAgent {
     /// The agent's tasks at that time, in state TASK_UNREACHABLE. Frameworks without `PARTITION_AWARE` see TASK_LOST.
     #[cbor(n(4), with = "cbor")]
     pub tasks: OrdMap<TaskKey, Arc<Task>>,
-}
-
-#[cfg(test)]
-mod tests {
-    use mesarch_proto::mesos::v1::{
-        AgentInfo,
-        domain_info::{
-            FaultDomain,
-            fault_domain::{RegionInfo, ZoneInfo},
-        },
-    };
-
-    use super::*;
-
-    #[test]
-    fn region_and_zone_are_read_from_the_agent_info() {
-        let (region, zone) = (RegionInfo { name: "eu".into() }, ZoneInfo { name: "eu-1".into() });
-        let domain = DomainInfo { fault_domain: Some(FaultDomain { region, zone }) };
-        let info =
-            AgentInfo { hostname: "h".into(), domain: Some(domain), port: Some(1), ..Default::default() };
-        assert_eq!(fault_domain(&info.encode_to_vec()), Some(("eu".into(), "eu-1".into())));
-        assert_eq!(fault_domain(&AgentInfo { domain: None, ..info }.encode_to_vec()), None);
-        assert_eq!(fault_domain(b"broken"), None);
-    }
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use mesarch_proto::wire;
+use mesarch_proto::fields;
 use mesarch_types::{
     AgentId, Epoch, FrameworkId, LaunchId, OfferId, Reason, Role, Source, TaskId, TaskState, UpdateUuid,
     WallMillis, cbor, digest::task_hash, resource::Resources,
@@ -226,18 +226,17 @@ impl Task {
         let mut task = Arc::clone(self);
         let delivered = self.statuses.len().saturating_sub(usize::from(undelivered.status));
         for (place, report) in self.statuses[..delivered].iter().enumerate() {
-            if let Some(status) = without(&report.status, &STATUS_DATA) {
+            if let Some(status) = fields::TaskStatus(&report.status).without_data().map(compact) {
                 Arc::make_mut(&mut Arc::make_mut(&mut task).statuses[place]).status = status;
             }
         }
         if !undelivered.launch {
-            for path in TASK_DATA {
-                if let Some(info) = without(&task.spec.info, path) {
-                    Arc::make_mut(&mut task).spec.info = info;
-                }
+            if let Some(info) = fields::TaskInfo(&task.spec.info).without_data() {
+                Arc::make_mut(&mut task).spec.info = compact(info);
             }
             let executor = self.spec.executor.as_ref();
-            if let Some(info) = executor.and_then(|executor| without(&executor.info, &EXECUTOR_DATA)) {
+            let info = executor.and_then(|executor| fields::ExecutorInfo(&executor.info).without_data());
+            if let Some(info) = info.map(compact) {
                 Arc::make_mut(&mut task).spec.executor =
                     executor.map(|executor| ExecutorSpec { info, ..executor.clone() });
             }
@@ -266,16 +265,9 @@ pub(crate) struct Undelivered {
     pub(crate) launch: bool,
 }
 
-/// Field path of `data` in `mesos.v1.TaskStatus`.
-const STATUS_DATA: [u32; 1] = [3];
-/// Field path of `data` in `mesos.v1.ExecutorInfo`.
-const EXECUTOR_DATA: [u32; 1] = [4];
-/// Field paths of `data` and `executor.data` in `mesos.v1.TaskInfo`.
-const TASK_DATA: [&[u32]; 2] = [&[6], &[5, 4]];
-
-fn without(message: &Bytes, path: &[u32]) -> Option<Bytes> {
-    // A boxed slice drops the spare capacity. A vector would keep the memory of the removed data.
-    Some(wire::without(message, path)?.into_boxed_slice().into())
+/// Drops the spare capacity of a shortened message, which would keep the memory of the removed fields.
+pub(super) fn compact(message: Vec<u8>) -> Bytes {
+    message.into_boxed_slice().into()
 }
 
 /// An executor on an agent. Its resources are accounted from its first task until the agent reports its exit.

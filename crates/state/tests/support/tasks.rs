@@ -62,6 +62,10 @@ impl Driver {
 
     pub(super) fn kill(&self, a: u8, b: u8) -> Command {
         let task = pick(self.state.tasks(), a);
+        if let Some(task) = task.filter(|_| b.is_multiple_of(3)) {
+            let tasks = vec![(task.spec.id.clone(), b.is_multiple_of(2).then_some(task.launch))];
+            return Command::KillTasks(KillTasks { framework: task.framework.clone(), tasks, policy: None });
+        }
         Command::RequestKill(RequestKill {
             framework: task.map_or_else(|| self.framework(a), |task| task.framework.clone()),
             task: task.map_or_else(|| "unknown".into(), |task| task.spec.id.clone()),

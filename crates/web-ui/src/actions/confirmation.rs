@@ -60,6 +60,7 @@ impl PageContext {
         let agent = self
             .view
             .find_agent(&action.object)
+            .ok()
             .filter(|_| action.kind.section_and_verb().0 == Section::Agents);
         let path =
             agent.map_or_else(|| action.path(), |row| action.kind.on(self.view.short(&row.agent.id)).path());
@@ -96,7 +97,7 @@ impl PageContext {
 
     fn question(&self, action: &Action, form: Form<'_>) -> Result<Question, Problem> {
         let object = &*action.object;
-        let agent = || self.view.find_agent(object).ok_or_else(|| Problem::not_found("Agent", object));
+        let agent = || self.view.find_agent(object).ok().ok_or_else(|| Problem::not_found("Agent", object));
         Ok(match action.kind {
             ActionKind::Drain => self.ask_drain(agent()?, form),
             ActionKind::Deactivate => self.ask_deactivate(agent()?),
@@ -222,7 +223,7 @@ impl PageContext {
     }
 
     fn ask_teardown(&self, id: &str) -> Result<Question, Problem> {
-        let row = self.view.find_framework(id).filter(|row| row.removed.is_none());
+        let row = self.view.find_framework(id).ok().filter(|row| row.is_present());
         let row = row.ok_or_else(|| Problem::not_found("Framework", id))?;
         Ok(Question {
             title: format!("Tear down {}?", row.name),

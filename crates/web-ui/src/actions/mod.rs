@@ -125,7 +125,7 @@ impl Action {
             ActionKind::Reactivate => (Permission::ReactivateAgent, None),
             ActionKind::MarkGone => (Permission::MarkAgentGone, None),
             ActionKind::Teardown => {
-                let framework = context.view.find_framework(&self.object);
+                let framework = context.view.find_framework(&self.object).ok();
                 (
                     Permission::TeardownFramework,
                     framework.and_then(|row| row.framework.spec.principal.as_deref()),
@@ -158,9 +158,9 @@ impl Action {
     /// Returns the text that the user must type, because the action cannot be undone.
     pub(crate) fn typed_name(&self, view: &crate::View) -> Option<String> {
         match self.kind {
-            ActionKind::MarkGone => Some(view.find_agent(&self.object)?.agent.spec.hostname.to_string()),
+            ActionKind::MarkGone => Some(view.find_agent(&self.object).ok()?.agent.spec.hostname.to_string()),
             ActionKind::Teardown => {
-                let framework = &view.find_framework(&self.object)?.framework;
+                let framework = &view.find_framework(&self.object).ok()?.framework;
                 let name = framework.spec.name.trim();
                 let is_plain = name.bytes().all(|byte| matches!(byte, b' '..=b'~')) && !name.contains("  ");
                 Some(

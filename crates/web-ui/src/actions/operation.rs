@@ -62,7 +62,8 @@ impl Action {
             return Err(FormError(format!("Type “{name}” to confirm.")));
         }
         let missing = |noun| FormError(format!("There is no {noun} {}.", shortened(&self.object)));
-        let agent = || view.find_agent(&self.object).map(|row| &row.agent).ok_or_else(|| missing("agent"));
+        let agent =
+            || view.find_agent(&self.object).ok().map(|row| &row.agent).ok_or_else(|| missing("agent"));
         let agent_id = || agent().map(|agent| agent.id.clone());
         let node =
             || self.object.parse().ok().filter(|node| *node > 0).map(NodeId).ok_or_else(|| missing("master"));

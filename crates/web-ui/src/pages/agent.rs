@@ -17,7 +17,7 @@ use crate::{
     layout::Document,
     list::first_by_key,
     route::with_parameters,
-    view::{AgentRow, AgentStatus},
+    view::{AgentRow, AgentState},
 };
 
 /// Maximum number of attributes that are shown.
@@ -34,7 +34,7 @@ pub(crate) fn releasable(total: &Resources, role: &str) -> Resources {
 
 impl PageContext {
     pub(super) fn agent_page(&self, name: &str) -> Result<Document, Problem> {
-        let Some(row) = self.view.find_agent(name) else { return self.gone_agent_page(name) };
+        let Some(row) = self.view.find_agent(name).ok() else { return self.gone_agent_page(name) };
         let (agent, usage) = (&row.agent, row.usage);
         let title = html! { (&*agent.spec.hostname) " " (self.agent_status(row)) };
         let resources = capacity_table(row.total, usage.used, usage.offered, row.out_of_service());
@@ -76,7 +76,7 @@ impl PageContext {
             @if administration.drain.is_none() { (button(ActionKind::Drain, "Drain", "")) }
             @if !administration.deactivated {
                 (button(ActionKind::Deactivate, "Deactivate", ""))
-            } @else if !administration.is_draining() {
+            } @else if !administration.is_draining() || row.tasks == 0 {
                 (button(ActionKind::Reactivate, "Reactivate", "primary"))
             }
             (button(ActionKind::MarkGone, "Mark gone", "danger"))
@@ -106,34 +106,42 @@ impl PageContext {
 
     fn agent_note(&self, row: &AgentRow) -> Markup {
         let tasks = counted(row.tasks, "task");
-        let (class, text) = match row.status {
-            AgentStatus::Active => return html! {},
-            AgentStatus::Unreachable => (
+        let (class, text) = match row.state {
+            AgentState::Active => return html! {},
+            AgentState::Unreachable => (
                 "bad",
                 format!(
                     "The masters have lost contact with this agent. {tasks} may still run on it. Mark it gone only if it never returns."
                 ),
             ),
-            AgentStatus::Disconnected => (
+            AgentState::Disconnected => (
                 "bad",
                 "This agent has no connection to the leader. It becomes unreachable unless it reconnects."
                     .to_owned(),
             ),
-            AgentStatus::Draining if row.tasks == 0 => (
+            AgentState::Draining if row.tasks == 0 => (
                 "warn",
                 "The drain ends when the frameworks have acknowledged the ends of their tasks.".to_owned(),
             ),
-            AgentStatus::Draining => (
+            AgentState::Draining => (
                 "warn",
                 format!("This agent is draining: {tasks} still {}.", agreeing(row.tasks, "runs", "run")),
             ),
-            AgentStatus::Drained => {
+            AgentState::Drained => {
                 ("", "This agent is drained. It gets no tasks until it is reactivated.".to_owned())
             }
-            AgentStatus::Deactivated => {
+            AgentState::Deactivated => {
                 ("", "This agent gets no new tasks until it is reactivated. Its tasks continue.".to_owned())
             }
-            AgentStatus::Down => ("", "The machine of this agent is down for maintenance.".to_owned()),
+            AgentState::Full => (
+                "warn",
+                "This agent starts no tasks, because it lacks disk space or file descriptors.".to_owned(),
+            ),
+            AgentState::Replaced => (
+                "",
+                "A newer agent has registered with this address. Mark this one gone to remove it.".to_owned(),
+            ),
+            AgentState::Down => ("", "The machine of this agent is down for maintenance.".to_owned()),
         };
         html! { p class={ "note " (class) } { (text) } }
     }

@@ -13,7 +13,7 @@ use crate::{
     components::{legend, section},
     format::{count, counted, percent, share, shortened},
     list::first_by_key,
-    view::{AgentRow, AgentStatus},
+    view::{AgentRow, AgentState, urgency},
 };
 
 /// Maximum number of agents for which the overview has a table instead of the map.
@@ -51,11 +51,11 @@ pub(super) struct Zone {
 
 /// Returns the position of an agent's color in [`COLORS`].
 pub(super) fn color(row: &AgentRow) -> usize {
-    match (row.status, row.load) {
-        (AgentStatus::Unreachable | AgentStatus::Disconnected, _) => 0,
-        (AgentStatus::Draining, _) => 1,
-        (AgentStatus::Drained | AgentStatus::Deactivated | AgentStatus::Down, _) => 2,
-        (AgentStatus::Active, load) => {
+    match (row.state, row.load) {
+        (AgentState::Unreachable | AgentState::Disconnected, _) => 0,
+        (AgentState::Draining | AgentState::Full, _) => 1,
+        (AgentState::Drained | AgentState::Deactivated | AgentState::Down | AgentState::Replaced, _) => 2,
+        (AgentState::Active, load) => {
             3 + [0.9, 0.75, 0.5, 0.25, 0.0].iter().filter(|limit| load <= **limit).count()
         }
     }
@@ -143,8 +143,9 @@ impl PageContext {
     pub(super) fn agent_map(&self) -> Markup {
         let agents = &self.view.agents;
         if agents.len() <= TABLE_AGENTS_MAX {
-            let rows =
-                first_by_key(agents, TABLE_AGENTS_MAX, |row| (row.status, row.agent.spec.hostname.clone()));
+            let rows = first_by_key(agents, TABLE_AGENTS_MAX, |row| {
+                (urgency(row.state), row.agent.spec.hostname.clone())
+            });
             return section(&counted(agents.len(), "agent"), html! {}, self.agent_table(&rows, None));
         }
         let (grid, all) = (Grid::for_agents(agents.len()), &self.view.overview().zones);

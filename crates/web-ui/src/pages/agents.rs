@@ -12,6 +12,7 @@ use crate::{
     format::{count, share, shortened},
     list::{List, Search},
     view::AgentRow,
+    view::{agent_label, urgency},
 };
 
 /// The resources in the table, with the class of their columns.
@@ -29,7 +30,7 @@ fn matches(row: &AgentRow, search: Search<'_>, short_id: &str) -> bool {
 fn compare(column: &str, one: &AgentRow, other: &AgentRow) -> Ordering {
     let used = |row: &AgentRow, kind| share(row.usage.used[kind], row.total[kind]);
     let first = match column {
-        "state" => one.status.cmp(&other.status),
+        "state" => urgency(one.state).cmp(&urgency(other.state)),
         "zone" => one.zone.cmp(&other.zone),
         "tasks" => one.tasks.cmp(&other.tasks),
         "failed" => one.failures.cmp(&other.failures),
@@ -56,12 +57,13 @@ impl PageContext {
         let mut rows: Vec<_> =
             in_zone.filter(|row| matches(row, search, view.short(&row.agent.id))).collect();
         let mut counts: BTreeMap<_, _> = view.agent_counts.keys().map(|status| (*status, 0)).collect();
-        rows.iter().for_each(|row| *counts.entry(row.status).or_default() += 1);
-        let tabs =
-            counts.iter().map(|(status, agents)| (status.label().to_lowercase(), status.label(), *agents));
+        rows.iter().for_each(|row| *counts.entry(row.state).or_default() += 1);
+        let mut counts = Vec::from_iter(counts);
+        counts.sort_by_key(|(state, _)| urgency(*state));
+        let tabs = counts.iter().map(|(state, agents)| (state.to_string(), agent_label(*state), *agents));
         let tabs = list.tabs([(String::new(), "All".to_owned(), rows.len())].into_iter().chain(tabs));
-        let wanted = counts.keys().find(|status| status.label().eq_ignore_ascii_case(state));
-        rows.retain(|row| state.is_empty() || Some(&row.status) == wanted);
+        let wanted = state.to_lowercase().parse().ok();
+        rows.retain(|row| state.is_empty() || Some(row.state) == wanted);
         let (column, _) = list.sort();
         let page = list.sorted_page(rows, |one, other| compare(column, one, other));
         let zones = view.overview().zones.iter().filter(|zone| zone.name != NO_ZONE);

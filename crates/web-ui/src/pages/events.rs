@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use maud::{Markup, html};
-use mesarch_state::model::Connection;
+use mesarch_cluster_view::FrameworkState;
 use mesarch_types::WallMillis;
 
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     components::{Tone, section, status},
     format::{MINUTE_MS, counted},
     list::first_by_key,
-    view::{AgentRow, AgentStatus},
+    view::{AgentRow, AgentState},
 };
 
 /// Number of events on the overview.
@@ -27,18 +27,16 @@ pub(super) struct Event {
 
 /// Returns the newest events that need no permission beyond those of the view.
 pub(super) fn recent_events(view: &View) -> Vec<Event> {
-    let with_status = |status| move |row: &AgentRow| row.since.filter(|_| row.status == status);
+    let with_status = |status| move |row: &AgentRow| row.since.filter(|_| row.state == status);
     let mut events = agent_events(view, Tone::Plain, "joined", |row| Some(row.agent.registered));
-    events.extend(agent_events(view, Tone::Bad, "became unreachable", with_status(AgentStatus::Unreachable)));
-    events.extend(agent_events(view, Tone::Warn, "disconnected", with_status(AgentStatus::Disconnected)));
+    events.extend(agent_events(view, Tone::Bad, "became unreachable", with_status(AgentState::Unreachable)));
+    events.extend(agent_events(view, Tone::Warn, "disconnected", with_status(AgentState::Disconnected)));
     events.extend(failure_events(view));
     for row in &view.frameworks {
         let framework = &row.framework;
-        let (at, tone, verb) = match (row.removed, &framework.connection, framework.reregistered) {
-            (Some(at), ..) => (at, Tone::Plain, "ended"),
-            (_, Connection::Disconnected { at, .. }, _) if !framework.is_detached_run() => {
-                (view.wall_time(*at), Tone::Warn, "disconnected")
-            }
+        let (at, tone, verb) = match (row.state, row.since, framework.reregistered) {
+            (FrameworkState::Removed, Some(at), _) => (at, Tone::Plain, "ended"),
+            (FrameworkState::Disconnected, Some(at), _) => (at, Tone::Warn, "disconnected"),
             (.., Some(at)) => (at, Tone::Plain, "subscribed again"),
             _ => (framework.registered, Tone::Plain, "subscribed"),
         };

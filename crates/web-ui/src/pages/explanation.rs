@@ -189,13 +189,13 @@ impl Explanation {
         Self { reasons: merged.into_values().skip(surplus).collect() }
     }
 
-    /// Returns the reason that matters most. For each role, this is the suppression, or else the last reason, which applies
+    /// Returns the reason that matters most. For each role, this is the suppression or the quota limit, or else the last reason, which applies
     /// to the agents that all other checks have left. A role that is blocked comes before the others.
     fn main_reason(&self) -> Option<&Exclusion> {
         let mut by_role = BTreeMap::new();
         for reason in &self.reasons {
             let known = by_role.entry(&reason.role).or_insert(reason);
-            if known.effect != Effect::Suppressed {
+            if !matches!(known.effect, Effect::Suppressed | Effect::BlocksByLimit) {
                 *known = reason;
             }
         }

@@ -3,7 +3,8 @@
 use std::cmp::{Ordering, Reverse};
 
 use maud::{Markup, html};
-use mesarch_state::model::Connection;
+use mesarch_cluster_view::FrameworkState;
+use mesarch_proto::cluster::problem::Code;
 
 use super::{Explanation, overview::TaskCounts, tasks::TaskColumns};
 use crate::{
@@ -13,10 +14,10 @@ use crate::{
         SIDE_ROWS_MAX, Tone, bar, command, empty, fact, few, headings, id_fact, mini_bar, object_head,
         page_head, role_link, section, status, table,
     },
-    fields,
     format::{count, duration, percent, share, shortened},
     layout::Document,
     list::{List, first_by_key},
+    reports,
     view::FrameworkRow,
 };
 
@@ -48,7 +49,7 @@ impl PageContext {
         let found: Vec<_> = view.frameworks.iter().filter(is_found).collect();
         let in_tab = |tab: &str| -> Vec<_> {
             let is_in_tab = |row: &&FrameworkRow| match tab {
-                "problems" => self.has_problem(row),
+                "problems" => row.problem(&self.masters).is_some(),
                 _ => row.has_ended() == (tab == "ended"),
             };
             found.iter().copied().filter(is_in_tab).collect()
@@ -103,18 +104,16 @@ impl PageContext {
     }
 
     pub(super) fn framework_status(&self, row: &FrameworkRow) -> Markup {
-        let (tone, label, since) = match (row.removed, &row.framework.connection) {
-            (Some(at), _) => (Tone::Off, "Ended", Some(at)),
-            _ if row.has_ended() => (Tone::Off, "Ended", None),
-            _ if row.framework.is_detached_run() => (Tone::Run, "Detached", None),
-            (_, Connection::Disconnected { at, .. }) => {
-                (Tone::Lost, "Disconnected", Some(self.view.wall_time(*at)))
-            }
-            (_, Connection::Expected { .. }) => (Tone::Wait, "Reconnecting", None),
-            _ if self.is_starving(row) => (Tone::Warn, "Gets no offers", None),
-            _ => (Tone::Run, "Connected", None),
+        let (tone, label) = match (row.state, row.problem(&self.masters)) {
+            (_, Some(Code::FrameworkStarving)) => (Tone::Warn, "Gets no offers"),
+            (_, Some(Code::FrameworkHoarding)) => (Tone::Warn, "Does not answer offers"),
+            (FrameworkState::Active, _) => (Tone::Run, "Active"),
+            (FrameworkState::Detached, _) => (Tone::Run, "Detached"),
+            (FrameworkState::Disconnected, _) => (Tone::Lost, "Disconnected"),
+            (FrameworkState::Ended, _) => (Tone::Off, "Ended"),
+            (FrameworkState::Removed, _) => (Tone::Off, "Removed"),
         };
-        html! { (status(tone, label)) @if let Some(since) = since { " " small { (self.since(since)) } } }
+        html! { (status(tone, label)) @if let Some(since) = row.since { " " small { (self.since(since)) } } }
     }
 
     pub(super) fn framework_page(
@@ -123,11 +122,11 @@ impl PageContext {
         explanation: &Result<Explanation, Problem>,
     ) -> Result<Document, Problem> {
         let view = &self.view;
-        let row = view.find_framework(id).ok_or_else(|| Problem::not_found("Framework", id))?;
+        let row = view.find_framework(id).ok().ok_or_else(|| Problem::not_found("Framework", id))?;
         let (framework, short_id) = (&row.framework, view.short(&row.framework.id));
         let buttons = html! {
-            @if row.removed.is_none() {
-                @if let Some(url) = fields::web_address(framework) { a.btn href=(url) rel="noreferrer" { "Open its web page" } }
+            @if row.is_present() {
+                @if let Some(url) = reports::web_address(framework) { a.btn href=(url) rel="noreferrer" { "Open its web page" } }
                 (self.button(&ActionKind::Teardown.on(short_id), "Tear down", "danger"))
             }
         };
@@ -135,11 +134,11 @@ impl PageContext {
         let main = html! {
             (object_head(Section::Frameworks, html! { (row.name) " " (self.framework_status(row)) }, buttons))
             (self.framework_facts(row))
-            @if row.removed.is_none() {
+            @if row.is_present() {
                 @if framework.is_active() { (self.explanation_section(row, explanation)) } @else if framework.is_detached_run() {
                     p.note { "“mesarch run --detach” has started these tasks. They run without a scheduler until they end or “mesarch stop” stops them." }
                 } @else {
-                    p.note.bad { b { "It gets no offers, because it is not connected. " } (self.failover_consequence(row)) "." }
+                    p.note.bad { b { "It gets no offers, because it is not connected. " } (view.failover_consequence(row)) "." }
                 }
                 div.cols #holdings {
                     div { (self.holdings(row)) (self.offers(&offers, "Agent", |offer| self.agent_link(&offer.agent))) }

@@ -14,7 +14,7 @@ use crate::{
     components::{Tone, command, empty, few, headings, page_head, status, table},
     format::{self, HOUR_MS, TimeForm, count, counted, duration, share, shortened},
     list::List,
-    view::{AgentRow, AgentStatus},
+    view::{AgentRow, AgentState},
 };
 
 /// The time axis begins this long before the present, in milliseconds.
@@ -46,7 +46,7 @@ impl<'a> Hosts<'a> {
 impl PageContext {
     pub(crate) fn hosts(&self) -> Hosts<'_> {
         let mut hosts = HashMap::<_, Vec<_>>::new();
-        for row in self.view.agents.iter().filter(|row| !row.status.is_away()) {
+        for row in self.view.agents.iter().filter(|row| !row.is_removed()) {
             hosts.entry(row.agent.spec.hostname.to_lowercase()).or_default().push(row);
         }
         Hosts(hosts)
@@ -89,7 +89,7 @@ impl PageContext {
         };
         let rows = html! { @for (window, mode, machines) in &page.rows { (self.window_row(window, *mode, machines, &hosts)) } };
         let sentence = "Frameworks are asked to leave before a window starts. A machine goes down only when you take it down.";
-        let draining = self.view.agents_with(AgentStatus::Draining);
+        let draining = self.view.agents_with(AgentState::Draining);
         Ok(html! {
             (page_head("Maintenance", sentence, self.button(&ActionKind::PlanWindow.on(""), "Plan a window", "primary")))
             div #list {

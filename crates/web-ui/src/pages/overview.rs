@@ -3,57 +3,35 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
+use mesarch_cluster_view::Failures;
 use mesarch_types::TaskState;
 
 use super::{
     agent_map::{Zone, zones},
-    attention::{Finding, findings},
     events::{Event, recent_events},
 };
 use crate::{
     PageContext, Section, View,
-    amounts::{Amounts, Usage},
+    amounts::Amounts,
     components::{
         capacity_legend, capacity_table, command, headings, page_head, section, table, task_status,
     },
-    format::{MINUTE_MS, count},
+    format::count,
     view::{TaskRow, state_parameter},
 };
-
-/// Number of minutes in the chart of failures.
-const MINUTES: usize = 60;
-/// Number of minutes in which failures count as recent.
-pub(super) const RECENT_MINUTES: usize = 10;
 
 /// Everything on the overview that needs a pass over all agents or tasks. Computed once per view.
 #[derive(Debug)]
 pub(crate) struct OverviewData {
-    pub(super) findings: Vec<Finding>,
     pub(super) zones: Vec<Zone>,
     pub(super) events: Vec<Event>,
-    usage: Usage,
-    /// The resources of all agents, including unreachable ones.
-    total: Amounts,
-    out_of_service: Amounts,
     live: TaskCounts,
     ended: TaskCounts,
-    failures: Failures,
 }
 
 /// Numbers of tasks by state.
 #[derive(Debug, Default)]
 pub(super) struct TaskCounts([usize; TaskState::ALL.len()]);
-
-/// The failed tasks of the last hour.
-#[derive(Debug)]
-pub(super) struct Failures {
-    /// Failures per minute; the newest minute is first.
-    pub(super) per_minute: [usize; MINUTES],
-    /// The median of `per_minute`.
-    pub(super) usual: usize,
-    /// True if the state has dropped tasks of the last hour.
-    pub(super) is_incomplete: bool,
-}
 
 impl TaskCounts {
     pub(super) fn of<'a>(rows: impl IntoIterator<Item = &'a TaskRow>) -> Self {
@@ -85,76 +63,52 @@ impl TaskCounts {
     }
 }
 
-impl Failures {
-    fn of(view: &View) -> Self {
-        let mut per_minute = [0; MINUTES];
-        for at in view.tasks.iter().filter_map(|row| row.failed_since(view.hour_ago())) {
-            per_minute[((view.built.0.saturating_sub(at.0) / MINUTE_MS) as usize).min(MINUTES - 1)] += 1;
-        }
-        let mut sorted = per_minute;
-        sorted.sort_unstable();
-        let is_incomplete = view.frameworks.iter().any(|row| row.lacks_history(view.hour_ago()));
-        Self { per_minute, usual: sorted[MINUTES / 2], is_incomplete }
+fn chart(failures: &Failures) -> Markup {
+    let peak = failures.per_minute.iter().copied().max().unwrap_or_default();
+    if peak == 0 {
+        return html! { div.empty { p { "No task has failed in the last hour." } } };
     }
-
-    fn chart(&self) -> Markup {
-        let peak = self.per_minute.into_iter().max().unwrap_or_default();
-        if peak == 0 {
-            return html! { div.empty { p { "No task has failed in the last hour." } } };
-        }
-        // A single failure must not fill the chart.
-        let height = |failures: usize| 96.0 * failures as f64 / peak.max(5) as f64;
-        let summary = format!("peak {}, usually {} a minute", count(peak), count(self.usual));
-        html! {
-            figure.chart {
-                svg viewBox="0 0 600 96" preserveAspectRatio="none" role="img"
-                    aria-label={ "Failed tasks in the last hour: " (summary) } {
-                    path.rule d="M0 .5H600M0 95.5H600" {}
-                    @for (age, failures) in self.per_minute.into_iter().enumerate().filter(|(_, it)| *it > 0) {
-                        rect class=(if failures > 3 * self.usual { "bad" } else { "calm" }) x=(591 - 10 * age) width="8"
-                            y=(format!("{:.1}", 96.0 - height(failures))) height=(format!("{:.1}", height(failures))) {
-                            title { (age) " min ago: " (count(failures)) " failed" }
-                        }
+    // A single failure must not fill the chart.
+    let height = |tasks: usize| 96.0 * tasks as f64 / peak.max(5) as f64;
+    let summary = format!("peak {}, usually {} a minute", count(peak), count(failures.usual));
+    html! {
+        figure.chart {
+            svg viewBox="0 0 600 96" preserveAspectRatio="none" role="img"
+                aria-label={ "Failed tasks in the last hour: " (summary) } {
+                path.rule d="M0 .5H600M0 95.5H600" {}
+                @for (age, tasks) in failures.per_minute.iter().copied().enumerate().filter(|(_, it)| *it > 0) {
+                    rect class=(if tasks > 3 * failures.usual { "bad" } else { "calm" }) x=(591 - 10 * age) width="8"
+                        y=(format!("{:.1}", 96.0 - height(tasks))) height=(format!("{:.1}", height(tasks))) {
+                        title { (age) " min ago: " (count(tasks)) " failed" }
                     }
-                    @if self.usual > 0 { path.usual d=(format!("M0 {:.1}H600", 96.0 - height(self.usual))) {} }
                 }
-                figcaption { span { "60 min ago" } span { (summary) } span { "now" } }
+                @if failures.usual > 0 { path.usual d=(format!("M0 {:.1}H600", 96.0 - height(failures.usual))) {} }
             }
-            @if self.is_incomplete {
-                p { small { "Older failures may be missing: the masters keep 1,000 ended tasks of each framework." } }
-            }
+            figcaption { span { "60 min ago" } span { (summary) } span { "now" } }
+        }
+        @if failures.is_incomplete {
+            p { small { "Older failures may be missing: the masters keep 1,000 ended tasks of each framework." } }
         }
     }
 }
 
 impl OverviewData {
     pub(crate) fn new(view: &View) -> Self {
-        let (mut usage, mut total, mut out_of_service) = <(Usage, Amounts, Amounts)>::default();
-        for row in &view.agents {
-            usage += row.usage;
-            total += row.total;
-            out_of_service += row.out_of_service();
-        }
-        let failures = Failures::of(view);
         let has_just_ended = |row: &&TaskRow| row.ended().is_some_and(|at| at.0 >= view.hour_ago());
         Self {
-            findings: findings(view, &failures),
             zones: zones(view),
             events: recent_events(view),
-            usage,
-            total,
-            out_of_service,
             live: TaskCounts::of(view.tasks.iter().filter(|row| !row.state.is_terminal())),
             ended: TaskCounts::of(view.tasks.iter().filter(has_just_ended)),
-            failures,
         }
     }
 }
 
 impl PageContext {
     pub(super) fn overview_page(&self) -> Markup {
-        let (data, findings) = (self.view.overview(), self.all_findings());
-        let title = match findings.len() {
+        let (data, totals) = (self.view.overview(), self.view.totals());
+        let problems = self.view.problems(&self.masters);
+        let title = match problems.len() {
             _ if self.masters.leader.is_none() => "No master leads".to_owned(),
             0 if self.view.agents.is_empty() => "No agents yet".to_owned(),
             0 => "Nothing needs attention".to_owned(),
@@ -164,11 +118,12 @@ impl PageContext {
             }
             number => format!("{} things need attention", count(number)),
         };
-        let capacity = capacity_table(data.total, data.usage.used, data.usage.offered, data.out_of_service);
+        let capacity =
+            capacity_table(totals.capacity, totals.usage.used, totals.usage.offered, Amounts::default());
         let failed = html! { a href=(Section::Tasks.url(&[("state", "failed")])) { "Show failed tasks" } };
         html! {
             (page_head(&title, &self.leadership_summary(), html! {}))
-            (self.attention_list(&findings))
+            (self.attention_list(&problems))
             @if self.view.agents.is_empty() {
                 (self.first_agent_hint())
             } @else {
@@ -176,7 +131,7 @@ impl PageContext {
                 div.cols {
                     div {
                         (section("Capacity", capacity_legend(), capacity))
-                        (section("Failed tasks per minute", failed, data.failures.chart()))
+                        (section("Failed tasks per minute", failed, chart(&totals.failures)))
                     }
                     div {
                         div.pair { (data.live.table("Tasks now", "")) (data.ended.table("Ended in the last hour", "")) }

@@ -8,9 +8,9 @@ use super::tasks::task_matches;
 use crate::{
     PageContext, Section,
     components::{empty, headings, page_head, role_link, table, task_status},
-    fields,
     format::{counted, shortened},
     list::{Search, first_by_key},
+    reports,
 };
 
 /// Maximum number of results of each kind. A link leads to the others.
@@ -77,7 +77,12 @@ impl PageContext {
             (Section::Frameworks, "Framework"),
             search,
             view.frameworks.iter().filter(|row| is_found(row.framework.id.as_str(), &row.name)),
-            |row| (is_inexact(row.framework.id.as_str(), &row.name), row.removed.map(Reverse)),
+            |row| {
+                (
+                    is_inexact(row.framework.id.as_str(), &row.name),
+                    row.since.filter(|_| !row.is_present()).map(Reverse),
+                )
+            },
             |row| {
                 (
                     self.framework_link(&row.framework.id),
@@ -100,7 +105,7 @@ impl PageContext {
             |row| (row.task.spec.id.as_str() != search.0, Reverse(row.task.launch)),
             |row| {
                 let link = html! { a href=(self.task_url(&row.task)) { (row.task.spec.id.as_str()) } };
-                (link, shortened(fields::task_name(&row.task)), task_status(row.state))
+                (link, shortened(reports::task_name(&row.task)), task_status(row.state))
             },
         );
         html! { (agents) (frameworks) (roles) (tasks) }

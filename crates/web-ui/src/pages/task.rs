@@ -10,10 +10,10 @@ use crate::{
     actions::last_argument,
     amounts::Kind,
     components::{command, fact, headings, object_head, role_link, section, table, task_status},
-    fields,
     format::{self, TimeForm, count, file_size, precise_duration, shortened},
     layout::Document,
     list::{first_by_key, step},
+    reports,
     route::with_parameters,
     view::state_label,
 };
@@ -40,7 +40,7 @@ fn hint(reason: Option<Reason>, message: &str) -> &'static str {
 }
 
 fn outcome(task: &Task) -> Markup {
-    let Some(last) = fields::present_status(task) else {
+    let Some(last) = reports::present_status(task) else {
         return html! {
             @if task.state.is_terminal() {
                 p.note { "The time and the reason of the end appear when the framework has acknowledged the earlier states." }
@@ -50,11 +50,11 @@ fn outcome(task: &Task) -> Markup {
     let is_normal = !task.state.is_terminal() && task.state != TaskState::Unreachable
         || task.state == TaskState::Finished;
     let message =
-        Some(fields::message(last)).filter(|it| !it.is_empty()).unwrap_or(state_label(task.state).into());
+        Some(reports::message(last)).filter(|it| !it.is_empty()).unwrap_or(state_label(task.state).into());
     html! {
         @if !is_normal {
             p.note.bad[task.state != TaskState::Killed] { b { (message.trim_end_matches('.')) "." } " " (hint(last.reason, &message)) }
-        } @else if fields::is_healthy(task) == Some(false) {
+        } @else if reports::is_healthy(task) == Some(false) {
             p.note.warn { b { "The health check of this task fails." } }
         }
     }
@@ -110,14 +110,14 @@ impl PageContext {
     }
 
     fn task_facts(&self, sandbox: &TaskSandbox) -> Markup {
-        let (task, name) = (&sandbox.task, fields::task_name(&sandbox.task));
+        let (task, name) = (&sandbox.task, reports::task_name(&sandbox.task));
         html! {
             dl.facts {
                 @if !name.is_empty() && name != task.spec.id.as_str() { (fact("Name", shortened(name))) }
                 (fact("Framework", self.framework_link(&task.framework)))
                 (fact("Agent", self.agent_link(&task.agent)))
                 (fact("Role", role_link(&task.role)))
-                (fact("User", shortened(fields::task_user(task).unwrap_or(&sandbox.user))))
+                (fact("User", shortened(reports::task_user(task).unwrap_or(&sandbox.user))))
                 @if let Some((first, last)) = task.statuses.first().zip(task.statuses.last()) {
                     (fact("Started", self.ago(first.at)))
                     @if last.state.is_terminal() { (fact("Ran for", precise_duration(last.at.0.saturating_sub(first.at.0)))) }
@@ -130,7 +130,7 @@ impl PageContext {
         let steps = html! {
             ol.steps {
                 @for (position, report) in task.statuses.iter().enumerate() {
-                    @let (message, next) = (fields::message(report), task.statuses.get(position + 1));
+                    @let (message, next) = (reports::message(report), task.statuses.get(position + 1));
                     li {
                         (task_status(report.state))
                         // Each result of a health check replaces the status RUNNING, so its time is not the start.
@@ -145,7 +145,7 @@ impl PageContext {
                         @if !message.is_empty() { p { (shortened(&message)) } }
                     }
                 }
-                @if fields::present_status(task).is_none() { li { (task_status(task.state)) } }
+                @if reports::present_status(task).is_none() { li { (task_status(task.state)) } }
             }
         };
         section("States", html! {}, steps)

@@ -14,9 +14,9 @@ use crate::{
     PageContext, Section,
     amounts::{Amounts, Kind},
     components::{bar, command, empty, headings, page_head, section, table, task_status},
-    fields,
     format::{count, precise_duration, share, shortened},
     list::{List, Search, first_by_key},
+    reports,
     view::{TaskRow, state_label, state_parameter},
 };
 
@@ -36,12 +36,12 @@ pub(super) fn failure_reasons<'a>(
     rows: impl Iterator<Item = &'a TaskRow>,
 ) -> Vec<((usize, Cow<'a, str>), usize)> {
     let mut counts = BTreeMap::new();
-    rows.for_each(|row| *counts.entry((row.framework, fields::last_message(&row.task))).or_insert(0) += 1);
+    rows.for_each(|row| *counts.entry((row.framework, reports::last_message(&row.task))).or_insert(0) += 1);
     first_by_key(counts, REASONS_MAX, |(_, tasks)| Reverse(*tasks))
 }
 
 pub(super) fn task_matches(row: &TaskRow, search: Search<'_>) -> bool {
-    search.matches(row.task.spec.id.as_str()) || search.matches(fields::task_name(&row.task))
+    search.matches(row.task.spec.id.as_str()) || search.matches(reports::task_name(&row.task))
 }
 
 impl PageContext {
@@ -82,10 +82,11 @@ impl PageContext {
         let (view, parameters) = (&self.view, &self.parameters);
         let rows = match parameters.get("fw") {
             "" => &view.tasks,
-            id => view.find_framework(id).map_or(&[][..], |row| view.tasks_of(row)),
+            id => view.find_framework(id).ok().map_or(&[][..], |row| view.tasks_of(row)),
         };
         let (search, role, agent) = (parameters.search(), parameters.get("role"), parameters.get("agent"));
-        let agent_id = view.find_agent(agent).map_or(view.full_id(agent), |row| row.agent.id.to_string());
+        let agent_id =
+            view.find_agent(agent).ok().map_or(view.full_id(agent), |row| row.agent.id.to_string());
         let is_wanted = |row: &&TaskRow| {
             let task = &row.task;
             (agent.is_empty() || agent_id == task.agent.as_str())
@@ -93,7 +94,7 @@ impl PageContext {
                     || task.role.as_str() == role
                     || task.role.ancestors().any(|it| it == role))
                 && (task_matches(row, search)
-                    || row.state.is_terminal() && search.matches(&fields::last_message(task)))
+                    || row.state.is_terminal() && search.matches(&reports::last_message(task)))
         };
         rows.iter().filter(is_wanted).collect()
     }
@@ -106,7 +107,8 @@ impl PageContext {
         });
         let roles = view.role_usage.keys().map(|role| (role.to_string(), role.to_string()));
         let agent = self.parameters.get("agent");
-        let agent = view.find_agent(agent).map(|row| (agent.to_owned(), row.agent.spec.hostname.to_string()));
+        let agent =
+            view.find_agent(agent).ok().map(|row| (agent.to_owned(), row.agent.spec.hostname.to_string()));
         html! {
             (list.choice("Framework", "fw", frameworks))
             (list.choice("Role", "role", roles))
@@ -135,7 +137,7 @@ impl PageContext {
     /// Returns the time from the first status to the end or to the present, in milliseconds.
     fn run_time(&self, row: &TaskRow) -> Option<u64> {
         if row.state.is_terminal() {
-            fields::present_status(&row.task)?;
+            reports::present_status(&row.task)?;
         }
         Some(row.ended().unwrap_or(self.now).0.saturating_sub(row.started()?.0))
     }
@@ -184,14 +186,14 @@ impl PageContext {
                 tr {
                     td.key {
                         a href=(self.task_url(task)) { (task.spec.id.as_str()) }
-                        @let name = fields::task_name(task);
+                        @let name = reports::task_name(task);
                         @if !task.spec.id.as_str().contains(name) { " " small.name.p2 { (shortened(name)) } }
                     }
                     td {
                         (task_status(row.state))
                         @if row.state.is_terminal() && row.state != TaskState::Finished {
-                            " " small.why { (shortened(&fields::last_message(task))) }
-                        } @else if fields::is_healthy(task) == Some(false) {
+                            " " small.why { (shortened(&reports::last_message(task))) }
+                        } @else if reports::is_healthy(task) == Some(false) {
                             " " small.why { "Health check fails" }
                         }
                     }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use mesarch_cluster_view::{Health, Member};
 use mesarch_proto::mesos::v1::{
     self,
     domain_info::{FaultDomain, fault_domain},
@@ -13,8 +14,8 @@ use mesarch_types::{
     parse_resources,
 };
 use mesarch_web_ui::{
-    Assets, Content, Explanation, FileEntry, FilePart, Masters, Member, Page, PageContext, Parameters, Route,
-    SandboxContent, TaskSandbox, View, Visitor,
+    Assets, Content, Explanation, FileEntry, FilePart, Page, PageContext, Parameters, Route, SandboxContent,
+    TaskSandbox, View, Visitor,
 };
 use prost::Message;
 
@@ -22,7 +23,7 @@ pub(crate) const NOW: WallMillis = WallMillis(1_800_000_000_000);
 
 pub(crate) struct Cluster {
     pub(crate) state: State,
-    at: CommandStamp,
+    pub(crate) at: CommandStamp,
 }
 
 pub(crate) fn resources(text: &str) -> Resources {
@@ -186,18 +187,20 @@ impl Cluster {
         let member = |node| Member { node, is_voter: true, is_healthy: Some(true), ..Member::default() };
         let members = [1, 2, 3].map(member).into();
         let context = PageContext {
-            view: Arc::new(View::new(
+            view: Arc::new(View::new(Arc::new(mesarch_cluster_view::View::new(
                 &Published { state: self.state.clone(), index: self.at.index },
                 &permissions,
+                &BTreeSet::new(),
                 NOW,
-            )),
+            )))),
             visitor: Visitor { name: "ann".into(), is_admin, permissions },
-            masters: Arc::new(Masters {
+            masters: Arc::new(Health {
+                now_ms: NOW.0,
                 term: 1,
                 leader: Some(1),
                 failures_tolerated: Some(1),
                 members,
-                starving: vec![],
+                allocation: Default::default(),
             }),
             own_node: 1,
             staleness_ms: Some(0),

@@ -1,6 +1,7 @@
 //! Tests of pages and forms with states that are built in memory.
 
 mod cluster;
+mod model;
 
 use std::time::Instant;
 
@@ -70,11 +71,11 @@ fn the_overview_names_the_problems() {
     let html = cluster_named("").browser(None).open("/").html;
     for expect in [
         "Three things need attention",
-        "Agent host2 is unreachable",
+        "Agent host2 (1-S1) is unreachable",
         "1 task may still run there",
         "7 tasks failed in 10 minutes, usually 0",
         "100% are from framework: message",
-        "Most failures are on agent host1",
+        "The last 7 tasks on host1 (1-S0) failed",
         "Deactivate agent: host3, by operator",
     ] {
         assert!(html.contains(expect), "{expect} is not in {html}");

@@ -242,7 +242,8 @@ impl Admin for Service {
         let subject = (FrameworkId::from(framework), agent.map(AgentId::from));
         let explain =
             async |operator: Operator<'_>, (framework, agent)| operator.explain(framework, agent).await;
-        reply::explanation(&self.operate(&context, subject, explain).await?).map(Response::new)
+        let reasons = self.operate(&context, subject, explain).await?;
+        reply::explanation(&self.server.newest().state, &reasons).map(Response::new)
     }
 }
 

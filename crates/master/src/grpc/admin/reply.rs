@@ -56,10 +56,10 @@ pub(super) fn whitelist(state: &State) -> GetWhitelistReply {
     GetWhitelistReply { hosts }
 }
 
-pub(super) fn explanation(why: &[Why]) -> Result<ExplainReply, Status> {
+pub(super) fn explanation(state: &State, why: &[Why]) -> Result<ExplainReply, Status> {
     let one = |why: &Why| {
         let json = serde_json::to_string(why).map_err(|error| Status::internal(error.to_string()))?;
-        Ok(admin::Why { text: why.to_string(), json })
+        Ok(admin::Why { text: mesarch_cluster_view::explanation::sentence(state, why), json })
     };
     Ok(ExplainReply { why: why.iter().map(one).collect::<Result<_, Status>>()? })
 }

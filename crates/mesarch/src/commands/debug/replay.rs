@@ -4,11 +4,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
-use mesarch_client::{ContentType, v1::master};
+use mesarch_cluster_view::{Health, View};
 use mesarch_consensus::{EntryContext, Envelope};
 use mesarch_leader_core::{Config, Leader};
-use mesarch_render::{v0::past, v1::subscribed};
-use mesarch_state::Viewer;
+use mesarch_proto::cluster::{Kind, ListRequest, Objects};
+use mesarch_render::v0::past;
+use mesarch_state::Published;
 use mesarch_state::{Command, FEATURE_LEVELS, State, check, snapshot};
 use mesarch_storage::codec::{EntryKind, payload_parts};
 use mesarch_storage::types::{Entry, LogId, log_id};
@@ -20,11 +21,11 @@ use serde_json::json;
 
 use super::{open, scratch};
 use crate::commands::admin_request::Output;
-use crate::commands::cluster_view::{ClusterView, fetch::roles_in};
 use crate::commands::format::utc;
 use crate::commands::get::{
     Format,
-    columns::{Row, show},
+    columns::{show, show_objects},
+    usage::MeasuredTask,
 };
 use crate::commands::table::Screen;
 use crate::commands::{eprint, print};
@@ -270,14 +271,11 @@ impl Past {
             Query::State => {
                 format!("{}\n", serde_json::to_string_pretty(&past(&self.state)?)?)
             }
-            Query::Agents => self.table(self.view()?.agents.iter(), output)?,
-            Query::Frameworks => self
-                .table(self.view()?.frameworks.iter().filter(|it| it.unregistered_time.is_none()), output)?,
-            Query::Tasks => {
-                self.table(self.view()?.tasks.iter().filter(|task| !task.is_completed), output)?
-            }
-            Query::Offers => self.table(self.view()?.offers.iter(), output)?,
-            Query::Roles => self.table(roles_in(past(&self.state)?)?.iter(), output)?,
+            Query::Agents => self.table(Kind::Agent, output)?,
+            Query::Frameworks => self.table(Kind::Framework, output)?,
+            Query::Tasks => self.table(Kind::Task, output)?,
+            Query::Offers => self.table(Kind::Offer, output)?,
+            Query::Roles => self.table(Kind::Role, output)?,
             Query::Explain => self.explain(arguments)?,
             Query::Digest => {
                 let digest = format!("{:032x}", self.state.digest());
@@ -292,20 +290,29 @@ impl Past {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn now(&self) -> f64 {
-        self.state.wall().0 as f64 / 1000.0
-    }
-
-    fn view(&self) -> Result<ClusterView> {
-        let event = subscribed(&self.state, Viewer(&Permissions::all()), ContentType::Protobuf, 0.0);
-        let state = master::Event::decode(event.as_slice())?.subscribed.and_then(|it| it.get_state);
-        Ok(ClusterView::new(state.unwrap_or_default(), Vec::new(), self.now()))
-    }
-
-    /// Formats objects with their full ids, which the log has as well.
-    fn table<'a, T: Row + 'a>(&self, rows: impl Iterator<Item = &'a T>, output: Output) -> Result<String> {
-        let format = if matches!(output, Output::Json) { Format::Json } else { Format::Wide };
-        show(&rows.collect::<Vec<_>>(), format, Screen::of_stdout(), self.now())
+    /// Formats the objects that have not ended, with their full ids, which the log has as well.
+    fn table(&self, kind: Kind, output: Output) -> Result<String> {
+        let (published, wall) =
+            (Published { state: self.state.clone(), index: self.index }, self.state.wall());
+        let view = View::new(&published, &Permissions::all(), &Default::default(), wall);
+        let (mut request, mut all) =
+            (ListRequest { kind: kind.into(), ..ListRequest::default() }, Objects::default());
+        loop {
+            let page = view.list(&request, &Health::default())?;
+            all.merge(page.encode_to_vec().as_slice())?;
+            if page.next_page.is_empty() {
+                break;
+            }
+            request.page = page.next_page;
+        }
+        let (format, now) = (
+            if matches!(output, Output::Json) { Format::Json } else { Format::Wide },
+            wall.0 as f64 / 1000.0,
+        );
+        if kind != Kind::Task {
+            return show_objects(kind, &all, format, now);
+        }
+        show(&Vec::from_iter(all.tasks.into_iter().map(MeasuredTask::from)), format, Screen::of_stdout(), now)
     }
 
     fn invariants(&self, output: Output) -> Result<ExitCode> {

@@ -8,18 +8,22 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use mesarch_client::operator::Operator;
 use mesarch_proto::admin::ExplainRequest;
+use mesarch_proto::cluster::{
+    Agent, EventsRequest, Framework, Kind, ListRequest, Objects, PortRange, Role, Task, framework,
+};
 use tokio::time::timeout;
 
 use crate::commands::admin_request::{Output, Target, ask};
-use crate::commands::cluster_view::{Agent, Amounts, ClusterView, Framework, Task};
-use crate::commands::cluster_view::{fetch, history, state_name};
-use crate::commands::format::{count, duration, moment};
-use crate::commands::get::usage;
+use crate::commands::format::{Amounts, all_amounts, amount_of, duration, moment, now};
+use crate::commands::get::usage::{self, MeasuredTask};
+use crate::commands::model::{self, FAILED, first, named, not_older_than, without_cluster};
+use crate::commands::status::sentence;
 use crate::commands::table::Style;
 use crate::commands::task_output::{Sandbox, Stream};
 use crate::commands::{command_logs, command_runtime, completion, eprint, print};
-use page::Page;
+use page::{Page, ROWS_MAX};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -83,16 +87,21 @@ enum Object {
 
 pub(crate) fn run(arguments: &Arguments, log: Option<&str>) -> Result<ExitCode> {
     command_logs(log)?;
-    let target = &arguments.target;
+    let (target, operator) = (&arguments.target, arguments.target.viewer()?);
+    let request = match &arguments.object {
+        Object::Agent { name } => named(Kind::Agent, name, None),
+        Object::Framework { name } => named(Kind::Framework, name, None),
+        Object::Task { name, framework } => named(Kind::Task, name, framework.as_deref()),
+        Object::Role { name } => named(Kind::Role, name, None),
+    };
     let page = command_runtime()?.block_on(async {
-        let view = ClusterView::fetch(target).await?;
+        let found = model::find(&operator, request).await?;
+        let details = Details { operator: &operator, found: &found };
         match &arguments.object {
-            Object::Agent { name } => agent(target, &view, view.agent(name)?).await,
-            Object::Framework { name } => framework(target, &view, view.framework(name)?).await,
-            Object::Task { name, framework } => {
-                task(target, &view, view.task(name, framework.as_deref())?).await
-            }
-            Object::Role { name } => role(target, &view, name).await,
+            Object::Agent { .. } => agent(details, &first(found.agents.clone())?).await,
+            Object::Framework { .. } => framework(target, details, &first(found.frameworks.clone())?).await,
+            Object::Task { .. } => task(details, first(found.tasks.clone())?).await,
+            Object::Role { .. } => role(details, &first(found.roles.clone())?).await,
         }
     })?;
     print(&page.show(arguments.output)?)?;
@@ -106,69 +115,105 @@ fn pairs(pairs: &BTreeMap<String, String>) -> String {
 /// Adds a table with one row for each resource, and one column for each of `amounts`.
 fn add_resources(page: &mut Page, amounts: &[(&str, &Amounts)]) {
     let is_shown =
-        |name: &&str| *name != "gpus" || amounts.iter().any(|(_, amounts)| amounts.get(name) > 0.0);
-    let names = amounts.iter().flat_map(|(_, amounts)| amounts.0.keys().map(String::as_str));
+        |name: &&str| *name != "gpus" || amounts.iter().any(|(_, amounts)| amounts.contains_key(*name));
+    let names = amounts.iter().flat_map(|(_, amounts)| amounts.keys().map(String::as_str));
     let names: BTreeSet<&str> = names.filter(is_shown).collect();
     let titles = amounts.iter().map(|(title, _)| (*title, Style::Number));
     let columns: Vec<_> = [("NAME", Style::Exact)].into_iter().chain(titles).collect();
     let row = |name: &str| {
         let cells = amounts
             .iter()
-            .map(|(_, it)| if it.0.contains_key(name) { it.show(name) } else { "-".to_owned() });
+            .map(|(_, it)| if it.contains_key(name) { amount_of(it, name) } else { "-".to_owned() });
         [name.to_owned()].into_iter().chain(cells).collect()
     };
     page.table("Resources", &columns, &names.into_iter().map(row).collect::<Vec<_>>());
 }
 
-fn add_tasks(page: &mut Page, view: &ClusterView, is_own: impl Fn(&Task) -> bool) -> Result<()> {
-    let tasks = || view.tasks.iter().filter(|task| is_own(task));
-    page.tasks("Live tasks", "live_tasks", tasks().filter(|task| !task.has_ended()))?;
-    page.tasks("Failed tasks", "failed_tasks", tasks().filter(|task| task.has_failed()))
+/// Reads more about an object that was found.
+#[derive(Clone, Copy)]
+struct Details<'a> {
+    operator: &'a Operator,
+    found: &'a Objects,
 }
 
-async fn agent(target: &Target, view: &ClusterView, agent: &Agent) -> Result<Page> {
-    let mut page = Page::new(agent, view.now)?;
+impl Details<'_> {
+    fn add_problems(self, page: &mut Page) -> Result<()> {
+        for problem in &self.found.problems {
+            page.fact("Problem", format!("{} {}.", sentence(problem), problem.remedy));
+        }
+        page.set("problems", &self.found.problems)
+    }
+
+    /// Adds the newest live and failed tasks that pass the filters of `request`, and the history of an object.
+    async fn add_tasks_and_history(
+        self,
+        page: &mut Page,
+        request: ListRequest,
+        kind: Kind,
+        id: &str,
+    ) -> Result<()> {
+        let freshness = not_older_than(self.found.source.as_ref());
+        let live = ListRequest {
+            freshness,
+            kind: Kind::Task.into(),
+            limit: ROWS_MAX as u32,
+            descending: true,
+            ..request
+        };
+        let failed = ListRequest { states: FAILED.map(|state| state.to_string()).into(), ..live.clone() };
+        page.tasks("Live tasks", "live_tasks", self.operator.list(&live).await?)?;
+        page.tasks("Failed tasks", "failed_tasks", self.operator.list(&failed).await?)?;
+        self.add_history(page, kind, id, "").await
+    }
+
+    async fn add_history(self, page: &mut Page, kind: Kind, id: &str, launch: &str) -> Result<()> {
+        let (freshness, id, launch) =
+            (not_older_than(self.found.source.as_ref()), id.to_owned(), launch.to_owned());
+        let request = EventsRequest { freshness, kind: kind.into(), id, launch, ..EventsRequest::default() };
+        page.history(&self.operator.events(&request).await?.events)
+    }
+}
+
+async fn agent(details: Details<'_>, agent: &Agent) -> Result<Page> {
+    let mut page = Page::new(agent, now())?;
     page.fact("Agent", &agent.hostname);
     page.fact("Id", &agent.id);
-    let since = agent.condition_time.map(|time| format!(" since {}", moment(time, view.now)));
-    page.state(agent.condition.name(), &since.unwrap_or_default());
-    if let Some((_, failed)) = view.failing_agents().iter().find(|(failing, _)| failing.id == agent.id) {
-        page.fact("Problem", format!("its last {} failed", count(failed.len(), "task")));
-    }
-    page.fact("Address", agent.address.as_deref().unwrap_or_default());
-    page.fact("Domain", agent.domain.as_deref().unwrap_or_default());
+    let since = agent.state_time.map(|time| format!(" since {}", moment(time, now())));
+    page.state(agent.state().into(), &since.unwrap_or_default());
+    details.add_problems(&mut page)?;
+    page.fact("Address", &agent.address);
+    page.fact("Domain", &agent.domain);
     page.fact("Attributes", pairs(&agent.attributes));
-    if agent.address.is_some() && !agent.has_limits {
+    if !agent.has_limits {
         page.fact("Limits", "not enforced; the log of the agent has the reason");
     }
-    for (role, amounts) in &agent.reserved_resources {
-        page.fact("Reserved", format!("for {role}: {}", amounts.summary()));
+    for (role, reserved) in &agent.reserved_resources {
+        page.fact("Reserved", format!("for {role}: {}", all_amounts(&reserved.amounts)));
     }
     let amounts =
         [("USED", &agent.used_resources), ("OFFERED", &agent.offered_resources), ("TOTAL", &agent.resources)];
     add_resources(&mut page, &amounts);
-    add_tasks(&mut page, view, |task| task.slave_id == agent.id)?;
-    let mut changes = history::audit_of(target, &[&agent.id, &agent.hostname]).await;
-    // Masters and other agents may have joined with the same host name.
-    changes.retain(|event| event.event != "join");
-    page.history(history::of_agent(agent).chain(changes))?;
+    let tasks = ListRequest { agent: Some(agent.id.clone()), ..ListRequest::default() };
+    details.add_tasks_and_history(&mut page, tasks, Kind::Agent, &agent.id).await?;
     Ok(page)
 }
 
-async fn framework(target: &Target, view: &ClusterView, framework: &Framework) -> Result<Page> {
-    let mut page = Page::new(framework, view.now)?;
+async fn framework(target: &Target, details: Details<'_>, framework: &Framework) -> Result<Page> {
+    let mut page = Page::new(framework, now())?;
     page.fact("Framework", &framework.name);
     page.fact("Id", &framework.id);
-    page.state(framework.condition.name(), "");
+    page.state(framework.state().into(), "");
+    details.add_problems(&mut page)?;
     page.fact("Roles", framework.roles.join(", "));
     page.fact("User", &framework.user);
     page.fact("Principal", framework.principal.as_deref().unwrap_or_default());
-    page.fact("Host", framework.info.hostname());
-    page.fact("Web UI", framework.info.webui_url());
-    page.fact("Failover timeout", duration(framework.info.failover_timeout()));
-    page.fact("Uses", framework.used_resources.summary());
-    page.fact("Is offered", framework.offered_resources.summary());
-    if !framework.condition.is_over() {
+    page.fact("Host", &framework.hostname);
+    page.fact("Web UI", &framework.webui_url);
+    page.fact("Failover timeout", duration(framework.failover_timeout));
+    page.fact("Uses", all_amounts(&framework.used_resources));
+    page.fact("Is offered", all_amounts(&framework.offered_resources));
+    let has_leader = details.found.source.as_ref().is_some_and(|source| source.is_leader);
+    if has_leader && !matches!(framework.state(), framework::State::Ended | framework::State::Removed) {
         let request = ExplainRequest { framework: framework.id.clone(), agent: None };
         match ask(target, async |mut client| client.explain(request.clone()).await).await {
             Ok(reply) => {
@@ -178,49 +223,49 @@ async fn framework(target: &Target, view: &ClusterView, framework: &Framework) -
             Err(error) => eprint(&format!("cannot explain its offers: {error:#}")),
         }
     }
-    add_tasks(&mut page, view, |task| task.framework_id == framework.id)?;
-    page.history(history::of_framework(framework).chain(history::audit_of(target, &[&framework.id]).await))?;
+    let tasks = ListRequest { framework: Some(framework.id.clone()), ..ListRequest::default() };
+    details.add_tasks_and_history(&mut page, tasks, Kind::Framework, &framework.id).await?;
     Ok(page)
 }
 
-async fn task(target: &Target, view: &ClusterView, task: &Task) -> Result<Page> {
-    let (access, mut measured) = (target.masters()?.access, [task.clone()]);
+async fn task(details: Details<'_>, task: Task) -> Result<Page> {
+    let (access, mut measured) = (details.operator.access(), [MeasuredTask::from(task.clone())]);
     let directory = async {
-        let address = view.agent_address(task).ok()?;
+        let address = task.agent_address.as_deref()?;
         mesarch_client::resolve_ahead(&[address]).await;
-        timeout(AGENT_WITHIN, sandbox::find(&access, address, task)).await.ok()?
+        timeout(AGENT_WITHIN, sandbox::find(access, address, &task)).await.ok()?
     };
-    let (directory, ()) = tokio::join!(directory, usage::add(&access, &mut measured, &view.agents));
-    let [task] = &measured;
-    let mut page = Page::new(task, view.now)?;
+    let (directory, ()) = tokio::join!(directory, usage::add(access, &mut measured));
+    let [measured] = &measured;
+    let mut page = Page::new(measured, now())?;
     page.fact("Task", &task.name);
     page.fact("Id", &task.id);
     let since = task.statuses.iter().find(|status| status.state == task.state);
-    let since = since.map(|status| format!(" since {}", moment(status.timestamp, view.now)));
-    page.state(&state_name(task.state), &since.unwrap_or_default());
-    page.fact("Reason", task.reason.as_deref().unwrap_or_default());
-    page.fact(
-        "Framework",
-        view.framework(&task.framework_id).map_or(task.framework_id.clone(), Framework::label),
-    );
-    page.fact("Agent", view.agent_of(task).map_or(format!("{} (removed)", task.host()), Agent::label));
-    page.fact("Requests", task.resources.summary());
-    if !task.statistics.is_null() {
-        page.fact("Uses", format!("{} of CPU time, memory {}", usage::cpu_time(task), usage::memory(task)));
+    let since = since.map(|status| format!(" since {}", moment(status.time, now())));
+    page.state(task.state().into(), &since.unwrap_or_default());
+    page.fact("Reason", &task.reason);
+    page.fact("Framework", format!("{} ({})", task.framework_name, without_cluster(&task.framework_id)));
+    page.fact("Agent", format!("{} ({})", task.host, without_cluster(&task.agent_id)));
+    page.fact("Requests", all_amounts(&task.resources));
+    if !measured.statistics.is_null() {
+        page.fact(
+            "Uses",
+            format!("{} of CPU time, memory {}", usage::cpu_time(measured), usage::memory(measured)),
+        );
     }
-    let range =
-        |(begin, end): &(u64, u64)| if begin == end { begin.to_string() } else { format!("{begin}-{end}") };
+    let range = |PortRange { begin, end }: &PortRange| {
+        if begin == end { begin.to_string() } else { format!("{begin}-{end}") }
+    };
     page.fact("Ports", task.ports.iter().map(range).collect::<Vec<_>>().join(", "));
-    page.fact("Image", task.image.as_deref().unwrap_or_default());
+    page.fact("Image", &task.image);
     page.fact("Executor", &task.executor_id);
     page.fact("Labels", pairs(&task.labels));
     page.fact("Sandbox", directory.as_deref().unwrap_or_default());
     page.set("sandbox", directory)?;
-    page.history(history::of_task(task))?;
-    if task.has_failed() {
+    details.add_history(&mut page, Kind::Task, &task.id, &task.launch).await?;
+    if FAILED.contains(&task.state()) {
         for stream in [Stream::Stdout, Stream::Stderr] {
-            let excerpt =
-                async { Sandbox::of_task(&access, view, task)?.excerpt(stream, OUTPUT_LINES).await };
+            let excerpt = async { Sandbox::of_task(access, &task)?.excerpt(stream, OUTPUT_LINES).await };
             let excerpt = timeout(AGENT_WITHIN, excerpt).await.context("the agent does not answer").flatten();
             let Ok(excerpt) = excerpt.inspect_err(|error| eprint(&format!("without the output: {error:#}")))
             else {
@@ -233,36 +278,31 @@ async fn task(target: &Target, view: &ClusterView, task: &Task) -> Result<Page> 
     Ok(page)
 }
 
-async fn role(target: &Target, view: &ClusterView, name: &str) -> Result<Page> {
-    let role = fetch::roles(target).await?.into_iter().find(|role| role.name == name);
-    let role =
-        role.with_context(|| format!("there is no role {name:?}; `mesarch get roles` lists the known ones"))?;
-    let mut page = Page::new(&role, view.now)?;
-    let quota = &role.quota;
+async fn role(details: Details<'_>, role: &Role) -> Result<Page> {
+    let mut page = Page::new(role, now())?;
     page.fact("Role", &role.name);
     page.fact("Weight", role.weight.to_string());
-    let reached = quota.limit.0.iter().filter(|(name, limit)| quota.consumed.get(name) >= **limit);
+    let reached =
+        role.limit.iter().filter(|(name, limit)| role.consumed.get(*name).unwrap_or(&0.0) >= *limit);
     page.fact("At its limit", reached.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", "));
     let amounts = [
-        ("USED", &role.allocated),
-        ("OFFERED", &role.offered),
-        ("RESERVED", &role.reserved),
-        ("CONSUMED", &quota.consumed),
-        ("GUARANTEE", &quota.guarantee),
-        ("LIMIT", &quota.limit),
+        ("USED", &role.used_resources),
+        ("OFFERED", &role.offered_resources),
+        ("RESERVED", &role.reserved_resources),
+        ("CONSUMED", &role.consumed),
+        ("GUARANTEE", &role.guarantee),
+        ("LIMIT", &role.limit),
     ];
     add_resources(&mut page, &amounts);
-    let frameworks = view.frameworks.iter().filter(|framework| role.frameworks.contains(&framework.id));
-    let rows = frameworks.map(|it| {
-        vec![it.short_id.clone(), it.name.clone(), it.condition.name().to_owned(), it.tasks.to_string()]
-    });
+    let freshness = not_older_than(details.found.source.as_ref());
+    let request = ListRequest { freshness, kind: Kind::Framework.into(), ..ListRequest::default() };
+    let frameworks = details.operator.list_all(&request).await?.frameworks;
+    let frameworks = frameworks.iter().filter(|framework| role.frameworks.contains(&framework.id));
+    let rows = frameworks
+        .map(|it| vec![it.short_id.clone(), it.name.clone(), it.state().to_string(), it.tasks.to_string()]);
     let columns =
         [("ID", Style::Exact), ("NAME", Style::Flexible), ("STATE", Style::State), ("TASKS", Style::Number)];
     page.table("Frameworks", &columns, &rows.collect::<Vec<_>>());
-    let mut changes = history::audit_of(target, &[name]).await;
-    // Users and secrets may have the same name.
-    changes
-        .retain(|event| ["update_quota", "update_weights", "set_priorities"].contains(&event.event.as_str()));
-    page.history(changes)?;
+    details.add_history(&mut page, Kind::Role, &role.name, "").await?;
     Ok(page)
 }

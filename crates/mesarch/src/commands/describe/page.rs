@@ -1,18 +1,17 @@
 //! The description of one object, as text or as JSON.
 
 use anyhow::Result;
+use mesarch_proto::cluster::{Event, Objects};
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::commands::admin_request::Output;
-use crate::commands::cluster_view::Task;
-use crate::commands::cluster_view::history::{Event, sorted};
 use crate::commands::format::{printable, utc_seconds};
-use crate::commands::get::{Format, columns::show};
+use crate::commands::get::{Format, columns::show, usage::MeasuredTask};
 use crate::commands::table::{Screen, Style, render};
 
 /// Maximum number of tasks, and of events, in one section of the text.
-const ROWS_MAX: usize = 20;
+pub(super) const ROWS_MAX: usize = 20;
 /// Indentation of a section.
 const INDENT: &str = "  ";
 
@@ -76,25 +75,22 @@ impl Page {
         }
     }
 
-    /// Adds a section with tasks, unless there are none.
-    pub(super) fn tasks<'a>(
-        &mut self,
-        title: &str,
-        key: &str,
-        tasks: impl Iterator<Item = &'a Task>,
-    ) -> Result<()> {
-        let tasks: Vec<&Task> = tasks.collect();
+    /// Adds a section with the first page of tasks in descending order, unless there are none.
+    pub(super) fn tasks(&mut self, title: &str, key: &str, page: Objects) -> Result<()> {
+        let tasks: Vec<MeasuredTask> = page.tasks.into_iter().rev().map(MeasuredTask::from).collect();
         if !tasks.is_empty() {
-            let (title, newest) = newest(title, &tasks);
-            self.section(&title, &show(newest, Format::Table, self.screen, self.now)?);
+            self.section(
+                &with_total(title, page.total as usize),
+                &show(&tasks, Format::Table, self.screen, self.now)?,
+            );
         }
         self.set(key, tasks)
     }
 
     /// Adds the history, in which no reason is shortened.
-    pub(super) fn history(&mut self, events: impl IntoIterator<Item = Event>) -> Result<()> {
-        let events = sorted(events);
-        let (title, newest) = newest("History", &events);
+    pub(super) fn history(&mut self, events: &[Event]) -> Result<()> {
+        let (title, newest) =
+            (with_total("History", events.len()), &events[events.len().saturating_sub(ROWS_MAX)..]);
         let rows = newest.iter().map(|it| vec![utc_seconds(it.time), it.event.clone(), it.detail.clone()]);
         self.table(
             &title,
@@ -114,10 +110,7 @@ impl Page {
     }
 }
 
-/// Returns the last rows of a section, and a title that says so if there are more.
-fn newest<'a, T>(title: &str, rows: &'a [T]) -> (String, &'a [T]) {
-    match rows.len().checked_sub(ROWS_MAX).filter(|hidden| *hidden > 0) {
-        Some(hidden) => (format!("{title} (the newest {ROWS_MAX} of {})", rows.len()), &rows[hidden..]),
-        None => (title.to_owned(), rows),
-    }
+/// Returns the title of a section, which says so if not all rows are shown.
+fn with_total(title: &str, rows: usize) -> String {
+    if rows > ROWS_MAX { format!("{title} (the newest {ROWS_MAX} of {rows})") } else { title.to_owned() }
 }

@@ -1,16 +1,21 @@
 //! Finds the sandbox directory of a task.
 
 use mesarch_client::{Access, MachineRole};
+use mesarch_proto::cluster::Task;
 use serde_json::Value;
 
-use crate::commands::cluster_view::Task;
+use crate::commands::model::executor_container;
 
 /// Asks the agent for the absolute path of the task's directory. Returns `None` if it does not answer or know.
 pub(super) async fn find(access: &Access, agent: &str, task: &Task) -> Option<String> {
-    let container = task.executor_container()?;
+    let container = executor_container(task)?;
     let reply = access.get(MachineRole::Agent, agent, "/state").await.ok()?;
     let directory = directory(&serde_json::from_slice(&reply.body).ok()?, container)?;
-    Some(if task.is_nested() { format!("{directory}/tasks/{}", task.id) } else { directory })
+    Some(if !task.nested_container_id.is_empty() {
+        format!("{directory}/tasks/{}", task.id)
+    } else {
+        directory
+    })
 }
 
 /// Finds the directory of the executor in `container`. The executor and its framework may have ended.

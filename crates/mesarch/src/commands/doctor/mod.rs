@@ -8,12 +8,14 @@ use std::process::ExitCode;
 use anyhow::Result;
 use futures::StreamExt;
 use mesarch_client::MachineRole;
+use mesarch_proto::cluster::{Kind, ListRequest, SummaryRequest, agent};
 use serde::Serialize;
 
 use crate::commands::admin_request::{Output, Target};
-use crate::commands::cluster_view::ClusterView;
 use crate::commands::format::{count, first_few, printable};
-use crate::commands::get::masters::Masters;
+use crate::commands::get::masters;
+use crate::commands::model::{agent_label, not_older_than, staleness};
+use crate::commands::status::sentence;
 use crate::commands::table::Screen;
 use crate::commands::{command_logs, command_runtime, eprint, print};
 use probe::{Figures, probe};
@@ -107,15 +109,25 @@ fn show(check: &Check, screen: Screen) -> String {
 }
 
 async fn examine(target: &Target) -> Result<Vec<Check>> {
-    let (masters, access) = (Masters::fetch(target).await?, target.masters()?.access);
-    let view =
-        if masters.leader().is_some() { ClusterView::fetch(target).await? } else { ClusterView::default() };
-    let of_masters =
-        masters.members.iter().map(|it| (format!("master {}", it.address), MachineRole::Master, &it.address));
-    let of_agents = view
-        .agents
+    let operator = target.viewer()?;
+    let (summary, access) = (operator.summary(SummaryRequest::default()).await?, operator.access().clone());
+    staleness(summary.source.as_ref()).iter().for_each(|text| eprint(text));
+    let request = ListRequest {
+        freshness: not_older_than(summary.source.as_ref()),
+        kind: Kind::Agent.into(),
+        ..ListRequest::default()
+    };
+    let agents = operator.list_all(&request).await?.agents;
+    let of_masters = summary
+        .masters
         .iter()
-        .filter_map(|it| Some((format!("agent {}", it.label()), MachineRole::Agent, it.address.as_ref()?)));
+        .map(|master| (format!("master {}", master.address), MachineRole::Master, &master.address));
+    let should_run =
+        agents.iter().filter(|agent| agent.is_connected || agent.state() == agent::State::Disconnected);
+    let of_agents =
+        should_run.map(|agent| (format!("agent {}", agent_label(agent)), MachineRole::Agent, &agent.address));
+    let (of_leadership, of_work): (Vec<_>, Vec<_>) =
+        summary.problems.iter().partition(|problem| problem.kind() == Kind::Master);
     let probes: Vec<_> = of_masters.chain(of_agents).collect();
     if probes.len() > MACHINES_AT_ONCE {
         eprint(&format!("asking {} machines", probes.len()));
@@ -133,21 +145,21 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
     }
     let quorum = format!(
         "{}; {} may fail",
-        count(masters.members.len(), "master"),
-        masters.failures_tolerated.unwrap_or(0)
+        count(summary.masters.len(), "master"),
+        summary.failures_tolerated.unwrap_or(0)
     );
     let mut checks = vec![
         Check::new(
             "masters",
             quorum,
-            ("failed", "see `mesarch members list` and the runbook"),
-            masters.problems(),
+            ("failed", "see `mesarch status` and the runbook"),
+            of_leadership.into_iter().map(sentence).collect(),
         ),
         Check::new(
             "settings",
             "security is on".to_owned(),
             ("warning", "see `mesarch get masters`"),
-            masters.warnings(),
+            masters::warnings(&access, &summary.masters).await,
         ),
         Check::new(
             "reachability",
@@ -156,10 +168,13 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
             silent,
         ),
     ];
-    if masters.leader().is_some() {
-        let good = format!("{} without problems", count(view.agents.len(), "agent"));
-        checks.push(Check::new("work", good, ("warning", "see `mesarch describe`"), view.problems()));
-    }
+    let good = format!("{} without problems", count(agents.len(), "agent"));
+    checks.push(Check::new(
+        "work",
+        good,
+        ("warning", "see `mesarch status`"),
+        of_work.into_iter().map(sentence).collect(),
+    ));
     if !forbidden.is_empty() {
         let advice = "not checked, because the ACLs do not let you read their /metrics";
         checks.push(Check::new("permissions", String::new(), ("warning", advice), forbidden));

@@ -1,13 +1,11 @@
 //! The columns of each kind of object.
 
 use anyhow::Result;
+use mesarch_proto::cluster::{Agent, Framework, Kind, Master, Objects, Offer, Role};
 use serde::Serialize;
 
-use super::masters::Master;
-use super::{Format, usage};
-use crate::commands::cluster_view::{Agent, Amounts, Framework, Offer, Role, Task, state_name};
-use crate::commands::format::age;
-use crate::commands::format::printable;
+use super::{Format, usage, usage::MeasuredTask};
+use crate::commands::format::{Amounts, age, amount_of, printable};
 use crate::commands::table::Style::{self, Exact, Flexible, Number, State};
 use crate::commands::table::{Screen, render};
 
@@ -37,7 +35,7 @@ pub(crate) trait Row: Serialize + Sized {
 }
 
 /// Formats objects as a table, a list of ids, or JSON.
-pub(crate) fn show<T: Row>(rows: &[&T], format: Format, screen: Screen, now: f64) -> Result<String> {
+pub(crate) fn show<T: Row>(rows: &[T], format: Format, screen: Screen, now: f64) -> Result<String> {
     let is_wide = match format {
         Format::Json => return Ok(format!("{}\n", serde_json::to_string_pretty(rows)?)),
         Format::Name => return Ok(rows.iter().map(|row| printable(row.key()) + "\n").collect()),
@@ -54,9 +52,21 @@ pub(crate) fn show<T: Row>(rows: &[&T], format: Format, screen: Screen, now: f64
         (is_wide || !column.is_wide)
             && (rows.is_empty() || rows.iter().any(|row| !(column.cell)(row, now).is_empty()))
     });
-    let cells = |row: &&T| columns.iter().map(|column| (column.cell)(row, now)).collect();
+    let cells = |row: &T| columns.iter().map(|column| (column.cell)(row, now)).collect();
     let titles: Vec<_> = columns.iter().map(|column| (column.title, column.style)).collect();
     Ok(render(screen, &titles, &rows.iter().map(cells).collect::<Vec<_>>()))
+}
+
+/// Formats the objects of an answer, except tasks.
+pub(crate) fn show_objects(kind: Kind, objects: &Objects, format: Format, now: f64) -> Result<String> {
+    let screen = Screen::of_stdout();
+    match kind {
+        Kind::Master => show(&objects.masters, format, screen, now),
+        Kind::Agent => show(&objects.agents, format, screen, now),
+        Kind::Framework => show(&objects.frameworks, format, screen, now),
+        Kind::Offer => show(&objects.offers, format, screen, now),
+        Kind::Role | Kind::Task | Kind::Unspecified => show(&objects.roles, format, screen, now),
+    }
 }
 
 fn or_dash(text: String) -> String {
@@ -65,15 +75,15 @@ fn or_dash(text: String) -> String {
 
 /// Formats the used and the total amount, such as `2/8`.
 fn load(agent: &Agent, name: &str) -> String {
-    match agent.resources.get(name) > 0.0 {
-        true => format!("{}/{}", agent.used_resources.show(name), agent.resources.show(name)),
+    match agent.resources.get(name).is_some_and(|total| *total > 0.0) {
+        true => format!("{}/{}", amount_of(&agent.used_resources, name), amount_of(&agent.resources, name)),
         false => "-".to_owned(),
     }
 }
 
 /// Formats the amounts of a quota, in which zero has a meaning.
 pub(crate) fn quota(amounts: &Amounts) -> String {
-    amounts.0.keys().map(|name| format!("{name}:{}", amounts.show(name))).collect::<Vec<_>>().join(";")
+    amounts.keys().map(|name| format!("{name}:{}", amount_of(amounts, name))).collect::<Vec<_>>().join(";")
 }
 
 impl Row for Master {
@@ -84,9 +94,8 @@ impl Row for Master {
     fn columns() -> Vec<Column<Self>> {
         vec![
             column("ADDRESS", Exact, |it: &Self, _| it.address.clone()),
-            column("ROLE", State, |it, _| it.role.to_owned()),
+            column("ROLE", State, |it, _| it.state().to_string().replace('_', " ")),
             wide("NODE", Number, |it, _| it.node.to_string()),
-            wide("SECURITY", Exact, |it, _| or_dash(it.security.clone().unwrap_or_default())),
         ]
     }
 }
@@ -100,20 +109,20 @@ impl Row for Agent {
         vec![
             column("ID", Exact, |it: &Self, _| it.short_id.clone()),
             column("HOST", Flexible, |it, _| it.hostname.clone()),
-            column("STATE", State, |it, _| it.condition.name().to_owned()),
+            column("STATE", State, |it, _| it.state().to_string()),
             column("CPUS", Number, |it, _| load(it, "cpus")),
             column("MEM", Number, |it, _| load(it, "mem")),
             column("DISK", Number, |it, _| load(it, "disk")),
             wide("GPUS", Number, |it, _| load(it, "gpus")),
             column("TASKS", Number, |it, _| it.tasks.to_string()),
-            column("LIMITS", Exact, |it, _| match (&it.address, it.has_limits) {
-                (None, _) => "-".to_owned(),
+            column("LIMITS", Exact, |it, _| match (it.is_connected, it.has_limits) {
+                (false, _) => "-".to_owned(),
                 (_, true) => "yes".to_owned(),
                 (_, false) => "no".to_owned(),
             }),
-            column("AGE", Number, |it, now| age(it.registered_time, now)),
-            wide("ADDRESS", Exact, |it, _| or_dash(it.address.clone().unwrap_or_default())),
-            wide("DOMAIN", Exact, |it, _| or_dash(it.domain.clone().unwrap_or_default())),
+            column("AGE", Number, |it, now| age(Some(it.registered_time), now)),
+            wide("ADDRESS", Exact, |it, _| it.address.clone()),
+            wide("DOMAIN", Exact, |it, _| or_dash(it.domain.clone())),
             wide("ATTRIBUTES", Exact, |it, _| {
                 it.attributes
                     .iter()
@@ -135,35 +144,35 @@ impl Row for Framework {
             column("ID", Exact, |it: &Self, _| it.short_id.clone()),
             column("NAME", Flexible, |it, _| or_dash(it.name.clone())),
             column("ROLES", Flexible, |it, _| it.roles.join(",")),
-            column("STATE", State, |it, _| it.condition.name().to_owned()),
+            column("STATE", State, |it, _| it.state().to_string()),
             column("TASKS", Number, |it, _| it.tasks.to_string()),
-            column("CPUS", Number, |it, _| it.used_resources.show("cpus")),
-            column("MEM", Number, |it, _| it.used_resources.show("mem")),
-            column("AGE", Number, |it, now| age(it.registered_time, now)),
+            column("CPUS", Number, |it, _| amount_of(&it.used_resources, "cpus")),
+            column("MEM", Number, |it, _| amount_of(&it.used_resources, "mem")),
+            column("AGE", Number, |it, now| age(Some(it.registered_time), now)),
             wide("USER", Exact, |it, _| or_dash(it.user.clone())),
             wide("PRINCIPAL", Exact, |it, _| or_dash(it.principal.clone().unwrap_or_default())),
         ]
     }
 }
 
-impl Row for Task {
+impl Row for MeasuredTask {
     fn key(&self) -> &str {
-        &self.id
+        &self.task.id
     }
 
     fn columns() -> Vec<Column<Self>> {
         vec![
-            column("ID", Exact, |it: &Self, _| it.short_id.clone()),
-            column("NAME", Flexible, |it, _| or_dash(it.name.clone())),
-            column("FRAMEWORK", Flexible, |it, _| or_dash(it.framework_name.clone())),
-            column("STATE", State, |it, _| state_name(it.state)),
-            column("HOST", Flexible, |it, _| it.host().to_owned()),
-            column("CPUS", Number, |it, _| it.resources.show("cpus")),
+            column("ID", Exact, |it: &Self, _| it.task.short_id.clone()),
+            column("NAME", Flexible, |it, _| or_dash(it.task.name.clone())),
+            column("FRAMEWORK", Flexible, |it, _| or_dash(it.task.framework_name.clone())),
+            column("STATE", State, |it, _| it.task.state().to_string()),
+            column("HOST", Flexible, |it, _| it.task.host.clone()),
+            column("CPUS", Number, |it, _| amount_of(&it.task.resources, "cpus")),
             wide("CPU TIME", Number, |it, _| usage::cpu_time(it)),
             column("MEM", Number, |it, _| usage::memory(it)),
-            column("AGE", Number, |it, now| age(it.end_time.or(it.start_time), now)),
-            wide("AGENT", Exact, |it, _| it.slave_id.clone()),
-            column("REASON", Flexible, |it, _| it.reason.clone().unwrap_or_default()),
+            column("AGE", Number, |it, now| age(it.task.end_time.or(it.task.start_time), now)),
+            wide("AGENT", Exact, |it, _| it.task.agent_id.clone()),
+            column("REASON", Flexible, |it, _| it.task.reason.clone()),
         ]
     }
 }
@@ -179,9 +188,9 @@ impl Row for Offer {
             column("FRAMEWORK", Flexible, |it, _| or_dash(it.framework_name.clone())),
             column("ROLE", Flexible, |it, _| it.role.clone()),
             column("HOST", Flexible, |it, _| it.hostname.clone()),
-            column("CPUS", Number, |it, _| it.resources.show("cpus")),
-            column("MEM", Number, |it, _| it.resources.show("mem")),
-            wide("AGENT", Exact, |it, _| it.slave_id.clone()),
+            column("CPUS", Number, |it, _| amount_of(&it.resources, "cpus")),
+            column("MEM", Number, |it, _| amount_of(&it.resources, "mem")),
+            wide("AGENT", Exact, |it, _| it.agent_id.clone()),
         ]
     }
 }
@@ -196,42 +205,10 @@ impl Row for Role {
             column("NAME", Exact, |it: &Self, _| it.name.clone()),
             column("WEIGHT", Number, |it, _| it.weight.to_string()),
             column("FRAMEWORKS", Number, |it, _| it.frameworks.len().to_string()),
-            column("CPUS", Number, |it, _| it.allocated.show("cpus")),
-            column("MEM", Number, |it, _| it.allocated.show("mem")),
-            column("GUARANTEE", Flexible, |it, _| quota(&it.quota.guarantee)),
-            column("LIMIT", Flexible, |it, _| quota(&it.quota.limit)),
+            column("CPUS", Number, |it, _| amount_of(&it.used_resources, "cpus")),
+            column("MEM", Number, |it, _| amount_of(&it.used_resources, "mem")),
+            column("GUARANTEE", Flexible, |it, _| quota(&it.guarantee)),
+            column("LIMIT", Flexible, |it, _| quota(&it.limit)),
         ]
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use mesarch_client::v1::TaskState::{TaskFailed, TaskRunning};
-    use unicode_width::UnicodeWidthStr;
-
-    use super::*;
-    use crate::commands::cluster_view::fixture::Fixture;
-
-    #[test]
-    fn two_hundred_tasks_with_long_names_fit_120_columns() {
-        let mut fixture = Fixture::default().framework(1, "marathon-of-the-payments-team");
-        for number in 0..200 {
-            let id = format!("prod_shop_web.instance-{}._app.1", uuid::Uuid::new_v4());
-            let (state, reason) = [(TaskRunning, ""), (TaskFailed, "Memory limit exceeded: Requested: 48MB")]
-                [number as usize % 2];
-            fixture = fixture.agent(number, &format!("node-{number}.rack-17.eu-central.example.com"));
-            fixture = fixture.task(&id, "web.shop.prod.example.with.a.long.name", (1, number), state, reason);
-        }
-        let view = fixture.view();
-        let screen = Screen { width: 120, has_colors: false };
-        let tasks = show(&view.tasks.iter().collect::<Vec<_>>(), Format::Table, screen, view.now).unwrap();
-        let agents = show(&view.agents.iter().collect::<Vec<_>>(), Format::Table, screen, view.now).unwrap();
-        for table in [&tasks, &agents] {
-            assert_eq!(table.lines().count(), 201);
-            assert!(table.lines().all(|line| line.width() <= 120), "{table}");
-        }
-        for (line, task) in tasks.lines().skip(1).zip(&view.tasks) {
-            assert_eq!(view.task(line.split(' ').next().unwrap(), None).unwrap().id, task.id);
-        }
     }
 }

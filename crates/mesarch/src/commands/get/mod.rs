@@ -8,19 +8,20 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::ValueEnum;
-use mesarch_client::v1::TaskState;
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{self, Freshness, ListRequest, Source, agent, framework, task};
+use strum::VariantArray;
 
 use crate::commands::admin_request::Target;
-use crate::commands::cluster_view::{
-    AgentCondition, ClusterView, FrameworkCondition, Task, fetch, state_name,
-};
-use crate::commands::format::count;
+use crate::commands::format::{count, now};
+use crate::commands::model::staleness;
+use crate::commands::status::sentence;
 use crate::commands::table::Screen;
 use crate::commands::watch::watch;
 use crate::commands::{command_logs, command_runtime, completion, eprint, print};
 use crate::exit_status::usage;
-use columns::show;
-use masters::Masters;
+use columns::{show, show_objects};
+use usage::MeasuredTask;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -102,16 +103,27 @@ pub(crate) enum Format {
 struct Listing {
     text: String,
     notes: Vec<String>,
+    source: Option<Source>,
 }
 
 pub(crate) fn run(mut arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
     command_logs(log)?;
     arguments.check()?;
+    let operator = arguments.target.viewer()?;
     command_runtime()?.block_on(async {
         if arguments.watch {
-            return watch(async || Ok(arguments.list().await?.text)).await;
+            return watch(async |freshness| {
+                let Listing { text, source, .. } = arguments.list(&operator, freshness).await?;
+                let warning = staleness(source.as_ref())
+                    .filter(|_| matches!(arguments.output, Format::Table | Format::Wide));
+                Ok((
+                    text + &warning.map(|warning| format!("Warning: {warning}\n")).unwrap_or_default(),
+                    source,
+                ))
+            })
+            .await;
         }
-        let listing = arguments.list().await?;
+        let listing = arguments.list(&operator, None).await?;
         print(&listing.text)?;
         listing.notes.iter().for_each(|note| eprint(note));
         Ok(())
@@ -122,24 +134,15 @@ pub(crate) fn run(mut arguments: Arguments, log: Option<&str>) -> Result<ExitCod
 impl Arguments {
     /// Rejects filters that the kind does not have, and converts states to the form of the tables.
     fn check(&mut self) -> Result<()> {
-        use {AgentCondition as A, FrameworkCondition as F};
         if (self.framework.is_some() || self.agent.is_some())
             && !matches!(self.kind, Kind::Tasks | Kind::Offers)
         {
             return Err(usage("--framework and --agent apply only to tasks and offers"));
         }
         let known: Vec<String> = match self.kind {
-            Kind::Agents => {
-                [A::Active, A::Draining, A::Drained, A::Deactivated, A::Disconnected, A::Unreachable]
-                    .map(|it| it.name().to_owned())
-                    .into()
-            }
-            Kind::Frameworks => [F::Active, F::Detached, F::Ended, F::Disconnected, F::Removed]
-                .map(|it| it.name().to_owned())
-                .into(),
-            Kind::Tasks => {
-                (0..).map_while(|number| TaskState::try_from(number).ok()).map(state_name).collect()
-            }
+            Kind::Agents => agent::State::VARIANTS.iter().map(ToString::to_string).collect(),
+            Kind::Frameworks => framework::State::VARIANTS.iter().map(ToString::to_string).collect(),
+            Kind::Tasks => task::State::VARIANTS.iter().map(ToString::to_string).collect(),
             _ if self.state.is_empty() => Vec::new(),
             _ => return Err(usage("--state applies only to agents, frameworks and tasks")),
         };
@@ -152,135 +155,47 @@ impl Arguments {
         Ok(())
     }
 
-    fn finds(&self, texts: &[&str]) -> bool {
-        self.search.as_ref().is_none_or(|search| texts.iter().any(|text| text.contains(search)))
-    }
-
-    fn has_state(&self, state: &str) -> bool {
-        self.state.is_empty() || self.state.iter().any(|wanted| wanted == state)
-    }
-
-    fn hides_ended(&self) -> bool {
-        !self.all && self.state.is_empty()
-    }
-
-    fn listing<'a, T: columns::Row + 'a>(
-        &self,
-        rows: impl Iterator<Item = &'a T>,
-        now: f64,
-    ) -> Result<Listing> {
-        let text = show(&rows.collect::<Vec<_>>(), self.output, Screen::of_stdout(), now)?;
-        Ok(Listing { text, notes: Vec::new() })
-    }
-
-    async fn view(&self) -> Result<ClusterView> {
-        match self.watch {
-            true => ClusterView::fetch_from_follower(&self.target).await,
-            false => ClusterView::fetch(&self.target).await,
-        }
-    }
-
-    async fn list(&self) -> Result<Listing> {
-        match self.kind {
-            Kind::Masters => {
-                let masters = Masters::fetch(&self.target).await?;
-                let listing =
-                    self.listing(masters.members.iter().filter(|it| self.finds(&[&it.address])), 0.0)?;
-                Ok(Listing { notes: masters.warnings(), ..listing })
+    async fn list(&self, operator: &Operator, freshness: Option<Freshness>) -> Result<Listing> {
+        let kind = match self.kind {
+            Kind::Masters => cluster::Kind::Master,
+            Kind::Agents => cluster::Kind::Agent,
+            Kind::Frameworks => cluster::Kind::Framework,
+            Kind::Tasks => cluster::Kind::Task,
+            Kind::Offers => cluster::Kind::Offer,
+            Kind::Roles => cluster::Kind::Role,
+        };
+        let request = ListRequest {
+            freshness,
+            kind: kind.into(),
+            search: self.search.clone().unwrap_or_default(),
+            states: self.state.clone(),
+            all: self.all,
+            framework: self.framework.clone(),
+            agent: self.agent.clone(),
+            ..ListRequest::default()
+        };
+        let mut objects = operator.list_all(&request).await?;
+        let text = if kind == cluster::Kind::Task {
+            let mut tasks: Vec<MeasuredTask> = objects.tasks.drain(..).map(MeasuredTask::from).collect();
+            if self.output != Format::Name {
+                usage::add(operator.access(), &mut tasks).await;
             }
-            Kind::Roles => self
-                .listing(fetch::roles(&self.target).await?.iter().filter(|it| self.finds(&[&it.name])), 0.0),
-            Kind::Agents => self.list_agents(&self.view().await?).await,
-            Kind::Tasks => self.list_tasks(self.view().await?).await,
-            Kind::Frameworks => {
-                let view = self.view().await?;
-                let frameworks = view.frameworks.iter().filter(|it| {
-                    let is_hidden = self.hides_ended() && it.condition.is_over();
-                    !is_hidden && self.has_state(it.condition.name()) && self.finds(&[&it.short_id, &it.name])
-                        || self.search.as_ref() == Some(&it.id)
-                });
-                self.listing(frameworks, view.now)
-            }
-            Kind::Offers => {
-                let view = self.view().await?;
-                let is_placed = self.placement(&view)?;
-                let offers = view.offers.iter().filter(|it| {
-                    is_placed(&it.framework_id, &it.slave_id)
-                        && self.finds(&[&it.short_id, &it.framework_name, &it.hostname])
-                });
-                self.listing(offers, view.now)
-            }
-        }
-    }
-
-    /// Returns a test for the ids of a framework and an agent.
-    fn placement(&self, view: &ClusterView) -> Result<impl Fn(&str, &str) -> bool + use<>> {
-        let framework =
-            self.framework.as_ref().map(|text| view.framework(text)).transpose()?.map(|it| it.id.clone());
-        let agent = self.agent.as_ref().map(|text| view.agent(text)).transpose()?.map(|it| it.id.clone());
-        Ok(move |framework_id: &str, agent_id: &str| {
-            framework.as_ref().is_none_or(|id| id == framework_id)
-                && agent.as_ref().is_none_or(|id| id == agent_id)
-        })
-    }
-
-    async fn list_agents(&self, view: &ClusterView) -> Result<Listing> {
-        let agents = view.agents.iter().filter(|it| {
-            let is_found = self.finds(&[&it.short_id, &it.hostname]) || self.search.as_ref() == Some(&it.id);
-            is_found && self.has_state(it.condition.name())
-        });
-        let mut listing = self.listing(agents, view.now)?;
+            show(&tasks, self.output, Screen::of_stdout(), now())?
+        } else {
+            show_objects(kind, &objects, self.output, now())?
+        };
+        let mut notes = Vec::from_iter(staleness(objects.source.as_ref()));
         if !self.watch {
-            // Without the metrics, the list is still useful.
-            let metrics = self.target.masters()?.operator().get("/metrics").await.unwrap_or_default();
-            listing.notes.extend(held_removals(&String::from_utf8_lossy(&metrics)));
+            notes.extend(masters::warnings(operator.access(), &objects.masters).await);
         }
-        Ok(listing)
-    }
-
-    async fn list_tasks(&self, view: ClusterView) -> Result<Listing> {
-        let is_placed = self.placement(&view)?;
-        let matching = view.tasks.into_iter().filter(|it| {
-            is_placed(&it.framework_id, &it.slave_id)
-                && self.has_state(&state_name(it.state))
-                && self.finds(&[&it.id, &it.name, it.host()])
-        });
-        let (hidden, mut tasks): (Vec<Task>, _) =
-            matching.partition(|task| self.hides_ended() && task.has_ended());
-        if self.output != Format::Name {
-            usage::add(&self.target.masters()?.access, &mut tasks, &view.agents).await;
+        if matches!(self.output, Format::Table | Format::Wide) && !self.watch {
+            notes.extend(objects.problems.iter().map(sentence));
+            let hidden = count(objects.hidden as usize, "ended task");
+            notes.extend(
+                (objects.hidden > 0)
+                    .then(|| format!("--all also lists {hidden} ({} failed)", objects.hidden_failed)),
+            );
         }
-        let mut listing = self.listing(tasks.iter(), view.now)?;
-        if !hidden.is_empty() && matches!(self.output, Format::Table | Format::Wide) {
-            let failed = hidden.iter().filter(|task| task.has_failed()).count();
-            listing
-                .notes
-                .push(format!("--all also lists {} ({failed} failed)", count(hidden.len(), "ended task")));
-        }
-        Ok(listing)
-    }
-}
-
-/// Says how many lost agents are still listed, according to the metrics of the leader; `None` if there are none.
-fn held_removals(metrics: &str) -> Option<String> {
-    let held = metrics.lines().find_map(|line| line.strip_prefix("mesarch_agent_removals_held "))?;
-    (held != "0").then(|| {
-        format!(
-            "{held} of these agents are lost but not marked unreachable, so their tasks seem to run: too many agents are \
-             disconnected at once (--agent-removal-limit-percent)"
-        )
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lost_agents_that_are_not_marked_unreachable_are_reported() {
-        let page =
-            |held| format!("# TYPE mesarch_agent_removals_held gauge\nmesarch_agent_removals_held {held}\n");
-        assert_eq!(held_removals(&page(0)), None);
-        assert!(held_removals(&page(12)).is_some_and(|note| note.starts_with("12 of these agents are lost")));
+        Ok(Listing { text, notes, source: objects.source })
     }
 }

@@ -11,15 +11,16 @@ use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
 use mesarch_client::{CallError, Ended, GrpcChannel};
 use mesarch_mesos_api::url::authority;
+use mesarch_proto::cluster::{self, Kind, ListRequest};
 use rustix::process::Signal;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Arguments, outcome, waiting};
-use crate::commands::cluster_view::{self, ClusterView};
+use crate::commands::model::has_ended;
 use crate::commands::task_output::{self, Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
-use crate::commands::{detached, eprint, print};
+use crate::commands::{eprint, print};
 use crate::duration::Span;
 use crate::exit_status::status_of_signal;
 
@@ -31,8 +32,8 @@ const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 const DETACHED_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to subscribe before a message is printed.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
-/// Time that `mesarch stop` gets with the framework before this process takes it back.
-const RESUBSCRIBE_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum number of concurrent KILL calls. Each waits for a commit.
+const KILLS_AT_ONCE: usize = 32;
 
 /// One task of a run.
 struct Task {
@@ -83,7 +84,7 @@ pub(super) struct Run<'a> {
     /// Deadline for all launches.
     deadline: Option<Instant>,
     interrupted: Option<Signal>,
-    /// True after another command has stopped a task. The waiting tasks are then not launched.
+    /// True after another command has stopped a task or the run. The waiting tasks are then not launched.
     is_stopped: bool,
     /// True if a part of the output could not be copied.
     has_lost_output: bool,
@@ -93,7 +94,7 @@ pub(super) struct Run<'a> {
     /// Each copier returns the index of its task, and whether the output was complete.
     copiers: JoinSet<(usize, Result<bool>)>,
     /// The tasks of the run by id, as the masters listed them during this subscription. `None` until needed.
-    history: Option<HashMap<String, cluster_view::Task>>,
+    history: Option<HashMap<String, cluster::Task>>,
     /// By address of the agent.
     channels: HashMap<String, GrpcChannel>,
 }
@@ -159,7 +160,7 @@ impl<'a> Run<'a> {
         let within = if leaves_tasks { DETACHED_TEARDOWN_TIMEOUT } else { TEARDOWN_TIMEOUT };
         let removed = timeout(within, self.scheduler.calls().teardown()).await;
         let is_removed = match removed {
-            Ok(Err(CallError::Ended(Ended::Refused(reason)))) => reason.contains("has been removed"),
+            Ok(Err(CallError::Ended(ended))) => ended.is_removal(),
             removed => matches!(removed, Ok(Ok(()))),
         };
         if let Some(id) = self.options.framework.id.as_ref().filter(|_| leaves_tasks && !is_removed) {
@@ -214,7 +215,14 @@ impl<'a> Run<'a> {
                 }
             };
             match handled {
-                Err(CallError::Ended(ended)) if detached::is_takeover(&ended) => self.resubscribe().await,
+                // `mesarch stop` removes a run that has no live task.
+                Err(CallError::Ended(ended))
+                    if ended.is_removal() && !self.tasks.iter().any(Task::is_live) =>
+                {
+                    self.arguments.report("the run was stopped");
+                    self.is_stopped = true;
+                    break;
+                }
                 Err(CallError::Ended(ended @ Ended::Refused(_))) => {
                     return Err(ended).context("the run was ended from outside");
                 }
@@ -233,20 +241,6 @@ impl<'a> Run<'a> {
             self.interrupted = interrupted.try_recv().ok();
         }
         Ok(())
-    }
-
-    /// Takes the framework back from `mesarch stop`, and launches no further tasks.
-    async fn resubscribe(&mut self) {
-        sleep(RESUBSCRIBE_PAUSE).await;
-        let options = Options { suppressed_roles: vec![self.arguments.role.clone()], ..self.options.clone() };
-        self.scheduler = Scheduler::start(options);
-        if self.wants_offers() {
-            self.arguments.report("a task was stopped, so the waiting tasks are not launched");
-        }
-        (self.is_stopped, self.explanation) = (true, pending().boxed_local());
-        // The other command may have received the TASK_DROPPED of a launch.
-        let unconfirmed = self.tasks.iter_mut().filter(|task| task.status.is_none());
-        unconfirmed.filter_map(|task| task.launch.as_mut()).for_each(|launch| launch.is_uncertain = true);
     }
 
     async fn handle(&mut self, event: Event) -> Result<(), CallError> {
@@ -369,18 +363,28 @@ impl<'a> Run<'a> {
             &self.options.framework.id.as_ref().filter(|_| self.arguments.detach && is_absent(status))?.value;
         let id = &status.task_id.value;
         let with_message = |message| TaskStatus { reason: None, message, ..status.clone() };
-        if self.history.as_ref().is_none_or(|tasks| tasks.get(id).is_some_and(|task| !task.has_ended())) {
-            let view = match ClusterView::fetch(&self.arguments.target).await {
-                Ok(view) => view,
+        if self.history.as_ref().is_none_or(|tasks| tasks.get(id).is_some_and(|task| !has_ended(task))) {
+            let request = ListRequest {
+                kind: Kind::Task.into(),
+                all: true,
+                framework: Some(framework.clone()),
+                ..ListRequest::default()
+            };
+            let listed =
+                async { anyhow::Ok(self.arguments.target.operator()?.list_all(&request).await?.tasks) };
+            let own = match listed.await {
+                Ok(tasks) => tasks.into_iter(),
                 Err(error) => {
                     return Some(with_message(Some(format!("cannot tell whether it has run: {error:#}"))));
                 }
             };
-            let own = view.tasks.into_iter().filter(|task| task.framework_id == *framework);
             self.history = Some(own.map(|task| (task.id.clone(), task)).collect());
         }
         let task = self.history.as_ref()?.get(id)?;
-        Some(TaskStatus { state: task.state as i32, ..with_message(task.reason.clone()) })
+        Some(TaskStatus {
+            state: task.state,
+            ..with_message(Some(task.reason.clone()).filter(|reason| !reason.is_empty()))
+        })
     }
 
     async fn take_update(&mut self, status: &TaskStatus) -> Result<(), CallError> {
@@ -408,6 +412,15 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         task.status = Some(status.clone());
+        if matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled)
+            && status.reason() != Reason::AgentDraining
+        {
+            if self.wants_offers() {
+                self.arguments.report("a task was stopped, so the waiting tasks are not launched");
+            }
+            (self.is_stopped, self.explanation) = (true, pending().boxed_local());
+        }
+        let task = &mut self.tasks[index];
         if let Some(launch) = &mut task.launch {
             launch.has_started |= status.state() == TaskState::TaskRunning;
         }
@@ -508,11 +521,7 @@ impl<'a> Run<'a> {
         let calls = self.scheduler.calls();
         let kill =
             async |(task, agent): (TaskId, Option<AgentId>)| calls.kill(&task, agent.as_ref(), None).await;
-        stream::iter(self.live_tasks())
-            .map(kill)
-            .buffer_unordered(detached::KILLS_AT_ONCE)
-            .try_collect()
-            .await
+        stream::iter(self.live_tasks()).map(kill).buffer_unordered(KILLS_AT_ONCE).try_collect().await
     }
 }
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use mesarch_client::{Access, GrpcChannel};
+use mesarch_proto::cluster::Task;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
-use crate::commands::cluster_view::{ClusterView, Task};
-use crate::commands::eprint;
+use crate::commands::{eprint, model};
 use reader::Reader;
 
 /// Pause before the next poll for output. The pause doubles while no output arrives.
@@ -79,16 +79,16 @@ impl Sandbox {
         Self { agent: agent.to_owned(), channel, directory }
     }
 
-    pub(crate) fn of_task(access: &Access, view: &ClusterView, task: &Task) -> Result<Self> {
-        let agent = view.agent_address(task)?;
+    pub(crate) fn of_task(access: &Access, task: &Task) -> Result<Self> {
+        let agent = model::agent_address(task)?;
         let mut sandbox = Self::of_executor(
             agent,
             connect(access, agent)?,
             &task.framework_id,
-            task.executor(),
-            task.executor_container(),
+            model::executor(task),
+            model::executor_container(task),
         );
-        if task.is_nested() {
+        if !task.nested_container_id.is_empty() {
             sandbox.directory += &format!("/tasks/{}", task.id);
         }
         Ok(sandbox)

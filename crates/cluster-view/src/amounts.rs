@@ -1,6 +1,9 @@
-//! Sums of the four resources that pages show.
+//! Sums of the four resources that have columns of their own.
 
-use std::ops::{AddAssign, Index};
+use std::{
+    collections::BTreeMap,
+    ops::{AddAssign, Index},
+};
 
 use mesarch_types::Resources;
 
@@ -8,7 +11,8 @@ use crate::format::{decimal, share};
 
 /// A resource with a column of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+#[expect(missing_docs, reason = "the names say it")]
+pub enum Kind {
     Cpus,
     Memory,
     Disk,
@@ -16,29 +20,37 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 4] = [Self::Cpus, Self::Memory, Self::Disk, Self::Gpus];
+    /// All kinds.
+    pub const ALL: [Self; 4] = [Self::Cpus, Self::Memory, Self::Disk, Self::Gpus];
 
-    pub(crate) fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| name == ["cpus", "mem", "disk", "gpus"][*kind as usize])
+    /// Returns the kind with this name in the API.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| name == kind.name())
     }
 
-    pub(crate) fn label(self) -> &'static str {
+    /// The name in the API.
+    pub fn name(self) -> &'static str {
+        ["cpus", "mem", "disk", "gpus"][self as usize]
+    }
+
+    /// The name for people.
+    pub fn label(self) -> &'static str {
         ["CPUs", "Memory", "Disk", "GPUs"][self as usize]
     }
 
     /// Formats an amount with its unit.
-    pub(crate) fn text(self, amount: f64) -> String {
+    pub fn text(self, amount: f64) -> String {
         self.text_like(amount, amount)
     }
 
     /// Formats an amount in the unit that suits `whole`, so that the amounts of a row are comparable.
-    pub(crate) fn text_like(self, amount: f64, whole: f64) -> String {
+    pub fn text_like(self, amount: f64, whole: f64) -> String {
         let unit = if amount > 0.0 { self.unit(whole).1 } else { "" };
         self.number_like(amount, whole) + unit
     }
 
     /// Same as [`Self::text_like`], without the name of the unit.
-    pub(crate) fn number_like(self, amount: f64, whole: f64) -> String {
+    pub fn number_like(self, amount: f64, whole: f64) -> String {
         decimal(amount / self.unit(whole).0)
     }
 
@@ -54,11 +66,11 @@ impl Kind {
 
 /// Amounts by [`Kind`]. Memory and disk are in MB.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Amounts([f64; 4]);
+pub struct Amounts([f64; 4]);
 
 impl Amounts {
     /// Sums resources. Omits revocable ones, because they are a second use of other resources.
-    pub(crate) fn of(resources: &Resources) -> Self {
+    pub fn of(resources: &Resources) -> Self {
         let mut sum = Self::default();
         for resource in resources.iter().filter(|resource| !resource.revocable) {
             if let Some((kind, amount)) = Kind::named(&resource.name).zip(resource.value.as_scalar()) {
@@ -69,17 +81,30 @@ impl Amounts {
     }
 
     /// Subtracts `part`, but not below zero.
-    pub(crate) fn without(self, part: Self) -> Self {
+    pub fn without(self, part: Self) -> Self {
         Self(Kind::ALL.map(|kind| (self[kind] - part[kind]).max(0.0)))
     }
 
+    pub(crate) fn max(self, other: Self) -> Self {
+        Self(Kind::ALL.map(|kind| self[kind].max(other[kind])))
+    }
+
+    /// Returns an amount without the errors of summing. Amounts have three decimals.
+    pub fn rounded(self, kind: Kind) -> f64 {
+        (self[kind] * 1000.0).round() / 1000.0
+    }
+
+    pub(crate) fn by_name(self) -> BTreeMap<String, f64> {
+        self.kinds().map(|kind| (kind.name().to_owned(), self.rounded(kind))).collect()
+    }
+
     /// The kinds with an amount above zero.
-    pub(crate) fn kinds(self) -> impl Iterator<Item = Kind> {
+    pub fn kinds(self) -> impl Iterator<Item = Kind> {
         Kind::ALL.into_iter().filter(move |kind| self[*kind] > 0.0)
     }
 
     /// Returns the one of `kinds` with the largest share of `total`, and this share.
-    pub(crate) fn largest_share(self, total: Self, kinds: &[Kind]) -> (Kind, f64) {
+    pub fn largest_share(self, total: Self, kinds: &[Kind]) -> (Kind, f64) {
         let shares = kinds.iter().map(|kind| (*kind, share(self[*kind], total[*kind])));
         shares.fold((Kind::Cpus, 0.0), |largest, next| if next.1 > largest.1 { next } else { largest })
     }
@@ -101,9 +126,11 @@ impl AddAssign for Amounts {
 
 /// The resources that a framework, a role or an agent has in use and in offers.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Usage {
-    pub(crate) used: Amounts,
-    pub(crate) offered: Amounts,
+pub struct Usage {
+    /// Resources of tasks and executors.
+    pub used: Amounts,
+    /// Resources of open offers.
+    pub offered: Amounts,
 }
 
 impl AddAssign for Usage {

@@ -18,14 +18,14 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const REASON_CHARS_MAX: usize = 1000;
 
 /// An HTTP/1.1 connection. Dropping it closes the socket. Callers limit the time of each step.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
     address: String,
     _driver: AbortOnDropHandle<hyper::Result<()>>,
 }
 
 impl Connection {
-    pub(super) async fn open(server: &ServerContext, role: MachineRole, address: &str) -> io::Result<Self> {
+    pub(crate) async fn open(server: &ServerContext, role: MachineRole, address: &str) -> io::Result<Self> {
         let keys = &server.keys;
         let connector = keys.identity.as_ref().map(|identity| Connector::of_machine(identity, keys.mode));
         let (stream, _) = connector.unwrap_or_default().to(role).connect(address).await?;
@@ -38,7 +38,7 @@ impl Connection {
     }
 
     /// Sends a POST request, or a GET request if there is no body. Returns when the head of the response has arrived.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &mut self,
         path: &str,
         headers: HeaderMap,
@@ -53,7 +53,7 @@ impl Connection {
     }
 
     /// Same as [`Self::send`], and reads the whole response.
-    pub(super) async fn exchange(
+    pub(crate) async fn exchange(
         &mut self,
         path: &str,
         headers: HeaderMap,
@@ -63,14 +63,14 @@ impl Connection {
     }
 }
 
-pub(super) async fn read(response: Response<Incoming>) -> io::Result<Response<Bytes>> {
+pub(crate) async fn read(response: Response<Incoming>) -> io::Result<Response<Bytes>> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(io::Error::other)?;
     Ok(Response::from_parts(head, body.to_bytes()))
 }
 
 /// Returns the text of an error response.
-pub(super) fn reason(response: &Response<Bytes>) -> String {
+pub(crate) fn reason(response: &Response<Bytes>) -> String {
     let text: String =
         String::from_utf8_lossy(response.body()).trim().chars().take(REASON_CHARS_MAX).collect();
     if text.is_empty() { response.status().to_string() } else { text }

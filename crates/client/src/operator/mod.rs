@@ -1,5 +1,9 @@
-//! Reads the state of masters and agents.
+//! The client for operators. It finds the leader, and repeats what is safe to repeat.
 
+mod cluster;
+mod leader;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,6 +11,7 @@ use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::FuturesUnordered;
 use http::{Method, StatusCode};
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -16,7 +21,9 @@ use crate::error::OperatorError;
 use crate::http::{
     Connection, REASON_BYTES_MAX, TransportError, not_a_master, read_body, redirect_target, request,
 };
-use crate::{Access, MachineRole};
+use crate::{Access, GrpcChannel, MachineRole};
+
+pub use leader::Delivery;
 
 /// Maximum size of a response in bytes, sufficient for `/state` of a very large cluster.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
@@ -42,24 +49,33 @@ pub struct Reply {
     pub body: Bytes,
 }
 
-/// Client for the operator endpoints of a cluster. It keeps no connections.
+/// Client for the operator endpoints of a cluster. Clones share the connection for reads.
 #[derive(Clone, Debug)]
 pub struct Operator {
     masters: Vec<String>,
     access: Access,
     patience: Duration,
+    accepts_stale: bool,
+    /// The connection on which the leader has answered the last read.
+    connection: Arc<Mutex<Option<GrpcChannel>>>,
 }
 
 impl Operator {
     /// Creates a client for these masters (`host:port`). By default, it asks each master once; see
     /// [`Operator::patient`].
     pub fn new(masters: Vec<String>) -> Self {
-        Self { masters, access: Access::default(), patience: Duration::ZERO }
+        Self {
+            masters,
+            access: Access::default(),
+            patience: Duration::ZERO,
+            accepts_stale: false,
+            connection: Arc::default(),
+        }
     }
 
     /// Sets TLS and the credential. By default, the client has neither.
     pub fn with_access(self, access: Access) -> Self {
-        Self { access, ..self }
+        Self { access, connection: Arc::default(), ..self }
     }
 
     /// TLS and the credential of this client.

@@ -1,0 +1,166 @@
+//! Events. The state has no event log, so they are derived from the times in it, and from the audit trail.
+
+use mesarch_proto::cluster::{Event, Events, EventsRequest, Kind};
+use mesarch_state::model::{AuditRecord, Connection};
+use mesarch_types::WallMillis;
+
+use crate::{
+    AgentRow, AgentState, FrameworkRow, FrameworkState, TaskRow, View,
+    messages::{seconds, task_state},
+    reports,
+};
+
+/// Maximum number of events in an answer.
+const EVENTS_MAX: usize = 100_000;
+
+fn event(kind: Kind, id: &str, object: String, at: WallMillis, name: &str) -> Event {
+    let (kind, id, event) = (kind.to_string(), id.to_owned(), name.to_owned());
+    Event {
+        key: format!("{id} {name} {}", at.0),
+        time: seconds(at),
+        kind,
+        id,
+        object,
+        event,
+        detail: String::new(),
+    }
+}
+
+fn of_audit(record: &AuditRecord) -> Event {
+    let AuditRecord { epoch, at, origin, action, object, before, after } = record;
+    let author = if origin.principal.is_empty() { "an anonymous client" } else { &origin.principal };
+    Event {
+        key: format!("audit {}", epoch.0),
+        kind: "audit".to_owned(),
+        detail: format!("by {author} from {}: {before} -> {after}", origin.address),
+        ..event(Kind::Unspecified, "", object.clone(), *at, action)
+    }
+}
+
+/// Returns true if the object of a record has this word. Objects have forms such as `ID (NAME)` and `ONE, OTHER`.
+fn names(record: &AuditRecord, word: &str) -> bool {
+    record.object.split([' ', ',', '(', ')']).any(|found| found == word)
+}
+
+impl View {
+    /// Returns the events that match a request. Only an administrator gets the changes by operators.
+    pub fn events(&self, request: &EventsRequest, is_admin: bool) -> Events {
+        let since = (request.since * 1000.0) as u64;
+        let audit =
+            self.state.audit().map(|record| &**record).filter(|record| is_admin && record.at.0 >= since);
+        let (id, mut events) = (&*request.id, Vec::new());
+        match request.kind() {
+            Kind::Agent => {
+                let row = self.agent(id);
+                events.extend(row.into_iter().flat_map(|row| self.agent_events(row)));
+                let host = row.map(|row| &*row.agent.spec.hostname);
+                let is_for_machine = |record: &AuditRecord| {
+                    record.action.contains("maintenance") && host.is_some_and(|host| names(record, host))
+                };
+                events
+                    .extend(audit.filter(|record| names(record, id) || is_for_machine(record)).map(of_audit));
+            }
+            Kind::Framework => {
+                events.extend(self.framework(id).into_iter().flat_map(|row| self.framework_events(row)));
+                events.extend(audit.filter(|record| names(record, id)).map(of_audit));
+            }
+            Kind::Task => {
+                let is_wanted =
+                    |row: &&TaskRow| row.id() == id && row.task.launch.to_string() == request.launch;
+                if let Some(row) = self.tasks.iter().find(is_wanted) {
+                    events.extend(self.task_events(row, since));
+                    let is_in_life =
+                        |at: WallMillis| row.started() <= Some(at) && row.ended().is_none_or(|end| at <= end);
+                    let is_kill = |record: &&AuditRecord| {
+                        is_in_life(record.at)
+                            && names(record, row.task.framework.as_str())
+                            && names(record, id)
+                    };
+                    events.extend(audit.filter(is_kill).map(of_audit));
+                }
+            }
+            Kind::Role => {
+                // Users and secrets may have the same name.
+                let is_for_role =
+                    |action| ["update_quota", "update_weights", "set_priorities"].contains(&action);
+                events.extend(
+                    audit.filter(|record| is_for_role(&*record.action) && names(record, id)).map(of_audit),
+                );
+            }
+            Kind::Unspecified | Kind::Master | Kind::Offer => {
+                let elections = self.state.term_starts().iter();
+                events
+                    .extend(elections.map(|at| event(Kind::Master, "", "leader".to_owned(), *at, "elected")));
+                events.extend(self.agents.iter().flat_map(|row| self.agent_events(row)));
+                let gone = self.state.gone_agents().filter(|(_, gone)| gone.wall.0 >= since);
+                events.extend(gone.map(|(id, gone)| {
+                    event(Kind::Agent, id.as_str(), self.short(id).to_owned(), gone.wall, "removed")
+                }));
+                events.extend(self.frameworks.iter().flat_map(|row| self.framework_events(row)));
+                let recent =
+                    self.tasks.iter().filter(|row| row.times.is_some_and(|(_, last)| last.0 >= since));
+                events.extend(recent.flat_map(|row| self.task_events(row, since)));
+                events.extend(audit.map(of_audit));
+            }
+        }
+        events.retain(|Event { time, kind, id, object, event, detail, .. }| {
+            *time >= request.since
+                && [kind, id, object, event, detail].iter().any(|text| text.contains(&request.search))
+        });
+        events.sort_by(|one, other| one.time.total_cmp(&other.time));
+        let omitted = events.len().saturating_sub(EVENTS_MAX);
+        Events { source: None, events: events.split_off(omitted), omitted: omitted as u64 }
+    }
+
+    fn agent_events(&self, row: &AgentRow) -> impl Iterator<Item = Event> {
+        let agent = &row.agent;
+        let new = move |at, name| event(Kind::Agent, agent.id.as_str(), self.agent_label(row), at, name);
+        let absence = row.absence.map(|(state, at)| match state {
+            // This time is computed from the cluster time, and varies between two states.
+            AgentState::Disconnected => {
+                Event { key: format!("{} {:?}", agent.id, agent.link), ..new(at, "disconnected") }
+            }
+            _ => new(at, "unreachable"),
+        });
+        let times = [
+            (Some(agent.registered), "registered"),
+            (agent.reregistered, "reregistered"),
+            (agent.administration.drain.map(|drain| drain.since), "draining"),
+        ];
+        times.into_iter().filter_map(move |(at, name)| Some(new(at?, name))).chain(absence)
+    }
+
+    fn framework_events(&self, row: &FrameworkRow) -> impl Iterator<Item = Event> {
+        let framework = &row.framework;
+        let new = move |at, name| {
+            event(Kind::Framework, framework.id.as_str(), self.framework_label(row), at, name)
+        };
+        let last = match (row.state, row.since, &framework.connection) {
+            (FrameworkState::Removed, Some(at), _) => Some(new(at, "removed")),
+            (FrameworkState::Disconnected, Some(at), Connection::Disconnected { epoch, .. }) => {
+                Some(Event { key: format!("{} {}", framework.id, epoch.0), ..new(at, "disconnected") })
+            }
+            _ => None,
+        };
+        let again = framework.reregistered.filter(|at| *at != framework.registered);
+        [Some(new(framework.registered, "subscribed")), again.map(|at| new(at, "resubscribed")), last]
+            .into_iter()
+            .flatten()
+    }
+
+    fn task_events(&self, row: &TaskRow, since: u64) -> impl Iterator<Item = Event> {
+        row.task.statuses.iter().filter(move |report| report.at.0 >= since).map(move |report| {
+            let object = if row.name() == row.id() {
+                row.id().to_owned()
+            } else {
+                format!("{} ({})", row.name(), row.id())
+            };
+            let detail = match &*reports::message(report) {
+                "" => format!("on {}", self.host_of(row)),
+                message => format!("on {}: {message}", self.host_of(row)),
+            };
+            let event = event(Kind::Task, row.id(), object, report.at, task_state(report.state).into());
+            Event { key: format!("{} {}", row.task.launch, event.key), detail, ..event }
+        })
+    }
+}

@@ -1,0 +1,113 @@
+//! Measurements that are not part of the replicated state.
+
+use std::collections::BTreeSet;
+
+use mesarch_proto::cluster::{Master, master::State};
+use serde::{Deserialize, Serialize};
+
+/// The health of the masters and of the allocation. Followers get it from the leader. Without an answer, they report what
+/// their own heartbeats show.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Health {
+    /// The time of the request, in milliseconds since 1970.
+    pub now_ms: u64,
+    /// The Raft term.
+    pub term: u64,
+    /// Node id of the leader. `None` also if a former leader is silent or has lost its quorum.
+    pub leader: Option<u64>,
+    /// Number of voters that can still fail. `None` if the leader has not answered.
+    pub failures_tolerated: Option<u32>,
+    /// The members, by node id.
+    pub members: Vec<Member>,
+    /// Empty if the leader has not answered.
+    pub allocation: AllocationHealth,
+}
+
+/// The facts that only the leader's allocator has. The lists may be incomplete in a large cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AllocationHealth {
+    /// Ids and roles of the frameworks that want offers, hold nothing, and have got nothing for ten allocation intervals.
+    pub starving: BTreeSet<(String, String)>,
+    /// Ids of the frameworks that have let offers expire whose resources others then used.
+    pub hoarding: BTreeSet<String>,
+    /// Ids of the agents that refuse launches.
+    pub full_agents: BTreeSet<String>,
+    /// Number of lost agents that are not marked unreachable, because too many agents are disconnected.
+    pub removals_held: u64,
+}
+
+/// A master.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Member {
+    /// Node id.
+    pub node: u64,
+    /// Address for other masters.
+    pub raft: String,
+    /// Address for clients.
+    pub client: String,
+    /// True if the master counts for the quorum.
+    pub is_voter: bool,
+    /// True if the master answers the leader and has nearly the whole log. `None` if the leader has not answered.
+    pub is_healthy: Option<bool>,
+    /// Time at which `is_healthy` last changed, in milliseconds since 1970.
+    pub health_changed_ms: Option<u64>,
+    /// Time since the last answer to the leader, in milliseconds.
+    pub silent_ms: Option<u64>,
+    /// Number of log entries that the master lacks.
+    pub lag_entries: Option<u64>,
+    /// The master's own measurements. `None` if it does not answer heartbeats.
+    pub vitals: Option<MemberVitals>,
+}
+
+/// The measurements in the heartbeats of a master.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct MemberVitals {
+    /// Time of a write to the disk in milliseconds, if that is too long.
+    pub slow_write_ms: Option<u64>,
+    /// Time for which entries have waited to be committed or applied in milliseconds, if that is too long.
+    pub stall_ms: Option<u64>,
+    /// True if disk space, memory or file descriptors have reached their reserve.
+    pub lacks_resources: bool,
+    /// True if most agents reach another master, but not this one.
+    pub is_cut_off: bool,
+}
+
+impl Health {
+    /// Number of voters.
+    pub fn voters(&self) -> usize {
+        self.members.iter().filter(|member| member.is_voter).count()
+    }
+
+    /// Number of voters that form a majority.
+    pub fn quorum(&self) -> usize {
+        self.voters() / 2 + 1
+    }
+
+    /// The members that the leader knows to be unhealthy.
+    pub fn unhealthy(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.is_healthy == Some(false))
+    }
+
+    /// Returns the state of a member. Only a master that the leader knows to be up to date is a follower, so that a rolling
+    /// restart can wait for it.
+    pub fn state_of(&self, member: &Member) -> State {
+        match member.is_healthy {
+            _ if self.leader == Some(member.node) => State::Leader,
+            Some(true) if member.is_voter => State::Follower,
+            Some(true) => State::Learner,
+            _ if member.vitals.is_none() => State::Unreachable,
+            _ if self.leader.is_none() => State::NoLeader,
+            Some(false) => State::CatchingUp,
+            None => State::Unknown,
+        }
+    }
+
+    pub(crate) fn masters(&self) -> impl Iterator<Item = Master> {
+        self.members.iter().map(|member| Master {
+            node: member.node,
+            address: member.client.clone(),
+            state: self.state_of(member).into(),
+            is_voter: member.is_voter,
+        })
+    }
+}

@@ -1,0 +1,33 @@
+//! The model of a cluster for operators. The web UI, the metrics and the API that the command line uses all read this model,
+//! so they cannot disagree about the state of an object or about what is wrong.
+//!
+//! - [`View`]: the part of one state that a user may see, as rows with one state each
+//! - [`Health`]: the facts that the replicated state lacks, such as the health of the masters
+//! - [`View::problems`]: everything that needs attention, with cause and remedy
+//! - [`View::summary`], [`View::list`], [`View::get`] and [`View::events`]: the answers of `proto/mesarch/cluster.proto`
+//! - [`explanation`]: the reasons for missing offers, for people
+//!
+//! # Invariants
+//!
+//! - No clock, no randomness and no I/O.
+//! - A view contains only objects that its user may see.
+//! - No answer takes more than a few passes over the rows, and every answer has a size limit.
+
+pub mod amounts;
+mod events;
+pub mod explanation;
+pub mod format;
+mod health;
+mod list;
+mod lookup;
+mod messages;
+mod problems;
+pub mod reports;
+mod summary;
+mod view;
+
+pub use health::{AllocationHealth, Health, Member, MemberVitals};
+pub use lookup::QueryError;
+pub use mesarch_proto::cluster::{agent::State as AgentState, framework::State as FrameworkState};
+pub use summary::{Failures, Totals};
+pub use view::{AgentRow, FrameworkRow, TaskRow, View, framework_in_path};

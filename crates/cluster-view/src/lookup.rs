@@ -1,0 +1,260 @@
+//! Short ids, and the search for the object that a user means.
+//!
+//! Agents and frameworks are never found by a prefix: after `1-S1` is removed, this id must not mean `1-S10`.
+
+use std::collections::BTreeSet;
+
+use mesarch_proto::cluster::{Kind, NameRequest, Names, Objects};
+
+use crate::{
+    AgentRow, AgentState, FrameworkRow, FrameworkState, Health, TaskRow, View,
+    format::{first_few, shortened},
+    list::PAGE_MAX,
+    messages::task_state,
+};
+
+/// Length up to which the id of a task is not shortened, in bytes.
+const TASK_ID_BYTES: usize = 24;
+/// Maximum number of completions.
+const NAMES_MAX: usize = 1000;
+
+/// Reason why a request has no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QueryError {
+    /// A field of the request is wrong.
+    #[error("{0}")]
+    Invalid(String),
+    /// No object has the name.
+    #[error("there is no {0} {1:?}; `mesarch get {0}s --all` lists those that the ACLs let you see")]
+    NotFound(Kind, String),
+    /// Several objects have the name.
+    #[error("{0}")]
+    Ambiguous(String),
+}
+
+/// Returns the rows that pass the first test that any row passes.
+fn first_matches<'a, T>(rows: &'a [T], tests: &[&dyn Fn(&T) -> bool]) -> Vec<&'a T> {
+    let mut matches = tests.iter().map(|test| rows.iter().filter(|row| test(row)).collect::<Vec<_>>());
+    matches.find(|found| !found.is_empty()).unwrap_or_default()
+}
+
+fn only<'a, T>(
+    kind: Kind,
+    name: &str,
+    found: &[&'a T],
+    label: impl Fn(&T) -> String,
+) -> Result<&'a T, QueryError> {
+    match found {
+        [one] => Ok(one),
+        [] => Err(QueryError::NotFound(kind, shortened(name))),
+        several => Err(QueryError::Ambiguous(format!(
+            "{:?} matches {} {kind}s; use one of their ids: {}",
+            shortened(name),
+            several.len(),
+            first_few(several.iter().map(|row| label(row)))
+        ))),
+    }
+}
+
+fn unnamed_kind() -> QueryError {
+    QueryError::Invalid("kind: must be agent, framework, task or role".to_owned())
+}
+
+impl View {
+    fn agents_named(&self, name: &str) -> Vec<&AgentRow> {
+        if let Some(row) = self.agent(name).or_else(|| self.agent(&self.full_id(name))) {
+            return vec![row];
+        }
+        let has_port = name.contains(':');
+        let is_named = |row: &&AgentRow| {
+            row.agent.spec.hostname.eq_ignore_ascii_case(name) || has_port && row.address() == name
+        };
+        self.agents.iter().filter(is_named).collect()
+    }
+
+    /// Finds an agent by its id, short id, host name or address. The last two do not mean an agent that was replaced.
+    pub fn find_agent(&self, name: &str) -> Result<&AgentRow, QueryError> {
+        let mut found = self.agents_named(name);
+        if found.len() > 1 {
+            found.retain(|row| row.state != AgentState::Replaced);
+        }
+        only(Kind::Agent, name, &found, |row| format!("{} ({})", self.short(&row.agent.id), row.state))
+    }
+
+    fn frameworks_named(&self, name: &str) -> Vec<&FrameworkRow> {
+        if let Some(row) = self.framework(&self.full_id(name)) {
+            return vec![row];
+        }
+        // An empty text is usually a shell variable that is not set.
+        let is_named = |row: &FrameworkRow| !name.is_empty() && &*row.framework.spec.name == name;
+        first_matches(&self.frameworks, &[&|row| is_named(row) && !row.has_ended(), &is_named])
+    }
+
+    /// Finds a framework by its id, short id or name. A name means an ended framework only if no other one has it.
+    pub fn find_framework(&self, name: &str) -> Result<&FrameworkRow, QueryError> {
+        let label = |row: &FrameworkRow| format!("{} ({})", self.short(&row.framework.id), row.state);
+        only(Kind::Framework, name, &self.frameworks_named(name), label)
+    }
+
+    /// Returns the tasks with this id, or else with this name, or else with this prefix of their id. Oldest first.
+    fn tasks_named(&self, request: &NameRequest) -> Result<Vec<&TaskRow>, QueryError> {
+        let name = &*request.name;
+        let rows = match &request.framework {
+            _ if name.is_empty() => &[],
+            Some(framework) => self.tasks_of(self.find_framework(framework)?),
+            None => &self.tasks[..],
+        };
+        let mut found = first_matches(
+            rows,
+            &[&|row| row.id() == name, &|row| row.name() == name, &|row| row.id().starts_with(name)],
+        );
+        found.sort_by_key(|row| row.task.launch);
+        Ok(found)
+    }
+
+    /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be unique.
+    fn find_task(&self, request: &NameRequest) -> Result<&TaskRow, QueryError> {
+        let (name, mut found) = (&*request.name, self.tasks_named(request)?);
+        let is_one_job =
+            found.iter().all(|row| row.name() == name) || found.iter().all(|row| row.id() == found[0].id());
+        if is_one_job && found.iter().any(|row| !row.state.is_terminal()) {
+            found.retain(|row| !row.state.is_terminal());
+        } else if is_one_job {
+            found.drain(..found.len().saturating_sub(1));
+        }
+        if let [first, second, ..] = found[..]
+            && first.id() == second.id()
+        {
+            let frameworks = first_few(found.iter().map(|row| self.short(&row.task.framework)));
+            return Err(QueryError::Ambiguous(format!(
+                "several frameworks have a task {:?}; choose with --framework: {frameworks}",
+                first.id()
+            )));
+        }
+        only(Kind::Task, name, &found, |row| format!("{} ({})", row.id(), task_state(row.state)))
+    }
+
+    /// Returns the one object that a name means, with its problems.
+    pub fn get(&self, request: &NameRequest, health: &Health) -> Result<Objects, QueryError> {
+        let (name, mut objects) = (&*request.name, Objects { total: 1, ..Objects::default() });
+        match request.kind() {
+            Kind::Agent => objects.agents.push(self.agent_message(self.find_agent(name)?)),
+            Kind::Framework => objects.frameworks.push(self.framework_message(self.find_framework(name)?)),
+            Kind::Task => objects.tasks = self.task_messages(&[self.find_task(request)?]),
+            Kind::Role => {
+                let role = self.role_messages().remove(name);
+                objects.roles.push(role.ok_or_else(|| QueryError::NotFound(Kind::Role, shortened(name)))?);
+            }
+            Kind::Unspecified | Kind::Master | Kind::Offer => return Err(unnamed_kind()),
+        }
+        let agent_id = objects.agents.first().map(|agent| &agent.id);
+        if let Some(id) = agent_id.or(objects.frameworks.first().map(|framework| &framework.id)) {
+            objects.problems = self.problems(health);
+            objects.problems.retain(|problem| problem.kind == request.kind && problem.ids.contains(id));
+        }
+        Ok(objects)
+    }
+
+    /// Returns the objects that a name can mean.
+    pub fn resolve(&self, request: &NameRequest) -> Result<Objects, QueryError> {
+        fn newest<T>(mut rows: Vec<T>, total: &mut u64) -> Vec<T> {
+            *total = rows.len() as u64;
+            rows.split_off(rows.len().saturating_sub(PAGE_MAX))
+        }
+        let (name, mut objects) = (&*request.name, Objects::default());
+        match request.kind() {
+            Kind::Agent => {
+                let rows = newest(self.agents_named(name), &mut objects.total);
+                objects.agents = rows.into_iter().map(|row| self.agent_message(row)).collect();
+            }
+            Kind::Framework => {
+                let rows = newest(self.frameworks_named(name), &mut objects.total);
+                objects.frameworks = rows.into_iter().map(|row| self.framework_message(row)).collect();
+            }
+            Kind::Task => {
+                objects.tasks = self.task_messages(&newest(self.tasks_named(request)?, &mut objects.total))
+            }
+            Kind::Role => {
+                objects.roles = newest(Vec::from_iter(self.role_messages().remove(name)), &mut objects.total)
+            }
+            Kind::Unspecified | Kind::Master | Kind::Offer => return Err(unnamed_kind()),
+        }
+        Ok(objects)
+    }
+
+    /// Returns the first names that begin with the requested one.
+    pub fn complete(&self, request: &NameRequest) -> Result<Names, QueryError> {
+        let roles = if request.kind() == Kind::Role { self.role_messages() } else { Default::default() };
+        let names: Box<dyn Iterator<Item = &str>> = match request.kind() {
+            Kind::Agent => Box::new(
+                self.agents.iter().flat_map(|row| [&*row.agent.spec.hostname, self.short(&row.agent.id)]),
+            ),
+            Kind::Framework => {
+                let present = self.frameworks.iter().filter(|row| row.state != FrameworkState::Removed);
+                Box::new(present.flat_map(|row| [&*row.name, self.short(&row.framework.id)]))
+            }
+            Kind::Task => {
+                let live = self.tasks.iter().filter(|row| !row.state.is_terminal());
+                Box::new(self.tasks.iter().map(TaskRow::name).chain(live.map(TaskRow::id)))
+            }
+            Kind::Role => Box::new(roles.keys().map(String::as_str)),
+            Kind::Unspecified | Kind::Master | Kind::Offer => return Err(unnamed_kind()),
+        };
+        let mut found = BTreeSet::new();
+        for name in names.filter(|name| name.starts_with(&request.name)) {
+            if found.insert(shortened(name)) && found.len() == NAMES_MAX {
+                break;
+            }
+        }
+        Ok(Names { source: None, names: found.into_iter().collect() })
+    }
+
+    /// Returns for each row the shortest prefix of its id that no other task has, but at least [`TASK_ID_BYTES`].
+    pub(crate) fn short_task_ids<'a>(&self, rows: &[&'a TaskRow]) -> Vec<&'a str> {
+        unique_prefixes(&Vec::from_iter(rows.iter().map(|row| row.id())), self.tasks.iter().map(TaskRow::id))
+    }
+}
+
+/// `all` includes `ids`. Each id of `all` is compared only with its neighbours in `ids`, so that `all` need not be sorted.
+fn unique_prefixes<'a, 'b>(ids: &[&'a str], all: impl Iterator<Item = &'b str>) -> Vec<&'a str> {
+    let mut sorted: Vec<&str> = ids.iter().copied().filter(|id| id.len() > TASK_ID_BYTES).collect();
+    sorted.sort_unstable();
+    sorted.dedup();
+    let mut lengths = vec![TASK_ID_BYTES; sorted.len()];
+    for other in all.take_while(|_| !sorted.is_empty()).filter(|other| other.len() >= TASK_ID_BYTES) {
+        let (before, after) = match sorted.binary_search(&other) {
+            Ok(position) => (position.checked_sub(1), position + 1),
+            Err(position) => (position.checked_sub(1), position),
+        };
+        for position in before.into_iter().chain(Some(after).filter(|after| *after < sorted.len())) {
+            let common =
+                sorted[position].bytes().zip(other.bytes()).take_while(|(one, other)| one == other).count();
+            lengths[position] = lengths[position].max(common + 1);
+        }
+    }
+    let prefix = |id: &&'a str| {
+        sorted.binary_search(id).map_or(*id, |found| &id[..id.ceil_char_boundary(lengths[found])])
+    };
+    ids.iter().map(prefix).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_ids_are_unique_among_all_tasks_and_not_only_on_their_page() {
+        let long = "ä".repeat(15);
+        let all = [
+            "short",
+            &format!("{long}1-tail"),
+            &"x".repeat(40),
+            &format!("{long}2-tail"),
+            &format!("{long}1-tank"),
+        ];
+        assert_eq!(
+            unique_prefixes(&all[..4], all.into_iter()),
+            ["short", &format!("{long}1-tai"), &"x".repeat(24), &format!("{long}2")]
+        );
+    }
+}

@@ -1,0 +1,379 @@
+//! Finds everything that needs the attention of an operator. The command line, the web UI and the alerts show this list.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use mesarch_proto::cluster::{Kind, Problem, master, problem::Code};
+use mesarch_types::{Reason, TaskState, WallMillis};
+
+use crate::{
+    AgentRow, AgentState, FrameworkRow, FrameworkState, Health, Member, TaskRow, View,
+    format::{
+        MINUTE_MS, agreeing, count, counted, duration, first_few, percent, precise_duration, share, shortened,
+    },
+    messages::seconds,
+    reports,
+};
+
+/// Maximum number of ids in a problem.
+const IDS_MAX: usize = 100;
+/// Maximum number of problems with one code.
+const SAME_CODE_MAX: usize = 20;
+/// Elections are frequent if this many terms began within the time, and the last of them is younger than half of it.
+const FREQUENT_ELECTIONS: (usize, u64) = (3, 30_000);
+/// Time for which a drain without live tasks may wait for frameworks, in milliseconds.
+const DRAIN_WAIT_MS: u64 = 10_000;
+/// Number of minutes in which failures count as recent.
+const RECENT_MINUTES: usize = 10;
+/// Number of recent failures up to which failures need no attention.
+const FAILURES_TOLERATED: usize = 5;
+/// Number of failures in a row from which an agent is suspected.
+const FAILURES_IN_A_ROW: usize = 3;
+
+fn problem(code: Code, cause: String, consequence: impl Into<String>, remedy: impl Into<String>) -> Problem {
+    let is_critical = matches!(
+        code,
+        Code::NoLeader
+            | Code::CommitsStalled
+            | Code::FrequentElections
+            | Code::MasterFull
+            | Code::AgentsUnreachable
+            | Code::AgentsDisconnected
+            | Code::RemovalsHeld
+            | Code::TasksFailing
+    );
+    let (consequence, remedy) = (consequence.into(), remedy.into());
+    Problem { code: code.into(), is_critical, cause, consequence, remedy, ..Problem::default() }
+}
+
+fn about(
+    problem: Problem,
+    kind: Kind,
+    ids: impl IntoIterator<Item = impl ToString>,
+    since: Option<WallMillis>,
+) -> Problem {
+    let ids = ids.into_iter().take(IDS_MAX).map(|id| id.to_string()).collect();
+    Problem { kind: kind.into(), ids, since: since.map(seconds), ..problem }
+}
+
+impl View {
+    /// Returns all problems, the most urgent one first.
+    pub fn problems(&self, health: &Health) -> Vec<Problem> {
+        let mut problems = Vec::from_iter(leadership(health));
+        problems.extend(health.members.iter().filter_map(|member| of_master(health, member)));
+        problems.extend(self.frequent_elections(health.now_ms));
+        problems.extend(held_removals(health));
+        problems.extend(self.problems_of_rows.get_or_init(|| self.of_agents_and_tasks()).iter().cloned());
+        for code in [Code::FrameworkDisconnected, Code::FrameworkHoarding, Code::FrameworkStarving] {
+            let rows = self.frameworks.iter().filter(|row| row.problem(health) == Some(code));
+            problems.extend(rows.take(SAME_CODE_MAX).map(|row| self.of_framework(row, code)));
+        }
+        problems.sort_by_key(|problem| problem.code);
+        problems
+    }
+
+    fn frequent_elections(&self, now_ms: u64) -> Option<Problem> {
+        let (terms_min, within_ms) = FREQUENT_ELECTIONS;
+        let starts = self.state.term_starts();
+        let last = starts.last().filter(|last| last.0 + within_ms / 2 > now_ms)?;
+        let recent: Vec<_> = starts.iter().filter(|start| start.0 + within_ms > last.0).collect();
+        let found = problem(
+            Code::FrequentElections,
+            format!("A leader was elected {} times within {}", recent.len(), duration(within_ms)),
+            "Agents and frameworks must connect again each time",
+            "Unless you restart masters, search their logs for `transferred the leadership`",
+        );
+        (recent.len() >= terms_min).then(|| about(found, Kind::Master, [""; 0], Some(*recent[0])))
+    }
+
+    fn of_agents_and_tasks(&self) -> Vec<Problem> {
+        let states = [AgentState::Unreachable, AgentState::Disconnected, AgentState::Full];
+        let mut problems: Vec<_> = states.into_iter().filter_map(|state| self.of_agents_in(state)).collect();
+        problems.extend(self.failing_agents().take(SAME_CODE_MAX));
+        problems.extend(self.agents.iter().filter_map(|row| self.stuck_drain(row)).take(SAME_CODE_MAX));
+        problems.extend(self.rising_failures());
+        problems
+    }
+
+    fn of_agents_in(&self, state: AgentState) -> Option<Problem> {
+        let rows: Vec<&AgentRow> = self.agents.iter().filter(|row| row.state == state).collect();
+        let cause = match rows[..] {
+            [] => return None,
+            [row] => format!("Agent {} is {state}", self.agent_label(row)),
+            _ => {
+                let names = first_few(rows.iter().map(|row| self.agent_label(row)));
+                format!("{} are {state}{}: {names}", counted(rows.len(), "agent"), common_location(&rows))
+            }
+        };
+        let affected = match rows.iter().map(|row| row.tasks).sum() {
+            0 => "No task is affected".to_owned(),
+            tasks => format!("{} may still run there", counted(tasks, "task")),
+        };
+        let check = "Check the machine and its agent. `mesarch gone` removes a machine that never returns";
+        let found = match state {
+            AgentState::Unreachable => problem(Code::AgentsUnreachable, cause, affected, check),
+            AgentState::Disconnected => problem(Code::AgentsDisconnected, cause, affected, check),
+            _ => problem(
+                Code::AgentsFull,
+                cause,
+                "No task starts there, for lack of disk space or file descriptors",
+                "Free the disk of the work directory. The log of the agent has the figures",
+            ),
+        };
+        let since = rows.iter().filter_map(|row| row.since).max();
+        Some(about(found, Kind::Agent, rows.iter().map(|row| &row.agent.id), since))
+    }
+
+    /// Finds the agents whose newest tasks have all failed.
+    ///
+    /// A program that fails everywhere says nothing about its agent. Different programs must therefore have failed to start, or
+    /// the framework must have success on another agent.
+    fn failing_agents(&self) -> impl Iterator<Item = Problem> {
+        let is_good = |row: &TaskRow| matches!(row.state, TaskState::Running | TaskState::Finished);
+        // Two agents are enough to know that a framework has success on another one.
+        let mut successes = BTreeMap::<usize, BTreeSet<Option<usize>>>::new();
+        for row in self.tasks.iter().filter(|row| is_good(row)) {
+            let agents = successes.entry(row.framework).or_default();
+            if agents.len() < 2 {
+                agents.insert(row.agent);
+            }
+        }
+        self.agents.iter().filter(|agent| agent.failures >= FAILURES_IN_A_ROW).filter_map(move |agent| {
+            let has_failed = |row: &TaskRow| row.failed_since(self.hour_ago()).is_some();
+            let mut newest: Vec<_> =
+                self.tasks_on(agent).filter(|row| is_good(row) || has_failed(row)).collect();
+            newest.sort_by_key(|row| Reverse(row.task.launch));
+            let failed: Vec<_> = newest.into_iter().take_while(|row| has_failed(row)).collect();
+            let last = failed.first()?;
+            let are_different = failed.iter().any(|row| row.name() != last.name());
+            let blames_agent = |row: &&&TaskRow| {
+                let reason = row.task.statuses.last().and_then(|status| status.reason);
+                let elsewhere = successes.get(&row.framework).into_iter().flatten();
+                are_different && reason == Some(Reason::ContainerLaunchFailed)
+                    || elsewhere.into_iter().any(|other| *other != row.agent)
+            };
+            let found = problem(
+                Code::AgentFailing,
+                format!("The last {} on {} failed", counted(failed.len(), "task"), self.agent_label(agent)),
+                shortened(&reports::last_message(&last.task)),
+                format!(
+                    "Read the log of the agent. `mesarch deactivate {}` keeps tasks away",
+                    self.short(&agent.agent.id)
+                ),
+            );
+            (failed.iter().filter(blames_agent).count() >= FAILURES_IN_A_ROW).then(|| {
+                about(found, Kind::Agent, [&agent.agent.id], failed.last().and_then(|row| row.ended()))
+            })
+        })
+    }
+
+    fn stuck_drain(&self, row: &AgentRow) -> Option<Problem> {
+        // A user who does not see all tasks cannot know that they have ended.
+        if row.state != AgentState::Draining || row.tasks > 0 || self.is_restricted {
+            return None;
+        }
+        let since = self.tasks_on(row).filter_map(TaskRow::ended).chain(row.since).max();
+        since.filter(|since| since.0 + DRAIN_WAIT_MS < self.built.0)?;
+        let of_operations = row.agent.operations.iter().map(|(id, _)| id);
+        let owners: BTreeSet<_> = row.agent.tasks.iter().map(|(id, _)| id).chain(of_operations).collect();
+        let owners = owners.iter().filter_map(|id| Some(self.framework_label(self.framework(id.as_str())?)));
+        let found = problem(
+            Code::DrainStuck,
+            format!("The drain of {} waits for {}", self.agent_label(row), first_few(owners)),
+            "The tasks have ended, but their framework does not acknowledge this",
+            format!(
+                "Start or tear down the framework. `mesarch reactivate {}` takes the drain back",
+                self.short(&row.agent.id)
+            ),
+        );
+        Some(about(found, Kind::Agent, [&row.agent.id], since))
+    }
+
+    fn rising_failures(&self) -> Option<Problem> {
+        let failures = &self.totals().failures;
+        let recent: usize = failures.per_minute[..RECENT_MINUTES].iter().sum();
+        let usual = failures.usual * RECENT_MINUTES;
+        if recent <= FAILURES_TOLERATED.max(3 * usual) {
+            return None;
+        }
+        let recently = self.built.0.saturating_sub(RECENT_MINUTES as u64 * MINUTE_MS);
+        let (framework, reason, tasks) = self.failure_reasons(recently).into_iter().next()?;
+        let usually =
+            if failures.is_incomplete { String::new() } else { format!(", usually {}", count(usual)) };
+        let part = percent(share(tasks as f64, recent as f64));
+        let found = problem(
+            Code::TasksFailing,
+            format!("{} failed in {RECENT_MINUTES} minutes{usually}", counted(recent, "task")),
+            format!("{part} are from {}: {reason}", self.frameworks[framework].name),
+            "`mesarch get tasks --state failed` lists them",
+        );
+        let since = self.tasks.iter().filter_map(|row| row.failed_since(recently)).min();
+        Some(about(found, Kind::Task, [""; 0], since))
+    }
+
+    fn of_framework(&self, row: &FrameworkRow, code: Code) -> Problem {
+        let (name, id) = (&row.name, self.short(&row.framework.id));
+        let found = match code {
+            Code::FrameworkDisconnected => problem(
+                code,
+                format!("Framework {name} is disconnected"),
+                self.failover_consequence(row),
+                format!("Start its scheduler. `mesarch teardown {id}` removes it now"),
+            ),
+            Code::FrameworkHoarding => problem(
+                code,
+                format!("Framework {name} does not answer its offers"),
+                "Other frameworks wait for these resources until the offers expire",
+                format!("Check its scheduler. `mesarch teardown {id}` removes it"),
+            ),
+            _ => problem(
+                code,
+                format!("Framework {name} gets no offers"),
+                "It wants offers, and holds no resources",
+                format!("`mesarch describe framework {id}` has the reason"),
+            ),
+        };
+        about(found, Kind::Framework, [&row.framework.id], row.since)
+    }
+
+    /// Says what happens to a disconnected framework.
+    pub fn failover_consequence(&self, row: &FrameworkRow) -> String {
+        // Each leader gives a framework its full timeout.
+        let start = self.wall_time(self.state.term_began()).0.max(row.since.map_or(0, |since| since.0));
+        let when =
+            match start.saturating_add(row.framework.spec.failover_timeout.0).saturating_sub(self.built.0) {
+                ..MINUTE_MS => "soon".to_owned(),
+                left => format!("in about {}", duration(left.max(2 * MINUTE_MS))),
+            };
+        match row.live_tasks {
+            0 => format!("It will be removed {when} unless it reconnects"),
+            tasks => format!("Its {} will be killed {when} unless it reconnects", counted(tasks, "task")),
+        }
+    }
+}
+
+impl FrameworkRow {
+    /// Returns the problem of the framework, if it has one.
+    pub fn problem(&self, health: &Health) -> Option<Code> {
+        let (id, allocation) = (self.framework.id.as_str(), &health.allocation);
+        let is_idle = self.live_tasks == 0 && self.framework.offers.is_empty() && !self.has_filters;
+        let starves = || {
+            allocation
+                .starving
+                .range((id.to_owned(), String::new())..)
+                .next()
+                .is_some_and(|(first, _)| first == id)
+        };
+        match self.state {
+            FrameworkState::Disconnected => Some(Code::FrameworkDisconnected),
+            FrameworkState::Active if allocation.hoarding.contains(id) => Some(Code::FrameworkHoarding),
+            FrameworkState::Active if is_idle && starves() => Some(Code::FrameworkStarving),
+            _ => None,
+        }
+    }
+}
+
+fn leadership(health: &Health) -> Option<Problem> {
+    let found = match (health.leader, health.failures_tolerated) {
+        (Some(_), Some(_)) => return None,
+        (Some(leader), None) => problem(
+            Code::LeaderSilent,
+            format!("The leader, master {leader}, does not answer this master"),
+            "Problems that only the leader knows are not shown",
+            "Check the load of the leader, and the way to its client port",
+        ),
+        (None, _) => problem(
+            Code::NoLeader,
+            "No master leads".to_owned(),
+            "Tasks keep running, but nothing can start or change",
+            format!(
+                "An election needs {} of {} that reach each other. If they are lost for good, see `mesarch recover --help`",
+                health.quorum(),
+                counted(health.voters(), "master")
+            ),
+        ),
+    };
+    Some(about(found, Kind::Master, health.leader, None))
+}
+
+/// Returns the most specific problem of a master.
+fn of_master(health: &Health, member: &Member) -> Option<Problem> {
+    let (state, vitals) = (health.state_of(member), member.vitals.unwrap_or_default());
+    let name = format!("Master {} ({})", member.node, member.client);
+    let consequence = match health.failures_tolerated {
+        _ if !member.is_voter => "It is a learner, and does not count for the quorum".to_owned(),
+        Some(more @ 1..) => format!("{} more can fail", count(more)),
+        Some(0) => "If another master fails, the cluster accepts no changes".to_owned(),
+        None => "It does not count for the quorum".to_owned(),
+    };
+    let found = if state == master::State::Unreachable {
+        let remedy = "Check its process and the network. The runbook says how to replace a lost machine";
+        problem(Code::MasterUnreachable, format!("{name} is unreachable"), consequence, remedy)
+    } else if vitals.lacks_resources {
+        let cause = format!("{name} lacks disk space, memory or file descriptors");
+        problem(Code::MasterFull, cause, "As the leader, it accepts no new work", "Its log says what to free")
+    } else if let Some(ms) = vitals.slow_write_ms {
+        let cause = format!("{name} needs {} for a write to its disk", precise_duration(ms));
+        let remedy = "Check the disk, and stop other work on it";
+        problem(Code::MasterSlow, cause, "Every change waits for the disks of a majority", remedy)
+    } else if let Some(ms) = vitals.stall_ms.filter(|_| state == master::State::Leader) {
+        let cause = format!("{name} leads, and has committed nothing for {}", duration(ms));
+        problem(
+            Code::CommitsStalled,
+            cause,
+            "Nothing can start or change",
+            "Check the network between the masters",
+        )
+    } else if vitals.is_cut_off {
+        let cause = format!("{name} is not reached by most agents");
+        problem(
+            Code::MasterCutOff,
+            cause,
+            "It cannot work as the leader",
+            "Check the firewalls before its client port",
+        )
+    } else if member.is_healthy == Some(false) || vitals.stall_ms.is_some() {
+        let remedy = "`mesarch members list` shows whether it catches up";
+        problem(Code::MasterBehind, format!("{name} is behind the leader"), consequence, remedy)
+    } else {
+        return None;
+    };
+    let is_unhealthy = member.is_healthy == Some(false);
+    let is_critical = found.is_critical || is_unhealthy && member.is_voter;
+    let since = member.health_changed_ms.filter(|_| is_unhealthy).map(WallMillis);
+    Some(about(Problem { is_critical, ..found }, Kind::Master, [member.node], since))
+}
+
+fn held_removals(health: &Health) -> Option<Problem> {
+    let held = health.allocation.removals_held as usize;
+    let found = problem(
+        Code::RemovalsHeld,
+        format!(
+            "{} lost, but not marked unreachable",
+            counted(held, "agent") + agreeing(held, " is", " are")
+        ),
+        "Their tasks seem to run, because too many agents are disconnected at once",
+        "Check the network of the masters, or raise --agent-removal-limit-percent",
+    );
+    (held > 0).then(|| about(found, Kind::Agent, [""; 0], None))
+}
+
+/// Names the zone and the racks of agents, if they have one zone and at most two racks.
+fn common_location(rows: &[&AgentRow]) -> String {
+    let rack = |row: &&AgentRow| {
+        let attribute = row.agent.spec.attributes.iter().find(|attribute| &*attribute.name == "rack")?;
+        Some(shortened(&attribute.value.to_string()))
+    };
+    let zones: BTreeSet<&str> = rows.iter().map(|row| &*row.zone).collect();
+    let zone = zones.first().filter(|zone| zones.len() == 1 && !zone.is_empty()).map(|zone| shortened(zone));
+    let racks = rows.iter().map(rack).collect::<Option<BTreeSet<_>>>().filter(|racks| racks.len() <= 2);
+    let racks = racks.map(|racks| {
+        format!("{} {}", agreeing(racks.len(), "rack", "racks"), Vec::from_iter(racks).join(" and "))
+    });
+    match Vec::from_iter(zone.into_iter().chain(racks)).join(", ") {
+        location if location.is_empty() => location,
+        location => format!(", all in {location}"),
+    }
+}

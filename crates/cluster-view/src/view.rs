@@ -1,0 +1,506 @@
+//! The part of one state that a user may see, as rows with one state each.
+//!
+//! Building a view reads every agent and task once. The master caches views, so an answer does not.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    sync::{Arc, OnceLock},
+};
+
+use mesarch_mesos_api::url::authority;
+use mesarch_proto::{cluster::Problem, fields};
+use mesarch_state::{
+    Published, State, Viewer,
+    model::{Agent, Attachment, COMPLETED_TASKS_MAX, Connection, DrainState, Framework, Task},
+};
+use mesarch_types::{
+    AgentId, FrameworkId, Millis, Quantities, Role, TaskState, WallMillis, acl::Permissions,
+};
+
+use crate::{
+    AgentState, FrameworkState, Totals,
+    amounts::{Amounts, Kind, Usage},
+    format::{HOUR_MS, shortened},
+    reports,
+};
+
+/// The part of one state that a user may see.
+#[derive(Debug)]
+pub struct View {
+    /// The state without the hidden objects.
+    pub state: State,
+    /// Log index of the state.
+    pub index: u64,
+    /// The time at which the view was built.
+    pub built: WallMillis,
+    /// True if the ACLs can hide objects from the user.
+    pub is_restricted: bool,
+    permissions: Arc<Permissions>,
+    prefix: String,
+    /// Present agents, then unreachable ones.
+    pub agents: Vec<AgentRow>,
+    agent_positions: HashMap<AgentId, usize>,
+    /// Present frameworks, then removed ones.
+    pub frameworks: Vec<FrameworkRow>,
+    framework_positions: HashMap<FrameworkId, usize>,
+    /// Live and ended tasks, by framework.
+    pub tasks: Vec<TaskRow>,
+    /// The usage of each role, without its subroles.
+    pub role_usage: BTreeMap<Role, Usage>,
+    /// The resources of all agents except unreachable ones.
+    pub total: Amounts,
+    /// Numbers of agents by state.
+    pub agent_counts: BTreeMap<AgentState, usize>,
+    totals: OnceLock<Totals>,
+    pub(crate) problems_of_rows: OnceLock<Vec<Problem>>,
+    consumption: OnceLock<BTreeMap<Role, Quantities>>,
+}
+
+/// A registered or unreachable agent.
+#[derive(Debug)]
+pub struct AgentRow {
+    /// The record in the state.
+    pub agent: Arc<Agent>,
+    /// The one state that all interfaces show.
+    pub state: AgentState,
+    /// The start of `state` or of the drain, if it is known.
+    pub since: Option<WallMillis>,
+    /// For an agent without a link: `Disconnected` or `Unreachable`, and since when.
+    pub(crate) absence: Option<(AgentState, WallMillis)>,
+    /// `region/zone`; empty without a fault domain.
+    pub zone: String,
+    /// All resources of the agent.
+    pub total: Amounts,
+    /// The resources in use and in offers.
+    pub usage: Usage,
+    /// The largest used share of CPUs, memory and GPUs.
+    pub load: f64,
+    /// Number of tasks that have not ended.
+    pub tasks: usize,
+    /// Positions of all tasks of the agent in [`View::tasks`].
+    task_positions: Vec<usize>,
+    /// Number of tasks that failed in the last hour.
+    pub failures: usize,
+}
+
+/// A registered or removed framework.
+#[derive(Debug)]
+pub struct FrameworkRow {
+    /// The record in the state.
+    pub framework: Arc<Framework>,
+    /// The name for display, or the id of a framework without a name.
+    pub name: String,
+    /// The id after [`WHOLE_ID_MARK`], if it needs one.
+    marked_id: Option<String>,
+    /// The one state that all interfaces show.
+    pub state: FrameworkState,
+    /// The time of the removal or of the disconnection.
+    pub since: Option<WallMillis>,
+    /// The resources in use and in offers.
+    pub usage: Usage,
+    /// Positions of the framework's tasks in [`View::tasks`].
+    pub tasks: std::ops::Range<usize>,
+    /// Number of tasks that have not ended.
+    pub live_tasks: usize,
+    /// Number of tasks that failed in the last hour.
+    pub failures: usize,
+    /// True if the framework has declined resources for more than ten seconds.
+    pub has_filters: bool,
+}
+
+/// A live or ended task.
+#[derive(Debug)]
+pub struct TaskRow {
+    /// The record in the state.
+    pub task: Arc<Task>,
+    /// Position in [`View::frameworks`].
+    pub framework: usize,
+    /// Position in [`View::agents`]; `None` if the agent was removed.
+    pub agent: Option<usize>,
+    /// The newest state that the agent has reported.
+    pub state: TaskState,
+    /// Times of the first and of the last status; `None` before the first status.
+    pub times: Option<(WallMillis, WallMillis)>,
+}
+
+impl AgentRow {
+    /// Returns true if the masters have removed the agent's resources from the cluster.
+    pub fn is_removed(&self) -> bool {
+        matches!(self.absence, Some((AgentState::Unreachable, _)))
+    }
+
+    /// `host:port`
+    pub fn address(&self) -> String {
+        authority(&self.agent.spec.hostname, self.agent.spec.port)
+    }
+
+    /// Returns the unused resources that cannot be offered because of the agent's state.
+    pub fn out_of_service(&self) -> Amounts {
+        if self.state == AgentState::Active {
+            Amounts::default()
+        } else {
+            self.total.without(self.usage.used)
+        }
+    }
+}
+
+impl TaskRow {
+    /// The id of the task.
+    pub fn id(&self) -> &str {
+        self.task.spec.id.as_str()
+    }
+
+    /// The name of the task.
+    pub fn name(&self) -> &str {
+        reports::task_name(&self.task)
+    }
+
+    /// The time of the first status.
+    pub fn started(&self) -> Option<WallMillis> {
+        self.times.map(|(first, _)| first)
+    }
+
+    /// The time of the last status of an ended task.
+    pub fn ended(&self) -> Option<WallMillis> {
+        self.times.filter(|_| self.state.is_terminal()).map(|(_, last)| last)
+    }
+
+    /// Returns the time of the failure, if the task has ended since `since`, and neither by success nor on request.
+    pub fn failed_since(&self, since: u64) -> Option<WallMillis> {
+        use TaskState::{Dropped, Error, Failed, Gone, Lost};
+        self.ended()
+            .filter(|ended| matches!(self.state, Failed | Error | Lost | Dropped | Gone) && ended.0 >= since)
+    }
+}
+
+impl FrameworkRow {
+    /// Returns true for a removed framework, and for a detached run whose tasks have ended.
+    pub fn has_ended(&self) -> bool {
+        matches!(self.state, FrameworkState::Removed | FrameworkState::Ended)
+    }
+
+    /// Returns true unless the framework was removed.
+    pub fn is_present(&self) -> bool {
+        self.state != FrameworkState::Removed
+    }
+
+    /// Returns true if the state has dropped tasks that ended since `since`.
+    pub(crate) fn lacks_history(&self, since: u64) -> bool {
+        let completed = &self.framework.completed;
+        let oldest = completed.front().and_then(|task| task.statuses.last());
+        completed.len() >= COMPLETED_TASKS_MAX && oldest.is_some_and(|last| last.at.0 > since)
+    }
+}
+
+/// Returns the beginning of all ids that this cluster assigns.
+fn id_prefix(state: &State) -> String {
+    state.cluster().map(|cluster| format!("{cluster}-")).unwrap_or_default()
+}
+
+/// Marks the whole id of a framework that has chosen an id in the form of a short one.
+const WHOLE_ID_MARK: char = '=';
+
+/// Returns true if a text has the form of an assigned id without the cluster's prefix, such as `1-0007` or `1-S7`.
+fn is_short_id(text: &str) -> bool {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    text.split_once('-')
+        .is_some_and(|(first, second)| is_number(first) && is_number(second.trim_start_matches(['S', 'O'])))
+}
+
+/// Returns the id that a name in a path stands for. The result does not depend on the other objects, so that no framework can
+/// take over the address of another one.
+fn full_id(prefix: &str, name: &str) -> String {
+    match name.strip_prefix(WHOLE_ID_MARK) {
+        Some(whole) => whole.to_owned(),
+        None if is_short_id(name) => format!("{prefix}{name}"),
+        None => name.to_owned(),
+    }
+}
+
+/// Finds a present or removed framework by its name in a path.
+pub fn framework_in_path<'a>(state: &'a State, name: &str) -> Option<&'a Framework> {
+    let id = full_id(&id_prefix(state), name).into();
+    state.framework(&id).or_else(|| state.removed_framework(&id)?.record.as_deref())
+}
+
+/// Converts cluster time to the time of day.
+pub(crate) fn wall_time(state: &State, at: Millis) -> WallMillis {
+    WallMillis(state.wall().0.saturating_add(at.0).saturating_sub(state.now().0))
+}
+
+impl View {
+    /// Builds the view of a user with these permissions. `full_agents` has the ids of the agents that refuse launches.
+    pub fn new(
+        published: &Published,
+        permissions: &Arc<Permissions>,
+        full_agents: &BTreeSet<String>,
+        now: WallMillis,
+    ) -> Self {
+        let is_restricted = !Viewer(permissions).sees_all();
+        let state = match is_restricted {
+            true => Viewer(permissions).restrict(&published.state),
+            false => published.state.clone(),
+        };
+        let mut view = Self {
+            prefix: id_prefix(&state),
+            state: state.clone(),
+            index: published.index,
+            built: now,
+            is_restricted,
+            permissions: permissions.clone(),
+            agents: Vec::new(),
+            agent_positions: HashMap::new(),
+            frameworks: Vec::new(),
+            framework_positions: HashMap::new(),
+            tasks: Vec::with_capacity(state.counts().tasks),
+            role_usage: BTreeMap::new(),
+            total: Amounts::default(),
+            agent_counts: BTreeMap::new(),
+            totals: OnceLock::new(),
+            problems_of_rows: OnceLock::new(),
+            consumption: OnceLock::new(),
+        };
+        view.add_frameworks(&state);
+        view.add_agents(&state, full_agents);
+        (0..view.frameworks.len()).for_each(|position| view.add_tasks(&state, position));
+        view
+    }
+
+    fn add_frameworks(&mut self, state: &State) {
+        let filtering: HashSet<_> = state.filters().map(|filter| filter.framework).collect();
+        let present = state.frameworks().map(|framework| (Arc::new(framework.clone()), None));
+        let removed =
+            state.removed_frameworks().filter_map(|(_, it)| Some((it.record.clone()?, Some(it.wall))));
+        for (framework, removed) in present.chain(removed) {
+            self.framework_positions.insert(framework.id.clone(), self.frameworks.len());
+            let (has_filters, usage) = (filtering.contains(&framework.id), Usage::default());
+            let (tasks, live_tasks, failures) = (0..0, 0, 0);
+            let name = Some(&*framework.spec.name).filter(|name| !name.trim().is_empty());
+            let id = framework.id.as_str();
+            let (state, since) = match (removed, &framework.connection) {
+                (Some(at), _) => (FrameworkState::Removed, Some(at)),
+                _ if framework.is_detached_run() => (FrameworkState::Detached, None),
+                (_, Connection::Disconnected { at, .. }) => {
+                    (FrameworkState::Disconnected, Some(self.wall_time(*at)))
+                }
+                _ => (FrameworkState::Active, None),
+            };
+            self.frameworks.push(FrameworkRow {
+                marked_id: (is_short_id(id) || id.starts_with(WHOLE_ID_MARK))
+                    .then(|| format!("{WHOLE_ID_MARK}{id}")),
+                name: shortened(name.unwrap_or(id)),
+                framework,
+                state,
+                since,
+                usage,
+                tasks,
+                live_tasks,
+                failures,
+                has_filters,
+            });
+        }
+    }
+
+    fn add_agents(&mut self, state: &State, full_agents: &BTreeSet<String>) {
+        let present = state.agent_arcs().map(|agent| match state.attachment(agent) {
+            Attachment::Detached { at, .. } => {
+                (agent, Some((AgentState::Disconnected, wall_time(state, at))))
+            }
+            Attachment::Attached { .. } | Attachment::Expected => (agent, None),
+        });
+        let unreachable =
+            state.unreachable_agents().map(|away| (&away.agent, Some((AgentState::Unreachable, away.wall))));
+        let agents: Vec<_> = present.chain(unreachable).collect();
+        let mut newest_at = HashMap::new();
+        for (agent, _) in &agents {
+            let newest = newest_at.entry((&agent.spec.hostname, agent.spec.port)).or_insert(agent.registered);
+            *newest = agent.registered.max(*newest);
+        }
+        for (agent, absence) in agents {
+            let (administration, drain) = (agent.administration, agent.administration.drain);
+            let has_successor = || newest_at[&(&agent.spec.hostname, agent.spec.port)] > agent.registered;
+            let (status, since) = match (absence, drain) {
+                (Some((_, at)), _) if state.is_down(&agent.spec.hostname) => (AgentState::Down, Some(at)),
+                (Some((_, at)), _) if has_successor() => (AgentState::Replaced, Some(at)),
+                (_, Some(drain)) if drain.state == DrainState::Drained => {
+                    (AgentState::Drained, Some(drain.since))
+                }
+                (Some((absent, at)), _) => (absent, Some(at)),
+                (None, Some(drain)) => (AgentState::Draining, Some(drain.since)),
+                _ if administration.deactivated => (AgentState::Deactivated, None),
+                _ if full_agents.contains(agent.id.as_str()) => (AgentState::Full, None),
+                _ => (AgentState::Active, None),
+            };
+            self.add_agent(agent, status, since, absence);
+        }
+    }
+
+    fn add_agent(
+        &mut self,
+        agent: &Arc<Agent>,
+        state: AgentState,
+        since: Option<WallMillis>,
+        absence: Option<(AgentState, WallMillis)>,
+    ) {
+        let (total, none, mut usage) = (Amounts::of(&agent.total()), Amounts::default(), Usage::default());
+        let used = agent.ledger.used().iter().map(|(holder, it)| (holder, Amounts::of(it), none));
+        let offered = agent.ledger.offered().iter().map(|(holder, it)| (holder, none, Amounts::of(it)));
+        for ((framework, role), used, offered) in used.chain(offered) {
+            let held = Usage { used, offered };
+            usage += held;
+            *self.role_usage.entry(role.clone()).or_default() += held;
+            if let Some(position) = self.framework_positions.get(framework) {
+                self.frameworks[*position].usage += held;
+            }
+        }
+        if !matches!(absence, Some((AgentState::Unreachable, _))) {
+            self.total += total;
+        }
+        let zone = fields::AgentInfo(&agent.spec.info)
+            .fault_domain()
+            .map(|(region, zone)| shortened(&format!("{region}/{zone}")))
+            .unwrap_or_default();
+        let (_, load) = usage.used.largest_share(total, &[Kind::Cpus, Kind::Memory, Kind::Gpus]);
+        *self.agent_counts.entry(state).or_default() += 1;
+        self.agent_positions.insert(agent.id.clone(), self.agents.len());
+        let (agent, tasks, task_positions, failures) = (agent.clone(), 0, Vec::new(), 0);
+        self.agents.push(AgentRow {
+            agent,
+            state,
+            since,
+            absence,
+            zone,
+            total,
+            usage,
+            load,
+            tasks,
+            task_positions,
+            failures,
+        });
+    }
+
+    fn add_tasks(&mut self, state: &State, position: usize) {
+        let (framework, first) = (self.frameworks[position].framework.clone(), self.tasks.len());
+        let unreachable = framework.unreachable.iter().filter_map(|(task, agent)| {
+            state.unreachable_agent(agent)?.tasks.get(&(framework.id.clone(), task.clone()))
+        });
+        // A task is listed as ended once more whenever its agent returns before the end is acknowledged.
+        let mut launches = HashSet::new();
+        let is_first = |task: &&Arc<Task>| {
+            !task.state.is_terminal() || launches.insert((task.launch, task.spec.id.clone()))
+        };
+        let all =
+            state.task_arcs_of(&framework.id).chain(unreachable).chain(framework.completed.iter().rev());
+        for task in all.filter(is_first) {
+            let agent = self.agent_positions.get(&task.agent).copied();
+            let times =
+                task.statuses.first().zip(task.statuses.last()).map(|(first, last)| (first.at, last.at));
+            let row = TaskRow { task: task.clone(), framework: position, agent, state: task.state, times };
+            let live = usize::from(!row.state.is_terminal());
+            let failed = usize::from(row.failed_since(self.hour_ago()).is_some());
+            self.frameworks[position].live_tasks += live;
+            self.frameworks[position].failures += failed;
+            if let Some(agent) = agent {
+                self.agents[agent].tasks += live;
+                self.agents[agent].task_positions.push(self.tasks.len());
+                self.agents[agent].failures += failed;
+            }
+            self.tasks.push(row);
+        }
+        let row = &mut self.frameworks[position];
+        row.tasks = first..self.tasks.len();
+        // A user who sees none of the tasks cannot know that they have ended.
+        if row.state == FrameworkState::Detached
+            && row.live_tasks == 0
+            && !(self.is_restricted && row.tasks.is_empty())
+        {
+            row.state = FrameworkState::Ended;
+        }
+    }
+
+    /// Returns the framework that a path names, unless it was removed.
+    pub fn present_framework(&self, id: &str) -> Option<&Framework> {
+        self.framework(&self.full_id(id)).filter(|row| row.is_present()).map(|row| &*row.framework)
+    }
+
+    /// Number of agents in a state.
+    pub fn agents_with(&self, state: AgentState) -> usize {
+        self.agent_counts.get(&state).copied().unwrap_or_default()
+    }
+
+    /// Returns the load of the cluster.
+    pub fn totals(&self) -> &Totals {
+        self.totals.get_or_init(|| Totals::of(self))
+    }
+
+    pub(crate) fn sees_role(&self, role: &Role) -> bool {
+        Viewer(&self.permissions).sees_role(role)
+    }
+
+    /// Returns the resources that count for the quota of a top-level role: reserved and used ones.
+    pub fn consumption(&self, role: &Role) -> Quantities {
+        self.consumption
+            .get_or_init(|| self.state.consumption_in_use())
+            .get(role)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// The time an hour before the view was built, in milliseconds since 1970.
+    pub fn hour_ago(&self) -> u64 {
+        self.built.0.saturating_sub(HOUR_MS)
+    }
+
+    /// Converts cluster time to the time of day.
+    pub fn wall_time(&self, at: Millis) -> WallMillis {
+        wall_time(&self.state, at)
+    }
+
+    /// Returns the short id of an agent, framework or offer: its id, without the cluster's prefix if possible.
+    pub fn short<'a>(&'a self, id: &'a (impl AsRef<str> + ?Sized)) -> &'a str {
+        let id = id.as_ref();
+        let marked = || self.framework(id)?.marked_id.as_deref();
+        id.strip_prefix(&self.prefix).filter(|rest| is_short_id(rest)).or_else(marked).unwrap_or(id)
+    }
+
+    /// The inverse of [`Self::short`].
+    pub fn full_id(&self, name: &str) -> String {
+        full_id(&self.prefix, name)
+    }
+
+    /// Returns the agent with this full id.
+    pub fn agent(&self, id: &str) -> Option<&AgentRow> {
+        self.agent_positions.get(id).map(|position| &self.agents[*position])
+    }
+
+    /// Returns the framework with this full id.
+    pub fn framework(&self, id: &str) -> Option<&FrameworkRow> {
+        self.framework_positions.get(id).map(|position| &self.frameworks[*position])
+    }
+
+    /// Returns the tasks of a framework.
+    pub fn tasks_of(&self, row: &FrameworkRow) -> &[TaskRow] {
+        &self.tasks[row.tasks.clone()]
+    }
+
+    /// Returns the tasks of an agent.
+    pub fn tasks_on<'a>(&'a self, row: &'a AgentRow) -> impl Iterator<Item = &'a TaskRow> {
+        row.task_positions.iter().map(|position| &self.tasks[*position])
+    }
+
+    /// The host name of a task's agent, or its short id if it was removed.
+    pub(crate) fn host_of<'a>(&'a self, row: &'a TaskRow) -> &'a str {
+        row.agent.map_or_else(
+            || self.short(&row.task.agent),
+            |position| &self.agents[position].agent.spec.hostname,
+        )
+    }
+
+    pub(crate) fn agent_label(&self, row: &AgentRow) -> String {
+        format!("{} ({})", shortened(&row.agent.spec.hostname), self.short(&row.agent.id))
+    }
+
+    pub(crate) fn framework_label(&self, row: &FrameworkRow) -> String {
+        format!("{} ({})", row.name, self.short(&row.framework.id))
+    }
+}

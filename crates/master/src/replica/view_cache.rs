@@ -1,0 +1,115 @@
+//! Cache of [`View`]s, by permissions.
+//!
+//! The state of a large cluster changes all the time, and a view of it takes tens of milliseconds. Readers that accept a view of
+//! an older state therefore get one for a multiple of the time that it took. This limits the share of a processor that open
+//! pages and watching commands can take.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use mesarch_cluster_view::View;
+use mesarch_state::Published;
+use mesarch_types::acl::Permissions;
+use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::clock::wall_now;
+
+/// Maximum number of cached views. The oldest one is dropped first.
+const VIEWS_MAX: usize = 8;
+/// A view of an older state is used for this multiple of the time that it took to build.
+const REUSE_FACTOR: u32 = 20;
+/// Maximum time for which a view of an older state is used.
+const REUSE_MAX: Duration = Duration::from_secs(5);
+/// Time after which a view is dropped. It keeps an old state in memory, and its sums are about the last hour.
+const LIFETIME: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(crate) struct ViewCache {
+    /// Locked while a view is built.
+    entries: Mutex<Vec<Entry>>,
+    reuse_until: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    permissions: Arc<Permissions>,
+    full_agents: BTreeSet<String>,
+    view: Weak<View>,
+    /// Holds the view for [`LIFETIME`].
+    _owner: AbortOnDropHandle<()>,
+}
+
+impl ViewCache {
+    /// Returns the time before which readers that can wait should not cause a new view.
+    pub(crate) fn reuse_until(&self) -> Instant {
+        self.reuse_until.lock().unwrap_or_else(Instant::now)
+    }
+
+    /// Returns a view for a user with these permissions. It has the log entry `index_min`, if this master has applied that.
+    /// Blocks while any view is built.
+    pub(crate) fn get(
+        &self,
+        permissions: &Arc<Permissions>,
+        full_agents: &BTreeSet<String>,
+        index_min: u64,
+        newest: impl FnOnce() -> Arc<Published>,
+    ) -> Arc<View> {
+        let mut entries = self.entries.lock();
+        let (published, reuse_until, started) = (newest(), self.reuse_until(), Instant::now());
+        let own = entries
+            .iter()
+            .find(|entry| entry.permissions == *permissions && entry.full_agents == *full_agents);
+        let is_usable = |view: &Arc<View>| {
+            view.index == published.index || started < reuse_until && view.index >= index_min
+        };
+        if let Some(view) = own.and_then(|entry| entry.view.upgrade()).filter(is_usable) {
+            return view;
+        }
+        let view = Arc::new(View::new(&published, permissions, full_agents, wall_now()));
+        entries.retain(|entry| entry.permissions != *permissions && entry.view.strong_count() > 0);
+        if entries.len() >= VIEWS_MAX {
+            entries.remove(0);
+        }
+        let held = view.clone();
+        let owner = tokio::spawn(async move {
+            tokio::time::sleep(LIFETIME).await;
+            drop(held);
+        });
+        entries.push(Entry {
+            permissions: permissions.clone(),
+            full_agents: full_agents.clone(),
+            view: Arc::downgrade(&view),
+            _owner: AbortOnDropHandle::new(owner),
+        });
+        let next = reuse_until.max(started) + started.elapsed() * REUSE_FACTOR;
+        *self.reuse_until.lock() = Some(next.min(started + REUSE_MAX));
+        view
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_state::State;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_view_is_shared_only_with_the_same_permissions_and_until_a_change_is_required() {
+        let (cache, all) = (ViewCache::default(), Permissions::all());
+        let get = |permissions: &Arc<Permissions>, index_min, index| {
+            cache.get(permissions, &BTreeSet::new(), index_min, || {
+                Arc::new(Published { state: State::new(), index })
+            })
+        };
+        let first = get(&all, 0, 1);
+        assert!(Arc::ptr_eq(&first, &get(&all, 0, 1)));
+        assert!(!Arc::ptr_eq(&first, &get(&Arc::default(), 0, 1)));
+        *cache.reuse_until.lock() = Some(Instant::now() + Duration::from_secs(3600));
+        assert_eq!(get(&all, 0, 2).index, 1);
+        assert_eq!(get(&all, 2, 2).index, 2);
+    }
+}

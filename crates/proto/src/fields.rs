@@ -1,0 +1,226 @@
+//! Reads and removes single fields of encoded Mesos messages. Decoding whole messages is too slow for 100,000 tasks.
+//!
+//! The types of this module know the field numbers, so that their users do not. A malformed message has no fields.
+
+use prost::Message;
+
+use crate::{
+    mesos::v1::KillPolicy,
+    wire::{self, Records, Value},
+};
+
+fn field<'a>(message: &'a [u8], path: &[u32]) -> Option<&'a [u8]> {
+    path.iter().try_fold(message, |outer, number| each(outer, *number).next())
+}
+
+fn each(message: &[u8], number: u32) -> impl Iterator<Item = &[u8]> {
+    Records::of(message).filter(move |(found, _)| *found == number).filter_map(|(_, value)| value.bytes())
+}
+
+/// Returns a text that is not empty.
+fn text<'a>(message: &'a [u8], path: &[u32]) -> Option<&'a str> {
+    std::str::from_utf8(field(message, path)?).ok().filter(|text| !text.is_empty())
+}
+
+/// Returns the keys and values of the `Labels` in a field.
+fn labels(message: &[u8], number: u32) -> impl Iterator<Item = (&str, &str)> {
+    let labels = each(field(message, &[number]).unwrap_or_default(), 1);
+    labels.map(|label| (text(label, &[1]).unwrap_or_default(), text(label, &[2]).unwrap_or_default()))
+}
+
+/// An encoded `mesos.v1.AgentInfo`.
+#[derive(Clone, Copy, Debug)]
+pub struct AgentInfo<'a>(pub &'a [u8]);
+
+impl<'a> AgentInfo<'a> {
+    /// The names of region and zone.
+    pub fn fault_domain(self) -> Option<(&'a str, &'a str)> {
+        let domain = field(self.0, &[10, 1])?;
+        Some((text(domain, &[1, 1]).unwrap_or_default(), text(domain, &[2, 1]).unwrap_or_default()))
+    }
+
+    /// Returns the message without `resources`; `None` if it has none.
+    pub fn without_resources(self) -> Option<Vec<u8>> {
+        wire::without(self.0, &[3])
+    }
+}
+
+/// An encoded `mesos.v1.FrameworkInfo`.
+#[derive(Clone, Copy, Debug)]
+pub struct FrameworkInfo<'a>(pub &'a [u8]);
+
+impl<'a> FrameworkInfo<'a> {
+    /// `hostname`
+    pub fn hostname(self) -> Option<&'a str> {
+        text(self.0, &[7])
+    }
+
+    /// `webui_url`
+    pub fn webui_url(self) -> Option<&'a str> {
+        text(self.0, &[9])
+    }
+
+    /// The value of the first label with this key.
+    pub fn label(self, key: &str) -> Option<&'a str> {
+        labels(self.0, 11).find(|(found, _)| *found == key).map(|(_, value)| value)
+    }
+}
+
+/// An encoded `mesos.v1.ExecutorInfo`.
+#[derive(Clone, Copy, Debug)]
+pub struct ExecutorInfo<'a>(pub &'a [u8]);
+
+impl<'a> ExecutorInfo<'a> {
+    /// `command.user`
+    pub fn user(self) -> Option<&'a str> {
+        text(self.0, &[7, 5])
+    }
+
+    /// Returns the message without `data`; `None` if it has none.
+    pub fn without_data(self) -> Option<Vec<u8>> {
+        wire::without(self.0, &[4])
+    }
+
+    /// Returns the message with only `executor_id`, `framework_id` and `type`.
+    pub fn only_ids(self) -> Vec<u8> {
+        wire::only(self.0, &[1, 8, 15])
+    }
+}
+
+/// An encoded `mesos.v1.TaskInfo`.
+#[derive(Clone, Copy, Debug)]
+pub struct TaskInfo<'a>(pub &'a [u8]);
+
+impl<'a> TaskInfo<'a> {
+    /// `name`
+    pub fn name(self) -> &'a str {
+        text(self.0, &[1]).unwrap_or_default()
+    }
+
+    /// `command.user`
+    pub fn user(self) -> Option<&'a str> {
+        text(self.0, &[7, 5])
+    }
+
+    /// `container.docker.image`, or `container.mesos.image.docker.name`.
+    pub fn image(self) -> Option<&'a str> {
+        text(self.0, &[9, 3, 1]).or_else(|| text(self.0, &[9, 5, 1, 3, 1]))
+    }
+
+    /// The keys and values of `labels`.
+    pub fn labels(self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        labels(self.0, 10)
+    }
+
+    /// `kill_policy`
+    pub fn kill_policy(self) -> Option<KillPolicy> {
+        KillPolicy::decode(field(self.0, &[12])?).ok()
+    }
+
+    /// Returns the message without `data` and `executor.data`; `None` if it has neither.
+    pub fn without_data(self) -> Option<Vec<u8>> {
+        let without_own = wire::without(self.0, &[6]);
+        wire::without(without_own.as_deref().unwrap_or(self.0), &[5, 4]).or(without_own)
+    }
+
+    /// Returns the message with only `name`, `task_id`, `agent_id` and `resources`.
+    pub fn only_basics(self) -> Vec<u8> {
+        wire::only(self.0, &[1, 2, 3, 4])
+    }
+
+    /// Returns the message with only `task_id` and `agent_id`.
+    pub fn only_ids(self) -> Vec<u8> {
+        wire::only(self.0, &[2, 3])
+    }
+}
+
+/// An encoded `mesos.v1.TaskStatus`.
+#[derive(Clone, Copy, Debug)]
+pub struct TaskStatus<'a>(pub &'a [u8]);
+
+impl<'a> TaskStatus<'a> {
+    const MESSAGE: u32 = 4;
+
+    /// `message`
+    pub fn message(self) -> Option<&'a str> {
+        std::str::from_utf8(field(self.0, &[Self::MESSAGE])?).ok()
+    }
+
+    /// `healthy`
+    pub fn healthy(self) -> Option<bool> {
+        match Records::of(self.0).find(|(number, _)| *number == 8)?.1 {
+            Value::Varint(healthy) => Some(healthy != 0),
+            _ => None,
+        }
+    }
+
+    /// `container_status.container_id`: the container of the executor, and the nested one of the task if it has one.
+    pub fn containers(self) -> Option<(&'a str, Option<&'a str>)> {
+        let id = field(self.0, &[13, 4])?;
+        let own = text(id, &[1])?;
+        Some(text(id, &[2, 1]).map_or((own, None), |parent| (parent, Some(own))))
+    }
+
+    /// Returns the message without `data`; `None` if it has none.
+    pub fn without_data(self) -> Option<Vec<u8>> {
+        wire::without(self.0, &[3])
+    }
+
+    /// Returns the message with only its ids and numbers, and with at most `message_bytes_max` of `message`.
+    pub fn shortened(self, message_bytes_max: usize) -> Vec<u8> {
+        let short = wire::only(self.0, &[1, 2, 5, 6, 7, 8, 9, 10, 11, 14]);
+        let Some(message) = self.message() else { return short };
+        let message = &message[..message.floor_char_boundary(message_bytes_max)];
+        wire::with(&short, Self::MESSAGE, Value::Bytes(message.as_bytes())).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::mesos::v1;
+
+    fn encoded<M: Message + serde::de::DeserializeOwned>(value: serde_json::Value) -> Vec<u8> {
+        serde_json::from_value::<M>(value).unwrap().encode_to_vec()
+    }
+
+    #[test]
+    fn the_field_numbers_are_those_of_the_messages() {
+        let domain = json!({ "fault_domain": { "region": { "name": "eu" }, "zone": { "name": "eu-1" } } });
+        let agent = encoded::<v1::AgentInfo>(json!({ "hostname": "h", "domain": domain }));
+        assert_eq!(AgentInfo(&agent).fault_domain(), Some(("eu", "eu-1")));
+        assert_eq!(AgentInfo(b"broken").fault_domain(), None);
+
+        let labels = json!({ "labels": [{ "key": "a" }, { "key": "k", "value": "v" }] });
+        let info = json!({ "user": "u", "name": "n", "hostname": "h", "webui_url": "w", "labels": labels });
+        let framework = encoded::<v1::FrameworkInfo>(info);
+        let framework = FrameworkInfo(&framework);
+        assert_eq!(
+            [framework.hostname(), framework.webui_url(), framework.label("k")],
+            ["h", "w", "v"].map(Some)
+        );
+
+        let id = json!({ "value": "id" });
+        for container in [
+            json!({ "type": "DOCKER", "docker": { "image": "i" } }),
+            json!({ "type": "MESOS", "mesos": { "image": { "type": "DOCKER", "docker": { "name": "i" } } } }),
+        ] {
+            let task = encoded::<v1::TaskInfo>(json!({
+                "name": "n", "task_id": id, "agent_id": id, "command": { "user": "u" }, "container": container, "labels": labels,
+            }));
+            let task = TaskInfo(&task);
+            assert_eq!((task.name(), task.user(), task.image()), ("n", Some("u"), Some("i")));
+            assert_eq!(Vec::from_iter(task.labels()), [("a", ""), ("k", "v")]);
+        }
+
+        let container = json!({ "container_id": { "value": "inner", "parent": { "value": "outer" } } });
+        let status = encoded::<v1::TaskStatus>(json!({
+            "task_id": id, "state": "TASK_RUNNING", "message": "m", "healthy": false, "container_status": container,
+        }));
+        let status = TaskStatus(&status);
+        assert_eq!((status.message(), status.healthy()), (Some("m"), Some(false)));
+        assert_eq!(status.containers(), Some(("outer", Some("inner"))));
+    }
+}

@@ -1,0 +1,245 @@
+//! Tests of the model of the cluster, and that pages show what the API answers.
+
+use std::collections::BTreeSet;
+
+use mesarch_allocator::{Reason, Why};
+use mesarch_cluster_view::{AgentState, Health, Member, MemberVitals, QueryError, View, explanation};
+use mesarch_proto::cluster::{EventsRequest, Kind, ListRequest, NameRequest, problem::Code};
+use mesarch_state::{Command, Outcome, Published, command::*};
+use mesarch_types::{Quota, Source, TaskState, UpdateUuid, WallMillis, acl::Permissions};
+
+use crate::cluster::{Cluster, NOW};
+
+fn view_at(cluster: &Cluster, now: WallMillis, full_agents: &BTreeSet<String>) -> View {
+    View::new(&Published { state: cluster.state.clone(), index: 1 }, &Permissions::all(), full_agents, now)
+}
+
+fn view(cluster: &Cluster) -> View {
+    view_at(cluster, NOW, &BTreeSet::new())
+}
+
+fn healthy() -> Health {
+    Health { now_ms: NOW.0, leader: Some(1), failures_tolerated: Some(1), ..Health::default() }
+}
+
+fn codes(view: &View, health: &Health) -> Vec<Code> {
+    view.problems(health).iter().map(|problem| problem.code()).collect()
+}
+
+fn named(kind: Kind, name: &str) -> NameRequest {
+    NameRequest { kind: kind.into(), name: name.to_owned(), ..NameRequest::default() }
+}
+
+fn ids(names: &[&str]) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+/// The command line prints `Agent.state`, and the metrics are `agent_counts`.
+#[test]
+fn all_interfaces_have_the_same_state_for_every_link_drain_and_deactivation() {
+    use AgentState::{Active, Deactivated, Disconnected, Drained, Draining, Unreachable};
+    for (operation, states) in [
+        ("none", [Active, Disconnected, Unreachable]),
+        ("deactivate", [Deactivated, Disconnected, Unreachable]),
+        ("drain with a task", [Draining, Disconnected, Unreachable]),
+        ("drain", [Drained; 3]),
+    ] {
+        for (link, expect) in ["attached", "detached", "unreachable"].into_iter().zip(states) {
+            let mut cluster = Cluster::new();
+            let (agent, framework) =
+                (cluster.agent("host", "z", "cpus:1;mem:64"), cluster.framework("f", "u", "r"));
+            if operation == "drain with a task" {
+                cluster.launch(&framework, &agent, &ids(&["t"]), None);
+            }
+            match operation {
+                "none" => {}
+                "deactivate" => {
+                    cluster.operate("", Command::DeactivateAgent(DeactivateAgent { agent: agent.clone() }))
+                }
+                _ => cluster.operate(
+                    "",
+                    Command::DrainAgent(DrainAgent {
+                        agent: agent.clone(),
+                        max_grace_ns: None,
+                        mark_gone: false,
+                    }),
+                ),
+            }
+            let last = cluster.state.agent(&agent).unwrap().link;
+            match link {
+                "detached" => drop(cluster.apply(Command::DetachAgent(DetachAgent { agent, link: last }))),
+                "unreachable" => cluster.lose(&agent),
+                _ => {}
+            }
+            let (view, case) = (view(&cluster), format!("{operation}, {link}"));
+            assert_eq!(
+                view.get(&named(Kind::Agent, "host"), &healthy()).unwrap().agents[0].state(),
+                expect,
+                "{case}"
+            );
+            assert_eq!(Vec::from_iter(view.agent_counts.clone()), [(expect, 1)], "{case}");
+            let page = cluster.browser(None).open("/ui/agents/host").html.to_lowercase();
+            assert!(page.contains(&format!(">{expect}<")), "{case}: {page}");
+            assert_eq!(
+                codes(&view, &healthy()).len(),
+                usize::from(matches!(expect, Disconnected | Unreachable)),
+                "{case}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_reinstalled_machine_is_found_and_is_no_problem_but_a_full_one_is() {
+    let mut cluster = Cluster::new();
+    let old = cluster.agent("host", "z", "cpus:1");
+    cluster.lose(&old);
+    cluster.at.wall.0 += 1;
+    let new = cluster.agent("host", "z", "cpus:1");
+    let view = view(&cluster);
+    assert_eq!(view.find_agent("HOST").unwrap().agent.id, new);
+    assert_eq!(view.find_agent("1-S0").unwrap().state, AgentState::Replaced);
+    assert!(matches!(view.find_agent("1-S"), Err(QueryError::NotFound(..))));
+    assert_eq!(codes(&view, &healthy()), []);
+    assert_eq!(codes(&view_at(&cluster, NOW, &[new.to_string()].into()), &healthy()), [Code::AgentsFull]);
+}
+
+#[test]
+fn each_sickness_of_a_master_is_named() {
+    let mut cluster = Cluster::new();
+    let fine = MemberVitals::default();
+    for (is_healthy, vitals, expect) in [
+        (true, Some(fine), None),
+        (false, None, Some(Code::MasterUnreachable)),
+        (false, Some(fine), Some(Code::MasterBehind)),
+        (true, Some(MemberVitals { slow_write_ms: Some(600), ..fine }), Some(Code::MasterSlow)),
+        (true, Some(MemberVitals { lacks_resources: true, ..fine }), Some(Code::MasterFull)),
+        (true, Some(MemberVitals { is_cut_off: true, ..fine }), Some(Code::MasterCutOff)),
+    ] {
+        let member = Member { node: 2, is_healthy: Some(is_healthy), vitals, ..Member::default() };
+        assert_eq!(
+            codes(&view(&cluster), &Health { members: vec![member], ..healthy() }),
+            Vec::from_iter(expect)
+        );
+    }
+    let stalled =
+        Member { node: 1, vitals: Some(MemberVitals { stall_ms: Some(9000), ..fine }), ..Member::default() };
+    assert_eq!(
+        codes(&view(&cluster), &Health { members: vec![stalled], ..healthy() }),
+        [Code::CommitsStalled]
+    );
+    assert_eq!(codes(&view(&cluster), &Health::default()), [Code::NoLeader]);
+    for expect in [None, Some(Code::FrequentElections)] {
+        let (id, level) = (cluster.state.cluster().unwrap(), cluster.state.level());
+        cluster.at.term += 1;
+        cluster.apply(Command::BeginTerm(BeginTerm { cluster: id, incarnation: 1, level, policy: None }));
+        assert_eq!(codes(&view(&cluster), &healthy()), Vec::from_iter(expect));
+    }
+    assert_eq!(codes(&view(&cluster), &Health { now_ms: NOW.0 + 15_000, ..healthy() }), []);
+}
+
+#[test]
+fn a_drain_that_waits_for_a_framework_is_a_problem_and_can_be_taken_back() {
+    let mut cluster = Cluster::new();
+    let (agent, framework) = (cluster.agent("host", "z", "cpus:1;mem:64"), cluster.framework("f", "u", "r"));
+    cluster.launch(&framework, &agent, &ids(&["t"]), None);
+    cluster.operate(
+        "",
+        Command::DrainAgent(DrainAgent { agent: agent.clone(), max_grace_ns: None, mark_gone: false }),
+    );
+    let reactivate = Command::ReactivateAgent(ReactivateAgent { agent: agent.clone() });
+    assert!(matches!(cluster.apply(reactivate.clone()), Outcome::Denied(_)));
+    let update = StatusUpdate {
+        launch: cluster.state.task(&framework, &"t".into()).unwrap().launch,
+        framework,
+        task: "t".into(),
+        status: Default::default(),
+        state: TaskState::Killed,
+        latest: TaskState::Killed,
+        uuid: UpdateUuid([1; 16]),
+        source: Source::Executor,
+        reason: None,
+    };
+    cluster.apply(Command::RecordUpdates(RecordUpdates { agent, updates: vec![update] }));
+    let later = |cluster: &Cluster| {
+        codes(&view_at(cluster, WallMillis(NOW.0 + 11_000), &BTreeSet::new()), &healthy())
+    };
+    assert_eq!((codes(&view(&cluster), &healthy()), later(&cluster)), (vec![], vec![Code::DrainStuck]));
+    cluster.operate("", reactivate);
+    assert_eq!(later(&cluster), []);
+}
+
+#[test]
+fn pages_have_each_task_once_and_names_mean_the_live_task() {
+    let mut cluster = Cluster::new();
+    let (agent, framework) = (cluster.agent("host", "z", "cpus:9;mem:999"), cluster.framework("f", "u", "r"));
+    cluster.launch(&framework, &agent, &ids(&["a1", "a2", "b", "c", "d"]), None);
+    let mut request = ListRequest { kind: Kind::Task.into(), limit: 2, ..ListRequest::default() };
+    let mut next = |cluster: &Cluster| {
+        let page = view(cluster).list(&request, &healthy()).unwrap();
+        request.page = page.next_page;
+        (Vec::from_iter(page.tasks.into_iter().map(|task| task.id)), request.page.is_empty())
+    };
+    assert_eq!(next(&cluster), (ids(&["a1", "a2"]), false));
+    cluster.fail(&framework, "a1", "");
+    assert_eq!([next(&cluster), next(&cluster)], [(ids(&["b", "c"]), false), (ids(&["d"]), true)]);
+    cluster.launch(&framework, &agent, &ids(&["a1"]), None);
+    let get =
+        |name| view(&cluster).get(&named(Kind::Task, name), &healthy()).map(|found| found.tasks[0].state());
+    assert_eq!(get("name of a1").map(<&str>::from), Ok("staging"));
+    assert!(matches!((get("a"), get("")), (Err(QueryError::Ambiguous(_)), Err(QueryError::NotFound(..)))));
+    for wrong in
+        [ListRequest { page: "x".into(), ..request.clone() }, ListRequest { limit: 10_001, ..request }]
+    {
+        assert!(matches!(view(&cluster).list(&wrong, &healthy()), Err(QueryError::Invalid(_))));
+    }
+}
+
+#[test]
+fn a_kill_spares_a_later_launch_and_only_administrators_see_who_sent_it() {
+    let mut cluster = Cluster::new();
+    let (agent, framework) = (cluster.agent("host", "z", "cpus:9;mem:999"), cluster.framework("f", "u", "r"));
+    cluster.launch(&framework, &agent, &ids(&["t"]), None);
+    let task = |cluster: &Cluster| cluster.state.task(&framework, &"t".into()).unwrap().clone();
+    let launch = task(&cluster).launch;
+    for (named, is_killed) in [(Default::default(), false), (launch, true)] {
+        let tasks = vec![("t".into(), Some(named))];
+        cluster.operate(
+            "ann",
+            Command::KillTasks(KillTasks { framework: framework.clone(), tasks, policy: None }),
+        );
+        assert_eq!(task(&cluster).kill.is_some(), is_killed);
+    }
+    let request = EventsRequest {
+        kind: Kind::Task.into(),
+        id: "t".into(),
+        launch: launch.to_string(),
+        search: "by ann".into(),
+        ..Default::default()
+    };
+    assert_eq!([true, false].map(|is_admin| view(&cluster).events(&request, is_admin).events.len()), [2, 0]);
+}
+
+#[test]
+fn the_quota_comes_before_the_filter_that_it_causes() {
+    let mut cluster = Cluster::new();
+    let (agent, framework) = (cluster.agent("host", "z", "cpus:9;mem:999"), cluster.framework("f", "u", "r"));
+    let quota = Quota::new("r".into(), Default::default(), "cpus:1".parse().unwrap()).unwrap();
+    cluster.operate("", Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+    let why = Why {
+        role: Some("r".into()),
+        agent: Some(agent.clone()),
+        agents: 1,
+        reason: Reason::Refused { until_ms: 5000 },
+    };
+    let lines = |cluster: &Cluster| {
+        let reasons = explanation::ranked(&cluster.state, vec![why.clone()]);
+        Vec::from_iter(reasons.iter().map(|why| explanation::sentence(&cluster.state, why)))
+    };
+    let filter = "role r, agent host: the framework has declined these resources until 2027-01-15T08:00:05Z";
+    assert_eq!(lines(&cluster), [filter]);
+    cluster.launch(&framework, &agent, &ids(&["t"]), None);
+    let limit =
+        "role r: the quota limit of the role leaves too little, cpus 1 of 1; `mesarch quota set` changes it";
+    assert_eq!(lines(&cluster), [limit, filter]);
+}
