@@ -339,7 +339,6 @@ impl Allocator {
         let Some(slot) = self.agents.find(id) else { return };
         self.offers.remove_agent(slot);
         self.rounds.by_agent.remove(&slot);
-        self.rounds.abandoned.remove(&slot);
         for holder in self.agents.slots[slot].holders.clone() {
             self.release(holder.client, slot, &holder.held);
             self.release_if_idle(holder.client);

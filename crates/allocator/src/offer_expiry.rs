@@ -84,6 +84,30 @@ pub(crate) struct OutstandingOffers {
     next_batch: Millis,
     check_all_at: Option<Millis>,
     checked_all: Millis,
+    abandoned: AbandonedTime,
+}
+
+/// The time for which offers were outstanding that were then lost with their streams.
+///
+/// It belongs to no framework, agent or role, because a scheduler can come back with another one of each. No answer resets
+/// it, because the answer may be for other resources.
+#[derive(Debug, Default)]
+struct AbandonedTime {
+    total: Millis,
+    last_loss: Millis,
+}
+
+impl AbandonedTime {
+    /// Adds the time from `issued` to `now`, and returns the total. Overlapping times count once. A gap of more than
+    /// `timeout` resets the total.
+    fn add(&mut self, issued: Millis, now: Millis, timeout: Millis) -> Millis {
+        if issued.saturating_sub(self.last_loss) > timeout {
+            self.total = Millis::ZERO;
+        }
+        self.total = self.total.saturating_add(now.saturating_sub(issued.max(self.last_loss)));
+        self.last_loss = now;
+        self.total
+    }
 }
 
 /// A client that could get resources if offers were rescinded.
@@ -164,9 +188,8 @@ impl Allocator {
         self.offers.remove(offer);
     }
 
-    /// Records that a framework is about to lose its offers with its stream. The ages of such offers add up for each agent
-    /// until a framework answers there, and at the timeout the offers count as expired. Otherwise schedulers that come and
-    /// go would never have an old offer.
+    /// Records that a framework is about to lose its offers with its stream. Such offers share one timeout in the whole
+    /// cluster, after which they count as expired. Otherwise schedulers that come and go would never have an old offer.
     pub fn offers_abandoned(&mut self, framework: &FrameworkId, now: Millis) {
         let (Some(timeout), Some(holder)) = (self.config.offer_timeout, self.clients.framework(framework))
         else {
@@ -177,13 +200,12 @@ impl Allocator {
         let own_offers =
             |agent: &AgentOffers| agent.offers.iter().filter(is_own).cloned().collect::<Vec<_>>();
         let agents = self.offers.by_agent.iter().map(|(slot, agent)| (*slot, own_offers(agent)));
-        for (slot, mut offers) in agents.filter(|(_, offers)| !offers.is_empty()).collect::<Vec<_>>() {
-            let age = offers.iter().map(|offer| self.now.saturating_sub(offer.issued)).max();
-            let abandoned = self.rounds.abandoned.entry(slot).or_default();
-            *abandoned = abandoned.saturating_add(age.unwrap_or_default());
-            if *abandoned < timeout {
-                continue;
-            }
+        let agents: Vec<_> = agents.filter(|(_, offers)| !offers.is_empty()).collect();
+        let issued = agents.iter().flat_map(|(_, offers)| offers).map(|offer| offer.issued).min();
+        if issued.is_none_or(|issued| self.offers.abandoned.add(issued, self.now, timeout) < timeout) {
+            return;
+        }
+        for (slot, mut offers) in agents {
             let Demand { rivals, .. } = self.demand(slot, &offers, self.clients.wanting.clone(), holder);
             offers.retain(|offer| rivals.iter().any(|rival| self.is_wanted_by(offer, rival)));
             if !offers.is_empty() {
@@ -302,11 +324,10 @@ impl Allocator {
         let first = if is_shortened { part_of(timeout, HOARDER_DIVISOR) } else { timeout };
         let doublings = if has_returned { round.unused } else { 0 };
         let regular = after(doubled(first, doublings, BACKOFF_MAX.max(timeout)));
-        let is_on_trial = if is_passed_on {
-            !rival_is_in(&round.expired) && !rival_is_in(&round.declined)
-        } else {
-            now < round.suspicious_until && !has_returned && !hoards && !rival_is_in(&self.clients.silent)
-        };
+        let delays_turn = is_passed_on && !rival_is_in(&round.expired) && !rival_is_in(&round.declined);
+        let is_suspected =
+            now < round.suspicious_until && !has_returned && !hoards && !rival_is_in(&self.clients.silent);
+        let is_on_trial = delays_turn || is_suspected;
         let activity = self.clients.activity(offer.client);
         if !is_on_trial || activity.answered_at.is_some_and(|at| at >= round.began) {
             return regular;
@@ -445,6 +466,11 @@ impl Allocator {
         silent.intersect(&self.clients.silent);
         self.rounds.quota.extend(&holders, &waiting, until, ends);
         self.rounds.quota.paused.unite(&silent);
+        for rival in rivals.iter().filter(|rival| waiting.has(rival.client.0) && !rival.can_use_agent) {
+            let answers = self.clients.activity(rival.client).responsiveness == Responsiveness::Answers;
+            self.rounds.quota.elsewhere.put(rival.client.0, answers);
+        }
+        self.pause_untested(&waiting);
     }
 
     /// Returns the other frameworks whose outstanding offers of an agent `client` is waiting for.

@@ -1,8 +1,9 @@
 //! Tracks which frameworks answer their offers, and decides who gets the resources of an expired offer.
 //!
 //! A framework that never answers uses nothing, so every policy would give the resources back to it. An expired offer
-//! therefore starts a *round* on its agent. In a round, every other framework gets one turn before the resources return.
-//! Frameworks that answer come before those that do not, so that the number of silent frameworks matters little.
+//! therefore starts a *round* on its agent. In a round, every other framework gets one turn before the resources return, even
+//! if an earlier one has used a part of them. Frameworks that answer come before those that do not, so that the number of
+//! silent frameworks matters little.
 //!
 //! A framework *hoards* if another one has used the resources of its expired offer. It then comes last on all agents,
 //! until it answers an offer.
@@ -21,6 +22,10 @@ use crate::{
 
 /// Time after the detection of a hoarding framework on an agent for which other silent frameworks are expected there.
 const SUSPICION_LASTS: Millis = Millis::from_secs(120);
+
+/// Time after the start of a round from which new frameworks come last in that round. Otherwise a series of them would keep
+/// the round open, and the holders of its expired offers would never get another offer.
+const ADMISSION_LASTS: Millis = Millis::from_secs(60);
 
 /// The result of a framework's last offer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,7 +55,7 @@ pub(crate) struct Activity {
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     pub(crate) began: Millis,
-    /// End of the round, unless the resources are used or return earlier.
+    /// End of the round, unless the resources return earlier.
     ends: Millis,
     /// Clients whose offers have expired in this round.
     pub(crate) expired: BitSet,
@@ -76,6 +81,8 @@ pub(crate) struct QuotaPause {
     expired: BitSet,
     /// Clients that lacked quota. If one of them uses resources before `ends`, the `expired` clients hoard.
     waiting: BitSet,
+    /// Waiting clients that answer, but get no turn in the round because they cannot use its agent.
+    pub(crate) elsewhere: BitSet,
     ends: Millis,
 }
 
@@ -84,8 +91,6 @@ pub(crate) struct QuotaPause {
 pub(crate) struct Rounds {
     pub(crate) by_agent: BTreeMap<AgentIx, Round>,
     pub(crate) quota: QuotaPause,
-    /// Total age of the offers that were lost with their streams since the last answer on the agent.
-    pub(crate) abandoned: BTreeMap<AgentIx, Millis>,
 }
 
 impl Round {
@@ -142,8 +147,8 @@ impl Rounds {
         for Round { expired, declined, asked, holders, .. } in self.by_agent.values_mut() {
             [expired, declined, asked, holders].into_iter().for_each(|set| set.clear(client.0));
         }
-        let QuotaPause { paused, expired, waiting, .. } = &mut self.quota;
-        [paused, expired, waiting].into_iter().for_each(|set| set.clear(client.0));
+        let QuotaPause { paused, expired, waiting, elsewhere, .. } = &mut self.quota;
+        [paused, expired, waiting, elsewhere].into_iter().for_each(|set| set.clear(client.0));
     }
 }
 
@@ -184,7 +189,6 @@ impl Allocator {
     /// Records that a client has declined resources of an agent.
     pub(crate) fn note_decline_in_round(&mut self, client: ClientIx, slot: AgentIx) {
         self.note_answer(self.clients.get(client).framework);
-        self.rounds.abandoned.remove(&slot);
         if let Some(round) = self.rounds.by_agent.get_mut(&slot) {
             round.asked.clear(client.0);
             round.declined.set(client.0);
@@ -194,13 +198,13 @@ impl Allocator {
     /// Records that a client has used resources of an agent. Silent clients that had kept them now hoard.
     pub(crate) fn note_use_in_round(&mut self, client: ClientIx, slot: AgentIx) {
         self.note_answer(self.clients.get(client).framework);
-        self.rounds.abandoned.remove(&slot);
         let (now, mut kept) = (self.now, BitSet::default());
         let round = self.rounds.by_agent.get_mut(&slot);
         if let Some(round) = round.filter(|round| round.is_open(now) && round.asked.has(client.0)) {
-            kept = std::mem::take(&mut round.expired);
+            kept.unite(&round.expired);
             round.reset_backoff();
-            (round.ends, round.suspicious_until) = (Millis::ZERO, now.saturating_add(SUSPICION_LASTS));
+            round.asked.clear(client.0);
+            round.suspicious_until = now.saturating_add(SUSPICION_LASTS);
         }
         let quota = &mut self.rounds.quota;
         if now < quota.ends && quota.waiting.has(client.0) {
@@ -226,7 +230,23 @@ impl Allocator {
             round.declined.subtract(renewed);
             round.is_open(now) || now < round.suspicious_until
         });
+        self.pause_untested(renewed);
         self.check_all_offers_soon();
+    }
+
+    /// Adds those `clients` to a running pause that have never had to answer and could take the quota from a client that
+    /// needs it on another agent.
+    pub(crate) fn pause_untested(&mut self, clients: &BitSet) {
+        let pause = &mut self.rounds.quota;
+        if self.now >= pause.until {
+            return;
+        }
+        let quota_of = |client| self.clients.get(ClientIx(client)).quota;
+        for client in clients.ones().filter(|client| self.clients.untested.has(*client)) {
+            if pause.elsewhere.ones().any(|waiting| quota_of(waiting) == quota_of(client)) {
+                pause.paused.set(client);
+            }
+        }
     }
 
     /// Ends the pause of clients whose offers had kept quota from others.
@@ -259,16 +279,26 @@ impl Allocator {
         let Some(round @ Round { expired, declined, .. }) = round else {
             return Some(vec![take_all_but(&[hoarding]), take_all_but(&[])]);
         };
-        let later = self.untested_except_next(slot, round, stock, now);
+        let (later, too_late) =
+            (self.untested_except_next(slot, round, stock, now), self.too_late_for(round));
         Some(vec![
             take_all_but(&[expired, declined, silent, untested]),
-            take_all_but(&[expired, declined, silent, &later]),
-            take_all_but(&[expired, declined, hoarding]),
-            take_all_but(&[expired, declined]),
-            take_all_but(&[declined, hoarding]),
+            take_all_but(&[expired, declined, silent, &later, &too_late]),
+            take_all_but(&[expired, declined, hoarding, &too_late]),
+            take_all_but(&[expired, declined, &too_late]),
+            take_all_but(&[declined, hoarding, &too_late]),
             take_all_but(&[hoarding]),
             take_all_but(&[]),
         ])
+    }
+
+    /// The clients that have never had to answer, and came more than [`ADMISSION_LASTS`] after the start of a round.
+    fn too_late_for(&self, round: &Round) -> BitSet {
+        let (closed_at, mut too_late) = (round.began.saturating_add(ADMISSION_LASTS), BitSet::default());
+        for client in self.clients.untested.ones() {
+            too_late.put(client, self.clients.activity(ClientIx(client)).renewed_at > Some(closed_at));
+        }
+        too_late
     }
 
     /// The clients that have never had to answer, except the next one that can get resources. The newest one is the most

@@ -372,6 +372,120 @@ fn new_silent_frameworks_do_not_overtake_one_that_answers() {
     assert_eq!(seconds_until_offer(&mut cluster, &worker), 2);
 }
 
+/// The way in which silent frameworks come and go.
+#[derive(Clone, Copy, Debug)]
+enum Churn {
+    SubscribesAgain,
+    IsReplaced,
+    RestartsWithNewId,
+    IsJoinedByAnother,
+}
+
+const CHURNS: [Churn; 4] =
+    [Churn::SubscribesAgain, Churn::IsReplaced, Churn::RestartsWithNewId, Churn::IsJoinedByAnother];
+
+/// Runs five minutes in which a silent framework of the role `eng` subscribes every 7 s. Returns the longest time in which
+/// `worker` had no offer, in seconds. The worker declines its offers. `on_step` runs after each step.
+fn longest_wait(
+    cluster: &mut Cluster,
+    worker: &FrameworkId,
+    churn: Churn,
+    mut on_step: impl FnMut(&mut Cluster),
+) -> u64 {
+    let (mut silent, mut offered_at, mut longest) = (subscribe(cluster, "eng"), cluster.now.0, 0);
+    for step in 1..300 * SECOND / STEP {
+        if step % (7 * SECOND / STEP) == 0 {
+            if matches!(churn, Churn::RestartsWithNewId) {
+                cluster.command(Command::Teardown(Teardown { framework: silent.clone() }));
+            }
+            let framework = matches!(churn, Churn::SubscribesAgain).then(|| silent.clone());
+            let stream = format!("stream-at-{step}").into();
+            let (next, _) = cluster.subscribe(Subscribe { framework, stream, ..subscription("eng", 600) });
+            let previous = std::mem::replace(&mut silent, next);
+            if matches!(churn, Churn::IsReplaced) {
+                cluster.command(Command::Teardown(Teardown { framework: previous }));
+            }
+        }
+        cluster.pass(STEP);
+        on_step(cluster);
+        longest = longest.max(cluster.now.0 - offered_at);
+        if !offers(cluster, worker).is_empty() {
+            offered_at = cluster.now.0;
+            decline_all(cluster, worker, SECOND);
+        }
+    }
+    longest / SECOND
+}
+
+#[test]
+fn answers_for_other_resources_give_silent_frameworks_no_extra_time() {
+    for churn in CHURNS {
+        let mut cluster = cluster();
+        set_quota(&mut cluster, "small", "cpus:1;mem:1024", "cpus:1;mem:1024");
+        let small = subscribe(&mut cluster, "small");
+        let worker = subscribe(&mut cluster, "eng");
+        launch(&mut cluster, &worker);
+        let wait = longest_wait(&mut cluster, &worker, churn, |cluster| {
+            if !offers(cluster, &small).is_empty() {
+                decline_all(cluster, &small, 0);
+            }
+        });
+        assert!(wait <= 20, "{churn:?}: {wait} s");
+    }
+}
+
+#[test]
+fn a_framework_that_uses_a_part_of_an_expired_offer_does_not_end_the_turns_of_others() {
+    for is_worker_new in [false, true] {
+        let mut cluster = Cluster::new(Config { max_ping_timeouts: 10_000, ..Config::default() });
+        cluster.register_with(1, "cpus:100;mem:4096");
+        // The policy prefers the busy framework to a worker with many tasks.
+        let old = (!is_worker_new).then(|| subscribe(&mut cluster, "work"));
+        for worker in old.iter().cycle().take(200) {
+            time_until_offer(&mut cluster, worker);
+            launch(&mut cluster, worker);
+        }
+        let busy = subscribe(&mut cluster, "work");
+        time_until_offer(&mut cluster, &busy);
+        subscribe(&mut cluster, "eng");
+        launch(&mut cluster, &busy);
+        let worker = old.unwrap_or_else(|| subscribe(&mut cluster, "work"));
+        let wait = longest_wait(&mut cluster, &worker, Churn::IsJoinedByAnother, |cluster| {
+            if !offers(cluster, &busy).is_empty() {
+                launch(cluster, &busy);
+            }
+        });
+        assert!(wait <= 30, "{is_worker_new}: {wait} s");
+    }
+}
+
+#[test]
+fn silent_frameworks_keep_quota_no_longer_if_there_are_many_agents() {
+    for (churn, needs_one_agent) in CHURNS.into_iter().flat_map(|churn| [(churn, false), (churn, true)]) {
+        let mut cluster = cluster();
+        set_quota(&mut cluster, "eng", "", "cpus:2;mem:512");
+        (2..50).for_each(|number| drop(cluster.register(number)));
+        let worker = if needs_one_agent {
+            subscribe_with(&mut cluster, "eng", only_on("h7"))
+        } else {
+            subscribe(&mut cluster, "eng")
+        };
+        launch(&mut cluster, &worker);
+        let wait = longest_wait(&mut cluster, &worker, churn, |_| {});
+        assert!(wait <= 20, "{churn:?}, {needs_one_agent}: {wait} s");
+    }
+}
+
+#[test]
+fn a_framework_that_has_missed_one_offer_gets_another_although_silent_ones_keep_coming() {
+    let (mut cluster, worker) = cluster_with_worker();
+    time_until_offer(&mut cluster, &worker);
+    subscribe(&mut cluster, "eng");
+    time_until(&mut cluster, |cluster| offers(cluster, &worker).is_empty());
+    let wait = longest_wait(&mut cluster, &worker, Churn::IsJoinedByAnother, |_| {});
+    assert!(wait <= 180, "{wait} s");
+}
+
 #[test]
 fn an_offer_of_an_agent_outside_the_whitelist_expires_if_it_keeps_quota() {
     let mut cluster = cluster();
