@@ -22,9 +22,10 @@ use tokio_rustls::TlsConnector;
 
 use crate::{Identity, MachineRole, Peer, SecurityMode, Stream, Trust, identity::server_name, resolve};
 
-/// Default timeout for a TCP connection. It starts when the name is resolved.
+/// Default timeout for a TCP connection to one address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after which the next address of a name is tried too, as in RFC 8305.
+/// Time after which the next address of a name is tried too, as in RFC 8305. It includes the TLS handshake, because the
+/// kernel of a frozen server still accepts connections.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 /// Default timeout for a TLS handshake. It is long, because thousands of agents connect at once after a master has
 /// restarted, and a retry would only add load.
@@ -87,7 +88,7 @@ impl Connector {
         Self { local, ..self }
     }
 
-    /// Sets the timeout for the TCP connection, without the time for DNS.
+    /// Sets the timeout for the TCP connection to one address, without the time for DNS.
     pub fn connect_timeout(self, connect_timeout: Duration) -> Self {
         Self { connect_timeout, ..self }
     }
@@ -107,29 +108,54 @@ impl Connector {
     /// # Errors
     /// [`is_untrusted`] recognizes the errors of the handshake that a retry does not change.
     pub fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<(Stream, Peer)>> {
-        Box::pin(async move {
-            let (config, is_optional) = match &self.tls {
-                Tls::Off => (None, true),
-                Tls::Client(config) => (Some(config.clone()), false),
-                Tls::Machine { identity, pinned, is_optional } => {
-                    (identity.client_config(pinned.as_ref()), *is_optional)
-                }
-            };
-            match config {
-                Some(config) => match self.handshake(self.tcp(address).await?, config).await {
-                    Err(error) if is_optional && error.kind() != io::ErrorKind::TimedOut => {}
-                    result => return result,
-                },
-                None if is_optional => {}
-                None => return Err(io::Error::other("this machine has no certificate of the cluster yet")),
-            }
-            Ok((Box::new(self.tcp(address).await?) as Stream, Peer::default()))
-        })
+        Box::pin(async move { self.connect_to_any(resolve(address).await?).await })
     }
 
-    async fn tcp(&self, address: &str) -> io::Result<TcpStream> {
-        let remotes = resolve(address).await?;
-        let stream = within(self.connect_timeout, "connection", connect_to_any(remotes, self.local)).await?;
+    /// Returns the first connection to one of these addresses. A machine that is down or frozen must not hide the other
+    /// addresses of a name.
+    async fn connect_to_any(&self, remotes: Vec<SocketAddr>) -> io::Result<(Stream, Peer)> {
+        let is_reachable =
+            |remote: &SocketAddr| self.local.is_none_or(|local| local.is_ipv4() == remote.is_ipv4());
+        let mut remotes = remotes.into_iter().filter(is_reachable);
+        let (mut attempts, mut failure) = (JoinSet::new(), io::Error::from(io::ErrorKind::AddrNotAvailable));
+        loop {
+            if let Some(remote) = remotes.next() {
+                attempts.spawn(self.clone().connect_to(remote));
+            }
+            match timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await {
+                Ok(Some(ended)) => match ended? {
+                    Ok(connection) => return Ok(connection),
+                    // The answer of a server explains more than an address without one.
+                    Err(_) if is_untrusted(&failure) => {}
+                    Err(error) => failure = error,
+                },
+                Ok(None) => return Err(failure),
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn connect_to(self, remote: SocketAddr) -> io::Result<(Stream, Peer)> {
+        let (config, is_optional) = match &self.tls {
+            Tls::Off => (None, true),
+            Tls::Client(config) => (Some(config.clone()), false),
+            Tls::Machine { identity, pinned, is_optional } => {
+                (identity.client_config(pinned.as_ref()), *is_optional)
+            }
+        };
+        match config {
+            Some(config) => match self.handshake(self.tcp(remote).await?, config).await {
+                Err(error) if is_optional && error.kind() != io::ErrorKind::TimedOut => {}
+                result => return result,
+            },
+            None if is_optional => {}
+            None => return Err(io::Error::other("this machine has no certificate of the cluster yet")),
+        }
+        Ok((Box::new(self.tcp(remote).await?) as Stream, Peer::default()))
+    }
+
+    async fn tcp(&self, remote: SocketAddr) -> io::Result<TcpStream> {
+        let stream = within(self.connect_timeout, "connection", connect_from(self.local, remote)).await?;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
@@ -162,27 +188,6 @@ impl Connector {
 }
 
 type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// Returns the first connection to one of these addresses, or the last error. A machine that is down must not hide the other
-/// addresses of a name.
-async fn connect_to_any(remotes: Vec<SocketAddr>, local: Option<IpAddr>) -> io::Result<TcpStream> {
-    let is_reachable = |remote: &SocketAddr| local.is_none_or(|local| local.is_ipv4() == remote.is_ipv4());
-    let mut remotes = remotes.into_iter().filter(is_reachable);
-    let (mut attempts, mut failure) = (JoinSet::new(), io::ErrorKind::AddrNotAvailable.into());
-    loop {
-        if let Some(remote) = remotes.next() {
-            attempts.spawn(connect_from(local, remote));
-        }
-        match timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await {
-            Ok(Some(ended)) => match ended? {
-                Ok(stream) => return Ok(stream),
-                Err(error) => failure = error,
-            },
-            Ok(None) => return Err(failure),
-            Err(_) => {}
-        }
-    }
-}
 
 async fn connect_from(local: Option<IpAddr>, remote: SocketAddr) -> io::Result<TcpStream> {
     let socket = if remote.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
@@ -242,9 +247,25 @@ mod tests {
         let remotes = [full.local_addr(), closed.local_addr(), open.local_addr()].map(Result::unwrap);
         // Linux drops requests for connections while the queue of a listener is full.
         let _queued = TcpStream::connect(remotes[0]).await.unwrap();
-        let stream = timeout(Duration::from_secs(30), connect_to_any(remotes.into(), None)).await.unwrap();
-        assert_eq!(stream.unwrap().peer_addr().unwrap(), remotes[2]);
-        let refused = connect_to_any(vec![remotes[1]], None).await.unwrap_err();
+        // The turn of the last address comes after the timeout of the first one.
+        let connector = Connector::default().connect_timeout(4 * NEXT_ADDRESS_AFTER);
+        let all = [remotes[0]; 4].into_iter().chain(remotes).collect();
+        timeout(Duration::from_secs(30), connector.connect_to_any(all)).await.unwrap().unwrap();
+        let refused = connector.connect_to_any(vec![remotes[1]]).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    }
+
+    #[tokio::test]
+    async fn a_frozen_server_does_not_hide_the_next_address() {
+        let authority = crate::Authority::generate().unwrap();
+        let (roots, master) =
+            (authority.certify(&authority).unwrap(), Identity::in_memory(MachineRole::Master).unwrap());
+        let client = Connector::trusting(&Trust::from_pem(&roots).unwrap());
+        let chain = authority.issue(MachineRole::Master, &master.as_peer(), &[]).unwrap();
+        master.install(&crate::Certificates { generation: 1, chain, roots }).unwrap();
+        let (frozen, open) = (bound().listen(1).unwrap(), bound().listen(1).unwrap());
+        let remotes = [frozen.local_addr(), open.local_addr()].map(Result::unwrap);
+        let _server = tokio::spawn(async move { master.accept(open.accept().await?.0).await });
+        timeout(HANDSHAKE_TIMEOUT / 2, client.connect_to_any(remotes.into())).await.unwrap().unwrap();
     }
 }
