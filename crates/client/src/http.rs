@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use mesarch_security::{MachineRole, Stream, is_untrusted};
+use mesarch_security::{Fingerprint, MachineRole, Stream, is_untrusted};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -83,8 +83,12 @@ pub(crate) async fn connect(
     address: &str,
 ) -> Result<(Stream, Option<HeaderValue>), TransportError> {
     let (stream, peer) = access.connector(role).connect(address).await.map_err(TransportError::Connect)?;
-    let agent = peer.fingerprint().filter(|_| role == MachineRole::Agent);
-    Ok((stream, access.credential().map(|credential| credential.header(agent))))
+    Ok((stream, authorization(access, role, peer.fingerprint())))
+}
+
+fn authorization(access: &Access, role: MachineRole, key: Option<Fingerprint>) -> Option<HeaderValue> {
+    let agent = key.filter(|_| role == MachineRole::Agent);
+    access.credential().map(|credential| credential.header(agent))
 }
 
 impl Connection {
@@ -94,7 +98,18 @@ impl Connection {
         role: MachineRole,
         address: &str,
     ) -> Result<Self, TransportError> {
-        let (stream, authorization) = connect(access, role, address).await?;
+        Ok(Self::open_with_key(access, role, address).await?.0)
+    }
+
+    /// Like [`Connection::open`], but also returns the node's key if the connection uses TLS.
+    pub(crate) async fn open_with_key(
+        access: &Access,
+        role: MachineRole,
+        address: &str,
+    ) -> Result<(Self, Option<Fingerprint>), TransportError> {
+        let (stream, peer) =
+            access.connector(role).connect(address).await.map_err(TransportError::Connect)?;
+        let key = peer.fingerprint();
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|_| TransportError::NotSent)?;
         let driver = tokio::spawn(async move {
@@ -102,7 +117,7 @@ impl Connection {
                 tracing::debug!(%error, "a connection ended");
             }
         });
-        Ok(Self { sender, authorization, driver })
+        Ok((Self { sender, authorization: authorization(access, role, key), driver }, key))
     }
 
     /// Returns true if the connection can take a request immediately.

@@ -7,6 +7,7 @@
 //! The SDK stays with the cluster that accepted the first subscription and ignores masters of other clusters. To move a
 //! framework to another cluster, restart it.
 
+mod asked_masters;
 mod calls;
 mod event;
 #[cfg(test)]

@@ -551,7 +551,19 @@ async fn a_launch_does_not_wait_for_a_leader_that_was_replaced() {
 }
 
 #[tokio::test]
-async fn a_slow_leader_with_two_names_keeps_the_later_subscription() {
+async fn a_slow_leader_with_two_names_gets_one_subscription() {
+    let mut leader = FakeMaster::start().await;
+    // A short form of the same address, which the system's resolver expands.
+    let names = vec![leader.address.clone(), leader.address.replace("127.0.0.1", "127.1")];
+    let _scheduler = Scheduler::start(Options::new(names, framework("f")));
+    let first = leader.request().await;
+    assert!(timeout(Duration::from_secs(1), leader.request()).await.is_err());
+    drop(first);
+    leader.request().await;
+}
+
+#[tokio::test]
+async fn a_slow_leader_with_two_addresses_keeps_the_later_subscription() {
     let (mut one, mut other) = (FakeMaster::start().await, FakeMaster::start().await);
     let options = Options::new(vec![one.address.clone(), other.address.clone()], framework("f"));
     let mut scheduler = Scheduler::start(options);

@@ -19,6 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
+use super::asked_masters::{AskedMasters, MasterIdentity};
 use super::event::{self, Event, Read};
 use super::leader_watch::{self, LeaderWatch, OwnCluster};
 use super::subscription_state::SubscriptionState;
@@ -79,6 +80,8 @@ pub(super) enum Phase {
 enum AttemptResult {
     Stream(Box<Stream>),
     Redirect(String),
+    /// Nothing was sent, because this master has an unanswered request under another name.
+    AlreadyAsked,
     /// This master does not lead or cannot be reached. The text is the reason.
     Elsewhere(String),
     Silent(String),
@@ -115,6 +118,7 @@ pub(super) struct Session {
     /// master recognises the next attempt by this id, and does not treat it as another instance of the framework.
     wish: String,
     answer_max: Duration,
+    asked_masters: AskedMasters,
     watch: LeaderWatch,
     /// The newest term whose report has ended a stream. Each report may end only one stream, because the leader may
     /// advertise another address than the one used here.
@@ -147,6 +151,7 @@ impl Session {
             last_stream: None,
             wish: Uuid::new_v4().to_string(),
             answer_max: ANSWER_FIRST,
+            asked_masters: AskedMasters::default(),
             watch,
             handled_term: 0,
             names: Vec::new(),
@@ -260,6 +265,7 @@ impl Session {
                     }
                     continue;
                 }
+                AttemptResult::AlreadyAsked => continue,
                 AttemptResult::Silent(reason) => {
                     self.answer_max = (self.answer_max * 2).min(ANSWER_LONGEST);
                     may_accept = true;
@@ -293,8 +299,9 @@ impl Session {
         headers.extend(self.cluster.get().map(|cluster| (CLUSTER, cluster.clone())));
         let body = mesarch_mesos_api::encode(self.options.content_type, &self.subscribe_call());
         let (answer_max, access) = (self.answer_max, self.options.access.clone());
+        let asked = self.asked_masters.clone();
         async move {
-            let result = match subscribe_at(&access, &master, &headers, body, answer_max).await {
+            let result = match subscribe_at(&access, &asked, &master, &headers, body, answer_max).await {
                 Ok(result) => result,
                 Err(error @ TransportError::Silent(_)) => AttemptResult::Silent(format!("{master}: {error}")),
                 Err(error) if error.is_untrusted() => AttemptResult::Refused(format!("{master}: {error}")),
@@ -470,7 +477,7 @@ impl Session {
 
 /// Returns the stream of a request that the last search has left unanswered.
 ///
-/// On a slow network, the leader may get two requests under two of its names. The second one then ends the stream of the first
+/// Without TLS, a slow leader may get two requests at two of its addresses. The second one then ends the stream of the first
 /// one. A new search would only repeat this.
 async fn later_stream(requests: &mut Requests) -> Option<Stream> {
     let stream = async {
@@ -485,12 +492,20 @@ async fn later_stream(requests: &mut Requests) -> Option<Stream> {
 
 async fn subscribe_at(
     access: &crate::Access,
+    asked: &AskedMasters,
     master: &str,
     headers: &[(&'static str, String)],
     body: Bytes,
     answer_max: Duration,
 ) -> Result<AttemptResult, TransportError> {
-    let mut connection = Connection::open(access, crate::MachineRole::Master, master).await?;
+    let (mut connection, key) = Connection::open_with_key(access, crate::MachineRole::Master, master).await?;
+    let identity = match key {
+        Some(key) => MasterIdentity::Key(key),
+        None => MasterIdentity::Addresses(
+            mesarch_security::resolve(master).await.map_err(TransportError::Connect)?,
+        ),
+    };
+    let Some(_guard) = asked.insert(identity) else { return Ok(AttemptResult::AlreadyAsked) };
     let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let request = request(Method::POST, master, PATH, &headers, body)?;
     let response = connection.send(request, answer_max).await?;
