@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::{BoxFuture, FutureExt, select_ok};
 use futures::stream::FuturesUnordered;
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
@@ -195,9 +195,22 @@ impl Operator {
 
 /// Asks one master for the leader's address. Returns the reason if it names none.
 async fn named_by(access: &Access, master: &str) -> Result<String, String> {
-    if timeout(RESOLVE_WITHIN, mesarch_security::resolve(master)).await.is_err() {
-        return Err(format!("{master}: no answer from DNS within {} s", RESOLVE_WITHIN.as_secs()));
+    match timeout(RESOLVE_WITHIN, mesarch_security::resolve(master)).await {
+        Err(_) => Err(format!("{master}: no answer from DNS within {} s", RESOLVE_WITHIN.as_secs())),
+        Ok(Ok(addresses)) if addresses.len() > 1 => {
+            named_by_any(access, &Vec::from_iter(addresses.iter().map(ToString::to_string))).await
+        }
+        Ok(_) => named_at(access, master).await,
     }
+}
+
+/// One name can stand for several masters, and the one at its first address may be sick.
+async fn named_by_any(access: &Access, addresses: &[String]) -> Result<String, String> {
+    let asked = addresses.iter().map(|address| Box::pin(named_at(access, address)));
+    select_ok(asked).await.map(|(leader, _others)| leader)
+}
+
+async fn named_at(access: &Access, master: &str) -> Result<String, String> {
     let reply = match timeout(LEADER_NAMED_WITHIN, access.get(MachineRole::Master, master, "/redirect")).await
     {
         Ok(Ok(reply)) => reply,
@@ -325,6 +338,14 @@ mod tests {
         let delay = Duration::from_millis(20);
         let masters = vec![sick, slow_node(names_new, delay).await, slow_node(names_new, delay).await];
         assert_eq!(Operator::new(masters).leader().await.unwrap(), "new:5050");
+    }
+
+    #[tokio::test]
+    async fn sick_masters_at_the_first_addresses_of_a_name_are_passed_over() {
+        let isolated = node("HTTP/1.1 503 No leader\r\nContent-Length: 0\r\n\r\n").await;
+        let follower = node("HTTP/1.1 307 Moved\r\nLocation: //new:5050\r\nContent-Length: 0\r\n\r\n").await;
+        let addresses = [node("").await, isolated, follower];
+        assert_eq!(named_by_any(&Access::default(), &addresses).await.unwrap(), "new:5050");
     }
 
     #[tokio::test]
