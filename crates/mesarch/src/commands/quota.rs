@@ -97,7 +97,7 @@ async fn set(target: &Target, quota: RoleQuota, force: bool) -> Result<u32> {
     let reply = change(target, async |mut client| client.set_quota(request.clone()).await).await;
     // `--force` overrides a conflict with the current state of the cluster, but not invalid input.
     let refused = |error: &anyhow::Error| {
-        crate::exit_status::code(&error) == Some(mesarch_proto::cluster::ErrorCode::QuotaConflict)
+        crate::exit_status::code(error) == Some(mesarch_proto::cluster::ErrorCode::QuotaConflict)
     };
     match reply {
         Err(error) if !force && refused(&error) => Err(anyhow!("{error} (use --force to set it anyway)")),
