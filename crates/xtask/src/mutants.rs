@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::steps::{cargo, finish, root, say};
+use crate::steps::{cargo, finish, hide_package_variables, root, say};
 
 /// Version of `cargo-mutants`. Other versions create other mutants.
 const VERSION: &str = "27.1.0";
@@ -228,12 +228,7 @@ fn command(program: &Path, target: &Target, output: &Path) -> Result<Command> {
     let mut command = Command::new(program);
     // In a copy of the source tree, cargo would build all dependencies again.
     command.current_dir(root()?).args(["mutants", "--in-place", "--timeout", TEST_SECONDS_MAX]);
-    // `cargo xtask` sets these variables. The build script of `ring` watches them, so cargo would build all its users again.
-    for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
-            command.env_remove(name);
-        }
-    }
+    hide_package_variables(&mut command);
     // A property test that fails would leave a file in the source tree.
     command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
     command.arg("--output").arg(output).arg(format!("--package=mesarch-{}", target.name));

@@ -122,7 +122,17 @@ pub(crate) fn finish(mut command: Command) -> Result<ExitCode> {
 pub(crate) fn cargo(arguments: &[&str]) -> Result<Command> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.args(arguments).current_dir(root()?).stdin(Stdio::null());
+    hide_package_variables(&mut cargo);
     Ok(cargo)
+}
+
+/// `cargo xtask` sets these variables. The build script of `ring` watches them, so cargo would build all its users again.
+pub(crate) fn hide_package_variables(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
 }
 
 /// Returns the root folder of the workspace.
