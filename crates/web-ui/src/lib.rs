@@ -36,4 +36,4 @@ pub use list::{PAGE_ROWS, Parameters};
 pub use pages::{Content, Explanation, Page, Problem, ProblemKind};
 pub use route::{Route, Section, TaskAddress, explanation_path, is_ui_path};
 pub use sandbox::{FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, SandboxContent, TaskSandbox};
-pub use view::View;
+pub use view::{OverviewCache, View};

@@ -2,7 +2,7 @@
 
 use std::{
     ops::Deref,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, Weak},
 };
 
 pub(crate) use mesarch_cluster_view::{AgentRow, AgentState, FrameworkRow, TaskRow};
@@ -20,7 +20,24 @@ use crate::{
 #[derive(Debug)]
 pub struct View {
     model: Arc<mesarch_cluster_view::View>,
-    overview: OnceLock<OverviewData>,
+    overview: Arc<OnceLock<OverviewData>>,
+}
+
+/// Keeps the computed parts of pages for as long as their view exists.
+#[derive(Debug, Default)]
+pub struct OverviewCache(Vec<(Weak<mesarch_cluster_view::View>, Arc<OnceLock<OverviewData>>)>);
+
+impl OverviewCache {
+    /// Wraps a view.
+    pub fn wrap(&mut self, model: Arc<mesarch_cluster_view::View>) -> View {
+        self.0.retain(|(known, _)| known.strong_count() > 0);
+        if let Some((_, overview)) = self.0.iter().find(|(known, _)| known.as_ptr() == Arc::as_ptr(&model)) {
+            return View { model, overview: overview.clone() };
+        }
+        let view = View { model, overview: Arc::default() };
+        self.0.push((Arc::downgrade(&view.model), view.overview.clone()));
+        view
+    }
 }
 
 impl Deref for View {
@@ -32,11 +49,6 @@ impl Deref for View {
 }
 
 impl View {
-    /// Wraps a view.
-    pub fn new(model: Arc<mesarch_cluster_view::View>) -> Self {
-        Self { model, overview: OnceLock::new() }
-    }
-
     pub(crate) fn overview(&self) -> &OverviewData {
         self.overview.get_or_init(|| OverviewData::new(self))
     }

@@ -11,8 +11,9 @@ use mesarch_proto::{
 use mesarch_state::{
     Command, Viewer,
     command::{AuditSubject, KillTasks, Teardown},
+    model::Framework,
 };
-use mesarch_types::{AgentId, FrameworkId, LaunchId, valid_text_id};
+use mesarch_types::{AgentId, FrameworkId, LaunchId, TaskId, valid_text_id};
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -37,6 +38,19 @@ fn parse_launch(text: &str) -> Result<Option<LaunchId>, Invalid> {
             Err(invalid("launch: must be empty, or the launch of a task, such as 17.0"))
         }
         launch => Ok(launch),
+    }
+}
+
+/// Rejects a typing error. A task that is named with its launch has existed, and may have been forgotten since.
+fn check_known(framework: &Framework, kill: &KillTasks) -> Result<(), ApiError> {
+    let is_known = |id: &TaskId| {
+        framework.tasks.contains(id)
+            || framework.unreachable.contains_key(id)
+            || framework.completed.iter().any(|task| task.spec.id == *id)
+    };
+    match kill.tasks.iter().find(|(id, launch)| launch.is_none() && !is_known(id)) {
+        Some((id, _)) => Err(ApiError::NotFound(format!("id: the framework has no task {id}"))),
+        None => Ok(()),
     }
 }
 
@@ -81,6 +95,9 @@ impl Operator<'_> {
         let stopped = match visible {
             Some(framework) => {
                 check_may_stop(caller, &framework.spec)?;
+                if let Command::KillTasks(kill) = &command {
+                    check_known(framework, kill)?;
+                }
                 self.record(AuditSubject::Command(Box::new(command))).await.map(drop)
             }
             None => Err(ApiError::NotFound("framework: there is none with this full id".to_owned())),

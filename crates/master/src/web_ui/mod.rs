@@ -19,8 +19,8 @@ use hyper::body::Incoming;
 use mesarch_http_server::{RequestContext, refusal};
 use mesarch_node_api::{endpoints::empty, request_parsing::method_not_allowed};
 use mesarch_web_ui::{
-    Assets, CONTENT_SECURITY_POLICY, Content, PageContext, Parameters, Problem, ProblemKind, Route, Section,
-    TaskAddress, TaskSandbox, Theme, View, Visitor,
+    Assets, CONTENT_SECURITY_POLICY, Content, OverviewCache, PageContext, Parameters, Problem, ProblemKind,
+    Route, Section, TaskAddress, TaskSandbox, Theme, View, Visitor,
 };
 
 use crate::{
@@ -37,14 +37,21 @@ pub(crate) struct WebUi {
     assets: Arc<Assets>,
     /// Pages show no state before this log index.
     index_min: AtomicU64,
+    overviews: parking_lot::Mutex<OverviewCache>,
     reports: leader_reports::ReportCache,
     agent_requests: sandboxes::AgentRequestLimits,
 }
 
 impl WebUi {
     pub(crate) fn new(options: &Options) -> Self {
-        let (index_min, reports, agent_requests) = Default::default();
-        Self { assets: Arc::new(Assets::new(options.ui_color)), index_min, reports, agent_requests }
+        let (index_min, overviews, reports, agent_requests) = Default::default();
+        Self {
+            assets: Arc::new(Assets::new(options.ui_color)),
+            index_min,
+            overviews,
+            reports,
+            agent_requests,
+        }
     }
 
     /// Makes all later pages show the log entry `index`, once this master has applied it.
@@ -175,7 +182,7 @@ impl UiRequest<'_> {
     async fn view(&self) -> Result<Arc<View>, Busy> {
         let (server, index_min) = (self.server, self.server.web_ui.index_min.load(Ordering::Relaxed));
         let view = cached_view(server, &self.context.caller, health::current(server).await, index_min).await;
-        view.map(|view| Arc::new(View::new(view))).map_err(|_| Busy)
+        view.map(|view| Arc::new(server.web_ui.overviews.lock().wrap(view))).map_err(|_| Busy)
     }
 
     async fn page_context(&self) -> Result<PageContext, Busy> {

@@ -14,8 +14,8 @@ use mesarch_types::{
     parse_resources,
 };
 use mesarch_web_ui::{
-    Assets, Content, Explanation, FileEntry, FilePart, Page, PageContext, Parameters, Route, SandboxContent,
-    TaskSandbox, View, Visitor,
+    Assets, Content, Explanation, FileEntry, FilePart, OverviewCache, Page, PageContext, Parameters, Route,
+    SandboxContent, TaskSandbox, Visitor,
 };
 use prost::Message;
 
@@ -187,7 +187,7 @@ impl Cluster {
         let member = |node| Member { node, is_voter: true, is_healthy: Some(true), ..Member::default() };
         let members = [1, 2, 3].map(member).into();
         let context = PageContext {
-            view: Arc::new(View::new(Arc::new(mesarch_cluster_view::View::new(
+            view: Arc::new(OverviewCache::default().wrap(Arc::new(mesarch_cluster_view::View::new(
                 &Published { state: self.state.clone(), index: self.at.index },
                 &permissions,
                 &BTreeSet::new(),

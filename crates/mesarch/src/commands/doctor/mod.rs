@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use futures::StreamExt;
 use mesarch_client::MachineRole;
-use mesarch_proto::cluster::{Kind, ListRequest, SummaryRequest, agent};
+use mesarch_proto::cluster::{Kind, ListRequest, Problem, SummaryRequest, agent, problem::Code};
 use serde::Serialize;
 
 use crate::commands::admin_request::{Output, Target};
@@ -108,6 +108,11 @@ fn show(check: &Check, screen: Screen) -> String {
     text
 }
 
+/// Returns true for a master that does not work. A slow one, and elections that are over, are only warnings.
+fn is_failure(problem: &&Problem) -> bool {
+    problem.kind() == Kind::Master && problem.is_critical && problem.code() != Code::FrequentElections
+}
+
 async fn examine(target: &Target) -> Result<Vec<Check>> {
     let operator = target.viewer()?;
     let (summary, access) = (operator.summary(SummaryRequest::default()).await?, operator.access().clone());
@@ -126,8 +131,7 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
         agents.iter().filter(|agent| agent.is_connected || agent.state() == agent::State::Disconnected);
     let of_agents =
         should_run.map(|agent| (format!("agent {}", agent_label(agent)), MachineRole::Agent, &agent.address));
-    let (of_leadership, of_work): (Vec<_>, Vec<_>) =
-        summary.problems.iter().partition(|problem| problem.kind() == Kind::Master);
+    let (of_leadership, of_work): (Vec<_>, Vec<_>) = summary.problems.iter().partition(is_failure);
     let probes: Vec<_> = of_masters.chain(of_agents).collect();
     if probes.len() > MACHINES_AT_ONCE {
         eprint(&format!("asking {} machines", probes.len()));
