@@ -174,6 +174,7 @@ mod tests {
             ..Config::default()
         };
         assert!(valid.access().unwrap().uses_tls());
+        assert!(!Config::default().access().unwrap().uses_tls());
         assert!(matches!(Config { ca: None, ..valid.clone() }.access(), Err(ResolveError::NoCa)));
         for ca in ["-----BEGIN nothing", "/no/such/file"] {
             let config = Config { ca: Some(ca.to_owned()), ..valid.clone() };

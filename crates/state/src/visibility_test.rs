@@ -9,7 +9,7 @@ use prost::Message;
 
 use crate::{
     Command, State, Viewer,
-    command::{AgentSpec, RegisterAgent, SecurityChange, SetQuota, SetWeights, TaskSpec},
+    command::{AgentSpec, MarkUnreachable, RegisterAgent, SecurityChange, SetQuota, SetWeights, TaskSpec},
     testing::*,
 };
 
@@ -23,8 +23,8 @@ fn command(user: &str) -> Option<CommandInfo> {
     Some(CommandInfo { user: Some(user.to_owned()), ..CommandInfo::default() })
 }
 
-/// Returns a state with a framework of the Unix user `user`. Its tasks are named after the users as which they run.
-fn state() -> State {
+/// Returns a cluster with a framework of the Unix user `user`. Its tasks are named after the users as which they run.
+fn world() -> World {
     let mut world = World::new();
     let (agent, framework) = (world.agent(1), world.framework());
     for (id, user) in [("user", ""), ("ann", "ann")] {
@@ -44,7 +44,7 @@ fn state() -> State {
     let quota = Quota::stored(role(), &Quantities::default(), resources("cpus:100").quantities());
     world.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
     world.apply(Command::Secure(SecurityChange::SetSecret("s".to_owned(), Default::default())));
-    world.state
+    world
 }
 
 /// Lists the kinds of objects in a state, and the ids of its tasks.
@@ -68,7 +68,7 @@ fn content(state: &State) -> Vec<String> {
 
 #[test]
 fn each_acl_hides_its_objects_and_no_others() {
-    let state = state();
+    let state = world().state;
     for (action, object, expected) in [
         (Action::ViewFramework, "other", ""),
         (Action::ViewFramework, "user", "framework offer executor ann bob user"),
@@ -91,4 +91,31 @@ fn each_acl_hides_its_objects_and_no_others() {
         assert_eq!(hidden.join(" "), expected, "{action:?} {object}");
     }
     assert!(Viewer(&without(Action::RunTask, "root")).sees_all());
+}
+
+#[test]
+fn hidden_tasks_stay_hidden_on_an_unreachable_agent() {
+    let mut world = world();
+    let agents = world.state.agents().map(|agent| (agent.id.clone(), agent.link)).collect();
+    world.apply(Command::MarkUnreachable(MarkUnreachable { agents }));
+    let copy = Viewer(&without(Action::ViewTask, "ann")).restrict(&world.state);
+    let of_frameworks = copy.frameworks().flat_map(|framework| framework.unreachable.keys());
+    let of_agents = copy.unreachable_agents().flat_map(|agent| agent.tasks.keys().map(|(_, task)| task));
+    assert_eq!(
+        Vec::from_iter(of_frameworks.chain(of_agents).map(ToString::to_string)),
+        ["bob", "user", "bob", "user"]
+    );
+}
+
+#[test]
+fn a_hidden_framework_stays_hidden_if_some_tasks_are_hidden_too() {
+    let rule = |object: &str| {
+        vec![Rule { principals: Entity::None, objects: Entity::Some([object.to_owned()].into()) }]
+    };
+    let lists = [(Action::ViewFramework, rule("user")), (Action::ViewTask, rule("other"))];
+    let acls = Acls {
+        permissive: true,
+        lists: lists.map(|(action, rules)| (action.list().to_owned(), rules)).into(),
+    };
+    assert_eq!(Viewer(&acls.permissions_of(None)).restrict(&world().state).frameworks().count(), 0);
 }
