@@ -7,12 +7,19 @@ use bytes::Bytes;
 use mesarch_mesos_api::{ApiMessage, ContentType, DecodeError};
 use tokio::sync::Semaphore;
 
-use crate::calls::CallError;
-
 /// Size above which a call counts as large, in bytes.
 pub(crate) const LARGE_BYTES: usize = 64 * 1024;
 /// Maximum time that a large call waits for a thread.
 const PLACE_WAIT: Duration = Duration::from_secs(5);
+
+/// Reason why work has no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PoolError {
+    /// No thread became free in time, and the work did not start.
+    Busy,
+    /// The progress of the work is unknown.
+    Panicked,
+}
 
 /// Limits the number of large calls that are processed concurrently to half of the processors.
 #[derive(Debug)]
@@ -28,23 +35,22 @@ impl BlockingPool {
 
     /// Runs `work` on a blocking thread, to its end even if the caller is dropped.
     ///
-    /// Returns [`CallError::Busy`] if no thread becomes free within five seconds.
+    /// Returns [`PoolError::Busy`] if no thread becomes free within five seconds.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, CallError> {
+    ) -> Result<T, PoolError> {
         let place = tokio::time::timeout(PLACE_WAIT, self.places.clone().acquire_owned()).await;
         let Ok(Ok(place)) = place else {
             crate::metrics::busy();
-            return Err(CallError::Busy);
+            return Err(PoolError::Busy);
         };
         let span = tracing::Span::current();
         let work = tokio::task::spawn_blocking(move || {
             let _place = place;
             span.in_scope(work)
         });
-        // The task fails only if it panics. Its progress is then unknown.
-        work.await.map_err(|_| CallError::Unknown)
+        work.await.map_err(|_| PoolError::Panicked)
     }
 
     /// Decodes a call. Small calls are decoded on the current thread.
@@ -52,7 +58,7 @@ impl BlockingPool {
         &self,
         content_type: ContentType,
         bytes: Bytes,
-    ) -> Result<Result<Box<M>, DecodeError>, CallError> {
+    ) -> Result<Result<Box<M>, DecodeError>, PoolError> {
         self.read(bytes, move |bytes| mesarch_mesos_api::decode(content_type, bytes).map(Box::new)).await
     }
 
@@ -61,7 +67,7 @@ impl BlockingPool {
         &self,
         bytes: Bytes,
         read: impl FnOnce(&[u8]) -> T + Send + 'static,
-    ) -> Result<T, CallError> {
+    ) -> Result<T, PoolError> {
         match bytes.len() > LARGE_BYTES {
             // Boxed, because large calls are rare and would otherwise increase the future of every call.
             true => Box::pin(self.run(move || read(&bytes))).await,

@@ -9,6 +9,7 @@ use std::{
 };
 
 use mesarch_allocator::Registry;
+use mesarch_cluster_view::Health;
 use mesarch_consensus::Handle;
 use mesarch_fault_injection::{Fault, on};
 use mesarch_http_server::BodyReader;
@@ -21,18 +22,21 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::{
     Options,
-    agent_check_ins::AgentCheckIns,
-    agent_links::Links,
     blocking_pool::BlockingPool,
-    clock::Clock,
-    leadership::{Leadership, settled},
-    operator_streams::Subscribers,
-    queue_memory::QueueMemory,
-    replica::{health::HealthCache, view_cache::ViewCache},
-    scheduler_streams::SchedulerStreams,
+    leader::{
+        agent_links::Links,
+        leadership::{Leadership, settled},
+        operator_streams::Subscribers,
+        queue_memory::QueueMemory,
+        scheduler_streams::SchedulerStreams,
+    },
+    replica::{
+        agent_check_ins::AgentCheckIns,
+        clock::Clock,
+        state_machine::{CommandResult, StateHandles},
+        view_cache::ViewCache,
+    },
     security::{Authenticator, MasterKeys},
-    state_machine::{CommandResult, StateHandles},
-    web_ui::WebUi,
 };
 
 /// Minimum time for which a request waits for a leader before it is rejected. Some clients retry without a delay, so a
@@ -84,7 +88,7 @@ pub(crate) struct ServerContext {
     pub(crate) holds: AtomicU64,
     /// Held during a change of the members.
     pub(crate) member_change: tokio::sync::Mutex<()>,
-    pub(crate) reserve_shares: crate::calls::reserve_shares::ReserveShares,
+    pub(crate) reserve_shares: crate::leader::reserve_shares::ReserveShares,
     /// Operators that are subscribed to state changes.
     pub(crate) subscribers: Subscribers,
     /// Memory of the states that operators have not read yet at the beginning of their subscriptions.
@@ -94,9 +98,12 @@ pub(crate) struct ServerContext {
     pub(crate) views: Arc<ViewCache>,
     /// Builds views, and writes answers and pages from them.
     pub(crate) view_pool: BlockingPool,
-    pub(crate) health: HealthCache,
-    pub(crate) web_ui: WebUi,
+    /// The leader's last report, with the time of the request. Locked while the leader is asked.
+    pub(crate) leader_health: tokio::sync::Mutex<Option<(Instant, ReportKey, Option<Health>)>>,
 }
+
+/// The term, the leader and the members with their votes, as this master knew them when it asked for a report.
+type ReportKey = (u64, Option<u64>, Vec<(u64, bool)>);
 
 /// Returns the published state of this master, for reads.
 pub(crate) fn state_source(handles: StateHandles, consensus: Handle<CommandResult>) -> Arc<StateSource> {

@@ -6,13 +6,13 @@
 //!
 //! Start reading at [`Master::start`]. The main modules are:
 //!
-//! - `state_machine`: applies committed log entries to the state
-//! - `leader`: runs the leader's state machine for one term
-//! - `calls`: the scheduler API, independent of the protocol
-//! - `api`: the operations of operators, independent of the protocol
-//! - `http` and `grpc`: translate requests and responses; `operator_calls` is the part that both share
+//! - `transport`: translates HTTP, gRPC and the web UI
+//! - `operator` and `scheduler`: the operations of operators and the calls of frameworks, independent of the protocol
+//! - `leader`: one term: proposals, effects, links to agents, streams to frameworks
 //! - `security`: the identity of this master, and the checks of callers
-//! - `effect_executor`: sends events to frameworks and messages to agents
+//! - `replica`: state machine, published state, clock and members, which every master has
+//!
+//! Each of them imports only later ones.
 //!
 //! # Invariants
 //!
@@ -27,46 +27,18 @@
 //!   `mesarch_leader_core` and `mesarch_state` decide that.
 //! - Everything that must survive a restart is in the log.
 
-mod agent_check_ins;
-mod agent_link_codec;
-mod agent_links;
-mod agent_resource_limits;
-mod api;
+mod background;
 mod blocking_pool;
-mod bootstrap_guard;
-mod calls;
-mod clock;
 mod context;
-mod effect_executor;
-mod event_counts;
-mod event_queue;
-mod events;
-mod framework_validation;
-mod grpc;
-mod http;
 mod leader;
-mod leadership;
-mod maintenance_codec;
-mod membership;
 pub mod metrics;
-mod metrics_snapshot;
-mod operation_validation;
-mod operator_calls;
-mod operator_streams;
+mod operator;
 mod options;
-mod protocol;
-mod queue_memory;
-mod raft_runtime;
 mod replica;
-mod requirements;
-mod scheduler_streams;
+mod scheduler;
 mod security;
-mod spec_conversion;
 mod start;
-mod state_events;
-mod state_machine;
-mod task_validation;
-mod web_ui;
+mod transport;
 
 pub use mesarch_allocator::{Contender, Policies, Policy, Rank, Ranking, Registry};
 pub use mesarch_http_server::PortOptions;

@@ -33,23 +33,28 @@ use tokio_util::{
 
 use crate::{
     Options, OptionsError,
-    agent_check_ins::AgentCheckIns,
-    agent_links::Links,
+    background::keeper,
     blocking_pool::BlockingPool,
-    bootstrap_guard::calling_master,
-    clock::{Clock, wall_now},
     context::{ServerContext, state_source},
-    effect_executor::EffectExecutor,
-    event_queue::ALL_STREAMS_BYTES_MAX,
-    grpc, http,
-    leader::{self, Deps as LeaderDeps},
-    leadership::Leadership,
-    operator_streams::{STATE_COPIES_BYTES_MAX, Subscribers},
-    queue_memory::QueueMemory,
-    raft_runtime::RaftRuntime,
-    scheduler_streams::SchedulerStreams,
-    security::{Authenticator, MasterKeys, SecurityError, keeper},
-    state_machine::{CommandResult, MasterStateMachine},
+    leader::{
+        self, Deps as LeaderDeps,
+        agent_links::Links,
+        effect_executor::EffectExecutor,
+        event_queue::ALL_STREAMS_BYTES_MAX,
+        leadership::Leadership,
+        operator_streams::{STATE_COPIES_BYTES_MAX, Subscribers},
+        queue_memory::QueueMemory,
+        scheduler_streams::SchedulerStreams,
+    },
+    replica::{
+        agent_check_ins::AgentCheckIns,
+        bootstrap_guard::calling_master,
+        clock::{Clock, wall_now},
+        raft_runtime::RaftRuntime,
+        state_machine::{CommandResult, MasterStateMachine},
+    },
+    security::{Authenticator, MasterKeys, SecurityError},
+    transport::{grpc, http},
 };
 
 /// Maximum number of connections that wait to be accepted. The kernel has its own limit (`net.core.somaxconn`).
@@ -252,8 +257,7 @@ impl Master {
         let server = Arc::new(ServerContext {
             views: Arc::default(),
             view_pool: BlockingPool::new(),
-            health: Default::default(),
-            web_ui: crate::web_ui::WebUi::new(&options),
+            leader_health: Default::default(),
             schedule_edit: Default::default(),
             member_change: Default::default(),
             options,
@@ -284,7 +288,9 @@ impl Master {
             state_copies: QueueMemory::new(STATE_COPIES_BYTES_MAX),
         });
         let services = grpc::routes(&server);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(leader::cluster_metrics::run(server.clone())));
+        tokio::spawn(
+            stop.clone().run_until_cancelled_owned(crate::background::cluster_metrics::run(server.clone())),
+        );
         tracing::info!(client = %client_address, raft = %raft_address, "this master serves");
         Ok(Running {
             client: client_address,

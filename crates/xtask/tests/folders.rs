@@ -9,10 +9,16 @@ use std::{
 const LOOSE_FILES_MAX: usize = 8;
 
 /// Crates, each with its top-level modules from the lowest up, separated by spaces. A module may import only earlier ones.
-const TABLE: &[(&str, &str)] = &[(
-    "agent",
-    "metrics clock background_tasks resource_flag options work_dir agent_info model executors link agent_loop api transport agent",
-)];
+const TABLE: &[(&str, &str)] = &[
+    (
+        "agent",
+        "metrics clock background_tasks resource_flag options work_dir agent_info model executors link agent_loop api transport agent",
+    ),
+    (
+        "master",
+        "metrics options blocking_pool replica security leader context scheduler operator transport background start",
+    ),
+];
 
 fn entries(folder: &Path) -> Vec<PathBuf> {
     fs::read_dir(folder).expect("the folder exists").map(|entry| entry.expect("an entry").path()).collect()
@@ -22,12 +28,14 @@ fn top_level(name: &str) -> Vec<PathBuf> {
     entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src"))
 }
 
-/// The code of a file, or of all files in a folder, without comments.
+/// The code of a file, or of all files in a folder, without comments and tests.
 fn code(path: &Path) -> String {
     if path.is_dir() {
         return entries(path).iter().map(|entry| code(entry)).collect();
     }
     let text = fs::read_to_string(path).unwrap_or_default();
+    let is_test = path.to_string_lossy().ends_with("_test.rs");
+    let text = text.split("#[cfg(test)]\nmod tests").next().filter(|_| !is_test).unwrap_or_default();
     text.lines().filter(|line| !line.trim_start().starts_with("//")).collect()
 }
 

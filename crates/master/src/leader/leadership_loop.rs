@@ -13,13 +13,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::{EnqueueError, LeaderHandle, detached_runs, feature_level, term::Term};
 use crate::{
-    agent_links::Links,
-    clock::Clock,
-    effect_executor::EffectExecutor,
-    leadership::Leadership,
+    leader::{
+        agent_links::Links, effect_executor::EffectExecutor, leadership::Leadership,
+        scheduler_streams::SchedulerStreams,
+    },
     metrics,
-    scheduler_streams::SchedulerStreams,
-    state_machine::{AppliedEntry, CommandResult, FEED_ENTRIES_MAX, LeaderFeed, StateHandles},
+    replica::{
+        clock::Clock,
+        state_machine::{AppliedEntry, CommandResult, FEED_ENTRIES_MAX, LeaderFeed, StateHandles},
+    },
 };
 
 /// Delay before BeginTerm is proposed again after it could not be queued, and before a term begins again after it ended

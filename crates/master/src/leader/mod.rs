@@ -3,11 +3,22 @@
 //! `leadership_loop` follows Raft's elections, and `term` runs the leader's state machine ([`mesarch_leader_core`]) for one term.
 //! Request handlers use a [`LeaderHandle`] to propose commands and to send input to the leader task.
 
-pub(crate) mod cluster_metrics;
+pub(crate) mod agent_link_codec;
+pub(crate) mod agent_links;
 mod detached_runs;
+pub(crate) mod effect_executor;
+pub(crate) mod event_queue;
+pub(crate) mod events;
 mod feature_level;
+pub(crate) mod leadership;
 mod leadership_loop;
+pub(crate) mod operator_streams;
+pub(crate) mod queue_memory;
 mod refused_clients;
+pub(crate) mod requirements;
+pub(crate) mod reserve_shares;
+pub(crate) mod scheduler_streams;
+pub(crate) mod spec_conversion;
 mod term;
 
 use std::{fmt, sync::Arc};
@@ -27,11 +38,15 @@ pub(crate) use leadership_loop::{Deps, run};
 use refused_clients::RefusedClients;
 
 use crate::{
-    clock::wall_now,
+    leader::{
+        requirements::{LevelTooLow, Requirements, requirements},
+        scheduler_streams::Stream,
+    },
     metrics,
-    requirements::{LevelTooLow, Requirements, requirements},
-    scheduler_streams::Stream,
-    state_machine::{CommandResult, StateHandles},
+    replica::{
+        clock::wall_now,
+        state_machine::{CommandResult, StateHandles},
+    },
 };
 
 /// Maximum number of inputs that wait for the leader task.
@@ -294,7 +309,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::spec_conversion::agent_spec;
+    use crate::leader::spec_conversion::agent_spec;
 
     #[test]
     fn only_returning_clients_may_use_the_reserve_for_large_commands() {

@@ -52,7 +52,7 @@ mod tests {
     use mesarch_types::{ClusterId, CommandStamp, WallMillis};
 
     use super::*;
-    use crate::spec_conversion::framework_spec;
+    use crate::leader::spec_conversion::framework_spec;
 
     #[test]
     fn only_frameworks_are_known_to_be_no_agents() {

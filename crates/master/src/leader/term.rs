@@ -21,10 +21,12 @@ use tokio::{
 
 use super::{Deps, EnqueueError, LeaderHandle, LeaderInput, PendingProposal};
 use crate::{
-    clock::Clock,
-    effect_executor::{EffectTask, WORK_MAX},
+    leader::effect_executor::{EffectTask, WORK_MAX},
     metrics,
-    state_machine::{AppliedEntry, CommandResult, StateHandles},
+    replica::{
+        clock::Clock,
+        state_machine::{AppliedEntry, CommandResult, StateHandles},
+    },
 };
 
 /// Maximum number of outputs that wait to be carried out.
@@ -304,8 +306,8 @@ impl Term {
 
     fn open_stream(
         &mut self,
-        stream: Arc<crate::scheduler_streams::Stream>,
-        subscribed: Box<crate::events::Event>,
+        stream: Arc<crate::leader::scheduler_streams::Stream>,
+        subscribed: Box<crate::leader::events::Event>,
     ) {
         let (framework, epoch) = (stream.framework.clone(), stream.epoch);
         self.works.push_back(EffectTask::Open { stream, subscribed });

@@ -16,7 +16,7 @@ use mesarch_types::acl::Permissions;
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::clock::wall_now;
+use crate::replica::clock::wall_now;
 
 /// Maximum number of cached views. The oldest one is dropped first.
 const VIEWS_MAX: usize = 8;

@@ -149,7 +149,7 @@ fn each_command_needs_its_own_acl() {
 
 #[test]
 fn a_teardown_needs_the_acl_for_the_principal_of_the_framework() {
-    let mut world = crate::calls::reconcile_test::World::new();
+    let mut world = crate::scheduler::reconcile_test::World::new();
     let framework = world.subscribe(framework(Some("bob"), &["a"]));
     let teardown = Command::Teardown(Teardown { framework });
     needs(&[(TeardownFramework, Some("bob"))], |permissions| {

@@ -1,29 +1,17 @@
-//! Joins a new master to its cluster: it gets a certificate and the cluster key, and then adds itself as a member.
+//! Gets a certificate and the cluster key for a new master.
 
-use std::{collections::BTreeSet, io::ErrorKind, path::Path, time::Duration};
+use std::path::Path;
 
 use mesarch_client::join::{self, JoinRefused};
 use mesarch_consensus::SECURITY_FOLDER;
-use mesarch_proto::{
-    admin::{AddMemberRequest, Member, admin_client::AdminClient},
-    security::{JoinReply, JoinRequest, join_request::Machine},
-};
-use mesarch_security::{Connector, FileError, Identity, JoinToken, SealingKey, SecurityMode, write_private};
-use mesarch_types::NodeId;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status, transport::Endpoint};
+use mesarch_proto::security::{JoinReply, JoinRequest, join_request::Machine};
+use mesarch_security::{Identity, JoinToken, SealingKey, write_private};
 
 use super::{SecurityError, own_names};
-use crate::{Options, context::ServerContext};
+use crate::Options;
 
 /// File with the addresses of the masters. It exists from the admission of this master until it is a voter.
-const JOINING_FILE: &str = "joining";
-/// Pause between two attempts to become a member.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Timeout for one attempt.
-const ATTEMPT_WITHIN: Duration = Duration::from_secs(30);
-/// Time between two warnings while this master is not a voter.
-const WARN_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const JOINING_FILE: &str = "joining";
 
 /// Waits until the leader has admitted this master, and stores what it has sent. Returns the cluster key.
 pub(super) async fn join(
@@ -45,7 +33,7 @@ pub(super) async fn join(
     Ok(key)
 }
 
-async fn request_admission(
+pub(crate) async fn request_admission(
     options: &Options,
     address: &str,
     token: &JoinToken,
@@ -54,94 +42,4 @@ async fn request_admission(
     let machine = Some(Machine::MasterNode(options.node_id));
     let request = JoinRequest { names: own_names(options, address), machine, ..JoinRequest::default() };
     join::join(identity, token, &[], request).await
-}
-
-/// Asks the leader to make this master a voter, unless that is done. Continues after a restart.
-///
-/// # Errors
-/// This master was removed, or its token is not valid any more.
-pub(super) async fn become_voter(server: &ServerContext, identity: &Identity) -> Result<(), SecurityError> {
-    let path = server.keys.dir.join(JOINING_FILE);
-    let listed = match std::fs::read_to_string(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(FileError::at(&path))?,
-    };
-    let connector = Connector::of_machine(identity, SecurityMode::Required);
-    // The operator may have given this start a newer token.
-    let mut unused_token = server.options.join.as_ref();
-    let mut masters: Vec<String> = listed.lines().map(str::to_owned).collect();
-    masters.extend(unused_token.into_iter().flat_map(|token| token.masters.clone()));
-    let mut warn_at = Instant::now() + WARN_INTERVAL;
-    while !server.consensus.membership().voters.contains_key(&NodeId(server.options.node_id)) {
-        match ask_masters(server, &connector, &mut masters).await {
-            Ok(()) => {}
-            Err(JoinFailure::Removed) => return Err(SecurityError::Removed(server.options.node_id)),
-            Err(JoinFailure::NotAdmitted(refusal)) => {
-                let token = unused_token.take().ok_or(refusal)?;
-                request_admission(&server.options, server.identity.address(), token, identity).await?;
-            }
-            Err(JoinFailure::NotYet(reasons)) if Instant::now() >= warn_at => {
-                tracing::warn!(reasons = %reasons.join("; "), "this master is not a voter yet; still trying");
-                warn_at = Instant::now() + WARN_INTERVAL;
-            }
-            Err(JoinFailure::NotYet(_)) => {}
-        }
-        sleep(RETRY_PAUSE).await;
-    }
-    tracing::info!("this master has joined its cluster as a voter");
-    Ok(std::fs::remove_file(&path).map_err(FileError::at(&path))?)
-}
-
-/// Reason why no master has made this one a voter.
-enum JoinFailure {
-    Removed,
-    NotAdmitted(JoinRefused),
-    /// A later attempt may succeed. Contains the answer of each master.
-    NotYet(Vec<String>),
-}
-
-/// Asks each of the other `masters` until the leader has decided. Adds the leaders that they name to the list.
-async fn ask_masters(
-    server: &ServerContext,
-    connector: &Connector,
-    masters: &mut Vec<String>,
-) -> Result<(), JoinFailure> {
-    let mut asked = BTreeSet::from([server.identity.address().to_owned()]);
-    let mut reasons = Vec::new();
-    while let Some(master) = masters.iter().find(|master| !asked.contains(*master)).cloned() {
-        let result = timeout(ATTEMPT_WITHIN, add_self(server, connector, &master)).await;
-        let Err(status) = result.unwrap_or_else(|_| Err(Status::unavailable("no answer in time"))) else {
-            return Ok(());
-        };
-        match status.code() {
-            Code::NotFound => return Err(JoinFailure::Removed),
-            Code::PermissionDenied => return Err(JoinFailure::NotAdmitted(JoinRefused(status.message().to_owned()))),
-            Code::Unauthenticated => reasons.push(
-                "if the CA was replaced since this master joined, empty its data directory and use a new token".to_owned(),
-            ),
-            _ => {}
-        }
-        let leader = mesarch_http_server::grpc::text(status.metadata(), mesarch_http_server::grpc::LEADER);
-        masters.extend(leader.map(str::to_owned).filter(|leader| !masters.contains(leader)));
-        reasons.push(format!("{master}: {}", status.message()));
-        asked.insert(master);
-    }
-    Err(JoinFailure::NotYet(reasons))
-}
-
-async fn add_self(server: &ServerContext, connector: &Connector, master: &str) -> Result<(), Status> {
-    let channel = async {
-        Endpoint::from_shared(format!("http://{master}"))?.connect_with_connector(connector.clone()).await
-    };
-    let channel = channel.await.map_err(|error| Status::unavailable(mesarch_client::with_causes(&error)))?;
-    let member = Member {
-        node: server.options.node_id,
-        raft: server.raft_address.clone(),
-        client: server.identity.address().to_owned(),
-        voter: false,
-    };
-    AdminClient::new(channel)
-        .add_member(AddMemberRequest { member: Some(member), is_join: true })
-        .await
-        .map(drop)
 }

@@ -13,8 +13,8 @@ mod authenticator_test;
 pub(crate) mod authorization;
 #[cfg(test)]
 mod authorization_test;
+pub(crate) mod connection;
 pub(crate) mod joining;
-pub(crate) mod keeper;
 pub(crate) mod machines;
 pub(crate) mod secrets;
 
@@ -108,7 +108,7 @@ pub(crate) struct MasterKeys {
     pub(crate) cluster_key: SealingKey,
     key_path: PathBuf,
     /// The folder [`SECURITY_FOLDER`].
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
 }
 
 impl MasterKeys {
@@ -211,7 +211,7 @@ fn host_of(address: &str) -> &str {
 }
 
 /// Returns the names for the certificate of the master with this client address.
-fn own_names(options: &Options, address: &str) -> Vec<String> {
+pub(crate) fn own_names(options: &Options, address: &str) -> Vec<String> {
     let mut names = vec![host_of(address).to_owned()];
     let listen = options.listen.ip();
     if listen.is_loopback() || listen.is_unspecified() {

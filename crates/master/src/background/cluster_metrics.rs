@@ -1,0 +1,203 @@
+//! Metrics about the whole cluster: resources, agents, frameworks, tasks and roles.
+//!
+//! Only the leader has them, so that sums over all masters are correct. They need a pass over all agents and tasks, so the
+//! leader renders them in the background, and a scrape only copies the text. `mesarch_telemetry::names` describes them.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use mesarch_cluster_view::{
+    AgentState, FrameworkState, Health, View,
+    amounts::{Amounts, Kind},
+};
+use mesarch_proto::cluster::problem::Code;
+use mesarch_state::State;
+use mesarch_types::{Quantities, TaskState, acl::Permissions};
+use metrics::gauge;
+use strum::VariantArray;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use crate::leader::LeaderHandle;
+use crate::operator::BACKUP_ACTION;
+use crate::{context::ServerContext, leader::leadership::Leadership, operator::health};
+
+/// Minimum time between two renderings. It also keeps the first one out of the failover.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The pause is this multiple of the time of a rendering, which limits their share of a processor.
+const PAUSE_FACTOR: u32 = 100;
+/// Maximum time between two renderings.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of agents, and of frameworks, with a series of their own.
+const NAMED_MAX: usize = 100;
+/// Maximum number of roles in a metric. Roles that come later in the alphabet are left out.
+const ROLES_MAX: usize = 500;
+/// Maximum length of a name in a label, in bytes.
+const NAME_BYTES_MAX: usize = 256;
+
+const MB: f64 = (1 << 20) as f64;
+/// The reported resources, each with the factor from the unit of the API to that of the metrics.
+const RESOURCES: [(&str, f64); 4] = [("cpus", 1.0), ("mem", MB), ("disk", MB), ("gpus", 1.0)];
+
+fn named(amounts: Amounts) -> impl Iterator<Item = (&'static str, f64)> {
+    Kind::ALL
+        .into_iter()
+        .zip(RESOURCES)
+        .map(move |(kind, (name, factor))| (name, amounts.rounded(kind) * factor))
+}
+
+/// Keeps [`LeaderHandle::cluster_metrics`] up to date in every term of this master, until it stops.
+pub(crate) async fn run(server: Arc<ServerContext>) {
+    let mut leadership = server.leadership.clone();
+    loop {
+        let current = leadership.borrow_and_update().clone();
+        let leading = async {
+            match &current {
+                Leadership::Leading(leader) => refresh(&server, leader).await,
+                _ => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = leading => {}
+            changed = leadership.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+async fn refresh(server: &ServerContext, leader: &LeaderHandle) {
+    let mut pause = PAUSE_MIN;
+    loop {
+        sleep(pause).await;
+        let (health, views, published) = (health::local(server), server.views.clone(), server.newest());
+        let began = Instant::now();
+        let write = move || {
+            let view =
+                views.get(&Permissions::all(), &health.allocation.full_agents, published.index, || published);
+            render(&view, &health)
+        };
+        if let Ok(text) = spawn_blocking(write).await {
+            leader.cluster_metrics.store(Arc::new(text));
+        }
+        pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
+    }
+}
+
+fn render(view: &View, health: &Health) -> String {
+    mesarch_telemetry::metrics::render_separately(|| {
+        record_resources(view);
+        record_agents(view);
+        record_frameworks(view);
+        record_tasks(view);
+        record_quotas(&view.state);
+        record_starving(view, health);
+        record_problems(view, health);
+        record_backup(&view.state);
+    })
+}
+
+/// The exporter takes a backslash before a quote or another backslash for an escape, so two names could get the same label.
+fn label(name: &str) -> String {
+    name[..name.floor_char_boundary(NAME_BYTES_MAX)].replace('\\', "\\\\")
+}
+
+fn record_resources(view: &View) {
+    let totals = view.totals();
+    for (metric, amounts) in [
+        ("mesarch_cluster_capacity", totals.capacity),
+        ("mesarch_cluster_allocated", totals.usage.used),
+        ("mesarch_cluster_offered", totals.usage.offered),
+    ] {
+        named(amounts).for_each(|(name, amount)| gauge!(metric, "resource" => name).set(amount));
+    }
+    for (role, usage) in view.role_usage.iter().take(ROLES_MAX) {
+        for (name, amount) in named(usage.used).filter(|(_, amount)| *amount > 0.0) {
+            gauge!("mesarch_role_allocated", "role" => label(role.as_str()), "resource" => name).set(amount);
+        }
+    }
+}
+
+fn record_agents(view: &View) {
+    for state in AgentState::VARIANTS {
+        gauge!("mesarch_cluster_agents", "state" => state.to_string()).set(view.agents_with(*state) as f64);
+    }
+    let missing = view
+        .agents
+        .iter()
+        .filter(|row| matches!(row.state, AgentState::Disconnected | AgentState::Unreachable));
+    for row in missing.take(NAMED_MAX) {
+        let (id, hostname) = (label(row.agent.id.as_str()), label(&row.agent.spec.hostname));
+        gauge!("mesarch_cluster_agent_missing", "agent" => id, "hostname" => hostname).set(1);
+    }
+}
+
+fn record_frameworks(view: &View) {
+    let in_state = |state| view.frameworks.iter().filter(move |row| row.state == state);
+    for state in [FrameworkState::Active, FrameworkState::Detached, FrameworkState::Disconnected] {
+        gauge!("mesarch_cluster_frameworks", "state" => state.to_string())
+            .set(in_state(state).count() as f64);
+    }
+    for row in in_state(FrameworkState::Disconnected).take(NAMED_MAX) {
+        let (id, name) = (label(row.framework.id.as_str()), label(&row.framework.spec.name));
+        gauge!("mesarch_cluster_framework_missing", "framework" => id, "name" => name).set(1);
+    }
+}
+
+fn record_tasks(view: &View) {
+    for state in
+        TaskState::ALL.into_iter().filter(|state| !state.is_terminal() && *state != TaskState::Unknown)
+    {
+        let tasks = view.totals().live_tasks.get(&state).copied().unwrap_or_default();
+        gauge!("mesarch_cluster_tasks", "state" => state.name()).set(tasks as f64);
+    }
+}
+
+fn record_problems(view: &View, health: &Health) {
+    let problems = view.problems(health);
+    for code in Code::VARIANTS {
+        let found = problems.iter().filter(|problem| problem.code() == *code).count();
+        gauge!("mesarch_cluster_problems", "code" => code.to_string()).set(found as f64);
+    }
+}
+
+fn record_quotas(state: &State) {
+    let mut quotas = state.quotas().take(ROLES_MAX).peekable();
+    if quotas.peek().is_none() {
+        return;
+    }
+    let (consumption, nothing) = (state.consumption_in_use(), Quantities::default());
+    for quota in quotas {
+        let consumed = consumption.get(quota.role()).unwrap_or(&nothing);
+        for (name, factor) in RESOURCES {
+            let (guarantee, limit) = (quota.guarantees().get_exact(name), quota.limits().get_exact(name));
+            for (metric, amount) in [
+                ("mesarch_role_quota_guarantee", guarantee),
+                ("mesarch_role_quota_limit", limit),
+                ("mesarch_role_quota_consumed", guarantee.or(limit).map(|_| consumed.get(name))),
+            ] {
+                let Some(amount) = amount else { continue };
+                let role = label(quota.role().as_str());
+                gauge!(metric, "role" => role, "resource" => name).set(amount.to_f64() * factor);
+            }
+        }
+    }
+}
+
+fn record_starving(view: &View, health: &Health) {
+    let starves =
+        |id: &str| view.framework(id).is_some_and(|row| row.problem(health) == Some(Code::FrameworkStarving));
+    let mut by_role = BTreeMap::<&String, u32>::new();
+    for (_, role) in health.allocation.starving.iter().filter(|(id, _)| starves(id)) {
+        *by_role.entry(role).or_default() += 1;
+    }
+    for (role, count) in by_role.into_iter().take(ROLES_MAX) {
+        gauge!("mesarch_role_starving_frameworks", "role" => label(role.as_str())).set(count);
+    }
+}
+
+fn record_backup(state: &State) {
+    if let Some(record) = state.audit().rfind(|record| record.action == BACKUP_ACTION) {
+        gauge!("mesarch_cluster_backup_time_seconds").set(record.at.0 as f64 / 1000.0);
+    }
+}

@@ -1,0 +1,126 @@
+//! Errors of operations.
+
+use std::sync::Arc;
+
+use mesarch_mesos_api::convert::InvalidResource;
+use mesarch_proto::cluster::ErrorCode;
+use mesarch_state::outcome::{CommandRejection, OperatorError, SecurityError};
+use mesarch_types::{ConversionError, acl::Denied};
+
+use crate::{
+    blocking_pool::PoolError,
+    scheduler::CallError,
+    security::{self, authorization::Forbidden},
+};
+
+/// Reason why a request is malformed. Contains the field and the limit.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Invalid(pub(crate) String);
+
+impl From<InvalidResource> for Invalid {
+    fn from(error: InvalidResource) -> Self {
+        Self(format!("resources: {error}"))
+    }
+}
+
+/// Reason why an operation failed. Unless the outcome is unknown, the operation had no effect.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub(crate) enum ApiError {
+    /// The request is malformed.
+    #[error("{0}")]
+    Invalid(#[from] Invalid),
+    /// The state of the cluster does not allow the change.
+    #[error("{0}")]
+    Denied(OperatorError),
+    /// The command was rejected for a general reason that does not only concern operators.
+    #[error("{0}")]
+    Rejected(CommandRejection),
+    /// The caller may not do this.
+    #[error("{0}")]
+    Forbidden(#[from] Forbidden),
+    /// The machine may not join the cluster.
+    #[error("{0}")]
+    NotAdmitted(SecurityError),
+    /// The object does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    /// A name means several objects.
+    #[error("{0}")]
+    Ambiguous(String),
+    /// The change conflicts with the current state.
+    #[error("{0}")]
+    Conflict(String),
+    /// Another master leads. Contains its client address.
+    #[error("the leader is {0}")]
+    Elsewhere(Arc<str>),
+    /// There is no leader, or this master cannot prove that it leads.
+    #[error("No leader elected")]
+    NoLeader,
+    /// Too many requests of this kind are in progress.
+    #[error("too many concurrent reads")]
+    TooManyReads,
+    /// The operation is not available at the moment.
+    #[error("{0}")]
+    Unavailable(String),
+    /// There was no result in time.
+    #[error("{0}")]
+    Late(String),
+    /// The result is unknown.
+    #[error("{0}")]
+    Unknown(String),
+    /// An error of this master.
+    #[error("{0}")]
+    Internal(String),
+    /// The operation does not exist here.
+    #[error("not implemented: {0}")]
+    NotImplemented(String),
+    /// The command could not be committed.
+    #[error("{0}")]
+    Call(#[from] CallError),
+}
+
+impl From<PoolError> for ApiError {
+    fn from(error: PoolError) -> Self {
+        Self::Call(error.into())
+    }
+}
+
+impl From<Denied> for ApiError {
+    fn from(denied: Denied) -> Self {
+        Self::Forbidden(denied.into())
+    }
+}
+
+impl From<security::SecurityError> for ApiError {
+    fn from(error: security::SecurityError) -> Self {
+        Self::Internal(error.to_string())
+    }
+}
+
+impl ApiError {
+    pub(crate) fn code(&self) -> ErrorCode {
+        match self {
+            Self::Invalid(_) => ErrorCode::Invalid,
+            Self::Denied(OperatorError::Conversion(ConversionError::NotThere { .. })) => ErrorCode::Conflict,
+            Self::Denied(OperatorError::NotDeactivated(_)) => ErrorCode::NotDeactivated,
+            Self::Denied(OperatorError::Quota { .. }) => ErrorCode::QuotaConflict,
+            Self::Ambiguous(_) => ErrorCode::Ambiguous,
+            Self::NoLeader => ErrorCode::NoLeader,
+            Self::Denied(_)
+            | Self::Rejected(CommandRejection::UnknownFramework | CommandRejection::FrameworkRemoved) => {
+                ErrorCode::Denied
+            }
+            Self::Rejected(_) | Self::Conflict(_) => ErrorCode::Conflict,
+            Self::Forbidden(_) | Self::NotAdmitted(_) => ErrorCode::Forbidden,
+            Self::NotFound(_) => ErrorCode::NotFound,
+            Self::Elsewhere(_) => ErrorCode::Elsewhere,
+            Self::TooManyReads | Self::Unavailable(_) => ErrorCode::Unavailable,
+            Self::Late(_) => ErrorCode::TimedOut,
+            Self::Unknown(_) => ErrorCode::OutcomeUnknown,
+            Self::Internal(_) => ErrorCode::Internal,
+            Self::NotImplemented(_) => ErrorCode::NotImplemented,
+            Self::Call(error) => error.code(),
+        }
+    }
+}

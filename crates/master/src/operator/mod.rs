@@ -1,0 +1,105 @@
+//! Operations of operators, independent of the protocol.
+//!
+//! There is one file per kind of object, and one function per operation. Nothing here knows HTTP, gRPC or status codes.
+//! All changes go through [`Operator::commit`], which authorizes them and records them in the audit trail.
+//! Reads are in `cluster.rs`, and in `reads.rs` for the endpoints of Mesos.
+
+mod agents;
+mod allocation;
+mod audit;
+mod authority;
+pub(crate) mod cluster;
+mod error;
+mod frameworks;
+pub(crate) mod health;
+mod machines;
+mod maintenance;
+mod members;
+pub(crate) mod reads;
+mod resources;
+mod roles;
+mod snapshots;
+mod state_subscription;
+mod users;
+pub(crate) mod validation;
+
+use std::sync::Arc;
+
+use mesarch_http_server::RequestContext;
+use mesarch_state::{Command, Outcome, Viewer, command::AuditSubject, outcome::OperatorError};
+use mesarch_types::ConversionError;
+
+pub(crate) use error::{ApiError, Invalid};
+pub(crate) use machines::JoinRequest;
+pub(crate) use members::{MemberChange, transfer_leader};
+pub(crate) use mesarch_proto::cluster::ErrorCode;
+pub(crate) use snapshots::{BACKUP_ACTION, backup};
+pub(crate) use state_subscription::{StateSubscription, subscribe};
+
+use crate::{
+    context::ServerContext,
+    leader::{Encoded, LeaderHandle, leadership::Leadership},
+    scheduler::{self, CallError},
+    security::authorization::check_command,
+};
+
+/// A request of an operator that this master handles as the leader.
+pub(crate) struct Operator<'a> {
+    pub(crate) server: &'a ServerContext,
+    pub(crate) context: &'a RequestContext,
+    pub(crate) leader: Arc<LeaderHandle>,
+    /// True if the request may be a repetition of an earlier one with the same id.
+    pub(crate) once: bool,
+}
+
+impl<'a> Operator<'a> {
+    /// Fails if this master does not lead. Waits for a short time if there is no leader.
+    pub(crate) async fn at_leader(
+        server: &'a ServerContext,
+        context: &'a RequestContext,
+    ) -> Result<Self, ApiError> {
+        Ok(Self { server, context, leader: leader(server).await?, once: false })
+    }
+
+    /// If `once` is true, a change has no effect if an earlier request with the same id has made it.
+    pub(crate) fn once(self, once: bool) -> Self {
+        Self { once, ..self }
+    }
+
+    /// Commits a command if the caller may do so. Returns the number of offers that were rescinded for it.
+    async fn commit(&self, command: Command) -> Result<u32, ApiError> {
+        let (caller, published) = (&self.context.caller, self.server.newest());
+        check_command(caller, &published.state, &command).inspect_err(|denied| {
+            tracing::info!(principal = caller.name(), address = %self.context.client.address, %denied, "rejected a change");
+        })?;
+        let subject = if self.once { AuditSubject::Once } else { AuditSubject::Command };
+        self.record(subject(Box::new(command))).await
+    }
+
+    async fn propose(&self, command: &Command) -> Result<u32, ApiError> {
+        let placed = self.leader.place_for(Encoded::from(command)).await;
+        let placed = placed.map_err(CallError::from)?;
+        match scheduler::decided(placed.resolved()).await?.outcome {
+            Outcome::Changed { rescinded } => Ok(rescinded),
+            Outcome::Denied(mut denial) => {
+                if let OperatorError::Conversion(ConversionError::NotThere { available, .. }) = &mut denial {
+                    let viewer = Viewer(&self.context.caller.permissions);
+                    *available =
+                        available.filter(|it| it.reserved_role().is_none_or(|role| viewer.sees_role(role)));
+                }
+                Err(ApiError::Denied(denial))
+            }
+            Outcome::Refused(rejection) => Err(ApiError::Rejected(rejection)),
+            _ => Ok(0),
+        }
+    }
+}
+
+/// Returns the leader's handle if this master leads.
+pub(crate) async fn leader(server: &ServerContext) -> Result<Arc<LeaderHandle>, ApiError> {
+    match server.leadership().await {
+        Leadership::Leading(leader) => Ok(leader),
+        Leadership::Following { leader, .. } => Err(ApiError::Elsewhere(leader)),
+        Leadership::Electing { .. } => Err(ApiError::NoLeader),
+    }
+}

@@ -1,0 +1,134 @@
+//! Reports the members of the cluster and their health to operators.
+
+use mesarch_consensus::{Handle, Health, Members};
+use mesarch_types::NodeId;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+use super::state_machine::CommandResult;
+
+/// All members, as seen by one master.
+#[derive(Debug, Serialize)]
+pub(crate) struct MembershipReport {
+    /// The latest known Raft term.
+    pub(crate) term: u64,
+    /// Node id of the leader, if known.
+    pub(crate) leader: Option<u64>,
+    /// True while a change of the members is in progress.
+    pub(crate) changing: bool,
+    /// Number of healthy voters that can fail without losing the quorum. `None` unless this master leads.
+    pub(crate) failures_tolerated: Option<u32>,
+    /// The members, sorted by node id.
+    pub(crate) members: Vec<MemberView>,
+}
+
+/// A member of the cluster. Its health is only known to the leader.
+#[derive(Debug, Serialize)]
+pub(crate) struct MemberView {
+    /// Node id.
+    pub(crate) node: u64,
+    /// Address for other masters, as `host:port`.
+    pub(crate) raft: String,
+    /// Address for clients, as `host:port`.
+    pub(crate) client: String,
+    /// Role in the cluster.
+    pub(crate) role: MemberRole,
+    /// True if the member has responded recently and has nearly the whole log.
+    pub(crate) healthy: Option<bool>,
+    /// Time since `healthy` has changed under this leader, in milliseconds.
+    pub(crate) healthy_ms: Option<u64>,
+    /// Time since the last response to the leader, in milliseconds.
+    pub(crate) silent_ms: Option<u64>,
+    /// Number of log entries that the member is not known to have.
+    pub(crate) lag_entries: Option<u64>,
+    /// Number of snapshot bytes sent so far. `None` unless a snapshot is being sent.
+    pub(crate) snapshot_sent_bytes: Option<u64>,
+    /// Size of that snapshot, in bytes.
+    pub(crate) snapshot_bytes: Option<u64>,
+}
+
+/// Role of a member in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum MemberRole {
+    Leader,
+    Voter,
+    Learner,
+}
+
+impl MemberRole {
+    /// Returns true if the member counts for the quorum.
+    pub(crate) fn votes(self) -> bool {
+        self != Self::Learner
+    }
+}
+
+impl MembershipReport {
+    /// Returns the members as this master currently sees them.
+    pub(crate) fn of(consensus: &Handle<CommandResult>) -> Self {
+        let status = consensus.status();
+        let health = consensus.health();
+        let leader = status.leader;
+        let failures_tolerated = (!health.is_empty()).then(|| tolerated(&status.members, &health));
+        let mut members: Vec<MemberView> = status
+            .members
+            .all()
+            .map(|(node, info)| {
+                let voter = status.members.voters.contains_key(node);
+                let role = match voter {
+                    _ if leader == Some(*node) => MemberRole::Leader,
+                    true => MemberRole::Voter,
+                    false => MemberRole::Learner,
+                };
+                let known = health.get(node);
+                let snapshot = known.and_then(|it| it.snapshot);
+                MemberView {
+                    node: node.0,
+                    raft: info.raft.clone(),
+                    client: info.client.clone(),
+                    role,
+                    healthy: known.map(|it| it.healthy),
+                    healthy_ms: known.map(|it| it.for_ms),
+                    silent_ms: known.and_then(|it| it.silent_ms),
+                    lag_entries: known.and_then(|it| it.lag),
+                    snapshot_sent_bytes: snapshot.map(|it| it.sent),
+                    snapshot_bytes: snapshot.map(|it| it.bytes),
+                }
+            })
+            .collect();
+        members.sort_by_key(|member| member.node);
+        let (term, leader) = (status.term, leader.map(|node| node.0));
+        Self { term, leader, changing: consensus.is_changing_members(), failures_tolerated, members }
+    }
+}
+
+/// Returns the number of healthy voters beyond a majority.
+fn tolerated(members: &Members, health: &BTreeMap<NodeId, Health>) -> u32 {
+    let healthy = members.voters.keys().filter(|node| health.get(node).is_some_and(|it| it.healthy)).count();
+    let majority = members.voters.len() / 2 + 1;
+    u32::try_from(healthy.saturating_sub(majority)).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_consensus::NodeInfo;
+
+    use super::*;
+
+    #[test]
+    fn only_healthy_voters_beyond_a_majority_may_fail() {
+        for (voters, healthy, expect) in
+            [(1, 1, 0), (2, 2, 0), (3, 3, 1), (3, 2, 0), (4, 4, 1), (5, 5, 2), (5, 4, 1), (5, 2, 0)]
+        {
+            let nodes = (1..=voters).map(NodeId);
+            let all = nodes.clone().map(|node| (node, NodeInfo::default())).collect();
+            let members = Members { voters: all, ..Members::default() };
+            let health = |node: NodeId| {
+                let healthy = node.0 <= healthy;
+                Health { healthy, for_ms: 0, silent_ms: None, lag: None, snapshot: None }
+            };
+            let health = nodes.map(|node| (node, health(node))).collect();
+            assert_eq!(tolerated(&members, &health), expect, "{healthy} of {voters}");
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! The ACCEPT call: checks its operations and validates each task.
+
+use mesarch_proto::mesos::v1::{
+    self,
+    offer::{self, operation::Type},
+    scheduler::call,
+};
+use mesarch_state::{
+    Command,
+    command::{AcceptOffers, ExecutorKey, Launch, Operation},
+};
+use mesarch_types::{ExecutorId, OfferId, Role, time::LAUNCHES_PER_COMMAND_MAX};
+use prost::Message;
+
+use super::{CallContext, CallError, offer_ids, refuse};
+use crate::{
+    blocking_pool::LARGE_BYTES,
+    leader::Encoded,
+    scheduler::{
+        agent_resource_limits::ResourcesSize,
+        operation_validation::{self, RequesterInfo},
+        task_validation::{Context, TaskSecurity, can_limit, group, invalid, validate_launch},
+    },
+};
+
+/// Maximum number of tasks in one ACCEPT.
+const TASKS_MAX: usize = LAUNCHES_PER_COMMAND_MAX as usize;
+/// Maximum number of operations in one ACCEPT. Each LAUNCH counts as one operation, regardless of its number of tasks.
+const OPERATIONS_MAX: usize = 1000;
+
+impl CallContext<'_> {
+    pub(super) async fn accept(&self, accept: call::Accept) -> Result<(), CallError> {
+        check_operations(&accept.operations)?;
+        let offers = offer_ids(accept.offer_ids);
+        let context = self.context(&offers, &accept.operations);
+        let mut requester = self.requester(&context);
+        let is_large = accept.operations.iter().map(Message::encoded_len).sum::<usize>() > LARGE_BYTES;
+        let (framework, list, refuse) =
+            (self.framework(), accept.operations, refuse(accept.filters.as_ref()));
+        let write = move || {
+            let (launches, operations) = validate_all(list, &context, &mut requester);
+            let command = AcceptOffers { framework, offers, launches, operations, refuse };
+            Encoded::from(&Command::AcceptOffers(command))
+        };
+        let encoded = if is_large { self.server.large.run(write).await? } else { write() };
+        self.commit_encoded(encoded).await.map(drop)
+    }
+
+    /// Collects the data for validating tasks. The agent and the role of an outstanding offer never change, so the data
+    /// cannot become outdated before the commit.
+    fn context(&self, offers: &[OfferId], operations: &[offer::Operation]) -> Context {
+        let published = self.server.newest();
+        let state = &published.state;
+        let framework = self.framework();
+        let offer = offers.iter().find_map(|id| state.offer(id)).filter(|offer| offer.framework == framework);
+        let own_role =
+            || state.framework(&framework).and_then(|framework| framework.spec.roles.first().cloned());
+        let role = offer.map(|offer| offer.role.clone()).or_else(own_role).unwrap_or_else(Role::any);
+        let agent = offer.and_then(|offer| state.agent(&offer.agent));
+        let key = |info: &v1::ExecutorInfo| {
+            let executor = ExecutorId::from(info.executor_id.value.as_str());
+            Some(ExecutorKey { framework: framework.clone(), agent: agent?.id.clone(), executor })
+        };
+        let alone = operations.iter().filter_map(|operation| operation.launch.as_ref());
+        let alone = alone.flat_map(|launch| &launch.task_infos).filter_map(|task| task.executor.as_ref());
+        let groups = operations.iter().filter_map(|operation| operation.launch_group.as_ref());
+        let grouped = || groups.clone().map(|group| &group.executor);
+        let known = |key: ExecutorKey| Some((key.executor.clone(), state.executor(&key)?.spec.info.clone()));
+        let executors = alone.chain(grouped()).filter_map(key).filter_map(known).collect();
+        let shares = |key: ExecutorKey| Some((key.executor.clone(), group::shares_of_executor(state, &key)?));
+        let shares_cgroups = grouped().filter_map(key).filter_map(shares).collect();
+        let agent = agent.map(|agent| (agent.id.clone(), can_limit(agent)));
+        let security = TaskSecurity {
+            permissions: self.caller.permissions.clone(),
+            framework_user: state
+                .framework(&framework)
+                .map(|framework| framework.spec.user.clone())
+                .unwrap_or_default(),
+            stored: state.security().clone(),
+            cluster_key: self.server.keys.cluster_key.clone(),
+        };
+        Context { framework, role, agent, executors, shares_cgroups, security }
+    }
+
+    /// Collects the data for validating all operations that are not launches.
+    fn requester(&self, context: &Context) -> RequesterInfo {
+        let published = self.server.newest();
+        let agent = context.agent.as_ref().and_then(|(agent, _)| published.state.agent(agent));
+        let spec = published.state.framework(&self.framework()).map(|framework| framework.spec.clone());
+        RequesterInfo {
+            role: context.role.clone(),
+            permissions: self.caller.permissions.clone(),
+            agent_resources: agent.map(|agent| ResourcesSize::of(&agent.total())).unwrap_or_default(),
+            principal: spec.as_ref().and_then(|spec| spec.principal.clone()),
+            capabilities: spec.map(|spec| spec.capabilities).unwrap_or_default(),
+        }
+    }
+}
+
+fn kind(operation: &offer::Operation) -> Type {
+    operation.r#type.and_then(|number| Type::try_from(number).ok()).unwrap_or(Type::Unknown)
+}
+
+/// Rejects the whole call if it contains an unsupported operation or exceeds a limit.
+fn check_operations(operations: &[offer::Operation]) -> Result<(), CallError> {
+    let missing = |kind: &Type| match kind {
+        Type::Unknown => true,
+        Type::Launch
+        | Type::LaunchGroup
+        | Type::CreateDisk
+        | Type::DestroyDisk
+        | Type::Reserve
+        | Type::Unreserve
+        | Type::Create
+        | Type::Destroy
+        | Type::GrowVolume
+        | Type::ShrinkVolume => false,
+    };
+    let others: Vec<&str> =
+        operations.iter().map(kind).filter(missing).map(|other| other.as_str_name()).collect();
+    if !others.is_empty() {
+        return Err(CallError::NotImplemented(format!("operations of ACCEPT: {}", others.join(", "))));
+    }
+    if operations.len() > OPERATIONS_MAX {
+        return Err(CallError::TooManyOperations { operations: operations.len(), max: OPERATIONS_MAX });
+    }
+    let alone = operations.iter().filter_map(|operation| operation.launch.as_ref());
+    let grouped = operations.iter().filter_map(|operation| operation.launch_group.as_ref());
+    let alone: usize = alone.map(|launch| launch.task_infos.len()).sum();
+    let tasks = alone + grouped.map(|launch| launch.task_group.tasks.len()).sum::<usize>();
+    match tasks > TASKS_MAX {
+        true => Err(CallError::TooManyTasks { tasks, max: TASKS_MAX }),
+        false => Ok(()),
+    }
+}
+
+/// Validates all operations. Returns the launches, and the other operations with their positions between the launches.
+fn validate_all(
+    list: Vec<offer::Operation>,
+    context: &Context,
+    requester: &mut RequesterInfo,
+) -> (Vec<Launch>, Vec<Operation>) {
+    let (mut all, mut operations) = (Vec::new(), Vec::new());
+    for operation in list {
+        match kind(&operation) {
+            Type::Launch => all.extend(launches(operation, context)),
+            Type::LaunchGroup => all.extend(group::validate_group(operation, all.len(), context)),
+            _ => operations.push(operation_validation::validate_operation(&operation, all.len(), requester)),
+        }
+    }
+    (all, operations)
+}
+
+fn launches(operation: offer::Operation, context: &Context) -> Vec<Launch> {
+    let tasks = operation.launch.unwrap_or_default().task_infos.into_iter();
+    match operation.id {
+        None => tasks.map(|task| validate_launch(task, context)).collect(),
+        Some(_) => tasks
+            .map(|task| invalid(&task, "Operation feedback ('id') is not allowed on LAUNCH".to_owned()))
+            .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::mesos::v1::TaskInfo;
+    use mesarch_state::command::ValidatedTask;
+    use offer::operation::Launch as LaunchOperation;
+
+    use super::*;
+
+    fn operation(kind: Type, tasks: usize) -> offer::Operation {
+        let launch = LaunchOperation { task_infos: vec![TaskInfo::default(); tasks] };
+        offer::Operation { r#type: Some(kind as i32), launch: Some(launch), ..Default::default() }
+    }
+
+    #[test]
+    fn unsupported_operations_and_too_many_tasks_are_rejected() {
+        assert_eq!(check_operations(&[]), Ok(()));
+        assert_eq!(check_operations(&[operation(Type::Launch, 1000)]), Ok(()));
+        let too_many = [operation(Type::Launch, 600), operation(Type::Launch, 401)];
+        assert_eq!(check_operations(&too_many), Err(CallError::TooManyTasks { tasks: 1001, max: 1000 }));
+        let mixed = [operation(Type::Launch, 1), operation(Type::CreateDisk, 0), operation(Type::Unknown, 0)];
+        let error = check_operations(&mixed).expect_err("not there").to_string();
+        assert_eq!(error, "not implemented: operations of ACCEPT: UNKNOWN");
+        assert_eq!(check_operations(&[operation(Type::Reserve, 0), operation(Type::Launch, 1)]), Ok(()));
+    }
+
+    #[test]
+    fn operations_keep_their_positions_between_launches() {
+        let list = vec![
+            operation(Type::Reserve, 0),
+            operation(Type::Launch, 2),
+            operation(Type::Create, 0),
+            operation(Type::Launch, 1),
+            operation(Type::Destroy, 0),
+        ];
+        let context = Context::of("f", "*");
+        let mut requester = RequesterInfo {
+            permissions: mesarch_types::acl::Permissions::all(),
+            role: Role::any(),
+            principal: None,
+            capabilities: Default::default(),
+            agent_resources: Default::default(),
+        };
+        let (launches, operations) = validate_all(list, &context, &mut requester);
+        let places: Vec<u32> = operations.iter().map(|operation| operation.before).collect();
+        assert_eq!((launches.len(), places), (3, vec![0, 2, 3]));
+    }
+
+    #[test]
+    fn launches_with_an_operation_id_are_invalid() {
+        let id = Some(mesarch_proto::mesos::v1::OperationId { value: "x".into() });
+        let context = Context::of("f", "*");
+        let launches = launches(offer::Operation { id, ..operation(Type::Launch, 2) }, &context);
+        assert_eq!(launches.len(), 2);
+        assert!(launches.iter().all(|launch| matches!(launch.task, ValidatedTask::Invalid { .. })));
+    }
+}

@@ -1,0 +1,302 @@
+//! The gRPC service for administrators. `request.rs` translates requests, and `reply.rs` builds responses.
+
+mod reply;
+mod request;
+mod snapshot_download;
+
+use std::sync::Arc;
+
+use mesarch_http_server::RequestContext;
+use mesarch_mesos_api::convert::requested_resources_from_v1;
+use mesarch_proto::admin::{
+    AddMemberReply, AddMemberRequest, ConvertReply, ConvertRequest, ExplainReply, ExplainRequest,
+    GetPolicyReply, GetPolicyRequest, GetPrioritiesReply, GetPrioritiesRequest, GetQuotaReply,
+    GetQuotaRequest, GetWeightsReply, GetWeightsRequest, GetWhitelistReply, GetWhitelistRequest, Member,
+    MembersReply, MembersRequest, PromoteMemberReply, PromoteMemberRequest, RemoveMemberReply,
+    RemoveMemberRequest, SaveSnapshotRequest, SetPolicyReply, SetPolicyRequest, SetPrioritiesReply,
+    SetPrioritiesRequest, SetQuotaReply, SetQuotaRequest, SetWeightsReply, SetWeightsRequest,
+    SetWhitelistReply, SetWhitelistRequest, StatusReply, StatusRequest, TransferLeaderReply,
+    TransferLeaderRequest, admin_server::Admin,
+};
+use mesarch_state::{Published, State, Viewer};
+use mesarch_types::{AgentId, Conversion, FrameworkId, NodeId, Resources};
+use tonic::{Request, Response, Status};
+
+use super::{context, status};
+use crate::{
+    context::ServerContext,
+    leader::leadership::Leadership,
+    operator::{self, ApiError, Invalid, MemberChange, Operator, reads::ReadSource},
+    replica::{clock::wall_now, membership::MembershipReport},
+};
+
+/// The gRPC service for administrators.
+#[derive(Debug)]
+pub(super) struct Service {
+    pub(super) server: Arc<ServerContext>,
+}
+
+#[tonic::async_trait]
+impl Admin for Service {
+    type SaveSnapshotStream = snapshot_download::ChunkStream;
+
+    async fn save_snapshot(
+        &self,
+        request: Request<SaveSnapshotRequest>,
+    ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
+        let file = operator::backup(&self.server, &context(&request)?, request.get_ref().stale)
+            .await
+            .map_err(|error| status(&error))?;
+        let known = self.server.consensus.status();
+        Ok(Response::new(snapshot_download::stream_file(&known, file)))
+    }
+
+    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {
+        let known = self.server.consensus.status();
+        let voters = known.members.voters.iter().map(|(node, info)| (node, info, true));
+        let learners = known.members.learners.iter().map(|(node, info)| (node, info, false));
+        let members: Vec<Member> = voters
+            .chain(learners)
+            .map(|(node, info, voter)| Member {
+                node: node.0,
+                raft: info.raft.clone(),
+                client: info.client.clone(),
+                voter,
+            })
+            .collect();
+        let leader = known.leader.map_or(0, |node| node.0);
+        let leader_client = members.iter().find(|member| member.node == leader);
+        Ok(Response::new(StatusReply {
+            node: known.node.0,
+            term: known.term,
+            leader,
+            leader_client: leader_client.map(|member| member.client.clone()).unwrap_or_default(),
+            leading: matches!(*self.server.leadership.borrow(), Leadership::Leading(_)),
+            applied: known.applied,
+            members,
+            cluster: known.cluster.map_or_else(Default::default, |cluster| cluster.0.to_vec().into()),
+            incarnation: known.incarnation,
+            snapshot: known.snapshot.unwrap_or(0),
+            purged: known.purged.unwrap_or(0),
+            level: self.server.newest().state.level(),
+            level_known: self.server.options.feature_level_max,
+            obstacle: known.obstacle.unwrap_or_default(),
+            wall_ms: wall_now().0,
+            security: self.server.keys.mode.name().to_owned(),
+            ca_generation: self.server.keys.identity.as_ref().map_or(0, |identity| identity.generation()),
+        }))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<TransferLeaderRequest>,
+    ) -> Result<Response<TransferLeaderReply>, Status> {
+        let to = request.get_ref().to;
+        let to = (to != 0).then_some(NodeId(to));
+        operator::transfer_leader(&self.server, &context(&request)?, to)
+            .await
+            .map_err(|error| status(&error))?;
+        Ok(Response::new(TransferLeaderReply {}))
+    }
+
+    async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersReply>, Status> {
+        Ok(Response::new(reply::members(&MembershipReport::of(&self.server.consensus))))
+    }
+
+    async fn add_member(
+        &self,
+        request: Request<AddMemberRequest>,
+    ) -> Result<Response<AddMemberReply>, Status> {
+        let (node, info) = valid(request::member(request.get_ref().member.clone()))?;
+        let change = if request.get_ref().is_join { MemberChange::Join } else { MemberChange::Add };
+        self.change_members(&context(&request)?, change(node, info)).await?;
+        Ok(Response::new(AddMemberReply {}))
+    }
+
+    async fn promote_member(
+        &self,
+        request: Request<PromoteMemberRequest>,
+    ) -> Result<Response<PromoteMemberReply>, Status> {
+        let node = valid(request::node(request.get_ref().node))?;
+        self.change_members(&context(&request)?, MemberChange::Promote(node)).await?;
+        Ok(Response::new(PromoteMemberReply {}))
+    }
+
+    async fn remove_member(
+        &self,
+        request: Request<RemoveMemberRequest>,
+    ) -> Result<Response<RemoveMemberReply>, Status> {
+        let node = valid(request::node(request.get_ref().node))?;
+        self.change_members(&context(&request)?, MemberChange::Remove(node)).await?;
+        Ok(Response::new(RemoveMemberReply {}))
+    }
+
+    async fn set_weights(
+        &self,
+        request: Request<SetWeightsRequest>,
+    ) -> Result<Response<SetWeightsReply>, Status> {
+        let context = context(&request)?;
+        let weights = request.into_inner().weights.into_iter().map(request::weight).collect();
+        self.operate(&context, valid(weights)?, async |operator, weights| {
+            operator.set_weights(weights).await
+        })
+        .await?;
+        Ok(Response::new(SetWeightsReply {}))
+    }
+
+    async fn get_weights(
+        &self,
+        request: Request<GetWeightsRequest>,
+    ) -> Result<Response<GetWeightsReply>, Status> {
+        self.read(&request, reply::weights).await
+    }
+
+    async fn set_quota(&self, request: Request<SetQuotaRequest>) -> Result<Response<SetQuotaReply>, Status> {
+        let context = context(&request)?;
+        let SetQuotaRequest { quotas, force } = request.into_inner();
+        let quotas = valid(quotas.into_iter().map(request::quota).collect())?;
+        let set = async |operator: Operator<'_>, quotas| operator.set_quotas(quotas, force).await;
+        let rescinded = self.operate(&context, quotas, set).await?;
+        Ok(Response::new(SetQuotaReply { rescinded }))
+    }
+
+    async fn get_quota(&self, request: Request<GetQuotaRequest>) -> Result<Response<GetQuotaReply>, Status> {
+        self.read(&request, reply::quotas).await
+    }
+
+    async fn set_priorities(
+        &self,
+        request: Request<SetPrioritiesRequest>,
+    ) -> Result<Response<SetPrioritiesReply>, Status> {
+        let context = context(&request)?;
+        let priorities = valid(request::priorities(request.get_ref()))?;
+        self.operate(&context, priorities, async |operator, request| operator.set_priorities(request).await)
+            .await?;
+        Ok(Response::new(SetPrioritiesReply {}))
+    }
+
+    async fn get_priorities(
+        &self,
+        request: Request<GetPrioritiesRequest>,
+    ) -> Result<Response<GetPrioritiesReply>, Status> {
+        self.read(&request, reply::priorities).await
+    }
+
+    async fn set_policy(
+        &self,
+        request: Request<SetPolicyRequest>,
+    ) -> Result<Response<SetPolicyReply>, Status> {
+        let (context, name) = (context(&request)?, request.into_inner().name);
+        self.operate(&context, name, async |operator, name| operator.set_policy(&name).await).await?;
+        Ok(Response::new(SetPolicyReply {}))
+    }
+
+    async fn get_policy(
+        &self,
+        request: Request<GetPolicyRequest>,
+    ) -> Result<Response<GetPolicyReply>, Status> {
+        let known = self.server.policies.names().map(str::to_owned).collect();
+        self.read(&request, |state| GetPolicyReply { name: state.policy().to_owned(), known }).await
+    }
+
+    async fn set_whitelist(
+        &self,
+        request: Request<SetWhitelistRequest>,
+    ) -> Result<Response<SetWhitelistReply>, Status> {
+        let (context, hosts) = (context(&request)?, request.into_inner().hosts);
+        let hosts = hosts.map(|hosts| hosts.names);
+        self.operate(&context, hosts, async |operator, hosts| operator.set_whitelist(hosts).await).await?;
+        Ok(Response::new(SetWhitelistReply {}))
+    }
+
+    async fn get_whitelist(
+        &self,
+        request: Request<GetWhitelistRequest>,
+    ) -> Result<Response<GetWhitelistReply>, Status> {
+        self.read(&request, reply::whitelist).await
+    }
+
+    async fn reserve(&self, request: Request<ConvertRequest>) -> Result<Response<ConvertReply>, Status> {
+        self.convert(request, Conversion::Reserve).await
+    }
+
+    async fn unreserve(&self, request: Request<ConvertRequest>) -> Result<Response<ConvertReply>, Status> {
+        self.convert(request, Conversion::Unreserve).await
+    }
+
+    async fn create_volumes(
+        &self,
+        request: Request<ConvertRequest>,
+    ) -> Result<Response<ConvertReply>, Status> {
+        self.convert(request, Conversion::Create).await
+    }
+
+    async fn destroy_volumes(
+        &self,
+        request: Request<ConvertRequest>,
+    ) -> Result<Response<ConvertReply>, Status> {
+        self.convert(request, Conversion::Destroy).await
+    }
+
+    async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainReply>, Status> {
+        let (context, ExplainRequest { framework, agent }) = (context(&request)?, request.into_inner());
+        let subject = (FrameworkId::from(framework), agent.map(AgentId::from));
+        let explain =
+            async |operator: Operator<'_>, (framework, agent)| operator.explain(framework, agent).await;
+        let reasons = self.operate(&context, subject, explain).await?;
+        reply::explanation(&self.server.newest().state, &reasons).map(Response::new)
+    }
+}
+
+impl Service {
+    /// Executes an operation at the leader.
+    async fn operate<R, T>(
+        &self,
+        context: &RequestContext,
+        request: R,
+        operation: impl AsyncFnOnce(Operator<'_>, R) -> Result<T, ApiError>,
+    ) -> Result<T, Status> {
+        let operator = Operator::at_leader(&self.server, context).await.map_err(|error| status(&error))?;
+        operation(operator, request).await.map_err(|error| status(&error))
+    }
+
+    async fn change_members(&self, context: &RequestContext, change: MemberChange) -> Result<(), Status> {
+        change.apply(&self.server, context).await.map_err(|error| status(&error))
+    }
+
+    async fn convert(
+        &self,
+        request: Request<ConvertRequest>,
+        conversion: fn(Resources) -> Conversion,
+    ) -> Result<Response<ConvertReply>, Status> {
+        let (context, ConvertRequest { agent, resources, once }) = (context(&request)?, request.into_inner());
+        let resources =
+            valid(requested_resources_from_v1(&resources).map_err(Invalid::from))?.without_allocation();
+        let convert = async |operator: Operator<'_>, conversion| {
+            operator.once(once).convert_resources(agent.into(), conversion, "resources").await
+        };
+        let rescinded = self.operate(&context, conversion(resources), convert).await?;
+        Ok(Response::new(ConvertReply { rescinded }))
+    }
+
+    /// Builds a response from the part of the leader's state that the caller may see.
+    async fn read<R, T: Send + 'static>(
+        &self,
+        request: &Request<R>,
+        reply: impl FnOnce(&State) -> T + Send + 'static,
+    ) -> Result<Response<T>, Status> {
+        let permissions = context(request)?.caller.permissions.clone();
+        operator::leader(&self.server).await.map_err(|error| status(&error))?;
+        if Viewer(&permissions).sees_all() {
+            return Ok(Response::new(reply(&self.server.newest().state)));
+        }
+        let restricted = move |published: &Published| reply(&Viewer(&permissions).restrict(&published.state));
+        let read = operator::reads::snapshot(&self.server, &ReadSource::Anyone, restricted).await;
+        read.map(|(reply, _)| Response::new(reply)).map_err(|error| status(&error))
+    }
+}
+
+/// Returns INVALID_ARGUMENT if the request is malformed.
+fn valid<T>(parsed: Result<T, Invalid>) -> Result<T, Status> {
+    parsed.map_err(|error| status(&error.into()))
+}

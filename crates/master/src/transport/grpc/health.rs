@@ -1,0 +1,87 @@
+//! The gRPC health service, for probes and load balancers.
+//!
+//! Every running master is SERVING if the request names no service. For `mesarch.api.Scheduler` and
+//! `mesarch.api.Operator`, only the leader is SERVING, because other masters reject nearly all of their calls. For all
+//! other services, every master is SERVING.
+
+use std::sync::Arc;
+
+use futures::{StreamExt, stream};
+use mesarch_http_server::grpc::Outgoing;
+use mesarch_proto::api::{operator_server, scheduler_server};
+use tokio::sync::watch;
+use tonic::{Request, Response, Status};
+use tonic_health::pb::{
+    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
+};
+
+use super::SERVICES;
+use crate::leader::leadership::Leadership;
+
+/// Services that only the leader fully supports.
+const OF_LEADER: [&str; 2] = [scheduler_server::SERVICE_NAME, operator_server::SERVICE_NAME];
+
+/// The gRPC health service.
+#[derive(Debug)]
+pub(super) struct Service {
+    pub(super) leadership: watch::Receiver<Leadership>,
+}
+
+#[tonic::async_trait]
+impl Health for Service {
+    type WatchStream = Outgoing<HealthCheckResponse>;
+
+    async fn check(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<HealthCheckResponse>, Status> {
+        let service = &request.get_ref().service;
+        match status(service, &self.leadership.borrow()) {
+            ServingStatus::ServiceUnknown => Err(Status::not_found(format!("no such service: {service}"))),
+            status => Ok(Response::new(response(status))),
+        }
+    }
+
+    async fn watch(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let service: Arc<str> = request.into_inner().service.into();
+        let first = (self.leadership.clone(), None);
+        let changes =
+            stream::unfold(first, move |(leadership, last)| next(service.clone(), leadership, last));
+        Ok(Response::new(changes.boxed()))
+    }
+}
+
+type Watch = (watch::Receiver<Leadership>, Option<ServingStatus>);
+
+/// Returns the next status that differs from the last one, or `None` when the master stops.
+async fn next(
+    service: Arc<str>,
+    mut leadership: watch::Receiver<Leadership>,
+    last: Option<ServingStatus>,
+) -> Option<(Result<HealthCheckResponse, Status>, Watch)> {
+    loop {
+        let now = status(&service, &leadership.borrow_and_update());
+        if last != Some(now) {
+            return Some((Ok(response(now)), (leadership, Some(now))));
+        }
+        leadership.changed().await.ok()?;
+    }
+}
+
+fn response(status: ServingStatus) -> HealthCheckResponse {
+    HealthCheckResponse { status: status as i32 }
+}
+
+fn status(service: &str, leadership: &Leadership) -> ServingStatus {
+    let leads = matches!(leadership, Leadership::Leading(_));
+    if OF_LEADER.contains(&service) && !leads {
+        ServingStatus::NotServing
+    } else if service.is_empty() || SERVICES.contains(&service) {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::ServiceUnknown
+    }
+}

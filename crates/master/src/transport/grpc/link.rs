@@ -1,0 +1,440 @@
+//! The gRPC service for agents: their links to the leader, and a stream that announces the current leader.
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, stream};
+use mesarch_consensus::{Handle, Members};
+use mesarch_http_server::{
+    BodyLimits, BodyReader, BufferedBody, RequestStream,
+    grpc::{BytesService, Method},
+};
+use mesarch_leader_core::{Input, LinkHandshake};
+use mesarch_proto::link::{
+    CheckInReply, CheckInRequest, ExecutorMessage, FromAgent, LeaderChange, ToAgent,
+    agent_link_server::SERVICE_NAME, from_agent::Kind,
+};
+use mesarch_proto::wire::Records;
+use mesarch_security::{Fingerprint, SecurityMode};
+use mesarch_state::{
+    command::{ExecutorKey, Link},
+    model::{Agent, AgentKey},
+    outcome::SecurityError,
+};
+use mesarch_types::{AgentId, valid_text_id};
+use prost::Message;
+use tokio::sync::{mpsc, watch};
+use tonic::{Code, Request, Response, Status};
+
+use super::{Outgoing, context};
+use crate::{
+    context::ServerContext,
+    leader::{
+        LeaderHandle, LeaderInput,
+        agent_link_codec::{self, InvalidMessage},
+        agent_links, events,
+        leadership::Leadership,
+    },
+    metrics::KeylessLink,
+    replica::state_machine::CommandResult,
+    security::machines::{may_open_link, valid_agent_key},
+};
+
+/// Maximum time until an agent must send its first message.
+const HELLO_WAIT: Duration = Duration::from_secs(10);
+/// Maximum size of a message from an agent, in bytes. Inventories are the largest messages.
+const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of items in the lists of a message, such as tasks. An empty item has 2 bytes, and needs over 100 bytes
+/// when it is decoded.
+const MESSAGE_ITEMS_MAX: usize = 250_000;
+/// Time for the rest of a message that has begun. Pings detect silent agents earlier; this limit frees the memory.
+const MESSAGE_WAIT: Duration = Duration::from_secs(300);
+
+/// The gRPC service for agents.
+#[derive(Clone, Debug)]
+pub(super) struct Service {
+    server: Arc<ServerContext>,
+    /// Has its own memory limit, so that the requests of other clients cannot end links.
+    bodies: BodyReader,
+}
+
+impl BytesService for Service {
+    const NAME: &'static str = SERVICE_NAME;
+
+    fn method(name: &str) -> Option<Method<Self>> {
+        match name {
+            "Connect" => {
+                Some(Method::Bidirectional(|service, stream| async move { service.connect(stream) }.boxed()))
+            }
+            "WatchLeader" => {
+                Some(Method::Streaming(|service, _| async move { Ok(service.watch_leader()) }.boxed()))
+            }
+            "CheckIn" => {
+                Some(Method::Unary(|service, request| async move { service.check_in(request) }.boxed()))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Service {
+    pub(super) fn new(server: Arc<ServerContext>) -> Self {
+        let bodies = BodyReader::new(BodyLimits {
+            grace: MESSAGE_WAIT,
+            wait_max: MESSAGE_WAIT,
+            in_flight_max: server.bodies.limits().in_flight_max.max(MESSAGE_BYTES_MAX),
+            ..BodyLimits::of(MESSAGE_BYTES_MAX)
+        });
+        Self { server, bodies }
+    }
+
+    /// Opens a link. Masters that do not lead reject agents at once, because agents learn from `watch_leader` when to
+    /// connect.
+    fn connect(self, request: Request<RequestStream>) -> Result<Response<Outgoing<Bytes>>, Status> {
+        let Leadership::Leading(leader) = self.server.leadership.borrow().clone() else {
+            return Err(Status::failed_precondition("this master does not lead"));
+        };
+        let client = context(&request)?.client;
+        let key = client.peer.fingerprint().filter(|key| stored_key(&self.server, *key).is_some());
+        let keyless = match (self.server.keys.mode, key) {
+            (SecurityMode::Required, None) => return Err(unknown_key(client.peer.is_encrypted)),
+            (SecurityMode::Optional, None) => {
+                tracing::info!(address = %client.address, "an agent connects without a key");
+                Some(KeylessLink::count())
+            }
+            _ => None,
+        };
+        let stream = request.into_inner();
+        let link = self.server.links.name(leader.term);
+        let queue = self.server.links.open(link);
+        let reader =
+            Reader { server: self.server.clone(), leader, link, key, agent: None, _keyless: keyless };
+        tokio::spawn(reader.run(Messages { stream, bodies: self.bodies, last: None }));
+        Ok(encoded(outgoing(queue)))
+    }
+
+    fn check_in(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+        let client = context(&request)?.client;
+        let peer = &client.peer;
+        let nonce = peer.fingerprint().and_then(|key| valid_nonce(&self.server, key));
+        if nonce.is_none() && self.server.keys.mode == SecurityMode::Required {
+            return Err(unknown_key(peer.is_encrypted));
+        }
+        let request = CheckInRequest::decode(request.into_inner())
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let agents = self.server.newest().state.counts().agents;
+        let next = self.server.check_ins.check_in(nonce.ok_or(request.process), agents, Instant::now());
+        let reply = CheckInReply { next_ms: next.as_millis() as u64, padding: request.padding };
+        Ok(Response::new(reply.encode_to_vec().into()))
+    }
+
+    fn watch_leader(&self) -> Response<Outgoing<Bytes>> {
+        let own: Arc<str> = Arc::from(self.server.identity.address());
+        let consensus = self.server.consensus.clone();
+        let watched = LeaderWatchSources {
+            leadership: self.server.leadership.clone(),
+            members: consensus.memberships(),
+            ca_generation: self.server.handles.ca_generation.clone(),
+            consensus,
+        };
+        let changes =
+            stream::unfold((watched, None), move |(watched, last)| next_change(watched, last, own.clone()));
+        encoded(changes)
+    }
+}
+
+fn stored_key(server: &ServerContext, key: Fingerprint) -> Option<AgentKey> {
+    server.handles.security.borrow().agent_keys.get(&key.0).cloned()
+}
+
+/// Returns the nonce of the agent with this key, unless the key is unknown or revoked.
+fn valid_nonce(server: &ServerContext, key: Fingerprint) -> Option<[u8; 16]> {
+    valid_agent_key(&server.handles.security.borrow(), key).map(|key| key.nonce)
+}
+
+fn unknown_key(is_encrypted: bool) -> Status {
+    Status::unauthenticated(match is_encrypted {
+        true => SecurityError::TokenNeeded.to_string(),
+        false => "the masters require TLS; start the agent without --insecure, and with --join and a token from `mesarch token \
+                  create agent`"
+            .to_owned(),
+    })
+}
+
+fn encoded<M: Message>(
+    messages: impl futures::Stream<Item = Result<M, Status>> + Send + 'static,
+) -> Response<Outgoing<Bytes>> {
+    Response::new(messages.map(|message| Ok(message?.encode_to_vec().into())).boxed())
+}
+
+fn outgoing(
+    queue: mpsc::Receiver<agent_links::Outgoing>,
+) -> impl futures::Stream<Item = Result<ToAgent, Status>> {
+    stream::unfold(queue, |mut queue| async move { Some((*queue.recv().await?, queue)) })
+}
+
+/// Sources of [`LeaderChange`] messages: the current leader and the members of the cluster.
+struct LeaderWatchSources {
+    leadership: watch::Receiver<Leadership>,
+    members: watch::Receiver<Members>,
+    ca_generation: watch::Receiver<u64>,
+    consensus: Handle<CommandResult>,
+}
+
+type Watch = (LeaderWatchSources, Option<LeaderChange>);
+
+/// Returns the next [`LeaderChange`] that differs from the last one.
+async fn next_change(
+    mut watched: LeaderWatchSources,
+    last: Option<LeaderChange>,
+    own: Arc<str>,
+) -> Option<(Result<LeaderChange, Status>, Watch)> {
+    loop {
+        let now = change(&watched.leadership.borrow_and_update(), &watched.members.borrow_and_update(), &own);
+        let (cluster, _) = watched.consensus.identity();
+        let ca_generation = *watched.ca_generation.borrow_and_update();
+        let now = LeaderChange {
+            ca_generation,
+            cluster: cluster.map(|id| id.to_string()).unwrap_or_default(),
+            ..now
+        };
+        if last.as_ref() != Some(&now) {
+            return Some((Ok(now.clone()), (watched, Some(now))));
+        }
+        tokio::select! {
+            changed = watched.leadership.changed() => changed.ok()?,
+            changed = watched.members.changed() => changed.ok()?,
+            changed = watched.ca_generation.changed() => changed.ok()?,
+        }
+    }
+}
+
+fn change(leadership: &Leadership, members: &Members, own: &str) -> LeaderChange {
+    let (leader, here) = match leadership {
+        Leadership::Electing { .. } => (String::new(), false),
+        Leadership::Following { leader, .. } => (leader.to_string(), false),
+        Leadership::Leading(_) => (own.to_owned(), true),
+    };
+    let masters = members.all().map(|(_, info)| info.client.clone()).collect();
+    LeaderChange { term: leadership.term(), leader, here, masters, ..Default::default() }
+}
+
+/// Reads the messages of one agent.
+struct Reader {
+    server: Arc<ServerContext>,
+    leader: Arc<LeaderHandle>,
+    link: Link,
+    /// The key that the agent has proved; `None` if it needs none.
+    key: Option<Fingerprint>,
+    _keyless: Option<KeylessLink>,
+    /// The id that the agent claims. If the agent registered on this link, the id is looked up when it is first needed.
+    agent: Option<AgentId>,
+}
+
+impl Reader {
+    /// Reads messages until the stream, the link or the term ends.
+    async fn run(mut self, mut messages: Messages) {
+        let ended = self.leader.clone();
+        let end = tokio::select! {
+            end = self.read(&mut messages) => {
+                let Err(end) = end;
+                end
+            }
+            // The end of a term closes all links, but this one may have been opened just after that.
+            () = ended.ended() => End::not_leading(),
+        };
+        match end {
+            End::Closed(reason) => {
+                tracing::debug!(link = ?self.link, %reason, "an agent's link ends");
+                self.server.links.close(self.link, &reason);
+            }
+            End::Refused(reason) => self.server.links.refuse(self.link, &reason),
+            End::WrongKey => self.server.links.end(self.link, unknown_key(true)),
+        }
+        self.send(Input::LinkClosed { link: self.link }).await;
+    }
+
+    async fn send(&self, input: Input) -> bool {
+        self.leader.send(LeaderInput::Input(input)).await
+    }
+
+    /// Reads messages until the link must end.
+    async fn read(&mut self, messages: &mut Messages) -> Result<Infallible, End> {
+        let hello = tokio::time::timeout(HELLO_WAIT, messages.next()).await.map_err(|_| {
+            End::Closed(format!("the agent did not register or attach within {HELLO_WAIT:?}"))
+        })??;
+        if let Kind::Attach(attach) = &hello
+            && valid_text_id(&attach.agent)
+        {
+            self.server.links.identify(self.link, &attach.agent);
+        }
+        let hello = agent_link_codec::hello(hello)?;
+        self.check_key(&hello)?;
+        if let LinkHandshake::Attach(attach) = &hello {
+            self.agent = Some(attach.agent.clone());
+        } else if let Some(shortage) = self.server.consensus.shortage() {
+            return Err(End::Refused(format!("the leader accepts no new agents: {shortage}")));
+        }
+        if !self.send(Input::LinkOpened { link: self.link, hello }).await {
+            return Err(End::not_leading());
+        }
+        loop {
+            let kind = messages.next().await?;
+            // An inventory completes an attachment, which the agent may have delayed until after its revocation.
+            let is_revoked = |key| valid_nonce(&self.server, key).is_none();
+            if matches!(kind, Kind::Inventory(_)) && self.key.is_some_and(is_revoked) {
+                return Err(End::WrongKey);
+            }
+            if let Some(input) = self.take(kind)?
+                && !self.send(input).await
+            {
+                return Err(End::not_leading());
+            }
+        }
+    }
+
+    /// Checks that the key belongs to the agent that the first message names.
+    fn check_key(&self, hello: &LinkHandshake) -> Result<(), End> {
+        let Some(key) = self.key else { return Ok(()) };
+        let key = stored_key(&self.server, key).ok_or(End::WrongKey)?;
+        let (nonce, agent) = match hello {
+            LinkHandshake::Register { nonce, .. } => (nonce, None),
+            LinkHandshake::Attach(attach) => (&attach.nonce, Some(&attach.agent)),
+        };
+        let gone = agent.filter(|agent| self.server.newest().state.gone_agent(agent).is_some());
+        if may_open_link(&key, nonce, gone) { Ok(()) } else { Err(End::WrongKey) }
+    }
+
+    /// Converts a message into an input for the leader task, if it needs one.
+    fn take(&mut self, kind: Kind) -> Result<Option<Input>, InvalidMessage> {
+        let link = self.link;
+        let message = match kind {
+            Kind::Inventory(inventory) => {
+                let inventory = agent_link_codec::inventory(inventory)?;
+                return Ok(Some(Input::LinkInventory { link, inventory }));
+            }
+            Kind::Pong(pong) => {
+                return Ok(Some(Input::Pong {
+                    link,
+                    number: pong.number,
+                    refuses_launches: pong.refuses_launches,
+                }));
+            }
+            Kind::Message(message) => {
+                self.forward(message);
+                return Ok(None);
+            }
+            Kind::Updates(updates) => agent_link_codec::updates(updates),
+            Kind::Forgot(forgot) => agent_link_codec::forgot(forgot)?,
+            Kind::ResourcesStored(stored) => agent_link_codec::resources_stored(stored)?,
+            Kind::ExecutorExited(exited) => agent_link_codec::executor_exited(exited)?,
+            Kind::Register(_) | Kind::Attach(_) => {
+                return Err(InvalidMessage::Field {
+                    field: "kind",
+                    reason: "an agent may register or attach only once per link".to_owned(),
+                });
+            }
+        };
+        Ok(Some(Input::FromAgent { link, message }))
+    }
+
+    /// Forwards a message from an executor to its scheduler. The message may be lost, because it is never stored in the
+    /// log. An agent can send messages only to frameworks that run something on it.
+    fn forward(&mut self, message: ExecutorMessage) {
+        let Some(agent) = self.agent_id() else { return };
+        let key =
+            ExecutorKey { framework: message.framework.into(), agent, executor: message.executor.into() };
+        let state = &self.server.newest().state;
+        let has_task = |agent: &Agent| agent.tasks.iter().any(|(framework, _)| *framework == key.framework);
+        if (state.executor(&key).is_some() || state.agent(&key.agent).is_some_and(has_task))
+            && let Some(stream) = self.server.streams.get(&key.framework)
+        {
+            stream.push_message(&events::message(&key.agent, &key.executor, message.data));
+        }
+    }
+
+    /// Returns the agent's id, if the agent is attached with this link. An agent that registered on this link received
+    /// its id after the link was opened.
+    fn agent_id(&mut self) -> Option<AgentId> {
+        let published = self.server.newest();
+        if self.agent.is_none() {
+            let found = published.state.agents().find(|agent| agent.link == self.link);
+            self.agent = found.map(|agent| agent.id.clone());
+        }
+        self.agent.clone().filter(|id| published.state.agent(id).is_some_and(|agent| agent.link == self.link))
+    }
+}
+
+/// Reason why a link ends.
+enum End {
+    /// The agent or this master closes the link.
+    Closed(String),
+    /// The masters cannot accept a message of the agent.
+    Refused(String),
+    /// The key is revoked, or belongs to another agent.
+    WrongKey,
+}
+
+impl End {
+    fn not_leading() -> Self {
+        Self::Closed("this master does not lead any more".to_owned())
+    }
+}
+
+impl From<InvalidMessage> for End {
+    fn from(error: InvalidMessage) -> Self {
+        Self::Refused(error.to_string())
+    }
+}
+
+/// The messages of an agent.
+struct Messages {
+    stream: RequestStream,
+    bodies: BodyReader,
+    /// Counts against the memory limit until the leader has taken the message.
+    last: Option<BufferedBody>,
+}
+
+impl Messages {
+    /// Returns the next message, or the reason why there is none.
+    async fn next(&mut self) -> Result<Kind, End> {
+        self.last = None;
+        self.last = self.stream.next(&self.bodies).await.map_err(|status| match status.code() {
+            // The message exceeds the size limit or the memory limit.
+            Code::OutOfRange | Code::ResourceExhausted => End::Refused(status.message().to_owned()),
+            _ => End::Closed(format!("the agent's stream failed: {}", status.message())),
+        })?;
+        let last = self.last.as_ref().ok_or_else(|| End::Closed("the agent closed its stream".to_owned()))?;
+        decode(last.bytes.clone()).map_err(End::Refused)
+    }
+}
+
+fn decode(bytes: Bytes) -> Result<Kind, String> {
+    let kinds = Records::of(&bytes).filter_map(|(_, kind)| kind.bytes());
+    if kinds.flat_map(Records::of).nth(MESSAGE_ITEMS_MAX).is_some() {
+        return Err(format!("a message of the agent has more than {MESSAGE_ITEMS_MAX} items"));
+    }
+    let message =
+        FromAgent::decode(bytes).map_err(|error| format!("cannot decode a message of the agent: {error}"))?;
+    message.kind.ok_or_else(|| "the agent sent a message of an unknown kind".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lists_of_empty_items_are_not_decoded() {
+        let inventory = |tasks: usize| {
+            let mut message = Vec::new();
+            prost::encoding::bytes::encode(3, &[0x0a_u8, 0].repeat(tasks), &mut message);
+            decode(message.into())
+        };
+        assert!(matches!(inventory(3), Ok(Kind::Inventory(inventory)) if inventory.tasks.len() == 3));
+        assert!(inventory(MESSAGE_ITEMS_MAX + 1).is_err_and(|error| error.contains("250000 items")));
+    }
+}

@@ -1,0 +1,275 @@
+//! The gRPC services for users, ACLs, secrets, the CA and the audit trail, and for machines that join.
+
+use std::sync::Arc;
+
+use mesarch_http_server::AuthenticationError;
+use mesarch_proto::security::{
+    self as pb, Acls, AuthenticateReply, AuthenticateRequest, Authority, CreateTokenRequest, Empty,
+    ImportUsersReply, ImportUsersRequest, JoinReply, JoinRequest, ListAuditReply, ListAuditRequest,
+    ListSecretsReply, ListTokensReply, ListUsersReply, Name, SetSecretRequest, Token, User, join_request,
+    list_secrets_reply, list_tokens_reply, machines_server::Machines, security_server::Security,
+};
+use mesarch_security::{MachineRole, UserToken};
+use mesarch_state::{
+    model::{AuditRecord, Verifier},
+    outcome::{OperatorError, SecurityError},
+};
+use mesarch_types::{Millis, NodeId, cbor};
+use tonic::{Request, Response, Status};
+
+use super::{context, failure};
+use crate::{
+    context::ServerContext,
+    operator::{self, ApiError, Operator, validation::invalid},
+    security::machines::{Machine, valid_agent_key},
+};
+
+type Reply<T> = Result<Response<T>, Status>;
+
+/// Implements both services.
+#[derive(Clone, Debug)]
+pub(super) struct Service {
+    pub(super) server: Arc<ServerContext>,
+}
+
+impl Service {
+    /// Executes an operation at the leader.
+    async fn operate<R, T>(
+        &self,
+        request: Request<R>,
+        operation: impl AsyncFnOnce(Operator<'_>, R) -> Result<T, ApiError>,
+    ) -> Reply<T> {
+        let context = context(&request)?;
+        let result = async {
+            operation(Operator::at_leader(&self.server, &context).await?, request.into_inner()).await
+        };
+        match result.await {
+            Ok(reply) => Ok(Response::new(reply)),
+            Err(error) => Err(failure(&self.server, &error).await),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Security for Service {
+    async fn create_token(&self, request: Request<CreateTokenRequest>) -> Reply<Token> {
+        self.operate(request, async |operator, request| {
+            let role = if request.is_for_masters { MachineRole::Master } else { MachineRole::Agent };
+            Ok(Token {
+                text: operator
+                    .create_token(role, Millis(request.lifetime_ms), request.uses)
+                    .await?
+                    .to_string(),
+            })
+        })
+        .await
+    }
+
+    async fn list_tokens(&self, request: Request<Empty>) -> Reply<ListTokensReply> {
+        self.operate(request, async |operator, _| {
+            let (security, now) = (operator.security()?, operator.server.clock.now());
+            let needed = operator.tokens_of_joining_masters(&security);
+            let usable = (security.join_tokens.iter()).filter(|(id, token)| {
+                token.expires > now && (token.uses_left > 0 || needed.contains(id.as_str()))
+            });
+            let tokens = usable.map(|(id, token)| list_tokens_reply::JoinToken {
+                id: id.clone(),
+                is_for_masters: token.is_for_masters,
+                expires_in_ms: token.expires.saturating_sub(now).0,
+                uses_left: token.uses_left,
+            });
+            Ok(ListTokensReply { tokens: tokens.collect() })
+        })
+        .await
+    }
+
+    async fn remove_token(&self, request: Request<Name>) -> Reply<Empty> {
+        self.operate(request, async |operator, id| operator.remove_token(id.name).await.map(done)).await
+    }
+
+    async fn add_user(&self, request: Request<User>) -> Reply<Token> {
+        self.operate(request, async |operator, user| {
+            operator.add_user(user.name, user.is_admin).await.map(token)
+        })
+        .await
+    }
+
+    async fn import_users(&self, request: Request<ImportUsersRequest>) -> Reply<ImportUsersReply> {
+        self.operate(request, async |operator, request| {
+            let credentials =
+                request.credentials.into_iter().map(|it| (it.principal, it.secret.into())).collect();
+            Ok(ImportUsersReply { skipped: operator.import_users(credentials).await? })
+        })
+        .await
+    }
+
+    async fn reset_user(&self, request: Request<Name>) -> Reply<Token> {
+        self.operate(request, async |operator, user| operator.reset_user(user.name).await.map(token)).await
+    }
+
+    async fn remove_user(&self, request: Request<Name>) -> Reply<Empty> {
+        self.operate(request, async |operator, user| operator.remove_user(user.name).await.map(done)).await
+    }
+
+    async fn list_users(&self, request: Request<Empty>) -> Reply<ListUsersReply> {
+        self.operate(request, async |operator, _| {
+            let security = operator.security()?;
+            let users = security.users.iter().map(|(name, user)| User {
+                name: name.clone(),
+                is_admin: user.is_admin,
+                has_password: matches!(user.verifier, Verifier::Password(_)),
+            });
+            Ok(ListUsersReply { users: users.collect() })
+        })
+        .await
+    }
+
+    async fn set_acls(&self, request: Request<Acls>) -> Reply<Empty> {
+        self.operate(request, async |operator, acls| operator.set_acls(&acls.json).await.map(done)).await
+    }
+
+    async fn get_acls(&self, request: Request<Empty>) -> Reply<Acls> {
+        self.operate(request, async |operator, _| {
+            let json = serde_json::to_string(&operator.security()?.acls.clone().unwrap_or_default());
+            Ok(Acls { json: json.map_err(|error| ApiError::Internal(error.to_string()))? })
+        })
+        .await
+    }
+
+    async fn set_secret(&self, request: Request<SetSecretRequest>) -> Reply<Empty> {
+        self.operate(request, async |operator, it| {
+            operator.set_secret(it.name, it.value.into()).await.map(done)
+        })
+        .await
+    }
+
+    async fn remove_secret(&self, request: Request<Name>) -> Reply<Empty> {
+        self.operate(request, async |operator, secret| operator.remove_secret(secret.name).await.map(done))
+            .await
+    }
+
+    async fn list_secrets(&self, request: Request<Empty>) -> Reply<ListSecretsReply> {
+        self.operate(request, async |operator, _| {
+            let security = operator.security()?;
+            let secrets = security.secrets.iter().map(|(name, secret)| list_secrets_reply::Secret {
+                name: name.clone(),
+                version: secret.version,
+                changed_ms: secret.changed.0,
+            });
+            Ok(ListSecretsReply { secrets: secrets.collect() })
+        })
+        .await
+    }
+
+    async fn get_authority(&self, request: Request<Empty>) -> Reply<Authority> {
+        self.operate(request, async |operator, _| authority(operator.server)).await
+    }
+
+    async fn rotate_authority(&self, request: Request<Empty>) -> Reply<Authority> {
+        self.operate(request, async |operator, _| {
+            operator.rotate_authority().await.and_then(|()| authority(operator.server))
+        })
+        .await
+    }
+
+    async fn retire_authority(&self, request: Request<Empty>) -> Reply<Authority> {
+        self.operate(request, async |operator, _| {
+            operator.retire_authority().await.and_then(|()| authority(operator.server))
+        })
+        .await
+    }
+
+    async fn list_audit(&self, request: Request<ListAuditRequest>) -> Reply<ListAuditReply> {
+        self.operate(request, async |operator, request| {
+            let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
+            Ok(ListAuditReply {
+                records: operator
+                    .audit_trail(&request.search, limit)?
+                    .iter()
+                    .map(|it| audit_record(it))
+                    .collect(),
+            })
+        })
+        .await
+    }
+}
+
+#[tonic::async_trait]
+impl Machines for Service {
+    async fn join(&self, request: Request<JoinRequest>) -> Reply<JoinReply> {
+        self.operate(request, async |operator, request| {
+            let JoinRequest { token_id, token_secret, names, machine } = request;
+            let machine = match machine {
+                Some(join_request::Machine::MasterNode(node)) if node > 0 => {
+                    Some(Machine::Master(NodeId(node)))
+                }
+                Some(join_request::Machine::AgentNonce(nonce)) => {
+                    nonce[..].try_into().ok().map(|nonce| Machine::Agent { nonce })
+                }
+                _ => None,
+            };
+            let machine = machine
+                .ok_or_else(|| invalid("machine: must be a nonce of 16 bytes, or a node id above zero"))?;
+            let token = (!token_id.is_empty()).then(|| (token_id, token_secret.into()));
+            let certificates =
+                operator.join(operator::JoinRequest { machine, token, names }).await.map_err(|error| {
+                    match error {
+                        ApiError::Denied(OperatorError::Security(error)) => ApiError::NotAdmitted(error),
+                        other => other,
+                    }
+                })?;
+            let cluster_key = match machine {
+                Machine::Master(_) => operator.server.keys.cluster_key.expose().to_vec(),
+                Machine::Agent { .. } => Vec::new(),
+            };
+            let mesarch_security::Certificates { generation, chain, roots } = certificates;
+            Ok(JoinReply { generation, chain, roots, cluster_key: cluster_key.into() })
+        })
+        .await
+    }
+
+    async fn authenticate(&self, request: Request<AuthenticateRequest>) -> Reply<AuthenticateReply> {
+        let (client, security) = (context(&request)?.client, self.server.handles.security.borrow().clone());
+        let agent = client.peer.fingerprint().filter(|key| valid_agent_key(&security, *key).is_some());
+        let agent = agent
+            .ok_or_else(|| Status::permission_denied("the master does not know the key of this agent"))?;
+        let caller = self
+            .server
+            .authenticator
+            .verify(&request.get_ref().authorization, client.address, Some(agent))
+            .await;
+        let caller = caller.map_err(|error| match error {
+            AuthenticationError::Missing | AuthenticationError::Invalid => {
+                Status::unauthenticated(error.to_string())
+            }
+            AuthenticationError::TooManyFailures(_) => Status::resource_exhausted(error.to_string()),
+            AuthenticationError::Unavailable(reason) => Status::unavailable(reason),
+        })?;
+        let (principal, permissions) = (caller.name().to_owned(), cbor::to_vec(&*caller.permissions).into());
+        Ok(Response::new(AuthenticateReply { principal, permissions }))
+    }
+}
+
+fn done((): ()) -> Empty {
+    Empty {}
+}
+
+fn token(token: UserToken) -> Token {
+    Token { text: token.text().expose().to_owned() }
+}
+
+fn authority(server: &ServerContext) -> Result<Authority, ApiError> {
+    let stored = server.handles.security.borrow().authority.clone();
+    let stored = stored.ok_or(ApiError::Denied(SecurityError::NoAuthority.into()))?;
+    Ok(Authority {
+        generation: stored.generation,
+        roots: stored.roots(),
+        is_rotating: stored.previous.is_some(),
+    })
+}
+
+fn audit_record(record: &AuditRecord) -> pb::AuditRecord {
+    let AuditRecord { epoch: _, at, origin, action, object, before, after } = record.clone();
+    let (principal, address, request_id) = (origin.principal, origin.address, origin.request);
+    pb::AuditRecord { time_ms: at.0, principal, address, request_id, action, object, before, after }
+}

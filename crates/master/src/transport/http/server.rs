@@ -1,0 +1,146 @@
+//! Runs the server of the client port.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use mesarch_http_server::{
+    Admission, AuthenticationError, BodyReader, Caller, Client, ClientKind, ConnectionService,
+    ConnectionTimeouts, EndpointAccess, RequestContext, connection_places,
+    grpc::{self, Services, is_method_of},
+    is_same_name,
+};
+use mesarch_proto::{admin::admin_server, cluster::cluster_server, security::security_server};
+use mesarch_proto::{api::scheduler_server, link::agent_link_server, security::machines_server};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use super::routes::{self, Endpoint, READ_WRITE_REALM};
+use crate::{context::ServerContext, leader::leadership::Leadership, transport::web_ui::WebUi};
+
+/// Number of file descriptors that client connections cannot use.
+///
+/// Proposals are rejected when fewer than 64 descriptors are free. The other 64 are for the log, the connections
+/// between masters, the listeners, and administrators of the machine.
+const FILES_RESERVE: u64 = 128;
+
+/// Serves requests until `stop` is cancelled. Then event streams end, and open connections get a short time to finish.
+pub(crate) async fn serve(
+    listener: TcpListener,
+    server: Arc<ServerContext>,
+    services: Services,
+    admission: Admission,
+    stop: CancellationToken,
+) {
+    let limits = server.options.port.limits(connection_places(FILES_RESERVE));
+    let ending = async {
+        stop.cancelled().await;
+        server.subscribers.close_all();
+    };
+    let cross_origin = server.options.port.cross_origin_policy();
+    let port = ClientPort { web_ui: Arc::new(WebUi::new(&server.options)), server: server.clone(), services };
+    tokio::join!(
+        mesarch_http_server::serve(listener, port, limits, cross_origin, admission, stop.clone()),
+        ending
+    );
+}
+
+/// The request handler of the client port.
+#[derive(Clone)]
+struct ClientPort {
+    server: Arc<ServerContext>,
+    services: Services,
+    web_ui: Arc<WebUi>,
+}
+
+impl ConnectionService for ClientPort {
+    fn audience(&self, path: &str) -> ClientKind {
+        let http = || routes::resolve(path).is_some_and(|route| route.endpoint == Endpoint::Scheduler);
+        if is_method_of(scheduler_server::SERVICE_NAME, path) || http() {
+            ClientKind::Frameworks
+        } else {
+            ClientKind::Others
+        }
+    }
+
+    fn access(&self, path: &str) -> EndpointAccess {
+        // Anyone may ask for the leader. The other calls of machines check the key that TLS has proved.
+        let is_of = |service| is_method_of(service, path);
+        match grpc::is_call(path) {
+            true if [grpc::HEALTH, agent_link_server::SERVICE_NAME, machines_server::SERVICE_NAME]
+                .into_iter()
+                .any(is_of) =>
+            {
+                EndpointAccess::Open
+            }
+            // The decoders of these services have no memory limit.
+            true if [
+                admin_server::SERVICE_NAME,
+                cluster_server::SERVICE_NAME,
+                security_server::SERVICE_NAME,
+            ]
+            .into_iter()
+            .any(is_of) =>
+            {
+                EndpointAccess::Administration(READ_WRITE_REALM)
+            }
+            true => EndpointAccess::Realm(READ_WRITE_REALM),
+            false => routes::resolve(path).map_or(EndpointAccess::Open, |route| route.endpoint.access()),
+        }
+    }
+
+    async fn authenticate(
+        &self,
+        client: &Client,
+        authorization: Option<&[u8]>,
+    ) -> Result<Arc<Caller>, AuthenticationError> {
+        self.server.authenticator.authenticate(client, authorization).await
+    }
+
+    fn is_member(&self, client: &Client, _: Option<&[u8]>) -> bool {
+        self.server.authenticator.is_agent(&client.peer)
+    }
+
+    /// The names of all members count. Other masters redirect to the name in the membership, which can differ from the
+    /// advertised one.
+    fn is_own_name(&self, name: &str) -> bool {
+        let has_name =
+            |address: &str| address.rsplit_once(':').is_some_and(|(host, _)| is_same_name(host, name));
+        has_name(self.server.identity.address())
+            || self.server.options.initial_masters.values().any(|master| has_name(&master.client))
+            || self.server.consensus.memberships().borrow().all().any(|(_, member)| has_name(&member.client))
+    }
+
+    fn is_page(&self, path: &str) -> bool {
+        mesarch_web_ui::is_ui_path(path)
+    }
+
+    fn bodies(&self) -> &BodyReader {
+        &self.server.bodies
+    }
+
+    fn services(&self) -> &Services {
+        &self.services
+    }
+
+    async fn answer(
+        &self,
+        request: Request<Incoming>,
+        connection: Arc<ConnectionTimeouts>,
+        context: RequestContext,
+    ) -> Response<Body> {
+        super::handle(self.server.clone(), &self.web_ui, request, connection, context).await
+    }
+
+    fn client_refused(&self, client: Option<ClientKind>) {
+        if let Leadership::Leading(leader) = &*self.server.leadership.borrow() {
+            leader.refused_clients.record(client);
+        }
+    }
+
+    fn spawn(&self, stream: BoxFuture<'static, ()>) {
+        tokio::spawn(stream);
+    }
+}

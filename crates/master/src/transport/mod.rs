@@ -1,0 +1,9 @@
+//! Translates between protocols and operations. Nothing here decides what a request does.
+
+pub(crate) mod grpc;
+pub(crate) mod http;
+pub(crate) mod maintenance_codec;
+pub(crate) mod metrics_snapshot;
+pub(crate) mod operator_calls;
+pub(crate) mod protocol;
+pub(crate) mod web_ui;

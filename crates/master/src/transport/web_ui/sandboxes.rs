@@ -1,0 +1,307 @@
+//! Reads the files of tasks from their agents.
+//!
+//! An agent must not see the user's token, so the master sends its own certificate. It checks the ACL `access_sandboxes`
+//! first, and limits the request to the Unix user that it has checked. The agent then refuses the sandboxes of other
+//! users, for example that of a later task with the same id.
+
+use std::{
+    collections::HashMap,
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::stream;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http_body_util::BodyExt;
+use mesarch_mesos_api::url::authority;
+use mesarch_proto::mesos::v1::{
+    FileInfo,
+    agent::{self, Call, call},
+};
+use mesarch_security::{MachineRole, SandboxUser};
+use mesarch_types::{WallMillis, acl::Action};
+use mesarch_web_ui::{
+    Content, FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, Problem, ProblemKind, SandboxContent,
+    TaskAddress, TaskSandbox,
+};
+use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use prost::Message;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+
+use super::{
+    Busy, UiRequest,
+    connection::{self, Connection, reason},
+    json, with_type,
+};
+
+/// Maximum time for all requests to an agent that one page needs.
+const AGENT_WAIT: Duration = Duration::from_secs(5);
+/// Maximum time between two parts of a download.
+const DOWNLOAD_SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Maximum number of concurrent reads. Further ones fail at once.
+const READS_MAX: usize = 64;
+/// Maximum number of concurrent downloads. Further ones fail at once.
+const DOWNLOADS_MAX: usize = 16;
+/// Size of the end of the output that the page of a task shows, in bytes.
+const TAIL_BYTES: u64 = 16 * 1024;
+/// Distance from the end of a file beyond which a page that follows the file skips to the end, in bytes.
+const FOLLOW_LAG_BYTES_MAX: u64 = 4 * PART_BYTES;
+
+#[derive(Debug)]
+pub(super) struct AgentRequestLimits {
+    reads: SharedLimit,
+    downloads: SharedLimit,
+}
+
+impl Default for AgentRequestLimits {
+    fn default() -> Self {
+        Self { reads: SharedLimit::new(READS_MAX), downloads: SharedLimit::new(DOWNLOADS_MAX) }
+    }
+}
+
+/// A limit of which one agent or user gets at most a quarter.
+#[derive(Debug)]
+struct SharedLimit {
+    all: Arc<Semaphore>,
+    share: usize,
+    by_holder: Mutex<HashMap<String, Weak<Semaphore>>>,
+}
+
+impl SharedLimit {
+    fn new(permits: usize) -> Self {
+        Self { all: Arc::new(Semaphore::new(permits)), share: permits / 4, by_holder: Mutex::default() }
+    }
+
+    fn try_acquire(&self, holder: &str) -> Option<[OwnedSemaphorePermit; 2]> {
+        let mut by_holder = self.by_holder.lock();
+        by_holder.retain(|_, share| share.strong_count() > 0);
+        let share = by_holder.get(holder).and_then(Weak::upgrade);
+        let share = share.unwrap_or_else(|| Arc::new(Semaphore::new(self.share)));
+        by_holder.insert(holder.to_owned(), Arc::downgrade(&share));
+        Some([share.try_acquire_owned().ok()?, self.all.clone().try_acquire_owned().ok()?])
+    }
+}
+
+/// The purpose of a connection to an agent.
+#[derive(Clone, Copy)]
+enum Purpose {
+    /// Lasts long only if the agent hangs.
+    Read,
+    /// Lasts as long as the user wants.
+    Download,
+}
+
+/// A connection to the agent of one task.
+struct SandboxReader<'a> {
+    sandbox: &'a TaskSandbox,
+    connection: Connection,
+    headers: HeaderMap,
+    permit: [OwnedSemaphorePermit; 2],
+}
+
+fn silent(error: impl std::fmt::Display) -> Problem {
+    Problem::new(ProblemKind::Unavailable, format!("The agent does not answer: {error}"))
+}
+
+fn refused(response: &Response<Bytes>) -> Problem {
+    let kind = match response.status() {
+        StatusCode::NOT_FOUND => {
+            return Problem::new(
+                ProblemKind::NotFound,
+                "The agent does not have this file, or has deleted the sandbox",
+            );
+        }
+        StatusCode::BAD_REQUEST => ProblemKind::Invalid,
+        StatusCode::FORBIDDEN => ProblemKind::NotAllowed,
+        _ => ProblemKind::Unavailable,
+    };
+    Problem::new(kind, format!("The agent has answered: {}", reason(response)))
+}
+
+async fn in_time<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
+    timeout(AGENT_WAIT, work).await.map_err(|_| silent(format_args!("no response within {AGENT_WAIT:?}")))?
+}
+
+impl SandboxReader<'_> {
+    async fn call(&mut self, kind: call::Type, call: Call) -> Result<agent::Response, Problem> {
+        let (mut headers, protobuf) =
+            (self.headers.clone(), HeaderValue::from_static("application/x-protobuf"));
+        headers.extend([(header::CONTENT_TYPE, protobuf.clone()), (header::ACCEPT, protobuf)]);
+        let body = Call { r#type: Some(kind as i32), ..call }.encode_to_vec().into();
+        let response = self.connection.exchange("/api/v1", headers, Some(body)).await.map_err(silent)?;
+        if response.status() != StatusCode::OK {
+            return Err(refused(&response));
+        }
+        // An agent is less trusted than a master, so its answer must not take much memory.
+        let decode = || agent::Response::decode(response.into_body());
+        mesarch_proto::budget::within(mesarch_mesos_api::codec::MEMORY_MAX, decode).map_err(silent)
+    }
+
+    async fn read(&mut self, file: &str, offset: u64, length: u64) -> Result<FilePart, Problem> {
+        let read_file = Some(call::ReadFile { path: self.sandbox.path(file)?, offset, length: Some(length) });
+        let response = self.call(call::Type::ReadFile, Call { read_file, ..Call::default() }).await?;
+        let read = response.read_file.unwrap_or_default();
+        let data = read.data.iter().take(length as usize).copied().collect();
+        Ok(FilePart { offset, size: read.size, data }.at_character_boundaries())
+    }
+
+    async fn tail(&mut self, file: &str, length: u64) -> Result<FilePart, Problem> {
+        let first = self.read(file, 0, length).await?;
+        if first.size <= length { Ok(first) } else { self.read(file, first.size - length, length).await }
+    }
+
+    /// Reads what was written after `offset`. A shorter file has been rotated.
+    async fn follow(&mut self, file: &str, offset: u64) -> Result<FilePart, Problem> {
+        let part = self.read(file, offset, PART_BYTES).await?;
+        let can_continue = part.size.checked_sub(offset).is_some_and(|lag| lag <= FOLLOW_LAG_BYTES_MAX);
+        if can_continue { Ok(part) } else { self.tail(file, PART_BYTES).await }
+    }
+
+    async fn list(&mut self, directory: &str) -> Result<Vec<FileEntry>, Problem> {
+        let list_files = Some(call::ListFiles { path: self.sandbox.path(directory)? });
+        let response = self.call(call::Type::ListFiles, Call { list_files, ..Call::default() }).await?;
+        let entry = |info: FileInfo| FileEntry {
+            name: info.path.rsplit('/').next().unwrap_or_default().to_owned(),
+            is_directory: info.mode() & 0o170_000 == 0o040_000,
+            size: info.size(),
+            changed: WallMillis(
+                info.mtime.unwrap_or_default().nanoseconds.max(0).cast_unsigned() / 1_000_000,
+            ),
+        };
+        Ok(response.list_files.unwrap_or_default().file_infos.into_iter().map(entry).collect())
+    }
+
+    async fn download(mut self, file: &str) -> Result<Response<Body>, Problem> {
+        let path = format!(
+            "/files/download?path={}",
+            utf8_percent_encode(&self.sandbox.path(file)?, NON_ALPHANUMERIC)
+        );
+        let response = self.connection.send(&path, self.headers, None).await.map_err(silent)?;
+        if response.status() != StatusCode::OK {
+            return Err(refused(&connection::read(response).await.map_err(silent)?));
+        }
+        let (head, body) = response.into_parts();
+        let parts = stream::try_unfold(
+            (body, self.connection, self.permit),
+            async |(mut body, connection, permit)| {
+                let frame = timeout(DOWNLOAD_SILENCE_MAX, body.frame())
+                    .await?
+                    .transpose()
+                    .map_err(io::Error::other)?;
+                io::Result::Ok(
+                    frame.map(|frame| (frame.into_data().unwrap_or_default(), (body, connection, permit))),
+                )
+            },
+        );
+        // The agent's media type and file name are not used: a task's HTML must never run in this origin.
+        let mut response = with_type("application/octet-stream", Body::from_stream(parts));
+        let name = utf8_percent_encode(file.rsplit('/').next().unwrap_or_default(), NON_ALPHANUMERIC);
+        let disposition = HeaderValue::try_from(format!("attachment; filename*=UTF-8''{name}"));
+        let headers = response.headers_mut();
+        headers.insert(
+            header::CONTENT_DISPOSITION,
+            disposition.unwrap_or(HeaderValue::from_static("attachment")),
+        );
+        headers.extend(
+            head.headers.get(header::CONTENT_LENGTH).map(|length| (header::CONTENT_LENGTH, length.clone())),
+        );
+        Ok(response)
+    }
+}
+
+impl UiRequest<'_> {
+    /// Connects to the agent of a task, if the caller may read its sandbox.
+    async fn open<'a>(
+        &self,
+        sandbox: &'a TaskSandbox,
+        purpose: Purpose,
+    ) -> Result<SandboxReader<'a>, Problem> {
+        let permissions = &self.context.caller.permissions;
+        let (host, port) = sandbox.agent(permissions)?;
+        let (limits, address) = (&self.ui.agent_requests, authority(host, port));
+        let permit = match purpose {
+            Purpose::Read => limits.reads.try_acquire(&address),
+            Purpose::Download => limits.downloads.try_acquire(self.context.caller.name()),
+        };
+        let permit = permit.ok_or_else(|| {
+            Problem::new(ProblemKind::Unavailable, "This master reads too many files at once; try again")
+        })?;
+        let connection =
+            Connection::open(&self.server.keys, MachineRole::Agent, &address).await.map_err(silent)?;
+        let restriction = (!permissions.allows_all(Action::AccessSandbox))
+            .then(|| SandboxUser(sandbox.user.clone()).header());
+        let headers = restriction.map(|value| (header::AUTHORIZATION, value)).into_iter().collect();
+        Ok(SandboxReader { sandbox, connection, headers, permit })
+    }
+
+    pub(super) async fn sandbox_content(&self, sandbox: &TaskSandbox) -> Result<SandboxContent, Problem> {
+        in_time(async {
+            let mut reader = self.open(sandbox, Purpose::Read).await?;
+            let mut output = [FilePart::default(), FilePart::default()];
+            let mut missing = Vec::new();
+            for (file, part) in OUTPUT_FILES.into_iter().zip(&mut output) {
+                match reader.tail(file, TAIL_BYTES).await {
+                    Ok(tail) => *part = tail,
+                    // A task can delete its output files, or replace them by directories.
+                    Err(problem) if matches!(problem.kind, ProblemKind::NotFound | ProblemKind::Invalid) => {
+                        missing.push(problem)
+                    }
+                    Err(problem) => return Err(problem),
+                }
+            }
+            match reader.list(self.parameters.get("dir")).await {
+                Err(problem) if missing.len() == OUTPUT_FILES.len() => Err(problem),
+                entries => Ok(SandboxContent { output, entries }),
+            }
+        })
+        .await
+    }
+
+    /// Responds with a part of a file as a page, with the next part as JSON for the script, or with the whole file.
+    pub(super) async fn file(&self, address: &TaskAddress) -> Result<Response<Body>, Busy> {
+        let (file, offset) = (self.parameters.get("file"), self.parameters.number("offset"));
+        let sandbox = self.find_task(address);
+        let open = async |purpose| self.open(sandbox.as_ref().map_err(Problem::clone)?, purpose).await;
+        if !self.parameters.get("download").is_empty() {
+            return match in_time(async { open(Purpose::Download).await?.download(file).await }).await {
+                Ok(response) => Ok(response),
+                Err(problem) => self.page(Content::Problem(problem.without_retry())).await,
+            };
+        }
+        if self.header(header::ACCEPT) == "application/json" {
+            let part =
+                in_time(async { open(Purpose::Read).await?.follow(file, offset.unwrap_or(0)).await }).await;
+            let fields = |it: FilePart| serde_json::json!({"data": it.text(), "start": it.offset, "offset": it.end(), "size": it.size});
+            return Ok(json(part.map(fields)));
+        }
+        let part = in_time(async {
+            let mut reader = open(Purpose::Read).await?;
+            match offset {
+                Some(offset) => reader.read(file, offset, PART_BYTES).await,
+                None => reader.tail(file, PART_BYTES).await,
+            }
+        });
+        let content = part.await.and_then(|part| Ok(Content::File(Box::new(sandbox.clone()?), part)));
+        self.page(content.unwrap_or_else(Content::Problem)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn one_holder_gets_a_quarter_of_a_limit() {
+        let limit = super::SharedLimit::new(4);
+        let held = ["a", "b", "c", "d"].map(|holder| (limit.try_acquire(holder), limit.try_acquire(holder)));
+        assert!(held.iter().all(|(first, second)| first.is_some() && second.is_none()));
+        assert!(limit.try_acquire("e").is_none());
+        drop(held);
+        assert!(limit.try_acquire("a").is_some());
+    }
+}
