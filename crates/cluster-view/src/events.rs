@@ -2,7 +2,7 @@
 
 use mesarch_proto::cluster::{Event, Events, EventsRequest, Kind};
 use mesarch_state::model::{AuditRecord, Connection};
-use mesarch_types::WallMillis;
+use mesarch_types::{CommandStamp, WallMillis};
 
 use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, TaskRow, View,
@@ -42,6 +42,24 @@ fn names(record: &AuditRecord, word: &str) -> bool {
     record.object.split([' ', ',', '(', ')']).any(|found| found == word)
 }
 
+/// Returns true if a record is about the agent or framework with this id.
+fn is_about(record: &AuditRecord, id: &str) -> bool {
+    record.object.strip_prefix(id).is_some_and(|rest| rest.is_empty() || rest.starts_with(" ("))
+}
+
+/// Returns true if a record is about the kill of this launch. Its object has the form `FRAMEWORK (ID, ID)`.
+fn is_kill_of(record: &AuditRecord, row: &TaskRow) -> bool {
+    let ids = record
+        .object
+        .strip_prefix(row.task.framework.as_str())
+        .and_then(|rest| rest.strip_prefix(" (")?.strip_suffix(')'));
+    let launched = CommandStamp { index: row.task.launch.index, ..CommandStamp::default() }.epoch();
+    record.action == "kill_task"
+        && record.epoch > launched
+        && row.ended().is_none_or(|end| record.at <= end)
+        && ids.is_some_and(|ids| format!(", {ids}, ").contains(&format!(", {}, ", row.id())))
+}
+
 impl View {
     /// Returns the events that match a request. Only an administrator gets the changes by operators.
     pub fn events(&self, request: &EventsRequest, is_admin: bool) -> Events {
@@ -51,32 +69,28 @@ impl View {
         let (id, mut events) = (&*request.id, Vec::new());
         match request.kind() {
             Kind::Agent => {
+                let id = &*self.full_id(id);
                 let row = self.agent(id);
                 events.extend(row.into_iter().flat_map(|row| self.agent_events(row)));
                 let host = row.map(|row| &*row.agent.spec.hostname);
                 let is_for_machine = |record: &AuditRecord| {
                     record.action.contains("maintenance") && host.is_some_and(|host| names(record, host))
                 };
-                events
-                    .extend(audit.filter(|record| names(record, id) || is_for_machine(record)).map(of_audit));
+                events.extend(
+                    audit.filter(|record| is_about(record, id) || is_for_machine(record)).map(of_audit),
+                );
             }
             Kind::Framework => {
+                let id = &*self.full_id(id);
                 events.extend(self.framework(id).into_iter().flat_map(|row| self.framework_events(row)));
-                events.extend(audit.filter(|record| names(record, id)).map(of_audit));
+                events.extend(audit.filter(|record| is_about(record, id)).map(of_audit));
             }
             Kind::Task => {
                 let is_wanted =
                     |row: &&TaskRow| row.id() == id && row.task.launch.to_string() == request.launch;
                 if let Some(row) = self.tasks.iter().find(is_wanted) {
                     events.extend(self.task_events(row, since));
-                    let is_in_life =
-                        |at: WallMillis| row.started() <= Some(at) && row.ended().is_none_or(|end| at <= end);
-                    let is_kill = |record: &&AuditRecord| {
-                        is_in_life(record.at)
-                            && names(record, row.task.framework.as_str())
-                            && names(record, id)
-                    };
-                    events.extend(audit.filter(is_kill).map(of_audit));
+                    events.extend(audit.filter(|record| is_kill_of(record, row)).map(of_audit));
                 }
             }
             Kind::Role => {

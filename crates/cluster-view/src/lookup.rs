@@ -96,7 +96,8 @@ impl View {
         only(Kind::Framework, name, &self.frameworks_named(name), label)
     }
 
-    /// Returns the tasks with this id, or else with this name, or else with this prefix of their id. Oldest first.
+    /// Returns the tasks with this id or name, or else with this prefix of their id. Oldest first. An id hides equal names only
+    /// in its own framework, so that no framework can take over the name of another one's task.
     fn tasks_named(&self, request: &NameRequest) -> Result<Vec<&TaskRow>, QueryError> {
         let name = &*request.name;
         let rows = match &request.framework {
@@ -106,8 +107,11 @@ impl View {
         };
         let mut found = first_matches(
             rows,
-            &[&|row| row.id() == name, &|row| row.name() == name, &|row| row.id().starts_with(name)],
+            &[&|row| row.id() == name || row.name() == name, &|row| row.id().starts_with(name)],
         );
+        let with_id: BTreeSet<usize> =
+            found.iter().filter(|row| row.id() == name).map(|row| row.framework).collect();
+        found.retain(|row| row.id() == name || !with_id.contains(&row.framework));
         found.sort_by_key(|row| row.task.launch);
         Ok(found)
     }
@@ -115,8 +119,8 @@ impl View {
     /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be unique.
     fn find_task(&self, request: &NameRequest) -> Result<&TaskRow, QueryError> {
         let (name, mut found) = (&*request.name, self.tasks_named(request)?);
-        let is_one_job =
-            found.iter().all(|row| row.name() == name) || found.iter().all(|row| row.id() == found[0].id());
+        let is_one_job = found.iter().all(|row| row.name() == name || row.id() == name)
+            || found.iter().all(|row| row.id() == found[0].id());
         if is_one_job && found.iter().any(|row| !row.state.is_terminal()) {
             found.retain(|row| !row.state.is_terminal());
         } else if is_one_job {

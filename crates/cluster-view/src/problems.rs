@@ -89,7 +89,8 @@ impl View {
     }
 
     fn of_agents_and_tasks(&self) -> Vec<Problem> {
-        let states = [AgentState::Unreachable, AgentState::Disconnected, AgentState::Full];
+        let states =
+            [AgentState::Unreachable, AgentState::Disconnected, AgentState::Replaced, AgentState::Full];
         let mut problems: Vec<_> = states.into_iter().filter_map(|state| self.of_agents_in(state)).collect();
         problems.extend(self.failing_agents().take(SAME_CODE_MAX));
         problems.extend(self.agents.iter().filter_map(|row| self.stuck_drain(row)).take(SAME_CODE_MAX));
@@ -98,7 +99,9 @@ impl View {
     }
 
     fn of_agents_in(&self, state: AgentState) -> Option<Problem> {
-        let rows: Vec<&AgentRow> = self.agents.iter().filter(|row| row.state == state).collect();
+        let needs_attention =
+            |row: &&AgentRow| row.state == state && (state != AgentState::Replaced || row.tasks > 0);
+        let rows: Vec<&AgentRow> = self.agents.iter().filter(needs_attention).collect();
         let cause = match rows[..] {
             [] => return None,
             [row] => format!("Agent {} is {state}", self.agent_label(row)),
@@ -108,6 +111,7 @@ impl View {
             }
         };
         let affected = match rows.iter().map(|row| row.tasks).sum() {
+            0 if self.is_restricted => "No task that you may see is affected".to_owned(),
             0 => "No task is affected".to_owned(),
             tasks => format!("{} may still run there", counted(tasks, "task")),
         };
@@ -115,6 +119,12 @@ impl View {
         let found = match state {
             AgentState::Unreachable => problem(Code::AgentsUnreachable, cause, affected, check),
             AgentState::Disconnected => problem(Code::AgentsDisconnected, cause, affected, check),
+            AgentState::Replaced => problem(
+                Code::AgentsReplaced,
+                cause,
+                affected,
+                "If the machine was reinstalled, `mesarch gone` with the old id ends them",
+            ),
             _ => problem(
                 Code::AgentsFull,
                 cause,
@@ -334,7 +344,7 @@ fn of_master(health: &Health, member: &Member) -> Option<Problem> {
             "It cannot work as the leader",
             "Check the firewalls before its client port",
         )
-    } else if member.is_healthy == Some(false) || vitals.stall_ms.is_some() {
+    } else if member.is_healthy == Some(false) || vitals.stall_ms.is_some() && health.leader.is_some() {
         let remedy = "`mesarch members list` shows whether it catches up";
         problem(Code::MasterBehind, format!("{name} is behind the leader"), consequence, remedy)
     } else {

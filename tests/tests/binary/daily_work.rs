@@ -322,16 +322,31 @@ async fn stopping_for_others() -> Result<()> {
     let ids = ann.out("run --detach --tasks 2 --user nobody sleep 600").await?;
     let (first, second) = ids.trim().split_once('\n').context("two ids")?;
     ensure!(bob.exits(1, &format!("stop {first} --yes"), "").await?.err.contains("teardown_frameworks"));
+    ensure!(ann.exits(2, "stop r", "").await?.err.contains("matches 2 tasks"));
     ann.out(&format!("stop {first}")).await?;
     ensure!(admin.out(&format!("stop {second} --yes")).await?.ends_with(" killed\n"));
     admin.shows(&format!("describe task {second}"), &["kill_task  by admin"]).await?;
     ensure!(!bob.out("events").await?.contains("kill_task"));
+
+    let task = admin.json(&format!("describe task {first}")).await?;
+    let kill = |id: &str| mesarch_proto::cluster::KillTasksRequest {
+        framework: task["framework_id"].as_str().unwrap_or_default().to_owned(),
+        tasks: vec![mesarch_proto::cluster::TaskLaunch { id: id.to_owned(), launch: String::new() }],
+        grace_period_ms: None,
+    };
+    cluster.operator().kill_tasks(&kill(first)).await?;
+    ensure!(cluster.operator().kill_tasks(&kill("typo")).await.is_err_and(|error| error.is_rejection()));
+    ensure!(
+        admin.out("audit").await?.matches("kill_task").count() == 2,
+        "a kill without an effect has no record"
+    );
 
     let (access, master) = (cluster.access(), cluster.addresses().remove(0));
     for (path, status, pointer, expect) in [
         ("/v1/tasks?state=killed&limit=1", 200, "/total", json!(2)),
         ("/v1/summary?min_index=99999&wait_ms=10", 200, "/masters/0/state", json!("leader")),
         ("/v1/tasks?name=run-", 400, "/error/code", json!("ambiguous")),
+        ("/v1/tasks?stat=failed", 400, "/error/code", json!("invalid")),
         ("/v1/agents?name=x", 404, "/error/code", json!("not_found")),
         ("/v1/events?wait_ms=60001", 400, "/error/code", json!("invalid")),
     ] {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use mesarch_cluster_view::explanation;
 use mesarch_leader_core::Why;
 use mesarch_proto::{
@@ -9,11 +10,11 @@ use mesarch_proto::{
     mesos::v1::{DurationInfo, KillPolicy},
 };
 use mesarch_state::{
-    Command, Viewer,
+    Command, State, Viewer,
     command::{AuditSubject, KillTasks, Teardown},
     model::Framework,
 };
-use mesarch_types::{AgentId, FrameworkId, LaunchId, TaskId, valid_text_id};
+use mesarch_types::{AgentId, FrameworkId, LaunchId, valid_text_id};
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -41,17 +42,39 @@ fn parse_launch(text: &str) -> Result<Option<LaunchId>, Invalid> {
     }
 }
 
-/// Rejects a typing error. A task that is named with its launch has existed, and may have been forgotten since.
-fn check_known(framework: &Framework, kill: &KillTasks) -> Result<(), ApiError> {
-    let is_known = |id: &TaskId| {
-        framework.tasks.contains(id)
-            || framework.unreachable.contains_key(id)
-            || framework.completed.iter().any(|task| task.spec.id == *id)
-    };
-    match kill.tasks.iter().find(|(id, launch)| launch.is_none() && !is_known(id)) {
-        Some((id, _)) => Err(ApiError::NotFound(format!("id: the framework has no task {id}"))),
-        None => Ok(()),
+/// Returns the kills that change something, so that no caller fills the audit trail with others. Each command fits into one
+/// record. Rejects a typing error; a task that is named with its launch has existed, and may have been forgotten since.
+fn effective_kills(state: &State, framework: &Framework, kill: KillTasks) -> Result<Vec<Command>, ApiError> {
+    /// Maximum length of the ids in one command, in bytes. A record keeps 1 KiB, with the id of the framework.
+    const ID_BYTES_MAX: usize = 700;
+    let (mut groups, mut bytes) = (Vec::<Vec<_>>::new(), 0);
+    for (id, launch) in kill.tasks {
+        let key = (framework.id.clone(), id.clone());
+        let Some(task) = state.task(&key.0, &id).or_else(|| state.unreachable_task(&key)) else {
+            if launch.is_none() && !framework.completed.iter().any(|task| task.spec.id == id) {
+                return Err(ApiError::NotFound(format!("id: the framework has no task {id}")));
+            }
+            continue;
+        };
+        let is_repeated =
+            task.kill.as_ref().is_some_and(|known| kill.policy.is_none() || known.policy == kill.policy);
+        if task.state.is_terminal() || launch.is_some_and(|launch| launch != task.launch) || is_repeated {
+            continue;
+        }
+        let length = id.as_str().len() + ", ".len();
+        match groups.last_mut().filter(|_| bytes + length <= ID_BYTES_MAX) {
+            Some(group) => group.push((id, Some(task.launch))),
+            None => {
+                groups.push(vec![(id, Some(task.launch))]);
+                bytes = 0;
+            }
+        }
+        bytes += length;
     }
+    let command = |tasks| {
+        Command::KillTasks(KillTasks { framework: framework.id.clone(), tasks, policy: kill.policy.clone() })
+    };
+    Ok(groups.into_iter().map(command).collect())
 }
 
 impl Operator<'_> {
@@ -76,16 +99,23 @@ impl Operator<'_> {
         let framework = FrameworkId::from(request.framework);
         let kill =
             KillTasks { framework: framework.clone(), tasks: tasks.collect::<Result<_, Invalid>>()?, policy };
-        self.stop(&framework, Command::KillTasks(kill)).await
+        self.stop(&framework, |state, known| effective_kills(state, known, kill)).await
     }
 
     /// Like [`Self::teardown`], but also for the framework's own principal, and safe to repeat.
     pub(crate) async fn remove_framework(&self, framework: FrameworkId) -> Result<(), ApiError> {
-        self.stop(&framework, Command::Teardown(Teardown { framework: framework.clone() })).await
+        self.stop(&framework, |_, known| {
+            Ok(vec![Command::Teardown(Teardown { framework: known.id.clone() })])
+        })
+        .await
     }
 
-    /// Commits a command that ends work of a framework, unless the framework is already removed.
-    async fn stop(&self, id: &FrameworkId, command: Command) -> Result<(), ApiError> {
+    /// Commits commands that end work of a framework, unless the framework is already removed.
+    async fn stop(
+        &self,
+        id: &FrameworkId,
+        commands: impl FnOnce(&State, &Framework) -> Result<Vec<Command>, ApiError>,
+    ) -> Result<(), ApiError> {
         let (caller, published) = (&self.context.caller, self.server.newest());
         let is_removed = || self.server.newest().state.removed_framework(id).is_some();
         let visible = published
@@ -95,10 +125,8 @@ impl Operator<'_> {
         let stopped = match visible {
             Some(framework) => {
                 check_may_stop(caller, &framework.spec)?;
-                if let Command::KillTasks(kill) = &command {
-                    check_known(framework, kill)?;
-                }
-                self.record(AuditSubject::Command(Box::new(command))).await.map(drop)
+                let record = |command| self.record(AuditSubject::Command(Box::new(command)));
+                try_join_all(commands(&published.state, framework)?.into_iter().map(record)).await.map(drop)
             }
             None => Err(ApiError::NotFound("framework: there is none with this full id".to_owned())),
         };

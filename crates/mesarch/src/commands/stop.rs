@@ -137,17 +137,14 @@ async fn waiting_run(operator: &Operator, name: &str, tasks: &[Task]) -> Result<
     }
 }
 
-/// Returns the tasks that a name means: several only if they belong to one framework.
+/// Returns the tasks that a name means: several only if they have this name and belong to one framework.
 async fn select(
     operator: &Operator,
     name: &str,
     framework: Option<&str>,
     mut tasks: Vec<Task>,
 ) -> Result<Vec<Task>> {
-    // A prefix must not mean another task because the intended one has ended.
-    if tasks.iter().all(|task| task.name == name || task.framework_id == tasks[0].framework_id) {
-        tasks.retain(|task| !has_ended(task));
-    }
+    tasks.retain(|task| !has_ended(task) && (task.name == name || task.id == name));
     if tasks.is_empty() || tasks.iter().any(|task| task.framework_id != tasks[0].framework_id) {
         return Ok(vec![model::task(operator, name, framework).await?]);
     }

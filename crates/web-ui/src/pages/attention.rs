@@ -23,6 +23,7 @@ impl PageContext {
                 match problem.code() {
                     Code::AgentsUnreachable => "unreachable",
                     Code::AgentsFull => "full",
+                    Code::AgentsReplaced => "replaced",
                     _ => "disconnected",
                 },
             )]),

@@ -70,12 +70,11 @@ fn every_link_leads_to_a_page_and_no_name_can_add_html() {
 fn the_overview_names_the_problems() {
     let html = cluster_named("").browser(None).open("/").html;
     for expect in [
-        "Three things need attention",
+        "Two things need attention",
         "Agent host2 (1-S1) is unreachable",
         "1 task may still run there",
         "7 tasks failed in 10 minutes, usually 0",
         "100% are from framework: message",
-        "The last 7 tasks on host1 (1-S0) failed",
         "Deactivate agent: host3, by operator",
     ] {
         assert!(html.contains(expect), "{expect} is not in {html}");

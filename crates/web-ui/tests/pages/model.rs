@@ -125,10 +125,13 @@ fn each_sickness_of_a_master_is_named() {
     let stalled =
         Member { node: 1, vitals: Some(MemberVitals { stall_ms: Some(9000), ..fine }), ..Member::default() };
     assert_eq!(
-        codes(&view(&cluster), &Health { members: vec![stalled], ..healthy() }),
+        codes(&view(&cluster), &Health { members: vec![stalled.clone()], ..healthy() }),
         [Code::CommitsStalled]
     );
-    assert_eq!(codes(&view(&cluster), &Health::default()), [Code::NoLeader]);
+    assert_eq!(
+        codes(&view(&cluster), &Health { members: vec![stalled], ..Health::default() }),
+        [Code::NoLeader]
+    );
     for expect in [None, Some(Code::FrequentElections)] {
         let (id, level) = (cluster.state.cluster().unwrap(), cluster.state.level());
         cluster.at.term += 1;
@@ -242,4 +245,36 @@ fn the_quota_comes_before_the_filter_that_it_causes() {
     let limit =
         "role r: the quota limit of the role leaves too little, cpus 1 of 1; `mesarch quota set` changes it";
     assert_eq!(lines(&cluster), [limit, filter]);
+}
+
+#[test]
+fn the_id_of_a_task_does_not_hide_a_name_in_another_framework() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent("host", "z", "cpus:9;mem:999");
+    let [own, other] = ["f", "g"].map(|name| cluster.framework(name, "u", "r"));
+    cluster.launch(&own, &agent, &ids(&["t"]), None);
+    cluster.launch(&other, &agent, &ids(&["name of t"]), None);
+    let get = |cluster: &Cluster| view(cluster).get(&named(Kind::Task, "name of t"), &healthy());
+    assert!(matches!(get(&cluster), Err(QueryError::Ambiguous(_))));
+    cluster.fail(&other, "name of t", "");
+    assert_eq!(get(&cluster).unwrap().tasks[0].id, "t");
+    cluster.lose(&agent);
+    cluster.at.wall.0 += 1;
+    cluster.agent("host", "z", "cpus:1");
+    assert_eq!(codes(&view(&cluster), &healthy()), [Code::AgentsReplaced]);
+}
+
+#[test]
+fn an_agent_is_suspected_only_if_the_same_framework_has_success_elsewhere() {
+    let mut cluster = Cluster::new();
+    let [sick, well] = ["sick", "well"].map(|host| cluster.agent(host, "z", "cpus:9;mem:999"));
+    let framework = cluster.framework("f", "u", "r");
+    cluster.launch(&framework, &sick, &ids(&["a", "b", "c"]), None);
+    ["a", "b", "c"].into_iter().for_each(|id| cluster.fail(&framework, id, "no disk"));
+    assert_eq!(codes(&view(&cluster), &healthy()), []);
+    for (agent, id, expect) in [(&well, "good", vec![Code::AgentFailing]), (&sick, "healed", vec![])] {
+        cluster.launch(&framework, agent, &ids(&[id]), None);
+        cluster.update(&framework, id, TaskState::Finished, &Default::default());
+        assert_eq!(codes(&view(&cluster), &healthy()), expect);
+    }
 }

@@ -74,6 +74,11 @@ async fn execute(
     parameters: Parameters,
     context: &RequestContext,
 ) -> Result<Value, ApiError> {
+    // A filter with a typing error must not select everything.
+    const KNOWN: &str = "agent all descending framework grace_period_ms id kind launch limit min_index name page search since state wait_ms";
+    if parameters.0.clone().only(&Vec::from_iter(KNOWN.split(' '))) != parameters.0 {
+        return Err(invalid(format!("unknown parameter; these exist: {KNOWN}")).into());
+    }
     let reader = Reader { server, caller: &context.caller };
     let freshness = Some(Freshness {
         min_index: parameters.parsed("min_index")?,
