@@ -303,6 +303,7 @@ async fn reflection_lists_exactly_the_served_services() {
         "mesarch.admin.Admin",
         "mesarch.api.Operator",
         "mesarch.api.Scheduler",
+        "mesarch.cluster.Cluster",
         "mesarch.link.AgentLink",
         "mesarch.security.Machines",
         "mesarch.security.Security",
