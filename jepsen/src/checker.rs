@@ -300,9 +300,10 @@ impl<'a> Story<'a> {
             return;
         }
         self.accepted = false;
-        // The refusal of an ACCEPT with an unknown outcome can arrive after the next ACCEPT.
+        // The refusal of an ACCEPT can arrive after the next ACCEPT, which may then launch the task.
         self.unrefused = self.unrefused.saturating_sub(1);
-        self.refused = !self.open || self.unrefused == 0;
+        self.refused = self.unrefused == 0;
+        self.open |= !self.refused;
     }
 
     /// Handles the report that the masters gave up the launch and forgot the task.

@@ -295,8 +295,10 @@ fn only_after_a_restore_may_the_masters_take_an_earlier_task_for_a_new_one() {
 
 #[test]
 fn a_refusal_can_belong_to_an_earlier_accept_with_an_unknown_outcome() {
-    let tries = [Kind::Invoke, Kind::Unknown, Kind::Invoke, Kind::Ok].map(accept);
-    for (refusals, expect) in [(1, None), (2, Some(Promise::RefusedIsNot))] {
+    let wrong = Some(Promise::RefusedIsNot);
+    for (first, refusals, expect) in [(Unknown, 1, None), (Unknown, 2, wrong), (Ok, 1, None), (Ok, 2, wrong)]
+    {
+        let tries = [Invoke, first, Invoke, Ok].map(accept);
         let history =
             [&tries[..], &vec![refusal(TaskState::TaskDropped); refusals], &life(&[]).split_off(2)].concat();
         assert_eq!(check(&history, &marks(1, 1)).first().map(|found| found.promise), expect);
