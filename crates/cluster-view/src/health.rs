@@ -30,10 +30,19 @@ pub struct AllocationHealth {
     pub starving: BTreeSet<(String, String)>,
     /// Ids of the frameworks that have let offers expire whose resources others then used.
     pub hoarding: BTreeSet<String>,
-    /// Ids of the agents that refuse launches.
-    pub full_agents: BTreeSet<String>,
+    /// The agents that have a link, but cannot start tasks.
+    pub agents: AgentHealth,
     /// Number of lost agents that are not marked unreachable, because too many agents are disconnected.
     pub removals_held: u64,
+}
+
+/// Ids of the agents that have a link, but cannot start tasks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AgentHealth {
+    /// The agents that refuse launches.
+    pub full: BTreeSet<String>,
+    /// The agents that do not answer pings.
+    pub unresponsive: BTreeSet<String>,
 }
 
 /// A master.

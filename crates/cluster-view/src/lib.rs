@@ -26,7 +26,7 @@ pub mod reports;
 mod summary;
 mod view;
 
-pub use health::{AllocationHealth, Health, Member, MemberVitals};
+pub use health::{AgentHealth, AllocationHealth, Health, Member, MemberVitals};
 pub use lookup::QueryError;
 pub use mesarch_proto::cluster::{agent::State as AgentState, framework::State as FrameworkState};
 pub use summary::{Failures, Totals};

@@ -41,6 +41,7 @@ fn problem(code: Code, cause: String, consequence: impl Into<String>, remedy: im
             | Code::MasterFull
             | Code::AgentsUnreachable
             | Code::AgentsDisconnected
+            | Code::AgentsUnresponsive
             | Code::RemovalsHeld
             | Code::TasksFailing
     );
@@ -89,8 +90,13 @@ impl View {
     }
 
     fn of_agents_and_tasks(&self) -> Vec<Problem> {
-        let states =
-            [AgentState::Unreachable, AgentState::Disconnected, AgentState::Replaced, AgentState::Full];
+        let states = [
+            AgentState::Unreachable,
+            AgentState::Disconnected,
+            AgentState::Unresponsive,
+            AgentState::Replaced,
+            AgentState::Full,
+        ];
         let mut problems: Vec<_> = states.into_iter().filter_map(|state| self.of_agents_in(state)).collect();
         problems.extend(self.failing_agents().take(SAME_CODE_MAX));
         problems.extend(self.agents.iter().filter_map(|row| self.stuck_drain(row)).take(SAME_CODE_MAX));
@@ -119,6 +125,12 @@ impl View {
         let found = match state {
             AgentState::Unreachable => problem(Code::AgentsUnreachable, cause, affected, check),
             AgentState::Disconnected => problem(Code::AgentsDisconnected, cause, affected, check),
+            AgentState::Unresponsive => problem(
+                Code::AgentsUnresponsive,
+                cause,
+                affected,
+                "Check the process of the agent, the disk of its work directory and its network",
+            ),
             AgentState::Replaced => problem(
                 Code::AgentsReplaced,
                 cause,

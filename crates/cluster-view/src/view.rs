@@ -3,7 +3,7 @@
 //! Building a view reads every agent and task once. The master caches views, so an answer does not.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{Arc, OnceLock},
 };
 
@@ -18,7 +18,7 @@ use mesarch_types::{
 };
 
 use crate::{
-    AgentState, FrameworkState, Totals,
+    AgentHealth, AgentState, FrameworkState, Totals,
     amounts::{Amounts, Kind, Usage},
     format::{HOUR_MS, shortened},
     reports,
@@ -229,11 +229,11 @@ pub(crate) fn wall_time(state: &State, at: Millis) -> WallMillis {
 }
 
 impl View {
-    /// Builds the view of a user with these permissions. `full_agents` has the ids of the agents that refuse launches.
+    /// Builds the view of a user with these permissions.
     pub fn new(
         published: &Published,
         permissions: &Arc<Permissions>,
-        full_agents: &BTreeSet<String>,
+        agent_health: &AgentHealth,
         now: WallMillis,
     ) -> Self {
         let is_restricted = !Viewer(permissions).sees_all();
@@ -261,7 +261,7 @@ impl View {
             consumption: OnceLock::new(),
         };
         view.add_frameworks(&state);
-        view.add_agents(&state, full_agents);
+        view.add_agents(&state, agent_health);
         (0..view.frameworks.len()).for_each(|position| view.add_tasks(&state, position));
         view
     }
@@ -301,7 +301,7 @@ impl View {
         }
     }
 
-    fn add_agents(&mut self, state: &State, full_agents: &BTreeSet<String>) {
+    fn add_agents(&mut self, state: &State, agent_health: &AgentHealth) {
         let present = state.agent_arcs().map(|agent| match state.attachment(agent) {
             Attachment::Detached { at, .. } => {
                 (agent, Some((AgentState::Disconnected, wall_time(state, at))))
@@ -326,9 +326,12 @@ impl View {
                     (AgentState::Drained, Some(drain.since))
                 }
                 (Some((absent, at)), _) => (absent, Some(at)),
+                _ if agent_health.unresponsive.contains(agent.id.as_str()) => {
+                    (AgentState::Unresponsive, None)
+                }
                 (None, Some(drain)) => (AgentState::Draining, Some(drain.since)),
                 _ if administration.deactivated => (AgentState::Deactivated, None),
-                _ if full_agents.contains(agent.id.as_str()) => (AgentState::Full, None),
+                _ if agent_health.full.contains(agent.id.as_str()) => (AgentState::Full, None),
                 _ => (AgentState::Active, None),
             };
             self.add_agent(agent, status, since, absence);

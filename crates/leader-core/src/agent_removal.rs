@@ -17,8 +17,8 @@ use crate::{config::Config, links::Links, step_context::StepContext, timers::Tim
 pub const REMOVAL_GUARD_FLOOR: usize = 10;
 /// Maximum number of agents marked unreachable by one command.
 const PER_COMMAND_MAX: usize = 100;
-/// Number of consecutive unanswered pings after which an agent counts as disconnected for the percentage limit.
-const SILENT_PINGS: u64 = 2;
+/// Number of consecutive ping timeouts after which an agent counts as disconnected for the percentage limit.
+const SILENT_TIMEOUTS: u64 = 2;
 /// Minimum time for disconnected agents to return after the start of a term. After a time without any master, agents try
 /// to connect every ten seconds.
 const RETURN_TIME: Millis = Millis::from_secs(15);
@@ -117,14 +117,14 @@ impl RemovalLimiter {
         }
     }
 
-    /// Handles an attached agent with `missed` consecutive unanswered pings.
-    pub(crate) fn silent(&mut self, context: &StepContext<'_>, agent: &AgentId, link: Link, missed: u64) {
-        if missed >= SILENT_PINGS {
+    /// Handles an attached agent that has answered no ping for the time `silence`.
+    pub(crate) fn silent(&mut self, context: &StepContext<'_>, agent: &AgentId, link: Link, silence: Millis) {
+        if silence.0 >= SILENT_TIMEOUTS * context.config.ping_timeout.0 {
             self.silent.insert(agent.clone());
         }
         // The agent may have lost its link, and this master may refuse the new one.
         let times = if context.now < self.postponed_until { 2 } else { 1 };
-        if missed >= times * u64::from(context.config.max_ping_timeouts) {
+        if silence.0 >= context.config.silence_max().0.saturating_mul(times) {
             self.due.insert(agent.clone(), link);
         }
     }

@@ -26,6 +26,8 @@ pub(crate) struct AllocatorIndex {
     applied: AppliedPolicy,
     /// Agents that refuse launches at the moment, for example because their disk is full. They are not offered.
     pub(crate) refuse_launches: BTreeSet<AgentId>,
+    /// Agents that have a link, but do not answer pings. They are not offered.
+    pub(crate) unresponsive: BTreeSet<AgentId>,
 }
 
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.
@@ -40,6 +42,11 @@ struct AppliedPolicy {
     frameworks: BTreeSet<FrameworkId>,
 }
 
+/// Adds or removes an agent. Returns true if the set has changed.
+fn set_member(agents: &mut BTreeSet<AgentId>, id: &AgentId, is_member: bool) -> bool {
+    if is_member { agents.insert(id.clone()) } else { agents.remove(id) }
+}
+
 impl AllocatorIndex {
     /// Builds the index of `state`.
     pub(crate) fn rebuild(config: &Config, state: &State) -> Self {
@@ -51,8 +58,9 @@ impl AllocatorIndex {
             registry,
             applied: AppliedPolicy::default(),
             refuse_launches: BTreeSet::new(),
+            unresponsive: BTreeSet::new(),
         };
-        index.set_sharing(state);
+        index.set_allocation_settings(state);
         for framework in state.frameworks() {
             index.allocator.set_framework(framework.view());
         }
@@ -78,17 +86,23 @@ impl AllocatorIndex {
 
     fn set_agent(&mut self, state: &State, agent: &Agent) {
         let view = agent.view();
+        let is_unfit = self.refuse_launches.contains(&agent.id) || self.unresponsive.contains(&agent.id);
         // Resources that are free in a backup may be in use now.
-        let active = view.active && !state.is_unheard(agent) && !self.refuse_launches.contains(&agent.id);
+        let active = view.active && !state.is_unheard(agent) && !is_unfit;
         self.allocator.set_agent(AgentView { active, ..view });
     }
 
     /// Records whether an agent refuses launches at the moment. Each link reports this again.
     pub(crate) fn set_refuses_launches(&mut self, state: &State, id: &AgentId, refuses: bool) {
-        let has_changed = match refuses {
-            true => self.refuse_launches.insert(id.clone()),
-            false => self.refuse_launches.remove(id),
-        };
+        let has_changed = set_member(&mut self.refuse_launches, id, refuses);
+        if let Some(agent) = state.agent(id).filter(|_| has_changed) {
+            self.set_agent(state, agent);
+        }
+    }
+
+    /// Records whether an agent fails to answer pings.
+    pub(crate) fn set_unresponsive(&mut self, state: &State, id: &AgentId, is_unresponsive: bool) {
+        let has_changed = set_member(&mut self.unresponsive, id, is_unresponsive);
         if let Some(agent) = state.agent(id).filter(|_| has_changed) {
             self.set_agent(state, agent);
         }
@@ -113,6 +127,7 @@ impl AllocatorIndex {
             }
             Change::AgentRemoved(id) => {
                 self.refuse_launches.remove(id);
+                self.unresponsive.remove(id);
                 self.allocator.remove_agent(id);
             }
             Change::Framework(id) => {
@@ -142,7 +157,7 @@ impl AllocatorIndex {
             Change::Converted { holding: Holding { framework, role, agent, resources }, made } => {
                 self.allocator.convert(framework, role, agent, resources, made);
             }
-            Change::Policy => self.set_sharing(state),
+            Change::Policy => self.set_allocation_settings(state),
             Change::TaskAdded(framework, task) => {
                 if let Some(task) = state.task(framework, task) {
                     self.allocator.launched(framework, &task.role, &task.agent, now);
@@ -174,7 +189,7 @@ impl AllocatorIndex {
         self.applied.policy.as_deref().filter(|_| !self.applied.is_known)
     }
 
-    fn set_sharing(&mut self, state: &State) {
+    fn set_allocation_settings(&mut self, state: &State) {
         for (role, weight) in state.weights() {
             self.allocator.set_weight(role, weight);
         }

@@ -25,9 +25,11 @@ pub struct Config {
     pub resume_grace: Millis,
     /// Time after the loss of a link before the agent is detached.
     pub detach_after: Millis,
-    /// Interval between two pings on a link.
-    pub ping_interval: Millis,
-    /// Number of consecutive unanswered pings after which an agent is marked unreachable.
+    /// Time without an answer to a ping after which an agent is unresponsive. Its resources are then not offered.
+    pub unresponsive_after: Millis,
+    /// Time for an agent to answer a ping.
+    pub ping_timeout: Millis,
+    /// Number of consecutive ping timeouts after which an agent is marked unreachable.
     pub max_ping_timeouts: u32,
     /// Maximum number of agents marked unreachable per second.
     pub agent_removals_per_second_max: u32,
@@ -65,7 +67,8 @@ impl Default for Config {
             agents_expected: Millis::from_secs(5),
             resume_grace: Millis::from_secs(5),
             detach_after: Millis::from_secs(1),
-            ping_interval: Millis::from_secs(15),
+            unresponsive_after: Millis::from_secs(5),
+            ping_timeout: Millis::from_secs(15),
             max_ping_timeouts: 5,
             agent_removals_per_second_max: 100,
             agent_removal_limit_percent: 50,
@@ -97,7 +100,8 @@ impl Config {
         let amounts = [
             ("allocation_interval", self.allocation_interval.0),
             ("offers_per_second_max", u64::from(self.offers_per_second_max)),
-            ("ping_interval", self.ping_interval.0),
+            ("unresponsive_after", self.unresponsive_after.0),
+            ("ping_timeout", self.ping_timeout.0),
             ("max_ping_timeouts", u64::from(self.max_ping_timeouts)),
             ("agent_removals_per_second_max", u64::from(self.agent_removals_per_second_max)),
             ("inventory_timeout", self.inventory_timeout.0),
@@ -112,9 +116,14 @@ impl Config {
         Ok(self)
     }
 
+    /// Interval between two pings on a link.
+    pub(crate) fn ping_interval(&self) -> Millis {
+        self.ping_timeout.min(self.unresponsive_after)
+    }
+
     /// Time without an answer to a ping after which an agent is marked unreachable.
     pub fn silence_max(&self) -> Millis {
-        Millis(self.ping_interval.0.saturating_mul(u64::from(self.max_ping_timeouts)))
+        Millis(self.ping_timeout.0.saturating_mul(u64::from(self.max_ping_timeouts)))
     }
 
     /// The allocator's part of the configuration.
@@ -142,7 +151,7 @@ mod tests {
         let good = Config::default();
         assert_eq!(good.clone().validated(), Ok(good.clone()));
         for (bad, error) in [
-            (Config { ping_interval: Millis::ZERO, ..good.clone() }, ConfigError::Zero("ping_interval")),
+            (Config { ping_timeout: Millis::ZERO, ..good.clone() }, ConfigError::Zero("ping_timeout")),
             (Config { offers_per_second_max: 0, ..good.clone() }, ConfigError::Zero("offers_per_second_max")),
             (
                 Config { offer_timeout: Some(Millis::ZERO), ..good.clone() },

@@ -140,6 +140,11 @@ impl Leader {
         self.parts.index.refuse_launches.iter()
     }
 
+    /// Returns the agents that have a link, but do not answer pings, for example because their process is frozen.
+    pub fn unresponsive_agents(&self) -> impl Iterator<Item = &AgentId> {
+        self.parts.index.unresponsive.iter()
+    }
+
     /// The offer plan in flight, if any. One step may end a plan and start the next one.
     pub fn plan_in_flight(&self) -> Option<PlanInFlight> {
         self.parts.planner.in_flight()
@@ -207,10 +212,11 @@ impl Components {
             Input::LinkClosed { link } => self.links.closed(context, link),
             Input::FromAgent { link, message } => self.reported(context, link, message),
             Input::Pong { link, number, refuses_launches } => {
-                if let Some(agent) = self.links.agent_of(link) {
-                    self.index.set_refuses_launches(context.state, agent, refuses_launches);
-                }
                 self.links.pong(context, &mut self.removals, link, number);
+                if let Some(agent) = self.links.agent_of(link).cloned() {
+                    self.index.set_refuses_launches(context.state, &agent, refuses_launches);
+                    self.check_responsiveness(context, &agent);
+                }
             }
             Input::StreamOpened { framework, epoch } => self.frameworks.stream_opened(framework, epoch),
             Input::StreamClosed { framework, epoch } => {
@@ -251,7 +257,12 @@ impl Components {
             Timer::AgentAway(agent) => self.links.away(context, &agent),
             Timer::ExpectedAgents => self.links.expected_due(context),
             Timer::Reregister(agent, since) => self.removals.reregister_due(context, &agent, since),
-            Timer::Ping(link) => self.links.ping_due(context, &mut self.removals, link),
+            Timer::Ping(link) => {
+                self.links.ping_due(context, &mut self.removals, link);
+                if let Some(agent) = self.links.agent_of(link).cloned() {
+                    self.check_responsiveness(context, &agent);
+                }
+            }
             Timer::Inventory(link) => self.links.inventory_due(context, link),
             Timer::Challenge(link) => self.links.challenge_due(context, link),
             Timer::RecordTime => self.removals.record_time(context),
@@ -327,7 +338,12 @@ impl Components {
         self.links.agent_changed(context, id);
         if let Some(agent) = state.agent(id) {
             self.removals.agent_changed(context, agent, self.links.last_seen(id));
+            self.check_responsiveness(context, id);
         }
+    }
+
+    fn check_responsiveness(&mut self, context: &StepContext<'_>, id: &AgentId) {
+        self.index.set_unresponsive(context.state, id, self.links.is_unresponsive(context.config, id));
     }
 
     fn answered(&mut self, context: &mut StepContext<'_>, id: ProposalId, outcome: &Outcome, index: u64) {

@@ -24,6 +24,7 @@ use addresses::Addresses;
 use challenge::was_here_lately;
 
 use crate::{
+    Config,
     agent_removal::RemovalLimiter,
     agent_reports::is_partition_unaware,
     attach::{AttachDecision, decide_attach},
@@ -322,7 +323,7 @@ impl Links {
         }
         context.counters.attached(how);
         context.proposals.send(agent.link, ToAgent::Attached { agent: agent.id.clone(), how });
-        let first = context.after(spread(agent.link, context.config.ping_interval));
+        let first = context.after(spread(agent.link, context.config.ping_interval()));
         context.timers.at(first, Timer::Ping(agent.link));
     }
 
@@ -345,7 +346,7 @@ impl Links {
         // agent has not answered the pings since then.
         let last_seen = match self.sessions.get(&link).map(|session| &session.phase) {
             Some(Phase::Attached { heard, .. }) => {
-                context.now.min(heard.saturating_add(context.config.ping_interval))
+                context.now.min(heard.saturating_add(context.config.ping_interval()))
             }
             _ => context.now,
         };
@@ -409,9 +410,9 @@ impl Links {
                 .timers
                 .at(context.after(context.config.detach_after), Timer::AgentAway(id.clone()));
         }
-        let patience_ends = self.patience_ends(context);
+        let return_deadline = self.return_deadline(context);
         match context.state.attachment(agent) {
-            Attachment::Expected if context.now < patience_ends => {}
+            Attachment::Expected if context.now < return_deadline => {}
             _ if self.replaced.remove(id) => {
                 context.counters.removed += 1;
                 let agents = vec![(id.clone(), agent.link)];
@@ -422,7 +423,7 @@ impl Links {
         }
     }
 
-    /// Sends the next ping, and reports the number of unanswered pings.
+    /// Sends the next ping, and reports the time for which pings have been unanswered.
     pub(crate) fn ping_due(
         &mut self,
         context: &mut StepContext<'_>,
@@ -436,10 +437,22 @@ impl Links {
         else {
             return;
         };
-        removals.silent(context, agent, link, *sent - *answered);
+        removals.silent(context, agent, link, Millis((*sent - *answered) * context.config.ping_interval().0));
         *sent += 1;
         context.proposals.send(link, ToAgent::Ping { number: *sent });
-        context.timers.at(context.after(context.config.ping_interval), Timer::Ping(link));
+        context.timers.at(context.after(context.config.ping_interval()), Timer::Ping(link));
+    }
+
+    /// Returns true if the agent has a link, but has not answered a ping within `Config::unresponsive_after`.
+    pub(crate) fn is_unresponsive(&self, config: &Config, agent: &AgentId) -> bool {
+        let Some(Phase::Attached { sent, answered, .. }) =
+            self.attached(agent).map(|link| &self.sessions[&link].phase)
+        else {
+            return false;
+        };
+        // The newest ping may have just been sent.
+        let overdue = (sent - answered).saturating_sub(1);
+        overdue * config.ping_interval().0 >= config.unresponsive_after.0
     }
 
     /// Handles an answer to a ping. Any answer proves that the agent is alive.

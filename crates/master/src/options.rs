@@ -102,7 +102,7 @@ pub struct Options {
     pub agent_reregister_timeout_ms: u64,
     /// Time in which an agent must answer a ping, in ms.
     pub agent_ping_timeout_ms: u64,
-    /// Number of consecutive unanswered pings after which an agent is marked unreachable.
+    /// Number of consecutive ping timeouts after which an agent is marked unreachable.
     pub max_agent_ping_timeouts: u32,
     /// Maximum number of agents that are marked unreachable per second.
     pub agent_removals_per_second_max: u32,
@@ -164,7 +164,7 @@ impl Default for Options {
             feature_level_max: FEATURE_LEVEL_MAX,
             framework_reregister_timeout_ms: leader.framework_reregister_timeout.0,
             agent_reregister_timeout_ms: leader.agent_reregister_timeout.0,
-            agent_ping_timeout_ms: leader.ping_interval.0,
+            agent_ping_timeout_ms: leader.ping_timeout.0,
             max_agent_ping_timeouts: leader.max_ping_timeouts,
             agent_removals_per_second_max: leader.agent_removals_per_second_max,
             agent_removal_limit_percent: leader.agent_removal_limit_percent,
@@ -316,7 +316,7 @@ impl Options {
             offers_per_second_max: self.offers_per_second_max,
             framework_reregister_timeout: Millis(self.framework_reregister_timeout_ms),
             agent_reregister_timeout: Millis(self.agent_reregister_timeout_ms),
-            ping_interval: Millis(self.agent_ping_timeout_ms),
+            ping_timeout: Millis(self.agent_ping_timeout_ms),
             max_ping_timeouts: self.max_agent_ping_timeouts,
             agent_removals_per_second_max: self.agent_removals_per_second_max,
             agent_removal_limit_percent: self.agent_removal_limit_percent,

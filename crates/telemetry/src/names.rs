@@ -298,7 +298,7 @@ pub const METRICS: &[Metric] = &[
         "mesarch_cluster_agent_missing",
         Kind::Gauge,
         Unit::Count,
-        "1 for each of at most 100 disconnected or unreachable agents.",
+        "1 for each of at most 100 unresponsive, disconnected or unreachable agents.",
     ),
     metric(
         "mesarch_cluster_frameworks",

@@ -99,7 +99,11 @@ impl PageContext {
     fn problems_in(&self, section: Section) -> usize {
         let agents = |status| self.view.agents_with(status);
         match section {
-            Section::Agents => agents(AgentState::Unreachable) + agents(AgentState::Disconnected),
+            Section::Agents => {
+                agents(AgentState::Unreachable)
+                    + agents(AgentState::Disconnected)
+                    + agents(AgentState::Unresponsive)
+            }
             Section::Frameworks => {
                 self.view.frameworks.iter().filter(|row| row.problem(&self.masters).is_some()).count()
             }

@@ -18,10 +18,10 @@ impl Links {
         let state = context.state;
         let expected = state.agents().filter(|agent| state.attachment(agent) == Attachment::Expected);
         self.expected = expected.map(|agent| agent.id.clone()).collect();
-        context.timers.at(self.patience_ends(context), Timer::ExpectedAgents);
+        context.timers.at(self.return_deadline(context), Timer::ExpectedAgents);
     }
 
-    pub(super) fn patience_ends(&self, context: &StepContext<'_>) -> Millis {
+    pub(super) fn return_deadline(&self, context: &StepContext<'_>) -> Millis {
         let next_return = self.last_return.saturating_add(RETURNS_APART_MAX);
         let longest = context.after_term_began(context.config.agent_reregister_timeout);
         context.after_term_began(context.config.agents_expected).max(next_return.min(longest))
@@ -29,9 +29,9 @@ impl Links {
 
     /// Detaches the agents that have not returned in time since the start of the term, or extends the time.
     pub(crate) fn expected_due(&mut self, context: &mut StepContext<'_>) {
-        let patience_ends = self.patience_ends(context);
-        if context.now < patience_ends {
-            return context.timers.at(patience_ends, Timer::ExpectedAgents);
+        let return_deadline = self.return_deadline(context);
+        if context.now < return_deadline {
+            return context.timers.at(return_deadline, Timer::ExpectedAgents);
         }
         for agent in std::mem::take(&mut self.expected) {
             self.away(context, &agent);

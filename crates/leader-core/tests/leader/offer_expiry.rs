@@ -20,7 +20,8 @@ const STEP: u64 = 50;
 
 /// Creates a cluster with one agent, which stays attached although it answers no pings.
 fn cluster_with(config: Config) -> Cluster {
-    let mut cluster = Cluster::new(Config { max_ping_timeouts: 10_000, ..config });
+    let mut cluster =
+        Cluster::new(Config { unresponsive_after: Millis::FOREVER, max_ping_timeouts: 10_000, ..config });
     cluster.register(1);
     cluster
 }
@@ -173,7 +174,11 @@ fn an_offer_is_kept_while_no_other_framework_could_get_it() {
 
 #[test]
 fn an_offer_of_reserved_resources_is_kept_from_other_roles() {
-    let mut cluster = Cluster::new(Config { max_ping_timeouts: 10_000, ..Config::default() });
+    let mut cluster = Cluster::new(Config {
+        unresponsive_after: Millis::FOREVER,
+        max_ping_timeouts: 10_000,
+        ..Config::default()
+    });
     cluster.register_with(1, "cpus(db):4;mem(db):4096");
     let holder = subscribe(&mut cluster, "db");
     subscribe(&mut cluster, "web");
@@ -437,7 +442,11 @@ fn answers_for_other_resources_give_silent_frameworks_no_extra_time() {
 #[test]
 fn a_framework_that_uses_a_part_of_an_expired_offer_does_not_end_the_turns_of_others() {
     for is_worker_new in [false, true] {
-        let mut cluster = Cluster::new(Config { max_ping_timeouts: 10_000, ..Config::default() });
+        let mut cluster = Cluster::new(Config {
+            unresponsive_after: Millis::FOREVER,
+            max_ping_timeouts: 10_000,
+            ..Config::default()
+        });
         cluster.register_with(1, "cpus:100;mem:4096");
         // The policy prefers the busy framework to a worker with many tasks.
         let old = (!is_worker_new).then(|| subscribe(&mut cluster, "work"));

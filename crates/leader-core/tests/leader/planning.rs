@@ -163,7 +163,7 @@ fn only_long_offer_filters_survive_a_failover() {
 #[test]
 fn offer_filters_end_by_timeout_or_revive() {
     for revive in [false, true] {
-        let mut cluster = Cluster::new(Config::default());
+        let mut cluster = Cluster::new(Config { unresponsive_after: Millis::FOREVER, ..Config::default() });
         cluster.register(1);
         let (framework, _) = cluster.subscribe(subscription("eng", 600));
         cluster.pass(1500);

@@ -49,6 +49,23 @@ fn an_agent_that_answers_no_ping_for_75_seconds_is_unreachable() {
 }
 
 #[test]
+fn an_agent_is_not_offered_while_it_answers_no_ping() {
+    let (mut cluster, crowd) = crowd(Config::default(), 2);
+    let (silent, alive) = (&crowd[0], &crowd[1]);
+    let unresponsive =
+        |cluster: &Cluster| Vec::from_iter(cluster.leader.as_ref().unwrap().unresponsive_agents().cloned());
+    pass(&mut cluster, 4, &[alive.1]);
+    assert_eq!(unresponsive(&cluster), []);
+    pass(&mut cluster, 6, &[alive.1]);
+    assert_eq!(unresponsive(&cluster), std::slice::from_ref(&silent.0));
+    cluster.subscribe(crate::cluster::subscription("eng", 600));
+    pass(&mut cluster, 1, &[alive.1]);
+    assert_eq!(Vec::from_iter(cluster.state.offers().map(|offer| &offer.agent)), [&alive.0]);
+    pass(&mut cluster, 7, &[alive.1, silent.1]);
+    assert_eq!((unresponsive(&cluster), cluster.state.offers().count()), (vec![], 2));
+}
+
+#[test]
 fn one_ping_answer_keeps_an_agent_attached() {
     let (mut cluster, crowd) = crowd(Config::default(), 1);
     for _ in 0..5 {

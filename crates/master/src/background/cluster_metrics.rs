@@ -74,7 +74,7 @@ async fn refresh(server: &ServerContext, leader: &LeaderHandle) {
         let began = Instant::now();
         let write = move || {
             let view =
-                views.get(&Permissions::all(), &health.allocation.full_agents, published.index, || published);
+                views.get(&Permissions::all(), &health.allocation.agents, published.index, || published);
             render(&view, &health)
         };
         if let Ok(text) = spawn_blocking(write).await {
@@ -122,10 +122,9 @@ fn record_agents(view: &View) {
     for state in AgentState::VARIANTS {
         gauge!("mesarch_cluster_agents", "state" => state.to_string()).set(view.agents_with(*state) as f64);
     }
-    let missing = view
-        .agents
-        .iter()
-        .filter(|row| matches!(row.state, AgentState::Disconnected | AgentState::Unreachable));
+    let missing = view.agents.iter().filter(|row| {
+        matches!(row.state, AgentState::Unresponsive | AgentState::Disconnected | AgentState::Unreachable)
+    });
     for row in missing.take(NAMED_MAX) {
         let (id, hostname) = (label(row.agent.id.as_str()), label(&row.agent.spec.hostname));
         gauge!("mesarch_cluster_agent_missing", "agent" => id, "hostname" => hostname).set(1);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use mesarch_cluster_view::AllocationHealth;
+use mesarch_cluster_view::{AgentHealth, AllocationHealth};
 use mesarch_consensus::ProposalError;
 use mesarch_leader_core::{Input, Leader, Output, PlanInFlight, ProposalFailure, ProposalId};
 use mesarch_state::{Change, Command, State, model::Attachment};
@@ -264,7 +264,15 @@ impl Term {
             self.leader.allocation.store(Arc::new(AllocationHealth {
                 starving: starving.take(REPORTED_MAX).collect(),
                 hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
-                full_agents: self.core.full_agents().take(REPORTED_MAX).map(ToString::to_string).collect(),
+                agents: AgentHealth {
+                    full: self.core.full_agents().take(REPORTED_MAX).map(ToString::to_string).collect(),
+                    unresponsive: self
+                        .core
+                        .unresponsive_agents()
+                        .take(REPORTED_MAX)
+                        .map(ToString::to_string)
+                        .collect(),
+                },
                 removals_held: self.removals_held,
             }));
         }

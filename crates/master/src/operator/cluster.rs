@@ -106,8 +106,10 @@ impl Reader<'_> {
         let (views, handles, permissions) =
             (server.views.clone(), server.handles.clone(), self.caller.permissions.clone());
         let read = move || {
-            let full_agents = &health.allocation.full_agents;
-            let view = views.get(&permissions, full_agents, min_index.unwrap_or(newest), || handles.newest());
+            let view =
+                views.get(&permissions, &health.allocation.agents, min_index.unwrap_or(newest), || {
+                    handles.newest()
+                });
             answer(&view, &health).map(|answer| (answer, view.index, view.built))
         };
         let (answer, index, built) =
@@ -148,6 +150,6 @@ pub(crate) async fn cached_view(
 ) -> Result<Arc<View>, ApiError> {
     let (views, handles, permissions) =
         (server.views.clone(), server.handles.clone(), caller.permissions.clone());
-    let get = move || views.get(&permissions, &health.allocation.full_agents, index_min, || handles.newest());
+    let get = move || views.get(&permissions, &health.allocation.agents, index_min, || handles.newest());
     server.view_pool.run(get).await.map_err(|_| ApiError::TooManyReads)
 }

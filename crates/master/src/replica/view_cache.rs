@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesarch_cluster_view::View;
+use mesarch_cluster_view::{AgentHealth, View};
 use mesarch_state::Published;
 use mesarch_types::acl::Permissions;
 use parking_lot::Mutex;
@@ -37,7 +37,7 @@ pub(crate) struct ViewCache {
 #[derive(Debug)]
 struct Entry {
     permissions: Arc<Permissions>,
-    full_agents: BTreeSet<String>,
+    agent_health: AgentHealth,
     view: Weak<View>,
     /// Holds the view for [`LIFETIME`].
     _owner: AbortOnDropHandle<()>,
@@ -54,22 +54,21 @@ impl ViewCache {
     pub(crate) fn get(
         &self,
         permissions: &Arc<Permissions>,
-        full_agents: &BTreeSet<String>,
+        agent_health: &AgentHealth,
         index_min: u64,
         newest: impl FnOnce() -> Arc<Published>,
     ) -> Arc<View> {
         let mut entries = self.entries.lock();
         let (published, reuse_until, started) = (newest(), self.reuse_until(), Instant::now());
-        let own = entries
-            .iter()
-            .find(|entry| entry.permissions == *permissions && entry.full_agents == *full_agents);
-        let is_usable = |view: &Arc<View>| {
-            view.index == published.index || started < reuse_until && view.index >= index_min
-        };
-        if let Some(view) = own.and_then(|entry| entry.view.upgrade()).filter(is_usable) {
-            return view;
+        if let Some(entry) = entries.iter().find(|entry| entry.permissions == *permissions)
+            && let Some(view) = entry.view.upgrade()
+        {
+            let is_current = view.index == published.index && entry.agent_health == *agent_health;
+            if is_current || started < reuse_until && view.index >= index_min {
+                return view;
+            }
         }
-        let view = Arc::new(View::new(&published, permissions, full_agents, wall_now()));
+        let view = Arc::new(View::new(&published, permissions, agent_health, wall_now()));
         entries.retain(|entry| entry.permissions != *permissions && entry.view.strong_count() > 0);
         if entries.len() >= VIEWS_MAX {
             entries.remove(0);
@@ -81,7 +80,7 @@ impl ViewCache {
         });
         entries.push(Entry {
             permissions: permissions.clone(),
-            full_agents: full_agents.clone(),
+            agent_health: agent_health.clone(),
             view: Arc::downgrade(&view),
             _owner: AbortOnDropHandle::new(owner),
         });
@@ -101,7 +100,7 @@ mod tests {
     async fn a_view_is_shared_only_with_the_same_permissions_and_until_a_change_is_required() {
         let (cache, all) = (ViewCache::default(), Permissions::all());
         let get = |permissions: &Arc<Permissions>, index_min, index| {
-            cache.get(permissions, &BTreeSet::new(), index_min, || {
+            cache.get(permissions, &AgentHealth::default(), index_min, || {
                 Arc::new(Published { state: State::new(), index })
             })
         };

@@ -133,6 +133,10 @@ impl PageContext {
             AgentState::Deactivated => {
                 ("", "This agent gets no new tasks until it is reactivated. Its tasks continue.".to_owned())
             }
+            AgentState::Unresponsive => (
+                "warn",
+                "This agent does not answer the leader. It gets no tasks until it answers again.".to_owned(),
+            ),
             AgentState::Full => (
                 "warn",
                 "This agent starts no tasks, because it lacks disk space or file descriptors.".to_owned(),

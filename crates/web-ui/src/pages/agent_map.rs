@@ -52,7 +52,7 @@ pub(super) struct Zone {
 /// Returns the position of an agent's color in [`COLORS`].
 pub(super) fn color(row: &AgentRow) -> usize {
     match (row.state, row.load) {
-        (AgentState::Unreachable | AgentState::Disconnected, _) => 0,
+        (AgentState::Unreachable | AgentState::Disconnected | AgentState::Unresponsive, _) => 0,
         (AgentState::Draining | AgentState::Full, _) => 1,
         (AgentState::Drained | AgentState::Deactivated | AgentState::Down | AgentState::Replaced, _) => 2,
         (AgentState::Active, load) => {

@@ -22,6 +22,7 @@ impl PageContext {
                 "state",
                 match problem.code() {
                     Code::AgentsUnreachable => "unreachable",
+                    Code::AgentsUnresponsive => "unresponsive",
                     Code::AgentsFull => "full",
                     Code::AgentsReplaced => "replaced",
                     _ => "disconnected",

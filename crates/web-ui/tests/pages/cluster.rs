@@ -190,7 +190,7 @@ impl Cluster {
             view: Arc::new(OverviewCache::default().wrap(Arc::new(mesarch_cluster_view::View::new(
                 &Published { state: self.state.clone(), index: self.at.index },
                 &permissions,
-                &BTreeSet::new(),
+                &Default::default(),
                 NOW,
             )))),
             visitor: Visitor { name: "ann".into(), is_admin, permissions },

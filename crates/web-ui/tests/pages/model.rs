@@ -1,21 +1,21 @@
 //! Tests of the model of the cluster, and that pages show what the API answers.
 
-use std::collections::BTreeSet;
-
 use mesarch_allocator::{Reason, Why};
-use mesarch_cluster_view::{AgentState, Health, Member, MemberVitals, QueryError, View, explanation};
+use mesarch_cluster_view::{
+    AgentHealth, AgentState, Health, Member, MemberVitals, QueryError, View, explanation,
+};
 use mesarch_proto::cluster::{EventsRequest, Kind, ListRequest, NameRequest, problem::Code};
 use mesarch_state::{Command, Outcome, Published, command::*};
 use mesarch_types::{Quota, Source, TaskState, UpdateUuid, WallMillis, acl::Permissions};
 
 use crate::cluster::{Cluster, NOW};
 
-fn view_at(cluster: &Cluster, now: WallMillis, full_agents: &BTreeSet<String>) -> View {
-    View::new(&Published { state: cluster.state.clone(), index: 1 }, &Permissions::all(), full_agents, now)
+fn view_at(cluster: &Cluster, now: WallMillis, agent_health: &AgentHealth) -> View {
+    View::new(&Published { state: cluster.state.clone(), index: 1 }, &Permissions::all(), agent_health, now)
 }
 
 fn view(cluster: &Cluster) -> View {
-    view_at(cluster, NOW, &BTreeSet::new())
+    view_at(cluster, NOW, &AgentHealth::default())
 }
 
 fn healthy() -> Health {
@@ -90,7 +90,7 @@ fn all_interfaces_have_the_same_state_for_every_link_drain_and_deactivation() {
 }
 
 #[test]
-fn a_reinstalled_machine_is_found_and_is_no_problem_but_a_full_one_is() {
+fn a_reinstalled_machine_is_found_and_is_no_problem_but_a_full_or_unresponsive_one_is() {
     let mut cluster = Cluster::new();
     let old = cluster.agent("host", "z", "cpus:1");
     cluster.lose(&old);
@@ -101,7 +101,10 @@ fn a_reinstalled_machine_is_found_and_is_no_problem_but_a_full_one_is() {
     assert_eq!(view.find_agent("1-S0").unwrap().state, AgentState::Replaced);
     assert!(matches!(view.find_agent("1-S"), Err(QueryError::NotFound(..))));
     assert_eq!(codes(&view, &healthy()), []);
-    assert_eq!(codes(&view_at(&cluster, NOW, &[new.to_string()].into()), &healthy()), [Code::AgentsFull]);
+    let mut health = AgentHealth { full: [new.to_string()].into(), ..AgentHealth::default() };
+    assert_eq!(codes(&view_at(&cluster, NOW, &health), &healthy()), [Code::AgentsFull]);
+    health.unresponsive = health.full.clone();
+    assert_eq!(codes(&view_at(&cluster, NOW, &health), &healthy()), [Code::AgentsUnresponsive]);
 }
 
 #[test]
@@ -165,7 +168,7 @@ fn a_drain_that_waits_for_a_framework_is_a_problem_and_can_be_taken_back() {
     };
     cluster.apply(Command::RecordUpdates(RecordUpdates { agent, updates: vec![update] }));
     let later = |cluster: &Cluster| {
-        codes(&view_at(cluster, WallMillis(NOW.0 + 11_000), &BTreeSet::new()), &healthy())
+        codes(&view_at(cluster, WallMillis(NOW.0 + 11_000), &AgentHealth::default()), &healthy())
     };
     assert_eq!((codes(&view(&cluster), &healthy()), later(&cluster)), (vec![], vec![Code::DrainStuck]));
     cluster.operate("", reactivate);
