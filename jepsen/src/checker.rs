@@ -68,6 +68,8 @@ pub(crate) enum Promise {
     /// While the cluster must commit, an operator can save a backup, and a new framework can run a task, whatever other
     /// frameworks do with their offers.
     KeepsServing,
+    /// While a fault harms the workload, `mesarch status` names the sick part. After the fault, it names no problem.
+    TrueStatus,
 }
 
 /// Returns all anomalies of tasks and resource accounts in a history, in no particular order.
@@ -127,6 +129,7 @@ pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
             | Event::Term(_)
             | Event::ProbeEnds
             | Event::Request { .. }
+            | Event::Diagnosis { .. }
             | Event::Register { .. }
             | Event::Member { .. }
             | Event::Roster { .. }

@@ -11,7 +11,7 @@ use std::{
 use mesarch_client::v1::{TaskState, TaskStatus, task_status::Reason};
 use parking_lot::Mutex;
 
-use crate::liveness::Phase;
+use crate::{diagnosis::Diagnosis, liveness::Phase};
 
 /// Outcome of an operation. The README says what a checker may conclude from each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +75,8 @@ pub(crate) enum Event {
     ProbeEnds,
     /// A request of several steps during a fault, such as a backup. `took` is `None` if it failed or was given up.
     Request { phase: String, what: &'static str, took: Option<Duration>, within: Duration },
+    /// Runs of `mesarch status`. `took` is `None` if none had the expected answer; `last` is the last other answer.
+    Diagnosis { phase: String, expected: Diagnosis, took: Option<Duration>, last: String },
     /// Operation on a role's weight or quota, used as a register. `by` is the master that answered; it is empty before.
     Register { key: String, op: Op, by: String },
     /// Change of the membership of a master that joins and leaves.
@@ -332,6 +334,9 @@ fn describe(event: &Event) -> (&'static str, String) {
         Event::Term(term) => ("term", term.to_string()),
         Event::ProbeEnds => ("probe-ends", "nil".to_owned()),
         Event::Request { what, took, .. } => ("request", format!("[{what:?} {}]", ms_or_nil(*took))),
+        Event::Diagnosis { expected, took, .. } => {
+            ("status", format!("[{:?} {}]", format!("{expected:?}"), ms_or_nil(*took)))
+        }
         Event::Register { key, op, .. } => describe_op(key, *op),
         Event::Member { node, step } => ("member", format!("[{node} {:?}]", format!("{step:?}"))),
         Event::Roster { members: None } => ("roster", "nil".to_owned()),

@@ -158,9 +158,12 @@ pub(crate) fn report(entries: &[Entry]) -> Vec<String> {
 fn requests(entries: &[Entry], kind: &Phase) -> String {
     let mut times: BTreeMap<&str, Vec<Duration>> = BTreeMap::new();
     for entry in entries {
-        if let Event::Request { phase, what, took: Some(took), .. } = &entry.event
-            && *phase == kind.name
-        {
+        let (phase, what, took) = match &entry.event {
+            Event::Request { phase, what, took: Some(took), .. } => (phase, *what, took),
+            Event::Diagnosis { phase, took: Some(took), .. } => (phase, "the diagnosis", took),
+            _ => continue,
+        };
+        if *phase == kind.name {
             times.entry(what).or_default().push(*took);
         }
     }

@@ -23,6 +23,7 @@ mod checker;
 mod checker_test;
 mod client;
 mod commit_probe;
+mod diagnosis;
 mod disk;
 mod disk_audit;
 mod dns;

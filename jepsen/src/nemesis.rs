@@ -133,6 +133,8 @@ pub(crate) enum Nemesis {
     SilentFrameworks,
     /// A random fault of a sick part each time, from `slow-disk` to `silent-frameworks`, chosen by the seed
     Sick,
+    /// SIGSTOP of an agent, until `mesarch status` names it
+    PauseAgent,
     /// A dead agent, which must be marked unreachable although the leader changes every eight seconds
     DeadAgent,
     /// A random fault of a cluster with TLS and credentials each time, chosen by the seed
@@ -292,6 +294,7 @@ impl Nemesis {
             | Nemesis::KillAll
             | Nemesis::PowerLossAll
             | Nemesis::KillAgent
+            | Nemesis::PauseAgent
             | Nemesis::CopyAgent
             | Nemesis::AgentsOnly
             | Nemesis::RebootAgent
@@ -469,6 +472,7 @@ impl Nemesis {
             Nemesis::DiskFailsThenReboot => context.fail_disk_then_reboot(leader, random).await,
             Nemesis::DiskReadOnly => context.sicken_disk(leader, Health::ReadOnly).await,
             Nemesis::MastersLowOnDisk => context.lack_space(agent, random).await,
+            Nemesis::PauseAgent => context.pause_agent(agent).await,
             Nemesis::DeadAgent => context.lose_agent(random.random()).await,
             Nemesis::SlowDisk
             | Nemesis::HungDisk

@@ -23,6 +23,7 @@ use crate::{
     boot_ids::BootIds,
     checker::{self, Anomaly, Promise},
     commit_probe::CommitProbe,
+    diagnosis::{self, Diagnosis},
     disk::{AgentDisks, Disks},
     disk_audit,
     dns::Dns,
@@ -194,6 +195,10 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     if let Some(load) = load {
         load.end().await.context("an operator task ended unexpectedly")?;
     }
+    // The agent of `dead-agent` never returns.
+    if struck.is_ok() && plan.nemesis != Nemesis::DeadAgent {
+        Diagnosis::Healthy.observe("the end of the run", &admin, &recorder).await;
+    }
     let settled = settle(&frameworks).await;
     accounts.abort();
     let (entries, marks) = (recorder.entries(), Marks::read(&marks));
@@ -257,6 +262,7 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
 fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Marks) -> (Vec<Anomaly>, CheckedProperties) {
     let mut anomalies: Vec<Anomaly> = entries.iter().filter_map(late).collect();
     anomalies.extend(liveness::check(entries));
+    anomalies.extend(diagnosis::check(entries));
     let checked = match plan.workload {
         Workload::Tasks(variant) => {
             anomalies.extend(checker::check(entries, marks));

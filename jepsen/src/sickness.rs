@@ -11,6 +11,7 @@ use rand::{
 };
 
 use crate::{
+    diagnosis::Diagnosis,
     firewall::{Action, FirewallRule, Packets, Source},
     liveness::COMMIT_WITHIN,
     nemesis::Nemesis,
@@ -24,6 +25,8 @@ const DELAYS_PER_COMMIT_MAX: u32 = 8;
 const REQUEST_WITHIN: Duration = Duration::from_secs(20);
 /// Number of syncs or round trips that are added to [`REQUEST_WITHIN`]. A task takes about ten commits.
 const DELAYS_PER_REQUEST_MAX: u32 = 30;
+/// Time of a write from which a disk counts as slow.
+const SLOW_WRITE: Duration = Duration::from_millis(500);
 /// Number of silent frameworks with [`Target::All`].
 const SILENT_FRAMEWORKS: usize = 20;
 
@@ -230,6 +233,24 @@ impl Sickness {
             Nemesis::SlowDns | Nemesis::BlockedLog | Nemesis::SilentFrameworks => Some(COMMIT_WITHIN),
             _ => (self.target != Target::All).then_some(COMMIT_WITHIN),
         }
+    }
+
+    /// The answer of `status` during the fault; `None` if the fault does no harm, or if `status` reaches no master.
+    /// `node_ids` has the ids of [`Self::nodes`].
+    pub(crate) fn diagnosis(&self, node_ids: Vec<String>) -> Option<Diagnosis> {
+        let (code, ids) = match (self.kind, self.target) {
+            (Nemesis::SlowDisk, _) if self.delay > SLOW_WRITE => ("master_slow", node_ids),
+            (Nemesis::HungDisk, _) => ("master_", node_ids),
+            (Nemesis::SilentFrameworks, _) => ("framework_", Vec::new()),
+            (Nemesis::BlockClients, Target::All) => return None,
+            (Nemesis::BlockClients, _) => ("master_cut_off", node_ids),
+            (Nemesis::BlockOutgoing | Nemesis::BlockIncoming | Nemesis::DropLarge, Target::All) => {
+                ("", Vec::new())
+            }
+            (Nemesis::DropLarge, _) => ("master_", node_ids),
+            _ => return None,
+        };
+        Some(Diagnosis::Problem { code, ids })
     }
 
     /// Maximum time for a new framework to run a task, or for a backup.

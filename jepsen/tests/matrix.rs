@@ -39,6 +39,7 @@ runs! {
     #[test] fn register_isolate_leader() { "register", "isolate-leader", 12, 8 }
     #[test] fn register_disorder() { "register", "disorder", 16, 8 }
     #[test] fn updates_kill_agent_and_leader() { "updates", "kill-agent-and-leader", 5, 8 }
+    #[test] fn launch_pause_agent() { "launch", "pause-agent", 73, 4 }
     #[test] fn launch_copy_agent() { "launch", "copy-agent", 11, 8 }
     #[test] fn register_power_loss_all() { "register", "power-loss-all", 19, 8 }
     #[test] fn register_masters_low_on_disk() { "register", "masters-low-on-disk", 35, 6 }

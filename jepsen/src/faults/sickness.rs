@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use futures::future::OptionFuture;
 use mesarch_client::v1::TaskState;
 use mesarch_testkit::{BlockedLog, wait_for};
 use rand::{Rng, rngs::StdRng};
@@ -14,6 +15,7 @@ use super::{
     silent_frameworks::SilentFrameworks,
 };
 use crate::{
+    diagnosis::Diagnosis,
     disk::HungDisk,
     firewall::Firewalls,
     history::{Event, Kind},
@@ -54,6 +56,9 @@ impl FaultContext<'_> {
         let agent = self.agent_id(random.random_range(0..self.cluster.agents.len())).await?;
         let mut name = sickness.name();
         self.recorder.record(Kind::Info, Event::AgentsAway);
+        let masters = sickness.nodes().into_iter().filter(|node| *node < self.cluster.masters.len());
+        let diagnosis =
+            sickness.diagnosis(masters.map(|master| self.cluster.node_id(master).to_string()).collect());
         let injected = self.inject(&sickness).await.map_err(RunError::Harness)?;
         self.begin_phase(name.clone(), sickness.commit_within());
         let mut killed = None;
@@ -63,13 +68,17 @@ impl FaultContext<'_> {
             killed = self.second_fault(&sickness, &name, leader).await?;
         }
         let end = Instant::now() + sickness.lasts();
-        if sickness.commit_within().is_some() {
+        let requests = async {
             let within = sickness.request_within();
             tokio::join!(
                 self.record_request(&name, ("a new framework's task", within), self.run_task(&agent)),
                 self.record_request(&name, ("a backup", within), self.save_backup(random.random())),
             );
-        }
+        };
+        tokio::join!(
+            OptionFuture::from(sickness.commit_within().map(|_| requests)),
+            OptionFuture::from(diagnosis.map(|expected| expected.observe(&name, self.admin, self.recorder))),
+        );
         sleep_until(end).await;
         self.commit_probe.record_terms().await;
         self.begin_phase("recovery".to_owned(), sickness.commit_within());
@@ -78,7 +87,21 @@ impl FaultContext<'_> {
             self.cluster.masters[master].start().map_err(RunError::Harness)?;
         }
         self.wait_until_whole().await?;
+        Diagnosis::Healthy.observe("recovery", self.admin, self.recorder).await;
         Ok(format!("{name}: {effect}"))
+    }
+
+    /// Freezes the process of an agent until `status` names it.
+    pub(crate) async fn pause_agent(&mut self, agent: usize) -> Result<String, RunError> {
+        let expected =
+            Diagnosis::Problem { code: "agents_unresponsive", ids: vec![self.agent_id(agent).await?] };
+        self.cluster.agents[agent].pause().map_err(RunError::Harness)?;
+        self.begin_phase("pause-agent".to_owned(), Some(COMMIT_WITHIN));
+        expected.observe("pause-agent", self.admin, self.recorder).await;
+        self.cluster.agents[agent].resume().map_err(RunError::Harness)?;
+        self.begin_phase("recovery".to_owned(), Some(COMMIT_WITHIN));
+        Diagnosis::Healthy.observe("recovery", self.admin, self.recorder).await;
+        Ok(format!("paused {}", self.cluster.agents[agent].name))
     }
 
     /// Injects the second fault. If no master leads, the former leader counts as the leader. Returns the killed master
