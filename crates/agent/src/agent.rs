@@ -322,8 +322,8 @@ impl Agent {
             without_files(|| Ok(volumes::undeleted(&place, &resources))).map(volumes::delete)
         });
         let settings = TaskSettings {
-            groups: self.options.limits.then(|| groups(&work_dir)).flatten(),
-            switch_user: self.options.switch_user && can_switch_user(&work_dir),
+            groups: (!self.options.no_limits).then(|| groups(&work_dir)).flatten(),
+            switch_user: !self.options.no_switch_user && can_switch_user(&work_dir),
             containers: Arc::new(self.settings),
         };
         let has_limits = settings.groups.is_some();

@@ -1,118 +1,159 @@
 //! Configuration of the agent. It is validated once, when the agent is created.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
 };
 
+use clap::{Parser, ValueEnum};
 use mesarch_client::with_causes;
 use mesarch_http_server::{InvalidPort, PortOptions};
+use mesarch_node_api::mesos_flags;
 use mesarch_security::{JoinToken, MachineRole, SecurityMode};
 use mesarch_types::{
     Attribute, FaultDomain, Resources, Role,
+    duration::parse_ms,
     id::{TEXT_ID_BYTES_MAX, valid_host_name},
     parse_attributes,
 };
 use rustix::fs::{Access, access};
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::resource_flag;
 
-/// Maximum time without a complete request on a connection, in ms. It is shorter than the time after which clients
+/// Maximum time without a complete request on a connection. It is shorter than the time after which clients
 /// assume that the server is dead.
-const UNUSED_MAX_MS: u64 = 30_000;
+const UNUSED_MAX: &str = "30secs";
 
 /// Maximum value of `executor_reregistration_timeout_ms`, as in Mesos.
 pub const REREGISTRATION_TIMEOUT_MS_MAX: u64 = 15_000;
 
-/// Options of an agent. Durations are in milliseconds.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+const TIMES: &str = "Times, such as 500ms, 5secs or 10mins";
+
+/// Options of an agent, and their flags. Durations are in milliseconds.
+#[derive(Clone, Debug, PartialEq, Parser)]
+#[command(
+    mut_arg("first_request_timeout_ms", |flag| flag.default_value(UNUSED_MAX)),
+    mut_arg("idle_timeout_ms", |flag| flag.default_value(UNUSED_MAX))
+)]
 pub struct Options {
-    /// Client addresses (`host:port`) of the masters. Not all are needed, because the agent learns the others from
-    /// them.
+    /// Client addresses (`host:port`) of the masters. Not all are needed, because the agent learns the others from them.
+    #[arg(skip = vec!["127.0.0.1:5050".to_owned()])]
     pub masters: Vec<String>,
-    /// Listening address of the agent's HTTP API. With port 0, the kernel chooses a port.
+    /// Address to listen on, for executors and tools
+    #[arg(long, default_value = "127.0.0.1:5051", value_name = "IP:PORT")]
     pub listen: SocketAddr,
-    /// Treatment of masters and clients without TLS and credentials.
-    pub security: SecurityMode,
-    /// Token with which the agent joins its cluster. Ignored while the masters know its key.
-    #[serde(skip_serializing)]
-    pub join: Option<JoinToken>,
-    /// Address of the API for executors, tools and masters: `host` or `host:port`. The default is the listening
-    /// address. Required if the agent listens on all addresses of the machine.
+    /// Address under which executors reach this agent, if it differs from --listen; required with --listen
+    /// 0.0.0.0
+    #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
-    /// Host name of this machine. The default is the host part of the API's address.
+    /// Host name under which masters, frameworks and commands reach this machine [default: the advertised address]
+    #[arg(long, value_name = "NAME")]
     pub hostname: Option<String>,
-    /// Directory for checkpoints and sandboxes. A running agent locks it.
+    /// Directory for checkpoints and sandboxes
+    #[arg(long, default_value = "/var/lib/mesarch/agent", value_name = "DIR")]
     pub work_dir: PathBuf,
-    /// Resources to offer, in the form `name(role):value;…` or as a JSON list of `Resource`. Missing cpus, mem, disk and ports
-    /// are detected.
+    /// Resources to offer, as `name(role):value;…` or as a JSON list, which can also describe disks; resources that are not listed
+    /// are detected on the machine
+    #[arg(long, value_parser = mesos_flags::text, value_name = "TEXT|file:///PATH")]
     pub resources: Option<String>,
-    /// Attributes of the agent, in the form `name:value;…`.
+    /// Attributes of this machine that frameworks see, as `name:value;…`
+    #[arg(long, value_parser = mesos_flags::text, value_name = "TEXT|file:///PATH")]
     pub attributes: Option<String>,
-    /// Role of resources without a role.
+    /// Role of resources that are detected, or listed without a role
+    #[arg(long, default_value = "*", value_name = "ROLE")]
     pub default_role: String,
-    /// Fault domain of this machine, `region/zone`. Without it, the agent counts as being in the leader's domain.
+    /// Region and zone of this machine; agents outside the leader's region are offered only to region-aware frameworks
+    /// [default: the leader's region and zone]
+    #[arg(long, value_parser = mesos_flags::domain, value_name = "REGION/ZONE")]
     pub domain: Option<String>,
-    /// Runs tasks as the users that their frameworks request. Otherwise, and if the agent does not run as root, tasks run
-    /// as the user of the agent.
-    pub switch_user: bool,
-    /// Limits the memory, the CPU time and the number of processes of tasks. This needs root and control groups.
-    pub limits: bool,
-    /// Maximum size of the output files `stdout` and `stderr` of a task, in megabytes. A full file is kept until the next one
-    /// is full. Custom executors write their files themselves.
-    pub output_mb_max: u64,
-    /// Socket of the Docker Engine that runs tasks with Docker containers.
-    pub docker_socket: PathBuf,
-    /// File with credentials for the registries of Docker images, in the format of `~/.docker/config.json`. A task can bring
-    /// its own file `.docker/config.json` or `.dockercfg` into its sandbox.
-    pub docker_config: Option<PathBuf>,
-    /// Source of the images that run without Docker: the URL of a registry, or a directory with the archives `IMAGE.tar` as
-    /// `docker save` writes them. The name of an image can also contain its registry. The default is Docker Hub.
-    pub docker_registry: Option<String>,
-    /// Registries, as `host` or `host:port`, that may speak plain HTTP or have a certificate that cannot be checked. Registries
-    /// on this machine are always among them.
-    pub insecure_registries: Vec<String>,
-    /// Maximum size of the cache for files that tasks fetch with `cache: true`, in megabytes for each user. 0 turns it off.
-    pub fetch_cache_mb: u64,
-    /// Maximum time without data from a server during the download of a file or an image.
-    pub fetcher_stall_timeout_ms: u64,
-    /// Absolute path of the program that runs built-in executors and the launcher: `mesarch` or the smaller `mesarch-executor`, of
-    /// the same version. The default is `mesarch-executor` beside this program or in `../libexec`, or else this program.
+    /// Absolute path of `mesarch-executor` of the same version, with which tasks start faster and need less memory
+    /// [default: the one beside this program or in ../libexec; without one, this program]
+    #[arg(long, value_name = "FILE")]
     pub executor_program: Option<PathBuf>,
-    /// Policy for calls of executors without a token.
+    /// `optional` admits custom executors that do not send their token. Every process that reaches this agent can then send
+    /// status updates for any task
+    #[arg(
+        long,
+        value_enum,
+        default_value = "required",
+        hide_possible_values = true,
+        value_name = "required|optional"
+    )]
     pub executor_auth: ExecutorAuth,
-    /// Maximum time from the start of an executor, or from a restart of the agent, to the executor's SUBSCRIBE. Then the agent
-    /// kills it.
-    pub executor_registration_timeout_ms: u64,
-    /// Maximum pause between two attempts of an executor to subscribe again after a restart of the agent, at most 15 s.
-    pub executor_reregistration_timeout_ms: u64,
-    /// Time from SHUTDOWN to SIGKILL, unless the executor's description contains another value.
-    pub executor_shutdown_grace_ms: u64,
-    /// Maximum time that executors wait for the agent to come back.
-    pub recovery_timeout_ms: u64,
-    /// Time until an unacknowledged update is sent again for the first time.
-    pub update_repeat_ms: u64,
-    /// Time that the sandbox of an ended executor is kept after its last change. It becomes shorter as the disk fills up.
-    pub gc_delay_ms: u64,
-    /// Part of the disk that should stay free, from 0 to 1. If less is free, the sandboxes of all ended executors are
-    /// deleted.
-    pub gc_disk_headroom: f64,
-    /// Time between two searches for sandboxes to delete.
-    pub disk_watch_interval_ms: u64,
-    /// Kills executors whose sandbox uses more disk space than they and their tasks have requested.
+    /// Run all tasks as the user of the agent, and not as the users that their frameworks request. Only an agent that runs as
+    /// root can switch users
+    #[arg(long)]
+    pub no_switch_user: bool,
+    /// Do not limit the memory, the CPU time and the number of processes of tasks
+    #[arg(long)]
+    pub no_limits: bool,
+    /// Size of a task's output file, in MB, at which it is rotated; one older file is kept
+    #[arg(long = "max-output-size", default_value_t = mesarch_executor::OUTPUT_MB_DEFAULT, value_name = "MB", value_parser = clap::value_parser!(u64).range(1..))]
+    pub output_mb_max: u64,
+    /// Socket of the Docker Engine, for tasks with Docker containers
+    #[arg(long, default_value = "/var/run/docker.sock", value_name = "PATH")]
+    pub docker_socket: PathBuf,
+    /// File with credentials for the registries of Docker images, in the format of ~/.docker/config.json
+    #[arg(long, value_parser = mesos_flags::path, value_name = "FILE")]
+    pub docker_config: Option<PathBuf>,
+    /// URL of the registry, or directory with archives of `docker save`, for images that run without Docker [default: Docker
+    /// Hub]. The name of an image can also contain its registry
+    #[arg(long, value_parser = mesos_flags::url_or_path, value_name = "URL|DIR")]
+    pub docker_registry: Option<String>,
+    /// Registries that may speak plain HTTP or have a certificate that cannot be checked, for images that run without Docker.
+    /// Those on this machine are always among them
+    #[arg(long = "insecure-registry", value_delimiter = ',', value_name = "HOST[:PORT]")]
+    pub insecure_registries: Vec<String>,
+    /// Size of the cache for files that tasks fetch, in MB for each user; 0 turns it off
+    #[arg(long = "fetcher-cache-size", default_value_t = 2048, value_parser = mesos_flags::megabytes, value_name = "MB")]
+    pub fetch_cache_mb: u64,
+    /// Kill executors whose sandbox uses more disk space than requested
+    #[arg(long)]
     pub enforce_container_disk_quota: bool,
-    /// Time between two measurements of the disk space that sandboxes use.
+    /// Part of the disk that should stay free. If less is free, the sandboxes of all ended executors are deleted
+    #[arg(long, default_value_t = 0.1, value_name = "PART")]
+    pub gc_disk_headroom: f64,
+    /// Time for an executor to subscribe after its start, or after a restart of the agent; then it is killed
+    #[arg(long = "executor-registration-timeout", default_value = "1mins", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub executor_registration_timeout_ms: u64,
+    /// Longest pause between two attempts of an executor to subscribe again after a restart of the agent, at most 15secs
+    #[arg(long = "executor-reregistration-timeout", default_value = "2secs", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub executor_reregistration_timeout_ms: u64,
+    /// Time for an executor to shut down; then it is killed with SIGKILL
+    #[arg(long = "executor-shutdown-grace-period", default_value = "5secs", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub executor_shutdown_grace_ms: u64,
+    /// Time without data from a server after which the download of a file or an image fails
+    #[arg(long = "fetcher-stall-timeout", default_value = "1mins", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub fetcher_stall_timeout_ms: u64,
+    /// Time that executors wait for the agent to return after it has stopped
+    #[arg(long = "recovery-timeout", default_value = "15mins", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub recovery_timeout_ms: u64,
+    /// Delay before an unacknowledged status update is sent again; grows with each retry
+    #[arg(long = "update-repeat", default_value = "10secs", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub update_repeat_ms: u64,
+    /// Time to keep the sandbox of an ended executor; shorter if the disk fills up
+    #[arg(long = "gc-delay", default_value = "7days", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub gc_delay_ms: u64,
+    /// Time between two searches for sandboxes to delete
+    #[arg(long = "disk-watch-interval", default_value = "1mins", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub disk_watch_interval_ms: u64,
+    /// Time between two measurements of the disk space that sandboxes use
+    #[arg(long = "container-disk-watch-interval", default_value = "15secs", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub container_disk_watch_interval_ms: u64,
     /// Limits and timeouts of the HTTP server.
+    #[command(flatten)]
     pub port: PortOptions,
+    /// Treatment of masters and clients without TLS and credentials.
+    #[arg(skip = SecurityMode::Required)]
+    pub security: SecurityMode,
+    /// Token with which the agent joins its cluster. Ignored while the masters know its key.
+    #[arg(skip)]
+    pub join: Option<JoinToken>,
 }
 
 /// Authentication of executors. Each executor gets a token in the variable `MESOS_EXECUTOR_AUTHENTICATION_TOKEN`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ExecutorAuth {
     /// Every call needs the token of its executor.
     Required,
@@ -123,45 +164,7 @@ pub enum ExecutorAuth {
 
 impl Default for Options {
     fn default() -> Self {
-        Self {
-            masters: vec!["127.0.0.1:5050".to_owned()],
-            listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 5051)),
-            security: SecurityMode::Required,
-            join: None,
-            advertise: None,
-            hostname: None,
-            work_dir: PathBuf::from("/var/lib/mesarch/agent"),
-            resources: None,
-            attributes: None,
-            default_role: "*".to_owned(),
-            domain: None,
-            switch_user: true,
-            limits: true,
-            output_mb_max: mesarch_executor::OUTPUT_MB_DEFAULT,
-            docker_socket: PathBuf::from("/var/run/docker.sock"),
-            docker_config: None,
-            docker_registry: None,
-            insecure_registries: Vec::new(),
-            fetch_cache_mb: 2_048,
-            fetcher_stall_timeout_ms: 60_000,
-            executor_program: None,
-            executor_auth: ExecutorAuth::Required,
-            executor_registration_timeout_ms: 60_000,
-            executor_reregistration_timeout_ms: 2_000,
-            executor_shutdown_grace_ms: 5_000,
-            recovery_timeout_ms: 900_000,
-            update_repeat_ms: 10_000,
-            gc_delay_ms: 604_800_000,
-            gc_disk_headroom: 0.1,
-            disk_watch_interval_ms: 60_000,
-            enforce_container_disk_quota: false,
-            container_disk_watch_interval_ms: 15_000,
-            port: PortOptions {
-                first_request_timeout_ms: UNUSED_MAX_MS,
-                idle_timeout_ms: UNUSED_MAX_MS,
-                ..PortOptions::default()
-            },
-        }
+        Self::parse_from([""])
     }
 }
 
@@ -340,8 +343,8 @@ impl Options {
             ("default_role", text(&self.default_role)),
             ("domain", self.domain.clone()),
             ("authenticate_http_executors", Some((self.executor_auth == ExecutorAuth::Required).to_string())),
-            ("switch_user", Some(self.switch_user.to_string())),
-            ("limits", Some(self.limits.to_string())),
+            ("switch_user", Some((!self.no_switch_user).to_string())),
+            ("limits", Some((!self.no_limits).to_string())),
             ("enforce_container_disk_quota", Some(self.enforce_container_disk_quota.to_string())),
             ("gc_disk_headroom", Some(self.gc_disk_headroom.to_string())),
             ("docker_socket", text(&self.docker_socket.to_string_lossy())),

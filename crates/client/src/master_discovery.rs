@@ -1,5 +1,6 @@
 //! Determines the masters' addresses, in the same way for all tools.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::fs::MetadataExt;
@@ -216,6 +217,37 @@ fn answers(address: &str) -> bool {
     candidates.any(|candidate| TcpStream::connect_timeout(&candidate, ALIVE_WITHIN).is_ok())
 }
 
+/// Addresses of a master, as used by other machines.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MasterAddress {
+    /// Address for other masters, as `host:port`.
+    pub raft: String,
+    /// Address for agents, frameworks and operators, as `host:port`.
+    pub client: String,
+}
+
+/// Parses `1=host:raftport/clientport,…` into addresses by node id. An empty text means no masters.
+pub fn parse_members(text: &str) -> Result<BTreeMap<u64, MasterAddress>, String> {
+    let mut masters = BTreeMap::new();
+    for piece in text.split(',').map(str::trim).filter(|piece| !piece.is_empty()) {
+        let wrong = || format!("{piece:?} is not number=host:raftport/clientport");
+        let (node, rest) = piece.split_once('=').ok_or_else(wrong)?;
+        let (raft, client_port) = rest.rsplit_once('/').ok_or_else(wrong)?;
+        let (host, raft_port) = raft.rsplit_once(':').ok_or_else(wrong)?;
+        let node: u64 = node.trim().parse().map_err(|_| wrong())?;
+        let ports_are_good =
+            [raft_port, client_port].iter().all(|port| port.parse::<u16>().is_ok_and(|port| port > 0));
+        if host.is_empty() || !ports_are_good {
+            return Err(wrong());
+        }
+        let address = MasterAddress { raft: raft.to_owned(), client: format!("{host}:{client_port}") };
+        if masters.insert(node, address).is_some() {
+            return Err(format!("number {node} is given twice"));
+        }
+    }
+    Ok(masters)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -286,5 +318,21 @@ mod tests {
         list(dir.path(), "second", &dev(&[&alive], "/second"));
         let error = only_dev(dir.path()).unwrap_err().to_string();
         assert!(["/first", "/second", "--master"].iter().all(|part| error.contains(part)), "{error}");
+    }
+
+    #[test]
+    fn initial_masters_are_parsed_or_rejected() {
+        let masters = parse_members("1=10.0.0.1:5052/5050, 2=m2:7/8,").unwrap();
+        assert_eq!(
+            masters[&1],
+            MasterAddress { raft: "10.0.0.1:5052".into(), client: "10.0.0.1:5050".into() }
+        );
+        assert_eq!(masters[&2], MasterAddress { raft: "m2:7".into(), client: "m2:8".into() });
+        assert!(parse_members("").unwrap().is_empty());
+        for wrong in ["1", "x=h:1/2", "1=h:1", "1=h/2", "1=:1/2", "1=h:x/2", "1=h:1/0"] {
+            let error = parse_members(wrong).unwrap_err();
+            assert!(error.contains(wrong), "{error}");
+        }
+        assert!(parse_members("1=h:1/2,1=h:3/4").unwrap_err().contains("twice"));
     }
 }

@@ -2,40 +2,63 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
+use clap::Parser;
 use mesarch_security::HttpsCertificate;
-use serde::{Deserialize, Serialize};
+use mesarch_types::duration::parse_ms;
 
 use crate::{BodyLimits, CrossOriginPolicy, Limits};
 
-/// Settings that an operator can configure. Times are in milliseconds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+/// Settings of the server, and their flags. Times are in milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq, Parser)]
+#[command(next_help_heading = "Connection limits")]
 pub struct PortOptions {
-    /// Maximum number of open connections, 16 to 1,000,000. The limit of open files can reduce it further. With the
-    /// default, only the limit of open files applies, because every agent connects to every master.
+    /// Maximum number of open connections, 16 to 1000000; lower if the limit of open files is lower
+    #[arg(long, default_value_t = 1_000_000, value_name = "N")]
     pub connections_max: u64,
-    /// Maximum time until the head of a new connection's first request has arrived, 1 s to 1 h.
+    /// Timeout for the first request's headers on a new connection, 1secs to 1hrs
+    #[arg(long = "first-request-timeout", default_value = "20secs", value_name = "TIME", value_parser = parse_ms)]
     pub first_request_timeout_ms: u64,
-    /// Maximum idle time between two requests of a connection, 1 s to 1 day.
+    /// Timeout for idle connections between two requests, 1secs to 1days
+    #[arg(long = "idle-timeout", default_value = "75secs", value_name = "TIME", value_parser = parse_ms)]
     pub idle_timeout_ms: u64,
-    /// Maximum size of all headers of a request, 4 KiB to 1 MiB.
+    /// Maximum total size of a request's headers, 4096 to 1048576
+    #[arg(long, default_value_t = 64 << 10, value_name = "BYTES")]
     pub headers_bytes_max: u64,
-    /// Maximum size of a request body, 64 KiB to 8 MiB.
+    /// Maximum size of a request's body, 65536 to 8388608
+    #[arg(long, default_value_t = 8 << 20, value_name = "BYTES")]
     pub body_bytes_max: u64,
-    /// Maximum memory for all request bodies together, 8 MiB to 64 GiB. Small bodies do not count.
+    /// Maximum memory for the bodies of all concurrent requests, 8388608 to 68719476736
+    #[arg(long, default_value_t = 256 << 20, value_name = "BYTES")]
     pub bodies_bytes_max: u64,
-    /// See [`CrossOriginPolicy::allowed_hosts`].
+    /// Maximum number of requests per second of one user, 1 to 10000000
+    #[arg(long, default_value_t = 50_000, value_name = "N")]
+    pub requests_per_second_max: u64,
+    /// Maximum number of requests of one user that wait for their responses, 1 to 1000000
+    #[arg(long, default_value_t = 4096, value_name = "N")]
+    pub concurrent_requests_max: u64,
+    /// Further DNS names that clients use for this machine, such as that of a load balancer, separated by commas. They are added
+    /// to its certificate. Without security, requests for other names with a dot are refused: they could come from a web page
+    #[arg(long = "allowed-host", value_delimiter = ',', value_parser = host_name, value_name = "NAMES", help_heading = WEB_PAGES)]
     pub allowed_hosts: Vec<String>,
-    /// See [`CrossOriginPolicy::allow_jsonp`].
+    /// Serve JSONP, which some dashboards need. Every web page that an operator opens can then read the state and the sandboxes
+    #[arg(long, help_heading = WEB_PAGES)]
     pub allow_jsonp: bool,
     /// Accepts requests without TLS. They still need credentials.
+    #[arg(skip)]
     pub plain_http: bool,
     /// Certificate for HTTPS clients other than machines and the SDK. The default is one of the cluster's CA.
+    #[arg(skip)]
     pub https_certificate: Option<HttpsCertificate>,
-    /// Maximum number of requests per second of one principal, 1 to 10,000,000.
-    pub requests_per_second_max: u64,
-    /// Maximum number of requests and streams of one principal that are open at once, 1 to 1,000,000.
-    pub concurrent_requests_max: u64,
+}
+
+const WEB_PAGES: &str = "Protection against foreign web pages";
+
+fn host_name(text: &str) -> Result<String, &'static str> {
+    let is_name =
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    is_name
+        .then(|| text.to_owned())
+        .ok_or("expected a host name without scheme, port or wildcard, such as leader.mesos")
 }
 
 /// Error for a setting that is out of range.
@@ -52,20 +75,7 @@ pub struct InvalidPort {
 
 impl Default for PortOptions {
     fn default() -> Self {
-        Self {
-            connections_max: 1_000_000,
-            first_request_timeout_ms: 20_000,
-            idle_timeout_ms: 75_000,
-            headers_bytes_max: 64 << 10,
-            body_bytes_max: 8 << 20,
-            bodies_bytes_max: 256 << 20,
-            allowed_hosts: Vec::new(),
-            allow_jsonp: false,
-            plain_http: false,
-            https_certificate: None,
-            requests_per_second_max: 50_000,
-            concurrent_requests_max: 4096,
-        }
+        Self::parse_from([""])
     }
 }
 

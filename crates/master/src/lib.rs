@@ -41,8 +41,9 @@ mod start;
 mod transport;
 
 pub use mesarch_allocator::{Contender, Policies, Policy, Rank, Ranking, Registry};
+pub use mesarch_client::master_discovery::MasterAddress;
 pub use mesarch_http_server::PortOptions;
 pub use mesarch_web_ui::BarColor;
-pub use options::{Domain, MasterAddress, Options, OptionsError, SNAPSHOT_ENTRIES, STATE_DIGEST_INTERVAL_MS};
+pub use options::{Options, OptionsError, SNAPSHOT_ENTRIES, STATE_DIGEST_INTERVAL_MS};
 pub use security::{ADMIN_CONFIG_FILE, CLUSTER_KEY_FILE, SecurityError};
 pub use start::{Deps, Master, Running, StartError, StopError};

@@ -1,22 +1,26 @@
 //! Settings of a master and their validation.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
     path::PathBuf,
-    time::Duration,
 };
 
+use clap::Parser;
 use mesarch_allocator::UnknownPolicy;
+use mesarch_client::master_discovery::{MasterAddress, parse_members};
 use mesarch_consensus::{Compaction, Timing};
 use mesarch_http_server::{InvalidPort, PortOptions};
 use mesarch_leader_core::Config;
 use mesarch_mesos_api::{MasterIdentity, url::authority};
+use mesarch_node_api::mesos_flags;
 use mesarch_security::{JoinToken, MachineRole, SecurityMode};
 use mesarch_state::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, FEATURE_LEVELS, POLICY_DEFAULT};
-use mesarch_types::{Millis, Quantities, ResourceTextError};
-use serde::{Deserialize, Serialize};
+use mesarch_types::{
+    FaultDomain, Millis, Quantities, ResourceTextError,
+    duration::{format_ms, parse_ms},
+};
 
 /// Valid range of [`Options::snapshot_entries`]. With fewer entries, the master would write snapshots all the time.
 /// More entries would not fit into memory.
@@ -28,160 +32,137 @@ pub const STATE_DIGEST_INTERVAL_MS: RangeInclusive<u64> = 100..=86_400_000;
 /// time, which is then about half a percent of one core.
 const STATE_DIGEST_INTERVAL_MS_DEFAULT: u64 = 60_000;
 
-/// Addresses of a master, as used by other machines.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MasterAddress {
-    /// Address for other masters, as `host:port`.
-    pub raft: String,
-    /// Address for agents, frameworks and operators, as `host:port`.
-    pub client: String,
-}
+/// Default port for other masters.
+const RAFT_PORT: u16 = 5052;
+const TIMES: &str = "Times, such as 500ms, 5secs or 10mins";
 
-/// A fault domain.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Domain {
-    /// Name of the region, for example a city.
-    pub region: String,
-    /// Name of the zone within the region, for example a building.
-    pub zone: String,
-}
-
-/// Settings of a master. Start from [`Options::default`]. [`Master::start`](crate::Master::start) validates the
-/// settings.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+/// Settings of a master, and their flags. [`Master::start`](crate::Master::start) validates them.
+#[derive(Clone, Debug, PartialEq, Parser)]
 pub struct Options {
-    /// Node id of this master in the Raft group, above zero. The id belongs to the data directory. Never use it with
-    /// another one.
+    /// Number of this master, unique in the cluster and bound to its data directory; never reuse it with another disk
+    #[arg(long, default_value_t = 1, value_name = "N")]
     pub node_id: u64,
-    /// Listen address for clients (HTTP/1.1, HTTP/2 and gRPC).
+    /// Address to listen on, for agents, frameworks and operators
+    #[arg(long, default_value = "127.0.0.1:5050", value_name = "IP:PORT")]
     pub listen: SocketAddr,
-    /// Listen address for other masters.
-    pub raft_listen: SocketAddr,
-    /// Hostname or IP address that other machines use for this master. Defaults to the listen address.
+    /// Address to listen on, for other masters [default: port 5052 at the address of --listen]
+    #[arg(long, value_name = "IP:PORT")]
+    pub raft_listen: Option<SocketAddr>,
+    /// Host name or address under which other machines reach this master
+    #[arg(long, value_name = "HOST")]
     pub advertise: Option<String>,
-    /// Directory for the log, the snapshots and the identity of this master. Created if missing. Only one process can
-    /// use it at a time.
+    /// Directory for the Raft log, snapshots and this master's identity
+    #[arg(long, alias = "work-dir", default_value = "/var/lib/mesarch/master", value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Name of the cluster, for display only.
+    /// Name of the cluster, for display
+    #[arg(long, default_value = "", value_name = "NAME")]
     pub cluster: String,
-    /// Color of the top bar of the web UI.
+    /// Color of the top bar of the web UI, such as '#7a1f2b', to tell clusters apart; must be dark enough for white text
+    #[arg(long, value_name = "COLOR")]
     pub ui_color: Option<crate::BarColor>,
-    /// Initial members of the cluster by node id. Use the same list on all of them, at every start: it is ignored once
-    /// this master belongs to a cluster. A master that the list does not contain waits until operators add it.
+    /// The first members, as number=host:raftport/clientport separated by commas; the same on all of them, and ignored
+    /// once this master belongs to a cluster. Several first members need --insecure or --accept-insecure
+    #[arg(long, default_value = "", value_name = "LIST", value_parser = parse_members)]
     pub initial_masters: BTreeMap<u64, MasterAddress>,
-    /// Creates a cluster of this master alone, unless it already belongs to a cluster or `initial_masters` is set.
+    /// Create a cluster of this master alone, unless it already belongs to a cluster or --initial-masters is given
+    #[arg(long)]
     pub bootstrap: bool,
-    /// Time for which a master listens for the members of an earlier cluster before it creates one alone, in ms.
+    /// Time to listen for other masters before a cluster is created; if one connects, the start fails, because this master
+    /// has probably lost its disk
+    #[arg(long = "bootstrap-wait", default_value = "3secs", value_name = "TIME", value_parser = parse_ms)]
     pub bootstrap_wait_ms: u64,
-    /// Interval between heartbeats of the leader, in ms.
-    pub heartbeat_ms: u64,
-    /// Minimum time between the end of a silent leader's lease and the next election, in ms.
-    pub election_min_ms: u64,
-    /// Maximum time between the end of a silent leader's lease and the next election, in ms. Each election uses a
-    /// random value. This is also the duration of the leader lease.
-    pub election_max_ms: u64,
-    /// Starts an election at once if the leader refuses a connection. Disable this if something between the masters,
-    /// such as a proxy, can refuse connections for them.
-    pub crash_detector: bool,
-    /// Number of log entries between two snapshots, within [`SNAPSHOT_ENTRIES`]. Snapshots are more frequent if the
-    /// entries are large.
-    pub snapshot_entries: u64,
-    /// Interval at which the masters compare their states, in ms of cluster time, within [`STATE_DIGEST_INTERVAL_MS`].
-    /// Must be the same on all masters. Masters with different values do not compare their states.
-    pub state_digest_interval_ms: u64,
-    /// Highest feature level that this master raises the cluster to, and the level of a new cluster. A value below the
-    /// highest level of this version allows going back to an older version. The level of a cluster is never lowered.
-    pub feature_level_max: u32,
-    /// Minimum time after a change of leader during which no existing framework expires, in ms.
-    pub framework_reregister_timeout_ms: u64,
-    /// Time without a sign of life after which a disconnected agent is marked unreachable, in ms. Continues when the
-    /// leader changes.
-    pub agent_reregister_timeout_ms: u64,
-    /// Time in which an agent must answer a ping, in ms.
-    pub agent_ping_timeout_ms: u64,
-    /// Number of consecutive ping timeouts after which an agent is marked unreachable.
-    pub max_agent_ping_timeouts: u32,
-    /// Maximum number of agents that are marked unreachable per second.
+    /// Maximum number of agents that are marked unreachable per second
+    #[arg(long, default_value_t = Config::default().agent_removals_per_second_max, value_name = "N")]
     pub agent_removals_per_second_max: u32,
-    /// Maximum percentage of disconnected agents at which agents are still marked unreachable. Above it, the masters
-    /// themselves may be the cause. 100 disables the limit.
+    /// Mark no agent unreachable while more than this percentage of all agents is disconnected, because the masters'
+    /// own network may have failed; 100 disables this limit
+    #[arg(long, default_value_t = Config::default().agent_removal_limit_percent, value_name = "PERCENT")]
     pub agent_removal_limit_percent: u32,
-    /// Time until declined resources are offered again, in ms.
-    pub allocation_interval_ms: u64,
-    /// Maximum number of offers per second.
+    /// Maximum number of offers per second
+    #[arg(long, default_value_t = Config::default().offers_per_second_max, value_name = "N")]
     pub offers_per_second_max: u32,
-    /// Time after which an unanswered offer is rescinded if another framework could get its resources, in ms. `None`
-    /// means never.
-    pub offer_timeout_ms: Option<u64>,
-    /// Name of the allocation policy of a new cluster. Used only by its first leader. After that, the policy is stored
-    /// in the log, and operators can change it there.
+    /// Wait for the election timeout even if the leader's machine refuses connections, which normally proves that its
+    /// process has ended
+    #[arg(long)]
+    pub no_crash_detector: bool,
+    /// Interval between the heartbeats of a master
+    #[arg(long = "heartbeat", default_value = format_ms(Timing::default().heartbeat.as_millis() as u64), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub heartbeat_ms: u64,
+    /// Minimum delay between the end of the leader's lease and an election. Slow networks and disks extend all timeouts
+    /// of elections by themselves
+    #[arg(long = "election-min", default_value = format_ms(Timing::default().election_min.as_millis() as u64), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub election_min_ms: u64,
+    /// Maximum delay between the end of the leader's lease and an election; also the time after the leader's heartbeat for
+    /// which this master refuses all candidates
+    #[arg(long = "election-max", default_value = format_ms(Timing::default().election_max.as_millis() as u64), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub election_max_ms: u64,
+    /// Minimum time for frameworks to subscribe again after a change of leader, before any of them expires
+    #[arg(long = "framework-reregister-timeout", default_value = format_ms(Config::default().framework_reregister_timeout.0), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub framework_reregister_timeout_ms: u64,
+    /// Time for a disconnected agent to return before it is marked unreachable; continues when the leader changes
+    #[arg(long = "agent-reregister-timeout", default_value = format_ms(Config::default().agent_reregister_timeout.0), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub agent_reregister_timeout_ms: u64,
+    /// Time for an agent to answer a ping
+    #[arg(long = "agent-ping-timeout", default_value = format_ms(Config::default().ping_timeout.0), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub agent_ping_timeout_ms: u64,
+    /// Number of consecutive ping timeouts after which an agent is marked unreachable
+    #[arg(long, default_value_t = Config::default().max_ping_timeouts, value_name = "N", help_heading = TIMES)]
+    pub max_agent_ping_timeouts: u32,
+    /// Time before declined resources are offered again
+    #[arg(long = "allocation-interval", default_value = format_ms(Config::default().allocation_interval.0), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub allocation_interval_ms: u64,
+    /// Time after which an unanswered offer is rescinded if another framework could get its resources; 0s for never
+    #[arg(long = "offer-timeout", default_value = "10secs", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    pub offer_timeout_ms: u64,
+    /// Allocation policy of a new cluster: drf, priority or random; `mesarch policy set` changes it later
+    #[arg(long, default_value = POLICY_DEFAULT, value_name = "NAME", help_heading = "Allocation")]
     pub allocator: String,
-    /// Minimum resources of an offer, as alternatives: `cpus:0.01|mem:32`. An offer must contain at least one of them,
-    /// unless its framework sets other minimums. If empty, offers can have any size.
+    /// Minimum resources of an offer, as alternatives of which one must be met; frameworks can override it; empty for
+    /// no minimum
+    #[arg(long, default_value = "cpus:0.01|mem:32", value_name = "AMOUNTS|…", help_heading = "Allocation")]
     pub min_allocatable_resources: String,
-    /// Names of resources that are ignored when shares are computed.
-    pub fair_sharing_excluded_resource_names: BTreeSet<String>,
-    /// Offers agents with GPUs only to frameworks with the capability GPU_RESOURCES.
+    /// Resource names to exclude from the calculation of fair shares, separated by commas
+    #[arg(long, value_delimiter = ',', value_name = "NAMES", help_heading = "Allocation")]
+    pub fair_sharing_excluded_resource_names: Vec<String>,
+    /// Offer agents with GPUs only to frameworks with the capability GPU_RESOURCES
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL", help_heading = "Allocation")]
     pub filter_gpu_resources: bool,
-    /// Fault domain of this master. Agents in another region are offered only to frameworks with the capability
-    /// REGION_AWARE.
-    pub domain: Option<Domain>,
+    /// Region and zone of this master; agents in other regions are offered only to region-aware frameworks
+    #[arg(long, value_parser = domain, value_name = "REGION/ZONE", help_heading = "Allocation")]
+    pub domain: Option<FaultDomain>,
+    /// Number of log entries between two snapshots, 10 to 1000000; a fifth of them is kept in the log for masters that
+    /// lag slightly
+    #[arg(long, default_value_t = Compaction::default().snapshot_entries, value_name = "N", help_heading = "Advanced")]
+    pub snapshot_entries: u64,
+    /// Interval at which masters compare their states, 100ms to 1days; must be the same on all masters
+    #[arg(long = "state-digest-interval", default_value = format_ms(STATE_DIGEST_INTERVAL_MS_DEFAULT), value_name = "TIME", value_parser = parse_ms, help_heading = "Advanced")]
+    pub state_digest_interval_ms: u64,
+    /// Highest feature level that the cluster may reach; a lower level keeps a downgrade to an older version possible
+    #[arg(long, default_value_t = FEATURE_LEVEL_MAX, value_name = "N", help_heading = "Advanced")]
+    pub feature_level_max: u32,
     /// Limits of the client port.
+    #[command(flatten)]
     pub port: PortOptions,
-    /// Treatment of clients, agents and masters without TLS and credentials.
-    pub security: SecurityMode,
-    /// File with the key that seals the CA and secrets. The default is `security/cluster.key` in the data directory.
+    /// File with the key that encrypts the CA and secrets; the same on all masters, and needed for a restore [default:
+    /// security/cluster.key in the data directory]
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
     pub cluster_key: Option<PathBuf>,
+    /// Treatment of clients, agents and masters without TLS and credentials.
+    #[arg(skip = SecurityMode::Required)]
+    pub security: SecurityMode,
     /// Token with which a new master joins a running cluster. Ignored once it has joined.
-    #[serde(skip_serializing)]
+    #[arg(skip)]
     pub join: Option<JoinToken>,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        let leader = Config::default();
-        let (timing, ms) = (Timing::default(), |time: Duration| time.as_millis() as u64);
-        Self {
-            node_id: 1,
-            listen: SocketAddr::from(([127, 0, 0, 1], 5050)),
-            raft_listen: SocketAddr::from(([127, 0, 0, 1], 5052)),
-            advertise: None,
-            data_dir: PathBuf::from("/var/lib/mesarch/master"),
-            cluster: String::new(),
-            ui_color: None,
-            initial_masters: BTreeMap::new(),
-            bootstrap: false,
-            bootstrap_wait_ms: 3000,
-            heartbeat_ms: ms(timing.heartbeat),
-            election_min_ms: ms(timing.election_min),
-            election_max_ms: ms(timing.election_max),
-            crash_detector: true,
-            snapshot_entries: Compaction::default().snapshot_entries,
-            state_digest_interval_ms: STATE_DIGEST_INTERVAL_MS_DEFAULT,
-            feature_level_max: FEATURE_LEVEL_MAX,
-            framework_reregister_timeout_ms: leader.framework_reregister_timeout.0,
-            agent_reregister_timeout_ms: leader.agent_reregister_timeout.0,
-            agent_ping_timeout_ms: leader.ping_timeout.0,
-            max_agent_ping_timeouts: leader.max_ping_timeouts,
-            agent_removals_per_second_max: leader.agent_removals_per_second_max,
-            agent_removal_limit_percent: leader.agent_removal_limit_percent,
-            allocation_interval_ms: leader.allocation_interval.0,
-            offers_per_second_max: leader.offers_per_second_max,
-            offer_timeout_ms: Some(10_000),
-            allocator: POLICY_DEFAULT.to_owned(),
-            min_allocatable_resources: "cpus:0.01|mem:32".to_owned(),
-            fair_sharing_excluded_resource_names: BTreeSet::new(),
-            filter_gpu_resources: leader.filter_gpus,
-            domain: None,
-            port: PortOptions::default(),
-            security: SecurityMode::Required,
-            cluster_key: None,
-            join: None,
-        }
+        Self::parse_from([""])
     }
+}
+
+fn domain(value: &str) -> Result<FaultDomain, String> {
+    mesos_flags::domain(value)?.parse::<FaultDomain>().map_err(|error| error.to_string())
 }
 
 /// Reason why the settings are invalid. The message contains the name of the setting.
@@ -243,6 +224,11 @@ impl Options {
         Ok(())
     }
 
+    /// Returns the listen address for other masters.
+    pub(crate) fn raft_listen(&self) -> SocketAddr {
+        self.raft_listen.unwrap_or((self.listen.ip(), RAFT_PORT).into())
+    }
+
     fn check_security(&self) -> Result<(), OptionsError> {
         let Some(token) = &self.join else { return Ok(()) };
         Err(OptionsError::Join(match () {
@@ -290,7 +276,7 @@ impl Options {
         if name.is_some_and(|name| name.is_empty() || name.contains(['/', '@', ' ']) || is_host_port(name)) {
             return Err(OptionsError::Advertise);
         }
-        for (setting, address) in [("listen", self.listen.ip()), ("raft_listen", self.raft_listen.ip())] {
+        for (setting, address) in [("listen", self.listen.ip()), ("raft_listen", self.raft_listen().ip())] {
             if address.is_unspecified() && self.advertise.is_none() {
                 return Err(OptionsError::Unspecified { setting, address });
             }
@@ -320,7 +306,7 @@ impl Options {
             max_ping_timeouts: self.max_agent_ping_timeouts,
             agent_removals_per_second_max: self.agent_removals_per_second_max,
             agent_removal_limit_percent: self.agent_removal_limit_percent,
-            offer_timeout: self.offer_timeout_ms.map(Millis),
+            offer_timeout: (self.offer_timeout_ms > 0).then_some(Millis(self.offer_timeout_ms)),
             min_allocatable: self.min_allocatable()?,
             excluded_names: self
                 .fair_sharing_excluded_resource_names
@@ -328,7 +314,7 @@ impl Options {
                 .map(|name| name.as_str().into())
                 .collect(),
             filter_gpus: self.filter_gpu_resources,
-            region: self.domain.as_ref().map(|domain| domain.region.as_str().into()),
+            region: self.domain.as_ref().map(|domain| domain.region.clone()),
             ..Config::default()
         };
         Ok(config.validated()?)
@@ -363,8 +349,8 @@ impl Options {
             ("port", identity.port().to_string()),
             ("work_dir", self.data_dir.display().to_string()),
         ]);
-        if let Some(timeout) = self.offer_timeout_ms {
-            flags.insert("offer_timeout", duration(timeout));
+        if self.offer_timeout_ms > 0 {
+            flags.insert("offer_timeout", duration(self.offer_timeout_ms));
         }
         if !self.cluster.is_empty() {
             flags.insert("cluster", self.cluster.clone());
@@ -439,14 +425,6 @@ mod tests {
         check(|o| drop(o.initial_masters.insert(1, address())), Ok(()));
         let wrong = MasterAddress { raft: "h".into(), ..address() };
         check(|o| o.initial_masters = [(1, wrong)].into(), Err("\"h\" is not host:port"));
-    }
-
-    #[test]
-    fn unknown_keys_are_refused() {
-        let error = serde_json::from_str::<Options>(r#"{"nodeid": 2}"#).expect_err("a wrong key");
-        assert!(error.to_string().contains("nodeid"));
-        let good: Options = serde_json::from_str(r#"{"node_id": 2}"#).expect("good");
-        assert_eq!(good, Options { node_id: 2, ..Options::default() });
     }
 
     #[test]

@@ -190,7 +190,7 @@ impl Master {
         options.validate()?;
         deps.policies.make(&options.allocator).map_err(OptionsError::Allocator)?;
         let client = ReservedPort::take("listen", options.listen, deps.client_listener)?;
-        let raft = ReservedPort::take("raft_listen", options.raft_listen, deps.raft_listener)?;
+        let raft = ReservedPort::take("raft_listen", options.raft_listen(), deps.raft_listener)?;
         let (client_address, raft_address) = (client.address(), raft.address());
         let advertise =
             NodeInfo { raft: options.advertised(raft_address), client: options.advertised(client_address) };
@@ -434,10 +434,10 @@ fn consensus_options(options: &Options, advertise: NodeInfo) -> mesarch_consensu
             election_min: ms(options.election_min_ms),
             election_max: ms(options.election_max_ms),
         },
-        crash_detector: options.crash_detector,
+        crash_detector: !options.no_crash_detector,
         compaction: Compaction::every(options.snapshot_entries),
         feature_level: options.feature_level_max,
-        ..mesarch_consensus::Options::new(options.data_dir.clone(), node, options.raft_listen, advertise)
+        ..mesarch_consensus::Options::new(options.data_dir.clone(), node, options.raft_listen(), advertise)
     }
 }
 

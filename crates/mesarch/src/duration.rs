@@ -32,13 +32,7 @@ impl FromStr for Span {
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.as_ms() {
-            0 => f.write_str("0secs"),
-            ms if ms.is_multiple_of(3_600_000) => write!(f, "{}hrs", ms / 3_600_000),
-            ms if ms.is_multiple_of(60_000) => write!(f, "{}mins", ms / 60_000),
-            ms if ms.is_multiple_of(1_000) => write!(f, "{}secs", ms / 1_000),
-            ms => write!(f, "{ms}ms"),
-        }
+        f.write_str(&duration::format_ms(self.as_ms()))
     }
 }
 

@@ -10,8 +10,6 @@ mod cluster;
 mod commands;
 mod duration;
 mod exit_status;
-mod mesos_flags;
-mod port_flags;
 mod security_flags;
 mod settings;
 mod systemd;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use mesarch_master::PortOptions;
+use mesarch_node_api::mesos_flags;
 use mesarch_security::{HttpsCertificate, Identity, JoinToken, SecurityMode};
 
 use crate::exit_status::usage;
@@ -56,8 +57,7 @@ impl Security {
     /// after the machine has joined, the file with the token may be deleted.
     pub(crate) fn token(&self, keys: &Path) -> anyhow::Result<Option<JoinToken>> {
         self.check()?;
-        let parse =
-            |value| crate::mesos_flags::text(value)?.parse::<JoinToken>().map_err(|error| error.to_string());
+        let parse = |value| mesos_flags::text(value)?.parse::<JoinToken>().map_err(|error| error.to_string());
         let given = self.join.as_deref().filter(|value| !value.is_empty());
         match given.map(parse).transpose() {
             Err(_) if Identity::exists(keys) && given.is_some_and(|value| value.starts_with("file://")) => {

@@ -3,6 +3,7 @@
 //! - [`request_parsing`]: method, content type, body and accepted encodings of a v1 call
 //! - [`endpoints`]: endpoints of the older v0 API
 //! - [`calls`]: calls of the v1 operator API
+//! - [`mesos_flags`]: values of flags in the forms that Mesos accepts
 //!
 //! # Invariants
 //!
@@ -10,4 +11,5 @@
 
 pub mod calls;
 pub mod endpoints;
+pub mod mesos_flags;
 pub mod request_parsing;

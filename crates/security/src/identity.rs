@@ -16,7 +16,6 @@ use rustls::{
     server::{Acceptor, NoClientAuth, NoServerSessionStorage, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
-use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     sync::watch,
@@ -40,8 +39,7 @@ const GENERATION_PREFIX: &str = "# generation ";
 const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// A certificate of the operator's own CA, for browsers and other HTTPS clients.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpsCertificate {
     /// PEM file with the certificate and its intermediate certificates.
     pub chain: PathBuf,

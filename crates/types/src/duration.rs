@@ -29,6 +29,22 @@ pub fn parse(text: &str) -> Result<Duration, InvalidDuration> {
     Ok(Duration::from_nanos(nanoseconds.round() as u64))
 }
 
+/// Like [`parse`], but returns whole milliseconds.
+pub fn parse_ms(text: &str) -> Result<u64, InvalidDuration> {
+    parse(text).map(|duration| duration.as_millis() as u64)
+}
+
+/// Formats milliseconds in the largest unit of Mesos, up to hours, that gives a whole number.
+pub fn format_ms(ms: u64) -> String {
+    match ms {
+        0 => "0secs".to_owned(),
+        ms if ms.is_multiple_of(3_600_000) => format!("{}hrs", ms / 3_600_000),
+        ms if ms.is_multiple_of(60_000) => format!("{}mins", ms / 60_000),
+        ms if ms.is_multiple_of(1_000) => format!("{}secs", ms / 1_000),
+        ms => format!("{ms}ms"),
+    }
+}
+
 fn nanoseconds_of(unit: &str) -> Option<f64> {
     Some(match unit {
         "ns" => 1.0,

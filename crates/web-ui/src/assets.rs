@@ -17,8 +17,7 @@ const ICON: &str = include_str!("../assets/icon.svg");
 const CONTRAST_MIN: f64 = 4.5;
 
 /// The background of the top bar. White text on it is readable.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BarColor(u32);
 
 /// Reason why a text is not a [`BarColor`].
@@ -52,14 +51,6 @@ impl FromStr for BarColor {
             true => Ok(Self(color)),
             false => Err(BarColorError::TooLight((contrast * 10.0).floor() / 10.0)),
         }
-    }
-}
-
-impl TryFrom<String> for BarColor {
-    type Error = BarColorError;
-
-    fn try_from(text: String) -> Result<Self, BarColorError> {
-        text.parse()
     }
 }
 

@@ -256,7 +256,7 @@ async fn a_task_fails_if_the_leader_sends_no_value_for_its_secret() {
 #[tokio::test]
 async fn a_daemon_does_not_delay_the_end_of_its_task_without_control_groups() {
     let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
-    let _agent = Process::start_with(dir.path(), &[&master], |options| options.limits = false).await;
+    let _agent = Process::start_with(dir.path(), &[&master], |options| options.no_limits = true).await;
     master.attach().await;
     let line =
         "(setsid sh -c 'touch detached; exec sleep 1000' &); until [ -e detached ]; do sleep 0.01; done";

@@ -5,7 +5,6 @@
 //! pages and watching commands can take.
 
 use std::{
-    collections::BTreeSet,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };

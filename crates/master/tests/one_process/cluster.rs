@@ -63,7 +63,7 @@ impl Cluster {
                 security: mesarch_security::SecurityMode::Off,
                 node_id: node,
                 listen: address(&client),
-                raft_listen: address(&raft),
+                raft_listen: Some(address(&raft)),
                 data_dir: data.path().join(node.to_string()),
                 initial_masters: members.clone(),
                 bootstrap_wait_ms: 0,

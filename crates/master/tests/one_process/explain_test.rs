@@ -3,7 +3,6 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use mesarch_master::Domain;
 use mesarch_proto::{
     admin::{
         Hosts, RolePriority, SetPolicyRequest, SetPrioritiesRequest, SetWhitelistRequest, StatusRequest,
@@ -11,6 +10,7 @@ use mesarch_proto::{
     },
     mesos::v1,
 };
+use mesarch_types::FaultDomain;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -67,7 +67,7 @@ fn in_role(role: &str, capability: Option<&str>) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn offers_depend_on_capabilities_and_regions() {
-    let here = Domain { region: "eu".into(), zone: "a".into() };
+    let here = FaultDomain { region: "eu".into(), zone: "a".into() };
     let cluster = Cluster::start_with(1, |options| options.domain = Some(here.clone())).await;
     let address = cluster.address(cluster.leader().await);
     let mut operator = admin(address).await;
@@ -185,7 +185,7 @@ async fn only_a_suppress_with_an_effect_creates_a_log_entry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_framework_loses_its_offers_to_a_working_one() {
-    let mut cluster = Cluster::start_with(3, |options| options.offer_timeout_ms = Some(2000)).await;
+    let mut cluster = Cluster::start_with(3, |options| options.offer_timeout_ms = 2000).await;
     let old = cluster.leader().await;
     let address = cluster.address(old);
     let mut agent = FakeAgent::register(address).await;

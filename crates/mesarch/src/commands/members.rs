@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use mesarch_client::master_discovery::parse_members;
 use mesarch_proto::admin::{
     AddMemberRequest, Member, MemberHealth, MembersReply, MembersRequest, PromoteMemberRequest,
     RemoveMemberRequest, TransferLeaderRequest, admin_client::AdminClient,
@@ -230,7 +231,7 @@ async fn transfer(target: &Target, to: Option<u64>) -> Result<()> {
 
 /// Parses one master as `number=host:raftport/clientport`. `flag` is the argument's name for errors.
 pub(super) fn parse(text: &str, flag: &str) -> Result<Member> {
-    let mut masters = super::master::parse_masters(text, flag)?.into_iter();
+    let mut masters = parse_members(text).map_err(|error| usage(format!("{flag}: {error}")))?.into_iter();
     match (masters.next(), masters.next()) {
         (Some((node, address)), None) if node > 0 => {
             Ok(Member { node, raft: address.raft, client: address.client, voter: false })

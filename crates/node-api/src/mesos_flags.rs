@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 /// Parses a text. `file:///PATH` stands for the content of the file.
-pub(crate) fn text(value: &str) -> Result<String, String> {
+pub fn text(value: &str) -> Result<String, String> {
     match path_of(value) {
         Some(path) => {
             let content = std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
@@ -17,17 +17,17 @@ pub(crate) fn text(value: &str) -> Result<String, String> {
 }
 
 /// Parses a path, which may have the form `file:///PATH`.
-pub(crate) fn path(value: &str) -> Result<PathBuf, Infallible> {
+pub fn path(value: &str) -> Result<PathBuf, Infallible> {
     Ok(path_of(value).unwrap_or(value).into())
 }
 
 /// Parses the URL of a registry, or a path, which may have the form `file:///PATH`.
-pub(crate) fn url_or_path(value: &str) -> Result<String, Infallible> {
+pub fn url_or_path(value: &str) -> Result<String, Infallible> {
     Ok(path_of(value).unwrap_or(value).to_owned())
 }
 
 /// Parses a fault domain, `REGION/ZONE` or the JSON of a `DomainInfo`, and returns it in the first form.
-pub(crate) fn domain(value: &str) -> Result<String, String> {
+pub fn domain(value: &str) -> Result<String, String> {
     let text = text(value)?;
     if !text.starts_with('{') {
         return Ok(text);
@@ -41,7 +41,7 @@ pub(crate) fn domain(value: &str) -> Result<String, String> {
 }
 
 /// Parses a size, such as `512MB` or `2GB`, and returns it in MB. A number without a unit is in MB.
-pub(crate) fn megabytes(value: &str) -> Result<u64, String> {
+pub fn megabytes(value: &str) -> Result<u64, String> {
     let value = value.trim();
     let (number, unit) = value.split_at(value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len()));
     let invalid = || "expected a whole number of megabytes, such as 512MB or 2GB".to_owned();
