@@ -10,13 +10,14 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use mesarch_mesos_api::command_exit::CommandExit;
 use mesarch_proto::mesos::v1::{CommandInfo, TaskInfo};
 use nix::unistd::User;
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use crate::{
-    CommandExit, Exec, ExecError, ExecMode, RunContainers,
+    Exec, ExecError, ExecMode, RunContainers,
     cgroup::{Cgroup, TASKS},
     environment::{EXECUTOR_TOKEN, PATH, PRIVATE, Variables, add_variables},
     exec::run_to_end,

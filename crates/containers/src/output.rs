@@ -14,14 +14,12 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use mesarch_mesos_api::output_index::{self, Entry};
 use nix::unistd::User;
 use rustix::fs::{AtFlags, Mode, OFlags, open, openat, renameat, unlinkat};
 use tokio::{io::AsyncReadExt, net::unix::pipe, task::JoinHandle, time::timeout};
 
-use crate::{
-    output_index::{self, Entry},
-    users,
-};
+use crate::users;
 
 /// Bytes that are copied at once.
 const CHUNK_BYTES: usize = 64 * 1024;

@@ -3,7 +3,8 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytes::Bytes;
-use mesarch_containers::{CommandExit, Ending, Running, properties};
+use mesarch_containers::{Ending, Running, properties};
+use mesarch_mesos_api::command_exit::CommandExit;
 use mesarch_proto::mesos::v1::{
     CheckStatusInfo, ContainerId, ContainerStatus, KillPolicy, NetworkInfo, TaskInfo, TaskState, TaskStatus,
     network_info::{IpAddress, Protocol},

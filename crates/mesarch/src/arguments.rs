@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 
-use crate::exit_status::{STATUS_RUN, STATUS_USAGE};
+use mesarch_cli::exit_status::{STATUS_RUN, STATUS_USAGE};
 
 /// Text at the end of `mesarch --help`.
 pub(crate) const EXAMPLES: &str = "\
@@ -100,7 +100,7 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
             ExitCode::from(STATUS_USAGE)
         }
         _ => {
-            crate::commands::eprint(&one_line(&error.to_string()));
+            mesarch_cli::messages::eprint(&one_line(&error.to_string()));
             ExitCode::from(if runs_command(&std::env::args_os().collect::<Vec<_>>()) {
                 STATUS_RUN
             } else {

@@ -6,7 +6,7 @@ use mesarch_master::PortOptions;
 use mesarch_node_api::mesos_flags;
 use mesarch_security::{HttpsCertificate, Identity, JoinToken, SecurityMode};
 
-use crate::exit_status::usage;
+use mesarch_cli::exit_status::usage;
 
 /// Settings of TLS and authentication.
 #[derive(clap::Args)]
@@ -72,17 +72,6 @@ impl Security {
         let files = self.tls_cert.clone().zip(self.tls_key.clone());
         let https_certificate = files.map(|(chain, key)| HttpsCertificate { chain, key });
         PortOptions { plain_http: self.plain_http, https_certificate, ..port }
-    }
-}
-
-/// Returns the warning about a master or agent that admits strangers.
-pub(crate) fn warning(mode: &str) -> Option<&'static str> {
-    match mode {
-        "off" => Some("security is off (--insecure): anyone who can connect controls the cluster"),
-        "optional" => {
-            Some("security is optional (--accept-insecure): anyone who can connect controls the cluster")
-        }
-        _ => None,
     }
 }
 

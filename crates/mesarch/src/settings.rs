@@ -13,8 +13,8 @@ use clap::{Arg, ArgAction, Command};
 use serde::Deserialize;
 use toml::{Table, Value};
 
-use crate::commands::eprint;
-use crate::exit_status::usage;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::messages::eprint;
 
 /// Name of the flag for the file.
 const FILE_FLAG: &str = "config";

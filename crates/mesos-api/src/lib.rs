@@ -21,6 +21,7 @@
 pub mod acl;
 pub mod agent;
 pub mod codec;
+pub mod command_exit;
 pub mod content_type;
 pub mod convert;
 pub mod essentials;
@@ -29,6 +30,7 @@ pub mod json;
 pub mod link;
 mod master_identity;
 pub mod operator;
+pub mod output_index;
 pub mod protobuf_writer;
 pub mod query;
 pub mod recordio;

@@ -72,6 +72,17 @@ impl SecurityMode {
     }
 }
 
+/// Returns the warning about a master or agent that admits callers without credentials. `mode` is a [`SecurityMode::name`].
+pub fn security_warning(mode: &str) -> Option<&'static str> {
+    match mode {
+        "off" => Some("security is off (--insecure): anyone who can connect controls the cluster"),
+        "optional" => {
+            Some("security is optional (--accept-insecure): anyone who can connect controls the cluster")
+        }
+        _ => None,
+    }
+}
+
 /// The role that a certificate proves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineRole {

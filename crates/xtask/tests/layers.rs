@@ -32,6 +32,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ),
     ("containers", &["types", "proto", "mesos-api"]),
     ("client", &["types", "proto", "security", "mesos-api"]),
+    ("cli", &["types", "proto", "security", "mesos-api", "client"]),
     ("executor", &["types", "proto", "mesos-api", "telemetry", "containers", "client"]),
     (
         "master",

@@ -32,11 +32,13 @@ use rustix::process::Signal;
 use tokio::time::timeout;
 
 use self::container::{DockerContainer, RemovalResult};
+use mesarch_mesos_api::command_exit::CommandExit;
+
 use crate::{
-    CommandExit, Container, Ending, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd,
-    Running, Settings, Signals, Started, cgroup::Cgroup, container::unless_killed,
-    environment::NVIDIA_DEVICES, output::OutputFile, runtime::Runtime, usage::Usage, users::create_private,
-    validation::ContainerUse, volumes::Sandbox,
+    Container, Ending, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running,
+    Settings, Signals, Started, cgroup::Cgroup, container::unless_killed, environment::NVIDIA_DEVICES,
+    output::OutputFile, runtime::Runtime, usage::Usage, users::create_private, validation::ContainerUse,
+    volumes::Sandbox,
 };
 
 /// Maximum time for a request, in seconds. Pulling an image takes many short ones.

@@ -8,8 +8,10 @@ use nix::unistd::User;
 use rustix::process::Signal;
 
 use super::{Launch, Program, ProgramInput, SUBCOMMAND};
+use mesarch_mesos_api::command_exit::CommandExit;
+
 use crate::{
-    CommandExit, Container, ContainerKind, Ending, Signals,
+    Container, ContainerKind, Ending, Signals,
     cgroup::{Cgroup, Limits, MemoryWatch, memory_exceeded},
     container::unless_killed,
     output::OutputPipe,

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Plan;
 use super::ports::{self, Ports};
-use crate::exit_status::usage;
+use mesarch_cli::exit_status::usage;
 
 /// File with the cluster's record.
 const RECORD: &str = "cluster.json";

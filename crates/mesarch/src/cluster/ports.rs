@@ -9,7 +9,7 @@ use anyhow::{Result, bail};
 use mesarch_testkit::free_addresses;
 use serde::{Deserialize, Serialize};
 
-use crate::exit_status::usage;
+use mesarch_cli::exit_status::usage;
 
 /// Distance between the client ports of two masters, if a first port was given.
 const MASTER_STEP: u16 = 10;

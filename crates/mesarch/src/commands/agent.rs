@@ -1,22 +1,22 @@
 //! `mesarch agent`: runs one agent. [`mesarch_agent::Options`] has most flags.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use mesarch_agent::{Agent, ExecutorAuth, Options};
+use mesarch_agent::{Agent, Options};
 use mesarch_client::{master_discovery, orphans};
 use mesarch_node_api::mesos_flags;
 use tokio::sync::oneshot;
 
 use crate::arguments::named_as_flags;
-use crate::commands::{StopSignals, exit_with_parent, is_parent, masters, service_logs, service_runtime};
-use crate::duration::Span;
-use crate::exit_status::usage;
-use crate::security_flags::{self, Security};
+use crate::commands::{exit_with_parent, is_parent, service_logs, service_runtime, unless_repeated};
+use crate::security_flags::Security;
 use crate::systemd;
+use mesarch_cli::admin_request::masters;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::process::StopSignals;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -52,7 +52,7 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
     let parent = arguments.exit_with_parent;
     exit_with_parent(parent)?;
     let options = checked_options(arguments)?;
-    if let Some(warning) = security_flags::warning(options.security.name()) {
+    if let Some(warning) = mesarch_security::security_warning(options.security.name()) {
         tracing::warn!("{warning}");
     }
     let work_dir = options.work_dir.clone();
@@ -80,7 +80,7 @@ async fn serve(options: Options) -> Result<ExitCode> {
         let signal = signals.next().await;
         tracing::info!(?signal, "received a signal; stopping, tasks continue to run");
         drop(stop);
-        signals.unless_repeated(std::future::pending::<()>()).await;
+        unless_repeated(&mut signals, std::future::pending::<()>()).await;
     });
     let ended = agent.run(async { drop(stopped.await) }).await;
     stopping.abort();

@@ -9,10 +9,11 @@ use mesarch_allocator::scenario::{self, Scenario};
 use mesarch_proto::admin::ExplainRequest;
 use mesarch_proto::cluster::Kind;
 
-use crate::commands::admin_request::{Output, Target, ask};
-use crate::commands::model::full_id;
-use crate::commands::{command_logs, command_runtime, completion, print};
-use crate::exit_status::usage;
+use mesarch_cli::admin_request::{Output, Target, ask};
+use mesarch_cli::commands::completion;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::model::full_id;
+use mesarch_cli::process::{command_runtime, print};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -58,8 +59,7 @@ enum Action {
     },
 }
 
-pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
-    command_logs(log)?;
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.action {
         Action::Simulate { files, json } => simulate(&files, json),
         Action::Explain { framework, agent, output, target } => {

@@ -11,8 +11,10 @@ use mesarch_storage::types::LogId;
 use mesarch_types::NodeId;
 use serde_json::{Value, json};
 
-use crate::commands::{eprint, members, print};
-use crate::exit_status::usage;
+use mesarch_cli::commands::members;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::messages::eprint;
+use mesarch_cli::process::print;
 use mesarch_storage::{NodeInfo, SECURITY_FOLDER};
 
 const NS_PER_SECOND: u64 = 1_000_000_000;

@@ -9,10 +9,11 @@ use anyhow::Result;
 use clap::{Command, FromArgMatches};
 
 use crate::arguments::one_line;
-use crate::commands::admin_request::table;
-use crate::commands::{agent, master, print};
-use crate::exit_status::usage;
+use crate::commands::{agent, master};
 use crate::settings::{Settings, SettingsFile, add_variables, check_values, host_name};
+use mesarch_cli::admin_request::table;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::process::print;
 
 const EXAMPLES: &str = r#"Examples:
   mesarch config check /etc/mesarch/mesarch.toml

@@ -11,8 +11,9 @@ use serde_json::Value;
 use tokio::time::interval;
 
 use crate::cluster::{Cluster, Plan, Ready};
-use crate::commands::{StopSignals, command_logs, command_runtime, eprint, print};
-use crate::exit_status::usage;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::messages::eprint;
+use mesarch_cli::process::{StopSignals, command_runtime, print};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,8 +55,7 @@ pub(crate) struct Arguments {
 }
 
 /// Runs the cluster until Ctrl-C.
-pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
-    command_logs(log)?;
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     command_runtime()?.block_on(serve(arguments))
 }
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 
-use crate::commands::print;
+use mesarch_cli::process::print;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -1,7 +1,5 @@
 //! `mesarch master`: runs one master. [`mesarch_master::Options`] has most flags.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,14 +7,13 @@ use std::time::Duration;
 use anyhow::Context;
 use mesarch_master::{Master, Options, Registry};
 use mesarch_security::{Identity, SecurityMode};
-use mesarch_types::FaultDomain;
 
 use crate::arguments::named_as_flags;
-use crate::commands::{StopSignals, exit_with_parent, service_logs, service_runtime};
-use crate::duration::Span;
-use crate::exit_status::usage;
-use crate::security_flags::{self, Security};
+use crate::commands::{exit_with_parent, service_logs, service_runtime, unless_repeated};
+use crate::security_flags::Security;
 use crate::systemd;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::process::StopSignals;
 
 /// Interval at which a new master looks for its first certificate.
 const CERTIFICATE_POLL: Duration = Duration::from_millis(50);
@@ -58,7 +55,7 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> anyhow::Result<Exi
     if let Some(warning) = warning_of_even(options.initial_masters.len()) {
         tracing::warn!("{warning}");
     }
-    if let Some(warning) = security_flags::warning(options.security.name()) {
+    if let Some(warning) = mesarch_security::security_warning(options.security.name()) {
         tracing::warn!("{warning}");
     }
     service_runtime()?.block_on(serve(options))
@@ -83,7 +80,7 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
         ended = master.wait() => ended.context("the master failed")?,
         signal = signals.next() => {
             tracing::info!(?signal, "received a signal; stopping");
-            signals.unless_repeated(master.shutdown()).await;
+            unless_repeated(&mut signals, master.shutdown()).await;
         }
     }
     upkeep.abort();

@@ -8,8 +8,9 @@ use mesarch_storage::{DivergenceMarker, OfflineDataDir, RemovalMarker};
 
 use crate::commands::cluster_restore::{Beginning, Target, begin};
 use crate::commands::debug::{self, Past};
-use crate::commands::{command_logs, eprint, print};
-use crate::exit_status::usage;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::messages::eprint;
+use mesarch_cli::process::print;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -45,8 +46,7 @@ pub(crate) struct Arguments {
     i_accept_a_damaged_or_removed_master: bool,
 }
 
-pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
-    command_logs(log)?;
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     if !arguments.look && arguments.target.is_none() {
         return Err(usage("requires --look, or --data-dir and --member"));
     }

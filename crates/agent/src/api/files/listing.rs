@@ -7,7 +7,7 @@ use std::{
     os::{fd::AsFd, unix::fs::FileExt},
 };
 
-use mesarch_containers::output_index;
+use mesarch_mesos_api::output_index;
 use mesarch_proto::mesos::v1::{FileInfo, TimeInfo};
 use rustix::fs::{AtFlags, Dir, Stat, fstat, statat};
 use serde::Serialize;

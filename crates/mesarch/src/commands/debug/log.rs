@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use super::format::FormattedCommand;
 use super::{open, scratch};
-use crate::commands::admin_request::Output;
-use crate::commands::eprint;
-use crate::commands::format::utc;
-use crate::exit_status::usage;
+use mesarch_cli::admin_request::Output;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::format::utc;
+use mesarch_cli::messages::eprint;
 
 /// Prints the log of a stopped master, one line per command: index, term, time, name and affected objects
 ///

@@ -13,8 +13,7 @@ use anyhow::{Context, Result};
 use mesarch_storage::{OfflineDataDir, StoppedDirError};
 use tempfile::TempDir;
 
-use crate::commands::command_logs;
-use crate::exit_status::usage;
+use mesarch_cli::exit_status::usage;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,8 +40,7 @@ enum Action {
     Replay(replay::Arguments),
 }
 
-pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
-    command_logs(log)?;
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.action {
         Action::Log(arguments) => log::run(&arguments),
         Action::Replay(arguments) => replay::run(&arguments),

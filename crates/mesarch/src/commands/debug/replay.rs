@@ -20,16 +20,13 @@ use prost::Message;
 use serde_json::json;
 
 use super::{open, scratch};
-use crate::commands::admin_request::Output;
-use crate::commands::format::utc;
-use crate::commands::get::{
-    Format,
-    columns::{show, show_objects},
-    usage::MeasuredTask,
-};
-use crate::commands::table::Screen;
-use crate::commands::{eprint, print};
-use crate::exit_status::usage;
+use mesarch_cli::admin_request::Output;
+use mesarch_cli::commands::get::Format;
+use mesarch_cli::commands::get::columns::show_objects;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::format::utc;
+use mesarch_cli::messages::eprint;
+use mesarch_cli::process::print;
 
 /// Rebuilds the state after a log entry from the snapshot and the log, and answers a query about it
 ///
@@ -309,10 +306,7 @@ impl Past {
             if matches!(output, Output::Json) { Format::Json } else { Format::Wide },
             wall.0 as f64 / 1000.0,
         );
-        if kind != Kind::Task {
-            return show_objects(kind, &all, format, now);
-        }
-        show(&Vec::from_iter(all.tasks.into_iter().map(MeasuredTask::from)), format, Screen::of_stdout(), now)
+        show_objects(kind, &all, format, now)
     }
 
     fn invariants(&self, output: Output) -> Result<ExitCode> {

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 
-use crate::commands::{StopSignals, command_logs, command_runtime, print};
+use mesarch_cli::process::{StopSignals, command_runtime, print};
 
 const ABOUT: &str = "\
 Starts a temporary cluster of three masters and two agents on this machine. Two frameworks share the first agent's
@@ -27,8 +27,7 @@ Examples:
 #[command(long_about = ABOUT, after_help = EXAMPLES)]
 pub(crate) struct Arguments {}
 
-pub(crate) fn run(_: Arguments, log: Option<&str>) -> Result<ExitCode> {
-    command_logs(log)?;
+pub(crate) fn run(_: Arguments) -> Result<ExitCode> {
     command_runtime()?.block_on(play())
 }
 

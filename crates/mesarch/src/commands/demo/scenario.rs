@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::framework::Framework;
 use crate::cluster::{Cluster, Plan};
-use crate::commands::print;
+use mesarch_cli::process::print;
 
 /// Filter duration with which framework 1 declines the remaining resources.
 const NEVER: Duration = Duration::from_secs(3600);

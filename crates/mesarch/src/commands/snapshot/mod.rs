@@ -12,10 +12,11 @@ use mesarch_state::{State, snapshot};
 use mesarch_storage::SnapshotFile;
 use serde_json::{Value, json};
 
-use crate::commands::admin_request::Output;
 use crate::commands::debug;
-use crate::commands::{command_logs, eprint, print};
-use crate::exit_status::usage;
+use mesarch_cli::admin_request::Output;
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::messages::eprint;
+use mesarch_cli::process::print;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -50,8 +51,7 @@ enum Action {
     },
 }
 
-pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
-    command_logs(log)?;
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.action {
         Action::Inspect { file, data_dir, output } => inspect_all(file, data_dir, output),
         Action::Save(arguments) => save::run(&arguments),

@@ -16,9 +16,10 @@ use tokio::time::timeout;
 use tonic::Streaming;
 
 use super::retention;
-use crate::commands::admin_request::{Target, ask, ask_any_master};
-use crate::commands::{command_runtime, eprint, print};
-use crate::exit_status::usage;
+use mesarch_cli::admin_request::{Target, ask, ask_any_master};
+use mesarch_cli::exit_status::usage;
+use mesarch_cli::messages::eprint;
+use mesarch_cli::process::{command_runtime, print};
 
 /// Timeout for the next chunk of the file.
 const PIECE_WITHIN: Duration = Duration::from_secs(60);

@@ -1,0 +1,129 @@
+//! `mesarch ca`: shows and replaces the certificate authority of the cluster.
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use mesarch_client::config::Config;
+use mesarch_proto::admin::MembersRequest;
+use mesarch_proto::security::Empty;
+use tokio::time::{Instant, sleep};
+
+use crate::admin_request::{Target, ask, ask_security, change_security};
+use crate::commands::context;
+use crate::exit_status::usage;
+use crate::messages::eprint;
+use crate::process::{command_runtime, print};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch ca show >ca.pem; curl --cacert ca.pem https://10.0.0.1:5050/health
+  mesarch ca rotate
+  mesarch ca update       on every other client, after a rotation or a change of the masters
+
+Masters, agents and clients continue to work during a rotation, also those that are switched off for up to four rotations.";
+
+/// Time for all masters to get their new certificates.
+const RENEWED_WITHIN: Duration = Duration::from_secs(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Shows or replaces the certificate authority of the cluster
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Prints the certificate of the CA in PEM format
+    Show,
+    /// Replaces the CA and all certificates, and removes all join tokens. Repeat it if it was interrupted
+    Rotate,
+    /// Writes the current CA and masters to this client's configuration
+    Update,
+}
+
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
+    let target = &arguments.target;
+    command_runtime()?.block_on(async {
+        match arguments.action {
+            Action::Show => print(&roots(target).await?),
+            Action::Rotate => rotate(target).await,
+            Action::Update => update(target).await,
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn roots(target: &Target) -> Result<String> {
+    Ok(ask_security(target, async |mut client| client.get_authority(Empty {}).await).await?.roots)
+}
+
+/// Returns the client addresses of all masters, separated by commas.
+pub(super) async fn member_addresses(target: &Target) -> Result<String> {
+    let reply = ask(target, async |mut client| client.members(MembersRequest {}).await).await?;
+    Ok(reply.members.into_iter().filter_map(|it| Some(it.member?.client)).collect::<Vec<_>>().join(","))
+}
+
+async fn rotate(target: &Target) -> Result<()> {
+    change_security(target, async |mut client| client.rotate_authority(Empty {}).await).await?;
+    eprint("created a new CA; waiting until all masters have its certificates");
+    let deadline = Instant::now() + RENEWED_WITHIN;
+    while let Err(error) =
+        ask_security(target, async |mut client| client.retire_authority(Empty {}).await).await
+    {
+        if !error.downcast_ref().is_some_and(mesarch_client::OperatorError::is_rejection)
+            || Instant::now() >= deadline
+        {
+            return Err(error).context("the rotation is not finished; repeat the command");
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+    print(
+        "the cluster trusts only the new CA; run `mesarch ca update` on all other clients, and take a new backup\n",
+    )?;
+    if let Err(error) = update(target).await {
+        eprint(&format!("the configuration of this client is not updated: {error:#}"));
+    }
+    Ok(())
+}
+
+async fn update(target: &Target) -> Result<()> {
+    let (roots, masters) = (roots(target).await?, member_addresses(target).await?);
+    let stored = match &target.context {
+        Some(name) => Config::main_file()?.of_context(name)?,
+        None => Config::of_user()?,
+    };
+    let used = if target.context.is_some() { stored.clone() } else { stored.clone().with_environment() };
+    let ca_file = used.ca_file();
+    if ca_file.is_none() && stored.ca.is_none() {
+        return Err(usage("this client has no CA to update; set MESARCH_CONFIG or MESARCH_CA_FILE"));
+    }
+    if let Some(path) = &ca_file {
+        // Other users may need this file, so it keeps its permissions.
+        std::fs::write(path, &roots).with_context(|| format!("cannot write {}", path.display()))?;
+        print(&format!("updated {}\n", path.display()))?;
+    }
+    // The environment may have named another cluster than the file.
+    let mut named: Vec<&str> = stored.master.iter().flat_map(|list| list.split(',')).map(str::trim).collect();
+    let is_same_cluster = match used {
+        used if used.master_keys != stored.master_keys => {
+            masters.split(',').any(|member| named.contains(&member))
+        }
+        used => used.ca == stored.ca,
+    };
+    let Some(ca) = stored.ca.as_ref().filter(|_| is_same_cluster) else { return Ok(()) };
+    // Other names may be those of load balancers.
+    named.retain(|name| {
+        name.parse::<SocketAddr>().is_err() && !masters.split(',').any(|member| member == *name)
+    });
+    named.extend(masters.split(','));
+    let ca = if stored.ca_file().is_some() { ca.clone() } else { roots };
+    context::save(&Config { master: Some(named.join(",")), ca: Some(ca), ..stored.clone() })?;
+    print(&format!("updated {}\n", stored.path.display()))
+}

@@ -1,0 +1,325 @@
+//! `mesarch doctor`: checks the machines of a cluster.
+
+mod probe;
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use futures::StreamExt;
+use mesarch_client::MachineRole;
+use mesarch_proto::cluster::{Kind, ListRequest, Problem, SummaryRequest, agent, problem::Code};
+use serde::Serialize;
+
+use crate::admin_request::{Output, Target};
+use crate::commands::get::masters;
+use crate::commands::status::sentence;
+use crate::format::{count, first_few, printable};
+use crate::messages::eprint;
+use crate::model::{agent_label, not_older_than, staleness};
+use crate::process::{command_runtime, print};
+use crate::table::Screen;
+use probe::{Figures, probe};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch doctor
+  mesarch doctor -o json | jq '.[] | select(.result != \"ok\")'
+
+Asks every master and agent from this machine, and changes nothing. The exit status is 1 if a check has failed; warnings do
+not count.";
+
+/// Number of machines that are asked at once.
+const MACHINES_AT_ONCE: usize = 64;
+/// Difference from the clock of most machines that is reported, in seconds.
+const CLOCK_DIFFERENCE_MAX: f64 = 2.0;
+/// Mean time of a sync that is reported, in seconds. Every change waits for one.
+const SYNC_SECONDS_MAX: f64 = 0.05;
+/// Share of the file descriptors whose use is reported.
+const DESCRIPTORS_SHARE_MAX: f64 = 0.8;
+/// Maximum number of findings of one check in the text.
+const FINDINGS_MAX: usize = 10;
+
+/// Checks reachability, versions, clocks, disks and file descriptors of all masters and agents
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    /// Output format
+    #[arg(long, short, default_value = "table")]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// The result of one check.
+#[derive(Debug, Serialize)]
+struct Check {
+    check: &'static str,
+    /// `ok`, `warning` or `failed`.
+    result: &'static str,
+    /// The measured values, or what to do about the findings.
+    summary: String,
+    findings: Vec<String>,
+}
+
+impl Check {
+    /// A check that has `result` and shows `advice` if there are findings, and is `ok` otherwise.
+    fn new(
+        check: &'static str,
+        good: String,
+        (result, advice): (&'static str, &str),
+        findings: Vec<String>,
+    ) -> Self {
+        match findings.is_empty() {
+            true => Self { check, result: "ok", summary: good, findings },
+            false => Self { check, result, summary: advice.to_owned(), findings },
+        }
+    }
+}
+
+/// The figures of a process with its name.
+type Machine = (String, Figures);
+
+pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
+    let checks = command_runtime()?.block_on(examine(&arguments.target))?;
+    print(&match arguments.output {
+        Output::Json => format!("{}\n", serde_json::to_string_pretty(&checks)?),
+        Output::Table => checks.iter().map(|check| show(check, Screen::of_stdout())).collect(),
+    })?;
+    Ok(if checks.iter().any(|check| check.result == "failed") {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
+}
+
+fn show(check: &Check, screen: Screen) -> String {
+    let padding = " ".repeat("warning".len() - check.result.len());
+    let mut text = format!(
+        "{}{padding}  {:<12}  {}\n",
+        screen.state(check.result),
+        check.check,
+        printable(&check.summary)
+    );
+    let more = check.findings.len().checked_sub(FINDINGS_MAX).filter(|more| *more > 0);
+    let lines =
+        check.findings.iter().take(FINDINGS_MAX).cloned().chain(more.map(|more| format!("and {more} more")));
+    text.extend(lines.map(|line| format!("{:23}- {}\n", "", printable(&line))));
+    text
+}
+
+/// Returns true for a master that does not work. A slow one, and elections that are over, are only warnings.
+fn is_failure(problem: &&Problem) -> bool {
+    problem.kind() == Kind::Master && problem.is_critical && problem.code() != Code::FrequentElections
+}
+
+async fn examine(target: &Target) -> Result<Vec<Check>> {
+    let operator = target.viewer()?;
+    let (summary, access) = (operator.summary(SummaryRequest::default()).await?, operator.access().clone());
+    staleness(summary.source.as_ref()).iter().for_each(|text| eprint(text));
+    let request = ListRequest {
+        freshness: not_older_than(summary.source.as_ref()),
+        kind: Kind::Agent.into(),
+        ..ListRequest::default()
+    };
+    let agents = operator.list_all(&request).await?.agents;
+    let of_masters = summary
+        .masters
+        .iter()
+        .map(|master| (format!("master {}", master.address), MachineRole::Master, &master.address));
+    let should_run =
+        agents.iter().filter(|agent| agent.is_connected || agent.state() == agent::State::Disconnected);
+    let of_agents =
+        should_run.map(|agent| (format!("agent {}", agent_label(agent)), MachineRole::Agent, &agent.address));
+    let (of_leadership, of_work): (Vec<_>, Vec<_>) = summary.problems.iter().partition(is_failure);
+    let probes: Vec<_> = of_masters.chain(of_agents).collect();
+    if probes.len() > MACHINES_AT_ONCE {
+        eprint(&format!("asking {} machines", probes.len()));
+    }
+    let probes =
+        probes.into_iter().map(async |(name, role, address)| (name, probe(&access, role, address).await));
+    let (mut machines, mut silent, mut forbidden) = (Vec::new(), Vec::new(), Vec::new());
+    for (name, figures) in futures::stream::iter(probes).buffered(MACHINES_AT_ONCE).collect::<Vec<_>>().await
+    {
+        match figures {
+            Ok(Some(figures)) => machines.push((name, figures)),
+            Ok(None) => forbidden.push(name),
+            Err(reason) => silent.push(format!("{name}: {reason}")),
+        }
+    }
+    let quorum = format!(
+        "{}; {} may fail",
+        count(summary.masters.len(), "master"),
+        summary.failures_tolerated.unwrap_or(0)
+    );
+    let mut checks = vec![
+        Check::new(
+            "masters",
+            quorum,
+            ("failed", "see `mesarch status` and the runbook"),
+            of_leadership.into_iter().map(sentence).collect(),
+        ),
+        Check::new(
+            "settings",
+            "security is on".to_owned(),
+            ("warning", "see `mesarch get masters`"),
+            masters::warnings(&access, &summary.masters).await,
+        ),
+        Check::new(
+            "reachability",
+            format!("{} answered", count(machines.len() + forbidden.len(), "machine")),
+            ("failed", "check these processes and the network; `logs` and `exec` need the agents"),
+            silent,
+        ),
+    ];
+    let good = format!("{} without problems", count(agents.len(), "agent"));
+    checks.push(Check::new(
+        "work",
+        good,
+        ("warning", "see `mesarch status`"),
+        of_work.into_iter().map(sentence).collect(),
+    ));
+    if !forbidden.is_empty() {
+        let advice = "not checked, because the ACLs do not let you read their /metrics";
+        checks.push(Check::new("permissions", String::new(), ("warning", advice), forbidden));
+    }
+    if !machines.is_empty() {
+        checks.extend([versions, clocks, disks, descriptors].map(|check| check(&machines)));
+    }
+    Ok(checks)
+}
+
+/// Collects the findings of `find`. A machine without the figure is a finding too, because it was not checked.
+fn findings<T>(
+    machines: &[Machine],
+    figure: fn(&Figures) -> Option<T>,
+    find: impl Fn(T) -> Option<String>,
+) -> Vec<String> {
+    let finding = |(name, figures): &Machine| {
+        let text = figure(figures).map_or(Some("not reported".to_owned()), &find)?;
+        Some(format!("{name}: {text}"))
+    };
+    machines.iter().filter_map(finding).collect()
+}
+
+fn versions(machines: &[Machine]) -> Check {
+    let mut by_version = BTreeMap::<&str, Vec<&str>>::new();
+    for (name, figures) in machines {
+        by_version.entry(figures.version.as_deref().unwrap_or("unknown")).or_default().push(name);
+    }
+    let is_mixed = by_version.len() > 1;
+    let findings = by_version
+        .iter()
+        .filter(|_| is_mixed)
+        .map(|(version, names)| format!("{version}: {}", first_few(names)));
+    let good = format!("all run {}", first_few(by_version.keys()));
+    Check::new("versions", good, ("warning", "finish the upgrade"), findings.collect())
+}
+
+/// Compares each clock with the median, so that a wrong clock of this machine does not blame all others.
+fn clocks(machines: &[Machine]) -> Check {
+    let mut offsets: Vec<f64> = machines.iter().filter_map(|(_, figures)| figures.clock_ahead).collect();
+    offsets.sort_by(f64::total_cmp);
+    let median = offsets.get(offsets.len() / 2).copied().unwrap_or_default();
+    let find = |ahead: f64| {
+        let direction = if ahead > median { "ahead of" } else { "behind" };
+        let difference = (ahead - median).abs();
+        (difference > CLOCK_DIFFERENCE_MAX).then(|| format!("{difference:.0} s {direction} the others"))
+    };
+    let mut findings = findings(machines, |figures| figures.clock_ahead, find);
+    findings.extend(find(0.0).map(|text| format!("this machine: {text}")));
+    let advice = "run NTP; times of tasks, audit records and maintenance windows depend on it";
+    Check::new("clocks", format!("all within {CLOCK_DIFFERENCE_MAX} s"), ("warning", advice), findings)
+}
+
+fn disks(machines: &[Machine]) -> Check {
+    let blocked = machines.iter().filter_map(|(name, figures)| match (figures.is_full, figures.is_stuck) {
+        (true, _) => Some(format!("{name}: rejects changes for lack of disk space, memory or descriptors")),
+        (_, true) => Some(format!("{name}: the disk of its work directory does not answer")),
+        _ => None,
+    });
+    let mut findings: Vec<String> = blocked.collect();
+    let verdict = match findings.is_empty() {
+        true => {
+            ("warning", "every change waits for a sync; use a faster disk, or one that nothing else uses")
+        }
+        false => ("failed", "see the logs of these processes"),
+    };
+    let syncs = machines.iter().filter_map(|(name, figures)| Some((name, figures.sync_seconds?)));
+    let slow = syncs.clone().filter(|(_, seconds)| *seconds > SYNC_SECONDS_MAX);
+    findings.extend(
+        slow.map(|(name, seconds)| format!("{name}: a sync takes {:.0} ms on average", seconds * 1e3)),
+    );
+    let slowest = syncs.map(|(_, seconds)| seconds).fold(0.0, f64::max);
+    Check::new(
+        "disks",
+        format!("the slowest needs {:.1} ms for a sync, on average", slowest * 1e3),
+        verdict,
+        findings,
+    )
+}
+
+fn descriptors(machines: &[Machine]) -> Check {
+    let find = |(open, limit): (f64, f64)| {
+        (open > limit * DESCRIPTORS_SHARE_MAX).then(|| format!("{open} of {limit} are open"))
+    };
+    let shares =
+        machines.iter().filter_map(|(_, figures)| figures.descriptors).map(|(open, limit)| open / limit);
+    let good = format!("at most {:.0}% in use", (shares.fold(0.0, f64::max) * 100.0).ceil());
+    let advice = "raise LimitNOFILE of the unit";
+    Check::new(
+        "descriptors",
+        good,
+        ("warning", advice),
+        findings(machines, |figures| figures.descriptors, find),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn healthy() -> Figures {
+        Figures {
+            version: Some("1.0".to_owned()),
+            clock_ahead: Some(0.0),
+            sync_seconds: Some(0.001),
+            descriptors: Some((10.0, 1000.0)),
+            ..Figures::default()
+        }
+    }
+
+    #[test]
+    fn each_check_names_the_one_machine_that_differs() {
+        type Checker = fn(&[Machine]) -> Check;
+        let table: [(Checker, _, _); 6] = [
+            (versions, Figures { version: Some("0.9".to_owned()), ..healthy() }, "0.9: odd"),
+            (clocks, Figures { clock_ahead: Some(-60.0), ..healthy() }, "odd: 60 s behind the others"),
+            (clocks, Figures { clock_ahead: None, ..healthy() }, "odd: not reported"),
+            (disks, Figures { sync_seconds: Some(0.2), ..healthy() }, "odd: a sync takes 200 ms on average"),
+            (
+                disks,
+                Figures { is_stuck: true, ..healthy() },
+                "odd: the disk of its work directory does not answer",
+            ),
+            (
+                descriptors,
+                Figures { descriptors: Some((900.0, 1000.0)), ..healthy() },
+                "odd: 900 of 1000 are open",
+            ),
+        ];
+        for (check, odd, expect) in table {
+            let machines =
+                [("a".to_owned(), healthy()), ("b".to_owned(), healthy()), ("odd".to_owned(), odd)];
+            assert_eq!(check(&machines[..2]).result, "ok");
+            assert_eq!(check(&machines).findings[0], expect);
+        }
+    }
+
+    #[test]
+    fn a_wrong_clock_of_this_machine_is_not_blamed_on_the_cluster() {
+        let machines =
+            ["a", "b"].map(|name| (name.to_owned(), Figures { clock_ahead: Some(30.0), ..healthy() }));
+        assert_eq!(clocks(&machines).findings, ["this machine: 30 s behind the others"]);
+    }
+}

@@ -1,0 +1,276 @@
+//! `mesarch drain`, `deactivate`, `reactivate` and `gone`: take an agent out of service, and back.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use mesarch_client::operator::Operator;
+use mesarch_client::v1::AgentId;
+use mesarch_client::v1::master::{Call, call, call::Type};
+use mesarch_proto::cluster::{Agent, ErrorCode, Kind, ListRequest, NameRequest, Objects, agent::State};
+use mesarch_proto::security::ListAuditRequest;
+use tokio::time::sleep;
+
+use crate::admin_request::{Target, ask_security, call_operator, empty_call};
+use crate::commands::completion;
+use crate::commands::status::sentence;
+use crate::confirmation::Confirmation;
+use crate::duration::Span;
+use crate::exit_status::{code, usage};
+use crate::format::{count, first_few, printable};
+use crate::messages::eprint;
+use crate::model::{self, agent_label, first, named, newer_than, not_older_than, without_cluster};
+use crate::process::{command_runtime, print};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch drain node7 --wait             kill its tasks, and wait until it is empty
+  mesarch drain node7 --max-grace-period 2m --mark-gone --yes
+  mesarch deactivate node7               no new tasks; the running ones stay
+  mesarch reactivate node7               back to work
+  mesarch gone 1-S204                    the machine is lost for good
+
+Frameworks start the tasks of a drained agent again elsewhere. Tasks of `mesarch run` are not started again.
+An agent is drained when the frameworks have acknowledged the end of all its tasks. It stays drained, also after a restart,
+until `mesarch reactivate`. `mesarch describe agent` shows who has drained it.";
+
+/// Minimum pause between two polls of a draining agent.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Selects an agent.
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct AgentArguments {
+    /// Host name or id of the agent
+    #[arg(add = completion::agents())]
+    agent: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Kills the tasks of an agent, so that their frameworks move them, and starts no new ones there
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct DrainArguments {
+    #[command(flatten)]
+    selection: AgentArguments,
+    /// Wait until the agent is drained
+    #[arg(long, short)]
+    wait: bool,
+    /// Fail if the agent is not drained within this time. The drain continues [default: no limit]
+    #[arg(long, value_name = "TIME", requires = "wait")]
+    timeout: Option<Span>,
+    /// Maximum time between SIGTERM and SIGKILL [default: the grace period of each task]
+    #[arg(long, value_name = "TIME")]
+    max_grace_period: Option<Span>,
+    /// Remove the agent for good when it is drained
+    #[arg(long)]
+    mark_gone: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+/// Removes an agent for good, and tells the frameworks that its tasks are gone
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct GoneArguments {
+    #[command(flatten)]
+    selection: AgentArguments,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+/// Finds the agent and runs `action` with it. If `action` removes the agent, `removal` is its name in the audit trail.
+fn with_agent(
+    selection: &AgentArguments,
+    removal: Option<&str>,
+    action: impl AsyncFnOnce(&Target, &Agent, AgentId) -> Result<String>,
+) -> Result<ExitCode> {
+    command_runtime()?.block_on(async {
+        let operator = selection.target.operator()?;
+        if removal.is_some() {
+            // The host name of a reinstalled machine means its new agent, but the old one is the usual object of a removal.
+            let all = operator.resolve(&named(Kind::Agent, &selection.agent, None)).await?.agents;
+            if all.len() > 1 {
+                let ids =
+                    first_few(all.iter().map(|agent| format!("{} ({})", agent.short_id, agent.state())));
+                return Err(usage(format!(
+                    "{:?} matches {} agents; use one of their ids: {ids}",
+                    selection.agent,
+                    all.len()
+                )));
+            }
+        }
+        let agent = &match (model::agent(&operator, &selection.agent).await, removal) {
+            (Err(error), Some(removal))
+                if code(&error) == Some(ErrorCode::NotFound)
+                    && is_in_audit_trail(selection, removal).await =>
+            {
+                return print(&format!("{} is gone\n", printable(&selection.agent)));
+            }
+            (found, _) => found?,
+        };
+        let result = action(&selection.target, agent, AgentId { value: agent.id.clone() }).await?;
+        print(&format!("{} {result}\n", agent_label(agent)))
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Tells a repeated command from a typing error. Returns false if the caller may not read the audit trail.
+async fn is_in_audit_trail(selection: &AgentArguments, action: &str) -> bool {
+    let request = ListAuditRequest { search: action.to_owned(), limit: 0 };
+    let reply = ask_security(&selection.target, async |mut client| client.list_audit(request.clone()).await);
+    let records = reply.await.unwrap_or_default().records;
+    records.iter().any(|record| record.action == action && names_agent(&record.object, &selection.agent))
+}
+
+/// Returns true if `text` is the id, the short id or the host name in `object`, which has the form `ID (HOST)`.
+fn names_agent(object: &str, text: &str) -> bool {
+    let Some((id, host)) = object.strip_suffix(')').and_then(|rest| rest.split_once(" (")) else {
+        return false;
+    };
+    id == text || without_cluster(id) == text || host.eq_ignore_ascii_case(text)
+}
+
+pub(crate) fn deactivate(arguments: &AgentArguments) -> Result<ExitCode> {
+    with_agent(arguments, None, async |target, agent, agent_id| {
+        target.announce_change()?;
+        let deactivate_agent = Some(call::DeactivateAgent { agent_id });
+        call_operator(target, Call { deactivate_agent, ..empty_call(Type::DeactivateAgent) }).await?;
+        Ok(format!("is deactivated, and keeps {}", count(agent.tasks as usize, "task")))
+    })
+}
+
+pub(crate) fn reactivate(arguments: &AgentArguments) -> Result<ExitCode> {
+    with_agent(arguments, None, async |target, _, agent_id| {
+        target.announce_change()?;
+        let reactivate_agent = Some(call::ReactivateAgent { agent_id });
+        match call_operator(target, Call { reactivate_agent, ..empty_call(Type::ReactivateAgent) }).await {
+            // Mesos' API treats a repetition as an error.
+            Err(error) if code(&error) == Some(ErrorCode::NotDeactivated) => {
+                Ok("is not deactivated".to_owned())
+            }
+            reply => reply.map(|_| "is reactivated".to_owned()),
+        }
+    })
+}
+
+pub(crate) fn gone(arguments: &GoneArguments) -> Result<ExitCode> {
+    with_agent(&arguments.selection, Some("mark_agent_gone"), async |target, agent, agent_id| {
+        let (label, condition, tasks) = (agent_label(agent), agent.state(), agent.tasks);
+        let consequence = format!(
+            "removes the {condition} agent {label} for good, with its persistent volumes and all tasks (you see {tasks})"
+        );
+        arguments.confirmation.ask(target, &consequence)?;
+        let mark_agent_gone = Some(call::MarkAgentGone { agent_id });
+        call_operator(target, Call { mark_agent_gone, ..empty_call(Type::MarkAgentGone) }).await?;
+        Ok("is gone".to_owned())
+    })
+}
+
+pub(crate) fn drain(arguments: &DrainArguments) -> Result<ExitCode> {
+    with_agent(
+        &arguments.selection,
+        arguments.mark_gone.then_some("drain_agent"),
+        async |target, agent, agent_id| {
+            let has_options = arguments.mark_gone || arguments.max_grace_period.is_some();
+            // A repeated command only waits.
+            if has_options || !agent.has_drain {
+                let when = if !agent.is_connected { " as soon as it returns" } else { "" };
+                let then = if arguments.mark_gone { ", and then removes the agent for good" } else { "" };
+                let consequence = format!(
+                    "kills all tasks on {} (you see {}){when}{then}",
+                    agent_label(agent),
+                    agent.tasks
+                );
+                arguments.confirmation.ask(target, &consequence)?;
+                let max_grace_period =
+                    arguments.max_grace_period.map(|span| span.0.try_into()).transpose()?;
+                let drain_agent = Some(call::DrainAgent {
+                    agent_id,
+                    max_grace_period,
+                    mark_gone: Some(arguments.mark_gone),
+                });
+                call_operator(target, Call { drain_agent, ..empty_call(Type::DrainAgent) }).await?;
+            }
+            match (arguments.wait, arguments.timeout) {
+                (false, _) if agent.state() == State::Drained => Ok("is drained".to_owned()),
+                (false, _) => {
+                    Ok(format!("is draining; `mesarch drain {} --wait` waits for the end", agent.short_id))
+                }
+                (true, None) => wait_until_drained(target, agent).await,
+                (true, Some(limit)) => {
+                    match tokio::time::timeout(limit.0, wait_until_drained(target, agent)).await {
+                        Ok(result) => result,
+                        Err(_) => {
+                            bail!("{} is not drained after {limit}; the drain continues", agent_label(agent))
+                        }
+                    }
+                }
+            }
+        },
+    )
+}
+
+async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
+    let mut reported = String::new();
+    let mut report = |text: String| {
+        if text != reported {
+            eprint(&text);
+            reported = text;
+        }
+    };
+    let (operator, mut freshness) = (target.operator()?, None);
+    loop {
+        let found =
+            match operator.find(&NameRequest { freshness, ..named(Kind::Agent, &agent.id, None) }).await {
+                Ok(found) => found,
+                Err(error) if error.code() == Some(ErrorCode::NotFound) => return Ok("is gone".to_owned()),
+                Err(error) => {
+                    report(format!("{error}; trying again"));
+                    sleep(PAUSE).await;
+                    continue;
+                }
+            };
+        let now = first(found.agents.clone())?;
+        match now.state() {
+            State::Drained => return Ok("is drained".to_owned()),
+            _ if !now.has_drain => {
+                bail!("the drain of {} is over: somebody has reactivated the agent", agent_label(agent))
+            }
+            State::Draining | State::Disconnected => {
+                progress(&operator, &found, agent).await.into_iter().for_each(&mut report)
+            }
+            state => bail!(
+                "{} is {state}; the drain continues if it returns, and `mesarch gone` gives it up",
+                agent_label(agent)
+            ),
+        }
+        freshness = newer_than(found.source.as_ref());
+        sleep(PAUSE).await;
+    }
+}
+
+/// Says what a drain waits for. `found` has the agent.
+async fn progress(operator: &Operator, found: &Objects, agent: &Agent) -> Option<String> {
+    if let Some(problem) = found.problems.first() {
+        return Some(format!("{} {}.", sentence(problem), problem.remedy));
+    }
+    let (freshness, agent) = (not_older_than(found.source.as_ref()), Some(agent.id.clone()));
+    let live = operator
+        .list(&ListRequest { freshness, kind: Kind::Task.into(), agent, ..ListRequest::default() })
+        .await
+        .ok()?
+        .tasks;
+    Some(match live.len() {
+        0 => {
+            "waiting for frameworks to acknowledge the ends of their tasks, or for tasks that you may not see"
+                .to_owned()
+        }
+        tasks => format!(
+            "waiting for {} to end: {}",
+            count(tasks, "task"),
+            first_few(live.iter().map(|task| &task.name))
+        ),
+    })
+}

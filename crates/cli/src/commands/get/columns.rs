@@ -1,0 +1,217 @@
+//! The columns of each kind of object.
+
+use anyhow::Result;
+use mesarch_proto::cluster::{Agent, Framework, Kind, Master, Objects, Offer, Role};
+use serde::Serialize;
+
+use super::{Format, usage, usage::MeasuredTask};
+use crate::format::{Amounts, age, amount_of, printable};
+use crate::table::Style::{self, Exact, Flexible, Number, State};
+use crate::table::{Screen, render};
+
+/// A column of the table of `T`.
+pub(crate) struct Column<T> {
+    title: &'static str,
+    style: Style,
+    /// Formats a cell. The number is the current time.
+    cell: fn(&T, f64) -> String,
+    /// True if only `-o wide` has this column.
+    is_wide: bool,
+}
+
+fn column<T>(title: &'static str, style: Style, cell: fn(&T, f64) -> String) -> Column<T> {
+    Column { title, style, cell, is_wide: false }
+}
+
+fn wide<T>(title: &'static str, style: Style, cell: fn(&T, f64) -> String) -> Column<T> {
+    Column { title, style, cell, is_wide: true }
+}
+
+/// An object that `mesarch get` lists.
+pub(crate) trait Row: Serialize + Sized {
+    /// The full id, for `-o name` and as the first column of `-o wide`.
+    fn key(&self) -> &str;
+    fn columns() -> Vec<Column<Self>>;
+}
+
+/// Formats objects as a table, a list of ids, or JSON.
+pub(crate) fn show<T: Row>(rows: &[T], format: Format, screen: Screen, now: f64) -> Result<String> {
+    let is_wide = match format {
+        Format::Json => return Ok(format!("{}\n", serde_json::to_string_pretty(rows)?)),
+        Format::Name => return Ok(rows.iter().map(|row| printable(row.key()) + "\n").collect()),
+        Format::Table => false,
+        Format::Wide => true,
+    };
+    let mut columns = T::columns();
+    let screen = if is_wide { Screen { width: usize::MAX, ..screen } } else { screen };
+    if is_wide {
+        columns[0].cell = |row, _| row.key().to_owned();
+    }
+    // A column that is empty in all rows, such as the reasons of running tasks, is left out.
+    columns.retain(|column| {
+        (is_wide || !column.is_wide)
+            && (rows.is_empty() || rows.iter().any(|row| !(column.cell)(row, now).is_empty()))
+    });
+    let cells = |row: &T| columns.iter().map(|column| (column.cell)(row, now)).collect();
+    let titles: Vec<_> = columns.iter().map(|column| (column.title, column.style)).collect();
+    Ok(render(screen, &titles, &rows.iter().map(cells).collect::<Vec<_>>()))
+}
+
+/// Formats the objects of an answer. Tasks have no measured usage.
+pub fn show_objects(kind: Kind, objects: &Objects, format: Format, now: f64) -> Result<String> {
+    let screen = Screen::of_stdout();
+    match kind {
+        Kind::Master => show(&objects.masters, format, screen, now),
+        Kind::Agent => show(&objects.agents, format, screen, now),
+        Kind::Framework => show(&objects.frameworks, format, screen, now),
+        Kind::Offer => show(&objects.offers, format, screen, now),
+        Kind::Task => {
+            show(&Vec::from_iter(objects.tasks.iter().cloned().map(MeasuredTask::from)), format, screen, now)
+        }
+        Kind::Role | Kind::Unspecified => show(&objects.roles, format, screen, now),
+    }
+}
+
+fn or_dash(text: String) -> String {
+    if text.is_empty() { "-".to_owned() } else { text }
+}
+
+/// Formats the used and the total amount, such as `2/8`.
+fn load(agent: &Agent, name: &str) -> String {
+    match agent.resources.get(name).is_some_and(|total| *total > 0.0) {
+        true => format!("{}/{}", amount_of(&agent.used_resources, name), amount_of(&agent.resources, name)),
+        false => "-".to_owned(),
+    }
+}
+
+/// Formats the amounts of a quota, in which zero has a meaning.
+pub(crate) fn quota(amounts: &Amounts) -> String {
+    amounts.keys().map(|name| format!("{name}:{}", amount_of(amounts, name))).collect::<Vec<_>>().join(";")
+}
+
+impl Row for Master {
+    fn key(&self) -> &str {
+        &self.address
+    }
+
+    fn columns() -> Vec<Column<Self>> {
+        vec![
+            column("ADDRESS", Exact, |it: &Self, _| it.address.clone()),
+            column("ROLE", State, |it, _| it.state().to_string().replace('_', " ")),
+            wide("NODE", Number, |it, _| it.node.to_string()),
+        ]
+    }
+}
+
+impl Row for Agent {
+    fn key(&self) -> &str {
+        &self.id
+    }
+
+    fn columns() -> Vec<Column<Self>> {
+        vec![
+            column("ID", Exact, |it: &Self, _| it.short_id.clone()),
+            column("HOST", Flexible, |it, _| it.hostname.clone()),
+            column("STATE", State, |it, _| it.state().to_string()),
+            column("CPUS", Number, |it, _| load(it, "cpus")),
+            column("MEM", Number, |it, _| load(it, "mem")),
+            column("DISK", Number, |it, _| load(it, "disk")),
+            wide("GPUS", Number, |it, _| load(it, "gpus")),
+            column("TASKS", Number, |it, _| it.tasks.to_string()),
+            column("LIMITS", Exact, |it, _| match (it.is_connected, it.has_limits) {
+                (false, _) => "-".to_owned(),
+                (_, true) => "yes".to_owned(),
+                (_, false) => "no".to_owned(),
+            }),
+            column("AGE", Number, |it, now| age(Some(it.registered_time), now)),
+            wide("ADDRESS", Exact, |it, _| it.address.clone()),
+            wide("DOMAIN", Exact, |it, _| or_dash(it.domain.clone())),
+            wide("ATTRIBUTES", Exact, |it, _| {
+                it.attributes
+                    .iter()
+                    .map(|(name, value)| format!("{name}:{value}"))
+                    .collect::<Vec<_>>()
+                    .join(";")
+            }),
+        ]
+    }
+}
+
+impl Row for Framework {
+    fn key(&self) -> &str {
+        &self.id
+    }
+
+    fn columns() -> Vec<Column<Self>> {
+        vec![
+            column("ID", Exact, |it: &Self, _| it.short_id.clone()),
+            column("NAME", Flexible, |it, _| or_dash(it.name.clone())),
+            column("ROLES", Flexible, |it, _| it.roles.join(",")),
+            column("STATE", State, |it, _| it.state().to_string()),
+            column("TASKS", Number, |it, _| it.tasks.to_string()),
+            column("CPUS", Number, |it, _| amount_of(&it.used_resources, "cpus")),
+            column("MEM", Number, |it, _| amount_of(&it.used_resources, "mem")),
+            column("AGE", Number, |it, now| age(Some(it.registered_time), now)),
+            wide("USER", Exact, |it, _| or_dash(it.user.clone())),
+            wide("PRINCIPAL", Exact, |it, _| or_dash(it.principal.clone().unwrap_or_default())),
+        ]
+    }
+}
+
+impl Row for MeasuredTask {
+    fn key(&self) -> &str {
+        &self.task.id
+    }
+
+    fn columns() -> Vec<Column<Self>> {
+        vec![
+            column("ID", Exact, |it: &Self, _| it.task.short_id.clone()),
+            column("NAME", Flexible, |it, _| or_dash(it.task.name.clone())),
+            column("FRAMEWORK", Flexible, |it, _| or_dash(it.task.framework_name.clone())),
+            column("STATE", State, |it, _| it.task.state().to_string()),
+            column("HOST", Flexible, |it, _| it.task.host.clone()),
+            column("CPUS", Number, |it, _| amount_of(&it.task.resources, "cpus")),
+            wide("CPU TIME", Number, |it, _| usage::cpu_time(it)),
+            column("MEM", Number, |it, _| usage::memory(it)),
+            column("AGE", Number, |it, now| age(it.task.end_time.or(it.task.start_time), now)),
+            wide("AGENT", Exact, |it, _| it.task.agent_id.clone()),
+            column("REASON", Flexible, |it, _| it.task.reason.clone()),
+        ]
+    }
+}
+
+impl Row for Offer {
+    fn key(&self) -> &str {
+        &self.id
+    }
+
+    fn columns() -> Vec<Column<Self>> {
+        vec![
+            column("ID", Exact, |it: &Self, _| it.short_id.clone()),
+            column("FRAMEWORK", Flexible, |it, _| or_dash(it.framework_name.clone())),
+            column("ROLE", Flexible, |it, _| it.role.clone()),
+            column("HOST", Flexible, |it, _| it.hostname.clone()),
+            column("CPUS", Number, |it, _| amount_of(&it.resources, "cpus")),
+            column("MEM", Number, |it, _| amount_of(&it.resources, "mem")),
+            wide("AGENT", Exact, |it, _| it.agent_id.clone()),
+        ]
+    }
+}
+
+impl Row for Role {
+    fn key(&self) -> &str {
+        &self.name
+    }
+
+    fn columns() -> Vec<Column<Self>> {
+        vec![
+            column("NAME", Exact, |it: &Self, _| it.name.clone()),
+            column("WEIGHT", Number, |it, _| it.weight.to_string()),
+            column("FRAMEWORKS", Number, |it, _| it.frameworks.len().to_string()),
+            column("CPUS", Number, |it, _| amount_of(&it.used_resources, "cpus")),
+            column("MEM", Number, |it, _| amount_of(&it.used_resources, "mem")),
+            column("GUARANTEE", Flexible, |it, _| quota(&it.guarantee)),
+            column("LIMIT", Flexible, |it, _| quota(&it.limit)),
+        ]
+    }
+}

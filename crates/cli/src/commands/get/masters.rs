@@ -1,0 +1,67 @@
+//! Asks each master directly for what the others cannot know about it.
+
+use mesarch_client::Access;
+use mesarch_proto::admin::{StatusReply, StatusRequest};
+use mesarch_proto::cluster::{Master, master::State};
+
+use crate::admin_request::ask_master;
+use crate::format::now;
+
+/// Difference between two clocks that is reported, in seconds.
+const CLOCK_DIFFERENCE_MAX: f64 = 5.0;
+
+/// Returns warnings about the masters, as this machine sees them.
+pub(crate) async fn warnings(access: &Access, masters: &[Master]) -> Vec<String> {
+    let ask = async |master: &Master| {
+        let status =
+            ask_master(access, &master.address, async |mut client| client.status(StatusRequest {}).await)
+                .await;
+        let security =
+            status.as_ref().and_then(|status| mesarch_security::security_warning(&status.security));
+        (of_master(master, status.as_ref(), now()), security)
+    };
+    let (warnings, security): (Vec<_>, Vec<_>) =
+        futures::future::join_all(masters.iter().map(ask)).await.into_iter().unzip();
+    warnings.into_iter().flatten().chain(security.into_iter().flatten().take(1).map(str::to_owned)).collect()
+}
+
+fn of_master(master: &Master, status: Option<&StatusReply>, now: f64) -> Vec<String> {
+    let address = &master.address;
+    let Some(status) = status else {
+        let is_news = master.state() != State::Unreachable;
+        return Vec::from_iter(is_news.then(|| format!("{address} does not answer this machine")));
+    };
+    let obstacle =
+        (!status.obstacle.is_empty()).then(|| format!("{address} cannot join: {}", status.obstacle));
+    let successor = (status.node != master.node).then(|| {
+        format!(
+            "master {} runs at {address} instead of master {}; see \"When a master's machine is lost\" in the runbook",
+            status.node, master.node
+        )
+    });
+    let ahead = status.wall_ms as f64 / 1000.0 - now;
+    let direction = if ahead > 0.0 { "ahead of" } else { "behind" };
+    let clock = (ahead.abs() >= CLOCK_DIFFERENCE_MAX).then(|| {
+        format!("the clock of {address} is {:.0} s {direction} the one of this machine", ahead.abs())
+    });
+    obstacle.into_iter().chain(successor).chain(clock).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_obstacles_and_wrong_clocks_are_named() {
+        let master = Master { address: "m2:5050".to_owned(), ..Master::default() };
+        assert_eq!(of_master(&master, None, 0.0), ["m2:5050 does not answer this machine"]);
+        let status = StatusReply { wall_ms: 2000, ..StatusReply::default() };
+        assert!(of_master(&master, Some(&status), 0.0).is_empty());
+        let status = StatusReply { obstacle: "another disk".to_owned(), ..status };
+        let expect = [
+            "m2:5050 cannot join: another disk",
+            "the clock of m2:5050 is 3600 s behind the one of this machine",
+        ];
+        assert_eq!(of_master(&master, Some(&status), 3602.0), expect);
+    }
+}

@@ -1,0 +1,246 @@
+//! `mesarch maintenance`: plans, starts and ends the maintenance of machines.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use mesarch_client::v1::maintenance::{Schedule, Window};
+use mesarch_client::v1::master::{Call, call, call::Type};
+use mesarch_client::v1::{DurationInfo, MachineId, TimeInfo, Unavailability};
+use mesarch_proto::cluster::{Agent, Kind, ListRequest};
+use serde_json::json;
+
+use crate::admin_request::{Output, Target, call_operator, empty_call, listing};
+use crate::commands::completion;
+use crate::confirmation::Confirmation;
+use crate::duration::{FutureTime, Span};
+use crate::exit_status::usage;
+use crate::format::{count, first_few, utc_seconds};
+use crate::messages::eprint;
+use crate::process::{command_runtime, print};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch maintenance schedule node7 node8 --start 2026-01-31T22:00:00Z --duration 2h
+  mesarch maintenance schedule node9 --start 30m       in half an hour, without a planned end
+  mesarch maintenance list
+  mesarch maintenance down node7                       now: its agents are removed, and their tasks end
+  mesarch maintenance up node7                         agents may register there again
+  mesarch maintenance cancel node8
+
+A window tells frameworks to leave the machines, but nothing happens by itself at its start. To empty an agent now, use
+`mesarch drain`. Mesos' API replaces the schedule as a whole, so of two changes at the same moment one may be lost.";
+
+const NO_CHANGE: &str = "nothing was changed\n";
+
+/// Plans, starts and ends the maintenance of machines
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Args)]
+struct Hosts {
+    /// Host names, as `mesarch get agents` shows them
+    #[arg(required = true, value_name = "HOST", add = completion::agents())]
+    hosts: Vec<String>,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Lists the scheduled machines
+    List {
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Plans a window for machines, instead of their previous one
+    Schedule {
+        #[command(flatten)]
+        hosts: Hosts,
+        /// Start of the window: a time, or a duration from now
+        #[arg(long, value_name = "TIME", default_value = "0s")]
+        start: FutureTime,
+        /// Length of the window [default: no planned end]
+        #[arg(long, value_name = "TIME")]
+        duration: Option<Span>,
+    },
+    /// Removes machines from the schedule
+    Cancel(Hosts),
+    /// Starts the maintenance of scheduled machines: removes their agents and ends their tasks
+    Down {
+        #[command(flatten)]
+        hosts: Hosts,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Ends the maintenance of machines
+    Up(Hosts),
+}
+
+pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
+    let text = command_runtime()?.block_on(execute(&arguments.target, &arguments.action))?;
+    print(&text)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn execute(target: &Target, action: &Action) -> Result<String> {
+    // This can take seconds. A change by another operator is lost if it falls between the read and the write below.
+    if let Action::Schedule { hosts, .. } = action {
+        check_hosts(&all_agents(target).await?, hosts)?;
+    }
+    let response = call_operator(target, empty_call(Type::GetMaintenanceSchedule)).await?;
+    let mut schedule = response.get_maintenance_schedule.unwrap_or_default().schedule;
+    let (hosts, call, result) = match action {
+        Action::List { output } => return list(target, &schedule, *output).await,
+        Action::Schedule { hosts, start, duration } => {
+            let window = window(&schedule, hosts, *start, *duration)?;
+            remove(&mut schedule, &window.machine_ids);
+            schedule.windows.push(window);
+            target.announce_change()?;
+            (hosts, update(schedule), format!("scheduled for {}", utc_seconds(start.0)))
+        }
+        Action::Cancel(hosts) => {
+            let machines = still_scheduled(&schedule, hosts);
+            if machines.is_empty() {
+                return Ok(NO_CHANGE.to_owned());
+            }
+            remove(&mut schedule, &machines);
+            target.announce_change()?;
+            (hosts, update(schedule), "no longer scheduled".to_owned())
+        }
+        Action::Down { hosts, confirmation } => {
+            let (mut machines, down) = (scheduled(&schedule, hosts)?, down_machines(target).await?);
+            machines.retain(|machine| !down.contains(machine));
+            if machines.is_empty() {
+                return Ok(format!("{}: already down\n", first_few(&hosts.hosts)));
+            }
+            let (agents, tasks) = load(&all_agents(target).await?, &machines);
+            confirmation.ask(
+                target,
+                &format!("removes {} and ends all tasks there (you see {tasks})", count(agents, "agent")),
+            )?;
+            let start_maintenance = Some(call::StartMaintenance { machines });
+            (hosts, Call { start_maintenance, ..empty_call(Type::StartMaintenance) }, "down".to_owned())
+        }
+        Action::Up(hosts) => {
+            let machines = still_scheduled(&schedule, hosts);
+            if machines.is_empty() {
+                return Ok(NO_CHANGE.to_owned());
+            }
+            let stop_maintenance = Some(call::StopMaintenance { machines });
+            target.announce_change()?;
+            (hosts, Call { stop_maintenance, ..empty_call(Type::StopMaintenance) }, "up".to_owned())
+        }
+    };
+    call_operator(target, call).await?;
+    Ok(format!("{}: {result}\n", first_few(&hosts.hosts)))
+}
+
+fn update(schedule: Schedule) -> Call {
+    let update_maintenance_schedule = Some(call::UpdateMaintenanceSchedule { schedule });
+    Call { update_maintenance_schedule, ..empty_call(Type::UpdateMaintenanceSchedule) }
+}
+
+/// Returns the entries of the schedule for a host. Other tools name machines with an IP address as well.
+fn entries<'a>(schedule: &'a Schedule, host: &'a str) -> impl Iterator<Item = MachineId> + 'a {
+    let machines = schedule.windows.iter().flat_map(|window| &window.machine_ids);
+    machines
+        .filter(move |it| !host.is_empty() && (it.hostname().eq_ignore_ascii_case(host) || it.ip() == host))
+        .cloned()
+}
+
+fn scheduled(schedule: &Schedule, hosts: &Hosts) -> Result<Vec<MachineId>> {
+    if let Some(host) = hosts.hosts.iter().find(|host| entries(schedule, host).next().is_none()) {
+        bail!("{host:?} is not in the schedule; `mesarch maintenance schedule` adds it");
+    }
+    Ok(hosts.hosts.iter().flat_map(|host| entries(schedule, host)).collect())
+}
+
+/// Like [`scheduled`], but only reports other hosts: an earlier run of the command may have removed them from the schedule.
+fn still_scheduled(schedule: &Schedule, hosts: &Hosts) -> Vec<MachineId> {
+    for host in hosts.hosts.iter().filter(|host| entries(schedule, host).next().is_none()) {
+        eprint(&format!("{host:?} is not in the schedule"));
+    }
+    hosts.hosts.iter().flat_map(|host| entries(schedule, host)).collect()
+}
+
+async fn down_machines(target: &Target) -> Result<Vec<MachineId>> {
+    let status = call_operator(target, empty_call(Type::GetMaintenanceStatus)).await?;
+    Ok(status.get_maintenance_status.unwrap_or_default().status.down_machines)
+}
+
+fn window(schedule: &Schedule, hosts: &Hosts, start: FutureTime, duration: Option<Span>) -> Result<Window> {
+    let machines = hosts.hosts.iter().flat_map(|host| match entries(schedule, host).collect::<Vec<_>>() {
+        known if known.is_empty() => vec![MachineId { hostname: Some(host.clone()), ip: None }],
+        known => known,
+    });
+    let start = ((start.0 * 1e3) as i64).checked_mul(1_000_000);
+    let nanoseconds = start.ok_or_else(|| usage("--start: must be between the years 1678 and 2262"))?;
+    let duration = duration.map(|span| span.0.as_nanos().try_into()).transpose()?;
+    let duration = duration.map(|nanoseconds| DurationInfo { nanoseconds });
+    Ok(Window {
+        machine_ids: machines.collect(),
+        unavailability: Unavailability { start: TimeInfo { nanoseconds }, duration },
+    })
+}
+
+fn remove(schedule: &mut Schedule, machines: &[MachineId]) {
+    schedule.windows.iter_mut().for_each(|window| window.machine_ids.retain(|it| !machines.contains(it)));
+    schedule.windows.retain(|window| !window.machine_ids.is_empty());
+}
+
+async fn all_agents(target: &Target) -> Result<Vec<Agent>> {
+    Ok(target
+        .operator()?
+        .list_all(&ListRequest { kind: Kind::Agent.into(), ..ListRequest::default() })
+        .await?
+        .agents)
+}
+
+/// Rejects ids of agents. An unknown host is only reported, because its agent may be stopped.
+fn check_hosts(all: &[Agent], hosts: &Hosts) -> Result<()> {
+    for host in &hosts.hosts {
+        if !all.iter().any(|agent| agent.hostname.eq_ignore_ascii_case(host)) {
+            if let Some(agent) =
+                all.iter().find(|agent| [&agent.id, &agent.short_id, &agent.address].contains(&host))
+            {
+                return Err(usage(format!(
+                    "maintenance is for whole machines; the host name of {host} is {}",
+                    agent.hostname
+                )));
+            }
+            eprint(&format!("no agent has the host name {host:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// Counts the agents on machines, and their live tasks.
+fn load(all: &[Agent], machines: &[MachineId]) -> (usize, usize) {
+    let is_named =
+        |host: &str| machines.iter().any(|it| it.hostname().eq_ignore_ascii_case(host) || it.ip() == host);
+    let agents = all.iter().filter(|agent| is_named(&agent.hostname));
+    agents.fold((0, 0), |(agents, tasks), agent| (agents + 1, tasks + agent.tasks as usize))
+}
+
+async fn list(target: &Target, schedule: &Schedule, output: Output) -> Result<String> {
+    let down = down_machines(target).await?;
+    let all = all_agents(target).await?;
+    let machines =
+        schedule.windows.iter().flat_map(|it| it.machine_ids.iter().map(|id| (id, &it.unavailability)));
+    let rows = machines.map(|(machine, window)| {
+        let start = window.start.nanoseconds as f64 / 1e9;
+        let end = window.duration.map(|duration| utc_seconds(start + duration.nanoseconds as f64 / 1e9));
+        let (agents, tasks) = load(&all, std::slice::from_ref(machine));
+        json!({
+            "host": if machine.hostname().is_empty() { machine.ip() } else { machine.hostname() },
+            "state": if down.contains(machine) { "down" } else { "scheduled" },
+            "start": utc_seconds(start), "end": end, "agents": agents, "tasks": tasks,
+        })
+    });
+    listing(output, &["host", "state", "start", "end", "agents", "tasks"], rows)
+}

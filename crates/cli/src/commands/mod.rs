@@ -1,0 +1,29 @@
+//! The commands, one file each.
+
+pub(crate) mod acl;
+pub(crate) mod audit;
+pub(crate) mod ca;
+pub mod completion;
+pub(crate) mod context;
+pub(crate) mod describe;
+pub(crate) mod doctor;
+pub(crate) mod drain;
+pub(crate) mod events;
+pub(crate) mod exec;
+pub mod get;
+pub(crate) mod logs;
+pub(crate) mod maintenance;
+pub mod members;
+pub(crate) mod policy;
+pub(crate) mod priority;
+pub(crate) mod quota;
+pub(crate) mod reserve;
+pub(crate) mod run;
+pub(crate) mod secret;
+pub(crate) mod status;
+pub(crate) mod stop;
+pub(crate) mod teardown;
+pub(crate) mod token;
+pub(crate) mod user;
+pub(crate) mod weights;
+pub(crate) mod whitelist;

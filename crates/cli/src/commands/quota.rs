@@ -1,0 +1,132 @@
+//! `mesarch quota`: shows and sets the guarantees and limits of roles.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, anyhow};
+use mesarch_proto::admin::{GetQuotaRequest, RoleQuota, SetQuotaRequest};
+use serde_json::json;
+
+use crate::admin_request::{self, Output, Target, amounts, ask, change, rescinded, show, table};
+use crate::exit_status::usage;
+use crate::process::{command_runtime, print};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch quota set eng --guarantee 'cpus:4;mem:8192' --limit 'cpus:16;mem:65536'
+  mesarch quota set batch --limit cpus:8          only a limit; other resources are not limited
+  mesarch quota set batch --limit cpus:2 --force  even if the role uses more
+  mesarch quota get
+  mesarch quota remove batch
+
+A quota applies to a top-level role and all roles below it. Setting a quota replaces the role's previous quota.";
+
+/// Shows, sets or removes the quotas of roles
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Shows all quotas, or the quota of one role, with reserved and used resources
+    Get {
+        /// Show only this role
+        role: Option<String>,
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Sets the quota of a role
+    Set {
+        /// A top-level role
+        role: String,
+        /// Resources that the role is guaranteed to get
+        #[arg(long, value_name = "AMOUNTS")]
+        guarantee: Option<String>,
+        /// Maximum resources that the role may use
+        #[arg(long, value_name = "AMOUNTS")]
+        limit: Option<String>,
+        /// Set the quota even if the role uses more than the limit, or the cluster has less than the guarantee
+        #[arg(long)]
+        force: bool,
+    },
+    /// Removes the quota of a role
+    Remove {
+        /// A top-level role
+        role: String,
+    },
+}
+
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
+    command_runtime()?.block_on(act(&arguments))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn act(arguments: &Arguments) -> Result<()> {
+    let target = &arguments.target;
+    match &arguments.action {
+        Action::Get { role, output } => get(target, role.as_deref(), *output).await,
+        Action::Set { guarantee: None, limit: None, .. } => {
+            Err(usage("quota set: give --guarantee, --limit or both; `mesarch quota remove ROLE` removes it"))
+        }
+        Action::Set { role, guarantee, limit, force } => {
+            let quota = RoleQuota {
+                role: role.clone(),
+                guarantees: amounts("--guarantee", guarantee.as_deref())?,
+                limits: amounts("--limit", limit.as_deref())?,
+                consumed: Vec::new(),
+            };
+            let offers = set(target, quota, *force).await?;
+            print(&format!("quota of {role} is set{}\n", rescinded(offers)))
+        }
+        Action::Remove { role } => {
+            let none = RoleQuota { role: role.clone(), ..RoleQuota::default() };
+            set(target, none, false).await?;
+            print(&format!("{role} has no quota\n"))
+        }
+    }
+}
+
+async fn set(target: &Target, quota: RoleQuota, force: bool) -> Result<u32> {
+    let request = SetQuotaRequest { quotas: vec![quota], force };
+    let reply = change(target, async |mut client| client.set_quota(request.clone()).await).await;
+    // `--force` overrides a conflict with the current state of the cluster, but not invalid input.
+    let refused = |error: &anyhow::Error| {
+        crate::exit_status::code(error) == Some(mesarch_proto::cluster::ErrorCode::QuotaConflict)
+    };
+    match reply {
+        Err(error) if !force && refused(&error) => Err(anyhow!("{error} (use --force to set it anyway)")),
+        reply => Ok(reply?.rescinded),
+    }
+}
+
+async fn get(target: &Target, role: Option<&str>, output: Output) -> Result<()> {
+    let reply = ask(target, async |mut client| client.get_quota(GetQuotaRequest {}).await).await?;
+    let quotas = reply.quotas.into_iter().filter(|quota| role.is_none_or(|role| quota.role == role));
+    match output {
+        Output::Table => {
+            let row = |quota: RoleQuota| {
+                let RoleQuota { role, guarantees, limits, consumed } = quota;
+                vec![role, show(&guarantees), show(&limits), show(&consumed)]
+            };
+            let rows: Vec<_> = quotas.map(row).collect();
+            print(&table(&["ROLE", "GUARANTEE", "LIMIT", "CONSUMED"], &[], &rows))
+        }
+        Output::Json => {
+            let one = |quota: RoleQuota| {
+                json!({
+                    "role": quota.role,
+                    "guarantees": admin_request::json(&quota.guarantees),
+                    "limits": admin_request::json(&quota.limits),
+                    "consumed": admin_request::json(&quota.consumed),
+                })
+            };
+            let all: Vec<_> = quotas.map(one).collect();
+            print(&format!("{}\n", serde_json::to_string_pretty(&all)?))
+        }
+    }
+}

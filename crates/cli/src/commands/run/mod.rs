@@ -1,0 +1,176 @@
+//! `mesarch run`: runs a command as one or more tasks, with its own framework.
+
+mod outcome;
+mod scheduling;
+mod task;
+mod waiting;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use mesarch_client::builders::framework;
+use mesarch_client::scheduler::Options;
+use mesarch_client::v1::scheduler::OfferConstraints;
+use mesarch_client::v1::scheduler::offer_constraints::{RoleConstraints, role_constraints::Group};
+use mesarch_client::v1::{FrameworkInfo, Label, Labels, OfferFilters, offer_filters, value};
+use mesarch_types::Role;
+use mesarch_types::{DETACHED, RUN_LABEL};
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::admin_request::Target;
+use crate::duration::Span;
+use crate::exit_status::{status_of_signal, usage};
+use crate::messages::BackgroundWriter;
+use crate::messages::eprint;
+use crate::process::{StopSignals, command_runtime};
+use scheduling::Run;
+use task::{Constraint, TaskArguments};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch run echo hello
+  mesarch run --cpus 2 --mem 512 --name build make -j2
+  mesarch run --docker alpine:3 cat /etc/os-release
+  mesarch run --image alpine:3 cat /etc/os-release      without a Docker Engine
+  mesarch run --tasks 3 sh -c 'echo $MESARCH_TASK_INDEX on $(hostname)'
+  mesarch run --constraint rack=b2 --volume /srv/data:data:ro ls data
+  mesarch run --detach --name web --port any sh -c 'python3 -m http.server $PORT0'
+
+The exit status is that of the command, 128+n if signal n ended the command, 127 if there is no such command, 126 if it
+cannot be executed, or 125 if Mesarch failed or the usage was wrong. Of several tasks, the first failed one counts.
+Ctrl-C kills the tasks, and a second Ctrl-C does not wait for their end. The command has no standard input.
+`mesarch logs` and `mesarch stop` accept the name or id of a task.";
+
+/// Failover timeout without `--detach`. If this process dies, its tasks are killed after this time.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Failover timeout with `--detach`: ten years.
+const DETACHED_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// Time to write the message about a second signal. Standard error may be blocked.
+const LAST_MESSAGE_WITHIN: Duration = Duration::from_millis(50);
+/// Maximum time to search for a leader before the first subscription.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs a command on the cluster and prints its output
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    /// Print the ids of the tasks when they run, and leave them running
+    #[arg(long, short)]
+    detach: bool,
+    /// Print only the output of the command, and errors
+    #[arg(long, short)]
+    quiet: bool,
+    /// Number of tasks, at most 1000. Each has its number in $MESARCH_TASK_INDEX, and before each line of its output
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    tasks: u16,
+    /// Condition for agents: NAME=VALUE, NAME!=VALUE, NAME~REGEX, NAME!~REGEX, NAME or !NAME. NAME is an attribute, hostname,
+    /// @region or @zone. May be repeated
+    #[arg(long, value_name = "CONDITION")]
+    constraint: Vec<Constraint>,
+    /// Role that receives the resources
+    #[arg(long, default_value = "*", value_name = "ROLE")]
+    role: String,
+    /// User as which the command runs on the agent [default: the current user]
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Fail unless all tasks have started within this time [default: no limit]
+    #[arg(long, value_name = "TIME")]
+    launch_timeout: Option<Span>,
+    #[command(flatten)]
+    task: TaskArguments,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
+    Role::parse(&arguments.role).map_err(|error| usage(format!("--role: {error}")))?;
+    if arguments.launch_timeout.is_some_and(|timeout| timeout.0.is_zero()) {
+        return Err(usage("--launch-timeout: must be above 0"));
+    }
+    let runtime = command_runtime()?;
+    let status = runtime.block_on(launch_and_wait(arguments));
+    // A write to a reader that has stopped must not delay the exit.
+    runtime.shutdown_background();
+    status.map(ExitCode::from)
+}
+
+async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
+    let run = Run::subscribe(arguments).await?;
+    let mut signals = StopSignals::new()?;
+    let (interrupt, interrupted) = oneshot::channel();
+    let signalled_twice = async {
+        // The receiver is gone only after the end of the run.
+        let _ = interrupt.send(signals.next().await);
+        signals.next().await
+    };
+    let messages = BackgroundWriter::start();
+    let finished = async {
+        let status = run.finish(interrupted).await;
+        messages.finish().await;
+        status
+    };
+    tokio::select! {
+        status = finished => status,
+        signal = signalled_twice => {
+            spawn_blocking(|| eprint("exiting without waiting; `mesarch get tasks` shows whether tasks still run"));
+            sleep(LAST_MESSAGE_WITHIN).await;
+            Ok(status_of_signal(signal))
+        }
+    }
+}
+
+/// Name of the framework of a run whose tasks have this name.
+pub(super) fn framework_name(task_name: &str) -> String {
+    format!("run/{task_name}")
+}
+
+impl Arguments {
+    /// Prints a status line, unless the user wants none.
+    fn report(&self, text: &str) {
+        if !self.quiet {
+            eprint(text);
+        }
+    }
+
+    fn options(&self) -> Result<Options> {
+        let masters = self.target.masters()?;
+        self.report(&format!("running on the cluster at {masters}"));
+        let group = Group { attribute_constraints: self.constraint.iter().map(|it| it.0.clone()).collect() };
+        let role_constraints = [(self.role.clone(), RoleConstraints { groups: vec![group] })].into();
+        Ok(Options {
+            access: masters.access,
+            offer_constraints: (!self.constraint.is_empty()).then_some(OfferConstraints { role_constraints }),
+            // This process must not end before its acknowledgements are stored.
+            acknowledge: false,
+            connect_max: self.launch_timeout.map_or(LEADER_TIMEOUT, |span| span.0.min(LEADER_TIMEOUT)),
+            ..Options::new(masters.addresses, self.framework_info())
+        })
+    }
+
+    fn framework_info(&self) -> FrameworkInfo {
+        let usual = framework(&framework_name(self.task.name()));
+        let least = [("cpus", self.task.cpus), ("mem", self.task.mem)];
+        let least = least.map(|(name, value)| (name.to_owned(), value::Scalar { value }));
+        let least = offer_filters::ResourceQuantities { quantities: least.into() };
+        let filters = OfferFilters {
+            min_allocatable_resources: Some(offer_filters::MinAllocatableResources {
+                quantities: vec![least],
+            }),
+        };
+        let (mode, timeout) =
+            if self.detach { (DETACHED, DETACHED_TIMEOUT) } else { ("attached", FAILOVER_TIMEOUT) };
+        FrameworkInfo {
+            roles: vec![self.role.clone()],
+            offer_filters: [(self.role.clone(), filters)].into(),
+            failover_timeout: Some(timeout.as_secs_f64()),
+            user: self.user.clone().unwrap_or(usual.user),
+            labels: Some(Labels {
+                labels: vec![Label { key: RUN_LABEL.to_owned(), value: Some(mode.to_owned()) }],
+            }),
+            ..usual
+        }
+    }
+}

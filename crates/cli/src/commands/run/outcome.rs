@@ -1,0 +1,100 @@
+//! Converts the final state of a task to the exit status of `run`.
+
+use mesarch_client::builders::is_terminal;
+use mesarch_client::v1::{TaskState, TaskStatus, task_status::Reason};
+use mesarch_mesos_api::command_exit::CommandExit;
+use rustix::process::Signal;
+
+use crate::exit_status::{STATUS_RUN, status_of_signal};
+
+/// Exit statuses for a command that cannot be executed and for a missing one, as in shells.
+const STATUS_NOT_EXECUTABLE: u8 = 126;
+const STATUS_NOT_FOUND: u8 = 127;
+
+/// Formats a status update as one line.
+pub(super) fn describe(status: &TaskStatus, host: &str) -> String {
+    let mut line = format!("task {} on {host}: {}", status.task_id.value, status.state().as_str_name());
+    if let Some(message) = status.message.as_deref().filter(|message| !message.is_empty()) {
+        line.push_str(&format!(" ({message})"));
+    }
+    line
+}
+
+/// Returns true if the task has ended in a way that neither its output nor its exit status explains.
+pub(super) fn needs_explanation(status: &TaskStatus) -> bool {
+    let is_expected = matches!(status.state(), TaskState::TaskFinished | TaskState::TaskKilled);
+    is_terminal(status.state()) && !is_expected && own_status(status.message()).is_none()
+}
+
+/// Returns the task's own exit status, 128+n for signal n, 126 or 127 if `program` did not start, or [`STATUS_RUN`] if the
+/// task did not end by itself.
+pub(super) fn exit_status(status: &TaskStatus, program: Option<&str>, interrupted: Option<Signal>) -> u8 {
+    let message = status.message.as_deref().unwrap_or_default();
+    match status.state() {
+        TaskState::TaskFinished => 0,
+        TaskState::TaskKilled => status_of_signal(interrupted.unwrap_or(Signal::TERM)),
+        TaskState::TaskFailed if status.reason() == Reason::ContainerLimitationMemory => {
+            status_of_signal(Signal::KILL)
+        }
+        TaskState::TaskFailed => {
+            own_status(message).or_else(|| start_status(message, program?)).unwrap_or(STATUS_RUN)
+        }
+        _ => STATUS_RUN,
+    }
+}
+
+/// Parses the exit status or signal from the message of the command executor. The Mesos API has no separate field for
+/// it.
+fn own_status(message: &str) -> Option<u8> {
+    match message.parse().ok()? {
+        CommandExit::Exited(status) => u8::try_from(status).ok(),
+        CommandExit::Signalled(number) => u8::try_from(number).ok().map(|number| number.saturating_add(128)),
+    }
+}
+
+/// Recognizes the messages of the launcher and of runc about a program that cannot be started. Other files, such as those of
+/// volumes, can be missing as well.
+fn start_status(message: &str, program: &str) -> Option<u8> {
+    let (launcher, runc) = (format!("cannot be started: {program}: "), format!("exec: \"{program}\": "));
+    let message = message.replace("\\\"", "\"");
+    let (_, cause) = message.split_once(&launcher).or_else(|| message.split_once(&runc))?;
+    let is_missing =
+        ["no such file", "not found", "not a directory"].iter().any(|it| cause.to_lowercase().contains(it));
+    Some(if is_missing { STATUS_NOT_FOUND } else { STATUS_NOT_EXECUTABLE })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_status_depends_on_the_final_task_state() {
+        use TaskState::*;
+        let table = [
+            (TaskFinished, "", None, 0),
+            (TaskFailed, "Command exited with status 3", None, 3),
+            (TaskFailed, "Command terminated with signal Killed", None, 137),
+            (TaskFailed, "Command terminated with signal 15", None, 143),
+            (TaskFailed, "Command terminated with signal Segmentation fault", None, 139),
+            (TaskFailed, "Failed to launch container", None, 125),
+            (
+                TaskFailed,
+                "The command cannot be started: x: No such file or directory (os error 2)",
+                None,
+                127,
+            ),
+            (TaskFailed, "The command cannot be started: x: Permission denied (os error 13)", None, 126),
+            (TaskFailed, "The command cannot be started: /volume: No such file or directory", None, 125),
+            (TaskFailed, "runc create failed: exec: \"x\": executable file not found in $PATH", None, 127),
+            (TaskKilled, "", Some(Signal::INT), 130),
+            (TaskKilled, "", None, 143),
+            (TaskLost, "", None, 125),
+            (TaskError, "exited with status 4", None, 125),
+        ];
+        for (state, message, interrupted, expect) in table {
+            let message = Some(message.to_owned());
+            let status = TaskStatus { state: state as i32, message, ..TaskStatus::default() };
+            assert_eq!(exit_status(&status, Some("x"), interrupted), expect, "{status:?}");
+        }
+    }
+}

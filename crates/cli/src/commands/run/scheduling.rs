@@ -1,0 +1,541 @@
+//! The scheduler of a run: launches its tasks, follows their states, and copies their output.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use futures::future::{LocalBoxFuture, pending};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use mesarch_client::builders::{TaskBuilder, is_terminal};
+use mesarch_client::scheduler::{Event, Options, Scheduler};
+use mesarch_client::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
+use mesarch_client::{CallError, Ended, GrpcChannel};
+use mesarch_mesos_api::url::authority;
+use mesarch_proto::cluster::{self, Kind, ListRequest};
+use rustix::process::Signal;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{Arguments, outcome, waiting};
+use crate::duration::Span;
+use crate::exit_status::status_of_signal;
+use crate::messages::eprint;
+use crate::model::has_ended;
+use crate::process::print;
+use crate::task_output::{self, Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
+
+/// Filter duration for declined offers, which are too small or no longer needed.
+const REFUSE: Duration = Duration::from_secs(1);
+/// Timeout for the final TEARDOWN.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for the TEARDOWN of a failed detached run with live tasks.
+const DETACHED_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time to subscribe before a message is printed.
+const REPORT_AFTER: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent KILL calls. Each waits for a commit.
+const KILLS_AT_ONCE: usize = 32;
+
+/// One task of a run.
+struct Task {
+    id: TaskId,
+    builder: TaskBuilder,
+    launch: Option<Launch>,
+    /// The newest status.
+    status: Option<TaskStatus>,
+    /// Tells the copiers of the output that the task has ended. `None` until they start.
+    copying: Option<watch::Sender<bool>>,
+}
+
+/// The place of a launched task.
+struct Launch {
+    agent: AgentId,
+    host: String,
+    /// `host:port` of the agent.
+    address: String,
+    ports: Vec<u64>,
+    /// True if the response to the launch was lost, so the task may not exist.
+    is_uncertain: bool,
+    /// True after TASK_RUNNING.
+    has_started: bool,
+}
+
+impl Task {
+    fn state(&self) -> Option<TaskState> {
+        self.status.as_ref().map(TaskStatus::state)
+    }
+
+    fn is_live(&self) -> bool {
+        self.launch.is_some() && !self.state().is_some_and(is_terminal)
+    }
+}
+
+/// Returns true if a reconciliation says that the masters do not have the task.
+fn is_absent(status: &TaskStatus) -> bool {
+    matches!(status.state(), TaskState::TaskGone | TaskState::TaskUnknown | TaskState::TaskLost)
+        && status.reason() == Reason::Reconciliation
+}
+
+/// A subscribed run.
+pub(super) struct Run<'a> {
+    arguments: &'a Arguments,
+    options: Options,
+    scheduler: Scheduler,
+    tasks: Vec<Task>,
+    /// Deadline for all launches.
+    deadline: Option<Instant>,
+    interrupted: Option<Signal>,
+    /// True after another command has stopped a task or the run. The waiting tasks are then not launched.
+    is_stopped: bool,
+    /// True if a part of the output could not be copied.
+    has_lost_output: bool,
+    /// Explains why tasks are not launched yet.
+    explanation: LocalBoxFuture<'static, ()>,
+    has_reported_ports: bool,
+    /// Each copier returns the index of its task, and whether the output was complete.
+    copiers: JoinSet<(usize, Result<bool>)>,
+    /// The tasks of the run by id, as the masters listed them during this subscription. `None` until needed.
+    history: Option<HashMap<String, cluster::Task>>,
+    /// By address of the agent.
+    channels: HashMap<String, GrpcChannel>,
+}
+
+impl<'a> Run<'a> {
+    pub(super) async fn subscribe(arguments: &'a Arguments) -> Result<Self> {
+        let deadline = arguments.launch_timeout.map(|span| Instant::now() + span.0);
+        let run = format!("run-{:08x}", uuid::Uuid::new_v4().as_fields().0);
+        let task = |index: u16| {
+            let id = if arguments.tasks == 1 { run.clone() } else { format!("{run}.{index}") };
+            let builder = arguments.task.builder(&id)?.variable("MESARCH_TASK_INDEX", &index.to_string());
+            Ok(Task { id: TaskId { value: id }, builder, launch: None, status: None, copying: None })
+        };
+        let tasks = (0..arguments.tasks).map(task).collect::<Result<_>>()?;
+        let options = arguments.options()?;
+        Ok(Self {
+            arguments,
+            scheduler: connect(arguments, options.clone()).await?,
+            options,
+            tasks,
+            deadline,
+            interrupted: None,
+            is_stopped: false,
+            has_lost_output: false,
+            explanation: pending().boxed_local(),
+            has_reported_ports: false,
+            copiers: JoinSet::new(),
+            history: None,
+            channels: HashMap::new(),
+        })
+    }
+
+    /// Runs the tasks to their end, or with `--detach` until they run. Returns the exit status.
+    pub(super) async fn finish(mut self, interrupted: oneshot::Receiver<Signal>) -> Result<u8> {
+        let mut handled = self.handle_events(interrupted).await;
+        if handled.is_ok() && self.arguments.detach && self.interrupted.is_none() {
+            let launched = self.tasks.iter().filter(|task| task.launch.is_some());
+            handled = print(&launched.map(|task| format!("{}\n", task.id.value)).collect::<String>());
+        }
+        // The masters do not keep tasks that they have refused, so nobody would find such a run.
+        let is_refused = self.tasks.iter().all(|task| task.state() == Some(TaskState::TaskError));
+        if handled.is_err() || self.interrupted.is_some() || !self.arguments.detach || is_refused {
+            self.tear_down().await;
+        }
+        handled?;
+        if self.has_lost_output {
+            bail!("the output is incomplete");
+        }
+        let program = self.arguments.task.command.first().map(String::as_str);
+        let status = |task: &Task| match &task.status {
+            Some(status) if is_terminal(status.state()) => {
+                outcome::exit_status(status, program, self.interrupted)
+            }
+            None if self.is_stopped => status_of_signal(Signal::TERM),
+            _ => self.interrupted.map_or(0, status_of_signal),
+        };
+        Ok(self.tasks.iter().map(status).find(|status| *status != 0).unwrap_or(0))
+    }
+
+    /// Removes the framework. If this fails, the failover timeout ends the tasks, except those of a detached run.
+    async fn tear_down(&self) {
+        let leaves_tasks = self.arguments.detach && self.tasks.iter().any(Task::is_live);
+        let within = if leaves_tasks { DETACHED_TEARDOWN_TIMEOUT } else { TEARDOWN_TIMEOUT };
+        let removed = timeout(within, self.scheduler.calls().teardown()).await;
+        let is_removed = match removed {
+            Ok(Err(CallError::Ended(ended))) => ended.is_removal(),
+            removed => matches!(removed, Ok(Ok(()))),
+        };
+        if let Some(id) = self.options.framework.id.as_ref().filter(|_| leaves_tasks && !is_removed) {
+            eprint(&format!("tasks of this run may still run; `mesarch teardown {}` ends them", id.value));
+        }
+    }
+
+    fn wants_offers(&self) -> bool {
+        self.interrupted.is_none() && !self.is_stopped && self.tasks.iter().any(|task| task.launch.is_none())
+    }
+
+    /// The place of a task that is launched and has not started yet.
+    fn starting_task(&self) -> Option<&Launch> {
+        let live = self.tasks.iter().filter(|task| task.is_live() && self.interrupted.is_none());
+        live.filter_map(|task| task.launch.as_ref()).find(|launch| !launch.has_started)
+    }
+
+    fn is_over(&self) -> bool {
+        let may_leave = |task: &Task| match self.interrupted {
+            None => self.arguments.detach && task.state() == Some(TaskState::TaskRunning),
+            // The TEARDOWN ends such a task when its agent returns.
+            Some(_) => task.state() == Some(TaskState::TaskUnreachable),
+        };
+        let is_unreachable = |task: &Task| task.is_live() && may_leave(task);
+        let is_copied =
+            self.copiers.is_empty() || self.interrupted.is_some() && self.tasks.iter().any(is_unreachable);
+        !self.wants_offers() && is_copied && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
+    }
+
+    async fn handle_events(&mut self, mut interrupted: oneshot::Receiver<Signal>) -> Result<()> {
+        while !self.is_over() {
+            let deadline = self.deadline.filter(|_| self.wants_offers() || self.starting_task().is_some());
+            let handled = tokio::select! {
+                event = self.scheduler.next() => match event {
+                    Ok(event) => self.handle(event).await,
+                    Err(ended) => Err(CallError::Ended(ended)),
+                },
+                () = &mut self.explanation => {
+                    self.explanation = pending().boxed_local();
+                    Ok(())
+                }
+                Some(copied) = self.copiers.join_next() => self.end_copying(copied?).await,
+                signal = &mut interrupted, if self.interrupted.is_none() => self.interrupt(signal?).await,
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    if let Some(launch) = self.starting_task().filter(|_| !self.wants_offers()) {
+                        bail!("a task has not started on {} within --launch-timeout", launch.host);
+                    }
+                    let task = &self.arguments.task;
+                    let ports = if task.port.is_empty() { "" } else { " with the ports" };
+                    let agent = if self.arguments.constraint.is_empty() { "agent" } else { "agent that meets --constraint" };
+                    bail!("no {agent} offered {} cpus and {} MB of memory{ports} within --launch-timeout", task.cpus, task.mem);
+                }
+            };
+            match handled {
+                // `mesarch stop` removes a run that has no live task.
+                Err(CallError::Ended(ended))
+                    if ended.is_removal() && !self.tasks.iter().any(Task::is_live) =>
+                {
+                    self.arguments.report("the run was stopped");
+                    self.is_stopped = true;
+                    break;
+                }
+                Err(CallError::Ended(ended @ Ended::Refused(_))) => {
+                    return Err(ended).context("the run was ended from outside");
+                }
+                Err(error @ CallError::Unavailable { .. }) if self.interrupted.is_some() => {
+                    return Err(error).context("cannot kill the tasks");
+                }
+                // The tasks outlive an outage of the masters. The next subscription repeats what is needed.
+                Err(error @ (CallError::Unavailable { .. } | CallError::OutcomeUnknown { .. })) => {
+                    self.arguments.report(&error.to_string());
+                }
+                handled => handled?,
+            }
+        }
+        // A signal may have arrived during the last step. The TEARDOWN then ends the tasks of a detached run.
+        if self.interrupted.is_none() {
+            self.interrupted = interrupted.try_recv().ok();
+        }
+        Ok(())
+    }
+
+    async fn handle(&mut self, event: Event) -> Result<(), CallError> {
+        match event {
+            Event::Offers(offers) => self.take_offers(offers).await,
+            Event::Update(status) => {
+                let ended = self.missed_end(&status).await;
+                self.take_update(ended.as_ref().unwrap_or(&status)).await?;
+                // The master repeats an update whose acknowledgement is lost.
+                let _ = self.scheduler.calls().acknowledge(&status).await;
+                Ok(())
+            }
+            Event::Disconnected { reason } => {
+                self.arguments
+                    .report(&format!("lost the connection to the leader ({reason}); searching for a leader"));
+                Ok(())
+            }
+            Event::Subscribed { framework, .. } => {
+                self.history = None;
+                if self.wants_offers() && !self.arguments.quiet {
+                    let target = self.arguments.target.clone();
+                    self.explanation = waiting::explain(target, framework.value.clone()).boxed_local();
+                }
+                if self.options.framework.id.replace(framework).is_some() && self.wants_offers() {
+                    self.scheduler.calls().revive(&[]).await?;
+                }
+                self.reconcile().await?;
+                if self.interrupted.is_some() { self.kill().await } else { Ok(()) }
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Spreads the waiting tasks over the offers, and declines the unused offers.
+    async fn take_offers(&mut self, mut offers: Vec<Offer>) -> Result<(), CallError> {
+        let wants_offers = self.wants_offers();
+        let mut launches: Vec<Vec<(usize, TaskInfo)>> = vec![Vec::new(); offers.len()];
+        let waiting = self.tasks.iter().enumerate().filter(|(_, it)| it.launch.is_none() && wants_offers);
+        for (index, task) in waiting {
+            let placed = (0..offers.len()).map(|step| (index + step) % offers.len()).collect::<Vec<_>>();
+            let placed = placed.into_iter().find_map(|number| {
+                let offer = &mut offers[number];
+                Some((
+                    number,
+                    self.arguments.task.place(&task.builder, &mut offer.resources, &offer.agent_id)?,
+                ))
+            });
+            let Some((number, info)) = placed else { break };
+            launches[number].push((index, info));
+        }
+        let (calls, mut unused) = (self.scheduler.calls(), Vec::new());
+        for (offer, tasks) in offers.into_iter().zip(launches) {
+            match tasks.is_empty() {
+                true => unused.push(offer),
+                false => self.launch(&offer, tasks).await?,
+            }
+        }
+        if !self.wants_offers() {
+            self.explanation = pending().boxed_local();
+            calls.suppress(&[]).await?;
+        } else if let Some(offer) = unused.first() {
+            self.report_missing_ports(offer);
+        }
+        if unused.is_empty() { Ok(()) } else { calls.decline_all(&unused, Some(REFUSE)).await }
+    }
+
+    /// Explains the first declined offer. The masters only offer enough CPUs and memory, so ports are the cause.
+    fn report_missing_ports(&mut self, offer: &Offer) {
+        if !self.arguments.task.port.is_empty() && !std::mem::replace(&mut self.has_reported_ports, true) {
+            // The masters would only name the filter of the declined offer.
+            self.explanation = pending().boxed_local();
+            let ranges = offer.resources.iter().filter(|it| it.name == "ports").flat_map(|it| &it.ranges);
+            let ranges =
+                ranges.flat_map(|it| &it.range).map(|range| format!("{}-{}", range.begin, range.end));
+            let free = crate::format::first_few(ranges);
+            self.arguments
+                .report(&format!("still waiting for the ports; {} has these free: [{free}]", offer.hostname));
+        }
+    }
+
+    async fn launch(&mut self, offer: &Offer, tasks: Vec<(usize, TaskInfo)>) -> Result<(), CallError> {
+        let infos = tasks.iter().map(|(_, info)| info.clone());
+        let is_uncertain = match self.scheduler.calls().launch([offer.id.clone()], infos).await {
+            Err(CallError::OutcomeUnknown { cause }) => {
+                tracing::info!(%cause, "no response to the launch; reconciling the tasks");
+                true
+            }
+            launched => launched.map(|()| false)?,
+        };
+        let port = offer.url.as_ref().map_or(0, |url| url.address.port);
+        for (index, info) in tasks {
+            let ports = info.resources.iter().flat_map(|it| &it.ranges).flat_map(|it| &it.range);
+            self.tasks[index].launch = Some(Launch {
+                agent: offer.agent_id.clone(),
+                host: offer.hostname.clone(),
+                address: authority(&offer.hostname, port),
+                ports: ports.map(|range| range.begin).collect(),
+                is_uncertain,
+                has_started: false,
+            });
+        }
+        if is_uncertain { self.reconcile().await } else { Ok(()) }
+    }
+
+    fn live_tasks(&self) -> Vec<(TaskId, Option<AgentId>)> {
+        let live = self.tasks.iter().filter(|task| task.is_live());
+        live.map(|task| (task.id.clone(), task.launch.as_ref().map(|launch| launch.agent.clone()))).collect()
+    }
+
+    /// Requests the states of the tasks, which resolves launches with unknown outcome.
+    async fn reconcile(&self) -> Result<(), CallError> {
+        let tasks = self.live_tasks();
+        if tasks.is_empty() { Ok(()) } else { self.scheduler.calls().reconcile(tasks).await }
+    }
+
+    /// Looks up a task that a reconciliation reports as gone. While a detached run is disconnected, the leader acknowledges
+    /// its updates, so the task may have run to its end and must not start again.
+    async fn missed_end(&mut self, status: &TaskStatus) -> Option<TaskStatus> {
+        let framework =
+            &self.options.framework.id.as_ref().filter(|_| self.arguments.detach && is_absent(status))?.value;
+        let id = &status.task_id.value;
+        let with_message = |message| TaskStatus { reason: None, message, ..status.clone() };
+        if self.history.as_ref().is_none_or(|tasks| tasks.get(id).is_some_and(|task| !has_ended(task))) {
+            let request = ListRequest {
+                kind: Kind::Task.into(),
+                all: true,
+                framework: Some(framework.clone()),
+                ..ListRequest::default()
+            };
+            let listed =
+                async { anyhow::Ok(self.arguments.target.operator()?.list_all(&request).await?.tasks) };
+            let own = match listed.await {
+                Ok(tasks) => tasks.into_iter(),
+                Err(error) => {
+                    return Some(with_message(Some(format!("cannot tell whether it has run: {error:#}"))));
+                }
+            };
+            self.history = Some(own.map(|task| (task.id.clone(), task)).collect());
+        }
+        let task = self.history.as_ref()?.get(id)?;
+        Some(TaskStatus {
+            state: task.state,
+            ..with_message(Some(task.reason.clone()).filter(|reason| !reason.is_empty()))
+        })
+    }
+
+    async fn take_update(&mut self, status: &TaskStatus) -> Result<(), CallError> {
+        let Some(index) = self.tasks.iter().position(|task| task.id == status.task_id && task.is_live())
+        else {
+            return Ok(());
+        };
+        let task = &mut self.tasks[index];
+        let was_uncertain =
+            task.launch.as_mut().is_some_and(|launch| std::mem::take(&mut launch.is_uncertain));
+        // The launch never happened, or its offer was rescinded. The task needs another offer.
+        if was_uncertain && is_absent(status)
+            || status.state() == TaskState::TaskDropped && status.reason() == Reason::InvalidOffers
+        {
+            (task.launch, task.status) = (None, None);
+            return self.scheduler.calls().revive(&[]).await;
+        }
+        // These updates of the masters have no exit status. The agent's own update follows.
+        if matches!(status.reason(), Reason::Reconciliation | Reason::AgentReregistered)
+            && status.state() == TaskState::TaskFailed
+        {
+            return Ok(());
+        }
+        if task.state() == Some(status.state()) {
+            return Ok(());
+        }
+        task.status = Some(status.clone());
+        if matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled)
+            && status.reason() != Reason::AgentDraining
+        {
+            if self.wants_offers() {
+                self.arguments.report("a task was stopped, so the waiting tasks are not launched");
+            }
+            (self.is_stopped, self.explanation) = (true, pending().boxed_local());
+        }
+        let task = &mut self.tasks[index];
+        if let Some(launch) = &mut task.launch {
+            launch.has_started |= status.state() == TaskState::TaskRunning;
+        }
+        if matches!(
+            status.state(),
+            TaskState::TaskRunning | TaskState::TaskFinished | TaskState::TaskFailed | TaskState::TaskKilled
+        ) {
+            self.start_copying(index);
+        }
+        match &self.tasks[index].copying {
+            // The line about the end follows the output.
+            Some(end) if is_terminal(status.state()) && !end.is_closed() => drop(end.send_replace(true)),
+            _ => self.report_state(index),
+        }
+        // The masters drop the kill of a task whose agent is unreachable.
+        if self.interrupted.is_some() && status.reason() == Reason::AgentReregistered {
+            self.kill().await
+        } else {
+            Ok(())
+        }
+    }
+
+    fn report_state(&self, index: usize) {
+        let Task { launch: Some(launch), status: Some(status), .. } = &self.tasks[index] else { return };
+        let mut line = outcome::describe(status, &launch.host);
+        if status.state() == TaskState::TaskRunning && !launch.ports.is_empty() {
+            let addresses: Vec<String> =
+                launch.ports.iter().map(|port| authority(&launch.host, port)).collect();
+            line += &format!(" at {}", addresses.join(", "));
+        }
+        if outcome::needs_explanation(status)
+            || status.state() == TaskState::TaskKilled && self.interrupted.is_none()
+        {
+            eprint(&line);
+        } else if status.state() != TaskState::TaskStarting {
+            self.arguments.report(&line);
+        }
+    }
+
+    fn start_copying(&mut self, index: usize) {
+        let has_started =
+            matches!(self.tasks[index].state(), Some(TaskState::TaskRunning | TaskState::TaskFinished));
+        let Task { id, launch: Some(launch), copying: copying @ None, .. } = &mut self.tasks[index] else {
+            return;
+        };
+        let Some(framework) = self.options.framework.id.as_ref().filter(|_| !self.arguments.detach) else {
+            return;
+        };
+        let known = self.channels.get(&launch.address).cloned();
+        let channel =
+            match known.map_or_else(|| task_output::connect(&self.options.access, &launch.address), Ok) {
+                Ok(channel) => channel,
+                Err(error) => return eprint(&format!("cannot read the output: {error:#}")),
+            };
+        self.channels.insert(launch.address.clone(), channel.clone());
+        let sandbox = Sandbox::of_executor(&launch.address, channel, &framework.value, &id.value, None);
+        let prefix = (self.arguments.tasks > 1).then(|| format!("[{index}] "));
+        let (end, has_ended) = watch::channel(false);
+        let [stdout, stderr] = [Stream::Stdout, Stream::Stderr].map(|stream| {
+            Copier::new(&sandbox, stream, stream, prefix.clone())
+                .expecting_file(has_started)
+                .follow(has_ended.clone())
+        });
+        self.copiers
+            .spawn(async move { (index, tokio::try_join!(stdout, stderr).map(|(out, err)| out && err)) });
+        *copying = Some(end);
+    }
+
+    async fn end_copying(&mut self, (index, copied): (usize, Result<bool>)) -> Result<(), CallError> {
+        if self.tasks[index].copying.as_ref().is_some_and(|end| *end.borrow()) {
+            self.report_state(index);
+        }
+        self.has_lost_output |= matches!(copied, Ok(false));
+        let Err(error) = copied else { return Ok(()) };
+        if !is_broken_pipe(&error) {
+            eprint(&format!("{error:#}"));
+            // A user may be allowed to run commands but not to read sandboxes.
+            self.has_lost_output |= !error.is::<Forbidden>();
+        }
+        let cannot_write = error.is::<std::io::Error>();
+        if cannot_write && self.interrupted.is_none() { self.interrupt(Signal::PIPE).await } else { Ok(()) }
+    }
+
+    /// Kills the launched tasks, and launches no further ones.
+    async fn interrupt(&mut self, signal: Signal) -> Result<(), CallError> {
+        self.interrupted = Some(signal);
+        if self.tasks.iter().any(Task::is_live) {
+            self.arguments.report(if self.tasks.len() == 1 {
+                "killing the task"
+            } else {
+                "killing the tasks"
+            });
+        }
+        self.kill().await
+    }
+
+    async fn kill(&self) -> Result<(), CallError> {
+        let calls = self.scheduler.calls();
+        let kill =
+            async |(task, agent): (TaskId, Option<AgentId>)| calls.kill(&task, agent.as_ref(), None).await;
+        stream::iter(self.live_tasks()).map(kill).buffer_unordered(KILLS_AT_ONCE).try_collect().await
+    }
+}
+
+/// Subscribes, and prints the reason if this takes long.
+async fn connect(arguments: &Arguments, options: Options) -> Result<Scheduler> {
+    let timeout = options.connect_max;
+    let scheduler = Scheduler::start(options);
+    match scheduler.subscribed(REPORT_AFTER.min(timeout)).await {
+        Err(Ended::NoLeader { last, .. }) if timeout > REPORT_AFTER => {
+            arguments.report(&format!("cannot subscribe yet ({last}); retrying for {}", Span(timeout)));
+            scheduler.subscribed(timeout - REPORT_AFTER).await?;
+        }
+        subscribed => subscribed?,
+    }
+    Ok(scheduler)
+}

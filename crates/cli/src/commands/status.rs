@@ -1,0 +1,148 @@
+//! `mesarch status`: the health and load of a cluster on one screen.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use mesarch_proto::cluster::{Capacity, Problem, Summary, SummaryRequest, master};
+use serde::Serialize;
+
+use crate::admin_request::{Output, Target};
+use crate::commands::get::masters;
+use crate::format::{amount, count, printable};
+use crate::model::staleness;
+use crate::process::{command_runtime, print};
+use crate::table::{Screen, Style, render};
+use crate::watch::watch;
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch status
+  mesarch status --watch
+  mesarch status -o json | jq .problems
+
+TOTAL is what is in use or can be offered. LARGEST FREE is the most that one agent has free, including reservations.
+`mesarch doctor` checks the machines themselves.";
+
+/// Number of characters of a bar.
+const BAR_WIDTH: f64 = 20.0;
+
+/// Shows the health and load of the cluster on one screen
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    /// Keep the screen up to date
+    #[arg(long, short)]
+    watch: bool,
+    /// Output format
+    #[arg(long, short, default_value = "table")]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Numbers of objects by the name of their state.
+type Counts = BTreeMap<String, u64>;
+
+#[derive(Serialize)]
+struct Status {
+    cluster: String,
+    #[serde(flatten)]
+    summary: Summary,
+    warnings: Vec<String>,
+}
+
+pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
+    let (cluster, operator) = (arguments.target.masters()?.to_string(), arguments.target.viewer()?);
+    let page = async |freshness| {
+        let summary = operator.summary(SummaryRequest { freshness }).await?;
+        let warnings = masters::warnings(operator.access(), &summary.masters).await;
+        let status = Status { cluster: cluster.clone(), summary, warnings };
+        let text = match arguments.output {
+            Output::Json => format!("{}\n", serde_json::to_string_pretty(&status)?),
+            Output::Table => status.show(Screen::of_stdout()),
+        };
+        Ok((text, status.summary.source))
+    };
+    command_runtime()?
+        .block_on(async { if arguments.watch { watch(page).await } else { print(&page(None).await?.0) } })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Formats cause and consequence of a problem in one line.
+pub(super) fn sentence(problem: &Problem) -> String {
+    format!("{}. {}.", problem.cause, problem.consequence)
+}
+
+/// Formats counts, the largest first, such as `12 active, 1 drained`.
+fn show_counts(screen: Screen, counts: &Counts) -> String {
+    let mut counts: Vec<_> = counts.iter().collect();
+    counts.sort_by_key(|(_, number)| std::cmp::Reverse(**number));
+    let parts: Vec<String> =
+        counts.iter().map(|(state, number)| format!("{number} {}", screen.state(state))).collect();
+    if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
+}
+
+impl Status {
+    fn show(&self, screen: Screen) -> String {
+        let Summary { masters, failures_tolerated, problems, source, .. } = &self.summary;
+        let leader = masters.iter().find(|master| master.state() == master::State::Leader);
+        let leadership = match (leader, failures_tolerated) {
+            (Some(leader), Some(tolerated)) => format!("led by {}; {tolerated} may fail", leader.address),
+            (Some(leader), None) => format!("led by {}", leader.address),
+            (None, _) => screen.state("no leader"),
+        };
+        let mut text = format!("Cluster     {}\nMasters     {}, {leadership}\n", self.cluster, masters.len());
+        text += &self.show_load(screen);
+        text += &match problems.len() {
+            0 => "\nNo problems.\n".to_owned(),
+            number => format!("\n{}:\n", count(number, "problem")),
+        };
+        for problem in problems {
+            text += &format!("  {}\n    {}.\n", printable(&sentence(problem)), printable(&problem.remedy));
+        }
+        let warnings = staleness(source.as_ref()).into_iter().chain(self.warnings.iter().cloned());
+        text.extend(warnings.map(|warning| format!("Warning: {}\n", printable(&warning))));
+        text
+    }
+
+    fn show_load(&self, screen: Screen) -> String {
+        let summary = &self.summary;
+        let lines = [
+            ("Agents", &summary.agents),
+            ("Frameworks", &summary.frameworks),
+            ("Tasks", &summary.tasks),
+            ("Last hour", &summary.tasks_ended_last_hour),
+        ];
+        let lines = lines.map(|(title, counts)| format!("{title:<12}{}\n", show_counts(screen, counts)));
+        let mut text = lines.concat();
+        if !summary.resources.is_empty() {
+            let titles = ["USED", "OFFERED", "TOTAL", "LARGEST FREE"].map(|title| (title, Style::Number));
+            let columns = [&[("RESOURCE", Style::Exact), ("LOAD", Style::Exact)], &titles[..]].concat();
+            text += &format!(
+                "\n{}",
+                render(screen, &columns, &summary.resources.iter().map(row).collect::<Vec<_>>())
+            );
+        }
+        if !summary.failures.is_empty() {
+            let columns =
+                [("FAILED", Style::Number), ("FRAMEWORK", Style::Flexible), ("REASON", Style::Flexible)];
+            let rows = summary
+                .failures
+                .iter()
+                .map(|it| vec![it.tasks.to_string(), it.framework.clone(), it.reason.clone()]);
+            text += &format!("\n{}", render(screen, &columns, &rows.collect::<Vec<_>>()));
+        }
+        text
+    }
+}
+
+fn row(capacity: &Capacity) -> Vec<String> {
+    let share = (capacity.used / capacity.total).clamp(0.0, 1.0);
+    let filled = (share * BAR_WIDTH).round() as usize;
+    let bar =
+        format!("[{}{}] {:3.0}%", "#".repeat(filled), ".".repeat(BAR_WIDTH as usize - filled), share * 100.0);
+    let amounts = [capacity.used, capacity.offered, capacity.total, capacity.largest_free]
+        .map(|it| amount(&capacity.name, it));
+    [capacity.name.clone(), bar].into_iter().chain(amounts).collect()
+}

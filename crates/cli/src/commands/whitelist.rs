@@ -1,0 +1,81 @@
+//! `mesarch whitelist`: restricts offers to the agents on certain hosts.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use mesarch_proto::admin::{GetWhitelistRequest, Hosts, SetWhitelistRequest};
+use serde_json::json;
+
+use crate::admin_request::{Output, Target, ask, change};
+use crate::process::{command_runtime, print};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch whitelist set host1 host2   only agents on these hosts are offered
+  mesarch whitelist set               no agents are offered
+  mesarch whitelist remove            agents on all hosts are offered
+  mesarch whitelist get
+
+Existing offers are not rescinded.";
+
+/// Shows or sets the hosts whose agents are offered
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Lists the allowed hosts, if offers are restricted
+    Get {
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Restricts offers to the agents on these hosts
+    Set {
+        /// Host names as reported by the agents
+        hosts: Vec<String>,
+    },
+    /// Removes the restriction
+    Remove,
+}
+
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
+    command_runtime()?.block_on(async {
+        match arguments.action {
+            Action::Get { output } => get(&arguments.target, output).await,
+            Action::Set { hosts } => set(&arguments.target, Some(hosts)).await,
+            Action::Remove => set(&arguments.target, None).await,
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn set(target: &Target, hosts: Option<Vec<String>>) -> Result<()> {
+    let text = describe(hosts.as_deref());
+    let request = SetWhitelistRequest { hosts: hosts.map(|names| Hosts { names }) };
+    change(target, async |mut client| client.set_whitelist(request.clone()).await).await?;
+    print(&text)
+}
+
+async fn get(target: &Target, output: Output) -> Result<()> {
+    let reply = ask(target, async |mut client| client.get_whitelist(GetWhitelistRequest {}).await).await?;
+    let hosts = reply.hosts.map(|hosts| hosts.names);
+    match output {
+        Output::Table => print(&describe(hosts.as_deref())),
+        Output::Json => print(&format!("{}\n", serde_json::to_string_pretty(&json!({ "hosts": hosts }))?)),
+    }
+}
+
+fn describe(hosts: Option<&[String]>) -> String {
+    match hosts {
+        None => "agents on all hosts are offered\n".to_owned(),
+        Some([]) => "no agents are offered\n".to_owned(),
+        Some(hosts) => format!("only agents on these hosts are offered: {}\n", hosts.join(" ")),
+    }
+}

@@ -1,0 +1,89 @@
+//! Error output and exit statuses of the commands: one line on standard error, and a status that scripts can rely on.
+
+use mesarch_client::{Ended, OperatorError};
+use mesarch_proto::cluster::ErrorCode;
+use rustix::process::Signal;
+
+/// Exit status for a failure.
+const STATUS_FAILED: u8 = 1;
+/// Exit status for wrong usage or invalid input.
+pub const STATUS_USAGE: u8 = 2;
+/// Exit status of `run` if Mesarch failed or the usage was wrong. Any other status is the task's own.
+pub const STATUS_RUN: u8 = 125;
+
+/// Returns 128+n for signal n.
+pub fn status_of_signal(signal: Signal) -> u8 {
+    u8::try_from(signal.as_raw()).map_or(u8::MAX, |number| number.saturating_add(128))
+}
+
+/// An error in the user's input. The exit status is 2.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Usage(pub(crate) String);
+
+/// Creates an error in the user's input. The exit status is 2.
+pub fn usage(text: impl Into<String>) -> anyhow::Error {
+    Usage(text.into()).into()
+}
+
+/// Returns the code with which a master has refused a request.
+pub(crate) fn code(error: &anyhow::Error) -> Option<ErrorCode> {
+    error.downcast_ref().and_then(OperatorError::code)
+}
+
+/// Hint for errors without a reachable leader.
+pub(crate) const NO_LEADER_HINT: &str = "`mesarch status` shows which masters are missing. If none answers, check that --master or $MESARCH_MASTER names them; `mesarch dev` starts a local cluster";
+
+/// Hint for EIO. A file system can keep a block whose write has failed unreadable for as long as it is mounted.
+const IO_ERROR_HINT: &str = "after a failed write, this error can last until the file system is mounted again, although the \
+    data is intact; check the disk with `dmesg`, and mount it again or reboot";
+
+/// Returns the exit status for an error.
+pub fn status(error: &anyhow::Error) -> u8 {
+    let is_usage =
+        error.is::<Usage>() || matches!(code(error), Some(ErrorCode::Invalid | ErrorCode::Ambiguous));
+    if is_usage { STATUS_USAGE } else { STATUS_FAILED }
+}
+
+/// Formats an error with its causes, and with a hint if there is one.
+pub fn line(error: &anyhow::Error) -> String {
+    let mut parts: Vec<_> = error.chain().map(|cause| cause.to_string().replace('\n', " ")).collect();
+    // Some errors of tonic have the text of their cause.
+    parts.dedup();
+    parts.extend(has_no_leader(error).then(|| NO_LEADER_HINT.to_owned()));
+    let line = parts.join(": ");
+    // Raft and sled pass errors on only as text.
+    if line.contains("Input/output error") { format!("{line}; {IO_ERROR_HINT}") } else { line }
+}
+
+/// Returns true if the error means that no leader was found.
+fn has_no_leader(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| {
+        let reading = cause.downcast_ref::<OperatorError>();
+        let subscribing = cause.downcast_ref::<Ended>();
+        matches!(reading, Some(OperatorError::NoLeader { .. }))
+            || matches!(subscribing, Some(Ended::NoLeader { .. }))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn causes_follow_on_the_same_line() {
+        let error = anyhow::anyhow!("no such\nfile").context("no such file").context("cannot start");
+        assert_eq!(line(&error), "cannot start: no such file");
+    }
+
+    #[test]
+    fn errors_without_a_leader_end_with_a_hint() {
+        let (masters, last) = ("a:1".to_owned(), "refused".to_owned());
+        let reading = OperatorError::NoLeader { masters: masters.clone(), last: last.clone() };
+        let subscribing = Ended::NoLeader { masters, last };
+        for error in [anyhow::Error::from(reading), anyhow::Error::from(subscribing)] {
+            let line = line(&error.context("cannot run"));
+            assert!(line.contains("a:1: refused") && line.ends_with(NO_LEADER_HINT), "{line}");
+        }
+    }
+}

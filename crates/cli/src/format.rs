@@ -1,0 +1,107 @@
+//! Formats times, amounts and untrusted texts for people.
+
+use std::collections::BTreeMap;
+
+use chrono::{DateTime, SecondsFormat, Utc};
+
+/// The current time in seconds since 1970, as Mesos represents times.
+pub(super) fn now() -> f64 {
+    Utc::now().timestamp_millis() as f64 / 1000.0
+}
+
+/// Formats milliseconds since 1970 as `2026-01-31T23:59:59.123Z`.
+pub fn utc(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
+    time.map_or_else(|| "-".to_owned(), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
+}
+
+/// Formats seconds since 1970 as `2026-01-31T23:59:59Z`.
+pub(super) fn utc_seconds(seconds: f64) -> String {
+    let time = DateTime::from_timestamp(seconds as i64, 0);
+    time.map_or_else(|| "-".to_owned(), |time| time.to_rfc3339_opts(SecondsFormat::Secs, true))
+}
+
+/// Formats a duration in one unit, such as `90s`, `5m` or `3d`. A negative duration is `0s`, because clocks differ.
+pub(super) fn duration(seconds: f64) -> String {
+    match seconds as u64 {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ ..7_200 => format!("{}m", seconds / 60),
+        seconds @ ..172_800 => format!("{}h", seconds / 3_600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+/// Formats the time from `then` to `now`, or a dash.
+pub(super) fn age(then: Option<f64>, now: f64) -> String {
+    then.map_or_else(|| "-".to_owned(), |then| duration(now - then))
+}
+
+/// Formats a past time with its age, such as `2026-01-31T23:59:59Z (5m ago)`.
+pub(super) fn moment(then: f64, now: f64) -> String {
+    format!("{} ({} ago)", utc_seconds(then), duration(now - then))
+}
+
+/// Formats the amount of a resource. Memory and disk are in MB and get a unit.
+pub(super) fn amount(resource: &str, amount: f64) -> String {
+    if !matches!(resource, "mem" | "disk") || amount == 0.0 {
+        return amount.to_string();
+    }
+    let units = [("T", 1_048_576.0), ("G", 1024.0)];
+    let (unit, size) = units.into_iter().find(|(_, size)| amount >= *size).unwrap_or(("M", 1.0));
+    format!("{}{unit}", (amount / size * 10.0).round() / 10.0)
+}
+
+/// Amounts of scalar resources by name.
+pub(super) type Amounts = BTreeMap<String, f64>;
+
+/// Formats one of several amounts. A missing one is zero.
+pub(super) fn amount_of(amounts: &Amounts, resource: &str) -> String {
+    amount(resource, amounts.get(resource).copied().unwrap_or_default())
+}
+
+/// Formats all amounts above zero, such as `cpus 2, mem 4G`.
+pub(super) fn all_amounts(amounts: &Amounts) -> String {
+    let present = amounts.iter().filter(|(_, number)| **number > 0.0);
+    present.map(|(name, number)| format!("{name} {}", amount(name, *number))).collect::<Vec<_>>().join(", ")
+}
+
+/// Formats a number with its noun, such as `1 task` or `2 tasks`.
+pub(super) fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Joins the first few items, and says how many more there are.
+pub(super) fn first_few(items: impl IntoIterator<Item = impl ToString>) -> String {
+    const ITEMS_MAX: usize = 5;
+    let mut items = items.into_iter();
+    let first: Vec<String> = items.by_ref().take(ITEMS_MAX).map(|item| item.to_string()).collect();
+    match items.count() {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
+/// Replaces control characters. Names and messages are untrusted, and must not control the terminal.
+pub(super) fn printable(text: &str) -> String {
+    text.trim_end_matches('\n').replace(['\n', '\t'], " ").replace(char::is_control, "?")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_and_amounts_are_short() {
+        assert_eq!(utc(951_868_799_999), "2000-02-29T23:59:59.999Z");
+        assert_eq!((utc(u64::MAX), utc_seconds(1e300)), ("-".to_owned(), "-".to_owned()));
+        assert_eq!([-5.0, 119.0, 120.0, 7_200.0, 1e6].map(duration), ["0s", "119s", "2m", "2h", "11d"]);
+        assert_eq!([0.0, 48.0, 1536.0, 2e6].map(|mb| amount("mem", mb)), ["0", "48M", "1.5G", "1.9T"]);
+        assert_eq!(amount("cpus", 2048.5), "2048.5");
+    }
+
+    #[test]
+    fn long_lists_and_control_characters_are_replaced() {
+        assert_eq!(first_few(1..=7), "1, 2, 3, 4, 5 and 2 more");
+        assert_eq!(printable("a\x1b[2J\nb\n"), "a?[2J b");
+    }
+}

@@ -1,0 +1,314 @@
+//! Copies the output of a task from its sandbox to the output of this process.
+
+mod reader;
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use mesarch_client::{Access, GrpcChannel};
+use mesarch_proto::cluster::Task;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tonic::transport::Endpoint;
+use tonic::{Code, Status};
+
+use crate::messages::eprint;
+use crate::model;
+use reader::Reader;
+
+/// Pause before the next poll for output. The pause doubles while no output arrives.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Time for which the output of an ended task is requested from an agent that does not answer.
+const RETRY_AFTER_END: Duration = Duration::from_secs(5);
+/// Maximum length of a line that waits for its end, in bytes.
+const LINE_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of an excerpt, in bytes.
+const EXCERPT_BYTES_MAX: u64 = 4096;
+
+/// An output stream of a task or of this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stream {
+    Stdout,
+    Stderr,
+}
+
+impl Stream {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Stdout => "stdout",
+            Self::Stderr => "stderr",
+        }
+    }
+
+    /// Writes on another thread, so that a reader such as `less` does not block signals and events.
+    async fn write(self, data: Vec<u8>) -> Result<()> {
+        let write = move || match self {
+            Self::Stdout => io::stdout().write_all(&data).and_then(|()| io::stdout().flush()),
+            Self::Stderr => io::stderr().write_all(&data),
+        };
+        tokio::task::spawn_blocking(write).await?.with_context(|| format!("cannot write to {}", self.name()))
+    }
+}
+
+/// The directory of a task on its agent.
+#[derive(Clone)]
+pub(crate) struct Sandbox {
+    agent: String,
+    channel: GrpcChannel,
+    directory: String,
+}
+
+/// Creates a connection to an agent, which several sandboxes can share.
+pub(crate) fn connect(access: &Access, agent: &str) -> Result<GrpcChannel> {
+    let endpoint = Endpoint::from_shared(format!("http://{agent}"));
+    Ok(access.agent_channel(&endpoint.with_context(|| format!("invalid address {agent:?}"))?))
+}
+
+impl Sandbox {
+    /// Without the executor's `container`, this is the sandbox of the newest executor with the id.
+    pub(crate) fn of_executor(
+        agent: &str,
+        channel: GrpcChannel,
+        framework: &str,
+        executor: &str,
+        container: Option<&str>,
+    ) -> Self {
+        let directory =
+            format!("/frameworks/{framework}/executors/{executor}/runs/{}", container.unwrap_or("latest"));
+        Self { agent: agent.to_owned(), channel, directory }
+    }
+
+    pub(crate) fn of_task(access: &Access, task: &Task) -> Result<Self> {
+        let agent = model::agent_address(task)?;
+        let mut sandbox = Self::of_executor(
+            agent,
+            connect(access, agent)?,
+            &task.framework_id,
+            model::executor(task),
+            model::executor_container(task),
+        );
+        if !task.nested_container_id.is_empty() {
+            sandbox.directory += &format!("/tasks/{}", task.id);
+        }
+        Ok(sandbox)
+    }
+
+    /// Returns the last `lines` lines of a stream, or less if they are long.
+    pub(crate) async fn excerpt(&self, stream: Stream, lines: u64) -> Result<String> {
+        let mut reader = Reader::new(self.channel.clone(), &self.directory, stream.name());
+        let chunk = async {
+            let end = reader.end().await?.unwrap_or(0);
+            let start = reader.tail(lines, end).await?.max(end.saturating_sub(EXCERPT_BYTES_MAX));
+            reader.read(start).await
+        };
+        let chunk = chunk.await.map_err(|status| failure(&self.agent, &status))?;
+        Ok(String::from_utf8_lossy(&chunk.data).into_owned())
+    }
+}
+
+/// The ACLs do not let the caller read the sandbox.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Forbidden(String);
+
+fn failure(agent: &str, status: &Status) -> anyhow::Error {
+    let text = format!("cannot read the output from the agent {agent}: {}", status.message());
+    if status.code() == Code::PermissionDenied { Forbidden(text).into() } else { anyhow!(text) }
+}
+
+/// Returns true if the reader of this process's output, such as `head`, has seen enough.
+pub(crate) fn is_broken_pipe(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
+}
+
+/// The place at which a copy begins. If both fields are set, the later place counts.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Start {
+    /// Number of lines before the end.
+    pub(crate) tail: Option<u64>,
+    /// Time in seconds since 1970.
+    pub(crate) since: Option<u64>,
+    /// Time at which the task started. Output without an index was written then.
+    pub(crate) task_started: u64,
+}
+
+/// Copies one stream of a task.
+pub(crate) struct Copier {
+    agent: String,
+    reader: Reader,
+    to: Stream,
+    position: u64,
+    has_gap: bool,
+    /// The largest known end of the output; `None` unless the file has existed.
+    known_end: Option<u64>,
+    /// True if the file did not exist at the last read.
+    is_missing: bool,
+    lines: Option<PrefixedLines>,
+}
+
+impl Copier {
+    /// With a `prefix`, only whole lines are written, so that those of several tasks do not mix.
+    pub(crate) fn new(sandbox: &Sandbox, from: Stream, to: Stream, prefix: Option<String>) -> Self {
+        Self {
+            agent: sandbox.agent.clone(),
+            reader: Reader::new(sandbox.channel.clone(), &sandbox.directory, from.name()),
+            to,
+            position: 0,
+            has_gap: false,
+            known_end: None,
+            is_missing: false,
+            lines: prefix.map(|prefix| PrefixedLines { prefix, unfinished: Vec::new() }),
+        }
+    }
+
+    /// Treats a missing file as deleted if the task has started.
+    pub(crate) fn expecting_file(self, has_started: bool) -> Self {
+        Self { known_end: has_started.then_some(0), ..self }
+    }
+
+    /// Moves to `start`. Returns the current end of the output, or `None` if it does not exist.
+    pub(crate) async fn seek(&mut self, start: Start) -> Result<Option<u64>> {
+        let seek = async {
+            let Some(end) = self.reader.end().await? else { return Ok(None) };
+            self.known_end = Some(end);
+            if let Some(lines) = start.tail {
+                self.position = self.reader.tail(lines, end).await?;
+            }
+            if let Some(second) = start.since {
+                let without_index = if start.task_started >= second { 0 } else { end };
+                self.position =
+                    self.position.max(self.reader.since(second, end).await?.unwrap_or(without_index));
+            }
+            Ok(Some(end))
+        };
+        seek.await.map_err(|status: Status| failure(&self.agent, &status))
+    }
+
+    /// Copies the output up to `end`.
+    pub(crate) async fn copy_until(&mut self, end: u64) -> Result<()> {
+        while self.position < end
+            && self.copy_chunk().await?.map_err(|status| failure(&self.agent, &status))?
+        {}
+        if self.position < end && self.is_missing {
+            bail!("the rest of {} is missing, because the file was deleted", self.reader.name);
+        }
+        Ok(())
+    }
+
+    /// Copies the output until `has_ended` is true and everything is copied. Waits for an agent that does not answer.
+    /// Returns false if a part was deleted before it could be copied.
+    pub(crate) async fn follow(mut self, mut has_ended: watch::Receiver<bool>) -> Result<bool> {
+        let (mut pause, mut failing_since) = (PAUSE_MIN, None);
+        loop {
+            // Nothing can follow if the task had ended before the read.
+            let is_last = *has_ended.borrow();
+            match self.copy_chunk().await? {
+                Ok(true) => {
+                    (pause, failing_since) = (PAUSE_MIN, None);
+                    continue;
+                }
+                Ok(false) if is_last => break,
+                Ok(false) => failing_since = None,
+                Err(status) => {
+                    let error = failure(&self.agent, &status);
+                    let is_final = matches!(
+                        status.code(),
+                        Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument
+                    );
+                    if is_final
+                        || is_last && failing_since.is_some_and(|it: Instant| it.elapsed() > RETRY_AFTER_END)
+                    {
+                        return Err(error);
+                    }
+                    if failing_since.is_none() && self.to == Stream::Stdout {
+                        eprint(&format!("{error}; trying again"));
+                    }
+                    failing_since.get_or_insert_with(Instant::now);
+                }
+            }
+            tokio::select! {
+                () = sleep(pause) => pause = (pause * 2).min(PAUSE_MAX),
+                Ok(()) = has_ended.changed() => {}
+            }
+        }
+        if let Some(lines) = &mut self.lines {
+            self.to.write(lines.finish()).await?;
+        }
+        let is_deleted = self.known_end.is_some() && self.is_missing;
+        if is_deleted {
+            eprint(&format!("the end of {} may be missing, because the file was deleted", self.reader.name));
+        }
+        // A task may clean its own directory after its last output.
+        Ok(!(self.has_gap || is_deleted && self.known_end > Some(self.position)))
+    }
+
+    /// Copies the next part. Returns false at the end of the output. The outer error is that of writing.
+    async fn copy_chunk(&mut self) -> Result<Result<bool, Status>> {
+        let chunk = match self.reader.read(self.position).await {
+            Ok(chunk) => chunk,
+            Err(status) => return Ok(Err(status)),
+        };
+        self.is_missing = chunk.file_end.is_none();
+        self.known_end = self.known_end.max(chunk.file_end);
+        if chunk.position > self.position {
+            self.has_gap = true;
+            let missing = chunk.position - self.position;
+            eprint(&format!(
+                "{missing} bytes of output are missing here, because they were rotated away or deleted"
+            ));
+        }
+        self.position = chunk.position.saturating_add(chunk.data.len() as u64);
+        if !chunk.data.is_empty() {
+            let data =
+                self.lines.as_mut().map_or_else(|| chunk.data.to_vec(), |lines| lines.push(&chunk.data));
+            self.to.write(data).await?;
+        }
+        Ok(Ok(!chunk.data.is_empty()))
+    }
+}
+
+/// Splits output into lines with a prefix.
+struct PrefixedLines {
+    prefix: String,
+    unfinished: Vec<u8>,
+}
+
+impl PrefixedLines {
+    /// Returns the lines that `data` completes.
+    fn push(&mut self, data: &[u8]) -> Vec<u8> {
+        let mut lines = Vec::new();
+        for piece in data.split_inclusive(|byte| *byte == b'\n') {
+            self.unfinished.extend(piece);
+            if piece.ends_with(b"\n") || self.unfinished.len() >= LINE_BYTES_MAX {
+                lines.extend(self.finish());
+            }
+        }
+        lines
+    }
+
+    /// Returns the unfinished line, if any.
+    fn finish(&mut self) -> Vec<u8> {
+        let line = std::mem::take(&mut self.unfinished);
+        match line.last() {
+            None => line,
+            Some(b'\n') => [self.prefix.as_bytes(), &line].concat(),
+            Some(_) => [self.prefix.as_bytes(), &line, b"\n"].concat(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_lines_get_a_prefix() {
+        let mut lines = PrefixedLines { prefix: "[1] ".to_owned(), unfinished: Vec::new() };
+        assert_eq!(lines.push(b"a\n\nb"), b"[1] a\n[1] \n");
+        assert_eq!(lines.push(b"c"), b"");
+        assert_eq!((lines.finish(), lines.finish()), (b"[1] bc\n".to_vec(), Vec::new()));
+        assert_eq!(lines.push(&[b'x'; LINE_BYTES_MAX]).len(), LINE_BYTES_MAX + 5);
+    }
+}
