@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
+use mesarch_consensus_core::handover::DELAY_MAX;
 use mesarch_fault_injection::{Fault, on};
-use mesarch_leader_core::DELAY_MAX;
 use mesarch_storage::{Log, NodeInfo, SnapshotFile, SnapshotStore, Types};
 use mesarch_types::NodeId;
 use openraft::async_runtime::WatchReceiver;

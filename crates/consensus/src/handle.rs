@@ -260,7 +260,7 @@ impl<O: Send + 'static> Handle<O> {
     }
 
     /// Returns the vitals of this node and of the members that answer its heartbeats.
-    pub fn vitals(&self) -> BTreeMap<NodeId, mesarch_leader_core::Vitals> {
+    pub fn vitals(&self) -> BTreeMap<NodeId, mesarch_consensus_core::handover::Vitals> {
         self.shared.control.vitals()
     }
 

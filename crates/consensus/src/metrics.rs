@@ -1,6 +1,6 @@
 //! Names of the Prometheus metrics of this crate, and handles to update them.
 
-use mesarch_state::digest_comparison::DigestVerdict;
+use mesarch_consensus_core::digest_comparison::DigestVerdict;
 use mesarch_types::NodeId;
 use metrics::{Counter, Gauge, Histogram};
 

@@ -1,4 +1,4 @@
-//! Compares the state of this node with the states of the other members. [`mesarch_state::digest_comparison`] decides
+//! Compares the state of this node with the states of the other members. [`mesarch_consensus_core::digest_comparison`] decides
 //! which node stops, and explains why this is safe.
 //!
 //! After a checkpoint, the apply path passes on an O(1) copy of the state. A background task computes the digests, one
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use mesarch_state::digest_comparison::{Checkpoint, DigestComparison, DigestVerdict, Voters};
+use mesarch_consensus_core::digest_comparison::{Checkpoint, DigestComparison, DigestVerdict, Voters};
 use mesarch_storage::{DataDir, DivergenceMarker, Fatal, NodeInfo, SnapshotStore};
 use mesarch_types::NodeId;
 use parking_lot::Mutex;

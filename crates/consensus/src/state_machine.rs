@@ -4,7 +4,7 @@
 use std::io;
 
 use futures::{Stream, StreamExt};
-use mesarch_state::digest_comparison::Voters;
+use mesarch_consensus_core::digest_comparison::Voters;
 use mesarch_storage::types::{Entry, LogId, SnapshotMeta, StoredMembership};
 use mesarch_storage::{Fatal, SnapshotFile, SnapshotStore, Types, with_causes};
 use mesarch_types::NodeId;

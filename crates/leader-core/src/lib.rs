@@ -5,8 +5,7 @@
 //! has been applied. Then it calls [`Leader::step`] for each [`Input`] (an applied entry, a link that opened, a
 //! message, a timeout) and carries out the returned [`Output`]s.
 //!
-//! Start reading at [`Input`] and [`Output`], then `leader.rs`, `attach.rs` and `offer_planner.rs`. [`HandoverRule`] decides
-//! when a sick leader gives up its leadership.
+//! Start reading at [`Input`] and [`Output`], then `leader.rs`, `attach.rs` and `offer_planner.rs`.
 //!
 //! Invariants:
 //!
@@ -27,7 +26,6 @@ mod config;
 mod counters;
 mod feature_level;
 mod frameworks;
-mod handover;
 mod inverse_offer_planner;
 mod leader;
 mod links;
@@ -44,7 +42,6 @@ pub use allocator_index::IndexError;
 pub use config::{Config, ConfigError};
 pub use counters::Counters;
 pub use feature_level::next_level;
-pub use handover::{AgentContacts, DELAY_MAX, HandoverDecision, HandoverRule, LeaderView, Trouble, Vitals};
 pub use leader::Leader;
 pub use message::{
     Attach, AttachMethod, CloseReason, FromAgent, Input, LinkHandshake, Output, Process, ProposalFailure,

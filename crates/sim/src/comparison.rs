@@ -1,16 +1,12 @@
 //! Simulates replicas of one log that compare the digests of their states.
 //!
 //! One replica may be damaged. Messages are late, duplicated or lost, and replicas restart from snapshots. The
-//! unchanged `mesarch_state::digest_comparison` decides which replica stops: the damaged one must stop, and no other one may.
+//! unchanged `mesarch_consensus_core::digest_comparison` decides which replica stops: the damaged one must stop, and no other one may.
 
 use std::collections::BTreeSet;
 
-use mesarch_state::{
-    Command, State,
-    command::SetWeights,
-    digest_comparison::{Checkpoint, DigestComparison, DigestVerdict, is_checkpoint},
-    snapshot,
-};
+use mesarch_consensus_core::digest_comparison::{Checkpoint, DigestComparison, DigestVerdict, is_checkpoint};
+use mesarch_state::{Command, State, command::SetWeights, snapshot};
 use mesarch_types::{CommandStamp, Millis, NodeId, Role, Weight};
 
 use crate::{invariants::Violation, rng::Rng};

@@ -1,11 +1,11 @@
-//! Simulates masters that get sick. The unchanged `mesarch_leader_core::HandoverRule` decides who leads.
+//! Simulates masters that get sick. The unchanged `mesarch_consensus_core::handover::HandoverRule` decides who leads.
 //!
 //! A sickness hits the leader, a minority or all masters, and the masters see each other's vitals late. While a majority is
 //! healthy, a healthy master must lead within five seconds and stay. If all are sick, the leadership must not circle.
 
 use std::{collections::VecDeque, time::Duration};
 
-use mesarch_leader_core::{AgentContacts, HandoverDecision, HandoverRule, LeaderView, Vitals};
+use mesarch_consensus_core::handover::{AgentContacts, HandoverDecision, HandoverRule, LeaderView, Vitals};
 use mesarch_types::NodeId;
 
 use crate::{invariants::Violation, rng::Rng};

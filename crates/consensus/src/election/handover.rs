@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, OptionFuture};
-use mesarch_fault_injection::{Fault, on};
-use mesarch_leader_core::{
+use mesarch_consensus_core::handover::{
     AgentContacts, DELAY_MAX, HandoverDecision, HandoverRule, LeaderView, Trouble, Vitals,
 };
+use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::Types;
 use mesarch_types::NodeId;
 use openraft::RaftMetrics;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mesarch_consensus_core::handover::Vitals;
 use mesarch_fault_injection::{Fault, on};
-use mesarch_leader_core::Vitals;
 use tokio::time::Instant;
 
 use super::state::Heartbeat;

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
+use mesarch_consensus_core::handover::Vitals;
 use mesarch_fault_injection::{Fault, on};
-use mesarch_leader_core::Vitals;
 use mesarch_storage::types::LogId;
 use tokio::time::Instant;
 

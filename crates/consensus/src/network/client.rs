@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
+use mesarch_consensus_core::digest_comparison::Checkpoint;
 use mesarch_proto::raft as pb;
 use mesarch_proto::raft::raft_client::RaftClient;
-use mesarch_state::digest_comparison::Checkpoint;
 use mesarch_storage::codec::entry_bytes;
 use mesarch_storage::types::{LogId, Vote};
 use mesarch_storage::{NodeInfo, SnapshotFile, Types};

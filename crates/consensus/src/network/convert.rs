@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesarch_leader_core::{AgentContacts, Vitals};
+use mesarch_consensus_core::digest_comparison::{CHECKPOINTS_KEPT, Checkpoint};
+use mesarch_consensus_core::handover::{AgentContacts, Vitals};
 use mesarch_proto::raft as pb;
-use mesarch_state::digest_comparison::{CHECKPOINTS_KEPT, Checkpoint};
 use mesarch_storage::DiskId;
 use mesarch_storage::codec::{CodecError, EntryKind, entry_of, payload_parts};
 use mesarch_storage::types::{Entry, LogId, Types, Vote, log_id, vote};

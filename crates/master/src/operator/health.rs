@@ -9,7 +9,7 @@ use std::{
 use http::HeaderMap;
 use mesarch_cluster_view::{Health, Member, MemberVitals};
 use mesarch_consensus::SLOW_WRITE;
-use mesarch_leader_core::{DELAY_MAX, Vitals};
+use mesarch_consensus_core::handover::{DELAY_MAX, Vitals};
 use mesarch_security::MachineRole;
 use mesarch_types::NodeId;
 use mesarch_web_ui::Route;

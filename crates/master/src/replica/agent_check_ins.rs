@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesarch_leader_core::AgentContacts;
+use mesarch_consensus_core::handover::AgentContacts;
 use parking_lot::Mutex;
 
 /// Interval between two check-ins of an agent in the sample.

@@ -11,10 +11,10 @@ use std::{
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use mesarch_consensus::{Corrupt, EntryContext, LogPosition, Machine};
+use mesarch_consensus_core::digest_comparison::is_checkpoint;
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     Change, Command, Effect, Outcome, Published, State,
-    digest_comparison::is_checkpoint,
     model::{AuditRecord, Security},
     snapshot,
 };

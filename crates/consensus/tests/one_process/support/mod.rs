@@ -17,7 +17,7 @@ use mesarch_consensus::{
     Compaction, Consensus, Deps, Handle, NodeId, NodeInfo, Options, ProposalError, RunningNode, StartError,
     Timing,
 };
-use mesarch_leader_core::AgentContacts;
+use mesarch_consensus_core::handover::AgentContacts;
 use mesarch_storage::{DiskError, LogBackend, MemoryLog, SledLog};
 use parking_lot::Mutex;
 pub(crate) use register::{CHECKPOINT_EVERY, EntryMs, History, Register, clock, command};

@@ -10,7 +10,7 @@
 //!   no successor for such a trouble. If all masters have it, each leads once, and the last one stays until a probation
 //!   ends. Probations grow up to a minute.
 //!
-//! Unlike the rest of this crate, a [`HandoverRule`] lives as long as the process.
+//! A [`HandoverRule`] lives as long as the process.
 
 use std::time::Duration;
 

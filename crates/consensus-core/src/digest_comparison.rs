@@ -16,8 +16,8 @@
 //! messages do not change it. Replicas report only their own digest. It therefore does not matter which replica is the
 //! leader, or whether the leader is the one that differs.
 //!
-//! A replica may have no digest for an entry: it was down, started from a later snapshot, was too busy, or runs a
-//! version without checkpoints. Such a replica does not vote and is not evaluated. Checkpoints are not part of the log,
+//! A replica may have no digest for an entry: it was down, started from a later snapshot, or was too busy.
+//! Such a replica does not vote and is not evaluated. Checkpoints are not part of the log,
 //! so they need no feature level.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +44,7 @@ pub fn is_checkpoint(before: Millis, after: Millis, every: Millis) -> bool {
 pub struct Checkpoint {
     /// Log index of the entry.
     pub index: u64,
-    /// [`State::digest`](crate::State::digest) after this entry.
+    /// Digest of the state after this entry.
     pub digest: u128,
 }
 
