@@ -15,6 +15,10 @@ pub const LEADING: &str = "mesarch_master_leading";
 pub const TERMS_BEGUN: &str = "mesarch_master_terms_begun_total";
 /// Histogram in seconds: time from the election until this master serves as leader.
 pub const TAKEOVER: &str = "mesarch_master_takeover_seconds";
+/// Gauge by `name`: end of the last pass of a background job of the leader, in seconds since 1970.
+pub const JOB_LAST_RUN: &str = "mesarch_leader_job_last_run_time_seconds";
+/// Gauge by `name`: duration of that pass, in seconds.
+pub const JOB_SECONDS: &str = "mesarch_leader_job_last_run_seconds";
 /// Gauge: schedulers with an open event stream on this master.
 pub const STREAMS: &str = "mesarch_scheduler_streams";
 /// Counter: event streams that were closed because the scheduler read too slowly.
@@ -163,6 +167,12 @@ pub(crate) fn leading(yes: bool) {
     unanswered_offers(0, 0);
     removals_held(0);
     metrics::gauge!(LEADING).set(if yes { 1.0 } else { 0.0 });
+}
+
+pub(crate) fn job_ran(name: &'static str, took: std::time::Duration) {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    metrics::gauge!(JOB_LAST_RUN, "name" => name).set(now);
+    metrics::gauge!(JOB_SECONDS, "name" => name).set(took);
 }
 
 pub(crate) fn term_begun(took: std::time::Duration) {

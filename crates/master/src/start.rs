@@ -32,8 +32,7 @@ use tokio_util::{
 };
 
 use crate::{
-    Options, OptionsError,
-    background::keeper,
+    Options, OptionsError, background,
     blocking_pool::BlockingPool,
     context::{ServerContext, state_source},
     leader::{
@@ -168,7 +167,7 @@ pub struct Running {
     stop_serving: DropGuard,
     leader: JoinHandle<()>,
     server: JoinHandle<()>,
-    keeper: AbortOnDropHandle<Result<Infallible, SecurityError>>,
+    background: AbortOnDropHandle<Result<Infallible, SecurityError>>,
     /// Runtime for the background tasks of Raft. Dropped last.
     raft_threads: RaftRuntime,
 }
@@ -288,16 +287,13 @@ impl Master {
             state_copies: QueueMemory::new(STATE_COPIES_BYTES_MAX),
         });
         let services = grpc::routes(&server);
-        tokio::spawn(
-            stop.clone().run_until_cancelled_owned(crate::background::cluster_metrics::run(server.clone())),
-        );
         tracing::info!(client = %client_address, raft = %raft_address, "this master serves");
         Ok(Running {
             client: client_address,
             raft: raft_address,
             consensus,
             leader: tokio::spawn(leader::run(leader, leadership_sender, stop.clone())),
-            keeper: AbortOnDropHandle::new(tokio::spawn(keeper::run(server.clone()))),
+            background: AbortOnDropHandle::new(tokio::spawn(background::run(server.clone()))),
             server: tokio::spawn(http::serve(client, server, services, admission, stop_serving.clone())),
             stop: stop.drop_guard(),
             stop_serving: stop_serving.drop_guard(),
@@ -476,7 +472,7 @@ impl Running {
             why = self.consensus.failed() => Err(StopError::Failed(why)),
             _ = &mut self.leader => Err(StopError::Task("leader")),
             _ = &mut self.server => Err(StopError::Task("server")),
-            ended = &mut self.keeper => Err(ended.map_or(StopError::Task("keeper"), |Err(error)| StopError::Security(error))),
+            ended = &mut self.background => Err(ended.map_or(StopError::Task("background"), |Err(error)| StopError::Security(error))),
         }
     }
 

@@ -462,6 +462,13 @@ pub const FURTHER: &[Metric] = &[
         "Time to compute the digest of a state, on a background thread.",
     ),
     metric(
+        "mesarch_leader_job_last_run_time_seconds",
+        Kind::Gauge,
+        Unit::Seconds,
+        "End of the last pass of each background job of the leader, since 1970.",
+    ),
+    metric("mesarch_leader_job_last_run_seconds", Kind::Gauge, Unit::Seconds, "Duration of that pass."),
+    metric(
         "mesarch_master_terms_begun_total",
         Kind::Counter,
         Unit::Count,

@@ -18,14 +18,14 @@ use mesarch_state::State;
 use mesarch_types::{Quantities, TaskState, acl::Permissions};
 use metrics::gauge;
 use strum::VariantArray;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::task::spawn_blocking;
 
 use crate::leader::LeaderHandle;
 use crate::operator::BACKUP_ACTION;
-use crate::{context::ServerContext, leader::leadership::Leadership, operator::health};
+use crate::{context::ServerContext, operator::health};
 
 /// Minimum time between two renderings. It also keeps the first one out of the failover.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The pause is this multiple of the time of a rendering, which limits their share of a processor.
 const PAUSE_FACTOR: u32 = 100;
 /// Maximum time between two renderings.
@@ -48,40 +48,18 @@ fn named(amounts: Amounts) -> impl Iterator<Item = (&'static str, f64)> {
         .map(move |(kind, (name, factor))| (name, amounts.rounded(kind) * factor))
 }
 
-/// Keeps [`LeaderHandle::cluster_metrics`] up to date in every term of this master, until it stops.
-pub(crate) async fn run(server: Arc<ServerContext>) {
-    let mut leadership = server.leadership.clone();
-    loop {
-        let current = leadership.borrow_and_update().clone();
-        let leading = async {
-            match &current {
-                Leadership::Leading(leader) => refresh(&server, leader).await,
-                _ => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            () = leading => {}
-            changed = leadership.changed() => if changed.is_err() { return },
-        }
+/// Updates [`LeaderHandle::cluster_metrics`]. Returns the pause before the next pass.
+pub(super) async fn refresh(server: &ServerContext, leader: &LeaderHandle) -> Duration {
+    let (health, views, published) = (health::local(server), server.views.clone(), server.newest());
+    let began = Instant::now();
+    let write = move || {
+        let view = views.get(&Permissions::all(), &health.allocation.agents, published.index, || published);
+        render(&view, &health)
+    };
+    if let Ok(text) = spawn_blocking(write).await {
+        leader.cluster_metrics.store(Arc::new(text));
     }
-}
-
-async fn refresh(server: &ServerContext, leader: &LeaderHandle) {
-    let mut pause = PAUSE_MIN;
-    loop {
-        sleep(pause).await;
-        let (health, views, published) = (health::local(server), server.views.clone(), server.newest());
-        let began = Instant::now();
-        let write = move || {
-            let view =
-                views.get(&Permissions::all(), &health.allocation.agents, published.index, || published);
-            render(&view, &health)
-        };
-        if let Ok(text) = spawn_blocking(write).await {
-            leader.cluster_metrics.store(Arc::new(text));
-        }
-        pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
-    }
+    (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 fn render(view: &View, health: &Health) -> String {

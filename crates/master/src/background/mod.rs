@@ -1,5 +1,80 @@
-//! Jobs that run beside the requests, and may use everything that a request may.
+//! Work that runs beside the requests, and may use everything that a request may.
+//!
+//! Every master keeps its [`certificates`] up to date. The leader also runs periodic jobs, which share one driver:
+//!
+//! - A job is one pass over the state, and returns the pause before its next pass. It keeps no list of work, so a lost proposal
+//!   or a change of the leader needs no repair: the next pass finds the same work again.
+//! - All jobs start with a term and end with it, wherever they wait. A job that panics stops the master.
+//! - The driver records the end and the duration of each job's last pass, so that a stuck job is visible in the metrics.
+//!
+//! Offers and timeouts are not jobs. They need the order of the log, and belong to [`mesarch_leader_core`].
 
-pub(crate) mod cluster_metrics;
-pub(crate) mod joining;
-pub(crate) mod keeper;
+mod certificates;
+mod cluster_metrics;
+mod detached_runs;
+mod feature_level;
+mod joining;
+
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    context::ServerContext,
+    leader::{LeaderHandle, leadership::Leadership},
+    metrics,
+    security::SecurityError,
+};
+
+/// Runs all background work. Returns only if this master cannot take part in its cluster.
+pub(crate) async fn run(server: Arc<ServerContext>) -> Result<Infallible, SecurityError> {
+    tokio::select! {
+        ended = certificates::run(&server) => ended,
+        never = follow_leadership(&server) => match never {},
+    }
+}
+
+async fn follow_leadership(server: &ServerContext) -> Infallible {
+    let mut leadership = server.leadership.clone();
+    loop {
+        let current = leadership.borrow_and_update().clone();
+        let jobs = async {
+            match &current {
+                Leadership::Leading(leader) => run_jobs(server, leader).await,
+                _ => pending().await,
+            }
+        };
+        tokio::select! {
+            never = jobs => match never {},
+            // After an error, the master is shutting down.
+            changed = leadership.changed() => if changed.is_err() { return pending().await },
+        }
+    }
+}
+
+async fn run_jobs(server: &ServerContext, leader: &LeaderHandle) -> Infallible {
+    let logged_levels = Default::default();
+    let jobs = tokio::join!(
+        drive("acknowledge_detached_runs", Duration::ZERO, || detached_runs::acknowledge(server, leader)),
+        drive("remove_detached_runs", detached_runs::REMOVE_EVERY, || detached_runs::remove_old(
+            server, leader
+        )),
+        drive("feature_level", Duration::ZERO, || feature_level::raise(server, leader, &logged_levels)),
+        drive("cluster_metrics", cluster_metrics::PAUSE_MIN, || cluster_metrics::refresh(server, leader)),
+    );
+    jobs.0
+}
+
+/// Runs the passes of one job. The first one begins after `pause`.
+async fn drive<Pass: Future<Output = Duration>>(
+    name: &'static str,
+    mut pause: Duration,
+    pass: impl Fn() -> Pass,
+) -> Infallible {
+    loop {
+        sleep(pause).await;
+        let began = Instant::now();
+        pause = pass().await;
+        metrics::job_ran(name, began.elapsed());
+    }
+}

@@ -11,7 +11,7 @@ use mesarch_state::{Command, command::BeginTerm};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{EnqueueError, LeaderHandle, detached_runs, feature_level, term::Term};
+use super::{EnqueueError, LeaderHandle, term::Term};
 use crate::{
     leader::{
         agent_links::Links, effect_executor::EffectExecutor, leadership::Leadership,
@@ -39,7 +39,7 @@ pub(crate) struct Deps {
     pub(crate) config: Config,
     /// Allocation policy of a new cluster.
     pub(crate) initial_policy: Arc<str>,
-    /// Feature level of a new cluster, and the highest level that an existing cluster is raised to.
+    /// Feature level of a new cluster.
     pub(crate) feature_level: u32,
     pub(crate) streams: Arc<SchedulerStreams>,
     pub(crate) links: Arc<Links>,
@@ -134,9 +134,6 @@ async fn lead(
     let Some(mut work) = Term::begin(deps, leader.clone(), inbox, first).await else { return };
     tokio::select! {
         () = work.run(&mut entries) => {}
-        () = feature_level::rise(deps, &leader) => {}
-        () = detached_runs::acknowledge(&leader) => {}
-        () = detached_runs::remove_old(&leader) => {}
         () = &mut over => tracing::info!(term, "this master does not lead any more"),
         // Close all streams and links. If clients stayed connected to a leader without a quorum, the next leader would
         // treat them as disconnected.

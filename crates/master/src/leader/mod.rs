@@ -5,11 +5,9 @@
 
 pub(crate) mod agent_link_codec;
 pub(crate) mod agent_links;
-mod detached_runs;
 pub(crate) mod effect_executor;
 pub(crate) mod event_queue;
 pub(crate) mod events;
-mod feature_level;
 pub(crate) mod leadership;
 mod leadership_loop;
 pub(crate) mod operator_streams;
@@ -173,7 +171,7 @@ impl LeaderHandle {
     ///
     /// While this node runs low on disk space, memory or file descriptors, the queue accepts only commands that are
     /// needed to lead or that free resources.
-    async fn place(&self, command: &Command) -> Result<PendingProposal, EnqueueError> {
+    pub(crate) async fn place(&self, command: &Command) -> Result<PendingProposal, EnqueueError> {
         self.enqueue(Encoded::from(command)).await
     }
 

@@ -1,43 +1,44 @@
 //! Raises the cluster's feature level when every member supports a higher one.
 //!
 //! While the cluster is below the highest level of this master, the leader asks all members for their highest level at
-//! a regular interval. The level stays unchanged if a member does not respond or is too old to know the request. After
+//! a regular interval. The level stays unchanged if a member does not respond. After
 //! the level has risen, a member with an older version stops with an error that names both levels.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use mesarch_leader_core::next_level;
 use mesarch_state::{Command, Outcome, command::SetLevel};
+use mesarch_types::NodeId;
+use parking_lot::Mutex;
 
-use super::{Deps, LeaderHandle};
+use crate::{context::ServerContext, leader::LeaderHandle};
 
 /// Interval between two rounds of requests to the members.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
-/// Raises the feature level whenever possible, until the term ends. Never returns.
-pub(super) async fn rise(deps: &Deps, leader: &LeaderHandle) {
-    let mut last_logged = None;
-    loop {
-        let now = deps.handles.newest().state.level();
-        if now >= deps.feature_level {
-            std::future::pending::<()>().await;
-        }
-        let known = deps.consensus.known_levels().await;
-        match next_level(now, known.values().copied()) {
-            Some(level) => set(leader, level).await,
-            None if last_logged.as_ref() != Some(&known) => {
-                tracing::info!(
-                    level = now,
-                    highest = deps.feature_level,
-                    ?known,
-                    "the feature level stays unchanged until every master responds and supports a higher one"
-                );
-                last_logged = Some(known);
-            }
-            None => {}
-        }
-        tokio::time::sleep(ASK_EVERY).await;
+/// Raises the feature level if that is possible. Returns the pause before the next pass. `logged` has the members' levels in the
+/// last log message.
+pub(super) async fn raise(
+    server: &ServerContext,
+    leader: &LeaderHandle,
+    logged: &Mutex<BTreeMap<NodeId, Option<u32>>>,
+) -> Duration {
+    let (level, highest) = (server.newest().state.level(), server.options.feature_level_max);
+    if level >= highest {
+        return ASK_EVERY;
     }
+    let known = server.consensus.known_levels().await;
+    if let Some(next) = next_level(level, known.values().copied()) {
+        set(leader, next).await;
+    } else if std::mem::replace(&mut *logged.lock(), known.clone()) != known {
+        tracing::info!(
+            level,
+            highest,
+            ?known,
+            "the feature level stays unchanged until every master responds and supports a higher one"
+        );
+    }
+    ASK_EVERY
 }
 
 /// Proposes the new level. If the proposal is lost, the next round proposes it again; `apply` rejects duplicates.

@@ -24,9 +24,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Creates the CA if this master leads a cluster without one, renews this master's certificate, and revokes callers.
 /// Returns only if this master cannot take part in its cluster.
-pub(crate) async fn run(server: Arc<ServerContext>) -> Result<Infallible, SecurityError> {
+pub(super) async fn run(server: &ServerContext) -> Result<Infallible, SecurityError> {
     let Some(identity) = server.keys.identity.clone() else { return std::future::pending().await };
-    tokio::try_join!(follow(&server, &identity), joining::become_voter(&server, &identity))
+    tokio::try_join!(follow(server, &identity), joining::become_voter(server, &identity))
         .map(|(never, ())| never)
 }
 
