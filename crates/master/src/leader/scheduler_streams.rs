@@ -1,4 +1,6 @@
-//! Event streams of subscribed schedulers: bounded queues between the effects task and the connections.
+//! Event streams of subscribed schedulers: bounded queues between the effects task and the transports.
+//!
+//! A stream knows no connection. It lasts as long as its [`EventReceiver`], which a transport may carry over any connection.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -10,12 +12,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use mesarch_http_server::{Caller, ConnectionTimeouts};
+use mesarch_http_server::Caller;
 use mesarch_proto::mesos::v1::scheduler::Event;
 use mesarch_state::{Effect, command::OutboxPosition, effect::FAILED_OVER};
 use mesarch_types::{Epoch, FrameworkId, Role, StreamId};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, timeout_at},
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     leader::{
@@ -26,23 +32,21 @@ use crate::{
     metrics,
 };
 
-/// Maximum time for a connection to finish its current write after its stream has overflowed.
+/// Maximum time for a transport to finish its current write after its stream has overflowed.
 const OVERFLOW_WAIT: Duration = Duration::from_secs(1);
-/// Maximum time for a connection to send the queued events after its stream was closed.
+/// Maximum time for a transport to send the queued events after its stream was closed.
 const END_WAIT: Duration = Duration::from_secs(30);
 
-/// The connection that reads a stream.
+/// The client that reads a stream.
 #[derive(Debug)]
 pub(crate) struct Reader {
     /// The caller that subscribed.
     pub(crate) caller: Arc<Caller>,
     /// Encoding of the events.
     pub(crate) form: EventEncoding,
-    /// The connection, if it serves only this stream. The master may then close it when the scheduler reads too slowly.
-    pub(crate) connection: Option<Arc<ConnectionTimeouts>>,
 }
 
-/// Event stream of one subscription. Open until the connection ends or the stream is closed.
+/// Event stream of one subscription. Open until its receiver is dropped or the stream is closed.
 #[derive(Debug)]
 pub(crate) struct Stream {
     /// The subscribed framework.
@@ -57,8 +61,8 @@ pub(crate) struct Stream {
     queue: Queue,
     /// Serializes writers. A reconciliation holds the lock from reading the state until its events are queued.
     turn: Mutex<()>,
-    /// The connection that reads the stream, until the reader is dropped.
-    connection: Mutex<Option<Arc<ConnectionTimeouts>>>,
+    /// Time by which the receiver must have read everything. `None` while the stream is open.
+    read_deadline: watch::Sender<Option<Instant>>,
     /// Index of the last log entry whose effects were included when the stream opened.
     listed: AtomicU64,
     /// Notified when the stream is closed or its reader is dropped.
@@ -120,6 +124,8 @@ pub(crate) struct EventReceiver {
     leader: Arc<LeaderHandle>,
     /// Outbox position of the event that was returned last. Reported as delivered by the next call of [`EventReceiver::next`].
     delivered: Option<OutboxPosition>,
+    /// Cancelled when this receiver is dropped.
+    dropped: DropGuard,
 }
 
 impl Stream {
@@ -130,7 +136,6 @@ impl Stream {
         id: StreamId,
         leader: Arc<LeaderHandle>,
         (queue, events): (Queue, QueueReader),
-        connection: Option<Arc<ConnectionTimeouts>>,
     ) -> (Arc<Self>, EventReceiver) {
         let stream = Arc::new(Self {
             framework,
@@ -139,11 +144,13 @@ impl Stream {
             calls: tokio::sync::Mutex::default(),
             queue,
             turn: Mutex::default(),
-            connection: Mutex::new(connection),
+            read_deadline: watch::Sender::new(None),
             listed: AtomicU64::new(0),
             gone: Notify::new(),
         });
-        let events = EventReceiver { queue: events, stream: stream.clone(), leader, delivered: None };
+        let dropped = CancellationToken::new().drop_guard();
+        let events =
+            EventReceiver { queue: events, stream: stream.clone(), leader, delivered: None, dropped };
         (stream, events)
     }
 
@@ -189,22 +196,22 @@ impl Stream {
         self.pushed(self.queue.push(event, outbox))
     }
 
-    /// Closes the connection if the queue has overflowed.
+    /// Ends the stream if the queue has overflowed.
     fn pushed(&self, pushed: PushResult) -> PushResult {
         if pushed == PushResult::Overflowed {
             tracing::warn!(framework = %self.framework, "the scheduler reads too slowly: its stream is closed");
             metrics::stream_overflowed();
             self.gone.notify_one();
-            self.cut_within(OVERFLOW_WAIT);
+            self.read_within(OVERFLOW_WAIT);
         }
         pushed
     }
 
-    /// Closes the connection if it does not send the rest of the stream in time.
-    fn cut_within(&self, wait: Duration) {
-        if let Some(connection) = &*self.connection.lock() {
-            connection.cut_within(wait);
-        }
+    /// Gives the receiver this time for the rest of the stream, unless it has an earlier deadline.
+    fn read_within(&self, wait: Duration) {
+        let at = Instant::now() + wait;
+        self.read_deadline
+            .send_modify(|deadline| *deadline = Some(deadline.map_or(at, |earlier| earlier.min(at))));
     }
 
     /// Returns true if the effects of the entry at `index` were included when the stream opened. They must not be
@@ -228,7 +235,7 @@ impl Stream {
     pub(crate) fn close(&self, error: Option<&str>) {
         self.queue.end(error);
         self.gone.notify_one();
-        self.cut_within(END_WAIT);
+        self.read_within(END_WAIT);
     }
 
     /// Sends heartbeats until the stream is closed or its receiver is dropped. Closes the stream if its queue is
@@ -250,9 +257,26 @@ impl Stream {
 }
 
 impl EventReceiver {
+    /// Returns a future with the result true if the stream has ended and this receiver is not dropped in time. The transport
+    /// should then close its connection. The result is false as soon as the receiver is dropped.
+    pub(crate) fn is_overdue(&self) -> impl Future<Output = bool> + use<> {
+        let (mut deadline, dropped) = (self.stream.read_deadline.subscribe(), self.dropped.token().clone());
+        let expired = async move {
+            loop {
+                let current = *deadline.borrow_and_update();
+                match current {
+                    Some(at) if timeout_at(at, deadline.changed()).await.is_err() => return,
+                    Some(_) => {}
+                    None => drop(deadline.changed().await),
+                }
+            }
+        };
+        async move { dropped.run_until_cancelled(expired).await.is_some() }
+    }
+
     /// Returns the next encoded event, or `None` at the end of the stream.
     ///
-    /// Calling this method confirms that the connection has accepted the previous event, which then counts as
+    /// Calling this method confirms that the transport has accepted the previous event, which then counts as
     /// delivered.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
         if let Some(up_to) = self.delivered.take() {
@@ -268,11 +292,6 @@ impl EventReceiver {
 
 impl Drop for EventReceiver {
     fn drop(&mut self) {
-        // The connection has sent everything, or it is closed. Remove its deadline, because it may serve other requests
-        // now.
-        if let Some(connection) = self.stream.connection.lock().take() {
-            connection.spare();
-        }
         self.stream.gone.notify_one();
     }
 }
@@ -292,7 +311,7 @@ impl SchedulerStreams {
     /// Opens a stream and closes the framework's older stream.
     ///
     /// The first events are `subscribed` and a HEARTBEAT. Other tasks find the stream only after both are queued. When
-    /// the connection ends, the leader task is notified.
+    /// the receiver is dropped, the leader task is notified.
     pub(crate) fn open(self: &Arc<Self>, stream: Arc<Stream>, leader: Arc<LeaderHandle>, subscribed: Event) {
         let mut open = self.by_framework.lock();
         // With two concurrent subscriptions, the later one may open its stream first.
@@ -321,7 +340,7 @@ impl SchedulerStreams {
                 .await;
             // The connection may still send the queued events, unless other streams need their memory.
             stream.queue.evicted().await;
-            stream.cut_within(OVERFLOW_WAIT);
+            stream.read_within(OVERFLOW_WAIT);
         });
     }
 

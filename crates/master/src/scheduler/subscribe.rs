@@ -89,7 +89,7 @@ impl StreamRequest {
     }
 }
 
-/// Subscribes a framework. `reader` describes the connection that reads the new stream.
+/// Subscribes a framework. `reader` describes the client that reads the new stream.
 ///
 /// The subscription continues if the caller is dropped. The master then notices that nobody reads the stream and closes
 /// it.
@@ -178,8 +178,7 @@ async fn commit(
             tracing::info!(%framework, resumed, principal = reader.caller.name(), "a framework subscribed");
             let subscribed = Box::new(events::subscribed(&framework, &server.identity()));
             let queue = queue(reader.form, server.handles.clone(), &server.stream_memory);
-            let (stream, events) =
-                Stream::new(framework, epoch, id.clone(), leader.clone(), queue, reader.connection);
+            let (stream, events) = Stream::new(framework, epoch, id.clone(), leader.clone(), queue);
             if !leader.send(LeaderInput::Open { stream: stream.clone(), subscribed }).await {
                 stream.close(None);
                 return Err(CallError::NotLeader);

@@ -65,7 +65,7 @@ async fn subscribe(
     let requested = StreamRequest::read(|name| metadata.get(name)?.to_str().ok())
         .map_err(|error| status(&error.into()))?;
     let subscribe = call.subscribe.unwrap_or_default();
-    let reader = Reader { caller, form: EventEncoding::Message, connection: None };
+    let reader = Reader { caller, form: EventEncoding::Message };
     let subscription = match scheduler::subscribe(server.clone(), leader, subscribe, requested, reader).await
     {
         Ok(subscription) => subscription,

@@ -1,6 +1,6 @@
 //! The endpoint `/api/v1/scheduler`. The checks of a request run in the order of Mesos.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version, header};
@@ -142,11 +142,22 @@ async fn subscribe(
         return Err(CallError::StreamIdOnSubscribe);
     }
     let requested = StreamRequest::read(|name| headers.get(name)?.to_str().ok())?;
-    let reader = Reader { caller, form: EventEncoding::Record(content_type), connection };
+    let reader = Reader { caller, form: EventEncoding::Record(content_type) };
     // The validation has checked that the field is present.
     let subscribe = call.subscribe.unwrap_or_default();
     let (id, body) = match scheduler::subscribe(server, leader, subscribe, requested, reader).await? {
-        Subscription::Accepted { id, events } => (id, body::events(events)),
+        Subscription::Accepted { id, events } => {
+            // With HTTP/1.1, the connection serves only this stream, and would keep the events of a scheduler that does not read.
+            if let Some(connection) = connection {
+                let is_overdue = events.is_overdue();
+                tokio::spawn(async move {
+                    if is_overdue.await {
+                        connection.cut_within(Duration::ZERO);
+                    }
+                });
+            }
+            (id, body::events(events))
+        }
         Subscription::Rejected { id, error } => (id, body::single(events::error(&error), content_type)),
     };
     let mut response = Response::new(body);
