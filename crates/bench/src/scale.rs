@@ -14,7 +14,6 @@ use mesarch_proto::admin::{
 };
 use mesarch_testkit::{Cluster, secure::create_token};
 use tokio::{process::Command, time::sleep};
-use tonic::transport::Endpoint;
 
 use crate::{
     cluster::{Logs, MASTERS},
@@ -201,8 +200,7 @@ impl Scene {
 
 /// Connects to the admin API of the master at `host:port`.
 pub(crate) async fn admin(master: &str) -> anyhow::Result<AdminClient<GrpcChannel>> {
-    let endpoint = Endpoint::from_shared(format!("http://{master}"))?;
-    Ok(AdminClient::new(security::access().channel(&endpoint).await?))
+    Ok(AdminClient::new(security::access().connect(master).await?))
 }
 
 /// The last log entry that a master has applied.

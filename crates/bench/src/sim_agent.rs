@@ -25,10 +25,7 @@ use tokio::{
     time::{Instant, interval_at},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{
-    Streaming,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Streaming, transport::Channel};
 
 pub(crate) use fleet::{Fleet, connections};
 use tasks::Tasks;
@@ -95,8 +92,7 @@ impl SimAgent {
         let mut tasks = Tasks::new(spec, Arc::default());
         if let Some(token) = crate::security::agent_token() {
             let connector = crate::security::join_agent(&token, tasks.nonce.clone()).await?;
-            channel =
-                Endpoint::from_shared(format!("http://{leader}"))?.connect_with_connector(connector).await?;
+            channel = mesarch_client::dial(&connector, &leader).await?;
         }
         let (attached, mut wait) = mpsc::channel(1);
         let task = tokio::spawn(async move {
@@ -125,7 +121,7 @@ impl Drop for SimAgent {
 
 /// Opens a connection to the leader, for one or several agents.
 pub(crate) async fn connect(leader: &str) -> anyhow::Result<Channel> {
-    Endpoint::from_shared(format!("http://{leader}"))?
+    mesarch_client::endpoint(leader)?
         .connect_timeout(CONNECT_DEADLINE)
         .connect_with_connector(crate::security::access().connector(mesarch_client::MachineRole::Master))
         .await

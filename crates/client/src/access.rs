@@ -85,7 +85,7 @@ impl Access {
     /// # Errors
     /// Fails if the master cannot be reached, or is not trusted.
     pub async fn connect(&self, address: &str) -> Result<GrpcChannel, OperatorError> {
-        let connect = async { self.channel(&Endpoint::from_shared(format!("http://{address}"))?).await };
+        let connect = async { self.channel(&endpoint(address)?).await };
         connect.await.map_err(|source| OperatorError::Connect { address: address.to_owned(), source })
     }
 
@@ -97,6 +97,22 @@ impl Access {
     fn with_credential(&self, channel: Channel) -> GrpcChannel {
         InterceptedService::new(channel, AddCredential(self.credential.as_ref().map(|it| it.header(None))))
     }
+}
+
+/// Returns the gRPC endpoint of the node at `host:port`. Its [`Connector`] decides whether it uses TLS.
+///
+/// # Errors
+/// Fails if the text is no address.
+pub fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
+    Endpoint::from_shared(format!("http://{address}"))
+}
+
+/// Connects to the node at `host:port` for gRPC, without the credential of a user.
+///
+/// # Errors
+/// Fails if the node cannot be reached, or is not trusted.
+pub async fn dial(connector: &Connector, address: &str) -> Result<Channel, tonic::transport::Error> {
+    endpoint(address)?.connect_with_connector(connector.clone()).await
 }
 
 /// Adds the header `Authorization` to gRPC calls.

@@ -6,7 +6,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_proto::security::{JoinReply, JoinRequest, machines_client::MachinesClient};
 use mesarch_security::{Certificates, Connector, Identity, JoinToken, Trust, is_untrusted};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status, transport::Endpoint};
+use tonic::{Code, Status};
 
 use crate::{backoff::Backoff, error::with_causes};
 
@@ -88,10 +88,7 @@ async fn attempt_in_time(
 }
 
 async fn attempt(connector: &Connector, address: &str, request: JoinRequest) -> Result<JoinReply, Status> {
-    let channel = async {
-        Endpoint::from_shared(format!("http://{address}"))?.connect_with_connector(connector.clone()).await
-    };
-    let channel = channel.await.map_err(|error| {
+    let channel = crate::dial(connector, address).await.map_err(|error| {
         Status::new(
             if is_untrusted(&error) { Code::Unauthenticated } else { Code::Unavailable },
             with_causes(&error),

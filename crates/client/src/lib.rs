@@ -41,7 +41,7 @@ pub mod orphans;
 pub mod readiness;
 pub mod scheduler;
 
-pub use access::{Access, AddCredential, GrpcChannel, resolve_ahead};
+pub use access::{Access, AddCredential, GrpcChannel, dial, endpoint, resolve_ahead};
 pub use error::{CallError, Ended, OperatorError, ResolveError, Retry, with_causes};
 pub use mesarch_mesos_api::ContentType;
 pub use mesarch_proto::mesos::v1;

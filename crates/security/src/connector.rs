@@ -118,6 +118,7 @@ impl Connector {
             |remote: &SocketAddr| self.local.is_none_or(|local| local.is_ipv4() == remote.is_ipv4());
         let mut remotes = remotes.into_iter().filter(is_reachable);
         let (mut attempts, mut failure) = (JoinSet::new(), io::Error::from(io::ErrorKind::AddrNotAvailable));
+        let mut has_failed = false;
         loop {
             if let Some(remote) = remotes.next() {
                 attempts.spawn(self.clone().connect_to(remote));
@@ -127,7 +128,9 @@ impl Connector {
                     Ok(connection) => return Ok(connection),
                     // The answer of a server explains more than an address without one.
                     Err(_) if is_untrusted(&failure) => {}
-                    Err(error) => failure = error,
+                    // A refusal means that no process runs, which holds only if all addresses refuse.
+                    Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && has_failed => {}
+                    Err(error) => (failure, has_failed) = (error, true),
                 },
                 Ok(None) => return Err(failure),
                 Err(_) => {}

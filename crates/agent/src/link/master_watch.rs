@@ -309,7 +309,7 @@ async fn ask(
 }
 
 fn endpoint(master: &str) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(format!("http://{master}"))?
+    Ok(mesarch_client::endpoint(master)?
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true))

@@ -10,7 +10,6 @@ use mesarch_client::{Access, GrpcChannel};
 use mesarch_proto::cluster::Task;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 use crate::messages::eprint;
@@ -62,7 +61,7 @@ pub(crate) struct Sandbox {
 
 /// Creates a connection to an agent, which several sandboxes can share.
 pub(crate) fn connect(access: &Access, agent: &str) -> Result<GrpcChannel> {
-    let endpoint = Endpoint::from_shared(format!("http://{agent}"));
+    let endpoint = mesarch_client::endpoint(agent);
     Ok(access.agent_channel(&endpoint.with_context(|| format!("invalid address {agent:?}"))?))
 }
 

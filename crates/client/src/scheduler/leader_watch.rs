@@ -12,7 +12,6 @@ use mesarch_proto::link::agent_link_client::AgentLinkClient;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use tonic::transport::Endpoint;
 
 use crate::Access;
 use crate::backoff::Backoff;
@@ -157,7 +156,7 @@ async fn follow(
     reports: &watch::Sender<Report>,
     backoff: &mut Backoff,
 ) -> Result<Option<u64>, tonic::Status> {
-    let endpoint = Endpoint::from_shared(format!("http://{master}"))
+    let endpoint = crate::endpoint(master)
         .map_err(|error| tonic::Status::internal(error.to_string()))?
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)

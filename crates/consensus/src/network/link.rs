@@ -40,7 +40,7 @@ impl Link {
         channel(&self.address, &self.transport)
     }
 
-    /// Opens a TCP connection without a handshake.
+    /// Opens a TCP connection without a handshake, to find out whether the member's process runs.
     pub(crate) async fn connect_tcp(&self) -> io::Result<TcpStream> {
         let connect =
             |address: String| async { timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await? };
@@ -80,10 +80,7 @@ fn channel(name: &Arc<str>, transport: &Transport) -> Channel {
     let (name, transport) = (name.clone(), transport.clone());
     let connect = move |_| {
         let (name, transport) = (name.clone(), transport.clone());
-        async move {
-            let addresses = addresses_of(&name).await?;
-            connect_to_any(addresses, |address| transport.connect(address)).await.map(TokioIo::new)
-        }
+        async move { transport.connect(&name).await.map(TokioIo::new) }
     };
     Endpoint::from_static("http://master")
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)

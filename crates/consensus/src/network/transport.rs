@@ -24,7 +24,7 @@ impl Transport {
     }
 
     /// Connects to the master at `address`.
-    pub(super) async fn connect(&self, address: String) -> io::Result<Stream> {
+    pub(super) async fn connect(&self, address: &str) -> io::Result<Stream> {
         // The simulated network has its own sockets, and no TLS.
         if cfg!(feature = "turmoil") {
             return Ok(Box::new(timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await??));
@@ -34,7 +34,7 @@ impl Transport {
             .unwrap_or_default()
             .connect_timeout(CONNECT_DEADLINE)
             .handshake_timeout(HANDSHAKE_DEADLINE);
-        Ok(connector.connect(&address).await?.0)
+        Ok(connector.connect(address).await?.0)
     }
 
     /// Authenticates the peer of a new connection. The returned future completes when the peer is not trusted any more.

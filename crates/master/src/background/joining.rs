@@ -7,7 +7,7 @@ use mesarch_proto::admin::{AddMemberRequest, Member, admin_client::AdminClient};
 use mesarch_security::{Connector, FileError, Identity, SecurityMode};
 use mesarch_types::NodeId;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status, transport::Endpoint};
+use tonic::{Code, Status};
 
 use crate::{
     context::ServerContext,
@@ -98,10 +98,9 @@ async fn ask_masters(
 }
 
 async fn add_self(server: &ServerContext, connector: &Connector, master: &str) -> Result<(), Status> {
-    let channel = async {
-        Endpoint::from_shared(format!("http://{master}"))?.connect_with_connector(connector.clone()).await
-    };
-    let channel = channel.await.map_err(|error| Status::unavailable(mesarch_client::with_causes(&error)))?;
+    let channel = mesarch_client::dial(connector, master)
+        .await
+        .map_err(|error| Status::unavailable(mesarch_client::with_causes(&error)))?;
     let member = Member {
         node: server.options.node_id,
         raft: server.raft_address.clone(),

@@ -12,7 +12,6 @@ use mesarch_state::{
     outcome::{OperatorError, SecurityError},
 };
 use mesarch_types::{Millis, NodeId};
-use tonic::transport::Endpoint;
 
 use super::{ApiError, Operator, validation::invalid};
 use crate::security::authorization::require_admin;
@@ -137,11 +136,7 @@ impl Operator<'_> {
 
     async fn generation_of(&self, master: &str) -> Option<u64> {
         let connector = Connector::of_machine(self.server.keys.identity.as_ref()?, SecurityMode::Required);
-        let channel = Endpoint::from_shared(format!("http://{master}"))
-            .ok()?
-            .connect_with_connector(connector)
-            .await
-            .ok()?;
+        let channel = mesarch_client::dial(&connector, master).await.ok()?;
         Some(AdminClient::new(channel).status(StatusRequest {}).await.ok()?.into_inner().ca_generation)
     }
 }
