@@ -156,7 +156,11 @@ fn register(load: &mut Load, nth: u64) {
     };
     load.step(Input::LinkOpened {
         link: Link { term: 1, serial: nth + 1 },
-        hello: LinkHandshake::Register { nonce, spec, process: None },
+        hello: LinkHandshake::Register {
+            nonce,
+            spec,
+            process: mesarch_leader_core::Process { id: nonce, link: 1, has_moved: false },
+        },
     });
     load.settle();
 }

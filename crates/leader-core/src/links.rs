@@ -50,8 +50,7 @@ struct Session {
 #[derive(Clone, Debug)]
 struct Peer {
     nonce: [u8; 16],
-    /// `None` for agents of older versions.
-    process: Option<Process>,
+    process: Process,
     /// Host name of the agent's API.
     host: Arc<str>,
     port: u16,
@@ -171,7 +170,7 @@ impl Links {
             Ok(verdict) => verdict,
             Err(reason) => return context.dismiss(link, reason),
         };
-        if hello.process.is_some_and(|process| process.has_moved) && was_here_lately(context, &hello.agent) {
+        if hello.process.has_moved && was_here_lately(context, &hello.agent) {
             return context.dismiss(link, CloseReason::Moved);
         }
         match self.by_agent.get(&hello.agent).copied() {

@@ -131,8 +131,8 @@ pub enum LinkHandshake {
         nonce: [u8; 16],
         /// Description of the agent.
         spec: AgentSpec,
-        /// The agent's process; `None` for older versions.
-        process: Option<Process>,
+        /// The agent's process.
+        process: Process,
     },
     /// A registered agent attaches with a new link.
     Attach(Attach),
@@ -170,8 +170,8 @@ pub struct Attach {
     pub highest: Option<FencingToken>,
     /// Version of the resources that the agent has stored; the default if there is none.
     pub stored: ResourceVersion,
-    /// The agent's process; `None` for older versions.
-    pub process: Option<Process>,
+    /// The agent's process.
+    pub process: Process,
 }
 
 /// Report of an attached agent.

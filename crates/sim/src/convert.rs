@@ -80,11 +80,12 @@ pub(crate) fn agent_spec(number: usize) -> AgentSpec {
     }
 }
 
-/// The first message of agent `number`.
-pub(crate) fn hello(number: usize, hello: agent::Hello) -> LinkHandshake {
+/// The first message of agent `number` on the link with the serial `link`.
+pub(crate) fn hello(number: usize, link: u64, hello: agent::Hello) -> LinkHandshake {
     let (spec, nonce) = (agent_spec(number), [number as u8 + 1; 16]);
+    let process = mesarch_leader_core::Process { id: nonce, link, has_moved: false };
     let Some(agent) = hello.agent else {
-        return LinkHandshake::Register { nonce, spec, process: None };
+        return LinkHandshake::Register { nonce, spec, process };
     };
     LinkHandshake::Attach(Attach {
         agent,
@@ -96,7 +97,7 @@ pub(crate) fn hello(number: usize, hello: agent::Hello) -> LinkHandshake {
         inventory_wanted: hello.inventory_wanted,
         highest: hello.highest,
         stored: hello.stored,
-        process: None,
+        process,
     })
 }
 

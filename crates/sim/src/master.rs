@@ -396,7 +396,9 @@ impl World {
         };
         let link = self.link(conn);
         let input = match message {
-            ToMaster::Hello(hello) => Input::LinkOpened { link, hello: convert::hello(agent, *hello) },
+            ToMaster::Hello(hello) => {
+                Input::LinkOpened { link, hello: convert::hello(agent, link.serial, *hello) }
+            }
             ToMaster::Inventory(inventory) => {
                 Input::LinkInventory { link, inventory: convert::inventory(inventory) }
             }

@@ -173,11 +173,11 @@ impl SledLog {
         self.meta.insert(key, value).map(drop).map_err(|error| self.error("write", error))
     }
 
-    /// Stores the log's range as of sync number `sync`, together with the values in `also`, in one atomic batch.
-    fn put_extent(&self, sync: u64, also: &[(&str, &[u8])]) -> Result<(), DiskError> {
+    /// Stores the log's range, together with the values in `also`, in one atomic batch.
+    fn put_extent(&self, also: &[(&str, &[u8])]) -> Result<(), DiskError> {
         let extent = self.recorded.unwrap_or_else(|| self.sums.extent());
         let mut batch = sled::Batch::default();
-        batch.insert(EXTENT, &extent.encode(sync));
+        batch.insert(EXTENT, extent.encode());
         also.iter().for_each(|(key, value)| batch.insert(*key, *value));
         self.meta.apply_batch(batch).map_err(|error| self.error("write", error))
     }
@@ -407,7 +407,7 @@ impl LogBackend for SledLog {
         // Record the new range first. After a crash between the two writes, the log then has more entries than
         // recorded, never fewer.
         self.sums.truncate(from);
-        self.put_extent(self.witness.newest(), &[])?;
+        self.put_extent(&[])?;
         let mut batch = sled::Batch::default();
         self.cut_chunk(from, &mut batch)?;
         for (first, chunk) in self.chunks.split_off(&from) {
@@ -422,7 +422,7 @@ impl LogBackend for SledLog {
         let floor = self.floor.map_or(upto, |floor| floor.max(upto));
         self.floor = Some(floor);
         self.sums.purge(floor);
-        self.put_extent(self.witness.newest(), &[(FLOOR, &floor.to_be_bytes())])?;
+        self.put_extent(&[(FLOOR, &floor.to_be_bytes())])?;
         while let Some(chunk) = self.chunks.first_entry().filter(|chunk| chunk.get().last <= floor) {
             let (first, chunk) = chunk.remove_entry();
             self.doomed.extend((0..chunk.parts).map(|part| key(first, part)));
@@ -436,7 +436,7 @@ impl LogBackend for SledLog {
 
     fn sync(&mut self) -> Result<(), DiskError> {
         let number = self.witness.newest() + 1;
-        self.put_extent(number, &[(SYNC, &number.to_le_bytes())])?;
+        self.put_extent(&[(SYNC, &number.to_le_bytes())])?;
         self.db.flush().map_err(|error| self.error("flush", error))?;
         if !on(Fault::SyncSkipped) {
             (self.syncer)().map_err(cannot("sync", &self.path))?;
@@ -461,7 +461,7 @@ fn newest_sync(path: &Path, meta: &sled::Tree) -> Result<(u64, Option<LogRange>)
     let number =
         stored.as_ref().try_into().map_err(|_| DiskError::corrupt(path, "the number of the last sync"))?;
     let number = u64::from_le_bytes(number);
-    Ok((number, get(EXTENT)?.and_then(|stored| LogRange::decode(&stored, number))))
+    Ok((number, get(EXTENT)?.and_then(|stored| LogRange::decode(&stored))))
 }
 
 /// Opens the database. Waits up to [`LOCK_WAIT`] for an earlier instance of this process to release the lock.

@@ -72,7 +72,8 @@ async fn channel(cluster: &Cluster, connector: &Connector) -> Result<Channel> {
 /// Registers an agent. Returns the code of the refusal, or `Ok` if the leader sends a message.
 async fn register(channel: Channel, nonce: [u8; 16]) -> Result<Code> {
     let info = AgentInfo { hostname: "host".to_owned(), ..AgentInfo::default() }.encode_to_vec().into();
-    let register = Register { nonce: nonce.to_vec().into(), info, ..Register::default() };
+    let process = Some(mesarch_proto::link::Process { id: nonce.to_vec().into(), ..Default::default() });
+    let register = Register { nonce: nonce.to_vec().into(), info, process, ..Register::default() };
     let messages =
         tokio_stream::once(FromAgent { kind: Some(Kind::Register(register)) }).chain(tokio_stream::pending());
     let first = async { AgentLinkClient::new(channel).connect(messages).await?.into_inner().message().await };

@@ -93,8 +93,20 @@ impl Tasks {
     pub(super) fn hello(&self) -> Say {
         let (nonce, info, version) =
             (self.nonce.clone(), self.info.clone(), env!("CARGO_PKG_VERSION").into());
+        static LINKS: AtomicU64 = AtomicU64::new(1);
+        let process = Some(link::Process {
+            id: nonce.clone(),
+            link: LINKS.fetch_add(1, Ordering::Relaxed),
+            has_moved: false,
+        });
         if self.agent.is_empty() {
-            return Say::Register(link::Register { nonce, info, version, ..link::Register::default() });
+            return Say::Register(link::Register {
+                nonce,
+                info,
+                version,
+                process,
+                ..link::Register::default()
+            });
         }
         let (mut digest, mut listed) = (SetHash::default(), Vec::new());
         for ((framework, name), task) in &self.live {
@@ -120,6 +132,7 @@ impl Tasks {
             listed,
             inventory_wanted,
             highest: self.highest.clone(),
+            process,
             ..link::Attach::default()
         })
     }

@@ -369,7 +369,7 @@ async fn masters_of_another_cluster_are_ignored() {
     drop(stream);
     let location = format!("location: //{}/\r\n", foreign.address);
     master.request().await.answer("307 Temporary Redirect", &location, "").await;
-    // An older master does not know the header and accepts the subscription.
+    // A proxy may drop the header, so that the master accepts the subscription.
     let stream = foreign.request().await;
     assert_eq!(stream.header("mesarch-cluster"), Some("01010101-0101-0101-0101-010101010101"));
     stream.subscribed_by(Some(&format!("{FOREIGN_CLUSTER}-M1")), "s9", "F9").await;

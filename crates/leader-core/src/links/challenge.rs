@@ -24,12 +24,10 @@ const CHALLENGE: u64 = 1 << 63;
 
 impl Links {
     /// Returns the open link on which another process claims to be the same agent.
-    ///
-    /// Agents of older versions do not identify their process. Their newest link is valid.
     pub(super) fn rival(&self, state: &State, hello: &LinkHandshake) -> Option<Link> {
         let older = *self.by_agent.get(claimed(state, hello)?)?;
-        let known = self.sessions.get(&older)?.peer.process?;
-        let process = Peer::new(hello).process?;
+        let known = self.sessions.get(&older)?.peer.process;
+        let process = Peer::new(hello).process;
         let is_next_link = process.id == known.id && process.link > known.link;
         (!is_next_link).then_some(older)
     }

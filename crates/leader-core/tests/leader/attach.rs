@@ -87,7 +87,7 @@ impl Scene {
             inventory_wanted: false,
             highest: Some(FencingToken { cluster: CLUSTER, incarnation: 1, term: 1 }),
             stored: Default::default(),
-            process: None,
+            process: crate::cluster::next_link(),
         }
     }
 

@@ -217,7 +217,7 @@ impl Cluster {
 
     fn register_spec(&mut self, nonce: u8, spec: AgentSpec) -> (AgentId, Link) {
         let link = self.link();
-        let hello = LinkHandshake::Register { nonce: [nonce; 16], spec, process: None };
+        let hello = LinkHandshake::Register { nonce: [nonce; 16], spec, process: next_link() };
         self.input(Input::LinkOpened { link, hello });
         let attached = self.outputs.iter().find_map(|output| match output {
             Output::Send { link: to, message: ToAgent::Attached { agent, .. } } if *to == link => {
@@ -276,4 +276,11 @@ pub(crate) fn subscription(name: &str, failover_secs: u64) -> Subscribe {
         stream: StreamId::from(format!("stream-of-{name}")),
         resume: None,
     }
+}
+
+/// Identifies a further link of an agent process that never restarts.
+pub(crate) fn next_link() -> mesarch_leader_core::Process {
+    static LINKS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
+    let link = LINKS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    mesarch_leader_core::Process { id: [0; 16], link, has_moved: false }
 }

@@ -41,7 +41,7 @@ impl Scene {
 
     fn register(&mut self, process: Process) -> Link {
         let spec = agent_spec(&format!("h{}", process.id[0]), "cpus:4");
-        self.open(LinkHandshake::Register { nonce: NONCE, spec, process: Some(process) })
+        self.open(LinkHandshake::Register { nonce: NONCE, spec, process })
     }
 
     /// Attaches `process`, and sends an empty inventory if requested.
@@ -56,7 +56,7 @@ impl Scene {
             inventory_wanted: false,
             highest: Some(FencingToken { cluster: CLUSTER, incarnation: 1, term: 1 }),
             stored: Default::default(),
-            process: Some(process),
+            process,
         }));
         self.cluster.input(Input::LinkInventory { link, inventory: Inventory::default() });
         link

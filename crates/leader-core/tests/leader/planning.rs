@@ -85,7 +85,11 @@ fn only_one_plan_is_in_flight() {
     cluster.subscribe(subscription("eng", 600));
     let link = cluster.link();
     let spec = crate::cluster::agent_spec("h1", "cpus:4");
-    let hello = mesarch_leader_core::LinkHandshake::Register { nonce: [1; 16], spec, process: None };
+    let hello = mesarch_leader_core::LinkHandshake::Register {
+        nonce: [1; 16],
+        spec,
+        process: crate::cluster::next_link(),
+    };
     cluster.step(Input::LinkOpened { link, hello });
     cluster.apply_next();
     cluster.now = Millis(10);
@@ -118,7 +122,11 @@ fn the_number_of_offers_per_command_is_limited() {
         let mut nonce = [0; 16];
         nonce[..4].copy_from_slice(&number.to_le_bytes());
         let spec = crate::cluster::agent_spec(&format!("h{number}"), "cpus:4;mem:4096");
-        let hello = mesarch_leader_core::LinkHandshake::Register { nonce, spec, process: None };
+        let hello = mesarch_leader_core::LinkHandshake::Register {
+            nonce,
+            spec,
+            process: crate::cluster::next_link(),
+        };
         cluster.input(Input::LinkOpened { link, hello });
     }
     cluster.subscribe(subscription("eng", 600));

@@ -70,7 +70,11 @@ impl Agent {
         let link = cluster.link();
         self.link = Some(link);
         let hello = match &self.id {
-            None => LinkHandshake::Register { nonce: [self.nonce; 16], spec: self.spec(), process: None },
+            None => LinkHandshake::Register {
+                nonce: [self.nonce; 16],
+                spec: self.spec(),
+                process: crate::cluster::next_link(),
+            },
             Some(id) => LinkHandshake::Attach(self.attach(id.clone(), cluster.term)),
         };
         cluster.input(Input::LinkOpened { link, hello });
@@ -99,7 +103,7 @@ impl Agent {
             inventory_wanted,
             highest,
             stored: self.resources,
-            process: None,
+            process: crate::cluster::next_link(),
         }
     }
 

@@ -302,7 +302,7 @@ fn hello(agent: AgentId, inventory_wanted: bool) -> LinkHandshake {
         inventory_wanted,
         highest: None,
         stored: Default::default(),
-        process: None,
+        process: crate::cluster::next_link(),
     })
 }
 

@@ -207,14 +207,15 @@ pub(crate) fn hello(kind: link::from_agent::Kind) -> Result<LinkHandshake, Inval
             within("agent info", register.info.len(), AGENT_BYTES_MAX)?;
             let spec =
                 spec_conversion::agent_spec(&register.info, &register.version, &register.capabilities)?;
-            Ok(LinkHandshake::Register { nonce, spec, process: register.process.map(process).transpose()? })
+            Ok(LinkHandshake::Register { nonce, spec, process: process(register.process)? })
         }
         link::from_agent::Kind::Attach(attach) => Ok(LinkHandshake::Attach(attach_of(attach)?)),
         _ => Err(InvalidMessage::Missing("register or attach")),
     }
 }
 
-fn process(process: link::Process) -> Result<Process, InvalidMessage> {
+fn process(process: Option<link::Process>) -> Result<Process, InvalidMessage> {
+    let process = process.ok_or(InvalidMessage::Missing("process"))?;
     let id = process.id.as_ref().try_into();
     let id = id.map_err(|_| InvalidMessage::Length { field: "process.id", expect: 16 })?;
     Ok(Process { id, link: process.link, has_moved: process.has_moved })
@@ -246,7 +247,7 @@ fn attach_of(attach: link::Attach) -> Result<Attach, InvalidMessage> {
         inventory_wanted: attach.inventory_wanted,
         highest: attach.highest.as_ref().map(decode_fence).transpose()?,
         stored: attach.stored.map(decode_version).unwrap_or_default(),
-        process: attach.process.map(process).transpose()?,
+        process: process(attach.process)?,
     })
 }
 

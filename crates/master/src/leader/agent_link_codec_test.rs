@@ -37,7 +37,8 @@ fn ids_and_host_names_of_agents_cannot_contain_paths_or_lines() {
         let info = v1::AgentInfo { hostname: hostname.into(), ..Default::default() }.encode_to_vec().into();
         let (nonce, digest) = (vec![1; 16].into(), vec![0; 16].into());
         let (agent, version) = (agent.into(), version.into());
-        let attach = link::Attach { agent, version, info, nonce, digest, ..Default::default() };
+        let process = Some(link::Process { id: vec![2; 16].into(), ..Default::default() });
+        let attach = link::Attach { agent, version, info, nonce, digest, process, ..Default::default() };
         hello(link::from_agent::Kind::Attach(attach)).map(drop).map_err(|error| error.to_string())
     };
     assert_eq!(attach("S1", "node7.example.org", "1.0"), Ok(()));

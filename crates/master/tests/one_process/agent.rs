@@ -59,8 +59,14 @@ fn registration(nonce: [u8; 16], info: &v1::AgentInfo) -> from_agent::Kind {
         info: info.encode_to_vec().into(),
         version: "1".into(),
         capabilities: Vec::new(),
-        process: None,
+        process: Some(next_link()),
     })
+}
+
+/// Identifies a further link of an agent process that never restarts.
+fn next_link() -> Process {
+    static LINKS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
+    Process { link: LINKS.fetch_add(1, std::sync::atomic::Ordering::Relaxed), ..process(0) }
 }
 
 fn process(number: u8) -> Process {
@@ -176,6 +182,7 @@ impl FakeAgent {
             digest_form: DIGEST_FORM,
             digest: Bytes::copy_from_slice(&digest.0.to_le_bytes()),
             listed,
+            process: Some(next_link()),
             ..Default::default()
         }
     }

@@ -14,7 +14,7 @@ use super::json;
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct Launch {
     /// Agent that the framework names for the task (`TaskInfo.agent_id`). Status updates that reject the task name this
-    /// agent. `None` in log entries from before this field existed.
+    /// agent. `None` stands for the agent of the offers.
     #[n(0)]
     pub agent: Option<AgentId>,
     /// For a task of a group: index of the group's first task in the ACCEPT. The launches of a group are consecutive.

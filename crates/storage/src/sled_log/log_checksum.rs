@@ -11,9 +11,6 @@ use std::collections::VecDeque;
 
 use crate::backend::Record;
 
-/// Size of an encoded [`LogRange`], in bytes.
-const BYTES: usize = 32;
-
 /// Range and checksums of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LogRange {
@@ -33,25 +30,21 @@ impl LogRange {
         self.first == self.next
     }
 
-    /// Encodes the range with the number of the newest sync. An older version of this program increases only the sync
-    /// number, so a record with an old number is recognized as outdated.
-    pub(super) fn encode(self, sync: u64) -> [u8; BYTES] {
-        let mut bytes = [0; BYTES];
-        bytes[..8].copy_from_slice(&sync.to_le_bytes());
-        bytes[8..16].copy_from_slice(&self.first.to_le_bytes());
-        bytes[16..24].copy_from_slice(&self.next.to_le_bytes());
-        bytes[24..28].copy_from_slice(&self.before.to_le_bytes());
-        bytes[28..].copy_from_slice(&self.sum.to_le_bytes());
-        bytes
+    pub(super) fn encode(self) -> Vec<u8> {
+        [
+            &self.first.to_le_bytes()[..],
+            &self.next.to_le_bytes(),
+            &self.before.to_le_bytes(),
+            &self.sum.to_le_bytes(),
+        ]
+        .concat()
     }
 
-    /// Decodes a range. Returns `None` if it was not written for the sync number `sync` and is therefore outdated.
-    pub(super) fn decode(bytes: &[u8], sync: u64) -> Option<Self> {
-        let (numbers, sums) = bytes.split_at_checked(24)?;
-        let number = |at: usize| Some(u64::from_le_bytes(numbers.get(at..at + 8)?.try_into().ok()?));
-        let sum = |at: usize| Some(u32::from_le_bytes(sums.get(at..at + 4)?.try_into().ok()?));
-        let extent = Self { first: number(8)?, next: number(16)?, before: sum(0)?, sum: sum(4)? };
-        (number(0)? == sync).then_some(extent)
+    /// Decodes a range. Returns `None` if there are too few bytes.
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let number = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
+        let sum = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
+        Some(Self { first: number(0)?, next: number(8)?, before: sum(16)?, sum: sum(20)? })
     }
 }
 
@@ -177,10 +170,9 @@ mod tests {
     }
 
     #[test]
-    fn a_recorded_range_of_another_sync_is_ignored() {
+    fn a_recorded_range_is_decoded_only_as_a_whole() {
         let recorded = extent(3..8);
-        assert_eq!(LogRange::decode(&recorded.encode(7), 7), Some(recorded));
-        assert_eq!(LogRange::decode(&recorded.encode(7), 8), None);
-        assert_eq!(LogRange::decode(&[1, 2], 7), None);
+        assert_eq!(LogRange::decode(&recorded.encode()), Some(recorded));
+        assert_eq!(LogRange::decode(&[1, 2]), None);
     }
 }
