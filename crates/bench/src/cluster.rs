@@ -58,6 +58,14 @@ impl Cluster {
         Ok(Self { leader: masters[leading].clone(), nodes, leading, masters })
     }
 
+    /// Prepares a command of the administrator. `words` are separated by spaces.
+    pub(crate) fn command(&self, words: &str) -> tokio::process::Command {
+        let mut command = tokio::process::Command::new(self.nodes.program());
+        command.args(words.split(' ')).env("MESARCH_MASTER", self.masters.join(",")).kill_on_drop(true);
+        command.envs(crate::security::is_enabled().then(|| ("MESARCH_CONFIG", self.nodes.admin_config())));
+        command
+    }
+
     /// Process id of the leader.
     pub(crate) fn leader_pid(&self) -> anyhow::Result<u32> {
         self.nodes.masters[self.leading].pid().context("the leader is not running")

@@ -18,6 +18,7 @@ mod allocate;
 mod calls;
 mod churn;
 mod cluster;
+mod commands;
 mod commit_latency;
 mod decline;
 mod delay_scheduling;
@@ -88,6 +89,8 @@ enum Bench {
     Decline(decline::Args),
     /// Measures reads of a full cluster's state, and their effect on the leader.
     Read(read::Args),
+    /// Measures `status`, `describe` and completion in a full cluster, and the load of `--watch`.
+    Commands(commands::Args),
     /// Measures scheduler calls per second, and the leader's CPU time per call.
     Calls(calls::Args),
     /// Measures how fast a real agent starts tasks, with and without limits.
@@ -146,6 +149,7 @@ impl Bench {
             Self::Idle(args) => idle::run(args, logs).await,
             Self::Decline(args) => decline::run(args, logs).await,
             Self::Read(args) => read::run(args, logs).await,
+            Self::Commands(args) => commands::run(args, logs).await,
             Self::Calls(args) => calls::run(args, logs).await,
             Self::Agent(args) => agent::run(args, logs).await,
             Self::Allocate(args) => allocate::run(args, logs).await,

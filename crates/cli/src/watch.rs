@@ -56,13 +56,17 @@ fn next_poll(pause_min: Duration, poll_began: Instant) -> Instant {
     Instant::now() + (poll_began.elapsed().saturating_sub(OVERHEAD) * 9).min(PAUSE_MAX).max(pause_min)
 }
 
-fn draw(page: &str, footer: &str) -> Result<()> {
+/// Returns the number of lines of a page that the terminal can show. `None` without a terminal.
+pub(crate) fn visible_lines() -> Option<usize> {
     /// Lines for the number of hidden lines, the footer and the cursor.
     const RESERVED_LINES: usize = 4;
-    let height = rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| usize::from(size.ws_row));
-    let room = if height > RESERVED_LINES { height - RESERVED_LINES } else { usize::MAX };
+    let height = usize::from(rustix::termios::tcgetwinsize(std::io::stdout()).ok()?.ws_row);
+    height.checked_sub(RESERVED_LINES).filter(|lines| *lines > 0)
+}
+
+fn draw(page: &str, footer: &str) -> Result<()> {
     let mut lines = page.split_inclusive('\n');
-    let visible: String = lines.by_ref().take(room).collect();
+    let visible: String = lines.by_ref().take(visible_lines().unwrap_or(usize::MAX)).collect();
     let hidden = match lines.count() {
         0 => String::new(),
         more => format!("… and {more} more\n"),

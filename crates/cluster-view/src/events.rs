@@ -8,6 +8,7 @@ use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, TaskRow, View,
     messages::{seconds, task_state},
     reports,
+    view::prefix_hash,
 };
 
 /// Maximum number of events in an answer.
@@ -86,8 +87,10 @@ impl View {
                 events.extend(audit.filter(|record| is_about(record, id)).map(of_audit));
             }
             Kind::Task => {
-                let is_wanted =
-                    |row: &&TaskRow| row.id() == id && row.task.launch.to_string() == request.launch;
+                let hash = prefix_hash(id);
+                let is_wanted = |row: &&TaskRow| {
+                    row.id_hash == hash && row.id() == id && row.launch.to_string() == request.launch
+                };
                 if let Some(row) = self.tasks.iter().find(is_wanted) {
                     events.extend(self.task_events(row, since));
                     events.extend(audit.filter(|record| is_kill_of(record, row)).map(of_audit));

@@ -70,22 +70,24 @@ fn page<'a, T>(
     let order = |one: &SortKey<'_>, other: &SortKey<'_>| {
         if request.descending { other.cmp(one) } else { one.cmp(other) }
     };
-    let mut rows: Vec<_> = rows.map(|row| (key(row), row)).collect();
+    let bytes = URL_SAFE_NO_PAD.decode(&request.page).unwrap_or_default();
+    let after: Option<SortKey<'_>> = (!request.page.is_empty())
+        .then(|| serde_json::from_slice(&bytes))
+        .transpose()
+        .map_err(|_| QueryError::Invalid("page: must be `next_page` of an earlier answer".to_owned()))?;
+    let mut rows: Vec<&T> = rows.collect();
     objects.total = rows.len() as u64;
-    if !request.page.is_empty() {
-        let bytes = URL_SAFE_NO_PAD.decode(&request.page).unwrap_or_default();
-        let last: SortKey<'_> = serde_json::from_slice(&bytes)
-            .map_err(|_| QueryError::Invalid("page: must be `next_page` of an earlier answer".to_owned()))?;
-        rows.retain(|(key, _)| order(key, &last).is_gt());
+    if let Some(after) = &after {
+        rows.retain(|row| order(&key(row), after).is_gt());
     }
     let limit = if request.limit == 0 { PAGE_DEFAULT } else { request.limit as usize };
     if rows.len() > limit {
-        let (_, (last, _), _) = rows.select_nth_unstable_by(limit - 1, |one, other| order(&one.0, &other.0));
-        objects.next_page = URL_SAFE_NO_PAD.encode(serde_json::to_vec(last).unwrap_or_default());
+        let (_, last, _) = rows.select_nth_unstable_by(limit - 1, |one, other| order(&key(one), &key(other)));
+        objects.next_page = URL_SAFE_NO_PAD.encode(serde_json::to_vec(&key(last)).unwrap_or_default());
         rows.truncate(limit);
     }
-    rows.sort_unstable_by(|one, other| order(&one.0, &other.0));
-    Ok(rows.into_iter().map(|(_, row)| row).collect())
+    rows.sort_unstable_by(|one, other| order(&key(one), &key(other)));
+    Ok(rows)
 }
 
 impl View {
@@ -173,7 +175,8 @@ impl View {
         objects.hidden = hidden.len() as u64;
         objects.hidden_failed = hidden.iter().filter(|row| row.failed_since(0).is_some()).count() as u64;
         let rows = page(request, objects, rows.into_iter(), |row| {
-            key("", row.task.launch.index, row.task.launch.position.into(), row.id())
+            // After a restore, two tasks can have the same launch.
+            key("", row.launch.index, u64::from(row.launch.position) << 32 | u64::from(row.id_hash), "")
         })?;
         objects.tasks = self.task_messages(&rows);
         Ok(())

@@ -2,8 +2,9 @@
 //!
 //! Agents and frameworks are never found by a prefix: after `1-S1` is removed, this id must not mean `1-S10`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
+use foldhash::fast::FixedState;
 use mesarch_proto::cluster::{Kind, NameRequest, Names, Objects};
 
 use crate::{
@@ -11,10 +12,11 @@ use crate::{
     format::{first_few, shortened},
     list::PAGE_MAX,
     messages::task_state,
+    view::prefix_hash,
 };
 
 /// Length up to which the id of a task is not shortened, in bytes.
-const TASK_ID_BYTES: usize = 24;
+pub(crate) const TASK_ID_BYTES: usize = 24;
 /// Maximum number of completions.
 const NAMES_MAX: usize = 1000;
 
@@ -105,14 +107,15 @@ impl View {
             Some(framework) => self.tasks_of(self.find_framework(framework)?),
             None => &self.tasks[..],
         };
-        let mut found = first_matches(
-            rows,
-            &[&|row| row.id() == name || row.name() == name, &|row| row.id().starts_with(name)],
-        );
+        let hash = prefix_hash(name);
+        let is_named = |row: &TaskRow| {
+            row.id_hash == hash && row.id() == name || row.name_hash == hash && row.name() == name
+        };
+        let mut found = first_matches(rows, &[&is_named, &|row| row.id().starts_with(name)]);
         let with_id: BTreeSet<usize> =
             found.iter().filter(|row| row.id() == name).map(|row| row.framework).collect();
         found.retain(|row| row.id() == name || !with_id.contains(&row.framework));
-        found.sort_by_key(|row| row.task.launch);
+        found.sort_by_key(|row| row.launch);
         Ok(found)
     }
 
@@ -215,7 +218,9 @@ impl View {
 
     /// Returns for each row the shortest prefix of its id that no other task has, but at least [`TASK_ID_BYTES`].
     pub(crate) fn short_task_ids<'a>(&self, rows: &[&'a TaskRow]) -> Vec<&'a str> {
-        unique_prefixes(&Vec::from_iter(rows.iter().map(|row| row.id())), self.tasks.iter().map(TaskRow::id))
+        let hashes: HashSet<u32, FixedState> = rows.iter().map(|row| row.id_hash).collect();
+        let similar = self.tasks.iter().filter(|row| hashes.contains(&row.id_hash));
+        unique_prefixes(&Vec::from_iter(rows.iter().map(|row| row.id())), similar.map(TaskRow::id))
     }
 }
 

@@ -166,7 +166,7 @@ impl View {
             let has_failed = |row: &TaskRow| row.failed_since(self.hour_ago()).is_some();
             let mut newest: Vec<_> =
                 self.tasks_on(agent).filter(|row| is_good(row) || has_failed(row)).collect();
-            newest.sort_by_key(|row| Reverse(row.task.launch));
+            newest.sort_by_key(|row| Reverse(row.launch));
             let failed: Vec<_> = newest.into_iter().take_while(|row| has_failed(row)).collect();
             let last = failed.first()?;
             let are_different = failed.iter().any(|row| row.name() != last.name());

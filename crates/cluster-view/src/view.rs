@@ -1,12 +1,15 @@
 //! The part of one state that a user may see, as rows with one state each.
 //!
-//! Building a view reads every agent and task once. The master caches views, so an answer does not.
+//! Reading 100,000 task records takes tens of milliseconds, because they are spread over the memory. A row therefore has copies
+//! of the few values that lists and searches compare, and a new view takes the rows of unchanged tasks from an earlier one.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
+    hash::BuildHasher,
     sync::{Arc, OnceLock},
 };
 
+use foldhash::fast::FixedState;
 use mesarch_mesos_api::url::authority;
 use mesarch_proto::{cluster::Problem, fields};
 use mesarch_state::{
@@ -14,13 +17,14 @@ use mesarch_state::{
     model::{Agent, Attachment, COMPLETED_TASKS_MAX, Connection, DrainState, Framework, Task},
 };
 use mesarch_types::{
-    AgentId, FrameworkId, Millis, Quantities, Role, TaskState, WallMillis, acl::Permissions,
+    AgentId, FrameworkId, LaunchId, Millis, Quantities, Role, TaskState, WallMillis, acl::Permissions,
 };
 
 use crate::{
     AgentHealth, AgentState, FrameworkState, Totals,
     amounts::{Amounts, Kind, Usage},
     format::{HOUR_MS, shortened},
+    lookup::TASK_ID_BYTES,
     reports,
 };
 
@@ -39,10 +43,10 @@ pub struct View {
     prefix: String,
     /// Present agents, then unreachable ones.
     pub agents: Vec<AgentRow>,
-    agent_positions: HashMap<AgentId, usize>,
+    agent_positions: HashMap<AgentId, usize, FixedState>,
     /// Present frameworks, then removed ones.
     pub frameworks: Vec<FrameworkRow>,
-    framework_positions: HashMap<FrameworkId, usize>,
+    framework_positions: HashMap<FrameworkId, usize, FixedState>,
     /// Live and ended tasks, by framework.
     pub tasks: Vec<TaskRow>,
     /// The usage of each role, without its subroles.
@@ -109,7 +113,7 @@ pub struct FrameworkRow {
 }
 
 /// A live or ended task.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct TaskRow {
     /// The record in the state.
     pub task: Arc<Task>,
@@ -121,6 +125,24 @@ pub struct TaskRow {
     pub state: TaskState,
     /// Times of the first and of the last status; `None` before the first status.
     pub times: Option<(WallMillis, WallMillis)>,
+    pub(crate) launch: LaunchId,
+    /// The [`prefix_hash`] of the id.
+    pub(crate) id_hash: u32,
+    /// The [`prefix_hash`] of the name.
+    pub(crate) name_hash: u32,
+}
+
+/// Hashes the first [`TASK_ID_BYTES`] of a text.
+pub(crate) fn prefix_hash(text: &str) -> u32 {
+    FixedState::default().hash_one(&text.as_bytes()[..text.len().min(TASK_ID_BYTES)]) as u32
+}
+
+/// The task rows of an earlier view. That view keeps its records alive, so an equal address means an equal record.
+#[derive(Default)]
+struct EarlierRows<'a> {
+    by_record: HashMap<*const Task, &'a TaskRow, FixedState>,
+    /// The new position of each agent of the earlier view.
+    agents: Vec<Option<usize>>,
 }
 
 impl AgentRow {
@@ -229,12 +251,13 @@ pub(crate) fn wall_time(state: &State, at: Millis) -> WallMillis {
 }
 
 impl View {
-    /// Builds the view of a user with these permissions.
+    /// Builds the view of a user with these permissions. Any `earlier` view makes this faster, and does not change the result.
     pub fn new(
         published: &Published,
         permissions: &Arc<Permissions>,
         agent_health: &AgentHealth,
         now: WallMillis,
+        earlier: Option<&Self>,
     ) -> Self {
         let is_restricted = !Viewer(permissions).sees_all();
         let state = match is_restricted {
@@ -249,9 +272,9 @@ impl View {
             is_restricted,
             permissions: permissions.clone(),
             agents: Vec::new(),
-            agent_positions: HashMap::new(),
+            agent_positions: HashMap::default(),
             frameworks: Vec::new(),
-            framework_positions: HashMap::new(),
+            framework_positions: HashMap::default(),
             tasks: Vec::with_capacity(state.counts().tasks),
             role_usage: BTreeMap::new(),
             total: Amounts::default(),
@@ -262,7 +285,15 @@ impl View {
         };
         view.add_frameworks(&state);
         view.add_agents(&state, agent_health);
-        (0..view.frameworks.len()).for_each(|position| view.add_tasks(&state, position));
+        let earlier = earlier.map_or_else(EarlierRows::default, |earlier| EarlierRows {
+            by_record: earlier.tasks.iter().map(|row| (Arc::as_ptr(&row.task), row)).collect(),
+            agents: earlier
+                .agents
+                .iter()
+                .map(|row| view.agent_positions.get(&row.agent.id).copied())
+                .collect(),
+        });
+        (0..view.frameworks.len()).for_each(|position| view.add_tasks(&state, position, &earlier));
         view
     }
 
@@ -311,7 +342,9 @@ impl View {
         let unreachable =
             state.unreachable_agents().map(|away| (&away.agent, Some((AgentState::Unreachable, away.wall))));
         let agents: Vec<_> = present.chain(unreachable).collect();
-        let mut newest_at = HashMap::new();
+        self.agents.reserve(agents.len());
+        self.agent_positions.reserve(agents.len());
+        let mut newest_at = HashMap::with_capacity_and_hasher(agents.len(), FixedState::default());
         for (agent, _) in &agents {
             let newest = newest_at.entry((&agent.spec.hostname, agent.spec.port)).or_insert(agent.registered);
             *newest = agent.registered.max(*newest);
@@ -382,28 +415,43 @@ impl View {
         });
     }
 
-    fn add_tasks(&mut self, state: &State, position: usize) {
+    fn task_row(&self, task: &Arc<Task>, framework: usize, earlier: &EarlierRows<'_>) -> TaskRow {
+        let find_agent = || self.agent_positions.get(&task.agent).copied();
+        if let Some(row) = earlier.by_record.get(&Arc::as_ptr(task)) {
+            let agent = row.agent.map_or_else(find_agent, |position| earlier.agents[position]);
+            return TaskRow { framework, agent, ..TaskRow::clone(row) };
+        }
+        TaskRow {
+            task: task.clone(),
+            framework,
+            agent: find_agent(),
+            state: task.state,
+            times: task.statuses.first().zip(task.statuses.last()).map(|(first, last)| (first.at, last.at)),
+            launch: task.launch,
+            id_hash: prefix_hash(task.spec.id.as_str()),
+            name_hash: prefix_hash(reports::task_name(task)),
+        }
+    }
+
+    fn add_tasks(&mut self, state: &State, position: usize, earlier: &EarlierRows<'_>) {
         let (framework, first) = (self.frameworks[position].framework.clone(), self.tasks.len());
         let unreachable = framework.unreachable.iter().filter_map(|(task, agent)| {
             state.unreachable_agent(agent)?.tasks.get(&(framework.id.clone(), task.clone()))
         });
-        // A task is listed as ended once more whenever its agent returns before the end is acknowledged.
-        let mut launches = HashSet::new();
-        let is_first = |task: &&Arc<Task>| {
-            !task.state.is_terminal() || launches.insert((task.launch, task.spec.id.clone()))
-        };
+        let mut ended = HashSet::new();
         let all =
             state.task_arcs_of(&framework.id).chain(unreachable).chain(framework.completed.iter().rev());
-        for task in all.filter(is_first) {
-            let agent = self.agent_positions.get(&task.agent).copied();
-            let times =
-                task.statuses.first().zip(task.statuses.last()).map(|(first, last)| (first.at, last.at));
-            let row = TaskRow { task: task.clone(), framework: position, agent, state: task.state, times };
+        for task in all {
+            let row = self.task_row(task, position, earlier);
+            // A task is listed as ended once more whenever its agent returns before the end is acknowledged.
+            if row.state.is_terminal() && !ended.insert((row.launch, row.id_hash)) {
+                continue;
+            }
             let live = usize::from(!row.state.is_terminal());
             let failed = usize::from(row.failed_since(self.hour_ago()).is_some());
             self.frameworks[position].live_tasks += live;
             self.frameworks[position].failures += failed;
-            if let Some(agent) = agent {
+            if let Some(agent) = row.agent {
                 self.agents[agent].tasks += live;
                 self.agents[agent].task_positions.push(self.tasks.len());
                 self.agents[agent].failures += failed;

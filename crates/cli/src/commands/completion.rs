@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCandidates, ArgValueCompleter, CompleteEnv, CompletionCandidate};
 use mesarch_client::config::Config;
-use mesarch_proto::cluster::Kind;
+use mesarch_proto::cluster::{Freshness, Kind, NameRequest};
 
 use crate::admin_request::Target;
 use crate::model::named;
@@ -81,7 +81,9 @@ fn live(kind: Kind) -> ArgValueCompleter {
         let fetch = async {
             let operator =
                 Target::new(typed("--master"), typed("--context")).viewer().ok()?.patient(Duration::ZERO);
-            let request = named(kind, prefix.to_str()?, None);
+            // Any state that the master has cached is new enough.
+            let freshness = Some(Freshness { min_index: Some(0), wait_ms: 0 });
+            let request = NameRequest { freshness, ..named(kind, prefix.to_str()?, None) };
             Some(tokio::time::timeout(ANSWER_WITHIN, operator.complete(&request)).await.ok()?.ok()?.names)
         };
         candidates(command_runtime().ok().and_then(|runtime| runtime.block_on(fetch)).unwrap_or_default())

@@ -67,7 +67,9 @@ impl ViewCache {
                 return view;
             }
         }
-        let view = Arc::new(View::new(&published, permissions, agent_health, wall_now()));
+        let earlier =
+            entries.iter().filter_map(|entry| entry.view.upgrade()).max_by_key(|view| view.tasks.len());
+        let view = Arc::new(View::new(&published, permissions, agent_health, wall_now(), earlier.as_deref()));
         entries.retain(|entry| entry.permissions != *permissions && entry.view.strong_count() > 0);
         if entries.len() >= VIEWS_MAX {
             entries.remove(0);

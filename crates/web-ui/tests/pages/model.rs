@@ -11,7 +11,13 @@ use mesarch_types::{Quota, Source, TaskState, UpdateUuid, WallMillis, acl::Permi
 use crate::cluster::{Cluster, NOW};
 
 fn view_at(cluster: &Cluster, now: WallMillis, agent_health: &AgentHealth) -> View {
-    View::new(&Published { state: cluster.state.clone(), index: 1 }, &Permissions::all(), agent_health, now)
+    View::new(
+        &Published { state: cluster.state.clone(), index: 1 },
+        &Permissions::all(),
+        agent_health,
+        now,
+        None,
+    )
 }
 
 fn view(cluster: &Cluster) -> View {
@@ -199,6 +205,39 @@ fn pages_have_each_task_once_and_names_mean_the_live_task() {
     {
         assert!(matches!(view(&cluster).list(&wrong, &healthy()), Err(QueryError::Invalid(_))));
     }
+}
+
+#[test]
+fn an_earlier_view_does_not_change_a_new_one() {
+    let mut cluster = Cluster::new();
+    let [first, second] = ["a", "b"].map(|host| cluster.agent(host, "z", "cpus:9;mem:999"));
+    let framework = cluster.framework("f", "u", "r");
+    cluster.launch(&framework, &first, &ids(&["t"]), None);
+    cluster.launch(&framework, &second, &ids(&["u", "v"]), None);
+    let earlier = view(&cluster);
+    // The agents change their positions, and one task changes.
+    cluster.lose(&first);
+    cluster.fail(&framework, "v", "");
+    let published = Published { state: cluster.state.clone(), index: 1 };
+    let later = View::new(&published, &Permissions::all(), &AgentHealth::default(), NOW, Some(&earlier));
+    let request = ListRequest { kind: Kind::Task.into(), all: true, ..ListRequest::default() };
+    assert_eq!(later.list(&request, &healthy()), view(&cluster).list(&request, &healthy()));
+}
+
+#[test]
+fn one_task_id_in_two_frameworks_needs_the_framework() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent("host", "z", "cpus:9;mem:999");
+    for name in ["f", "g"] {
+        let framework = cluster.framework(name, "u", "r");
+        cluster.launch(&framework, &agent, &ids(&["t"]), None);
+    }
+    let get = |framework: Option<&str>| {
+        let request = NameRequest { framework: framework.map(str::to_owned), ..named(Kind::Task, "t") };
+        view(&cluster).get(&request, &healthy()).map(|found| found.tasks[0].framework_name.clone())
+    };
+    assert!(matches!(get(None), Err(QueryError::Ambiguous(text)) if text.contains("--framework")));
+    assert_eq!(get(Some("g")).unwrap(), "g");
 }
 
 #[test]

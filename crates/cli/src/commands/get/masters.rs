@@ -1,5 +1,7 @@
 //! Asks each master directly for what the others cannot know about it.
 
+use std::time::Duration;
+
 use mesarch_client::Access;
 use mesarch_proto::admin::{StatusReply, StatusRequest};
 use mesarch_proto::cluster::{Master, master::State};
@@ -9,13 +11,16 @@ use crate::format::now;
 
 /// Difference between two clocks that is reported, in seconds.
 const CLOCK_DIFFERENCE_MAX: f64 = 5.0;
+/// Timeout for a master that the others do not reach. It may still say why it cannot join.
+const UNREACHABLE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Returns warnings about the masters, as this machine sees them.
 pub(crate) async fn warnings(access: &Access, masters: &[Master]) -> Vec<String> {
     let ask = async |master: &Master| {
-        let status =
-            ask_master(access, &master.address, async |mut client| client.status(StatusRequest {}).await)
-                .await;
+        let request =
+            ask_master(access, &master.address, async |mut client| client.status(StatusRequest {}).await);
+        let within = if master.state() == State::Unreachable { UNREACHABLE_WITHIN } else { Duration::MAX };
+        let status = tokio::time::timeout(within, request).await.ok().flatten();
         let security =
             status.as_ref().and_then(|status| mesarch_security::security_warning(&status.security));
         (of_master(master, status.as_ref(), now()), security)

@@ -21,7 +21,7 @@ use crate::messages::eprint;
 use crate::model::staleness;
 use crate::process::{command_runtime, print};
 use crate::table::Screen;
-use crate::watch::watch;
+use crate::watch::{visible_lines, watch};
 use columns::{show, show_objects};
 use usage::MeasuredTask;
 
@@ -175,8 +175,16 @@ impl Arguments {
             agent: self.agent.clone(),
             ..ListRequest::default()
         };
-        let mut objects = operator.list_all(&request).await?;
-        let text = if kind == cluster::Kind::Task {
+        // A terminal that is watched shows only the first rows, beside the titles and two remarks.
+        let is_table = matches!(self.output, Format::Table | Format::Wide);
+        let limit = visible_lines()
+            .filter(|_| self.watch && is_table)
+            .map(|lines| lines.saturating_sub(3).clamp(1, 1000));
+        let mut objects = match limit {
+            Some(limit) => operator.list(&ListRequest { limit: limit as u32, ..request }).await?,
+            None => operator.list_all(&request).await?,
+        };
+        let mut text = if kind == cluster::Kind::Task {
             let mut tasks: Vec<MeasuredTask> = objects.tasks.drain(..).map(MeasuredTask::from).collect();
             if self.output != Format::Name {
                 usage::add(operator.access(), &mut tasks).await;
@@ -185,11 +193,14 @@ impl Arguments {
         } else {
             show_objects(kind, &objects, self.output, now())?
         };
+        if let Some(limit) = limit.filter(|_| !objects.next_page.is_empty()) {
+            text += &format!("… and {} more\n", objects.total - limit as u64);
+        }
         let mut notes = Vec::from_iter(staleness(objects.source.as_ref()));
         if !self.watch {
             notes.extend(masters::warnings(operator.access(), &objects.masters).await);
         }
-        if matches!(self.output, Format::Table | Format::Wide) && !self.watch {
+        if is_table && !self.watch {
             notes.extend(objects.problems.iter().map(sentence));
             let hidden = count(objects.hidden as usize, "ended task");
             notes.extend(

@@ -291,7 +291,7 @@ impl Past {
     fn table(&self, kind: Kind, output: Output) -> Result<String> {
         let (published, wall) =
             (Published { state: self.state.clone(), index: self.index }, self.state.wall());
-        let view = View::new(&published, &Permissions::all(), &Default::default(), wall);
+        let view = View::new(&published, &Permissions::all(), &Default::default(), wall, None);
         let (mut request, mut all) =
             (ListRequest { kind: kind.into(), ..ListRequest::default() }, Objects::default());
         loop {
