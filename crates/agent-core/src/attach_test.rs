@@ -90,10 +90,10 @@ fn executor_exits_are_repeated_until_they_are_confirmed() {
         driver.input(Input::LinkClosed { link: driver.links });
         assert!(!hello(&mut driver).inventory_wanted);
         let outputs = driver.master_in(1, MasterMessage::Attached("S0".into()));
-        let told = outputs.iter().any(|output| {
+        let received = outputs.iter().any(|output| {
             matches!(output, Output::ToMaster(ToMaster::ExecutorExited { newest, .. }) if *newest == key("a", 10).launch)
         });
-        assert_eq!(told, driver.now < Millis(240_000), "at {:?}", driver.now);
+        assert_eq!(received, driver.now < Millis(240_000), "at {:?}", driver.now);
         if let Some(index) = noted {
             let newest = key("a", index).launch;
             driver.master(MasterMessage::ExecutorExitNoted { executor: executor.clone(), newest });

@@ -122,8 +122,8 @@ impl DurableState {
         let mut records = Vec::new();
         records.extend(self.agent.iter().cloned().map(Record::Identity));
         records.extend(self.fence.map(Record::Fence));
-        let told = self.resources != ResourceFacts::default();
-        records.extend(told.then(|| Record::Resources(self.resources.clone())));
+        let received = self.resources != ResourceFacts::default();
+        records.extend(received.then(|| Record::Resources(self.resources.clone())));
         for (id, framework) in &self.frameworks {
             records.push(Record::Framework(framework.spec.clone()));
             records.extend(framework.ending.then(|| Record::FrameworkEnding(id.clone())));

@@ -17,7 +17,7 @@ pub(crate) const UNKNOWN_STATUS: i32 = -1;
 
 /// Delay of a timer from which the agent, or the whole machine, must have stood still. The SUBSCRIBE of an executor can then still
 /// wait to be read, so the executor gets its time again.
-const STANDSTILL: Millis = Millis::from_secs(1);
+const AGENT_PAUSE_MIN: Millis = Millis::from_secs(1);
 
 /// Time for a disconnected executor to subscribe again and receive SHUTDOWN. Executors pause for at most 15 s between attempts.
 const RESUBSCRIBE_WAIT: Millis = Millis::from_secs(20);
@@ -244,7 +244,7 @@ impl Agent {
         }
         state.deadline = None;
         let is_awaited = matches!(state.phase, RunPhase::Starting | RunPhase::Recovering);
-        if is_awaited && out.now.mono.0.saturating_sub(at.0) > STANDSTILL.0 {
+        if is_awaited && out.now.mono.0.saturating_sub(at.0) > AGENT_PAUSE_MIN.0 {
             let again = out.now.mono.saturating_add(self.config.registration_timeout);
             return self.set_deadline(key, Some(again));
         }

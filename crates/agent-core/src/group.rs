@@ -20,19 +20,21 @@ impl Agent {
         if self.durable.agent.is_none() || self.ending(&first.framework) {
             return;
         }
-        let standings: Vec<LaunchStatus> = tasks.iter().map(|launch| self.standing(&launch.key)).collect();
-        let whole = tasks.len() == size && standings.iter().all(|known| matches!(known, LaunchStatus::New));
-        let objection = match whole {
-            true => self.objection(out, &tasks),
+        let launch_statuses: Vec<LaunchStatus> =
+            tasks.iter().map(|launch| self.launch_status(&launch.key)).collect();
+        let whole =
+            tasks.len() == size && launch_statuses.iter().all(|known| matches!(known, LaunchStatus::New));
+        let reason_to_reject = match whole {
+            true => self.reason_to_reject(out, &tasks),
             false => Some(broken()),
         };
-        let Some(objection) = objection else {
+        let Some(reason_to_reject) = reason_to_reject else {
             return self.admit(out, tasks, Some(first.launch));
         };
-        for (launch, standing) in tasks.into_iter().zip(standings) {
-            match standing {
-                LaunchStatus::New => self.object(out, launch, &objection),
-                known => self.heard_before(out, launch, &known),
+        for (launch, launch_status) in tasks.into_iter().zip(launch_statuses) {
+            match launch_status {
+                LaunchStatus::New => self.object(out, launch, &reason_to_reject),
+                known => self.handle_repeated_launch(out, launch, &known),
             }
         }
     }

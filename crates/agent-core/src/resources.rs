@@ -12,12 +12,12 @@ use crate::{Agent, Output, Record, ResourceFacts, ToMaster, agent::StepOutput};
 
 impl Agent {
     /// Stores a new version of the resource changes and confirms it, as soon as all destroyed volumes are wiped.
-    pub(crate) fn store_resources(&mut self, out: &mut StepOutput, told: ResourceFacts) {
+    pub(crate) fn store_resources(&mut self, out: &mut StepOutput, received: ResourceFacts) {
         let present = &self.durable.resources;
-        if told.version != present.version {
-            let wiped_now = self.volumes_gone(&told);
+        if received.version != present.version {
+            let wiped_now = self.volumes_gone(&received);
             let gone = present.gone.saturating_add(&wiped_now);
-            self.commit(out, Record::Resources(ResourceFacts { gone, ..told }));
+            self.commit(out, Record::Resources(ResourceFacts { gone, ..received }));
             self.align_volumes(out, wiped_now);
         }
         self.confirm_resources(out);
@@ -47,9 +47,9 @@ impl Agent {
     }
 
     /// Returns the volumes that must be removed from disk.
-    fn volumes_gone(&self, told: &ResourceFacts) -> Resources {
+    fn volumes_gone(&self, received: &ResourceFacts) -> Resources {
         let before = &self.durable.resources;
-        let kept: BTreeSet<VolumeKey<'_>> = told.made.iter().filter_map(volume_key).collect();
+        let kept: BTreeSet<VolumeKey<'_>> = received.made.iter().filter_map(volume_key).collect();
         before.made.filter(|volume| volume_key(volume).is_some_and(|key| !kept.contains(&key)))
     }
 

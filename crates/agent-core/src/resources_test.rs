@@ -17,7 +17,7 @@ fn volume(id: &str, text: &str) -> Resources {
     Resources::new([Resource { disk: Some(Arc::new(disk)), ..below }]).expect("one")
 }
 
-fn told(incarnation: u64, epoch: u64, made: &Resources) -> MasterMessage {
+fn received(incarnation: u64, epoch: u64, made: &Resources) -> MasterMessage {
     let version = ResourceVersion { incarnation, epoch: Epoch(epoch) };
     let facts = ResourceFacts { version, taken: r("disk:9"), made: made.clone(), gone: Resources::default() };
     MasterMessage::Resources(facts)
@@ -27,10 +27,10 @@ fn told(incarnation: u64, epoch: u64, made: &Resources) -> MasterMessage {
 fn resources_are_stored_before_volumes_and_confirmation() {
     let mut driver = Driver::attached();
     let made = volume("v", "disk(eng,op):9");
-    let outputs = driver.master(told(1, 5, &made));
+    let outputs = driver.master(received(1, 5, &made));
     assert!(matches!(outputs[0], Output::Persist(Record::Resources(_))), "{outputs:?}");
     expect(&outputs, &["volumes disk(eng,op)[v]:9 not ", "stored 5"]);
-    expect(&driver.master(told(1, 5, &made)), &["stored 5"]);
+    expect(&driver.master(received(1, 5, &made)), &["stored 5"]);
     expect(&driver.restart(), &["volumes disk(eng,op)[v]:9 not "]);
 }
 
@@ -38,17 +38,20 @@ fn resources_are_stored_before_volumes_and_confirmation() {
 fn destroyed_volumes_are_listed_until_they_are_wiped() {
     let mut driver = Driver::attached();
     let volume = |id| volume(id, "disk(eng,op):9");
-    driver.master(told(1, 5, &volume("v").saturating_add(&volume("w"))));
-    expect(&driver.master(told(1, 6, &volume("w"))), &["volumes disk(eng,op)[w]:9 not disk(eng,op)[v]:9"]);
+    driver.master(received(1, 5, &volume("v").saturating_add(&volume("w"))));
+    expect(
+        &driver.master(received(1, 6, &volume("w"))),
+        &["volumes disk(eng,op)[w]:9 not disk(eng,op)[v]:9"],
+    );
     // The next version does not wait.
     expect(
-        &driver.master(told(1, 7, &r("cpus(eng,op):1"))),
+        &driver.master(received(1, 7, &r("cpus(eng,op):1"))),
         &["volumes cpus(eng,op):1 not disk(eng,op)[w]:9"],
     );
     expect(&driver.input(Input::VolumesWiped(volume("w"))), &[]);
     expect(&driver.restart(), &["volumes cpus(eng,op):1 not disk(eng,op)[v]:9"]);
     driver.attach(3);
-    expect(&driver.master(told(1, 7, &r("cpus(eng,op):1"))), &[]);
+    expect(&driver.master(received(1, 7, &r("cpus(eng,op):1"))), &[]);
     expect(&driver.input(Input::VolumesWiped(volume("v"))), &["stored 7"]);
     expect(&driver.restart(), &[]);
 }
@@ -56,16 +59,16 @@ fn destroyed_volumes_are_listed_until_they_are_wiped() {
 #[test]
 fn resizing_a_volume_keeps_it() {
     let mut driver = Driver::attached();
-    driver.master(told(1, 5, &volume("v", "disk(eng,op):9")));
-    let outputs = driver.master(told(1, 6, &volume("v", "disk(eng,op):4")));
+    driver.master(received(1, 5, &volume("v", "disk(eng,op):9")));
+    let outputs = driver.master(received(1, 6, &volume("v", "disk(eng,op):4")));
     expect(&outputs, &["volumes disk(eng,op)[v]:4 not ", "stored 6"]);
 }
 
 #[test]
 fn the_first_volume_that_is_destroyed_after_a_restore_is_wiped() {
     let mut driver = Driver::attached();
-    driver.master(told(1, 5, &volume("v", "disk(eng,op):9")));
-    expect(&driver.master(told(2, 3, &Resources::default())), &["volumes  not disk(eng,op)[v]:9"]);
+    driver.master(received(1, 5, &volume("v", "disk(eng,op):9")));
+    expect(&driver.master(received(2, 3, &Resources::default())), &["volumes  not disk(eng,op)[v]:9"]);
     assert_eq!(driver.agent.durable().resources.version.epoch, Epoch(3));
 }
 
@@ -73,7 +76,7 @@ fn the_first_volume_that_is_destroyed_after_a_restore_is_wiped() {
 fn stored_resources_are_in_the_handshake_and_the_inventory() {
     let mut driver = Driver::attached();
     assert_eq!(driver.agent.inventory().resources, None);
-    driver.master(told(1, 5, &r("cpus(eng,op):1")));
+    driver.master(received(1, 5, &r("cpus(eng,op):1")));
     driver.links += 1;
     let outputs = driver.input(Input::LinkOpened { link: driver.links });
     let [Output::ToMaster(ToMaster::Hello(hello))] = outputs.as_slice() else { panic!("{outputs:?}") };
@@ -98,11 +101,11 @@ fn a_task_without_its_volume_is_dropped() {
         seen(&never_told).contains(&"start a".to_owned()),
         "a cluster that does not tell: {never_told:?}"
     );
-    driver.master(told(1, 5, &r("cpus(eng,op):1")));
+    driver.master(received(1, 5, &r("cpus(eng,op):1")));
     let dropped = driver.master(task("b", 2, &volume));
     let state = TaskState::Dropped.name();
     expect(&dropped, &[&format!("b 2 {state} latest {state}")]);
-    driver.master(told(1, 6, &volume.checked_add(&r("cpus(eng,op):1")).expect("fits")));
+    driver.master(received(1, 6, &volume.checked_add(&r("cpus(eng,op):1")).expect("fits")));
     let started = driver.master(task("c", 3, &volume));
     assert!(seen(&started).contains(&"start c".to_owned()), "{started:?}");
 }

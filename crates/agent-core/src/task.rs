@@ -45,20 +45,25 @@ impl Agent {
         if self.durable.agent.is_none() || self.ending(&launch.key.framework) {
             return;
         }
-        match self.standing(&launch.key) {
+        match self.launch_status(&launch.key) {
             // Injected bug for the chaos suite: it starts a launch id twice.
             LaunchStatus::Known if on(Fault::DuplicateLaunch) => self.admit(out, vec![launch], None),
-            LaunchStatus::New => match self.objection(out, std::slice::from_ref(&launch)) {
-                Some(objection) => self.object(out, launch, &objection),
+            LaunchStatus::New => match self.reason_to_reject(out, std::slice::from_ref(&launch)) {
+                Some(reason_to_reject) => self.object(out, launch, &reason_to_reject),
                 None => self.admit(out, vec![launch], None),
             },
-            known => self.heard_before(out, launch, &known),
+            known => self.handle_repeated_launch(out, launch, &known),
         }
     }
 
     /// Handles a launch that must not start.
-    pub(crate) fn heard_before(&mut self, out: &mut StepOutput, launch: RunTask, standing: &LaunchStatus) {
-        match standing {
+    pub(crate) fn handle_repeated_launch(
+        &mut self,
+        out: &mut StepOutput,
+        launch: RunTask,
+        launch_status: &LaunchStatus,
+    ) {
+        match launch_status {
             LaunchStatus::New | LaunchStatus::Known | LaunchStatus::Outlived => {}
             LaunchStatus::Finished(uuid) => self.forgot(out, &launch.key, *uuid),
             LaunchStatus::TooOld => self.object(
@@ -73,7 +78,7 @@ impl Agent {
         }
     }
 
-    pub(crate) fn standing(&self, key: &TaskKey) -> LaunchStatus {
+    pub(crate) fn launch_status(&self, key: &TaskKey) -> LaunchStatus {
         if self.durable.tasks.contains_key(key) {
             return LaunchStatus::Known;
         }
@@ -90,7 +95,7 @@ impl Agent {
     }
 
     /// Checks new launches for one executor. If one of them cannot start, the whole group is rejected.
-    pub(crate) fn objection(
+    pub(crate) fn reason_to_reject(
         &mut self,
         out: &mut StepOutput,
         launches: &[RunTask],
@@ -193,7 +198,12 @@ impl Agent {
 
     /// Accepts a launch only to report that it will never run. If nothing else needs its executor, that is reported as
     /// ended too.
-    pub(crate) fn object(&mut self, out: &mut StepOutput, launch: RunTask, objection: &LaunchRejection) {
+    pub(crate) fn object(
+        &mut self,
+        out: &mut StepOutput,
+        launch: RunTask,
+        reason_to_reject: &LaunchRejection,
+    ) {
         self.learn_framework(out, &launch);
         let executor = ExecutorKey::new(&launch.key.framework, &launch.executor.id);
         let command = launch.executor.command;
@@ -202,7 +212,13 @@ impl Agent {
             launch.key.clone(),
             DeliveryState { stage: DeliveryStage::Waiting, kill: None, repeat: None },
         );
-        self.report(out, &launch.key, objection.state, Some(objection.reason), &objection.message);
+        self.report(
+            out,
+            &launch.key,
+            reason_to_reject.state,
+            Some(reason_to_reject.reason),
+            &reason_to_reject.message,
+        );
         if !command {
             self.report_exit_unless_run(out, executor, UNKNOWN_STATUS);
         }
@@ -272,7 +288,7 @@ impl Agent {
         if self.ending(&key.framework) {
             return;
         }
-        match self.standing(key) {
+        match self.launch_status(key) {
             LaunchStatus::New | LaunchStatus::TooOld => {}
             LaunchStatus::Finished(uuid) => return self.forgot(out, key, uuid),
             LaunchStatus::Known | LaunchStatus::Outlived => return,

@@ -61,7 +61,7 @@ use crate::{
     work_dir::{
         checkpoint::{Checkpoint, CheckpointError},
         disk_thread::without_files,
-        home::{self, Home},
+        origin::{self, WorkDirOrigin},
         volumes,
     },
 };
@@ -315,11 +315,11 @@ impl Agent {
         if let Err(error) = delete_tree(&fetch_caches(&work_dir)) {
             tracing::warn!(%error, "cannot delete the cache of fetched files");
         }
-        let home = Home::new(&work_dir, home::origin(&work_dir));
-        let (place, resources) = (work_dir.clone(), self.identity.info.resources.clone());
+        let origin = WorkDirOrigin::new(&work_dir, origin::origin(&work_dir));
+        let (directory, resources) = (work_dir.clone(), self.identity.info.resources.clone());
         // A disk may not answer.
         tokio::task::spawn_blocking(move || {
-            without_files(|| Ok(volumes::undeleted(&place, &resources))).map(volumes::delete)
+            without_files(|| Ok(volumes::undeleted(&directory, &resources))).map(volumes::delete)
         });
         let settings = TaskSettings {
             groups: (!self.options.no_limits).then(|| groups(&work_dir)).flatten(),
@@ -350,7 +350,7 @@ impl Agent {
         let (core, outputs) = core::Agent::recover(config(&self.options), clock.now(), self.records);
         let renderer = StatusBuilder { agent: core.id().cloned(), ip: self.identity.address.ip() };
         let gpus = Gpus::load(&self.options.work_dir, &self.identity.info.resources);
-        let process = Process::new(home.has_moved());
+        let process = Process::new(origin.has_moved());
         let mut identity = self.identity;
         identity.capabilities.extend(has_limits.then_some(AgentCapability::TaskResourceLimits));
         let encoder = LinkEncoder { identity, nonce: self.checkpoint.nonce(), process, renderer };
@@ -372,7 +372,7 @@ impl Agent {
             link: None,
             decided: outputs.into_iter().map(PendingOutput::early).collect(),
             detached: Some(Instant::now()),
-            home,
+            origin,
             has_cleaned: false,
             limits_due: Default::default(),
             gpus,

@@ -276,7 +276,7 @@ impl Agents {
 
 impl Allocator {
     /// Removes an agent that is not known and of which nothing is held any more.
-    pub(crate) fn forget_if_ghost(&mut self, slot: AgentIx) {
+    pub(crate) fn remove_if_unreferenced(&mut self, slot: AgentIx) {
         let agent = &mut self.agents.slots[slot];
         if agent.view.is_none() && agent.holders.is_empty() {
             self.filters.forget_all(slot, agent);

@@ -110,7 +110,7 @@ impl Allocator {
             self.sequence += 1;
             self.refresh_order();
             self.find_exhausted(&mut run);
-            if self.quotas.is_hungry() {
+            if self.quotas.has_unmet_guarantee() {
                 self.run_both_stages(&mut run);
             } else {
                 self.run_one_stage(&mut run);
@@ -259,7 +259,7 @@ impl Allocator {
         run: &mut AllocationCycle,
     ) {
         while run.plans.len() < run.offers_max
-            && self.quotas.is_hungry()
+            && self.quotas.has_unmet_guarantee()
             && !remainder.stock.resources.is_empty()
         {
             let Some((client, chunk)) = self.pick_guaranteed(remainder, group, run) else {

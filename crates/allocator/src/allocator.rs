@@ -36,7 +36,7 @@ pub struct Allocator {
     pub(crate) kinds: ResourceKinds,
     pub(crate) tree: Tree,
     /// Weights and priorities of roles, including roles without frameworks.
-    pub(crate) standings: BTreeMap<Role, WeightAndPriority>,
+    pub(crate) preferences: BTreeMap<Role, WeightAndPriority>,
     /// Priorities of frameworks, including unknown frameworks.
     pub(crate) priorities: BTreeMap<FrameworkId, i32>,
     pub(crate) quotas: Quotas,
@@ -112,7 +112,7 @@ impl Allocator {
             idle_rate_limit: TokenBucket::new(IDLE_OFFERS_PER_SECOND_MAX),
             config,
             tree: Tree::new(),
-            standings: BTreeMap::new(),
+            preferences: BTreeMap::new(),
             priorities: BTreeMap::new(),
             quotas: Quotas::default(),
             whitelist: None,
@@ -206,7 +206,7 @@ impl Allocator {
             }
         }
         self.release_if_idle(client);
-        self.forget_if_ghost(slot);
+        self.remove_if_unreferenced(slot);
     }
 
     /// Records that a framework launched a task on an agent, with resources of a role.

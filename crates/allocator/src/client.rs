@@ -184,10 +184,10 @@ impl Allocator {
         if let Some(quota) = quota {
             self.quotas.add_client(quota, client);
         }
-        let own = self.framework_standing(framework);
-        let (standings, default) = (&self.standings, WeightAndPriority::default());
-        let standing_of = |path: &str| standings.get(path).copied().unwrap_or(default);
-        self.clients.slots[client].leaf = self.tree.add_client(role, framework, client, own, standing_of);
+        let own = self.framework_preference(framework);
+        let (preferences, default) = (&self.preferences, WeightAndPriority::default());
+        let preference_of = |path: &str| preferences.get(path).copied().unwrap_or(default);
+        self.clients.slots[client].leaf = self.tree.add_client(role, framework, client, own, preference_of);
         self.clients.frameworks[slot].clients.insert(role.clone(), client);
         self.clients.renewed.set(client.0);
         client

@@ -126,8 +126,8 @@ impl EligibilityContext<'_> {
         client: ClientIx,
         stock: &FreeResources,
     ) -> Result<OfferableResources, Ineligible> {
-        let hungry = self.clients.get(client).quota.filter(|quota| self.quotas.is_hungry_for(*quota));
-        match hungry {
+        let unmet = self.clients.get(client).quota.filter(|quota| self.quotas.has_unmet_guarantee_of(*quota));
+        match unmet {
             Some(quota) => self
                 .guaranteed_chunk(client, quota, stock)
                 .or_else(|first| self.chunk(client, stock).map_err(|_| first)),

@@ -112,7 +112,7 @@ impl AbandonedTime {
 
 /// A client that could get resources if offers were rescinded.
 #[derive(Clone, Copy, Debug)]
-struct Rival {
+struct Competitor {
     client: ClientIx,
     can_use_agent: bool,
     is_at_limit: bool,
@@ -122,7 +122,7 @@ struct Rival {
 /// The rivals of a framework on one agent.
 #[derive(Debug)]
 struct Demand {
-    rivals: Vec<Rival>,
+    competitors: Vec<Competitor>,
     /// The first end of a filter that keeps a client from being a rival.
     filtered_until: Millis,
 }
@@ -206,10 +206,10 @@ impl Allocator {
             return;
         }
         for (slot, mut offers) in agents {
-            let Demand { rivals, .. } = self.demand(slot, &offers, self.clients.wanting.clone(), holder);
-            offers.retain(|offer| rivals.iter().any(|rival| self.is_wanted_by(offer, rival)));
+            let Demand { competitors, .. } = self.demand(slot, &offers, self.clients.wanting.clone(), holder);
+            offers.retain(|offer| competitors.iter().any(|competitor| self.is_wanted_by(offer, competitor)));
             if !offers.is_empty() {
-                self.expire(slot, &offers, &rivals, timeout);
+                self.expire(slot, &offers, &competitors, timeout);
             }
         }
     }
@@ -270,12 +270,17 @@ impl Allocator {
                 let wanting = self.clients.wanting.clone();
                 self.demand(slot, &self.rescinded_together(slot, &offers, holder), wanting, holder)
             });
-            let rivals = demand.rivals.iter().filter(|rival| self.is_wanted_by(offer, rival));
-            let deadline = rivals.map(|rival| self.deadline(slot, offer, Some(rival.client), timeout)).min();
+            let competitors =
+                demand.competitors.iter().filter(|competitor| self.is_wanted_by(offer, competitor));
+            let deadline = competitors
+                .map(|competitor| self.deadline(slot, offer, Some(competitor.client), timeout))
+                .min();
             if deadline.is_some_and(|deadline| deadline <= now) {
                 let mut together = self.rescinded_together(slot, &offers, holder);
-                together.retain(|offer| demand.rivals.iter().any(|rival| self.is_wanted_by(offer, rival)));
-                self.expire(slot, &together, &demand.rivals, timeout);
+                together.retain(|offer| {
+                    demand.competitors.iter().any(|competitor| self.is_wanted_by(offer, competitor))
+                });
+                self.expire(slot, &together, &demand.competitors, timeout);
                 expired.extend(together.into_iter().map(|offer| offer.id));
                 return now;
             }
@@ -305,28 +310,31 @@ impl Allocator {
         offers.iter().filter(is_included).cloned().collect()
     }
 
-    /// The time at which an offer expires if `rival` waits for it. With `None`, the earliest time for any rival.
+    /// The time at which an offer expires if `competitor` waits for it. With `None`, the earliest time for any rival.
     fn deadline(
         &self,
         slot: AgentIx,
         offer: &OutstandingOffer,
-        rival: Option<ClientIx>,
+        competitor: Option<ClientIx>,
         timeout: Millis,
     ) -> Millis {
         let (now, holder, none) = (self.now, offer.client.0, Round::default());
         let round = self.rounds.by_agent.get(&slot).unwrap_or(&none);
-        let rival_is_in = |set: &BitSet| rival.is_some_and(|rival| set.has(rival.0));
+        let competitor_is_in = |set: &BitSet| competitor.is_some_and(|competitor| set.has(competitor.0));
         let after = |time: Millis| offer.issued.saturating_add(time.saturating_sub(offer.head_start));
         let is_passed_on = round.is_open(now) && !round.expired.has(holder) && offer.issued >= round.began;
         let has_returned = round.holders.has(holder) && !is_passed_on;
         let hoards = self.clients.hoarding.has(holder);
-        let is_shortened = hoards && !rival_is_in(&self.clients.hoarding);
+        let is_shortened = hoards && !competitor_is_in(&self.clients.hoarding);
         let first = if is_shortened { part_of(timeout, HOARDER_DIVISOR) } else { timeout };
         let doublings = if has_returned { round.unused } else { 0 };
         let regular = after(doubled(first, doublings, BACKOFF_MAX.max(timeout)));
-        let delays_turn = is_passed_on && !rival_is_in(&round.expired) && !rival_is_in(&round.declined);
-        let is_suspected =
-            now < round.suspicious_until && !has_returned && !hoards && !rival_is_in(&self.clients.silent);
+        let delays_turn =
+            is_passed_on && !competitor_is_in(&round.expired) && !competitor_is_in(&round.declined);
+        let is_suspected = now < round.suspicious_until
+            && !has_returned
+            && !hoards
+            && !competitor_is_in(&self.clients.silent);
         let is_on_trial = delays_turn || is_suspected;
         let activity = self.clients.activity(offer.client);
         if !is_on_trial || activity.answered_at.is_some_and(|at| at >= round.began) {
@@ -350,11 +358,11 @@ impl Allocator {
         holder: FrameworkIx,
     ) -> Demand {
         self.clients.of(holder).into_iter().for_each(|own| clients.clear(own.0));
-        let mut demand = Demand { rivals: Vec::new(), filtered_until: Millis::FOREVER };
+        let mut demand = Demand { competitors: Vec::new(), filtered_until: Millis::FOREVER };
         if clients.is_empty() {
             return demand;
         }
-        let mut rivals: Vec<Rival> =
+        let mut competitors: Vec<Competitor> =
             clients.ones().map(|client| self.quota_needs(ClientIx(client))).collect();
         let (interval, spare) = (self.agents.interval, self.quotas.spare());
         let agent = &mut self.agents.slots[slot];
@@ -366,28 +374,29 @@ impl Allocator {
         let frees_headroom = self.quotas.has_more_spare_than(&spare);
         let next_tick = self.config.tick(self.round.saturating_add(1));
         let (case, is_offerable) = (self.case(slot, self.now), self.is_offerable(slot));
-        rivals.retain_mut(|rival| {
-            let until = match case.in_any_stage(rival.client, &stock) {
+        competitors.retain_mut(|competitor| {
+            let until = match case.in_any_stage(competitor.client, &stock) {
                 Err(Ineligible { refusal: Refusal::Refused { until }, .. }) => until,
                 Err(Ineligible { refusal: Refusal::JustDeclined, .. }) => next_tick,
                 result => {
-                    rival.can_use_agent = is_offerable && result.is_ok();
-                    rival.lacks_headroom &= frees_headroom;
-                    return rival.can_use_agent || rival.is_at_limit || rival.lacks_headroom;
+                    competitor.can_use_agent = is_offerable && result.is_ok();
+                    competitor.lacks_headroom &= frees_headroom;
+                    return competitor.can_use_agent || competitor.is_at_limit || competitor.lacks_headroom;
                 }
             };
             demand.filtered_until = demand.filtered_until.min(until);
             false
         });
         self.book_in_quota(offers, 1);
-        Demand { rivals, ..demand }
+        Demand { competitors, ..demand }
     }
 
     /// Determines whether quota keeps a client from getting resources on any agent.
-    fn quota_needs(&self, client: ClientIx) -> Rival {
-        let rival = Rival { client, can_use_agent: false, is_at_limit: false, lacks_headroom: false };
+    fn quota_needs(&self, client: ClientIx) -> Competitor {
+        let competitor =
+            Competitor { client, can_use_agent: false, is_at_limit: false, lacks_headroom: false };
         if self.quotas.is_empty() || self.agents.held_back.is_empty() {
-            return rival;
+            return competitor;
         }
         let entry = self.clients.get(client);
         let own = self.clients.view_of(client).and_then(|view| view.min_allocatable.get(&entry.role));
@@ -397,11 +406,11 @@ impl Allocator {
                 || room.is_short_of(&self.kinds, least)
         };
         let Headroom { limit, headroom } = self.quotas.room(entry.quota);
-        let is_hungry = entry.quota.is_some_and(|quota| self.quotas.is_hungry_for(quota));
-        Rival {
+        let has_unmet_guarantee = entry.quota.is_some_and(|quota| self.quotas.has_unmet_guarantee_of(quota));
+        Competitor {
             is_at_limit: is_short(Headroom { limit, ..Headroom::default() }),
-            lacks_headroom: !is_hungry && is_short(Headroom { headroom, ..Headroom::default() }),
-            ..rival
+            lacks_headroom: !has_unmet_guarantee && is_short(Headroom { headroom, ..Headroom::default() }),
+            ..competitor
         }
     }
 
@@ -418,26 +427,33 @@ impl Allocator {
         }
     }
 
-    fn is_wanted_by(&self, offer: &OutstandingOffer, rival: &Rival) -> bool {
-        let (holder, client) = (self.clients.get(offer.client), self.clients.get(rival.client));
-        let Some(view) = self.clients.view_of(rival.client) else { return false };
+    fn is_wanted_by(&self, offer: &OutstandingOffer, competitor: &Competitor) -> bool {
+        let (holder, client) = (self.clients.get(offer.client), self.clients.get(competitor.client));
+        let Some(view) = self.clients.view_of(competitor.client) else { return false };
         let fits = |resource: &Resource| {
             !resource.shared
                 && resource.is_allocatable_to(&client.role)
                 && can_handle(view.capabilities, resource)
         };
         holder.framework != client.framework
-            && (rival.can_use_agent && offer.resources.iter().any(fits)
-                || self.keeps_quota_from(offer, rival))
+            && (competitor.can_use_agent && offer.resources.iter().any(fits)
+                || self.keeps_quota_from(offer, competitor))
     }
 
-    fn keeps_quota_from(&self, offer: &OutstandingOffer, rival: &Rival) -> bool {
-        let shares_limit = self.clients.get(offer.client).quota == self.clients.get(rival.client).quota;
-        (rival.lacks_headroom || rival.is_at_limit && shares_limit) && offer.resources.iter().any(counts)
+    fn keeps_quota_from(&self, offer: &OutstandingOffer, competitor: &Competitor) -> bool {
+        let shares_limit = self.clients.get(offer.client).quota == self.clients.get(competitor.client).quota;
+        (competitor.lacks_headroom || competitor.is_at_limit && shares_limit)
+            && offer.resources.iter().any(counts)
     }
 
     /// Records that offers have expired, so that the rivals get their resources first.
-    fn expire(&mut self, slot: AgentIx, offers: &[OutstandingOffer], rivals: &[Rival], timeout: Millis) {
+    fn expire(
+        &mut self,
+        slot: AgentIx,
+        offers: &[OutstandingOffer],
+        competitors: &[Competitor],
+        timeout: Millis,
+    ) {
         // A rival stays blocked until the tick after the end of its filter.
         self.agents.slots[slot].blocked.clear_all();
         let mut holders = BitSet::default();
@@ -455,8 +471,9 @@ impl Allocator {
         let ends = self.now.saturating_add(timeout).saturating_add(timeout);
         self.rounds.by_agent.entry(slot).or_default().expire(&holders, self.now, ends);
         let mut waiting = BitSet::default();
-        let lacks_quota = |rival: &&Rival| offers.iter().any(|offer| self.keeps_quota_from(offer, rival));
-        rivals.iter().filter(lacks_quota).for_each(|rival| waiting.set(rival.client.0));
+        let lacks_quota =
+            |competitor: &&Competitor| offers.iter().any(|offer| self.keeps_quota_from(offer, competitor));
+        competitors.iter().filter(lacks_quota).for_each(|competitor| waiting.set(competitor.client.0));
         if waiting.is_within(&self.clients.silent) {
             return;
         }
@@ -466,9 +483,12 @@ impl Allocator {
         silent.intersect(&self.clients.silent);
         self.rounds.quota.extend(&holders, &waiting, until, ends);
         self.rounds.quota.paused.unite(&silent);
-        for rival in rivals.iter().filter(|rival| waiting.has(rival.client.0) && !rival.can_use_agent) {
-            let answers = self.clients.activity(rival.client).responsiveness == Responsiveness::Answers;
-            self.rounds.quota.elsewhere.put(rival.client.0, answers);
+        for competitor in competitors
+            .iter()
+            .filter(|competitor| waiting.has(competitor.client.0) && !competitor.can_use_agent)
+        {
+            let answers = self.clients.activity(competitor.client).responsiveness == Responsiveness::Answers;
+            self.rounds.quota.elsewhere.put(competitor.client.0, answers);
         }
         self.pause_untested(&waiting);
     }
@@ -485,7 +505,9 @@ impl Allocator {
             let demand =
                 self.demand(slot, &self.rescinded_together(slot, &offers, holder), only.clone(), holder);
             let mut own = offers.iter().filter(|offer| self.clients.get(offer.client).framework == holder);
-            if own.any(|offer| demand.rivals.iter().any(|rival| self.is_wanted_by(offer, rival))) {
+            if own
+                .any(|offer| demand.competitors.iter().any(|competitor| self.is_wanted_by(offer, competitor)))
+            {
                 found.push(self.clients.frameworks[holder].id.clone());
             }
         }

@@ -45,7 +45,7 @@ pub enum Ranking {
     /// The rank is valid until the contender's resources, weight or priority change, or the cluster's total. The
     /// allocator keeps the order sorted.
     #[default]
-    Standing,
+    Cached,
     /// The rank is valid for one agent in one plan. The allocator sorts the siblings again for each agent, so the cost
     /// grows with their number.
     PerAgent,
@@ -61,7 +61,7 @@ pub trait Policy: fmt::Debug + Send + Sync {
 
     /// Returns the validity of this policy's ranks.
     fn ranking(&self) -> Ranking {
-        Ranking::Standing
+        Ranking::Cached
     }
 }
 

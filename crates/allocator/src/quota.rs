@@ -35,7 +35,7 @@ pub(crate) struct Quotas {
     /// Sum of the resources that all guarantees lack.
     required: Vec<i64>,
     /// Roles with unmet guarantees.
-    hungry: BitSet,
+    unmet: BitSet,
     /// True if resources that were withheld because of quota may now be available.
     pub(crate) loosened: bool,
 }
@@ -111,19 +111,19 @@ impl Quotas {
     }
 
     /// Returns true if any role has an unmet guarantee.
-    pub(crate) fn is_hungry(&self) -> bool {
+    pub(crate) fn has_unmet_guarantee(&self) -> bool {
         self.required.iter().any(|amount| *amount > 0)
     }
 
     /// Roles with unmet guarantees.
-    pub(crate) fn hungry(&self) -> impl Iterator<Item = (QuotaIx, &Role)> {
-        let hungry = self.hungry.ones().map(QuotaIx);
-        hungry.map(|quota| (quota, self.slots[quota].quota.role()))
+    pub(crate) fn unmet(&self) -> impl Iterator<Item = (QuotaIx, &Role)> {
+        let unmet = self.unmet.ones().map(QuotaIx);
+        unmet.map(|quota| (quota, self.slots[quota].quota.role()))
     }
 
     /// Returns true if this role has an unmet guarantee.
-    pub(crate) fn is_hungry_for(&self, quota: QuotaIx) -> bool {
-        self.hungry.has(quota.0)
+    pub(crate) fn has_unmet_guarantee_of(&self, quota: QuotaIx) -> bool {
+        self.unmet.has(quota.0)
     }
 
     /// The resources that a role's guarantees lack.
@@ -167,7 +167,7 @@ impl Quotas {
         add(&mut entry.consumed, kind, change);
         let more = entry.lack(kind) - before;
         if more != 0 {
-            self.hungry.put(quota.0, entry.lacks());
+            self.unmet.put(quota.0, entry.lacks());
             add(&mut self.required, kind, more);
         }
     }
@@ -295,7 +295,7 @@ impl Allocator {
         }
         if let Some(old) = old {
             self.quotas.slots.remove(old);
-            self.quotas.hungry.clear(old.0);
+            self.quotas.unmet.clear(old.0);
             self.quotas.by_role.remove(&role);
         }
         if !quota.is_none() {
@@ -331,7 +331,7 @@ impl Allocator {
         quotas.required.clear();
         for (slot, quota) in quotas.slots.iter_mut() {
             quota.consumed.clear();
-            quotas.hungry.put(slot.0, quota.lacks());
+            quotas.unmet.put(slot.0, quota.lacks());
         }
         let lacks: Vec<Amount> =
             quotas.slots.iter().flat_map(|(_, quota)| quota.guarantees.clone()).collect();

@@ -66,7 +66,7 @@ pub(crate) struct Node {
     wanting: u32,
     /// The children with `wanting > 0`, sorted by rank.
     order: SortedSet<SortKey>,
-    standing: WeightAndPriority,
+    preference: WeightAndPriority,
     /// Amounts held by the subtree, by resource kind.
     pub(crate) held: Vec<i64>,
     allocations: u64,
@@ -112,7 +112,7 @@ impl Node {
         name: Arc<str>,
         parent: Option<NodeIx>,
         depth: u32,
-        standing: WeightAndPriority,
+        preference: WeightAndPriority,
     ) -> Self {
         Self {
             kind,
@@ -125,7 +125,7 @@ impl Node {
             label: 0,
             wanting: 0,
             order: SortedSet::default(),
-            standing,
+            preference,
             held: Vec::new(),
             allocations: 0,
             rank: Rank::default(),
@@ -162,19 +162,19 @@ impl Tree {
         self.nodes[node].wanting
     }
 
-    /// Adds a framework to a role, and creates missing parent nodes. `standing_of` returns the settings of a role.
+    /// Adds a framework to a role, and creates missing parent nodes. `preference_of` returns the settings of a role.
     pub(crate) fn add_client(
         &mut self,
         role: &Role,
         framework: &FrameworkId,
         client: ClientIx,
-        standing: WeightAndPriority,
-        standing_of: impl Fn(&str) -> WeightAndPriority,
+        preference: WeightAndPriority,
+        preference_of: impl Fn(&str) -> WeightAndPriority,
     ) -> NodeIx {
         let mut node = self.root;
         for path in role.ancestors().chain([role.as_str()]) {
             node = self.by_role.get(path).unwrap_or_else(|| {
-                let made = self.add_child(node, Kind::Role, path.into(), standing_of(path));
+                let made = self.add_child(node, Kind::Role, path.into(), preference_of(path));
                 self.by_role.insert(Role::from(path), made);
                 made
             });
@@ -185,7 +185,7 @@ impl Tree {
             self.nodes[node].own = Some(made);
             made
         });
-        self.add_child(own, Kind::Client(client), framework.as_str().into(), standing)
+        self.add_child(own, Kind::Client(client), framework.as_str().into(), preference)
     }
 
     fn add_child(
@@ -193,11 +193,11 @@ impl Tree {
         parent: NodeIx,
         kind: Kind,
         name: Arc<str>,
-        standing: WeightAndPriority,
+        preference: WeightAndPriority,
     ) -> NodeIx {
         let depth = self.nodes[parent].depth + 1;
         let position = self.position(parent, &name);
-        let node = self.nodes.insert(Node::new(kind, name, Some(parent), depth, standing));
+        let node = self.nodes.insert(Node::new(kind, name, Some(parent), depth, preference));
         self.nodes[parent].by_name.insert(position, node);
         self.label(parent, position);
         self.mark_stale(node);
@@ -285,14 +285,14 @@ impl Tree {
     }
 
     /// Applies operator settings to a role. Has no effect if the role has no frameworks.
-    pub(crate) fn set_role_standing(&mut self, role: &Role, standing: WeightAndPriority) {
+    pub(crate) fn set_role_preference(&mut self, role: &Role, preference: WeightAndPriority) {
         if let Some(node) = self.by_role.get(role) {
-            self.set_standing(node, standing);
+            self.set_preference(node, preference);
         }
     }
 
-    pub(crate) fn set_standing(&mut self, node: NodeIx, standing: WeightAndPriority) {
-        self.nodes[node].standing = standing;
+    pub(crate) fn set_preference(&mut self, node: NodeIx, preference: WeightAndPriority) {
+        self.nodes[node].preference = preference;
         self.mark_stale(node);
     }
 
@@ -408,7 +408,7 @@ impl Tree {
         if let Kind::Client(client) = entry.kind {
             return serve(client);
         }
-        if ranking.ranking_below(entry.kind) == Ranking::Standing {
+        if ranking.ranking_below(entry.kind) == Ranking::Cached {
             return entry.order.iter().find_map(|place| self.first(place.node, ranking, serve));
         }
         let places = entry.order.iter().map(|place| Reverse(self.place_in(place.node, ranking)));
@@ -447,7 +447,7 @@ impl AgentRanking<'_> {
     fn rank(&self, node: &Node) -> Rank {
         let policy = node.policy(self.ranker.policies);
         match policy.ranking() {
-            Ranking::Standing => node.rank,
+            Ranking::Cached => node.rank,
             Ranking::PerAgent => {
                 policy.rank(&node.contender(self.ranker.kinds, self.agent, mix(self.draw ^ node.salt)))
             }
@@ -485,8 +485,8 @@ impl Node {
     ) -> Contender<'a> {
         Contender {
             name: &self.name,
-            weight_thousandths: self.standing.weight_thousandths,
-            priority: self.standing.priority,
+            weight_thousandths: self.preference.weight_thousandths,
+            priority: self.preference.priority,
             usage: kinds.usage(&self.held),
             allocations: self.allocations,
             agent,

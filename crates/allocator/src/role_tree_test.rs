@@ -75,13 +75,13 @@ fn weights_apply_to_roles_and_not_to_their_frameworks() {
     for (leaf, amount) in leaves.iter().zip([20, 10, 20]) {
         tree.add_held(*leaf, &[(0, amount)]);
     }
-    tree.set_role_standing(
+    tree.set_role_preference(
         &Role::from("a"),
         WeightAndPriority { weight_thousandths: 2000, ..WeightAndPriority::default() },
     );
     refresh(&mut tree);
     assert_eq!(order(&tree), [1, 0, 2], "a: 30 % by weight two is less than c: 20 %");
-    tree.set_role_standing(&Role::from("a"), WeightAndPriority::default());
+    tree.set_role_preference(&Role::from("a"), WeightAndPriority::default());
     refresh(&mut tree);
     assert_eq!(order(&tree), [2, 1, 0]);
 }

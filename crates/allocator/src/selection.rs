@@ -31,8 +31,9 @@ impl Allocator {
         let ranking = self.ranking_of(remainder.slot, run.draw);
         // All roles with quota are top-level roles and therefore siblings, so their sort keys are comparable.
         let place = |(quota, node): &(QuotaIx, NodeIx)| (self.tree.place_in(*node, &ranking), *node, *quota);
-        let is_hungry = |(quota, _): &&(QuotaIx, NodeIx)| self.quotas.is_hungry_for(*quota);
-        let hungry = || run.guaranteed.iter().filter(is_hungry).map(place);
+        let has_unmet_guarantee =
+            |(quota, _): &&(QuotaIx, NodeIx)| self.quotas.has_unmet_guarantee_of(*quota);
+        let unmet = || run.guaranteed.iter().filter(has_unmet_guarantee).map(place);
         let case = self.case(remainder.slot, run.now);
         let blocked = &self.agents.slots[remainder.slot].blocked;
         let serve = |node: NodeIx, quota: QuotaIx| {
@@ -43,10 +44,10 @@ impl Allocator {
                 Some((client, case.guaranteed_chunk(client, quota, &remainder.stock).ok()?))
             })
         };
-        let (first, node, quota) = hungry().min()?;
+        let (first, node, quota) = unmet().min()?;
         serve(node, quota).or_else(|| {
             // This case is rare, so the other roles are only sorted here.
-            let mut others: BinaryHeap<_> = hungry().filter(|other| other.0 > first).map(Reverse).collect();
+            let mut others: BinaryHeap<_> = unmet().filter(|other| other.0 > first).map(Reverse).collect();
             std::iter::from_fn(|| others.pop()).find_map(|Reverse((_, node, quota))| serve(node, quota))
         })
     }
@@ -57,7 +58,7 @@ impl Allocator {
             let node = self.tree.role_node(role.as_str())?;
             (self.tree.wanting(node) > 0).then_some((quota, node))
         };
-        self.quotas.hungry().filter_map(wanting).collect()
+        self.quotas.unmet().filter_map(wanting).collect()
     }
 
     /// Returns the first client in order that can get resources, with these resources.

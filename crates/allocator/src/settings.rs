@@ -12,12 +12,12 @@ pub(crate) type Whitelist = BTreeSet<Arc<str>>;
 impl Allocator {
     /// Sets the weight of a role; the default is [`Weight::ONE`]. Takes effect with the next plan.
     pub fn set_weight(&mut self, role: &Role, weight: Weight) {
-        self.change_standing(role, |standing| standing.weight_thousandths = weight.thousandths());
+        self.change_preference(role, |preference| preference.weight_thousandths = weight.thousandths());
     }
 
     /// Sets the priority of a role among its siblings. Only some policies use priorities.
     pub fn set_role_priority(&mut self, role: &Role, priority: Priority) {
-        self.change_standing(role, |standing| standing.priority = priority.get());
+        self.change_preference(role, |preference| preference.priority = priority.get());
     }
 
     /// Sets the priority of a framework within each of its roles. Only some policies use priorities.
@@ -26,25 +26,25 @@ impl Allocator {
             0 => self.priorities.remove(framework),
             other => self.priorities.insert(framework.clone(), other),
         };
-        let standing = self.framework_standing(framework);
+        let preference = self.framework_preference(framework);
         if let Some(slot) = self.clients.framework(framework) {
             for client in self.clients.of(slot) {
-                self.tree.set_standing(self.clients.get(client).leaf, standing);
+                self.tree.set_preference(self.clients.get(client).leaf, preference);
             }
         }
     }
 
-    fn change_standing(&mut self, role: &Role, change: impl FnOnce(&mut WeightAndPriority)) {
-        let mut standing = self.standings.get(role).copied().unwrap_or_default();
-        change(&mut standing);
-        match standing == WeightAndPriority::default() {
-            true => self.standings.remove(role),
-            false => self.standings.insert(role.clone(), standing),
+    fn change_preference(&mut self, role: &Role, change: impl FnOnce(&mut WeightAndPriority)) {
+        let mut preference = self.preferences.get(role).copied().unwrap_or_default();
+        change(&mut preference);
+        match preference == WeightAndPriority::default() {
+            true => self.preferences.remove(role),
+            false => self.preferences.insert(role.clone(), preference),
         };
-        self.tree.set_role_standing(role, standing);
+        self.tree.set_role_preference(role, preference);
     }
 
-    pub(crate) fn framework_standing(&self, framework: &FrameworkId) -> WeightAndPriority {
+    pub(crate) fn framework_preference(&self, framework: &FrameworkId) -> WeightAndPriority {
         let priority = self.priorities.get(framework).copied().unwrap_or(0);
         WeightAndPriority { priority, ..WeightAndPriority::default() }
     }

@@ -75,12 +75,12 @@ impl Target {
 
     /// Returns a client that accepts only answers of the leader.
     pub fn operator(&self) -> Result<Operator> {
-        Ok(self.masters()?.operator().patient(LEADER_WITHIN))
+        Ok(self.masters()?.operator().with_leader_timeout(LEADER_WITHIN))
     }
 
     /// Returns a client for commands that only show something. Without a leader, they show the last known state.
     pub(super) fn viewer(&self) -> Result<Operator> {
-        Ok(self.masters()?.operator().patient(ELECTION_WITHIN).accepting_stale())
+        Ok(self.masters()?.operator().with_leader_timeout(ELECTION_WITHIN).accepting_stale())
     }
 
     /// Prints which cluster is about to be changed.
@@ -171,7 +171,7 @@ async fn ask_leader<T>(
     delivery: Delivery,
     call: impl AsyncFn(GrpcChannel) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    Ok(target.operator()?.patient(leader_within).ask_leader(delivery, call).await?)
+    Ok(target.operator()?.with_leader_timeout(leader_within).ask_leader(delivery, call).await?)
 }
 
 /// Sends a request to all masters at once and returns the first successful response. The caller limits the time.

@@ -62,8 +62,8 @@ pub async fn check(access: &Access, masters: &[String], agents: &[String]) -> Re
         return Err(NotReady::NotServing { leader });
     };
     for agent in agents {
-        let told = json(&access.get(MachineRole::Agent, agent, "/state").await?);
-        if !told.is_some_and(|told| is_attached(&told, &state)) {
+        let reported = json(&access.get(MachineRole::Agent, agent, "/state").await?);
+        if !reported.is_some_and(|reported| is_attached(&reported, &state)) {
             return Err(NotReady::NotAttached { agent: agent.clone() });
         }
     }
@@ -91,10 +91,10 @@ fn json(reply: &Reply) -> Option<Value> {
 
 /// Compares an agent's state with the leader's. Both are needed, because a new leader counts agents as active for some
 /// time before they reconnect.
-fn is_attached(told: &Value, state: &Value) -> bool {
+fn is_attached(reported: &Value, state: &Value) -> bool {
     let agents = state["slaves"].as_array().map(Vec::as_slice).unwrap_or_default();
-    told["attached"] == true
-        && agents.iter().any(|agent| agent["id"] == told["id"] && agent["active"] == true)
+    reported["attached"] == true
+        && agents.iter().any(|agent| agent["id"] == reported["id"] && agent["active"] == true)
 }
 
 #[cfg(test)]
@@ -113,8 +113,8 @@ mod tests {
             (json!({"id": "", "attached": true}), false),
             (json!({}), false),
         ];
-        for (told, expect) in table {
-            assert_eq!(is_attached(&told, &state), expect, "{told}");
+        for (reported, expect) in table {
+            assert_eq!(is_attached(&reported, &state), expect, "{reported}");
         }
     }
 

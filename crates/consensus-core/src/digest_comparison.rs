@@ -119,7 +119,7 @@ impl DigestComparison {
 
     /// Adds digests that replica `from` has reported. A newer digest for the same entry replaces the older one. Returns
     /// new verdicts by log index. Each verdict is returned once.
-    pub fn told(&mut self, from: NodeId, checkpoints: &[Checkpoint]) -> Vec<(u64, DigestVerdict)> {
+    pub fn record_digests(&mut self, from: NodeId, checkpoints: &[Checkpoint]) -> Vec<(u64, DigestVerdict)> {
         if from == self.me || (self.others.len() >= REPLICAS_MAX && !self.others.contains_key(&from)) {
             return Vec::new();
         }
@@ -147,8 +147,10 @@ impl DigestComparison {
         let mut news = Vec::new();
         let Self { me, own, others } = self;
         for (index, own) in own.iter_mut() {
-            let mut reported: BTreeMap<NodeId, u128> =
-                others.iter().filter_map(|(node, told)| Some((*node, *told.get(index)?))).collect();
+            let mut reported: BTreeMap<NodeId, u128> = others
+                .iter()
+                .filter_map(|(node, record_digests)| Some((*node, *record_digests.get(index)?)))
+                .collect();
             reported.insert(*me, own.digest);
             news.extend(own.new_verdicts(&reported).into_iter().map(|verdict| (*index, verdict)));
         }
@@ -217,8 +219,8 @@ mod tests {
         let mut late = DigestComparison::new(NodeId(1));
         let mut verdicts = early.computed(at(5, 7), voters.clone());
         for (node, digest) in others {
-            verdicts.extend(early.told(NodeId(*node), &[at(5, *digest)]));
-            assert_eq!(late.told(NodeId(*node), &[at(5, *digest)]), []);
+            verdicts.extend(early.record_digests(NodeId(*node), &[at(5, *digest)]));
+            assert_eq!(late.record_digests(NodeId(*node), &[at(5, *digest)]), []);
         }
         let mut expect: Vec<_> = expect.map(|verdict| (5, verdict)).into_iter().collect();
         if expect.contains(&(5, DigestVerdict::Agrees)) {
@@ -255,13 +257,16 @@ mod tests {
         let mut replica = DigestComparison::new(NodeId(1));
         assert_eq!(replica.computed(at(5, 7), vec![set(&[1, 2, 3])]), []);
         assert!(replica.is_open());
-        assert_eq!(replica.told(NodeId(2), &[at(5, 8)]), []);
-        assert_eq!(replica.told(NodeId(3), &[at(5, 9)]), [(5, DigestVerdict::Split)]);
-        assert_eq!(replica.told(NodeId(3), &[at(5, 9)]), []);
+        assert_eq!(replica.record_digests(NodeId(2), &[at(5, 8)]), []);
+        assert_eq!(replica.record_digests(NodeId(3), &[at(5, 9)]), [(5, DigestVerdict::Split)]);
+        assert_eq!(replica.record_digests(NodeId(3), &[at(5, 9)]), []);
         // Replica 3 had a fault, restarted, and now has the same state as replica 1.
-        assert_eq!(replica.told(NodeId(3), &[at(5, 7)]), [(5, DigestVerdict::Agrees), other_differs(2, 8)]);
-        assert_eq!(replica.told(NodeId(2), &[at(5, 8)]), [], "each is told once");
-        assert_eq!(replica.told(NodeId(2), &[at(5, 7)]), []);
+        assert_eq!(
+            replica.record_digests(NodeId(3), &[at(5, 7)]),
+            [(5, DigestVerdict::Agrees), other_differs(2, 8)]
+        );
+        assert_eq!(replica.record_digests(NodeId(2), &[at(5, 8)]), [], "each is told once");
+        assert_eq!(replica.record_digests(NodeId(2), &[at(5, 7)]), []);
         assert!(!replica.is_open());
     }
 
@@ -275,10 +280,10 @@ mod tests {
         assert_eq!(replica.checkpoints().len(), CHECKPOINTS_KEPT);
         let many: Vec<_> = (0..1000).map(|index| at(index, 1)).collect();
         for node in 2..1000 {
-            replica.told(NodeId(node), &many);
+            replica.record_digests(NodeId(node), &many);
         }
         assert!(replica.others.len() <= REPLICAS_MAX);
-        assert!(replica.others.values().all(|told| told.len() <= CHECKPOINTS_KEPT));
+        assert!(replica.others.values().all(|record_digests| record_digests.len() <= CHECKPOINTS_KEPT));
     }
 
     #[test]

@@ -29,13 +29,13 @@ const READ_DEADLINE: Duration = Duration::from_secs(5);
 /// Interval for checking the node that is being removed.
 const TARGET_LOOK_EVERY: Duration = Duration::from_millis(10);
 /// Maximum time for which a new member may fail to respond. Its process may still be starting.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
+const ANSWER_RETRY_TIME: Duration = Duration::from_secs(5);
 /// Maximum time for which a membership change waits until it satisfies its rule.
-const RULE_PATIENCE: Duration = Duration::from_secs(2);
+const RULE_RETRY_TIME: Duration = Duration::from_secs(2);
 /// Interval for checking the rule or the new member again.
 const RULE_LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Maximum wait for a removed voter to learn that it no longer votes.
-const FAREWELL_DEADLINE: Duration = Duration::from_secs(2);
+const REMOVAL_NOTICE_DEADLINE: Duration = Duration::from_secs(2);
 /// Timeout for a requested snapshot.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(300);
 /// Duration of one write to the log after which a request for a snapshot fails.
@@ -405,13 +405,13 @@ impl RaftControl {
         Err(MembershipError::NotLeader { leader: leadership.leader.as_ref().map(|(node, _)| *node) })
     }
 
-    /// Checks a rule against the current health of the members. Repeats a failed check for [`RULE_PATIENCE`], because a
+    /// Checks a rule against the current health of the members. Repeats a failed check for [`RULE_RETRY_TIME`], because a
     /// new leader has not received responses from all members yet.
     async fn comply(
         &self,
         rule: impl Fn(&Members, &BTreeMap<NodeId, Health>) -> Result<(), MembershipRefusal> + Send + Sync,
     ) -> Result<(), MembershipError> {
-        let deadline = Instant::now() + RULE_PATIENCE;
+        let deadline = Instant::now() + RULE_RETRY_TIME;
         loop {
             self.require_leadership()?;
             let status = self.status();
@@ -424,10 +424,10 @@ impl RaftControl {
     }
 
     /// Checks that the process at `info` responds, has the expected id, belongs to no other cluster and supports
-    /// feature `level`. Repeats a failed request for [`ANSWER_PATIENCE`], because the process may have just started.
+    /// feature `level`. Repeats a failed request for [`ANSWER_RETRY_TIME`], because the process may have just started.
     async fn probe(&self, node: NodeId, info: &NodeInfo, level: u32) -> Result<(), MembershipRefusal> {
         let peer = self.dialer.peer(node, info);
-        let deadline = Instant::now() + ANSWER_PATIENCE;
+        let deadline = Instant::now() + ANSWER_RETRY_TIME;
         loop {
             match peer.known_level().await {
                 Ok(known) if known < level => return Err(MembershipRefusal::TooOld { node, known, level }),
@@ -461,10 +461,10 @@ impl RaftControl {
     }
 
     /// Waits until `node` has received the current log, so that it learns of its removal. Gives up after
-    /// [`FAREWELL_DEADLINE`], and returns at once if nothing is replicated to the node.
+    /// [`REMOVAL_NOTICE_DEADLINE`], and returns at once if nothing is replicated to the node.
     async fn brought_up(&self, node: NodeId) {
         let goal = self.metrics().last_log_index;
-        let deadline = Instant::now() + FAREWELL_DEADLINE;
+        let deadline = Instant::now() + REMOVAL_NOTICE_DEADLINE;
         while Instant::now() < deadline {
             let status = Status::of(&self.metrics());
             let known = status.replication.get(&node);

@@ -25,7 +25,7 @@ use crate::resource_guard::{ReserveUse, ResourceExhausted};
 use crate::status::{Members, Status};
 
 /// Maximum time that a proposal waits for a free slot in the queue.
-pub(crate) const PLACE_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const QUEUE_WAIT: Duration = Duration::from_secs(1);
 /// Interval at which a leader checks that a quorum still responds.
 const ABANDONED_LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -66,7 +66,7 @@ pub struct ProposeOptions {
     /// Allows the command to wait in the queue for up to 50 ms, because no caller waits for its outcome. The wait ends
     /// early when a command without this option follows, when the queued commands fill an entry, or when
     /// [`Handle::flush_batch`] is called.
-    pub patient: bool,
+    pub can_wait: bool,
     /// Marks a command whose client gets its answer as soon as the command is queued, so that the client will not
     /// retry. If this node gives up the command while it still leads, [`Handle::losses`] changes.
     pub promised: bool,
@@ -153,12 +153,12 @@ impl<O: Send + 'static> Handle<O> {
         if let Some(full) = self.shortage().filter(|full| full.refuses(options.reserve)) {
             return Err(ProposeError::Full(full));
         }
-        match tokio::time::timeout(PLACE_WAIT, self.proposals.queue.place(command.len())).await {
+        match tokio::time::timeout(QUEUE_WAIT, self.proposals.queue.reserve(command.len())).await {
             Err(_) => Err(ProposeError::Busy),
             Ok(Err(_)) => Err(ProposeError::Stopped),
-            Ok(Ok(place)) => {
+            Ok(Ok(slot)) => {
                 let (reply, outcome) = oneshot::channel();
-                place.put(Queued { term, command, reply, options });
+                slot.put(Queued { term, command, reply, options });
                 Ok(Ticket { outcome })
             }
         }
@@ -169,7 +169,7 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.full.borrow().clone()
     }
 
-    /// Ends the extra wait of all queued [`patient`](ProposeOptions::patient) commands, because a caller now waits for
+    /// Ends the extra wait of all queued [`can_wait`](ProposeOptions::can_wait) commands, because a caller now waits for
     /// one of them. Later commands are not affected.
     pub fn flush_batch(&self) {
         self.proposals.queue.flush_batch();

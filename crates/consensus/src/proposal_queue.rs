@@ -5,7 +5,7 @@
 //! the next entry copies the parts of this state that it changes. Waking the proposer costs about as much as packing a
 //! command. Two rules therefore reduce the number of entries and wake-ups:
 //!
-//! - A *patient* command, for which no caller waits, does not cause an entry by itself.
+//! - A *deferrable* command, for which no caller waits, does not cause an entry by itself.
 //! - While entries are in flight, a few commands do not cause another entry; see [`BatchThreshold`].
 
 use std::collections::VecDeque;
@@ -32,7 +32,7 @@ pub(crate) struct Queued<O> {
 /// Condition under which queued commands are packed into an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchThreshold {
-    /// At least one command is urgent, or a patient command has waited for the maximum time.
+    /// At least one command is urgent, or a deferrable command has waited for the maximum time.
     Little,
     /// The queued commands fill an entry. The proposer uses this threshold while entries are in flight: the next entry
     /// then also contains the commands that arrive until one of these entries is done.
@@ -50,8 +50,8 @@ pub(crate) struct QueueLimits {
     pub(crate) enough: usize,
     /// Size of the commands in bytes that fills an entry.
     pub(crate) enough_bytes: usize,
-    /// Maximum time that a patient command waits for further commands.
-    pub(crate) patience: Duration,
+    /// Maximum time that a deferrable command waits for further commands.
+    pub(crate) batch_delay: Duration,
 }
 
 /// A queue of commands; see the module documentation.
@@ -59,7 +59,7 @@ pub(crate) struct Queue<O> {
     waiting: Mutex<Waiting<O>>,
     /// Wakes the proposer when it has to check the queue.
     news: Notify,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     room: Arc<Semaphore>,
     bounds: QueueLimits,
 }
@@ -70,7 +70,7 @@ struct Waiting<O> {
     bytes: usize,
     /// The threshold that the proposer currently uses.
     wanted: BatchThreshold,
-    /// Number of queued commands that are not patient.
+    /// Number of queued commands that are not deferrable.
     urgent: usize,
     /// True after the proposer has ended. New commands are then refused.
     closed: bool,
@@ -79,14 +79,14 @@ struct Waiting<O> {
 struct QueuedProposal<O> {
     command: Queued<O>,
     room: OwnedSemaphorePermit,
-    /// End of the maximum wait of a patient command; `None` for an urgent command.
+    /// End of the maximum wait of a deferrable command; `None` for an urgent command.
     due: Option<Instant>,
 }
 
 /// Reserved space in a queue for one command of a certain size.
 pub(crate) struct QueuePermit<'a, O> {
     queue: &'a Queue<O>,
-    place: OwnedSemaphorePermit,
+    slot: OwnedSemaphorePermit,
     room: OwnedSemaphorePermit,
 }
 
@@ -109,18 +109,18 @@ impl<O> Queue<O> {
                 closed: false,
             }),
             news: Notify::new(),
-            places: Arc::new(Semaphore::new(bounds.commands)),
+            slots: Arc::new(Semaphore::new(bounds.commands)),
             room: Arc::new(Semaphore::new(bounds.bytes)),
             bounds,
         }
     }
 
     /// Waits for space for a command of `bytes` bytes. Returns an error after the queue was closed.
-    pub(crate) async fn place(&self, bytes: usize) -> Result<QueuePermit<'_, O>, AcquireError> {
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<QueuePermit<'_, O>, AcquireError> {
         let bytes = u32::try_from(bytes.max(1)).unwrap_or(u32::MAX);
         let room = self.room.clone().acquire_many_owned(bytes).await?;
-        let place = self.places.clone().acquire_owned().await?;
-        Ok(QueuePermit { queue: self, place, room })
+        let slot = self.slots.clone().acquire_owned().await?;
+        Ok(QueuePermit { queue: self, slot, room })
     }
 
     /// Waits until the queue reaches the threshold `wanted`. Cancel-safe.
@@ -168,7 +168,7 @@ impl<O> Queue<O> {
             }
         }
         drop(waiting);
-        self.places.add_permits(batch.commands.len());
+        self.slots.add_permits(batch.commands.len());
         batch
     }
 
@@ -182,7 +182,7 @@ impl<O> Queue<O> {
 
     /// Closes the queue. Queued commands, and all later ones, are refused as not committed.
     pub(crate) fn close(&self) {
-        self.places.close();
+        self.slots.close();
         self.room.close();
         let mut waiting = self.waiting.lock();
         waiting.closed = true;
@@ -199,7 +199,7 @@ impl<O> QueuedProposal<O> {
 }
 
 impl<O> Waiting<O> {
-    /// Returns true if the queue has reached the threshold `wanted`. An urgent command also releases the patient
+    /// Returns true if the queue has reached the threshold `wanted`. An urgent command also releases the deferrable
     /// commands before it, because the order must not change.
     fn is_batch_ready(&self, now: Instant, wanted: BatchThreshold, bounds: &QueueLimits) -> bool {
         let is_little = || self.urgent > 0 || self.due().is_some_and(|due| due <= now);
@@ -239,12 +239,12 @@ impl<O> Waiting<O> {
 
 impl<O> QueuePermit<'_, O> {
     /// Adds `command` to the queue. Wakes the proposer if it can pack an entry now, or if it has to start a timer for a
-    /// patient command.
+    /// deferrable command.
     pub(crate) fn put(self, command: Queued<O>) {
-        let Self { queue, place, room } = self;
+        let Self { queue, slot, room } = self;
         // `take` returns this permit when it removes the command.
-        place.forget();
-        let due = command.options.patient.then(|| Instant::now() + queue.bounds.patience);
+        slot.forget();
+        let due = command.options.can_wait.then(|| Instant::now() + queue.bounds.batch_delay);
         let must_notify = {
             let mut waiting = queue.waiting.lock();
             let was_much = waiting.is_much(&queue.bounds);
@@ -269,20 +269,20 @@ mod tests {
     /// A duration longer than any test.
     const LONG: Duration = Duration::from_secs(3600);
     const BOUNDS: QueueLimits =
-        QueueLimits { commands: 4, bytes: 100, enough: 3, enough_bytes: 80, patience: LONG };
+        QueueLimits { commands: 4, bytes: 100, enough: 3, enough_bytes: 80, batch_delay: LONG };
 
     fn queue() -> Queue<()> {
         Queue::new(BOUNDS)
     }
 
-    fn command(term: u64, bytes: usize, patient: bool) -> Queued<()> {
-        let options = ProposeOptions { patient, ..ProposeOptions::default() };
+    fn command(term: u64, bytes: usize, can_wait: bool) -> Queued<()> {
+        let options = ProposeOptions { can_wait, ..ProposeOptions::default() };
         Queued { term, command: vec![0; bytes].into(), reply: oneshot::channel().0, options }
     }
 
     fn put(queue: &Queue<()>, command: Queued<()>) {
-        let place = queue.place(command.command.len()).now_or_never();
-        place.expect("there is a place").expect("open").put(command);
+        let slot = queue.reserve(command.command.len()).now_or_never();
+        slot.expect("there is a place").expect("open").put(command);
     }
 
     fn is_batch_ready(queue: &Queue<()>) -> bool {
@@ -295,7 +295,7 @@ mod tests {
 
     #[tokio::test]
     async fn delayable_commands_wait_for_an_urgent_one_or_a_full_batch() {
-        for (patient, batch_ready) in [
+        for (can_wait, batch_ready) in [
             (&[][..], false),
             (&[true], false),
             (&[true, true], false),
@@ -304,9 +304,9 @@ mod tests {
             (&[true, true, true], true),
         ] {
             let queue = queue();
-            patient.iter().for_each(|patient| put(&queue, command(1, 1, *patient)));
-            assert_eq!(is_batch_ready(&queue), batch_ready, "{patient:?}");
-            assert_eq!(taken(&queue).len(), if batch_ready { patient.len() } else { 0 }, "{patient:?}");
+            can_wait.iter().for_each(|can_wait| put(&queue, command(1, 1, *can_wait)));
+            assert_eq!(is_batch_ready(&queue), batch_ready, "{can_wait:?}");
+            assert_eq!(taken(&queue).len(), if batch_ready { can_wait.len() } else { 0 }, "{can_wait:?}");
         }
     }
 
@@ -353,8 +353,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_commands_are_released_after_the_timeout() {
-        let patience = Duration::from_millis(20);
-        let queue = Arc::new(Queue::new(QueueLimits { patience, ..BOUNDS }));
+        let batch_delay = Duration::from_millis(20);
+        let queue = Arc::new(Queue::new(QueueLimits { batch_delay, ..BOUNDS }));
         let waits = tokio::spawn({
             let queue = queue.clone();
             async move { queue.batch_ready(BatchThreshold::Little).await }
@@ -362,7 +362,7 @@ mod tests {
         let began = Instant::now();
         put(&queue, command(1, 1, true));
         tokio::time::timeout(Duration::from_secs(10), waits).await.expect("in time").expect("no panic");
-        assert!(began.elapsed() >= patience);
+        assert!(began.elapsed() >= batch_delay);
         assert_eq!(taken(&queue), [1]);
         assert!(!is_batch_ready(&queue));
     }
@@ -383,11 +383,11 @@ mod tests {
     async fn queue_slots_are_freed_on_take_and_bytes_on_append() {
         let queue = queue();
         (0..BOUNDS.commands).for_each(|_| put(&queue, command(1, 25, false)));
-        assert!(queue.place(1).now_or_never().is_none(), "full by number and by bytes");
+        assert!(queue.reserve(1).now_or_never().is_none(), "full by number and by bytes");
         let batch = queue.take(BatchThreshold::Little, |packed, _| packed < 2);
-        assert!(queue.place(1).now_or_never().is_none(), "full by bytes");
+        assert!(queue.reserve(1).now_or_never().is_none(), "full by bytes");
         drop(batch);
-        assert!(queue.place(50).now_or_never().is_some());
+        assert!(queue.reserve(50).now_or_never().is_some());
     }
 
     #[tokio::test]
@@ -396,9 +396,9 @@ mod tests {
         let (reply, outcome) = oneshot::channel();
         put(&queue, Queued { reply, ..command(1, 1, true) });
         let (late_reply, late_outcome) = oneshot::channel();
-        let late = queue.place(1).await.expect("open");
+        let late = queue.reserve(1).await.expect("open");
         queue.close();
-        assert!(queue.place(1).await.is_err());
+        assert!(queue.reserve(1).await.is_err());
         assert_eq!(outcome.await, Ok(Err(ProposalError::NotCommitted)));
         late.put(Queued { reply: late_reply, ..command(1, 1, false) });
         let late = late_outcome.await;

@@ -43,7 +43,7 @@ pub(crate) const QUEUE: QueueLimits = QueueLimits {
     bytes: 64 << 20,
     enough: ENTRY_COMMANDS_MAX,
     enough_bytes: PACKED_BYTES_MAX,
-    patience: Duration::from_millis(50),
+    batch_delay: Duration::from_millis(50),
 };
 /// Maximum size in bytes of an entry with several commands. A larger command gets its own entry.
 pub const PACKED_BYTES_MAX: usize = 256 << 10;
@@ -83,7 +83,7 @@ struct InFlightEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AppendResult {
     /// The entry was appended, or may have been. The proposer must not send it again.
-    Placed,
+    Appended,
     /// The entry was not appended.
     Refused,
 }
@@ -101,7 +101,7 @@ pub(crate) struct ProposerDeps {
     pub(crate) clock: Clock,
     /// Maximum time for which a refused entry is retried. This is longer than the time after which clients are
     /// disconnected from a leader without a quorum. A short loss of the quorum therefore only delays commands.
-    pub(crate) patience: Duration,
+    pub(crate) order_timeout: Duration,
     pub(crate) stop: CancellationToken,
 }
 
@@ -112,7 +112,7 @@ pub(crate) struct Proposer {
     refused: BTreeMap<u64, InFlightEntry>,
     /// First sequence number of the newest entry that may have been appended. Older entries must not be appended after
     /// it.
-    placed: u64,
+    appended: u64,
     /// Time at which the newest entry was sent. The next entry follows after `pause` at the earliest, so that slow
     /// followers can catch up.
     sent: Instant,
@@ -126,7 +126,7 @@ impl Proposer {
             parts,
             flights: FuturesUnordered::new(),
             refused: BTreeMap::new(),
-            placed: 0,
+            appended: 0,
             sent: Instant::now(),
             pause: Duration::ZERO,
             metrics: ProposeMetrics::new(),
@@ -209,8 +209,8 @@ impl Proposer {
         let sent = write.with_leader(committed_leader(flight.term)).responder(responder).await;
         let appended = async move {
             let appended = match sent {
-                Ok(()) => answer.await.map_or(AppendResult::Placed, |result| append_result(&result)),
-                Err(_) => AppendResult::Placed,
+                Ok(()) => answer.await.map_or(AppendResult::Appended, |result| append_result(&result)),
+                Err(_) => AppendResult::Appended,
             };
             (flight, appended)
         };
@@ -219,8 +219,8 @@ impl Proposer {
 
     fn finish_append(&mut self, flight: InFlightEntry, appended: AppendResult) {
         match appended {
-            AppendResult::Placed => {
-                self.placed = self.placed.max(flight.first);
+            AppendResult::Appended => {
+                self.appended = self.appended.max(flight.first);
                 self.metrics.commit_seconds.record(flight.since.elapsed());
             }
             AppendResult::Refused => drop(self.refused.insert(flight.first, flight)),
@@ -231,8 +231,8 @@ impl Proposer {
     /// may have been appended, if this node no longer leads in its term, or if its retry time is over.
     async fn retry(&mut self) {
         for (first, flight) in std::mem::take(&mut self.refused) {
-            let (keeps_order, leads) = (first > self.placed, self.leads(flight.term));
-            if keeps_order && leads && flight.since.elapsed() < self.parts.patience {
+            let (keeps_order, leads) = (first > self.appended, self.leads(flight.term));
+            if keeps_order && leads && flight.since.elapsed() < self.parts.order_timeout {
                 self.launch(flight).await;
                 continue;
             }
@@ -265,9 +265,9 @@ fn append_result(result: &ClientWriteResult<Types>) -> AppendResult {
     match result {
         Err(ClientWriteError::ForwardToLeader(forward)) => match forward.reason {
             ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => AppendResult::Refused,
-            ForwardReason::NotLeader => AppendResult::Placed,
+            ForwardReason::NotLeader => AppendResult::Appended,
         },
-        _ => AppendResult::Placed,
+        _ => AppendResult::Appended,
     }
 }
 
@@ -287,8 +287,11 @@ mod tests {
                 ClientWriteError::ForwardToLeader(forward(ForwardReason::LeadershipTransfer)),
                 AppendResult::Refused,
             ),
-            (ClientWriteError::ForwardToLeader(forward(ForwardReason::NotLeader)), AppendResult::Placed),
-            (ClientWriteError::LogEntryDiscarded(forward(ForwardReason::LeaseExpired)), AppendResult::Placed),
+            (ClientWriteError::ForwardToLeader(forward(ForwardReason::NotLeader)), AppendResult::Appended),
+            (
+                ClientWriteError::LogEntryDiscarded(forward(ForwardReason::LeaseExpired)),
+                AppendResult::Appended,
+            ),
         ];
         for (error, expected) in cases {
             assert_eq!(append_result(&Err(error.clone())), expected, "{error}");

@@ -98,7 +98,7 @@ impl RemovalWatcher {
         let (me, members) = (self.dir.identity().node, self.control.members());
         let others = members.all().filter(|(node, _)| **node != me);
         let calls = others.map(async |(node, info)| {
-            let answer = self.dialer.peer(*node, info).standing().await;
+            let answer = self.dialer.peer(*node, info).membership_status().await;
             answer
                 .inspect_err(
                     |error| tracing::debug!(%node, %error, "cannot get the members that a master knows"),
@@ -109,8 +109,8 @@ impl RemovalWatcher {
         answers
             .into_iter()
             .flatten()
-            .find(|standing| standing.removes(known))
-            .map(|standing| standing.decided)
+            .find(|membership_status| membership_status.removes(known))
+            .map(|membership_status| membership_status.decided)
     }
 
     async fn leave(&self, decided: u64) {
@@ -125,7 +125,7 @@ impl RemovalWatcher {
 
 /// Answers whether `node` is a member. `decided` is the log index of the newest membership entry on this node. Entries
 /// up to `applied` are committed.
-pub(crate) fn standing_of(
+pub(crate) fn membership_status_of(
     node: NodeId,
     is_member: impl Fn(NodeId) -> bool,
     decided: u64,
@@ -155,9 +155,9 @@ mod tests {
             (10, 20, 15, false),
             (0, 0, 0, false),
         ] {
-            let found = standing_of(NodeId(2), member, decided, applied).removes(known);
+            let found = membership_status_of(NodeId(2), member, decided, applied).removes(known);
             assert_eq!(found, expect, "{decided} {applied} {known}");
         }
-        assert!(!standing_of(NodeId(1), member, 10, 20).removes(5), "a member is not removed");
+        assert!(!membership_status_of(NodeId(1), member, 10, 20).removes(5), "a member is not removed");
     }
 }

@@ -334,7 +334,7 @@ impl Node {
             throttle: self.dialer.throttle.clone(),
             losses: losses_sender,
             clock,
-            patience: 2 * abandoned_after(options.timing.election_max),
+            order_timeout: 2 * abandoned_after(options.timing.election_max),
             stop: stop.clone(),
         };
         running.spawn("proposer", Proposer::new(parts).run());
@@ -343,7 +343,7 @@ impl Node {
         let checking = check_address(options.node_id, options.advertise, members.clone());
         running.spawn("address", checking);
         let watcher = self.removal_watcher(control.clone(), stored.dir.clone());
-        running.spawn("standing", watcher.run(stop.clone()));
+        running.spawn("removal watcher", watcher.run(stop.clone()));
         running.spawn("disk ids", complete_disk_ids(control.clone(), stored.dir.clone(), stop.clone()));
         let shared = self.shared(losses, members, full, control.clone(), stored.dir);
         let comparing = compare(self.taken, self.digests, control, self.dialer, stop);

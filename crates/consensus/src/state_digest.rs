@@ -70,7 +70,7 @@ impl DigestExchange {
 
     /// Processes the digests of another node, and returns the digests of this node.
     pub(crate) fn exchange(&self, from: NodeId, theirs: &[Checkpoint]) -> Vec<Checkpoint> {
-        let verdicts = self.0.known.lock().told(from, theirs);
+        let verdicts = self.0.known.lock().record_digests(from, theirs);
         self.settle(verdicts);
         self.checkpoints()
     }
@@ -200,7 +200,7 @@ impl Checkpoints {
             return;
         }
         match self.queue.try_reserve() {
-            Ok(place) => place.send(FrozenState { index, frozen: freeze(), voters }),
+            Ok(permit) => permit.send(FrozenState { index, frozen: freeze(), voters }),
             Err(_) => self.metrics.count(metrics::SKIPPED),
         }
     }

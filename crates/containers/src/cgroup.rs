@@ -255,11 +255,11 @@ impl Cgroup {
 
     /// Moves this process into the group. It must not have other threads yet.
     pub(crate) fn enter(&self) -> io::Result<()> {
-        self.entrances().try_for_each(|file| write(&file, "0"))
+        self.member_files().try_for_each(|file| write(&file, "0"))
     }
 
     /// Files that move a process with a single thread into the group.
-    fn entrances(&self) -> impl Iterator<Item = PathBuf> {
+    fn member_files(&self) -> impl Iterator<Item = PathBuf> {
         self.0.iter().map(|dir| {
             // Only version 1 has the file `tasks`, which moves one thread. To move a whole process, the kernel first waits for all
             // CPUs, which takes 5 to 15 ms.

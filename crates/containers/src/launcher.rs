@@ -388,7 +388,7 @@ fn join_mounts(process: &str) -> io::Result<()> {
     let process: ProcessId = process.parse().map_err(|_| gone())?;
     let namespace = fs::File::open(format!("/proc/{}/ns/mnt", process.pid)).map_err(|_| gone())?;
     // The file was opened by process id. Only this check ensures that it belongs to the right process.
-    if process.fate()? != ProcessState::Runs {
+    if process.read_state()? != ProcessState::Runs {
         return Err(gone());
     }
     Ok(setns(namespace, CloneFlags::CLONE_NEWNS)?)

@@ -129,7 +129,7 @@ pub fn recover(work_dir: &Path, has_groups: bool) -> Vec<(Nested, ProcessId)> {
         // The control group of the monitor contains the whole container.
         let group = has_groups.then(|| Cgroup::of_process(process.pid)).flatten();
         // Any other process may have the id of an ended monitor.
-        let group = group.filter(|_| process.fate().is_ok_and(|state| state == ProcessState::Runs));
+        let group = group.filter(|_| process.read_state().is_ok_and(|state| state == ProcessState::Runs));
         Some((Nested { id, meta, process, group }, executor))
     });
     found.collect()
@@ -168,7 +168,7 @@ impl Nested {
     fn signal(&self, signal: Signal) {
         let processes = match &self.group {
             Some(group) => group.processes(),
-            None if self.process.fate().is_ok_and(|state| state != ProcessState::Replaced) => {
+            None if self.process.read_state().is_ok_and(|state| state != ProcessState::Replaced) => {
                 members(self.process.pid)
             }
             None => return,

@@ -29,7 +29,7 @@ const PF_EXITING: u64 = 4;
 /// Interval between searches for adopted processes that have ended.
 const ORPHANS_EVERY: Duration = Duration::from_secs(5);
 /// Interval between log messages about a session that does not end.
-const COMPLAIN_EVERY: Duration = Duration::from_secs(5);
+const WARN_EVERY: Duration = Duration::from_secs(5);
 
 /// Identifies a process uniquely, although the kernel reuses process ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl ProcessId {
     }
 
     /// The current state of the process, or an error if it cannot be read now.
-    pub fn fate(&self) -> io::Result<ProcessState> {
+    pub fn read_state(&self) -> io::Result<ProcessState> {
         if boot()? != self.boot {
             return Ok(ProcessState::Replaced);
         }
@@ -80,11 +80,11 @@ impl ProcessId {
             .map_or_else(|error| is_gone(&error), |stat| stat.start != self.start || stat.is_exiting)
     }
 
-    /// Like [`ProcessId::fate`], but retries until the state can be read.
-    pub async fn fate_at_last(&self) -> ProcessState {
+    /// Like [`ProcessId::read_state`], but retries until the state can be read.
+    pub async fn read_state_with_retries(&self) -> ProcessState {
         loop {
-            match self.fate() {
-                Ok(fate) => return fate,
+            match self.read_state() {
+                Ok(read_state) => return read_state,
                 Err(error) => tracing::error!(pid = self.pid, %error, "cannot read the state of a process"),
             }
             tokio::time::sleep(PAUSE_MAX).await;
@@ -96,7 +96,7 @@ impl ProcessId {
         while let Err(error) = self.ended().await {
             tracing::error!(pid = self.pid, %error, "cannot wait for the end of a process; looking again");
             tokio::time::sleep(PAUSE_MAX).await;
-            if self.fate_at_last().await != ProcessState::Runs {
+            if self.read_state_with_retries().await != ProcessState::Runs {
                 return;
             }
         }
@@ -118,7 +118,7 @@ impl ProcessId {
             Err(error) => return Err(error.into()),
         };
         // The descriptor was opened by process id. Only this check ensures that it refers to the right process.
-        if self.fate()? != ProcessState::Runs {
+        if self.read_state()? != ProcessState::Runs {
             return Ok(());
         }
         #[expect(
@@ -212,20 +212,20 @@ impl fmt::Display for ProcessId {
 
 /// The text is not `pid start boot`.
 #[derive(Debug, PartialEq, Eq)]
-pub struct BadNote;
+pub struct InvalidProcessId;
 
 impl FromStr for ProcessId {
-    type Err = BadNote;
+    type Err = InvalidProcessId;
 
-    fn from_str(text: &str) -> Result<Self, BadNote> {
+    fn from_str(text: &str) -> Result<Self, InvalidProcessId> {
         let mut words = text.split_whitespace();
         let (Some(pid), Some(start), Some(boot), None) =
             (words.next(), words.next(), words.next(), words.next())
         else {
-            return Err(BadNote);
+            return Err(InvalidProcessId);
         };
-        let pid = pid.parse().ok().filter(|pid| *pid > 1).ok_or(BadNote)?;
-        Ok(Self { pid, start: start.parse().map_err(|_| BadNote)?, boot: boot.to_owned() })
+        let pid = pid.parse().ok().filter(|pid| *pid > 1).ok_or(InvalidProcessId)?;
+        Ok(Self { pid, start: start.parse().map_err(|_| InvalidProcessId)?, boot: boot.to_owned() })
     }
 }
 
@@ -300,7 +300,7 @@ impl Stat {
 /// There is no timeout. The resources of a process must not be reused while the process exists, even if it cannot end
 /// because it is blocked in the kernel. Such processes are logged.
 pub async fn end_run(session: Option<i32>, group: Option<Cgroup>) {
-    let (began, mut pause, mut complain_at) = (Instant::now(), PAUSE_MIN, COMPLAIN_EVERY);
+    let (began, mut pause, mut warn_at) = (Instant::now(), PAUSE_MIN, WARN_EVERY);
     loop {
         let group = group.clone();
         let left = tokio::task::spawn_blocking(move || kill_run(session, group.as_ref())).await;
@@ -308,7 +308,7 @@ pub async fn end_run(session: Option<i32>, group: Option<Cgroup>) {
         if left.as_ref().is_ok_and(Vec::is_empty) {
             return;
         }
-        if began.elapsed() >= complain_at {
+        if began.elapsed() >= warn_at {
             let seconds = began.elapsed().as_secs();
             tracing::error!(
                 session,
@@ -316,7 +316,7 @@ pub async fn end_run(session: Option<i32>, group: Option<Cgroup>) {
                 seconds,
                 "the processes of an executor do not end; their resources stay in use"
             );
-            complain_at += COMPLAIN_EVERY;
+            warn_at += WARN_EVERY;
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
@@ -507,9 +507,9 @@ mod tests {
     fn process_ids_are_stored_and_loaded() {
         let own = ProcessId::own().unwrap();
         assert_eq!(own.to_string().parse(), Ok(own.clone()));
-        assert_eq!(own.fate().unwrap(), ProcessState::Runs);
+        assert_eq!(own.read_state().unwrap(), ProcessState::Runs);
         for bad in ["", "1 2 x", "5", "5 6", "5 6 b more", "x 6 b"] {
-            assert_eq!(bad.parse::<ProcessId>(), Err(BadNote), "{bad:?}");
+            assert_eq!(bad.parse::<ProcessId>(), Err(InvalidProcessId), "{bad:?}");
         }
     }
 
@@ -530,8 +530,8 @@ mod tests {
     fn a_reused_process_id_is_detected() {
         let own = ProcessId::own().unwrap();
         let later = ProcessId { start: own.start + 1, ..own.clone() };
-        assert_eq!(later.fate().unwrap(), ProcessState::Replaced);
-        assert_eq!(ProcessId { boot: "another".into(), ..own }.fate().unwrap(), ProcessState::Replaced);
+        assert_eq!(later.read_state().unwrap(), ProcessState::Replaced);
+        assert_eq!(ProcessId { boot: "another".into(), ..own }.read_state().unwrap(), ProcessState::Replaced);
     }
 
     #[tokio::test]
@@ -544,9 +544,9 @@ mod tests {
         });
         child.kill().unwrap();
         waiting.await.unwrap().unwrap();
-        assert_eq!(id.fate().unwrap(), ProcessState::Ended, "ended and not reaped");
+        assert_eq!(id.read_state().unwrap(), ProcessState::Ended, "ended and not reaped");
         child.wait().unwrap();
-        assert_eq!(id.fate().unwrap(), ProcessState::Ended);
+        assert_eq!(id.read_state().unwrap(), ProcessState::Ended);
         id.ended().await.unwrap();
     }
 

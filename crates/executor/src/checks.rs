@@ -164,14 +164,15 @@ async fn watch_health<R: CommandRunner>(check: HealthCheck, target: CheckTarget<
                 continue;
             }
         };
-        let forgives = healthy.is_none() && began.elapsed() <= seconds(check.grace_period_seconds());
+        let is_in_grace_period =
+            healthy.is_none() && began.elapsed() <= seconds(check.grace_period_seconds());
         if failure.is_none() {
             failures = 0;
             if healthy != Some(true) {
                 reports.send(CheckReport::Health { failure, kill: false }).await;
             }
             healthy = Some(true);
-        } else if !forgives {
+        } else if !is_in_grace_period {
             failures += 1;
             healthy = Some(false);
             let kill = failures >= check.consecutive_failures();

@@ -65,15 +65,15 @@ pub fn raise_open_files() -> Option<u64> {
 
 /// Raises the process's limit of open files to the allowed maximum. Returns the number of connections that leave
 /// `reserve` files for other uses.
-pub fn connection_places(reserve: u64) -> usize {
+pub fn connection_capacity(reserve: u64) -> usize {
     let limit = raise_open_files();
-    let places = places(limit, reserve);
-    tracing::debug!(?limit, places, "determined the connection limit");
-    places
+    let capacity = capacity(limit, reserve);
+    tracing::debug!(?limit, capacity, "determined the connection limit");
+    capacity
 }
 
 /// Returns the number of connections. `None` as `limit` means that the number of open files is unlimited.
-fn places(limit: Option<u64>, reserve: u64) -> usize {
+fn capacity(limit: Option<u64>, reserve: u64) -> usize {
     let free = limit.unwrap_or(u64::MAX).saturating_sub(reserve);
     usize::try_from(free).unwrap_or(usize::MAX).max(CONNECTIONS_MIN)
 }
@@ -88,15 +88,15 @@ mod tests {
         let table =
             [(Some(0), 16), (Some(128), 16), (Some(200), 72), (Some(1024), 896), (Some(1 << 20), 1_048_448)];
         for (limit, expect) in table {
-            assert_eq!(places(limit, 128), expect, "{limit:?}");
+            assert_eq!(capacity(limit, 128), expect, "{limit:?}");
         }
-        assert_eq!(places(None, 128), usize::MAX - 128);
+        assert_eq!(capacity(None, 128), usize::MAX - 128);
     }
 
     #[test]
     fn an_eighth_of_the_connections_is_reserved() {
-        for (places, reserve) in [(16, 2), (72, 9), (16_384, 1024)] {
-            assert_eq!(Limits::of(places).reserve, reserve);
+        for (capacity, reserve) in [(16, 2), (72, 9), (16_384, 1024)] {
+            assert_eq!(Limits::of(capacity).reserve, reserve);
         }
     }
 }

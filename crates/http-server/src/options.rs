@@ -101,10 +101,10 @@ impl PortOptions {
         })
     }
 
-    /// Returns the limits for connections and request heads. `places` is the number of connections that the limit of
+    /// Returns the limits for connections and request heads. `capacity` is the number of connections that the limit of
     /// open files allows. Reserved connections never get a longer timeout for the first request than other connections.
-    pub fn limits(&self, places: usize) -> Limits {
-        let usual = Limits::of(places.min(size(self.connections_max)));
+    pub fn limits(&self, capacity: usize) -> Limits {
+        let usual = Limits::of(capacity.min(size(self.connections_max)));
         let first_wait = Duration::from_millis(self.first_request_timeout_ms);
         Limits {
             first_wait,

@@ -63,7 +63,7 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(100);
 /// Pause after a failed `accept`. The usual cause is that no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum time for the graceful shutdown of an idle connection.
-const GOODBYE_WAIT: Duration = Duration::from_secs(1);
+const SHUTDOWN_WAIT: Duration = Duration::from_secs(1);
 /// Maximum time that sent data may stay unacknowledged, or wait for free buffer space at the client, before TCP closes
 /// the connection.
 const UNSENT_WAIT: Duration = Duration::from_secs(120);
@@ -76,7 +76,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// to this size, so that the response can name the part that is too long.
 const HEAD_ROOM: usize = 4;
 /// Response to a connection above the connection limit.
-const NO_PLACE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
+const CONNECTION_LIMIT_REACHED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
     Content-Type: text/plain; charset=utf-8\r\nContent-Length: 37\r\n\r\nconnection limit reached; retry later";
 
 /// The kind of client that uses a path.
@@ -170,7 +170,7 @@ pub async fn serve<S: ConnectionService>(
     metrics::begin();
     let port = Arc::new(Port { limits, cross_origin, admission, subscriptions: Arc::default() });
     let mut reloading = std::pin::pin!(port.admission.reload_certificate());
-    let places = ConnectionLimiter::new(&limits);
+    let permits = ConnectionLimiter::new(&limits);
     let strangers =
         (port.admission.mode == SecurityMode::Required).then(|| Strangers::new(limits.connections_max));
     let mut connections = JoinSet::new();
@@ -178,19 +178,19 @@ pub async fn serve<S: ConnectionService>(
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => match places.take() {
-                    Some(place) => {
+                Ok((stream, peer)) => match permits.take() {
+                    Some(permit) => {
                         let stranger = strangers.as_ref().map(|all| Arc::new(all.enter()));
-                        let origin = Origin { address: peer.ip().to_canonical(), reserved: place.reserved, stranger };
+                        let origin = Origin { address: peer.ip().to_canonical(), reserved: permit.reserved, stranger };
                         let work = connection(stream, origin, service.clone(), port.clone(), stop.clone());
                         connections.spawn(async move {
                             work.await;
-                            drop(place);
+                            drop(permit);
                         });
                     }
                     None => {
                         // Write without waiting: a rejected connection must not block the accept loop.
-                        let _ = stream.try_write(NO_PLACE);
+                        let _ = stream.try_write(CONNECTION_LIMIT_REACHED);
                         metrics::connection_refused();
                         service.client_refused(None);
                         warnings.refused("connection limit reached");
@@ -240,8 +240,8 @@ impl ConnectionLimiter {
 
     /// Takes a permit. Uses a reserved permit only if no other one is free.
     fn take(&self) -> Option<ConnectionPermit> {
-        let take = |places: &Arc<Semaphore>, reserved| {
-            let permit = places.clone().try_acquire_owned().ok()?;
+        let take = |permits: &Arc<Semaphore>, reserved| {
+            let permit = permits.clone().try_acquire_owned().ok()?;
             Some(ConnectionPermit { _permit: permit, reserved })
         };
         take(&self.common, false).or_else(|| take(&self.reserve, true))
@@ -333,7 +333,7 @@ async fn master_distrusted(admission: &Admission, peer: &Peer) {
     let identity = admission.identity.as_ref().filter(|own| own.has_certified(peer, MachineRole::Master));
     let Some(identity) = identity else { return std::future::pending().await };
     identity.distrusts(peer, MachineRole::Master).await;
-    tokio::time::sleep(GOODBYE_WAIT).await;
+    tokio::time::sleep(SHUTDOWN_WAIT).await;
 }
 
 async fn accept(stream: TcpStream, admission: &Admission) -> io::Result<(Stream, Peer)> {
@@ -366,7 +366,7 @@ async fn serve_requests<S: ConnectionService>(
             tracing::debug!(?reason, "closing a connection after a timeout");
             if reason == TimeoutReason::Idle {
                 connection.as_mut().graceful_shutdown();
-                let _ = tokio::time::timeout(GOODBYE_WAIT, connection).await;
+                let _ = tokio::time::timeout(SHUTDOWN_WAIT, connection).await;
             }
             Ok(())
         }
@@ -455,7 +455,7 @@ async fn close_if_revoked(
 ) {
     let close = async {
         revoked.cancelled().await;
-        tokio::time::sleep(GOODBYE_WAIT).await;
+        tokio::time::sleep(SHUTDOWN_WAIT).await;
         connection.cancel();
     };
     sent.run_until_cancelled(close).await;

@@ -290,7 +290,7 @@ impl Components {
             self.changed(context, change);
         }
         let effects = launches_in_order(effects);
-        for effect in effects.into_iter().filter(|effect| !is_told_later(context.state, index, effect)) {
+        for effect in effects.into_iter().filter(|effect| !is_sent_later(context.state, index, effect)) {
             self.effect(context, effect);
         }
         self.planner.applied(index, context.now);
@@ -433,15 +433,15 @@ fn launches_in_order(mut effects: Vec<Effect>) -> Vec<Effect> {
     if effects.iter().filter_map(launch).is_sorted() {
         return effects;
     }
-    let (places, mut launches): (Vec<usize>, Vec<Effect>) = effects
+    let (positions, mut launches): (Vec<usize>, Vec<Effect>) = effects
         .iter()
         .enumerate()
         .filter(|(_, effect)| launch(effect).is_some())
-        .map(|(place, effect)| (place, effect.clone()))
+        .map(|(position, effect)| (position, effect.clone()))
         .unzip();
     launches.sort_by_key(|effect| launch(effect));
-    for (place, effect) in places.into_iter().zip(launches) {
-        effects[place] = effect;
+    for (position, effect) in positions.into_iter().zip(launches) {
+        effects[position] = effect;
     }
     effects
 }
@@ -450,7 +450,7 @@ fn launches_in_order(mut effects: Vec<Effect>) -> Vec<Effect> {
 ///
 /// `state` can be newer than the entry. When the agent attaches, all its pending effects are sent in order, and this
 /// effect would overtake older ones.
-fn is_told_later(state: &State, index: u64, effect: &Effect) -> bool {
+fn is_sent_later(state: &State, index: u64, effect: &Effect) -> bool {
     let agent = effect.agent().and_then(|id| state.agent(id));
     let next = CommandStamp { index: index + 1, ..CommandStamp::default() }.epoch();
     agent.is_some_and(

@@ -20,7 +20,7 @@ pub struct ProposalId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalFailure {
     /// The queue was full, or the entry was overwritten. The proposal can be repeated.
-    NoPlace,
+    QueueFull,
     /// The proposal is too large for any log entry. Repeating it would fail again.
     TooLarge,
 }

@@ -79,7 +79,7 @@ impl ProposalTracker {
     pub(crate) fn lost(&mut self, id: ProposalId, why: ProposalFailure, now: Millis) -> Option<ProposalKind> {
         let open = self.open.remove(&id)?;
         let purpose = open.purpose.clone();
-        if open.command.is_some() && why == ProposalFailure::NoPlace {
+        if open.command.is_some() && why == ProposalFailure::QueueFull {
             self.retries.push_back((now.saturating_add(RETRY_AFTER), open));
         }
         Some(purpose)
@@ -145,8 +145,8 @@ mod tests {
         ] {
             let mut proposals = ProposalTracker::default();
             let id = proposals.propose(purpose.clone(), command());
-            assert_eq!(proposals.lost(id, ProposalFailure::NoPlace, Millis(0)), Some(purpose.clone()));
-            assert_eq!(proposals.lost(id, ProposalFailure::NoPlace, Millis(0)), None, "a ticket ends once");
+            assert_eq!(proposals.lost(id, ProposalFailure::QueueFull, Millis(0)), Some(purpose.clone()));
+            assert_eq!(proposals.lost(id, ProposalFailure::QueueFull, Millis(0)), None, "a ticket ends once");
             proposals.take();
             let wanted = |purpose: &ProposalKind| *purpose != ProposalKind::Attach(gone_link);
             proposals.retry(Millis(RETRY_AFTER.0 - 1), wanted);

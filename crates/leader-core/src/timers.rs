@@ -61,7 +61,7 @@ impl Timer {
 pub(crate) struct Timers {
     queue: BTreeMap<(Millis, u64), Timer>,
     /// The queue key of each subject's entry.
-    places: BTreeMap<Timer, (Millis, u64)>,
+    keys: BTreeMap<Timer, (Millis, u64)>,
     serial: u64,
 }
 
@@ -70,14 +70,14 @@ impl Timers {
     /// removes the earlier timer.
     pub(crate) fn at(&mut self, when: Millis, timer: Timer) {
         let subject = timer.subject();
-        if let Some(place) = self.places.remove(&subject) {
-            self.queue.remove(&place);
+        if let Some(key) = self.keys.remove(&subject) {
+            self.queue.remove(&key);
         }
         if when < Millis::FOREVER {
             self.serial += 1;
-            let place = (when, self.serial);
-            self.places.insert(subject, place);
-            self.queue.insert(place, timer);
+            let key = (when, self.serial);
+            self.keys.insert(subject, key);
+            self.queue.insert(key, timer);
         }
     }
 
@@ -88,7 +88,7 @@ impl Timers {
             return None;
         }
         let (_, timer) = self.queue.pop_first()?;
-        self.places.remove(&timer.subject());
+        self.keys.remove(&timer.subject());
         Some(timer)
     }
 
@@ -129,6 +129,6 @@ mod tests {
         assert_eq!(timers.queue.len(), 2);
         assert_eq!(timers.pop_due(Millis(5)), Some(Timer::Reregister("b".into(), Epoch(1))));
         assert_eq!(timers.pop_due(Millis(901)), Some(reregister(99)));
-        assert!(timers.queue.is_empty() && timers.places.is_empty());
+        assert!(timers.queue.is_empty() && timers.keys.is_empty());
     }
 }

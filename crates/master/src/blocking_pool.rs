@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 /// Size above which a call counts as large, in bytes.
 pub(crate) const LARGE_BYTES: usize = 64 * 1024;
 /// Maximum time that a large call waits for a thread.
-const PLACE_WAIT: Duration = Duration::from_secs(5);
+const PERMIT_WAIT: Duration = Duration::from_secs(5);
 
 /// Reason why work has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,13 +24,13 @@ pub(crate) enum PoolError {
 /// Limits the number of large calls that are processed concurrently to half of the processors.
 #[derive(Debug)]
 pub(crate) struct BlockingPool {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl BlockingPool {
     pub(crate) fn new() -> Self {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        Self { places: Arc::new(Semaphore::new((processors / 2).max(1))) }
+        Self { permits: Arc::new(Semaphore::new((processors / 2).max(1))) }
     }
 
     /// Runs `work` on a blocking thread, to its end even if the caller is dropped.
@@ -40,14 +40,14 @@ impl BlockingPool {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PoolError> {
-        let place = tokio::time::timeout(PLACE_WAIT, self.places.clone().acquire_owned()).await;
-        let Ok(Ok(place)) = place else {
+        let permit = tokio::time::timeout(PERMIT_WAIT, self.permits.clone().acquire_owned()).await;
+        let Ok(Ok(permit)) = permit else {
             crate::metrics::busy();
             return Err(PoolError::Busy);
         };
         let span = tracing::Span::current();
         let work = tokio::task::spawn_blocking(move || {
-            let _place = place;
+            let _permit = permit;
             span.in_scope(work)
         });
         work.await.map_err(|_| PoolError::Panicked)

@@ -124,12 +124,12 @@ pub(crate) fn state_source(handles: StateHandles, consensus: Handle<CommandResul
 
 impl ServerContext {
     /// Creates the semaphore for requests that wait for a leader.
-    pub(crate) fn held_places() -> Semaphore {
+    pub(crate) fn held_permits() -> Semaphore {
         Semaphore::new(HELD_MAX)
     }
 
     /// Creates the semaphore for copies of the state.
-    pub(crate) fn read_places() -> Arc<Semaphore> {
+    pub(crate) fn read_permits() -> Arc<Semaphore> {
         Arc::new(Semaphore::new(READS_MAX))
     }
 
@@ -156,7 +156,7 @@ impl ServerContext {
         let current = self.leadership.borrow().clone();
         match (&current, self.held.try_acquire()) {
             (Leadership::Electing { .. }, Ok(_permit)) => {
-                Box::pin(settled(&self.leadership, self.patience())).await
+                Box::pin(settled(&self.leadership, self.leader_wait())).await
             }
             _ => current,
         }
@@ -164,7 +164,7 @@ impl ServerContext {
 
     /// Returns how long a request waits for a leader. Successive requests get evenly distributed timeouts, without
     /// random numbers.
-    fn patience(&self) -> Duration {
+    fn leader_wait(&self) -> Duration {
         const STEP_MS: u64 = 37;
         let span = (HOLD_MAX - HOLD_MIN).as_millis() as u64;
         let turn = self.holds.fetch_add(1, Ordering::Relaxed);

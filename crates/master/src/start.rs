@@ -223,7 +223,7 @@ impl Master {
         warn_of_other_address(&options, &handle, &advertise);
         let client = client.open()?;
         let (streams, links) = (Arc::new(SchedulerStreams::default()), Arc::new(Links::default()));
-        let performer = EffectExecutor {
+        let effect_executor = EffectExecutor {
             handles: handles.clone(),
             streams: streams.clone(),
             links: links.clone(),
@@ -241,7 +241,7 @@ impl Master {
             feature_level: options.feature_level_max,
             streams: streams.clone(),
             links: links.clone(),
-            performer,
+            effect_executor,
         };
         let bodies = BodyReader::new(options.port.body_limits());
         let (source, started) = (state_source(handles.clone(), handle.clone()), wall_now());
@@ -277,8 +277,8 @@ impl Master {
             policies: deps.policies,
             started,
             uptime: Instant::now(),
-            held: ServerContext::held_places(),
-            reads: ServerContext::read_places(),
+            held: ServerContext::held_permits(),
+            reads: ServerContext::read_permits(),
             bodies,
             renderer,
             large: BlockingPool::new(),
@@ -361,7 +361,7 @@ async fn start_consensus(
 struct ReservedPort {
     setting: &'static str,
     address: SocketAddr,
-    door: PortState,
+    state: PortState,
 }
 
 enum PortState {
@@ -375,15 +375,15 @@ impl ReservedPort {
         address: SocketAddr,
         given: Option<TcpListener>,
     ) -> Result<Self, StartError> {
-        let door = given
+        let state = given
             .map_or_else(|| bind(address).map(PortState::Closed), |listener| Ok(PortState::Open(listener)));
-        let door = door.map_err(|source| StartError::Listen { setting, address, source })?;
-        Ok(Self { setting, address, door })
+        let state = state.map_err(|source| StartError::Listen { setting, address, source })?;
+        Ok(Self { setting, address, state })
     }
 
     /// The bound address. If the configured port is 0, this contains the port that the operating system has chosen.
     fn address(&self) -> SocketAddr {
-        let bound = match &self.door {
+        let bound = match &self.state {
             PortState::Closed(socket) => socket.local_addr(),
             PortState::Open(listener) => listener.local_addr(),
         };
@@ -391,8 +391,8 @@ impl ReservedPort {
     }
 
     fn open(self) -> Result<TcpListener, StartError> {
-        let Self { setting, address, door } = self;
-        match door {
+        let Self { setting, address, state } = self;
+        match state {
             PortState::Closed(socket) => {
                 let opened = socket.set_reuseaddr(true).and_then(|()| socket.listen(BACKLOG));
                 opened.map_err(|source| StartError::Listen { setting, address, source })

@@ -64,7 +64,7 @@ pub(crate) struct ListKey {
 /// Consecutive items and their serialized text.
 struct Fragment {
     /// Keeps the items alive, so that their addresses are not reused.
-    things: Vec<Arc<dyn Any + Send + Sync>>,
+    entities: Vec<Arc<dyn Any + Send + Sync>>,
     /// True for the first group of a list, which has no leading comma.
     leads: bool,
     part: EncodedFragment,
@@ -124,21 +124,21 @@ impl FragmentCache {
 pub(crate) fn write_list<'a, T: CachedItem>(
     sink: &mut ResponseWriter,
     place: ListKey,
-    things: impl Iterator<Item = &'a Arc<T>>,
+    entities: impl Iterator<Item = &'a Arc<T>>,
 ) -> io::Result<Amounts> {
     let list = (place, sink.compresses());
     let (kept, mut next) = (sink.fragments(), Groups::new());
     let (before, mut held) = (kept.groups(&list), Amounts::default());
-    let mut things = things.peekable();
+    let mut entities = entities.peekable();
     let (mut group, mut text) = (Vec::with_capacity(GROUP_MAX), Vec::new());
     let (mut leads, mut length) = (true, 0);
-    while let Some(first) = things.next() {
+    while let Some(first) = entities.next() {
         group.clear();
         group.push(first);
         while group.len() < GROUP_MAX
-            && let Some(thing) = things.next_if(|thing| group.len() < GROUP_MIN || !begins(thing))
+            && let Some(entity) = entities.next_if(|entity| group.len() < GROUP_MIN || !begins(entity))
         {
-            group.push(thing);
+            group.push(entity);
         }
         if group.len() < GROUP_MIN {
             held.merge(&append(&group, leads, &mut text)?);
@@ -171,15 +171,15 @@ impl Fragment {
         let mut text = Vec::with_capacity(group.len() * (*length + *length / 16));
         let held = append(group, leads, &mut text)?;
         *length = text.len() / group.len();
-        let things = group.iter().map(|thing| -> Arc<dyn Any + Send + Sync> { (*thing).clone() });
-        Ok(Self { things: things.collect(), leads, part: sink.part(text)?, held })
+        let entities = group.iter().map(|entity| -> Arc<dyn Any + Send + Sync> { (*entity).clone() });
+        Ok(Self { entities: entities.collect(), leads, part: sink.part(text)?, held })
     }
 
     fn is<T>(&self, group: &[&Arc<T>], leads: bool) -> bool {
-        let same = |(known, thing): (&Arc<dyn Any + Send + Sync>, &&Arc<T>)| {
-            Arc::as_ptr(known).addr() == address(thing)
+        let same = |(known, entity): (&Arc<dyn Any + Send + Sync>, &&Arc<T>)| {
+            Arc::as_ptr(known).addr() == address(entity)
         };
-        self.leads == leads && self.things.len() == group.len() && self.things.iter().zip(group).all(same)
+        self.leads == leads && self.entities.len() == group.len() && self.entities.iter().zip(group).all(same)
     }
 }
 
@@ -187,8 +187,8 @@ impl Fragment {
 ///
 /// # Errors
 /// Returns an error if an item cannot be represented in JSON.
-pub(crate) fn append_list<T: CachedItem>(things: &[&Arc<T>], text: &mut Vec<u8>) -> io::Result<Amounts> {
-    append(things, true, text)
+pub(crate) fn append_list<T: CachedItem>(entities: &[&Arc<T>], text: &mut Vec<u8>) -> io::Result<Amounts> {
+    append(entities, true, text)
 }
 
 /// Writes a group. Every item except the first one of its list has a leading comma.
@@ -196,24 +196,24 @@ fn append<T: CachedItem>(group: &[&Arc<T>], mut leads: bool, text: &mut Vec<u8>)
     let mut held = Amounts::default();
     for together in group.chunks(TOGETHER) {
         T::fetch(together);
-        for thing in together {
+        for entity in together {
             if !std::mem::take(&mut leads) {
                 text.push(b',');
             }
-            thing.write(text)?;
-            thing.held().into_iter().for_each(|more| held.add(more));
+            entity.write(text)?;
+            entity.held().into_iter().for_each(|more| held.add(more));
         }
     }
     Ok(held)
 }
 
-fn address<T>(thing: &Arc<T>) -> usize {
-    Arc::as_ptr(thing).addr()
+fn address<T>(entity: &Arc<T>) -> usize {
+    Arc::as_ptr(entity).addr()
 }
 
 /// Returns true if the item starts a new group. The result looks random but is always the same for the same item.
-fn begins<T>(thing: &Arc<T>) -> bool {
-    let mixed = (address(thing) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+fn begins<T>(entity: &Arc<T>) -> bool {
+    let mixed = (address(entity) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     mixed.is_multiple_of(GROUP_USUAL as u64)
 }
 

@@ -36,7 +36,7 @@ const THREADS: usize = 2;
 /// Maximum number of responses that wait for a render thread. Further requests wait for a free slot.
 const JOBS_MAX: usize = 64;
 /// Maximum time that a request waits for a free slot.
-const PLACE_WAIT: Duration = Duration::from_secs(10);
+const PERMIT_WAIT: Duration = Duration::from_secs(10);
 /// Maximum time that a request waits for the first chunk of its response.
 const BEGIN_WAIT: Duration = Duration::from_secs(30);
 
@@ -258,8 +258,8 @@ impl RenderPool {
         if let Some(joined) = self.join(&self.rows.lock(), &key) {
             return Ok(joined);
         }
-        let place = tokio::time::timeout(PLACE_WAIT, self.jobs.reserve()).await;
-        let place = place.map_err(|_| RenderError::Busy)?.map_err(|_| RenderError::Failed)?;
+        let permit = tokio::time::timeout(PERMIT_WAIT, self.jobs.reserve()).await;
+        let permit = permit.map_err(|_| RenderError::Busy)?.map_err(|_| RenderError::Failed)?;
         let mut rows = self.rows.lock();
         if let Some(joined) = self.join(&rows, &key) {
             return Ok(joined);
@@ -272,7 +272,7 @@ impl RenderPool {
             Some(row) => row.next = Some(job),
             None => {
                 rows.insert(key, InFlightRenders { now: rendering.clone(), next: None });
-                place.send(job);
+                permit.send(job);
             }
         }
         Ok((reader, rendering))

@@ -72,12 +72,12 @@ impl Resolver {
 
     async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         let shared = self.refresh(address);
-        let patience = match &*shared.borrow() {
+        let refresh_wait = match &*shared.borrow() {
             name if name.addresses.is_empty() => Some(LOOKUP_TIMEOUT),
             name => (!name.is_slow).then_some(SLOW_AFTER),
         };
-        if let Some(patience) = patience
-            && timeout(patience, shared.subscribe().wait_for(|name| !name.is_running)).await.is_err()
+        if let Some(refresh_wait) = refresh_wait
+            && timeout(refresh_wait, shared.subscribe().wait_for(|name| !name.is_running)).await.is_err()
         {
             shared.send_modify(|name| name.is_slow = true);
         }

@@ -82,9 +82,9 @@ impl<'a> Play<'a> {
         }
         for _ in 0..2 {
             for from in 0..self.replicas.len() {
-                let told = self.replicas[from].comparison.checkpoints();
+                let record_digests = self.replicas[from].comparison.checkpoints();
                 for to in 0..self.replicas.len() {
-                    self.send_digests(from, to, &told)?;
+                    self.send_digests(from, to, &record_digests)?;
                 }
             }
         }
@@ -150,10 +150,10 @@ impl<'a> Play<'a> {
     }
 
     fn send(&mut self, from: usize) {
-        let told = self.replicas[from].comparison.checkpoints();
+        let record_digests = self.replicas[from].comparison.checkpoints();
         for to in 0..self.replicas.len() {
             if !self.rng.chance(30) {
-                self.under_way.push((from, to, told.clone()));
+                self.under_way.push((from, to, record_digests.clone()));
             }
         }
         let late = self.under_way.len().saturating_sub(UNDER_WAY_MAX);
@@ -166,18 +166,23 @@ impl<'a> Play<'a> {
             return Ok(());
         }
         let which = self.rng.index(self.under_way.len());
-        let (from, to, told) = match self.rng.chance(20) {
+        let (from, to, record_digests) = match self.rng.chance(20) {
             true => self.under_way[which].clone(),
             false => self.under_way.swap_remove(which),
         };
-        self.send_digests(from, to, &told)
+        self.send_digests(from, to, &record_digests)
     }
 
-    fn send_digests(&mut self, from: usize, to: usize, told: &[Checkpoint]) -> Result<(), Violation> {
+    fn send_digests(
+        &mut self,
+        from: usize,
+        to: usize,
+        record_digests: &[Checkpoint],
+    ) -> Result<(), Violation> {
         if self.replicas[to].stopped {
             return Ok(());
         }
-        let verdicts = self.replicas[to].comparison.told(node(from), told);
+        let verdicts = self.replicas[to].comparison.record_digests(node(from), record_digests);
         self.settle(to, &verdicts)
     }
 

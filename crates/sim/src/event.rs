@@ -16,7 +16,7 @@ pub(crate) enum Event {
     /// A quorum has stored a proposal.
     Commit { term: u64, proposer: Proposer, command: Command },
     /// A proposal did not get into the log.
-    NoPlace { term: u64, id: ProposalId },
+    QueueFull { term: u64, id: ProposalId },
     /// The leader receives the entries that were applied but held back.
     Drain { term: u64 },
     /// A new leader is elected.

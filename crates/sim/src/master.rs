@@ -103,7 +103,7 @@ impl World {
             && self.rng.chance(2)
         {
             // The proposal loses its place, because a later one was committed first.
-            return self.mind(Input::Lost { id, why: ProposalFailure::NoPlace });
+            return self.mind(Input::Lost { id, why: ProposalFailure::QueueFull });
         }
         let (proposers, commands): (Vec<_>, Vec<_>) = self.entry(term, proposer, command).into_iter().unzip();
         let (outcomes, applied) = self.apply(commands);
@@ -276,7 +276,7 @@ impl World {
     fn proposed(&mut self, id: ProposalId, command: Command) {
         if !self.calm && self.rng.chance(3) {
             let term = self.master.term;
-            return self.soon(1, 5, Event::NoPlace { term, id });
+            return self.soon(1, 5, Event::QueueFull { term, id });
         }
         self.propose(Proposer::Mind(id), command);
     }

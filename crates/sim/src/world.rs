@@ -263,9 +263,9 @@ impl World {
         self.note_line(&event);
         match event {
             Event::Commit { term, proposer, command } => self.committed(term, proposer, command),
-            Event::NoPlace { term, id } => {
+            Event::QueueFull { term, id } => {
                 if term == self.master.term {
-                    self.mind(Input::Lost { id, why: ProposalFailure::NoPlace });
+                    self.mind(Input::Lost { id, why: ProposalFailure::QueueFull });
                 }
             }
             Event::Drain { term } => self.drain(term),

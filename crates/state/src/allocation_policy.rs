@@ -62,15 +62,15 @@ pub(crate) type Consumption = BTreeMap<Role, Quantities>;
 impl ApplyContext<'_> {
     /// Updates the consumption after a framework took or released resources for a role.
     pub(crate) fn count_held(&mut self, role: &Role, resources: &Resources, count: Direction) {
-        if !self.state.sharing.quotas.is_empty() {
+        if !self.state.allocation_settings.quotas.is_empty() {
             let amounts = counted(resources);
-            self.state.sharing.count(role.top_level(), &amounts, count);
+            self.state.allocation_settings.count(role.top_level(), &amounts, count);
         }
     }
 
     /// Adds or subtracts everything that an agent contributes to the consumption of roles.
     pub(crate) fn count_agent(&mut self, agent: &AgentId, count: Direction) {
-        if self.state.sharing.quotas.is_empty() {
+        if self.state.allocation_settings.quotas.is_empty() {
             return;
         }
         let mut consumed = Consumption::new();
@@ -78,7 +78,7 @@ impl ApplyContext<'_> {
             add_agent(&mut consumed, agent, HoldingScope::All);
         }
         for (role, amounts) in &consumed {
-            self.state.sharing.count(role.as_str(), amounts, count);
+            self.state.allocation_settings.count(role.as_str(), amounts, count);
         }
     }
 }
@@ -113,12 +113,13 @@ impl State {
 
     /// Recomputes the consumption of the roles with a quota.
     pub(crate) fn recount(&mut self) {
-        let consumed = match self.sharing.quotas.is_empty() {
+        let consumed = match self.allocation_settings.quotas.is_empty() {
             true => Consumption::new(),
             false => self.consumption(HoldingScope::All),
         };
         let of = |role: &Role| without_zeros(&consumed.get(role).cloned().unwrap_or_default());
-        self.sharing.consumed = self.sharing.quotas.keys().map(|role| (role.clone(), of(role))).collect();
+        self.allocation_settings.consumed =
+            self.allocation_settings.quotas.keys().map(|role| (role.clone(), of(role))).collect();
     }
 
     /// Total non-revocable resources of all agents.

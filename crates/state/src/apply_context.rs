@@ -34,7 +34,7 @@ pub(crate) struct ApplyContext<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rescind {
     /// The framework receives a RESCIND through its outbox.
-    Told,
+    Announced,
     /// The framework is not notified, because it knows already or has no stream.
     Silent,
 }
@@ -72,7 +72,7 @@ impl<'a> ApplyContext<'a> {
         let task = Arc::make_mut(self.state.tasks.get_mut(key)?);
         let before = DeliveryTargets::of(task);
         let edited = edit(task);
-        self.state.dues.changed(task, before);
+        self.state.pending_deliveries.changed(task, before);
         Some(edited)
     }
 
@@ -229,7 +229,7 @@ impl<'a> ApplyContext<'a> {
         };
         let holder = (offer.framework.clone(), offer.role.clone());
         self.released(&offer.agent, &holder, &offer.resources.without_allocation(), Released::Freed);
-        if rescind == Rescind::Told {
+        if rescind == Rescind::Announced {
             self.post(&offer.framework, OutboxItem::Rescind(id.clone()));
         }
     }
@@ -240,7 +240,7 @@ impl<'a> ApplyContext<'a> {
             return;
         };
         for offer in known.offers.clone() {
-            self.withdraw_offer(&offer, Rescind::Told);
+            self.withdraw_offer(&offer, Rescind::Announced);
         }
     }
 

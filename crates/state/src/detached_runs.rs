@@ -38,7 +38,7 @@ impl State {
                 task: task.spec.id.clone(),
             })
         };
-        let waiting = self.dues.frameworks_with_updates().filter_map(|id| self.framework(id));
+        let waiting = self.pending_deliveries.frameworks_with_updates().filter_map(|id| self.framework(id));
         let runs = waiting.filter(|framework| framework.is_detached_run());
         runs.flat_map(|run| self.tasks_due_to_framework(&run.id)).filter_map(acknowledgement)
     }

@@ -92,7 +92,7 @@ impl State {
     }
 
     fn index_tasks(&mut self) {
-        self.dues = PendingDeliveries::default();
+        self.pending_deliveries = PendingDeliveries::default();
         for (key, task) in &self.tasks {
             if let Some(framework) = self.frameworks.get_mut(&key.0) {
                 Arc::make_mut(framework).tasks.insert(key.1.clone());
@@ -102,7 +102,7 @@ impl State {
                 agent.unsettled += u32::from(task.is_unsettled());
                 task.set_hash().into_iter().for_each(|hash| agent.set_hash.insert(hash));
             }
-            self.dues.added(task);
+            self.pending_deliveries.added(task);
             if let Some(executor) = task.executor_key().and_then(|key| self.executors.get_mut(&key)) {
                 Arc::make_mut(executor).tasks.insert(key.1.clone());
             }

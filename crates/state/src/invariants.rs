@@ -32,7 +32,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
     state.tasks().try_for_each(|task| check_task(state, task))?;
     check_data(state)?;
     check_offers(state)?;
-    check_sharing(state)?;
+    check_allocation_settings(state)?;
     check_administration(state)?;
     check_operations(state)?;
     state.groups.values().try_for_each(|group| check_group(state, group))?;
@@ -52,11 +52,19 @@ fn check_indexes(state: &State) -> Result<(), Violation> {
     rebuilt.reindex();
     same(&state.agents, &rebuilt.agents, "an agent's lists, hash and ledger match the tables")?;
     same(&state.frameworks, &rebuilt.frameworks, "a framework's lists match the tables")?;
-    same(&state.sharing.consumed, &rebuilt.sharing.consumed, "the consumption matches agents and ledgers")?;
+    same(
+        &state.allocation_settings.consumed,
+        &rebuilt.allocation_settings.consumed,
+        "the consumption matches agents and ledgers",
+    )?;
     same(&state.executors, &rebuilt.executors, "an executor's tasks match the task table")?;
     same(&state.groups, &rebuilt.groups, "the unreported tasks of a group match the task table")?;
     same(&state.nonces, &rebuilt.nonces, "the nonces match the agents")?;
-    require(state.dues == rebuilt.dues, "the pending deliveries match the tasks", "dues")?;
+    require(
+        state.pending_deliveries == rebuilt.pending_deliveries,
+        "the pending deliveries match the tasks",
+        "dues",
+    )?;
     require(state.ended == rebuilt.ended, "the size and age of ended tasks match the histories", "ended")?;
     let order = state.unreachable_by_age == rebuilt.unreachable_by_age
         && state.removed_by_age == rebuilt.removed_by_age
@@ -186,13 +194,13 @@ fn administration_is_over(agent: &Agent) -> bool {
     agent.administration.is_draining() && agent.is_empty()
 }
 
-fn check_sharing(state: &State) -> Result<(), Violation> {
-    let sharing = &state.sharing;
-    for (role, quota) in &sharing.quotas {
+fn check_allocation_settings(state: &State) -> Result<(), Violation> {
+    let allocation_settings = &state.allocation_settings;
+    for (role, quota) in &allocation_settings.quotas {
         let own = quota.role() == role && !quota.is_none();
         require(own, "a quota is not empty and has the role of its key", role)?;
     }
-    let known = sharing.framework_priorities.keys().find(|id| state.framework(id).is_none());
+    let known = allocation_settings.framework_priorities.keys().find(|id| state.framework(id).is_none());
     require(known.is_none(), "a framework with a priority is in the table", known)?;
     state.agents().filter_map(|agent| Some((agent, agent.converted.as_ref()?))).try_for_each(
         |(agent, converted)| {

@@ -63,7 +63,7 @@ pub struct State {
     pub(crate) removed_by_age: OrdSet<(Epoch, FrameworkId)>,
     pub(crate) tasks: OrdMap<TaskKey, Arc<Task>>,
     /// Index of tasks with messages that are not yet delivered to their framework or agent.
-    pub(crate) dues: PendingDeliveries,
+    pub(crate) pending_deliveries: PendingDeliveries,
     /// Size and age of the ended tasks.
     pub(crate) ended: EndedTasks,
     /// Task groups by the launch of their first task. A group is kept until its agent has reported all of its tasks.
@@ -78,7 +78,7 @@ pub struct State {
     /// Offer filters that last longer than ten seconds.
     pub(crate) filters: Filters,
     /// Quotas, weights, priorities, whitelist and allocation policy.
-    pub(crate) sharing: AllocationPolicy,
+    pub(crate) allocation_settings: AllocationPolicy,
     /// The maintenance schedule and the inverse offers for it.
     pub(crate) maintenance: Maintenance,
     /// A change replaces the `Arc`, so readers notice it by comparing pointers.

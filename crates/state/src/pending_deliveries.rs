@@ -90,14 +90,14 @@ impl State {
         &'a self,
         id: &'a FrameworkId,
     ) -> impl Iterator<Item = &'a Task> {
-        let due = self.dues.frameworks.range((id.clone(), TaskId::from(""))..);
+        let due = self.pending_deliveries.frameworks.range((id.clone(), TaskId::from(""))..);
         due.take_while(move |(framework, _)| framework == id).filter_map(|key| self.task(&key.0, &key.1))
     }
 
     /// Tasks with a pending launch, kill or acknowledgement for an agent.
     pub(crate) fn tasks_due_to_agent<'a>(&'a self, id: &'a AgentId) -> impl Iterator<Item = &'a Task> {
         let first = (id.clone(), (FrameworkId::from(""), TaskId::from("")));
-        let due = self.dues.agents.range(first..).take_while(move |(agent, _)| agent == id);
+        let due = self.pending_deliveries.agents.range(first..).take_while(move |(agent, _)| agent == id);
         due.filter_map(|(_, key)| self.task(&key.0, &key.1))
     }
 }
@@ -120,7 +120,7 @@ mod tests {
             world.launch(owner, &agent, &task(name, "cpus:1"));
             world.record(owner, name, TaskState::Running, 1);
         }
-        let bytes = |world: &World| world.state.dues.unacknowledged_bytes(&framework);
+        let bytes = |world: &World| world.state.pending_deliveries.unacknowledged_bytes(&framework);
         assert_eq!(bytes(&world), 2 * "status 1".len());
         world.acknowledge(&framework, &agent, "a", 1);
         assert_eq!(bytes(&world), "status 1".len());

@@ -362,22 +362,22 @@ impl State {
 
     /// Weight of a role; 1 by default.
     pub fn weight(&self, role: &Role) -> Weight {
-        self.sharing.weights.get(role).copied().unwrap_or_default()
+        self.allocation_settings.weights.get(role).copied().unwrap_or_default()
     }
 
     /// All configured weights, by role.
     pub fn weights(&self) -> impl Iterator<Item = (&Role, Weight)> {
-        self.sharing.weights.iter().map(|(role, weight)| (role, *weight))
+        self.allocation_settings.weights.iter().map(|(role, weight)| (role, *weight))
     }
 
     /// Quota of a top-level role.
     pub fn quota(&self, role: &Role) -> Option<&Quota> {
-        self.sharing.quotas.get(role)
+        self.allocation_settings.quotas.get(role)
     }
 
     /// All quotas, by role.
     pub fn quotas(&self) -> impl Iterator<Item = &Quota> {
-        self.sharing.quotas.values()
+        self.allocation_settings.quotas.values()
     }
 
     /// Consumption of each top-level role from reservations and running tasks, without offers. Iterates over all
@@ -388,27 +388,27 @@ impl State {
 
     /// Consumption of a role with a quota, including offers. `None` for a role without a quota.
     pub fn consumed(&self, role: &Role) -> Option<&Quantities> {
-        self.sharing.consumed.get(role)
+        self.allocation_settings.consumed.get(role)
     }
 
     /// All role priorities other than zero.
     pub fn role_priorities(&self) -> impl Iterator<Item = (&Role, Priority)> {
-        self.sharing.role_priorities.iter().map(|(role, priority)| (role, *priority))
+        self.allocation_settings.role_priorities.iter().map(|(role, priority)| (role, *priority))
     }
 
     /// All framework priorities other than zero.
     pub fn framework_priorities(&self) -> impl Iterator<Item = (&FrameworkId, Priority)> {
-        self.sharing.framework_priorities.iter().map(|(id, priority)| (id, *priority))
+        self.allocation_settings.framework_priorities.iter().map(|(id, priority)| (id, *priority))
     }
 
     /// Hosts whose agents may be offered, in order. `None` allows all hosts.
     pub fn whitelist(&self) -> Option<impl Iterator<Item = &Arc<str>>> {
-        self.sharing.whitelist.as_ref().map(imbl::OrdSet::iter)
+        self.allocation_settings.whitelist.as_ref().map(imbl::OrdSet::iter)
     }
 
     /// Name of the current allocation policy.
     pub fn policy(&self) -> &str {
-        self.sharing.policy.as_deref().unwrap_or(POLICY_DEFAULT)
+        self.allocation_settings.policy.as_deref().unwrap_or(POLICY_DEFAULT)
     }
 
     /// Active offer filters of more than ten seconds. A new leader's allocator starts with them.

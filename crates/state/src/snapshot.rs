@@ -204,7 +204,7 @@ impl State {
         let inverse_offers = self.maintenance.inverse_offers.iter();
         let answers = self.maintenance.answers.iter();
         once(Record::Meta(self.meta.clone()))
-            .chain(once(Record::Policy(self.sharing.clone())))
+            .chain(once(Record::Policy(self.allocation_settings.clone())))
             .chain(once(Record::Maintenance(self.maintenance.clone())))
             .chain(agents)
             .chain(self.unreachable.values().cloned().map(Record::Unreachable))
@@ -242,7 +242,7 @@ impl State {
         match record {
             Record::Writer(_) | Record::End(_) => {}
             Record::Meta(meta) => self.meta = meta,
-            Record::Policy(policy) => self.sharing = policy,
+            Record::Policy(policy) => self.allocation_settings = policy,
             Record::Maintenance(maintenance) => self.maintenance = maintenance,
             Record::Agent(agent) => drop(self.agents.insert(agent.id.clone(), agent)),
             Record::Unreachable(away) => drop(self.unreachable.insert(away.agent.id.clone(), away)),

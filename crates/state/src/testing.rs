@@ -331,7 +331,7 @@ impl World {
     }
 
     /// Task states in a framework's outbox, in order.
-    pub(crate) fn told(&self, framework: &FrameworkId) -> Vec<(String, TaskState)> {
+    pub(crate) fn delivered_updates(&self, framework: &FrameworkId) -> Vec<(String, TaskState)> {
         let news = self.news(framework).into_iter();
         news.map(|news| (news.task.to_string(), news.state)).collect()
     }

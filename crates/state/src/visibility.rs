@@ -82,7 +82,7 @@ impl Viewer<'_> {
                 ..(**away).clone()
             }))
         });
-        let (maintenance, policy) = (&mut copy.maintenance, &mut copy.sharing);
+        let (maintenance, policy) = (&mut copy.maintenance, &mut copy.allocation_settings);
         maintenance.inverse_offers =
             pick(&state.maintenance.inverse_offers, |(id, _), offer| visible(id).map(|_| offer.clone()));
         maintenance.answers =
@@ -91,7 +91,9 @@ impl Viewer<'_> {
         policy.role_priorities =
             pick(&policy.role_priorities, |role, it| self.sees_role(role).then_some(*it));
         policy.framework_priorities =
-            pick(&state.sharing.framework_priorities, |id, priority| visible(id).map(|_| *priority));
+            pick(&state.allocation_settings.framework_priorities, |id, priority| {
+                visible(id).map(|_| *priority)
+            });
         let sees_quota = |role: &Role| self.0.allows(Action::GetQuota, Some(role.as_str()));
         policy.quotas = pick(&policy.quotas, |role, quota| sees_quota(role).then(|| quota.clone()));
         copy

@@ -87,7 +87,7 @@ pub struct SledLog {
     meta: sled::Tree,
     /// Runs `fdatasync` on sled's own file.
     syncer: Syncer,
-    witness: SyncMarker,
+    sync_marker: SyncMarker,
     path: PathBuf,
     /// All chunks by the index of their first entry.
     chunks: BTreeMap<u64, Chunk>,
@@ -96,7 +96,7 @@ pub struct SledLog {
     /// Range of the log as recorded by an earlier process. Cleared when the log is loaded and checked.
     recorded: Option<LogRange>,
     sums: RunningChecksums,
-    doomed: VecDeque<Key>,
+    to_delete: VecDeque<Key>,
     /// The content that [`SledLog::recover`] has read, until it is loaded.
     recovered: Option<Loaded>,
     _error_watch: ErrorWatch,
@@ -120,23 +120,23 @@ impl SledLog {
         };
         let (log, meta) = (tree("log")?, tree("meta")?);
         let (newest, recorded) = as_damage(path, || newest_sync(path, &meta))?;
-        let witness = SyncMarker::open(path, newest)?;
+        let sync_marker = SyncMarker::open(path, newest)?;
         let file_path = path.join("db");
         let file = File::open(&file_path).map_err(cannot("open", &file_path))?;
         let (syncer, path) = (syncer(file), path.to_path_buf());
-        let (chunks, sums, doomed) = (BTreeMap::new(), RunningChecksums::default(), VecDeque::new());
+        let (chunks, sums, to_delete) = (BTreeMap::new(), RunningChecksums::default(), VecDeque::new());
         let mut opened = Self {
             db,
             log,
             meta,
             syncer,
-            witness,
+            sync_marker,
             path,
             chunks,
             floor: None,
             recorded,
             sums,
-            doomed,
+            to_delete,
             recovered: None,
             _error_watch: error_watch,
         };
@@ -195,9 +195,9 @@ impl SledLog {
     }
 
     /// Adds the removal of up to [`PURGE_SLICE_KEYS`] purged keys to `batch`. Returns their number.
-    fn doom(&mut self, batch: &mut sled::Batch) -> usize {
-        let count = self.doomed.len().min(PURGE_SLICE_KEYS);
-        for key in self.doomed.drain(..count) {
+    fn delete_later(&mut self, batch: &mut sled::Batch) -> usize {
+        let count = self.to_delete.len().min(PURGE_SLICE_KEYS);
+        for key in self.to_delete.drain(..count) {
             batch.remove(&key);
         }
         count
@@ -304,7 +304,7 @@ impl SledLog {
         let (first, part) = split_key(&stored_key);
         if part > 0 {
             if self.chunks.get(&first).is_none_or(|chunk| part >= chunk.parts) {
-                self.doomed.push_back(stored_key);
+                self.to_delete.push_back(stored_key);
             }
             return Ok(());
         }
@@ -319,7 +319,7 @@ impl SledLog {
         }
         let last = first + entries.len() as u64 - 1;
         if self.floor.is_some_and(|floor| last <= floor) {
-            self.doomed.extend((0..parts).map(|part| key(first, part)));
+            self.to_delete.extend((0..parts).map(|part| key(first, part)));
             return Ok(());
         }
         self.chunks.insert(first, Chunk { last, parts });
@@ -399,7 +399,7 @@ impl LogBackend for SledLog {
             }
             rest = &rest[count..];
         }
-        self.doom(&mut batch);
+        self.delete_later(&mut batch);
         self.apply(batch)
     }
 
@@ -425,7 +425,7 @@ impl LogBackend for SledLog {
         self.put_extent(&[(FLOOR, &floor.to_be_bytes())])?;
         while let Some(chunk) = self.chunks.first_entry().filter(|chunk| chunk.get().last <= floor) {
             let (first, chunk) = chunk.remove_entry();
-            self.doomed.extend((0..chunk.parts).map(|part| key(first, part)));
+            self.to_delete.extend((0..chunk.parts).map(|part| key(first, part)));
         }
         Ok(())
     }
@@ -435,21 +435,21 @@ impl LogBackend for SledLog {
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {
-        let number = self.witness.newest() + 1;
+        let number = self.sync_marker.newest() + 1;
         self.put_extent(&[(SYNC, &number.to_le_bytes())])?;
         self.db.flush().map_err(|error| self.error("flush", error))?;
         if !on(Fault::SyncSkipped) {
             (self.syncer)().map_err(cannot("sync", &self.path))?;
         }
-        self.witness.advance()
+        self.sync_marker.advance()
     }
 
     fn housekeep(&mut self) -> Result<bool, DiskError> {
         let mut batch = sled::Batch::default();
-        if self.doom(&mut batch) > 0 {
+        if self.delete_later(&mut batch) > 0 {
             self.apply(batch)?;
         }
-        Ok(!self.doomed.is_empty())
+        Ok(!self.to_delete.is_empty())
     }
 }
 

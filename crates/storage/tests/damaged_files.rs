@@ -120,11 +120,11 @@ fn a_log_without_a_sync_marker_can_be_opened() {
     log.append(&[record(0, 10)]).unwrap();
     log.sync().unwrap();
     drop(log);
-    let witness = dir.path().join("witness");
+    let sync_marker = dir.path().join("witness");
     for content in [None, Some(&[][..]), Some(&[0; 24][..])] {
-        fs::remove_file(&witness).unwrap();
+        fs::remove_file(&sync_marker).unwrap();
         if let Some(content) = content {
-            fs::write(&witness, content).unwrap();
+            fs::write(&sync_marker, content).unwrap();
         }
         assert_eq!(reopened(dir.path()).records, [record(0, 10)]);
     }

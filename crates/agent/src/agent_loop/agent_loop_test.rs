@@ -119,7 +119,7 @@ impl Driven {
             link: None,
             decided: outputs.into_iter().map(PendingOutput::early).collect(),
             detached: None,
-            home: Home::new(dir.path(), Default::default()),
+            origin: WorkDirOrigin::new(dir.path(), Default::default()),
             has_cleaned: false,
             limits_due: Default::default(),
             gpus: Gpus::load(dir.path(), &[]),

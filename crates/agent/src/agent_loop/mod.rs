@@ -33,7 +33,7 @@ use crate::{
     },
     work_dir::{
         checkpoint::{Checkpoint, CheckpointError},
-        home::{self, Home},
+        origin::{self, WorkDirOrigin},
         sandbox::{delete_meta, run_meta},
     },
 };
@@ -68,7 +68,7 @@ pub(crate) struct AgentLoop {
     /// The time since which no leader is attached.
     pub(crate) detached: Option<Instant>,
     /// The origin of the work directory.
-    pub(crate) home: Home,
+    pub(crate) origin: WorkDirOrigin,
     /// The disk can have free space again.
     pub(crate) has_cleaned: bool,
     /// Executor runs whose tasks have changed, so that they need other limits.
@@ -159,7 +159,7 @@ impl AgentLoop {
     /// before [`AgentLoop::run`].
     pub(crate) fn adopt(&self) {
         self.containerizer.resume_removals();
-        let rebooted = home::has_rebooted(&self.facts.work_dir);
+        let rebooted = origin::has_rebooted(&self.facts.work_dir);
         let runs: Vec<_> = self.core.runs().map(|view| run_meta(&self.facts.work_dir, &view.run)).collect();
         let noted = fs::read_dir(runs_meta(&self.facts.work_dir)).into_iter().flatten().flatten();
         // The previous process may have ended before it deleted these.
@@ -344,7 +344,7 @@ impl AgentLoop {
             ::metrics::histogram!(metrics::ATTACH_SECONDS).record(since.elapsed().as_secs_f64());
             tracing::info!(agent = ?self.core.id(), "attached to the leader");
             self.encoder.process.has_moved = false;
-            self.home.store();
+            self.origin.store();
             self.containerizer.accept();
         }
         if !attached {

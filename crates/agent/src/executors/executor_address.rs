@@ -25,7 +25,7 @@ pub(crate) fn unreachable(work_dir: &Path, address: SocketAddr, listening: Socke
 fn known_address(work_dir: &Path, note: &Path) -> Option<SocketAddr> {
     let record = RunRecord::read(&note.join(PROCESS))?;
     let starter = record.starter?;
-    let waits = record.process.fate().ok() == Some(ProcessState::Runs);
+    let waits = record.process.read_state().ok() == Some(ProcessState::Runs);
     starter.address.filter(|_| waits && !is_elsewhere(&starter.work_dir, work_dir))
 }
 

@@ -3,7 +3,7 @@
 pub(crate) mod checkpoint;
 pub(crate) mod disk_space;
 pub(crate) mod disk_thread;
-pub(crate) mod home;
+pub(crate) mod origin;
 pub(crate) mod run_record;
 pub(crate) mod sandbox;
 pub(crate) mod volume_access;

@@ -9,7 +9,7 @@ use std::{
     str::FromStr,
 };
 
-use mesarch_containers::process::{BadNote, ProcessId};
+use mesarch_containers::process::{InvalidProcessId, ProcessId};
 
 /// Identifies the process of a run, and describes the agent process that has started it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,9 +44,9 @@ impl fmt::Display for Starter {
 
 /// A line with the process, followed by the lines of the [`Starter`].
 impl FromStr for RunRecord {
-    type Err = BadNote;
+    type Err = InvalidProcessId;
 
-    fn from_str(text: &str) -> Result<Self, BadNote> {
+    fn from_str(text: &str) -> Result<Self, InvalidProcessId> {
         let (process, starter) = text.split_once('\n').unwrap_or((text, ""));
         let starter = starter
             .split_once('\n')

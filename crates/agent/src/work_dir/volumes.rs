@@ -125,8 +125,8 @@ fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
         return if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) };
     }
     let wiped = volumes.join(WIPED);
-    let place = wiped.join(uuid::Uuid::new_v4().to_string());
-    if let Err(error) = fs::create_dir_all(&wiped).and_then(|()| fs::rename(path, &place)) {
+    let target = wiped.join(uuid::Uuid::new_v4().to_string());
+    if let Err(error) = fs::create_dir_all(&wiped).and_then(|()| fs::rename(path, &target)) {
         if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
             return Err(error);
         }
@@ -137,7 +137,7 @@ fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
     for folder in [Some(wiped.as_path()), path.parent()].into_iter().flatten() {
         fs::File::open(folder)?.sync_all()?;
     }
-    Ok(Some(place))
+    Ok(Some(target))
 }
 
 /// Deletes the content of a directory. The root of a file system itself cannot be removed.
@@ -357,7 +357,7 @@ mod tests {
         wipe(dir.path(), &all(&[other]), &mut wiped).unwrap();
         assert!(file.exists());
         wipe(dir.path(), &all(&[odd]), &mut wiped).unwrap();
-        assert!(!file.exists() && wiped.iter().all(|place| place.exists()));
+        assert!(!file.exists() && wiped.iter().all(|target| target.exists()));
         let left = undeleted(dir.path(), &[]);
         assert!(
             left.len() == 2 && left.contains(&wiped[0]),

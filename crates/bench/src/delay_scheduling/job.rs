@@ -45,7 +45,7 @@ pub(super) enum Choice {
 #[derive(Debug)]
 pub(super) struct Job {
     wait: Millis,
-    patience: LocalityWait,
+    locality_wait: LocalityWait,
     /// Blocks by node. The lists may contain blocks that were already started.
     on_node: Vec<Vec<usize>>,
     started: Vec<bool>,
@@ -67,7 +67,7 @@ impl Job {
         let pending = file.replicas.len();
         Self {
             wait,
-            patience: LocalityWait::Picky(None),
+            locality_wait: LocalityWait::Picky(None),
             on_node,
             started: vec![false; pending],
             first_pending: 0,
@@ -84,7 +84,7 @@ impl Job {
             return Choice::Decline;
         }
         if let Some(block) = self.block_on(node) {
-            self.patience = LocalityWait::Picky(None);
+            self.locality_wait = LocalityWait::Picky(None);
             self.local += 1;
             self.start(block);
             return Choice::Local;
@@ -99,12 +99,12 @@ impl Job {
     }
 
     fn takes_any(&mut self, now: Millis) -> bool {
-        if let LocalityWait::Picky(since) = &mut self.patience {
+        if let LocalityWait::Picky(since) = &mut self.locality_wait {
             let since = *since.get_or_insert(now);
             if now.saturating_sub(since) < self.wait {
                 return false;
             }
-            self.patience = LocalityWait::Any;
+            self.locality_wait = LocalityWait::Any;
         }
         true
     }

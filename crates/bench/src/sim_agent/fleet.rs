@@ -276,9 +276,9 @@ fn watch_masters(
     threads: &Handle,
 ) -> watch::Receiver<Leaders> {
     let (leaders, receiver) = watch::channel(vec![None; masters.len()]);
-    let mut standings = Vec::new();
+    let mut statuses = Vec::new();
     for master in masters {
-        let (sender, standing) = watch::channel(MasterStatus::unknown(master));
+        let (sender, master_status) = watch::channel(MasterStatus::unknown(master));
         // Such a source address is only valid for masters on this machine.
         let is_local = master.parse().is_ok_and(|master: SocketAddr| master.ip().is_loopback());
         running.spawn_on(
@@ -289,13 +289,15 @@ fn watch_masters(
             ),
             threads,
         );
-        standings.push(standing);
+        statuses.push(master_status);
     }
     let run = async move {
         loop {
-            master_watch::news(&mut standings).await;
-            let now: Leaders =
-                standings.iter_mut().map(|standing| standing.borrow_and_update().leads.clone()).collect();
+            master_watch::news(&mut statuses).await;
+            let now: Leaders = statuses
+                .iter_mut()
+                .map(|master_status| master_status.borrow_and_update().leads.clone())
+                .collect();
             leaders.send_if_modified(|all| {
                 let is_news = !now.iter().map(term_of).eq(all.iter().map(term_of));
                 *all = now;

@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use mesarch_http_server::connection_places;
+use mesarch_http_server::connection_capacity;
 use nix::sched::{CloneFlags, unshare};
 use tokio::{
     runtime::{self, Handle, Runtime},
@@ -39,7 +39,7 @@ impl IsolatedFdThread {
     /// # Errors
     /// If the limits of this machine do not allow it.
     pub(super) fn for_connections(connections: usize, masters: usize) -> anyhow::Result<Vec<Self>> {
-        let files = connection_places(0);
+        let files = connection_capacity(0);
         let threads = threads_needed(connections, masters, files)?;
         let started: anyhow::Result<Vec<_>> = (0..threads).map(|_| Self::start()).collect();
         started.with_context(|| {

@@ -79,8 +79,10 @@ fn candidates(names: impl IntoIterator<Item = String>) -> Vec<CompletionCandidat
 fn live(kind: Kind) -> ArgValueCompleter {
     ArgValueCompleter::new(move |prefix: &std::ffi::OsStr| {
         let fetch = async {
-            let operator =
-                Target::new(typed("--master"), typed("--context")).viewer().ok()?.patient(Duration::ZERO);
+            let operator = Target::new(typed("--master"), typed("--context"))
+                .viewer()
+                .ok()?
+                .with_leader_timeout(Duration::ZERO);
             // Any state that the master has cached is new enough.
             let freshness = Some(Freshness { min_index: Some(0), wait_ms: 0 });
             let request = NameRequest { freshness, ..named(kind, prefix.to_str()?, None) };

@@ -208,12 +208,12 @@ impl Session {
                     return Ended::AgentLost(reason);
                 }
             }
-            let patience = if ever && !self.environment.checkpoint {
+            let reconnect_timeout = if ever && !self.environment.checkpoint {
                 Duration::ZERO
             } else {
                 self.environment.recovery_max
             };
-            if lost_at.elapsed() >= patience {
+            if lost_at.elapsed() >= reconnect_timeout {
                 return Ended::AgentLost(reason);
             }
             sleep(backoff.next()).await;

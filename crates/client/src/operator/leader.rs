@@ -65,7 +65,7 @@ impl Operator {
         delivery: Delivery,
         call: impl AsyncFn(GrpcChannel) -> Result<Response<T>, Status>,
     ) -> Result<T, OperatorError> {
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.leader_timeout;
         let (mut leader, mut redirects) = (self.leader().await?, 0);
         while redirects < REDIRECTS_MAX {
             let channel = self.connect_to_leader(&mut leader, deadline).await?;

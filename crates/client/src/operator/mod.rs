@@ -54,7 +54,7 @@ pub struct Reply {
 pub struct Operator {
     masters: Vec<String>,
     access: Access,
-    patience: Duration,
+    leader_timeout: Duration,
     accepts_stale: bool,
     /// The connection on which the leader has answered the last read.
     connection: Arc<Mutex<Option<GrpcChannel>>>,
@@ -62,12 +62,12 @@ pub struct Operator {
 
 impl Operator {
     /// Creates a client for these masters (`host:port`). By default, it asks each master once; see
-    /// [`Operator::patient`].
+    /// [`Operator::with_leader_timeout`].
     pub fn new(masters: Vec<String>) -> Self {
         Self {
             masters,
             access: Access::default(),
-            patience: Duration::ZERO,
+            leader_timeout: Duration::ZERO,
             accepts_stale: false,
             connection: Arc::default(),
         }
@@ -84,15 +84,15 @@ impl Operator {
     }
 
     /// Sets how long the client retries while no master leads.
-    pub fn patient(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn with_leader_timeout(mut self, leader_timeout: Duration) -> Self {
+        self.leader_timeout = leader_timeout;
         self
     }
 
     /// The leader's address according to most masters. A sick master may still name a former leader. Asks all masters at
     /// once, and does not wait for the rest after a majority agrees.
     pub async fn leader(&self) -> Result<String, OperatorError> {
-        let give_up = Instant::now() + self.patience;
+        let give_up = Instant::now() + self.leader_timeout;
         let mut backoff = Backoff::new();
         loop {
             let reasons = match self.ask_for_leader().await {

@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_report_with_a_leader_is_newer_than_one_without() {
-        for (known, told, news) in [
+        for (known, reported, news) in [
             ((1, "a"), (2, ""), true),
             ((2, ""), (2, "b"), true),
             ((2, "b"), (2, ""), false),
@@ -217,8 +217,8 @@ mod tests {
             ((2, "b"), (1, "a"), false),
             ((2, ""), (2, ""), false),
         ] {
-            let (known, told) = (report(known.0, known.1), report(told.0, told.1));
-            assert_eq!(told.says_more_than(&known), news, "{told:?} after {known:?}");
+            let (known, reported) = (report(known.0, known.1), report(reported.0, reported.1));
+            assert_eq!(reported.says_more_than(&known), news, "{reported:?} after {known:?}");
         }
     }
 
@@ -226,18 +226,22 @@ mod tests {
     fn reported_members_are_added_to_the_configured_masters() {
         let given = ["a".to_owned(), "b".to_owned()];
         let before = report(3, "a");
-        let told = Report { masters: vec!["b".to_owned(), "c".to_owned()], ..report(3, "a") };
-        assert!(told.says_more_than(&before) && !told.says_more_than(&told) && !before.says_more_than(&told));
+        let reported = Report { masters: vec!["b".to_owned(), "c".to_owned()], ..report(3, "a") };
+        assert!(
+            reported.says_more_than(&before)
+                && !reported.says_more_than(&reported)
+                && !before.says_more_than(&reported)
+        );
         assert!(!Report { masters: vec!["x".to_owned()], ..report(2, "a") }.says_more_than(&before));
         assert_eq!(known(&given, &before), given);
-        assert_eq!(known(&given, &told), ["a", "b", "c"]);
+        assert_eq!(known(&given, &reported), ["a", "b", "c"]);
     }
 
     #[test]
     fn a_leader_is_detected_after_a_report_without_leader() {
         let names = ["a".to_owned()];
         let mut handled_term = 1;
-        for (told, expect) in [
+        for (reported, expect) in [
             ((1, "b"), None),
             ((2, ""), None),
             ((2, "b"), Some("b")),
@@ -245,8 +249,8 @@ mod tests {
             ((2, "c"), None),
             ((3, "a"), None),
         ] {
-            let told = report(told.0, told.1);
-            assert_eq!(told.new_leader(&names, &mut handled_term), expect, "{told:?}");
+            let reported = report(reported.0, reported.1);
+            assert_eq!(reported.new_leader(&names, &mut handled_term), expect, "{reported:?}");
         }
         assert_eq!(handled_term, 3);
     }

@@ -37,7 +37,7 @@ pub(super) const STREAM_ID: &str = "mesos-stream-id";
 /// Header with the id of the stream to resume.
 const RESUME: &str = "mesarch-resume";
 /// Header with the requested id for a new stream.
-const WISH: &str = "mesarch-stream-id";
+const REQUESTED_ID: &str = "mesarch-stream-id";
 /// Header with the framework's cluster. A master of another cluster rejects the subscription.
 const CLUSTER: &str = "mesarch-cluster";
 /// First timeout for the response to SUBSCRIBE. It is needed because a suspended master accepts connections but never
@@ -116,7 +116,7 @@ pub(super) struct Session {
     last_stream: Option<Arc<str>>,
     /// Requested id for the next stream. All attempts use the same id. If the response to an attempt was lost, the
     /// master recognises the next attempt by this id, and does not treat it as another instance of the framework.
-    wish: String,
+    requested_id: String,
     answer_max: Duration,
     asked_masters: AskedMasters,
     watch: LeaderWatch,
@@ -149,7 +149,7 @@ impl Session {
             phase,
             serial: 0,
             last_stream: None,
-            wish: Uuid::new_v4().to_string(),
+            requested_id: Uuid::new_v4().to_string(),
             answer_max: ANSWER_FIRST,
             asked_masters: AskedMasters::default(),
             watch,
@@ -293,8 +293,11 @@ impl Session {
     /// Sends SUBSCRIBE to one master. Returns the master as well.
     fn subscribe(&self, master: String) -> impl Future<Output = (String, AttemptResult)> + use<> {
         let media = self.options.content_type.as_str();
-        let mut headers =
-            vec![("content-type", media.to_owned()), ("accept", media.to_owned()), (WISH, self.wish.clone())];
+        let mut headers = vec![
+            ("content-type", media.to_owned()),
+            ("accept", media.to_owned()),
+            (REQUESTED_ID, self.requested_id.clone()),
+        ];
         headers.extend(self.last_stream.iter().map(|stream| (RESUME, stream.to_string())));
         headers.extend(self.cluster.get().map(|cluster| (CLUSTER, cluster.clone())));
         let body = mesarch_mesos_api::encode(self.options.content_type, &self.subscribe_call());
@@ -445,7 +448,7 @@ impl Session {
         self.serial += 1;
         let resumed = self.last_stream.as_ref() == Some(&stream.stream_id);
         self.last_stream = Some(stream.stream_id.clone());
-        self.wish = Uuid::new_v4().to_string();
+        self.requested_id = Uuid::new_v4().to_string();
         self.terms.set_id(subscribed.framework_id.clone());
         self.names = names(&stream.leader, subscribed.master_info.as_ref());
         self.refusing.clear();

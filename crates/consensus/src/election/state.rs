@@ -411,9 +411,9 @@ impl ElectionState {
 
     /// Returns the wait after a crash of the leader. Fit voters run first, in the order of their ids.
     fn rank_wait(&self, round_trip: Duration, now: Instant) -> Duration {
-        let place = |node, vitals: &Vitals| (!self.is_fit(vitals, now), node);
-        let own = place(self.me, &self.vitals);
-        let ahead = self.responsive_voters(now).filter(|(node, answer)| place(*node, &answer.vitals) < own);
+        let rank = |node, vitals: &Vitals| (!self.is_fit(vitals, now), node);
+        let own = rank(self.me, &self.vitals);
+        let ahead = self.responsive_voters(now).filter(|(node, answer)| rank(*node, &answer.vitals) < own);
         (RANK_WAIT + round_trip) * ahead.count() as u32
     }
 

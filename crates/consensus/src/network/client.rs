@@ -320,11 +320,11 @@ impl Peer {
     }
 
     /// Asks the peer whether this node is still a member of the cluster.
-    pub(crate) async fn standing(&self) -> Result<MembershipStatus, CallError> {
+    pub(crate) async fn membership_status(&self) -> Result<MembershipStatus, CallError> {
         let mut client = self.client();
-        let message = self.verifier.request(self.id, pb::StandingRequest {})?;
-        let pb::StandingReply { member, decided } =
-            self.answer(ASK_DEADLINE, client.standing(message)).await?;
+        let message = self.verifier.request(self.id, pb::MembershipStatusRequest {})?;
+        let pb::MembershipStatusReply { member, decided } =
+            self.answer(ASK_DEADLINE, client.membership_status(message)).await?;
         Ok(MembershipStatus { member, decided })
     }
 
@@ -344,8 +344,8 @@ impl Peer {
     pub(crate) async fn exchange_disks(&self) -> Result<(), CallError> {
         let mut client = self.client();
         let message = self.verifier.request(self.id, to_disks(&self.verifier.disks()))?;
-        let told = disks_of(self.answer(ASK_DEADLINE, client.exchange_disks(message)).await?)?;
-        Ok(self.verifier.learn_disks(told).await?)
+        let reported = disks_of(self.answer(ASK_DEADLINE, client.exchange_disks(message)).await?)?;
+        Ok(self.verifier.learn_disks(reported).await?)
     }
 
     async fn send_snapshot(
@@ -361,8 +361,9 @@ impl Peer {
         file.read_at(0, 1).map_err(CallError::Snapshot)?;
         let begin = pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Begin(begin)) };
         // Keep the transfer until the answer arrives: the receiver has installed the snapshot only then.
-        let parcel = self.transfers.begin(self.id, file);
-        let parts = stream::once(std::future::ready(begin)).chain(stream::unfold(parcel.clone(), next_part));
+        let transfer = self.transfers.begin(self.id, file);
+        let parts =
+            stream::once(std::future::ready(begin)).chain(stream::unfold(transfer.clone(), next_part));
         let message = self.verifier.request(self.id, parts)?;
         let reply = self.answer(deadline, client.install_snapshot(message)).await?;
         Ok(SnapshotResponse::new(vote_of(reply.vote)?))

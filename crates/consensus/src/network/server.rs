@@ -35,7 +35,7 @@ use super::transport::Transport;
 use super::{KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, SNAPSHOT_DEADLINE, WINDOW_BYTES};
 use crate::blocking::run_blocking;
 use crate::election::{Election, update};
-use crate::removal_watcher::{MembershipStatus, standing_of};
+use crate::removal_watcher::{MembershipStatus, membership_status_of};
 use crate::state_digest::DigestExchange;
 use crate::state_machine::{Raft, Snapshot};
 
@@ -238,17 +238,17 @@ impl RaftService for Service {
         Ok(Response::new(pb::KnownLevelReply { level: self.level }))
     }
 
-    async fn standing(
+    async fn membership_status(
         &self,
-        request: Request<pb::StandingRequest>,
-    ) -> Result<Response<pb::StandingReply>, Status> {
+        request: Request<pb::MembershipStatusRequest>,
+    ) -> Result<Response<pb::MembershipStatusReply>, Status> {
         let from = sender(&request)?;
         let members = self.raft.metrics().borrow_watched().membership_config.clone();
         let decided = members.log_id().as_ref().map_or(0, |id| id.index);
         let is_member = |node: NodeId| members.get_node(&node.0).is_some();
         let MembershipStatus { member, decided } =
-            standing_of(NodeId(from), is_member, decided, *self.applied.borrow());
-        Ok(Response::new(pb::StandingReply { member, decided }))
+            membership_status_of(NodeId(from), is_member, decided, *self.applied.borrow());
+        Ok(Response::new(pb::MembershipStatusReply { member, decided }))
     }
 
     async fn cluster(&self, _: Request<pb::ClusterRequest>) -> Result<Response<pb::ClusterReply>, Status> {

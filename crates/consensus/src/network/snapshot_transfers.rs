@@ -28,15 +28,15 @@ pub(super) struct SnapshotTransfer {
 impl SnapshotTransfers {
     /// Registers a transfer of `file` to `node`. The transfer ends when the returned value is dropped.
     pub(super) fn begin(&self, node: u64, file: SnapshotFile) -> Arc<SnapshotTransfer> {
-        let parcel = Arc::new(SnapshotTransfer { file, sent: AtomicU64::new(0) });
-        self.0.lock().insert(node, Arc::downgrade(&parcel));
-        parcel
+        let transfer = Arc::new(SnapshotTransfer { file, sent: AtomicU64::new(0) });
+        self.0.lock().insert(node, Arc::downgrade(&transfer));
+        transfer
     }
 
     /// Returns the progress of the transfer to `node`; `None` if there is no transfer.
     pub(crate) fn progress(&self, node: NodeId) -> Option<SnapshotProgress> {
-        let parcel = self.0.lock().get(&node.0)?.upgrade()?;
-        Some(SnapshotProgress { sent: parcel.sent.load(Ordering::Relaxed), bytes: parcel.file.bytes() })
+        let transfer = self.0.lock().get(&node.0)?.upgrade()?;
+        Some(SnapshotProgress { sent: transfer.sent.load(Ordering::Relaxed), bytes: transfer.file.bytes() })
     }
 }
 
@@ -44,13 +44,13 @@ impl SnapshotTransfers {
 ///
 /// A read error also ends the stream. The receiver then rejects the snapshot because it is too short.
 pub(super) async fn next_part(
-    parcel: Arc<SnapshotTransfer>,
+    transfer: Arc<SnapshotTransfer>,
 ) -> Option<(pb::SnapshotPart, Arc<SnapshotTransfer>)> {
-    let at = parcel.sent.load(Ordering::Relaxed);
-    if at >= parcel.file.bytes() {
+    let at = transfer.sent.load(Ordering::Relaxed);
+    if at >= transfer.file.bytes() {
         return None;
     }
-    let reading = parcel.file.clone();
+    let reading = transfer.file.clone();
     let part = run_blocking(move || reading.read_at(at, SNAPSHOT_PART_BYTES)).await;
     let data: Bytes = match part {
         Ok(Ok(data)) => data.into(),
@@ -60,8 +60,8 @@ pub(super) async fn next_part(
         }
         Err(_) => return None,
     };
-    parcel.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
-    Some((pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Data(data)) }, parcel))
+    transfer.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
+    Some((pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Data(data)) }, transfer))
 }
 
 #[cfg(test)]
@@ -77,12 +77,12 @@ mod tests {
         let store = SnapshotStore::open(folder.path()).unwrap();
         let file = store.write(&SnapshotMeta::default(), |out| out.write_all(b"state")).unwrap();
         let (transfers, bytes) = (SnapshotTransfers::default(), file.bytes());
-        let parcel = transfers.begin(2, file);
+        let transfer = transfers.begin(2, file);
         assert_eq!(transfers.progress(NodeId(2)), Some(SnapshotProgress { sent: 0, bytes }));
         assert_eq!(transfers.progress(NodeId(3)), None);
-        let (_, parcel) = next_part(parcel).await.unwrap();
+        let (_, transfer) = next_part(transfer).await.unwrap();
         assert_eq!(transfers.progress(NodeId(2)), Some(SnapshotProgress { sent: bytes, bytes }));
-        assert!(next_part(parcel).await.is_none());
+        assert!(next_part(transfer).await.is_none());
         assert_eq!(transfers.progress(NodeId(2)), None);
     }
 }

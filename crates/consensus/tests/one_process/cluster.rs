@@ -231,11 +231,11 @@ async fn an_isolated_leader_reports_lost_commands() {
     };
     timeout(PATIENCE, lease_over).await.unwrap();
     let mut losses = handle.losses();
-    for (options, told) in [(ProposeOptions::default(), false), (PROMISED, true)] {
+    for (options, results) in [(ProposeOptions::default(), false), (PROMISED, true)] {
         let given_up = handle.propose_in(options, term, command(1)).await.unwrap();
         assert_eq!(timeout(PATIENCE, given_up).await.unwrap(), Err(ProposalError::NotCommitted));
         let heard = timeout(Duration::from_millis(100), losses.changed()).await;
-        assert_eq!(heard.is_ok(), told, "{options:?}");
+        assert_eq!(heard.is_ok(), results, "{options:?}");
     }
     cluster.halt_all().await;
 }
@@ -417,9 +417,10 @@ async fn a_node_of_another_cluster_rejects_messages() {
     theirs.halt_all().await;
 }
 
-const PATIENT: ProposeOptions = ProposeOptions { reserve: ReserveUse::None, patient: true, promised: false };
-const PROMISED: ProposeOptions = ProposeOptions { reserve: ReserveUse::None, patient: false, promised: true };
-const RELIEF: ProposeOptions = ProposeOptions { reserve: ReserveUse::All, patient: false, promised: false };
+const PATIENT: ProposeOptions = ProposeOptions { reserve: ReserveUse::None, can_wait: true, promised: false };
+const PROMISED: ProposeOptions =
+    ProposeOptions { reserve: ReserveUse::None, can_wait: false, promised: true };
+const RELIEF: ProposeOptions = ProposeOptions { reserve: ReserveUse::All, can_wait: false, promised: false };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delayable_commands_share_an_entry_and_keep_their_order() {

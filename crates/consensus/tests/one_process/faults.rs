@@ -18,15 +18,15 @@ type Handles = Arc<Mutex<BTreeMap<u64, Handle<usize>>>>;
 
 /// The outcomes that the writer received.
 #[derive(Default)]
-struct Told {
+struct WriteResults {
     acknowledged: Vec<u64>,
     never: Vec<u64>,
     unknown: Vec<u64>,
 }
 
 /// Proposes 1, 2, 3, … one after the other to the current leader.
-async fn write(handles: Handles, stop: Arc<AtomicBool>) -> Told {
-    let mut told = Told::default();
+async fn write(handles: Handles, stop: Arc<AtomicBool>) -> WriteResults {
+    let mut results = WriteResults::default();
     let mut number = 0;
     while !stop.load(Ordering::SeqCst) {
         let leading = handles.lock().values().find_map(|handle| {
@@ -42,12 +42,12 @@ async fn write(handles: Handles, stop: Arc<AtomicBool>) -> Told {
         };
         number += 1;
         match timeout(PATIENCE, ticket).await.expect("a command is resolved once the cluster is whole") {
-            Ok(_) => told.acknowledged.push(number),
-            Err(ProposalError::NotCommitted) => told.never.push(number),
-            Err(ProposalError::Unknown) => told.unknown.push(number),
+            Ok(_) => results.acknowledged.push(number),
+            Err(ProposalError::NotCommitted) => results.never.push(number),
+            Err(ProposalError::Unknown) => results.unknown.push(number),
         }
     }
-    told
+    results
 }
 
 /// A small random number generator. The same seed produces the same faults.
@@ -81,12 +81,12 @@ async fn one_fault(cluster: &mut Cluster, handles: &Handles, choices: &mut Choic
     sleep(Duration::from_millis(choices.below(300))).await;
 }
 
-fn check(told: &Told, history: &[u64]) {
+fn check(results: &WriteResults, history: &[u64]) {
     assert!(history.is_sorted_by(|left, right| left < right), "applied twice or out of order");
     let lost: Vec<_> =
-        told.acknowledged.iter().filter(|number| history.binary_search(number).is_err()).collect();
+        results.acknowledged.iter().filter(|number| history.binary_search(number).is_err()).collect();
     assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
-    let risen: Vec<_> = told.never.iter().filter(|number| history.binary_search(number).is_ok()).collect();
+    let risen: Vec<_> = results.never.iter().filter(|number| history.binary_search(number).is_ok()).collect();
     assert!(risen.is_empty(), "said never to commit, and applied: {risen:?}");
 }
 
@@ -102,13 +102,13 @@ async fn faults(seed: u64, rounds: usize, mut cluster: Cluster) {
         one_fault(&mut cluster, &handles, &mut choices).await;
     }
     stop.store(true, Ordering::SeqCst);
-    let told = writer.await.unwrap();
-    assert!(told.acknowledged.len() > 10, "the writer got nowhere: {}", told.acknowledged.len());
+    let results = writer.await.unwrap();
+    assert!(results.acknowledged.len() > 10, "the writer got nowhere: {}", results.acknowledged.len());
     cluster.commit(u64::MAX).await;
     let (leader, _) = cluster.leader().await;
     let history = cluster.nodes[&leader].history.lock().clone();
     cluster.all_settled(&history).await;
-    check(&told, &history);
+    check(&results, &history);
     cluster.halt_all().await;
 }
 

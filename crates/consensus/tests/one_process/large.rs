@@ -54,7 +54,7 @@ async fn commit_in_turns(cluster: &Cluster, first: u64, lengths: &[usize]) -> Ve
 
 /// Long timeouts, because a loaded machine may need a second to sync a long entry on three disks at once. These tests
 /// are not about heartbeats.
-fn patient(options: &mut Options) {
+fn can_wait(options: &mut Options) {
     let ms = Duration::from_millis;
     options.timing = Timing { heartbeat: ms(500), election_min: ms(4_000), election_max: ms(8_000) };
 }
@@ -62,7 +62,7 @@ fn patient(options: &mut Options) {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_commands_survive_restarts_in_order() {
     let _alone = ONE_AT_A_TIME.lock().await;
-    let mut cluster = Cluster::start_on_sled(3, patient).await;
+    let mut cluster = Cluster::start_on_sled(3, can_wait).await;
     let mut expected = commit_in_turns(&cluster, 0, &LENGTHS).await;
     cluster.all_settled(&expected).await;
     let (leader, _) = cluster.leader().await;

@@ -57,7 +57,7 @@ pub(crate) fn play(seed: u64, pauses: bool) -> Result<Arc<Story>, String> {
     let played = scene.play();
     let histories: Vec<Vec<u64>> = machines.iter().map(|machine| machine.history()).collect();
     let checked = story.end(scene.sim.elapsed(), &histories);
-    played.and(checked).map(|()| story.clone()).map_err(|why| format!("{why}\n{}", story.told()))
+    played.and(checked).map(|()| story.clone()).map_err(|why| format!("{why}\n{}", story.results()))
 }
 
 struct Scene<'a> {

@@ -52,7 +52,7 @@ fn run_and_print(seed: u64, pauses: bool) -> ExitCode {
     log.with_writer(std::io::stderr).init();
     match play(seed, pauses) {
         Ok(story) => {
-            println!("{}{}", story.told(), story.summary());
+            println!("{}{}", story.results(), story.summary());
             ExitCode::SUCCESS
         }
         Err(why) => {
@@ -63,7 +63,7 @@ fn run_and_print(seed: u64, pauses: bool) -> ExitCode {
 }
 
 /// Runs a seed in another process.
-fn told(seed: u64, more: &[&str]) -> Output {
+fn results(seed: u64, more: &[&str]) -> Output {
     let mut child = Command::new(std::env::current_exe().unwrap());
     child
         .args([STORY, &seed.to_string()])
@@ -93,7 +93,7 @@ fn every_seed_keeps_the_promises() -> ExitCode {
     let (seeds, failed) = (Mutex::new(seeds.into_iter()), Mutex::new(Vec::new()));
     let play_on = || {
         while let Some(seed) = { seeds.lock().next() } {
-            let output = told(seed, &[]);
+            let output = results(seed, &[]);
             let text = String::from_utf8_lossy(&output.stdout);
             if output.status.success() {
                 println!("seed {seed}: {}", text.lines().last().unwrap_or_default());
@@ -118,7 +118,7 @@ fn every_seed_keeps_the_promises() -> ExitCode {
 
 /// The second run pauses in real time, as on a busy machine. Only virtual time may have an effect.
 fn the_same_seed_is_the_same_story() {
-    let (first, second) = (told(3, &[]).stdout, told(3, &[PAUSES]).stdout);
+    let (first, second) = (results(3, &[]).stdout, results(3, &[PAUSES]).stdout);
     assert!(first.iter().filter(|byte| **byte == b'\n').count() > 100, "{}", String::from_utf8_lossy(&first));
     assert!(first == second, "seed 3 is two stories");
 }

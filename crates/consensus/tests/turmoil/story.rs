@@ -24,7 +24,7 @@ struct Known {
     broken: Vec<String>,
     /// True when the writers must stop.
     is_over: bool,
-    told: String,
+    results: String,
     ended: Duration,
 }
 
@@ -40,7 +40,7 @@ impl Story {
 
     /// Records an event from outside the simulation, at this virtual time.
     pub(crate) fn record_at(&self, at: Duration, what: &str) {
-        writeln!(self.known().told, "{:>9.3} {what}", at.as_secs_f64()).unwrap();
+        writeln!(self.known().results, "{:>9.3} {what}", at.as_secs_f64()).unwrap();
     }
 
     /// Returns a number that was not used before.
@@ -134,8 +134,8 @@ impl Story {
         if known.broken.is_empty() { Ok(()) } else { Err(known.broken.join("; ")) }
     }
 
-    pub(crate) fn told(&self) -> String {
-        self.known().told.clone()
+    pub(crate) fn results(&self) -> String {
+        self.known().results.clone()
     }
 
     pub(crate) fn summary(&self) -> String {

@@ -21,7 +21,7 @@ pub(crate) struct PreviousGroup(Vec<File>);
 impl PreviousGroup {
     /// Moves this process into its old group.
     pub(crate) fn enter(self) -> io::Result<()> {
-        self.0.into_iter().try_for_each(|mut entrance| entrance.write_all(b"0"))
+        self.0.into_iter().try_for_each(|mut member_file| member_file.write_all(b"0"))
     }
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn begin_fetching() -> io::Result<PreviousGroup> {
     let open = |path: std::path::PathBuf| {
         File::options().write(true).open(&path).map_err(|error| about(&path, error))
     };
-    let previous = own.entrances().map(open).collect::<io::Result<_>>()?;
+    let previous = own.member_files().map(open).collect::<io::Result<_>>()?;
     fetching.create()?;
     fetching.limit(&Limits { memory_mb: Some(MEMORY_MB), ..Limits::default() })?;
     fetching.enter()?;

@@ -259,7 +259,7 @@ async fn process_ended(process: Option<&ProcessId>) {
 /// Sends a signal to the processes of a container. `sent` means that the first one already got it. If that process does not
 /// handle the signal, the kernel does not deliver it, and all others get it. Blocking.
 pub(super) fn signal_processes(first: &ProcessId, signal: Signal, sent: bool) {
-    if !first.fate().is_ok_and(|fate| fate == ProcessState::Runs) {
+    if !first.read_state().is_ok_and(|read_state| read_state == ProcessState::Runs) {
         return;
     }
     let Ok(is_handled) = handles(first.pid, signal) else { return };

@@ -56,7 +56,7 @@ impl Cluster {
             index: 0,
             queue: VecDeque::new(),
             lose: 0,
-            loss: ProposalFailure::NoPlace,
+            loss: ProposalFailure::QueueFull,
             outputs: VecDeque::new(),
             proposed: Vec::new(),
             serial: 0,

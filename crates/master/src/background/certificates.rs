@@ -132,9 +132,9 @@ async fn initialize(
         origin,
         subject: AuditSubject::Command(Box::new(Command::Secure(change))),
     });
-    if let Ok(placed) = leader.place_for(Encoded::from(&command)).await {
+    if let Ok(proposed) = leader.propose(Encoded::from(&command)).await {
         // The state shows the result.
-        let _ = decided(placed.resolved()).await;
+        let _ = decided(proposed.resolved()).await;
     }
     Ok(())
 }

@@ -41,7 +41,7 @@ pub(super) async fn remove_old(server: &ServerContext, leader: &LeaderHandle) ->
 
 /// Ignores errors: the next round finds the same work again.
 async fn commit(leader: &LeaderHandle, command: Command) {
-    if let Ok(placed) = leader.place(&command).await {
-        let _ = placed.resolved().await;
+    if let Ok(proposed) = leader.propose_own(&command).await {
+        let _ = proposed.resolved().await;
     }
 }

@@ -43,11 +43,11 @@ pub(super) async fn raise(
 
 /// Proposes the new level. If the proposal is lost, the next round proposes it again; `apply` rejects duplicates.
 async fn set(leader: &LeaderHandle, level: u32) {
-    let placed = match leader.place(&Command::SetLevel(SetLevel { level })).await {
-        Ok(placed) => placed,
+    let proposed = match leader.propose_own(&Command::SetLevel(SetLevel { level })).await {
+        Ok(proposed) => proposed,
         Err(error) => return tracing::debug!(level, %error, "the new feature level could not be proposed"),
     };
-    match placed.resolved().await.map(|answer| answer.outcome) {
+    match proposed.resolved().await.map(|answer| answer.outcome) {
         Ok(Outcome::Done) => tracing::info!(level, "every master supports it: the feature level rises"),
         other => tracing::debug!(level, ?other, "the feature level was not raised"),
     }

@@ -36,12 +36,12 @@ impl Leadership {
     }
 }
 
-/// Waits for a leader for at most `patience`, then returns the current status.
-pub(crate) async fn settled(leadership: &watch::Receiver<Leadership>, patience: Duration) -> Leadership {
+/// Waits for a leader for at most `leader_wait`, then returns the current status.
+pub(crate) async fn settled(leadership: &watch::Receiver<Leadership>, leader_wait: Duration) -> Leadership {
     let mut leadership = leadership.clone();
     let known = |leadership: &Leadership| !matches!(leadership, Leadership::Electing { .. });
     // `wait_for` fails if the sender is dropped. The master is then shutting down, so there is no leader either.
-    if let Ok(Ok(found)) = tokio::time::timeout(patience, leadership.wait_for(known)).await {
+    if let Ok(Ok(found)) = tokio::time::timeout(leader_wait, leadership.wait_for(known)).await {
         return found.clone();
     }
     leadership.borrow().clone()
@@ -67,9 +67,9 @@ mod tests {
     #[tokio::test]
     async fn the_wait_for_a_leader_ends_at_its_timeout_or_at_shutdown() {
         let (send, leadership) = watch::channel(Leadership::Electing { term: 1 });
-        let (began, patience) = (Instant::now(), Duration::from_millis(20));
-        assert!(matches!(settled(&leadership, patience).await, Leadership::Electing { .. }));
-        assert!(began.elapsed() >= patience);
+        let (began, leader_wait) = (Instant::now(), Duration::from_millis(20));
+        assert!(matches!(settled(&leadership, leader_wait).await, Leadership::Electing { .. }));
+        assert!(began.elapsed() >= leader_wait);
         drop(send);
         assert!(matches!(settled(&leadership, Duration::from_secs(60)).await, Leadership::Electing { .. }));
     }

@@ -43,7 +43,7 @@ pub(crate) struct Deps {
     pub(crate) feature_level: u32,
     pub(crate) streams: Arc<SchedulerStreams>,
     pub(crate) links: Arc<Links>,
-    pub(crate) performer: EffectExecutor,
+    pub(crate) effect_executor: EffectExecutor,
 }
 
 /// Runs until `stop` is cancelled or consensus ends. Publishes the current leader in `leadership`.
@@ -190,9 +190,9 @@ async fn begin(
     };
     let policy = Some(deps.initial_policy.clone());
     let command = Command::BeginTerm(BeginTerm { cluster, incarnation, level: deps.feature_level, policy });
-    let placed = loop {
-        match leader.place(&command).await {
-            Ok(placed) => break placed,
+    let proposed = loop {
+        match leader.propose_own(&command).await {
+            Ok(proposed) => break proposed,
             Err(EnqueueError::NotLeader) => return None,
             Err(
                 EnqueueError::Busy
@@ -202,7 +202,7 @@ async fn begin(
             ) => tokio::time::sleep(RETRY_PAUSE).await,
         }
     };
-    let answer = placed.resolved().await.ok()?;
+    let answer = proposed.resolved().await.ok()?;
     if answer.outcome != mesarch_state::Outcome::TermBegun {
         tracing::error!(outcome = ?answer.outcome, "cannot begin the term: the data directory may belong to another cluster");
         tokio::time::sleep(REFUSED_PAUSE).await;

@@ -52,11 +52,11 @@ pub(crate) const INBOX_MAX: usize = 4096;
 
 /// Minimum allocation interval at which DECLINE commands may wait to be batched with other commands. This is ten times
 /// the maximum batching delay.
-const PATIENT_INTERVAL: Millis = Millis(500);
+const BATCHING_INTERVAL_MIN: Millis = Millis(500);
 
 /// Maximum size in bytes of a command that may use the reserved resources, except for agents and frameworks that return.
 /// Other commands of the permitted kinds are rarely larger.
-const RELIEF_BYTES_MAX: usize = 256 << 10;
+const RESERVE_COMMAND_BYTES_MAX: usize = 256 << 10;
 
 /// Handle to the leader task for one term. Request handlers get it after BeginTerm is applied.
 pub(crate) struct LeaderHandle {
@@ -141,7 +141,7 @@ impl LeaderHandle {
         allocation_interval: Millis,
     ) -> (Arc<Self>, mpsc::Receiver<LeaderInput>) {
         let (inbox, messages) = mpsc::channel(INBOX_MAX);
-        let declines_wait = allocation_interval >= PATIENT_INTERVAL;
+        let declines_wait = allocation_interval >= BATCHING_INTERVAL_MIN;
         let (refused_clients, allocation, cluster_metrics) = Default::default();
         let leader = Self {
             term,
@@ -171,7 +171,7 @@ impl LeaderHandle {
     ///
     /// While this node runs low on disk space, memory or file descriptors, the queue accepts only commands that are
     /// needed to lead or that free resources.
-    pub(crate) async fn place(&self, command: &Command) -> Result<PendingProposal, EnqueueError> {
+    pub(crate) async fn propose_own(&self, command: &Command) -> Result<PendingProposal, EnqueueError> {
         self.enqueue(Encoded::from(command)).await
     }
 
@@ -181,7 +181,7 @@ impl LeaderHandle {
     }
 
     /// Adds the command of a caller to the proposal queue. Checks the feature level that the command needs.
-    pub(crate) async fn place_for(&self, command: Encoded) -> Result<PendingProposal, EnqueueError> {
+    pub(crate) async fn propose(&self, command: Encoded) -> Result<PendingProposal, EnqueueError> {
         command.requirements.check(|| self.handles.newest().state.level())?;
         self.enqueue(command).await
     }
@@ -192,9 +192,9 @@ impl LeaderHandle {
             tracing::error!(%error, "refused a command that no master could read in its log");
             return Err(EnqueueError::Unreadable);
         }
-        options.patient &= self.declines_wait;
-        let placed = self.consensus.propose_in(options, self.term, bytes).await;
-        placed.map(PendingProposal).map_err(|error| refused(&error))
+        options.can_wait &= self.declines_wait;
+        let proposed = self.consensus.propose_in(options, self.term, bytes).await;
+        proposed.map(PendingProposal).map_err(|error| refused(&error))
     }
 }
 
@@ -213,12 +213,13 @@ impl Encoded {
         state: &mesarch_state::State,
     ) -> Self {
         let known = subscribe.framework.as_ref().and_then(|id| state.framework(id));
-        let grows =
-            known.is_none_or(|known| subscribe.spec.info.len() > known.spec.info.len() + RELIEF_BYTES_MAX);
+        let grows = known.is_none_or(|known| {
+            subscribe.spec.info.len() > known.spec.info.len() + RESERVE_COMMAND_BYTES_MAX
+        });
         let mut encoded = Self::from(&Command::Subscribe(subscribe));
         if grows {
             encoded.options.reserve = ReserveUse::None;
-        } else if encoded.bytes.len() > RELIEF_BYTES_MAX {
+        } else if encoded.bytes.len() > RESERVE_COMMAND_BYTES_MAX {
             encoded.options.reserve = ReserveUse::Most;
         }
         encoded
@@ -229,15 +230,15 @@ impl From<&Command> for Encoded {
     fn from(command: &Command) -> Self {
         // Nobody waits for the result. The delay is short compared to the allocation interval, after which all declined
         // resources are offered again.
-        let patient = matches!(command, Command::DeclineOffers(_));
+        let can_wait = matches!(command, Command::DeclineOffers(_));
         // These can be large, and an agent or framework that cannot return loses its tasks.
         let returns = matches!(command, Command::AttachAgent(_) | Command::Subscribe(_));
         let (bytes, requirements) = (command.encode(), requirements(command));
-        let is_allowed = returns || bytes.len() <= RELIEF_BYTES_MAX;
+        let is_allowed = returns || bytes.len() <= RESERVE_COMMAND_BYTES_MAX;
         let reserve = if is_allowed { requirements.reserve } else { ReserveUse::None };
         Self {
             bytes,
-            options: ProposeOptions { reserve, patient, promised: is_promised(command) },
+            options: ProposeOptions { reserve, can_wait, promised: is_promised(command) },
             requirements,
         }
     }
@@ -313,7 +314,7 @@ mod tests {
     fn only_returning_clients_may_use_the_reserve_for_large_commands() {
         let info = AgentInfo { hostname: "h".to_owned(), ..Default::default() };
         let mut spec = agent_spec(&info.encode_to_vec(), "1", &[]).expect("valid");
-        spec.info = vec![0; 2 * RELIEF_BYTES_MAX].into();
+        spec.info = vec![0; 2 * RESERVE_COMMAND_BYTES_MAX].into();
         let (agent, link) = (AgentId::from("a"), Link { term: 1, serial: 1 });
         let attach = AttachAgent {
             agent,
@@ -324,7 +325,7 @@ mod tests {
             nonce: None,
         };
         assert_eq!(Encoded::from(&Command::AttachAgent(attach)).options.reserve, ReserveUse::All);
-        let agent = AgentId::from("a".repeat(2 * RELIEF_BYTES_MAX));
+        let agent = AgentId::from("a".repeat(2 * RESERVE_COMMAND_BYTES_MAX));
         let updates = RecordUpdates { agent, updates: Vec::new() };
         assert_eq!(Encoded::from(&Command::RecordUpdates(updates)).options.reserve, ReserveUse::None);
     }

@@ -87,7 +87,7 @@ pub(crate) struct Subscribers {
 #[derive(Debug, Default)]
 struct Open {
     /// Number, principal and sender of each subscriber.
-    places: VecDeque<(u64, String, oneshot::Sender<CloseReason>)>,
+    permits: VecDeque<(u64, String, oneshot::Sender<CloseReason>)>,
     next: u64,
 }
 
@@ -103,33 +103,33 @@ pub(crate) struct SubscriberSlot {
 impl Subscribers {
     /// Returns the number of subscribers.
     pub(crate) fn count(&self) -> usize {
-        self.open.lock().places.len()
+        self.open.lock().permits.len()
     }
 
     /// Adds a subscriber. At the limit, the principal with the most subscribers loses its oldest one.
     pub(crate) fn enter(&self, principal: &str) -> SubscriberSlot {
         let mut open = self.open.lock();
-        if open.places.len() >= SUBSCRIBERS_MAX {
+        if open.permits.len() >= SUBSCRIBERS_MAX {
             let mut counts = HashMap::<&str, usize>::new();
-            open.places.iter().for_each(|(_, owner, _)| *counts.entry(owner).or_default() += 1);
+            open.permits.iter().for_each(|(_, owner, _)| *counts.entry(owner).or_default() += 1);
             let most = counts.values().max();
-            let index = open.places.iter().position(|(_, owner, _)| counts.get(owner.as_str()) == most);
-            let oldest = index.and_then(|index| open.places.remove(index));
+            let index = open.permits.iter().position(|(_, owner, _)| counts.get(owner.as_str()) == most);
+            let oldest = index.and_then(|index| open.permits.remove(index));
             // The stream may already have ended.
-            let _ = oldest.map(|(.., place)| place.send(CloseReason::Replaced));
+            let _ = oldest.map(|(.., permit)| permit.send(CloseReason::Replaced));
         }
-        let (number, (place, taken)) = (open.next, oneshot::channel());
+        let (number, (permit, taken)) = (open.next, oneshot::channel());
         open.next += 1;
-        open.places.push_back((number, principal.to_owned(), place));
-        metrics::subscribers_open(open.places.len());
+        open.permits.push_back((number, principal.to_owned(), permit));
+        metrics::subscribers_open(open.permits.len());
         drop(open);
         SubscriberSlot { open: self.open.clone(), number, taken }
     }
 
     /// Ends all streams. The clients then connect to another master.
     pub(crate) fn close_all(&self) {
-        for (.., place) in std::mem::take(&mut self.open.lock().places) {
-            let _ = place.send(CloseReason::Stopping);
+        for (.., permit) in std::mem::take(&mut self.open.lock().permits) {
+            let _ = permit.send(CloseReason::Stopping);
         }
     }
 }
@@ -137,8 +137,8 @@ impl Subscribers {
 impl Drop for SubscriberSlot {
     fn drop(&mut self) {
         let mut open = self.open.lock();
-        open.places.retain(|(number, ..)| *number != self.number);
-        metrics::subscribers_open(open.places.len());
+        open.permits.retain(|(number, ..)| *number != self.number);
+        metrics::subscribers_open(open.permits.len());
     }
 }
 
@@ -232,7 +232,7 @@ impl UnsentRecords {
 
 /// A subscription. Its first record contains the state that it starts from.
 pub(crate) struct Subscription {
-    pub(crate) place: SubscriberSlot,
+    pub(crate) permit: SubscriberSlot,
     /// Receives state changes. Subscribed before the state was read.
     pub(crate) events: broadcast::Receiver<StateEvent>,
     /// Log index of that state.
@@ -259,7 +259,7 @@ impl Subscription {
                 biased;
                 () = &mut deposed => Err(CloseReason::NotLeader),
                 () = self.caller.outdated.cancelled() => Err(CloseReason::Permissions),
-                taken = &mut self.place.taken => Err(taken.unwrap_or(CloseReason::Replaced)),
+                taken = &mut self.permit.taken => Err(taken.unwrap_or(CloseReason::Replaced)),
                 () = self.queue.records.closed() => Err(CloseReason::Gone),
                 () = self.queue.state_copy.evicted() => Err(CloseReason::TooSlow),
                 moment = self.events.recv() => self.take(moment),
@@ -276,9 +276,9 @@ impl Subscription {
             Ok(StateEvent::Applied(step)) if step.after.index > self.from => {
                 let viewer = Viewer(&self.caller.permissions);
                 let write = || (self.write)(&step, viewer, self.content_type);
-                let place = usize::from(self.content_type == ContentType::Protobuf);
+                let permit = usize::from(self.content_type == ContentType::Protobuf);
                 let records =
-                    if viewer.sees_all() { step.written[place].get_or_init(write) } else { &write() };
+                    if viewer.sees_all() { step.written[permit].get_or_init(write) } else { &write() };
                 records.iter().try_for_each(|record| self.queue.push(record))
             }
             // The first record already contains this change.
@@ -328,7 +328,7 @@ mod tests {
     ) -> (Subscription, Records) {
         let (queue, records) = queue([Bytes::from_static(b"state")], &QueueMemory::new(usize::MAX));
         let subscription = Subscription {
-            place: subscribers.enter(""),
+            permit: subscribers.enter(""),
             events: events.follow(),
             from,
             content_type: ContentType::Json,
@@ -421,7 +421,7 @@ mod tests {
         drop((others, newest));
         let running = timeout(Duration::from_millis(20), younger.run());
         assert!(running.await.is_err(), "the next subscriber stays connected");
-        assert_eq!(subscribers.open.lock().places.len(), 0, "ended subscribers free their slots");
+        assert_eq!(subscribers.open.lock().permits.len(), 0, "ended subscribers free their slots");
     }
 
     #[tokio::test]

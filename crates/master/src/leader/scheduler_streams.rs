@@ -98,7 +98,7 @@ pub(crate) enum LastCall {
     #[default]
     None,
     /// No request waits for the call.
-    Placed(PendingProposal),
+    Proposed(PendingProposal),
     /// At least one request has waited for the call.
     Watched(SharedProposal),
 }
@@ -108,7 +108,7 @@ impl LastCall {
     pub(crate) fn watch(&mut self) -> Option<SharedProposal> {
         let watched = match std::mem::take(self) {
             Self::None => return None,
-            Self::Placed(placed) => placed.watched(),
+            Self::Proposed(proposed) => proposed.watched(),
             Self::Watched(watched) => watched,
         };
         *self = Self::Watched(watched.clone());
@@ -240,7 +240,7 @@ impl Stream {
 
     /// Sends heartbeats until the stream is closed or its receiver is dropped. Closes the stream if its queue is
     /// evicted.
-    async fn beat(&self) {
+    async fn send_heartbeats(&self) {
         let first = tokio::time::Instant::now() + HEARTBEAT_INTERVAL;
         let mut ticks = tokio::time::interval_at(first, HEARTBEAT_INTERVAL);
         loop {
@@ -332,7 +332,7 @@ impl SchedulerStreams {
         }
         let streams = self.clone();
         tokio::spawn(async move {
-            stream.beat().await;
+            stream.send_heartbeats().await;
             streams.remove(&stream);
             let (framework, epoch) = (stream.framework.clone(), stream.epoch);
             leader

@@ -51,7 +51,7 @@ pub(super) struct Term {
     inbox: mpsc::Receiver<LeaderInput>,
     proposals: VecDeque<(ProposalId, Command)>,
     /// The proposal that waits for a slot in the proposal queue. Only one waits at a time, to keep proposals in order.
-    placing: Option<BoxFuture<'static, (ProposalId, Result<PendingProposal, EnqueueError>)>>,
+    proposing: Option<BoxFuture<'static, (ProposalId, Result<PendingProposal, EnqueueError>)>>,
     /// Proposals that are queued but have no result yet.
     open: FuturesUnordered<BoxFuture<'static, (ProposalId, Result<CommandResult, ProposalError>)>>,
     works: VecDeque<EffectTask>,
@@ -72,7 +72,7 @@ pub(super) struct Term {
 enum Event {
     Applied(AppliedEntry),
     Answered(ProposalId, Result<CommandResult, ProposalError>),
-    Placed(ProposalId, Result<PendingProposal, EnqueueError>),
+    Proposed(ProposalId, Result<PendingProposal, EnqueueError>),
     Input(LeaderInput),
     Room,
 }
@@ -103,7 +103,7 @@ impl Term {
             );
         }
         let (outbound, works) = mpsc::channel(WORK_MAX);
-        let effects = tokio::spawn(deps.performer.clone().run(leader.clone(), works));
+        let effects = tokio::spawn(deps.effect_executor.clone().run(leader.clone(), works));
         let mut term = Self {
             core,
             leader,
@@ -111,7 +111,7 @@ impl Term {
             handles: deps.handles.clone(),
             inbox,
             proposals: VecDeque::new(),
-            placing: None,
+            proposing: None,
             open: FuturesUnordered::new(),
             works: VecDeque::new(),
             outbound,
@@ -148,7 +148,7 @@ impl Term {
                     None => return,
                 },
                 Some((id, answer)) = self.open.next() => Event::Answered(id, answer),
-                (id, placed) = ready(&mut self.placing) => Event::Placed(id, placed),
+                (id, proposed) = ready(&mut self.proposing) => Event::Proposed(id, proposed),
                 Some(message) = self.inbox.recv(), if has_room => Event::Input(message),
                 Ok(_) = self.outbound.reserve(), if !self.works.is_empty() => Event::Room,
                 () = tokio::time::sleep_until(wake.into()) => Event::Input(LeaderInput::Input(Input::Wake)),
@@ -161,17 +161,17 @@ impl Term {
     /// timer costs more than handling most events.
     fn take_burst(&mut self, entries: &mut mpsc::Receiver<AppliedEntry>) {
         for _ in 0..BURST_MAX {
-            self.place_next();
-            let Some(event) = self.event_at_hand(entries) else { return };
+            self.propose_next();
+            let Some(event) = self.ready_event(entries) else { return };
             self.handle(event);
         }
-        self.place_next();
+        self.propose_next();
     }
 
-    fn event_at_hand(&mut self, entries: &mut mpsc::Receiver<AppliedEntry>) -> Option<Event> {
-        let placed = self.placing.as_mut().and_then(FutureExt::now_or_never);
-        if let Some((id, placed)) = placed {
-            return Some(Event::Placed(id, placed));
+    fn ready_event(&mut self, entries: &mut mpsc::Receiver<AppliedEntry>) -> Option<Event> {
+        let proposed = self.proposing.as_mut().and_then(FutureExt::now_or_never);
+        if let Some((id, proposed)) = proposed {
+            return Some(Event::Proposed(id, proposed));
         }
         // Check results here as well as in the main wait: there can be as many results as inputs.
         if let Some((id, answer)) = self.open.next().now_or_never().flatten() {
@@ -227,14 +227,14 @@ impl Term {
             // long. The term may continue.
             Event::Answered(id, Err(ProposalError::NotCommitted)) => {
                 tracing::debug!(?id, "a proposal of the leader was not committed");
-                self.step(Input::Lost { id, why: ProposalFailure::NoPlace }, None);
+                self.step(Input::Lost { id, why: ProposalFailure::QueueFull }, None);
             }
             // The result will never be known here: this node is stopping, or it installed a snapshot that contains the
             // entry.
             Event::Answered(id, Err(error @ ProposalError::Unknown)) => {
                 tracing::debug!(?id, %error, "the outcome of a proposal is unknown")
             }
-            Event::Placed(id, placed) => self.placed(id, placed),
+            Event::Proposed(id, proposed) => self.proposed(id, proposed),
             Event::Input(LeaderInput::Input(input)) => {
                 if input == Input::Wake {
                     self.publish_figures();
@@ -294,11 +294,11 @@ impl Term {
         metrics::removals_held(held);
     }
 
-    fn placed(&mut self, id: ProposalId, placed: Result<PendingProposal, EnqueueError>) {
-        self.placing = None;
-        match placed {
-            Ok(placed) => {
-                self.open.push(async move { (id, placed.resolved().await) }.boxed());
+    fn proposed(&mut self, id: ProposalId, proposed: Result<PendingProposal, EnqueueError>) {
+        self.proposing = None;
+        match proposed {
+            Ok(proposed) => {
+                self.open.push(async move { (id, proposed.resolved().await) }.boxed());
             }
             Err(error @ (EnqueueError::TooLarge { .. } | EnqueueError::Unreadable)) => {
                 tracing::error!(?id, %error, "a proposal of the leader does not fit into the log");
@@ -307,7 +307,7 @@ impl Term {
             }
             Err(error) => {
                 tracing::debug!(?id, %error, "a proposal of the leader could not be queued");
-                self.step(Input::Lost { id, why: ProposalFailure::NoPlace }, None);
+                self.step(Input::Lost { id, why: ProposalFailure::QueueFull }, None);
             }
         }
     }
@@ -374,15 +374,15 @@ impl Term {
         }
     }
 
-    fn place_next(&mut self) {
-        if self.placing.is_some() {
+    fn propose_next(&mut self) {
+        if self.proposing.is_some() {
             return;
         }
         let Some((id, command)) = self.proposals.pop_front() else {
             return;
         };
         let leader = self.leader.clone();
-        self.placing = Some(async move { (id, leader.place(&command).await) }.boxed());
+        self.proposing = Some(async move { (id, leader.propose_own(&command).await) }.boxed());
     }
 
     fn wake(&self) -> Instant {

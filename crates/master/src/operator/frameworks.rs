@@ -145,7 +145,7 @@ impl Operator<'_> {
         agent: Option<AgentId>,
     ) -> Result<Vec<Why>, ApiError> {
         check_may_explain(&self.context.caller)?;
-        let _place = self.server.reads.try_acquire().map_err(|_| ApiError::TooManyReads)?;
+        let _permit = self.server.reads.try_acquire().map_err(|_| ApiError::TooManyReads)?;
         if self.server.newest().state.framework(&framework).is_none() {
             return Err(ApiError::NotFound(format!("framework: there is no {framework}")));
         }

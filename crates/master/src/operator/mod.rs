@@ -77,9 +77,9 @@ impl<'a> Operator<'a> {
     }
 
     async fn propose(&self, command: &Command) -> Result<u32, ApiError> {
-        let placed = self.leader.place_for(Encoded::from(command)).await;
-        let placed = placed.map_err(CallError::from)?;
-        match scheduler::decided(placed.resolved()).await?.outcome {
+        let proposed = self.leader.propose(Encoded::from(command)).await;
+        let proposed = proposed.map_err(CallError::from)?;
+        match scheduler::decided(proposed.resolved()).await?.outcome {
             Outcome::Changed { rescinded } => Ok(rescinded),
             Outcome::Denied(mut denial) => {
                 if let OperatorError::Conversion(ConversionError::NotThere { available, .. }) = &mut denial {

@@ -97,14 +97,14 @@ pub(crate) async fn snapshot<T: Send + 'static>(
     read: impl FnOnce(&Published) -> T + Send + 'static,
 ) -> Result<(T, StateVersion), ApiError> {
     source.confirm(server).await?;
-    let Ok(Ok(place)) = tokio::time::timeout(READ_WAIT, server.reads.clone().acquire_owned()).await else {
+    let Ok(Ok(permit)) = tokio::time::timeout(READ_WAIT, server.reads.clone().acquire_owned()).await else {
         return Err(ApiError::TooManyReads);
     };
     let (published, version) = server.renderer.read();
     // Hold the permit until `read` has returned, even if the client has gone.
     let span = tracing::Span::current();
     let read = move || {
-        let _place = place;
+        let _permit = permit;
         span.in_scope(|| read(&published))
     };
     let seen = tokio::task::spawn_blocking(read).await.map_err(|error| {

@@ -51,9 +51,9 @@ pub(crate) async fn subscribe(
     let heartbeat = recordio::encode_message(content_type, &v1::heartbeat());
     let (queue, records) = queue([first, heartbeat.clone()], &server.state_copies);
     let leader = source.leader().map(|leader| (leader.term, server.leadership.clone()));
-    let (place, from) = (server.subscribers.enter(caller.name()), version.index);
+    let (permit, from) = (server.subscribers.enter(caller.name()), version.index);
     let subscription =
-        Subscription { place, events, from, content_type, caller, leader, queue, heartbeat, write: encode };
+        Subscription { permit, events, from, content_type, caller, leader, queue, heartbeat, write: encode };
     let (end_sender, end) = oneshot::channel();
     tokio::spawn(async move {
         let end = subscription.run().await;

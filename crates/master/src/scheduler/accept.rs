@@ -204,8 +204,8 @@ mod tests {
             agent_resources: Default::default(),
         };
         let (launches, operations) = validate_all(list, &context, &mut requester);
-        let places: Vec<u32> = operations.iter().map(|operation| operation.before).collect();
-        assert_eq!((launches.len(), places), (3, vec![0, 2, 3]));
+        let positions: Vec<u32> = operations.iter().map(|operation| operation.before).collect();
+        assert_eq!((launches.len(), positions), (3, vec![0, 2, 3]));
     }
 
     #[test]

@@ -61,7 +61,7 @@ pub(crate) use subscribe::{StreamRequest, Subscription, subscribe};
 
 /// Maximum time for queueing a call. It includes the wait for earlier calls of the same framework and for a slot in the
 /// proposal queue.
-const PLACE_WAIT: Duration = Duration::from_secs(1);
+const PERMIT_WAIT: Duration = Duration::from_secs(1);
 
 /// Maximum time that a request waits for the result of its command. After this time the outcome of the call is unknown.
 const DECISION_WAIT: Duration = Duration::from_secs(30);
@@ -228,16 +228,16 @@ pub(crate) async fn decided(
     }
 }
 
-/// Limits the time for queueing a call to [`PLACE_WAIT`]. After a timeout the call is not in the queue and has no
+/// Limits the time for queueing a call to [`PERMIT_WAIT`]. After a timeout the call is not in the queue and has no
 /// effect.
 ///
-/// This is not an async function, because its future would contain `placing` twice and the future of a call is moved as
+/// This is not an async function, because its future would contain `proposing` twice and the future of a call is moved as
 /// a whole.
 fn in_time<T>(
-    placing: impl Future<Output = Result<T, CallError>>,
+    proposing: impl Future<Output = Result<T, CallError>>,
 ) -> impl Future<Output = Result<T, CallError>> {
-    tokio::time::timeout(PLACE_WAIT, placing).map(|placed| {
-        placed.unwrap_or_else(|_| {
+    tokio::time::timeout(PERMIT_WAIT, proposing).map(|proposed| {
+        proposed.unwrap_or_else(|_| {
             metrics::busy();
             Err(CallError::Busy)
         })
@@ -378,7 +378,7 @@ impl CallContext<'_> {
     }
 
     /// Queues a command after all earlier calls of the framework. Does not wait for the commit.
-    fn place(&self, command: Command) -> impl Future<Output = Result<(), CallError>> {
+    fn enqueue(&self, command: Command) -> impl Future<Output = Result<(), CallError>> {
         let encoded = Encoded::from(&command);
         let leaves_suppression = matches!(
             command,
@@ -389,7 +389,7 @@ impl CallContext<'_> {
         );
         in_time(async move {
             let mut calls = self.stream.calls.lock().await;
-            calls.last = LastCall::Placed(self.leader.place_for(encoded).await?);
+            calls.last = LastCall::Proposed(self.leader.propose(encoded).await?);
             if !leaves_suppression {
                 calls.suppressed = None;
             }
@@ -405,19 +405,19 @@ impl CallContext<'_> {
 
     /// Like [`CallContext::commit`], for a command that is already encoded.
     async fn commit_encoded(&self, encoded: Encoded) -> Result<Outcome, CallError> {
-        let placing = async {
+        let proposing = async {
             let mut calls = self.stream.calls.lock().await;
-            let placed = self.leader.place_for(encoded).await?.watched();
-            calls.last = LastCall::Watched(placed.clone());
+            let proposed = self.leader.propose(encoded).await?.watched();
+            calls.last = LastCall::Watched(proposed.clone());
             calls.suppressed = None;
-            Ok(placed)
+            Ok(proposed)
         };
-        let placed = in_time(placing).await.map_err(|error| explained(self.server, error))?;
+        let proposed = in_time(proposing).await.map_err(|error| explained(self.server, error))?;
         // Injected bug: responds before the command is committed.
         if on(Fault::AnswerBeforeCommit) {
             return Ok(Outcome::Done);
         }
-        let answer = decided(placed.resolved()).await?;
+        let answer = decided(proposed.resolved()).await?;
         if let Outcome::Refused(refusal) = &answer.outcome {
             tracing::debug!(framework = %self.stream.framework, %refusal, "a call had no effect");
         }
@@ -435,7 +435,7 @@ impl CallContext<'_> {
             offers: offer_ids(decline.offer_ids),
             refuse: refuse(decline.filters.as_ref()),
         };
-        self.place(Command::DeclineOffers(command)).await
+        self.enqueue(Command::DeclineOffers(command)).await
     }
 
     /// Ignores inverse offers that are not outstanding, as Mesos does. If none is left, no command is proposed. Every
@@ -455,7 +455,7 @@ impl CallContext<'_> {
         }
         let command =
             AnswerInverseOffers { framework: self.framework(), offers, accepted, refuse: refuse(filters) };
-        self.place(Command::AnswerInverseOffers(command)).await
+        self.enqueue(Command::AnswerInverseOffers(command)).await
     }
 
     /// Waits for the commit, because nothing repeats a lost REVIVE: a framework that resumes its stream keeps its
@@ -468,17 +468,17 @@ impl CallContext<'_> {
     async fn suppress(&self, roles: Vec<String>) -> Result<(), CallError> {
         let command = self.roles(roles);
         let requested = Suppressed { term: self.leader.term, roles: command.roles.clone() };
-        let placing = async {
+        let proposing = async {
             let mut calls = self.stream.calls.lock().await;
             if calls.suppressed.as_ref() == Some(&requested) {
                 return Ok(());
             }
             let encoded = Encoded::from(&Command::Suppress(command));
-            calls.last = LastCall::Placed(self.leader.place_for(encoded).await?);
+            calls.last = LastCall::Proposed(self.leader.propose(encoded).await?);
             calls.suppressed = Some(requested);
             Ok(())
         };
-        in_time(placing).await.map_err(|error| explained(self.server, error))
+        in_time(proposing).await.map_err(|error| explained(self.server, error))
     }
 
     /// Converts the role names without checking them. If a role is invalid or does not belong to the framework, `apply`
@@ -526,7 +526,7 @@ impl CallContext<'_> {
             })
         };
         let items = calls.into_iter().map(item).collect::<Result<_, _>>()?;
-        self.place(Command::AcknowledgeUpdates(AcknowledgeUpdates { items })).await
+        self.enqueue(Command::AcknowledgeUpdates(AcknowledgeUpdates { items })).await
     }
 
     /// Sends a message to an executor. The message is lost if the agent is disconnected or reads too slowly.
@@ -622,7 +622,7 @@ mod tests {
             Ok(())
         });
         assert_eq!(refused.await, Err(CallError::Busy));
-        assert!(began.elapsed() >= PLACE_WAIT);
+        assert!(began.elapsed() >= PERMIT_WAIT);
         assert_eq!(in_time(async { Ok(7) }).await, Ok(7));
     }
 }

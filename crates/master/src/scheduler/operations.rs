@@ -26,7 +26,7 @@ impl CallContext<'_> {
             .map_err(|_| CallError::Invalid(InvalidCall::BadUuid(acknowledge.uuid.len())))?;
         let operation = acknowledge.operation_id.value.into();
         let command = AcknowledgeOperation { framework: self.framework(), operation, uuid };
-        self.place(Command::AcknowledgeOperation(command)).await
+        self.enqueue(Command::AcknowledgeOperation(command)).await
     }
 
     pub(super) async fn reconcile_operations(

@@ -55,7 +55,7 @@ pub(crate) struct StreamRequest {
     resume: Option<StreamId>,
     /// Requested id for the new stream. A client that repeats a SUBSCRIBE because it got no response sends the same id
     /// again, which identifies the client.
-    wish: Option<StreamId>,
+    requested_id: Option<StreamId>,
     /// Cluster id that the client expects. Masters of other clusters reject the subscription.
     cluster: Option<String>,
 }
@@ -64,7 +64,7 @@ impl StreamRequest {
     /// Header or gRPC metadata key for the stream to resume.
     const RESUME: &str = "mesarch-resume";
     /// Header or gRPC metadata key for the id of the new stream.
-    const WISH: &str = "mesarch-stream-id";
+    const REQUESTED_ID: &str = "mesarch-stream-id";
     /// Header or gRPC metadata key for the expected cluster id.
     const CLUSTER: &str = "mesarch-cluster";
 
@@ -73,10 +73,11 @@ impl StreamRequest {
     /// # Errors
     /// Returns an error if the id for the new stream is not a UUID.
     pub(crate) fn read<'a>(get: impl Fn(&'static str) -> Option<&'a str>) -> Result<Self, CallError> {
-        let wish = get(Self::WISH).map(|text| uuid::Uuid::parse_str(text).map_err(|_| CallError::NoUuid));
-        let wish = wish.transpose()?.map(|uuid| StreamId::from(uuid.to_string()));
+        let requested_id =
+            get(Self::REQUESTED_ID).map(|text| uuid::Uuid::parse_str(text).map_err(|_| CallError::NoUuid));
+        let requested_id = requested_id.transpose()?.map(|uuid| StreamId::from(uuid.to_string()));
         let cluster = get(Self::CLUSTER).map(str::to_owned);
-        Ok(Self { resume: get(Self::RESUME).map(StreamId::from), wish, cluster })
+        Ok(Self { resume: get(Self::RESUME).map(StreamId::from), requested_id, cluster })
     }
 
     fn check_cluster(&self, own: Option<ClusterId>) -> Result<(), CallError> {
@@ -105,7 +106,7 @@ pub(crate) async fn subscribe(
     let charged =
         server.reserve_shares.charge(server.consensus.shortage(), &reader.caller, || subscribe.encoded_len());
     charged.map_err(CallError::Full)?;
-    let id = requested.wish.unwrap_or_else(|| uuid::Uuid::new_v4().to_string().into());
+    let id = requested.requested_id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string().into());
     let constraints = subscribe.offer_constraints.as_ref();
     let mut info = subscribe.framework_info;
     let framework = info.id.as_ref().filter(|id| !id.value.is_empty());
@@ -155,12 +156,12 @@ async fn propose(
 ) -> Result<Outcome, CallError> {
     let returns = command.framework.is_some();
     let encoded = Encoded::of_subscription(command, &server.newest().state);
-    let placed = leader.place_for(encoded).await;
-    if returns && matches!(placed, Err(EnqueueError::Busy)) {
+    let proposed = leader.propose(encoded).await;
+    if returns && matches!(proposed, Err(EnqueueError::Busy)) {
         leader.refused_clients.record(Some(ClientKind::Frameworks));
     }
-    let placed = placed.map_err(|error| explained(server, error.into()))?;
-    Ok(decided(placed.resolved()).await?.outcome)
+    let proposed = proposed.map_err(|error| explained(server, error.into()))?;
+    Ok(decided(proposed.resolved()).await?.outcome)
 }
 
 async fn commit(

@@ -169,8 +169,9 @@ async fn resuming_with_a_stream_id_does_not_replace_a_newer_stream() {
     let first = Scheduler::subscribe(address, framework_info("heirs"), &[]).await;
     let again = first.info_again(framework_info("heirs"));
     let second = Scheduler::subscribe(address, again.clone(), &[]).await;
-    let (resume, wish) = (("Mesarch-Resume", first.stream_id.as_str()), uuid::Uuid::new_v4().to_string());
-    let (_, mut events) = open(address, &[resume, ("Mesarch-Stream-Id", &wish)], &again).await;
+    let (resume, requested_id) =
+        (("Mesarch-Resume", first.stream_id.as_str()), uuid::Uuid::new_v4().to_string());
+    let (_, mut events) = open(address, &[resume, ("Mesarch-Stream-Id", &requested_id)], &again).await;
     assert_eq!(events.event().await.expect("ERROR")["error"]["message"], "Framework failed over");
     second.accepted("REVIVE", json!(null)).await;
 }

@@ -117,8 +117,8 @@ impl JsonWriter<'_> {
     ) -> io::Result<()> {
         key(&mut self.text, name);
         self.text.push(b'[');
-        for (place, item) in items.into_iter().enumerate() {
-            if place > 0 {
+        for (position, item) in items.into_iter().enumerate() {
+            if position > 0 {
                 self.text.push(b',');
             }
             write(item, self)?;
@@ -137,14 +137,14 @@ impl JsonWriter<'_> {
         &mut self,
         name: &'static str,
         of: &str,
-        things: impl Iterator<Item = &'t Arc<T>>,
+        entities: impl Iterator<Item = &'t Arc<T>>,
     ) -> io::Result<Amounts> {
         key(&mut self.text, name);
         self.text.push(b'[');
         self.pass(0)?;
         let held = match &mut self.sink {
-            Some(sink) => write_list(sink, ListKey { name, of: of.to_owned() }, things)?,
-            None => append_list(&things.collect::<Vec<_>>(), &mut self.text)?,
+            Some(sink) => write_list(sink, ListKey { name, of: of.to_owned() }, entities)?,
+            None => append_list(&entities.collect::<Vec<_>>(), &mut self.text)?,
         };
         self.text.push(b']');
         Ok(held)

@@ -65,8 +65,8 @@ struct Counts([u64; COUNTED.len()]);
 
 impl Counts {
     fn add(&mut self, state: TaskState) {
-        if let Some(place) = COUNTED.iter().position(|counted| *counted == state) {
-            self.0[place] += 1;
+        if let Some(position) = COUNTED.iter().position(|counted| *counted == state) {
+            self.0[position] += 1;
         }
     }
 }

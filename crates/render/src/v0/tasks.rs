@@ -102,10 +102,10 @@ impl CachedItem for Task {
 fn resources(task: &Task, out: &mut Vec<u8>) -> io::Result<()> {
     let mut usual = [0_i64; Amounts::ALWAYS.len()];
     for resource in task.spec.resources.iter() {
-        let place = Amounts::ALWAYS.iter().position(|name| **name == *resource.name);
-        match (place, &resource.value) {
-            (Some(place), Value::Scalar(amount)) if !resource.revocable => {
-                usual[place] = usual[place].saturating_add(amount.thousandths());
+        let position = Amounts::ALWAYS.iter().position(|name| **name == *resource.name);
+        match (position, &resource.value) {
+            (Some(position), Value::Scalar(amount)) if !resource.revocable => {
+                usual[position] = usual[position].saturating_add(amount.thousandths());
             }
             _ => return Ok(serde_json::to_writer(out, &Amounts::of([&task.spec.resources]))?),
         }

@@ -66,7 +66,7 @@ fn encode(task: &Task, reported: TaskState, out: &mut Encoder<'_>) {
     for report in &task.statuses {
         encode_status(task, report, out);
     }
-    if let Some(report) = task.told_by_agent() {
+    if let Some(report) = task.reported_by_agent() {
         out.symbol(9, report.state as i32);
         out.optional(10, report.uuid.as_ref().map(|uuid| &uuid.0[..]));
     }

@@ -249,7 +249,7 @@ impl ApplyContext<'_> {
         offered.left = rest(offered, [&spec], &runner)?;
         let launch = self.at.launch(position);
         let holder = (offered.framework.clone(), offered.role.clone());
-        self.engage(&offered.agent, &holder, runner, launch);
+        self.assign_to_executor(&offered.agent, &holder, runner, launch);
         let task = spec.id.clone();
         self.start_task(&offered.agent, &holder, spec, launch);
         if self.is_attached(&offered.agent) {
@@ -260,7 +260,7 @@ impl ApplyContext<'_> {
     }
 
     /// Assigns a launch to its executor: updates the newest launch of an existing executor, or adds a new one.
-    pub(super) fn engage(
+    pub(super) fn assign_to_executor(
         &mut self,
         agent: &AgentId,
         holder: &Holder,

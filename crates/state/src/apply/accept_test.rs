@@ -53,7 +53,7 @@ fn accept_creates_a_staging_task_and_declines_the_rest() {
     };
     assert_eq!(applied, expect);
     assert_eq!(world.free(&agent), "cpus:7;mem:8064");
-    assert!(world.told(&framework).is_empty());
+    assert!(world.delivered_updates(&framework).is_empty());
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn an_executor_is_charged_once_and_its_info_cannot_change() {
     ];
     assert_eq!(results(&applied), expect);
     assert_eq!(world.free(&agent), "cpus:5;mem:7872");
-    assert_eq!(world.told(&framework), [("c".into(), TaskState::Error)]);
+    assert_eq!(world.delivered_updates(&framework), [("c".into(), TaskState::Error)]);
 }
 
 #[test]
@@ -119,13 +119,14 @@ fn each_task_of_an_accept_is_validated_separately() {
     ];
     assert_eq!(results(&applied), expect);
     let news = world.news(&framework);
-    let told: Vec<_> = news.iter().map(|news| (news.task.as_str(), news.state, news.reason)).collect();
+    let delivered_updates: Vec<_> =
+        news.iter().map(|news| (news.task.as_str(), news.state, news.reason)).collect();
     let expect = [
         ("bad", TaskState::Error, Some(Reason::TaskInvalid)),
         ("live", TaskState::Staging, Some(Reason::Reconciliation)),
         ("big", TaskState::Error, Some(Reason::TaskInvalid)),
     ];
-    assert_eq!(told, expect);
+    assert_eq!(delivered_updates, expect);
     assert_eq!(&*news[0].message, "no command");
     assert!(news[2].message.contains("cpus:3") && news[2].message.contains("cpus:2"), "{}", news[2].message);
 }
@@ -155,7 +156,7 @@ fn accept_with_valid_offers_never_ends_a_live_task() {
             if known == TaskState::Unreachable {
                 world.give_up(&agent);
             }
-            let before = world.told(&framework).len();
+            let before = world.delivered_updates(&framework).len();
             let offer = world.offer(&framework, &other, "cpus:2;mem:512");
             let applied = world.apply(Command::AcceptOffers(AcceptOffers {
                 framework: framework.clone(),
@@ -195,7 +196,7 @@ fn a_task_id_repeated_in_one_accept_is_launched_once() {
     let applied = world.accept(&framework, &[offer], &[task("t", "cpus:1"), task("t", "cpus:1")]);
     let launch = LaunchResult::Launched(world.at().launch(0));
     assert_eq!(results(&applied), [launch, LaunchResult::AlreadyLive(TaskId::from("t"))]);
-    assert_eq!(world.told(&framework), [("t".into(), TaskState::Staging)]);
+    assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Staging)]);
     assert_eq!(world.free(&agent), "cpus:7;mem:8192");
 }
 
@@ -214,7 +215,7 @@ fn the_id_of_an_acknowledged_ended_task_can_be_reused() {
     assert_eq!(&*news.message, "Task has duplicate ID: t");
     let applied = world.accept(&framework, &[offer], &[task("t", "cpus:1")]);
     assert_eq!(results(&applied), [LaunchResult::AlreadyLive("t".into())], "the ACCEPT is a repeated one");
-    assert_eq!(world.told(&framework)[1], ("t".into(), TaskState::Finished));
+    assert_eq!(world.delivered_updates(&framework)[1], ("t".into(), TaskState::Finished));
     world.acknowledge(&framework, &agent, "t", 1);
     assert!(world.launch(&framework, &agent, &task("t", "cpus:1")) > first);
 }
@@ -249,7 +250,7 @@ fn the_status_of_a_rejected_task_has_the_agent_of_the_task_info() {
             operations: Vec::new(),
             refuse: refuse(0),
         };
-        let before = world.told(&framework).len();
+        let before = world.delivered_updates(&framework).len();
         world.apply(Command::AcceptOffers(command));
         let agents = world.news(&framework).split_off(before).into_iter().map(|news| news.agent);
         assert_eq!(agents.collect::<Vec<_>>(), vec![expect.map(AgentId::from); 2]);
@@ -271,7 +272,7 @@ fn accept_of_invalid_offers_loses_the_tasks_with_mesos_message() {
         world.apply(Command::RescindOffers(crate::command::RescindOffers { offers: vec![gone.clone()] }));
         let applied = world.accept(&framework, &[valid.clone(), gone], &[task("t", "cpus:1")]);
         assert_eq!(results(&applied), [LaunchResult::Refused(LaunchRefusal::InvalidOffers)]);
-        assert_eq!(world.told(&framework), [("t".into(), expect)]);
+        assert_eq!(world.delivered_updates(&framework), [("t".into(), expect)]);
         assert_eq!(world.news(&framework)[0].reason, Some(Reason::InvalidOffers));
         assert!(world.state.offer(&valid).is_none(), "the valid ones are discarded");
         assert_eq!(world.free(&agent), crate::testing::TOTAL);
@@ -288,7 +289,7 @@ fn a_repeated_accept_never_loses_the_task() {
     world.record(&framework, "t", TaskState::Running, 1);
     let applied = world.accept(&framework, &[offer], &tasks);
     assert_eq!(results(&applied), [LaunchResult::AlreadyLive(TaskId::from("t"))]);
-    assert_eq!(world.told(&framework), [("t".into(), TaskState::Running)]);
+    assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Running)]);
     assert_eq!(world.news(&framework)[0].reason, Some(Reason::Reconciliation));
     assert!(world.state.task(&framework, &TaskId::from("t")).is_some());
 }
@@ -304,7 +305,7 @@ fn a_task_on_an_unreachable_agent_keeps_its_id() {
     assert_eq!(results(&applied), [LaunchResult::AlreadyLive(TaskId::from("t"))]);
     let applied = world.accept(&framework, &[], &[task("t", "cpus:1")]);
     assert_eq!(results(&applied), [LaunchResult::AlreadyLive(TaskId::from("t"))]);
-    assert_eq!(world.told(&framework).last(), Some(&("t".into(), TaskState::Unreachable)));
+    assert_eq!(world.delivered_updates(&framework).last(), Some(&("t".into(), TaskState::Unreachable)));
 }
 
 /// For such a framework, TASK_LOST is the end of the task.
@@ -317,13 +318,13 @@ fn a_framework_without_partition_aware_can_use_the_id_of_a_lost_task_again() {
     world.record(&framework, "t", TaskState::Running, 1);
     let inventory = world.inventory(&away);
     world.give_up(&away);
-    assert_eq!(world.told(&framework), [("t".into(), TaskState::Lost)]);
+    assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Lost)]);
     let second = world.launch(&framework, &agent, &task("t", "cpus:1"));
     let returned = world.attach(&away, Some(inventory));
     let kills = returned.effects.iter().filter(|effect| matches!(effect, Effect::KillTask { .. }));
     assert_eq!(kills.count(), 1, "the lost one must end: {returned:?}");
     assert_eq!(world.state.task(&framework, &"t".into()).map(|task| task.launch), Some(second));
-    assert_eq!(world.told(&framework).len(), 1);
+    assert_eq!(world.delivered_updates(&framework).len(), 1);
 }
 
 #[test]

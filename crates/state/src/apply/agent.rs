@@ -55,7 +55,7 @@ impl ApplyContext<'_> {
     fn end_tasks_of_detached(&mut self, agent: &AgentId, expected: bool) -> bool {
         let mut any = false;
         for key in self.task_ids_on(agent) {
-            let state = match self.fate_of_task(&key, expected) {
+            let state = match self.outcome_of_task(&key, expected) {
                 DisconnectOutcome::Stays => continue,
                 DisconnectOutcome::Lost => TaskState::Lost,
                 DisconnectOutcome::Dropped => TaskState::Dropped,
@@ -66,7 +66,7 @@ impl ApplyContext<'_> {
         any
     }
 
-    fn fate_of_task(&self, key: &TaskKey, expected: bool) -> DisconnectOutcome {
+    fn outcome_of_task(&self, key: &TaskKey, expected: bool) -> DisconnectOutcome {
         match self.state.tasks.get(key) {
             Some(task) if task.state.is_terminal() => DisconnectOutcome::Stays,
             Some(task) if expected && !task.reported && self.is_of_this_term(task.launch) => {

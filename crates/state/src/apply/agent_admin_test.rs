@@ -252,8 +252,8 @@ fn an_unreachable_agent_can_be_declared_gone() {
     let (mut world, framework, agent) = scene();
     world.give_up(&agent);
     world.apply(Command::MarkAgentGone(MarkAgentGone { agent: agent.clone() }));
-    let told = world.told(&framework);
-    assert_eq!(told.last(), Some(&("t".to_owned(), TaskState::GoneByOperator)));
+    let delivered_updates = world.delivered_updates(&framework);
+    assert_eq!(delivered_updates.last(), Some(&("t".to_owned(), TaskState::GoneByOperator)));
     assert!(world.state.unreachable_agent(&agent).is_none());
     assert!(world.state.known_state(&framework, &TaskId::from("t")).is_none());
     assert_eq!(world.attach(&agent, None).outcome, Outcome::Refused(CommandRejection::AgentGone));
@@ -264,7 +264,7 @@ fn a_pending_terminal_status_is_sent_before_the_agent_is_gone() {
     let (mut world, framework, agent) = scene();
     world.record(&framework, "t", TaskState::Finished, 1);
     world.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
-    assert_eq!(world.told(&framework), [("t".to_owned(), TaskState::Finished)]);
+    assert_eq!(world.delivered_updates(&framework), [("t".to_owned(), TaskState::Finished)]);
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn marking_an_expected_agent_gone_ends_its_tasks() {
     let (mut world, framework, agent) = scene();
     world.begin_term();
     world.apply(Command::MarkAgentGone(MarkAgentGone { agent: agent.clone() }));
-    assert_eq!(world.told(&framework), [("t".to_owned(), TaskState::GoneByOperator)]);
+    assert_eq!(world.delivered_updates(&framework), [("t".to_owned(), TaskState::GoneByOperator)]);
     assert!(world.state.agent(&agent).is_none());
     assert_eq!(world.attach(&agent, None).outcome, Outcome::Refused(CommandRejection::AgentGone));
 }

@@ -19,7 +19,7 @@ fn world_with(checkpoint: bool) -> (World, AgentId, FrameworkId) {
 
 #[test]
 fn a_detached_agent_offers_nothing_and_keeps_checkpointed_tasks() {
-    for (checkpoint, told) in [(true, vec![]), (false, vec![("t".into(), TaskState::Lost)])] {
+    for (checkpoint, delivered_updates) in [(true, vec![]), (false, vec![("t".into(), TaskState::Lost)])] {
         let (mut world, agent, framework) = world_with(checkpoint);
         world.launch(&framework, &agent, &task_with_executor("t", "e"));
         let offer = world.offer(&framework, &agent, "cpus:4");
@@ -29,7 +29,7 @@ fn a_detached_agent_offers_nothing_and_keeps_checkpointed_tasks() {
         assert_eq!(applied.changes.last(), Some(&Change::Agent(agent.clone())));
         let known = world.state.agent(&agent).expect("known");
         assert!(matches!(known.attachment, Attachment::Detached { .. }) && known.version > version);
-        assert_eq!(world.told(&framework), told);
+        assert_eq!(world.delivered_updates(&framework), delivered_updates);
         assert_eq!(world.state.counts().executors, usize::from(checkpoint));
         let outbox = &world.state.framework(&framework).expect("known").outbox;
         assert!(outbox.values().any(|item| **item == OutboxItem::Rescind(offer.clone())));
@@ -64,7 +64,7 @@ fn unsent_launches_are_dropped_if_the_agent_does_not_return() {
     world.apply(Command::Subscribe(Subscribe { framework: Some(framework.clone()), ..subscribe() }));
     world.launch(&framework, &agent, &task_with_executor("after", "e"));
     world.detach(&agent);
-    assert_eq!(world.told(&framework), [("after".into(), TaskState::Dropped)]);
+    assert_eq!(world.delivered_updates(&framework), [("after".into(), TaskState::Dropped)]);
     assert_eq!(world.news(&framework)[0].reason, Some(Reason::AgentDisconnected));
     assert!(world.state.task(&framework, &TaskId::from("before")).is_some(), "may have been sent");
     assert_eq!(world.state.counts().executors, 0);
@@ -82,13 +82,13 @@ fn an_agent_that_attaches_late_keeps_its_tasks() {
     world.begin_term();
     world.apply(Command::Subscribe(Subscribe { framework: Some(framework.clone()), ..subscribe() }));
     world.detach(&agent);
-    assert_eq!(world.told(&framework), []);
+    assert_eq!(world.delivered_updates(&framework), []);
     assert_eq!(world.state.counts().executors, 1);
 }
 
 #[test]
 fn tasks_of_an_unreachable_agent_become_unreachable_or_lost() {
-    for (partition_aware, told) in [(true, TaskState::Unreachable), (false, TaskState::Lost)] {
+    for (partition_aware, delivered_updates) in [(true, TaskState::Unreachable), (false, TaskState::Lost)] {
         let mut world = World::new();
         let agent = world.agent(1);
         let framework = world.framework_with(|c| {
@@ -101,7 +101,7 @@ fn tasks_of_an_unreachable_agent_become_unreachable_or_lost() {
         world.record(&framework, "t", TaskState::Running, 1);
         let applied = world.give_up(&agent);
         assert!(applied.changes.contains(&Change::AgentRemoved(agent.clone())));
-        assert_eq!(world.told(&framework), [("t".into(), told)]);
+        assert_eq!(world.delivered_updates(&framework), [("t".into(), delivered_updates)]);
         let news = &world.news(&framework)[0];
         assert_eq!((news.reason, news.unreachable.is_some()), (Some(Reason::AgentRemoved), true));
         let away = world.state.unreachable_agent(&agent).expect("kept");
@@ -126,7 +126,7 @@ fn a_recorded_terminal_status_survives_its_agent() {
     world.launch(&framework, &agent, &task("t", "cpus:1"));
     world.record(&framework, "t", TaskState::Finished, 1);
     world.give_up(&agent);
-    assert_eq!(world.told(&framework), [("t".into(), TaskState::Finished)]);
+    assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Finished)]);
     assert!(world.state.unreachable_agent(&agent).expect("kept").tasks.is_empty());
     assert_eq!(world.state.framework(&framework).expect("known").completed.len(), 1);
 }

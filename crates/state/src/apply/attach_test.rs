@@ -156,7 +156,7 @@ fn a_task_missing_from_the_inventory_is_gone_unless_it_never_arrived() {
     let mut inventory = world.inventory(&agent);
     inventory.tasks.retain(|item| item.spec.id.as_str() == "quiet");
     let applied = world.attach(&agent, Some(inventory));
-    assert_eq!(world.told(&framework), [("loud".into(), TaskState::Gone)]);
+    assert_eq!(world.delivered_updates(&framework), [("loud".into(), TaskState::Gone)]);
     assert_eq!(world.news(&framework)[0].reason, Some(Reason::Reconciliation));
     assert!(
         applied
@@ -175,10 +175,10 @@ fn an_unreachable_agent_returns_with_its_tasks() {
     inventory.tasks[0].state = TaskState::Finished;
     let finished = inventory.tasks[0].spec.id.to_string();
     world.give_up(&agent);
-    let before = world.told(&framework).len();
+    let before = world.delivered_updates(&framework).len();
     let applied = world.attach(&agent, Some(inventory));
     assert_eq!(applied.outcome, Outcome::AgentAttached { agent: agent.clone() });
-    let told = world.told(&framework).split_off(before);
+    let delivered_updates = world.delivered_updates(&framework).split_off(before);
     let mut expect = vec![
         ("loud".to_owned(), TaskState::Running),
         ("quiet".to_owned(), TaskState::Running),
@@ -188,7 +188,7 @@ fn an_unreachable_agent_returns_with_its_tasks() {
         .iter_mut()
         .filter(|(task, _)| *task == finished)
         .for_each(|(_, state)| *state = TaskState::Finished);
-    assert_eq!(told, expect);
+    assert_eq!(delivered_updates, expect);
     assert_eq!(world.news(&framework)[before].reason, Some(Reason::AgentReregistered));
     assert_eq!(world.free(&agent), "cpus:7;mem:8192");
     assert!(world.state.framework(&framework).expect("known").unreachable.is_empty());
@@ -240,7 +240,7 @@ fn tasks_unknown_to_the_master_are_adopted() {
     let owner = world.state.framework(&framework).expect("created");
     assert!(matches!(owner.connection, Connection::Disconnected { .. }));
     assert_eq!((owner.spec.failover_timeout.0, &*owner.spec.name), (1500, "n"));
-    assert_eq!(world.told(&framework), [("t".into(), TaskState::Running)]);
+    assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Running)]);
     assert_eq!(world.free(&agent), "cpus:6;mem:8000");
     let mut digest = SetHash::default();
     digest.insert(task_hash(&framework, &"t".into(), LaunchId { index: 5, position: 0 }, Some(uuid(1))));
@@ -374,11 +374,11 @@ fn an_older_launch_of_a_completed_task_is_killed_silently() {
         world.record(&framework, "t", TaskState::Finished, 2);
         world.acknowledge(&framework, &agent, "t", 2);
         world.forgot(&agent, &framework, "t", second, 2);
-        let before = world.told(&framework).len();
+        let before = world.delivered_updates(&framework).len();
         let inventory = Inventory { tasks: vec![listed], ..Inventory::default() };
         let applied = world.attach(&away, Some(inventory));
         assert_eq!(world.state.task(&framework, &TaskId::from("t")), None, "{state:?}");
-        assert_eq!(world.told(&framework).len(), before);
+        assert_eq!(world.delivered_updates(&framework).len(), before);
         let kill = Effect::KillTask { agent: away, framework, task: TaskId::from("t"), launch: first };
         assert_eq!(applied.effects.contains(&kill), state == TaskState::Running);
     }

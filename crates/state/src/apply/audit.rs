@@ -161,7 +161,7 @@ fn describe_allocation(state: &State, command: &Command) -> Description {
             c.quotas.iter().map(|it| (it.role(), quota(state, it.role()))),
         ),
         Command::SetPriorities(c) => {
-            let policy = &state.sharing;
+            let policy = &state.allocation_settings;
             let roles = c.roles.iter().map(|(role, _)| (role.as_str(), policy.role_priorities.get(role)));
             let frameworks =
                 c.frameworks.iter().map(|(id, _)| (id.as_str(), policy.framework_priorities.get(id)));

@@ -66,7 +66,7 @@ fn a_reservation_rescinds_only_the_offers_it_needs() {
     let released = without_entities(&applied.changes);
     let until = world.state.now().saturating_add(mesarch_types::Millis::from_secs(5));
     assert!(
-        matches!(&released[..], [Change::Released { how: Released::Refused { until: told }, .. }] if *told == until)
+        matches!(&released[..], [Change::Released { how: Released::Refused { until: delivered_updates }, .. }] if *delivered_updates == until)
     );
     let outbox = &world.state.framework(&framework).expect("known").outbox;
     assert_eq!(**outbox.values().next().expect("told"), OutboxItem::Rescind(offers[0].clone()));

@@ -160,7 +160,7 @@ impl ApplyContext<'_> {
         };
         let lost: Vec<_> = framework.offers.iter().filter(lost).cloned().collect();
         for offer in lost {
-            self.withdraw_offer(&offer, Rescind::Told);
+            self.withdraw_offer(&offer, Rescind::Announced);
         }
     }
 

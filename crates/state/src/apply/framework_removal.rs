@@ -48,7 +48,7 @@ impl ApplyContext<'_> {
         self.withdraw_offers_of_framework(id);
         self.forget_inverse_answers_of_framework(id);
         self.state.filters.clear(id, None);
-        self.state.sharing.framework_priorities.remove(id);
+        self.state.allocation_settings.framework_priorities.remove(id);
         let mut agents = self.end_tasks_of(id);
         agents.extend(self.end_executors_of(id));
         self.forget_unreachable_tasks_of(id);

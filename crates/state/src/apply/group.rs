@@ -82,7 +82,12 @@ impl ApplyContext<'_> {
         };
         let launched: Vec<LaunchId> = group.launches().map(|(_, launch)| launch).collect();
         let holder: Holder = (offered.framework.clone(), offered.role.clone());
-        self.engage(&offered.agent, &holder, runner, launched.last().copied().unwrap_or(group.launch));
+        self.assign_to_executor(
+            &offered.agent,
+            &holder,
+            runner,
+            launched.last().copied().unwrap_or(group.launch),
+        );
         for (spec, launch) in specs.into_iter().zip(&launched) {
             self.start_task(&offered.agent, &holder, spec, *launch);
         }

@@ -163,9 +163,9 @@ fn an_invalid_task_rejects_the_whole_group() {
         assert_eq!(scene.world.state.tasks().count(), 2, "none of {group:?}");
         assert_eq!(scene.world.state.executors().count(), 0);
         let news = scene.world.news(&scene.framework);
-        let told = news.iter().filter(|news| news.task.as_str() != "before");
-        assert!(told.clone().count() > 0);
-        told.for_each(|news| {
+        let delivered_updates = news.iter().filter(|news| news.task.as_str() != "before");
+        assert!(delivered_updates.clone().count() > 0);
+        delivered_updates.for_each(|news| {
             assert_eq!((news.state, news.reason), (TaskState::Error, Some(Reason::TaskGroupInvalid)));
         });
     }

@@ -68,7 +68,7 @@ impl ApplyContext<'_> {
     /// Withdraws the inverse offers for an agent. Earlier answers stay valid.
     pub(crate) fn withdraw_inverse_offers_of_agent(&mut self, agent: &AgentId) {
         for framework in self.asked_about(agent) {
-            self.withdraw_inverse_offer(&framework, agent, Rescind::Told);
+            self.withdraw_inverse_offer(&framework, agent, Rescind::Announced);
         }
     }
 
@@ -111,7 +111,7 @@ impl ApplyContext<'_> {
         };
         let (framework, agent) = key;
         self.change(Change::InverseOfferRemoved { framework: framework.clone(), agent, until: None });
-        if rescind == Rescind::Told {
+        if rescind == Rescind::Announced {
             self.post(&framework, OutboxItem::RescindInverse(offer.id));
         }
     }

@@ -189,7 +189,7 @@ fn inverse_offers_are_rescinded_when_maintenance_is_cancelled() {
             false,
         ),
     ];
-    for (why, edit, told) in cases {
+    for (why, edit, delivered_updates) in cases {
         let (mut world, framework, agent) = scene();
         let Outcome::Issued(results) = ask(&mut world, &framework, &agent) else { panic!() };
         let offer = results[0].clone().expect("issued");
@@ -197,7 +197,7 @@ fn inverse_offers_are_rescinded_when_maintenance_is_cancelled() {
         assert_eq!(world.state.inverse_offers().count(), 0, "{why}");
         let outbox = &world.state.framework(&framework).expect("known").outbox;
         let rescinded = outbox.values().any(|item| **item == OutboxItem::RescindInverse(offer.clone()));
-        assert_eq!(rescinded, told, "{why}");
+        assert_eq!(rescinded, delivered_updates, "{why}");
     }
 }
 

@@ -40,7 +40,7 @@ impl ApplyContext<'_> {
     }
 
     fn is_whitelisted(&self, agent: &AgentId) -> bool {
-        let Some(hosts) = &self.state.sharing.whitelist else { return true };
+        let Some(hosts) = &self.state.allocation_settings.whitelist else { return true };
         self.state.agent(agent).is_some_and(|agent| hosts.contains(&agent.spec.hostname))
     }
 
@@ -135,7 +135,7 @@ impl ApplyContext<'_> {
     /// Withdraws offers. Offers that no longer exist are ignored.
     pub(crate) fn rescind_offers(&mut self, c: &RescindOffers) -> Outcome {
         for id in &c.offers {
-            self.withdraw_offer(id, Rescind::Told);
+            self.withdraw_offer(id, Rescind::Announced);
         }
         Outcome::Done
     }

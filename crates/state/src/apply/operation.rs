@@ -108,7 +108,7 @@ impl ApplyContext<'_> {
         let total = agent.total().apply(conversion).map_err(why)?;
         offered.left = left;
         for offer in self.state.offers_with(&offered.agent, &consumed) {
-            self.withdraw_offer(&offer, Rescind::Told);
+            self.withdraw_offer(&offer, Rescind::Announced);
         }
         self.set_total(&offered.agent, &total);
         self.note_leaving(&offered.agent, conversion);
@@ -163,10 +163,10 @@ impl ApplyContext<'_> {
         &mut self,
         id: &AgentId,
         stored: ResourceVersion,
-        told: Option<&StoredResources>,
+        reported: Option<&StoredResources>,
     ) {
-        if let Some(told) = told {
-            self.adopt_resources(id, told);
+        if let Some(reported) = reported {
+            self.adopt_resources(id, reported);
         }
         let Some(agent) = self.agent_mut(id) else { return };
         // The agent may have lost changes that it once confirmed, and a version from another history of the cluster
@@ -176,20 +176,20 @@ impl ApplyContext<'_> {
     }
 
     /// Adopts converted resources that the agent has stored and that these masters have lost.
-    fn adopt_resources(&mut self, id: &AgentId, told: &StoredResources) {
+    fn adopt_resources(&mut self, id: &AgentId, reported: &StoredResources) {
         let Some(agent) = self.state.agents.get(id) else { return };
-        let sound = told.taken.quantities() == told.made.quantities();
-        if told.version <= agent.converted_at || !sound {
+        let sound = reported.taken.quantities() == reported.made.quantities();
+        if reported.version <= agent.converted_at || !sound {
             return;
         }
         self.withdraw_offers_of_agent(id);
         self.count_agent(id, Direction::Out);
         let version = self.epoch();
-        let converted = Converted { taken: told.taken.clone(), made: told.made.clone() };
+        let converted = Converted { taken: reported.taken.clone(), made: reported.made.clone() };
         if let Some(agent) = self.agent_mut(id) {
             let is_any = !converted.taken.is_empty() || !converted.made.is_empty();
             agent.converted = is_any.then(|| Arc::new(converted));
-            agent.converted_at = told.version;
+            agent.converted_at = reported.version;
             agent.version = version;
         }
         self.rebuild_uncounted_ledger(id);

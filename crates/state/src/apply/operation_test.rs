@@ -79,13 +79,13 @@ fn stored(world: &mut World, agent: &AgentId, version: ResourceVersion) -> Appli
 
 fn news(world: &World, framework: &FrameworkId) -> Vec<(String, OperationState)> {
     let outbox = world.state.framework(framework).expect("known").outbox.values();
-    let told = outbox.filter_map(|item| match &**item {
+    let delivered_updates = outbox.filter_map(|item| match &**item {
         OutboxItem::Operation(OperationNotification { operation, state, .. }) => {
             Some((operation.to_string(), *state))
         }
         _ => None,
     });
-    told.collect()
+    delivered_updates.collect()
 }
 
 fn attach(
@@ -258,21 +258,21 @@ fn an_outdated_agent_receives_its_resources_when_it_attaches() {
 fn masters_adopt_newer_resources_stored_by_the_agent() {
     let (mut world, agent, _) = reserved();
     let version = owed_version(&world, &agent);
-    let told = |version, made: &str| {
+    let delivered_updates = |version, made: &str| {
         let (taken, made) = (resources("disk:20"), resources(made));
         StoredResources { version, taken, made }
     };
     let newer = ResourceVersion { incarnation: version.incarnation + 1, ..version };
     let older = ResourceVersion { incarnation: 0, ..version };
-    attach(&mut world, &agent, older, Some(told(older, "disk(ops,op):20")));
+    attach(&mut world, &agent, older, Some(delivered_updates(older, "disk(ops,op):20")));
     assert_eq!(total(&world, &agent), "cpus:8;disk:60;disk(eng,op):40;mem:1024", "the log knows more");
-    attach(&mut world, &agent, newer, Some(told(newer, "disk(ops,op):30")));
+    attach(&mut world, &agent, newer, Some(delivered_updates(newer, "disk(ops,op):30")));
     assert_eq!(total(&world, &agent), "cpus:8;disk:60;disk(eng,op):40;mem:1024", "amounts do not add up");
-    let applied = attach(&mut world, &agent, newer, Some(told(newer, "disk(ops,op):20")));
+    let applied = attach(&mut world, &agent, newer, Some(delivered_updates(newer, "disk(ops,op):20")));
     assert_eq!(total(&world, &agent), "cpus:8;disk:80;disk(ops,op):20;mem:1024");
     assert!(!applied.effects.contains(&Effect::SendResources { agent }));
     let unknown = AgentId::from("from-before");
-    attach(&mut world, &unknown, version, Some(told(version, "disk(ops,op):20")));
+    attach(&mut world, &unknown, version, Some(delivered_updates(version, "disk(ops,op):20")));
     assert_eq!(total(&world, &unknown), "cpus:8;disk:80;disk(ops,op):20;mem:1024");
 }
 

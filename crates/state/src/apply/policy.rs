@@ -11,7 +11,7 @@ use crate::{
 impl ApplyContext<'_> {
     pub(crate) fn set_weights(&mut self, c: SetWeights) -> Outcome {
         for (role, weight) in c.weights {
-            self.state.sharing.weights.insert(role, weight);
+            self.state.allocation_settings.weights.insert(role, weight);
         }
         self.policy_changed();
         Outcome::Done
@@ -22,22 +22,24 @@ impl ApplyContext<'_> {
         for (framework, _) in &c.frameworks {
             self.state.known_framework(framework)?;
         }
-        let before = self.state.sharing.clone();
-        let sharing = &mut self.state.sharing;
+        let before = self.state.allocation_settings.clone();
+        let allocation_settings = &mut self.state.allocation_settings;
         for (role, priority) in c.roles {
             match priority.get() {
-                0 => sharing.role_priorities.remove(&role),
-                _ => sharing.role_priorities.insert(role, priority),
+                0 => allocation_settings.role_priorities.remove(&role),
+                _ => allocation_settings.role_priorities.insert(role, priority),
             };
         }
         for (framework, priority) in c.frameworks {
             match priority.get() {
-                0 => sharing.framework_priorities.remove(&framework),
-                _ => sharing.framework_priorities.insert(framework, priority),
+                0 => allocation_settings.framework_priorities.remove(&framework),
+                _ => allocation_settings.framework_priorities.insert(framework, priority),
             };
         }
-        if sharing.role_priorities.len().max(sharing.framework_priorities.len()) > ENTRIES_MAX {
-            self.state.sharing = before;
+        if allocation_settings.role_priorities.len().max(allocation_settings.framework_priorities.len())
+            > ENTRIES_MAX
+        {
+            self.state.allocation_settings = before;
             return Err(CommandRejection::Full("priorities"));
         }
         self.policy_changed();
@@ -46,13 +48,13 @@ impl ApplyContext<'_> {
 
     /// Replaces the whitelist. As in Mesos, existing offers stay valid even if their host is no longer listed.
     pub(crate) fn set_whitelist(&mut self, c: SetWhitelist) -> Outcome {
-        self.state.sharing.whitelist = c.hosts.map(|hosts| hosts.into_iter().collect());
+        self.state.allocation_settings.whitelist = c.hosts.map(|hosts| hosts.into_iter().collect());
         self.policy_changed();
         Outcome::Done
     }
 
     pub(crate) fn set_policy(&mut self, c: SetPolicy) -> Outcome {
-        self.state.sharing.policy = Some(c.name);
+        self.state.allocation_settings.policy = Some(c.name);
         self.policy_changed();
         Outcome::Done
     }

@@ -18,22 +18,22 @@ impl ApplyContext<'_> {
         if let Some(denial) = c.there.and_then(|there| self.unlike(&c.quotas, there)) {
             return Ok(Outcome::Denied(denial));
         }
-        let before = self.state.sharing.quotas.clone();
+        let before = self.state.allocation_settings.quotas.clone();
         for quota in &c.quotas {
             match quota.is_none() {
-                true => self.state.sharing.quotas.remove(quota.role()),
-                false => self.state.sharing.quotas.insert(quota.role().clone(), quota.clone()),
+                true => self.state.allocation_settings.quotas.remove(quota.role()),
+                false => self.state.allocation_settings.quotas.insert(quota.role().clone(), quota.clone()),
             };
         }
         let refused = match () {
-            () if self.state.sharing.quotas.len() > ENTRIES_MAX => {
+            () if self.state.allocation_settings.quotas.len() > ENTRIES_MAX => {
                 Some(Err(CommandRejection::Full("quotas")))
             }
             () if c.force => None,
             () => self.check_quotas(&c.quotas).err().map(|denial| Ok(Outcome::Denied(denial))),
         };
         if let Some(refused) = refused {
-            self.state.sharing.quotas = before;
+            self.state.allocation_settings.quotas = before;
             return refused;
         }
         self.state.recount();
@@ -45,7 +45,7 @@ impl ApplyContext<'_> {
     /// Returns an error for the first role that violates the precondition: with `there` each role must have a quota,
     /// otherwise none may have one.
     fn unlike(&self, quotas: &[Quota], there: bool) -> Option<OperatorError> {
-        let has = |role: &Role| self.state.sharing.quotas.contains_key(role);
+        let has = |role: &Role| self.state.allocation_settings.quotas.contains_key(role);
         let role = quotas.iter().map(Quota::role).find(|role| has(role) != there)?.clone();
         Some(if there { OperatorError::HasNoQuota(role) } else { OperatorError::HasQuota(role) })
     }
@@ -61,7 +61,7 @@ impl ApplyContext<'_> {
         let Some(guaranteed) = new.iter().find(|quota| !quota.guarantees().is_empty()) else {
             return Ok(());
         };
-        Quota::check_capacity(self.state.sharing.quotas.values(), &self.state.capacity())
+        Quota::check_capacity(self.state.allocation_settings.quotas.values(), &self.state.capacity())
             .map_err(|error| OperatorError::Quota { role: guaranteed.role().clone(), error })
     }
 
@@ -74,7 +74,7 @@ impl ApplyContext<'_> {
             let Some(known) = self.state.offers.get(&offer) else { continue };
             let amounts = counted(&known.resources.without_allocation());
             if self.is_over(known.role.top_level(), &amounts) {
-                self.withdraw_offer(&offer, Rescind::Told);
+                self.withdraw_offer(&offer, Rescind::Announced);
                 rescinded += 1;
             }
         }
@@ -83,8 +83,10 @@ impl ApplyContext<'_> {
 
     /// Returns true if the role exceeds its limit for one of these resources.
     fn is_over(&self, top: &str, amounts: &Quantities) -> bool {
-        let sharing = &self.state.sharing;
-        let (Some(quota), Some(consumed)) = (sharing.quotas.get(top), sharing.consumed.get(top)) else {
+        let allocation_settings = &self.state.allocation_settings;
+        let (Some(quota), Some(consumed)) =
+            (allocation_settings.quotas.get(top), allocation_settings.consumed.get(top))
+        else {
             return false;
         };
         let over = |(kind, limit): (_, Scalar)| !amounts.get(kind).is_zero() && consumed.get(kind) > limit;
@@ -113,7 +115,7 @@ impl ApplyContext<'_> {
             let Some(known) = self.state.offers.get(&offer) else { continue };
             if self.blocks_guarantee(&known.role, &known.resources, &lacking) {
                 let amounts = counted(&known.resources.without_allocation());
-                self.withdraw_offer(&offer, Rescind::Told);
+                self.withdraw_offer(&offer, Rescind::Announced);
                 lacking = lacking.saturating_sub(&amounts);
                 rescinded += 1;
             }
@@ -128,7 +130,7 @@ impl ApplyContext<'_> {
     }
 
     fn has_guarantee(&self, role: &Role, amounts: &Quantities) -> bool {
-        let quota = self.state.sharing.quotas.get(role.top_level());
+        let quota = self.state.allocation_settings.quotas.get(role.top_level());
         quota
             .is_some_and(|quota| amounts.iter().any(|(kind, _)| quota.guarantees().get_exact(kind).is_some()))
     }
@@ -150,10 +152,12 @@ impl ApplyContext<'_> {
 
     /// Returns the sum of `taken` and all unsatisfied guarantees, minus the free resources of active agents.
     fn lacking(&self, taken: Quantities) -> Quantities {
-        let sharing = &self.state.sharing;
-        let lacks = sharing.quotas.iter().map(|(role, quota)| match sharing.consumed.get(role) {
-            Some(consumed) => quota.guarantees().saturating_sub(consumed),
-            None => quota.guarantees().clone(),
+        let allocation_settings = &self.state.allocation_settings;
+        let lacks = allocation_settings.quotas.iter().map(|(role, quota)| {
+            match allocation_settings.consumed.get(role) {
+                Some(consumed) => quota.guarantees().saturating_sub(consumed),
+                None => quota.guarantees().clone(),
+            }
         });
         let lacking = lacks.fold(taken, |sum, lack| sum.saturating_add(&lack));
         let free = self.state.agents().filter(|agent| agent.is_active());
@@ -175,12 +179,12 @@ impl ApplyContext<'_> {
 
     /// Checks that an offer does not exceed the limit of the role's top-level role.
     pub(crate) fn check_limit(&self, role: &Role, wanted: &Resources) -> Result<(), OfferRefusal> {
-        let sharing = &self.state.sharing;
-        let Some(quota) = sharing.quotas.get(role.top_level()) else {
+        let allocation_settings = &self.state.allocation_settings;
+        let Some(quota) = allocation_settings.quotas.get(role.top_level()) else {
             return Ok(());
         };
         let amounts = counted(wanted);
-        let consumed = sharing.consumed.get(role.top_level());
+        let consumed = allocation_settings.consumed.get(role.top_level());
         let exceeds = quota.limits().iter().any(|(kind, limit)| {
             let more = amounts.get(kind);
             let present = consumed.map_or(Scalar::ZERO, |consumed| consumed.get(kind));

@@ -208,7 +208,7 @@ mod tests {
             world.restore(&backup);
             world.attach(&agent, Some(inventory));
             assert_eq!((world.state.counts().tasks, world.free(&agent).as_str()), (0, TOTAL));
-            assert_eq!(world.told(&framework), []);
+            assert_eq!(world.delivered_updates(&framework), []);
         }
     }
 
@@ -233,7 +233,7 @@ mod tests {
             for (agent, inventory) in inventories {
                 world.attach(agent, Some(inventory));
             }
-            assert_eq!(world.told(&framework), [("t".into(), TaskState::Running)]);
+            assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Running)]);
             let known = world.state.task(&framework, &"t".into()).expect("adopted");
             assert_eq!((&known.agent, known.launch), (second, launch));
         }
@@ -258,9 +258,9 @@ mod tests {
             }
             let offer = world.offer(&framework, &other, "cpus:2;mem:512");
             world.accept(&framework, &[offer], &[task("t", "cpus:1")]);
-            assert_eq!(world.told(&framework).last(), Some(&("t".into(), before)));
+            assert_eq!(world.delivered_updates(&framework).last(), Some(&("t".into(), before)));
             world.attach(&agent, inventory);
-            assert_eq!(world.told(&framework).last(), Some(&("t".into(), TaskState::Gone)));
+            assert_eq!(world.delivered_updates(&framework).last(), Some(&("t".into(), TaskState::Gone)));
         }
     }
 
@@ -281,7 +281,7 @@ mod tests {
         let offer = world.offer(&framework, &other, "cpus:2;mem:512");
         world.accept(&framework, &[offer], &[task("t", "cpus:1")]);
         world.attach(&agent, inventory);
-        assert!(world.told(&framework).iter().all(|(_, state)| !state.is_terminal()));
+        assert!(world.delivered_updates(&framework).iter().all(|(_, state)| !state.is_terminal()));
         assert_eq!(world.state.task(&framework, &"t".into()).map(|task| task.launch), Some(launch));
     }
 
@@ -313,7 +313,7 @@ mod tests {
         world.restore(&backup);
         let effects = world.attach(&agent, Some(Inventory::default())).effects;
         assert!(!effects.iter().any(|effect| matches!(effect, Effect::RunTask { .. })), "{effects:?}");
-        assert_eq!(world.told(&framework), [("t".into(), TaskState::Gone)]);
+        assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Gone)]);
     }
 
     #[test]

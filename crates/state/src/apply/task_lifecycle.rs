@@ -56,7 +56,7 @@ impl ApplyContext<'_> {
         let holder = (task.framework.clone(), task.role.clone());
         let held = held_by(&task);
         self.index_task(&key, &task);
-        self.state.dues.added(&task);
+        self.state.pending_deliveries.added(&task);
         self.state.tasks.insert(key.clone(), Arc::new(task));
         self.change(Change::TaskAdded(key.0, key.1));
         match held {
@@ -83,7 +83,7 @@ impl ApplyContext<'_> {
     /// Removes a task from the task table and the indexes, and frees its resources.
     pub(crate) fn remove_task(&mut self, key: &TaskKey) -> Option<Arc<Task>> {
         let task = self.state.tasks.remove(key)?;
-        self.state.dues.removed(&task);
+        self.state.pending_deliveries.removed(&task);
         if let Some(framework) = self.framework_mut(&key.0) {
             framework.tasks.remove(&key.1);
         }

@@ -24,7 +24,7 @@ impl ApplyContext<'_> {
             Some(_) => {}
             None => {
                 meta.level = c.level;
-                self.state.sharing.policy = c.policy;
+                self.state.allocation_settings.policy = c.policy;
             }
         }
         let meta = &mut self.state.meta;

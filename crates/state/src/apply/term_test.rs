@@ -174,9 +174,9 @@ fn a_subscribed_framework_receives_all_updates_of_an_agent_with_many_tasks() {
         world.index += 1;
         world.state.apply(world.at(), command);
     }
-    let told = world.told(&framework);
-    let gone = told.iter().filter(|(_, state)| *state == TaskState::GoneByOperator);
-    let running = told.iter().filter(|(_, state)| *state == TaskState::Running);
+    let delivered_updates = world.delivered_updates(&framework);
+    let gone = delivered_updates.iter().filter(|(_, state)| *state == TaskState::GoneByOperator);
+    let running = delivered_updates.iter().filter(|(_, state)| *state == TaskState::Running);
     assert_eq!((gone.count(), running.count()), (TASKS, TASKS - 1));
 }
 

@@ -30,7 +30,7 @@ impl State {
         if bytes <= SMALL_STATUS_BYTES {
             return false;
         }
-        let pending = self.dues.unacknowledged_bytes(&update.framework);
+        let pending = self.pending_deliveries.unacknowledged_bytes(&update.framework);
         pending > 0 && pending + bytes > UNACKNOWLEDGED_BYTES_MAX
     }
 }

@@ -327,7 +327,7 @@ fn late_messages_of_an_earlier_launch_do_not_affect_the_next() {
             let before = world.state.task(&it.framework, &key).cloned();
             let applied = world.apply(command);
             assert_eq!(world.state.task(&it.framework, &key).cloned(), before, "{name}");
-            assert!(world.told(&it.framework).is_empty(), "{name}");
+            assert!(world.delivered_updates(&it.framework).is_empty(), "{name}");
             let about_the_second = |effect: &&Effect| match effect {
                 Effect::RunTask { launch, .. }
                 | Effect::KillTask { launch, .. }
@@ -386,7 +386,7 @@ fn a_terminating_executor_gets_no_more_tasks() {
         refuse,
     };
     world.apply(Command::AcceptOffers(accept));
-    assert_eq!(world.told(&framework), [("t2".to_owned(), TaskState::Dropped)]);
+    assert_eq!(world.delivered_updates(&framework), [("t2".to_owned(), TaskState::Dropped)]);
 }
 
 #[test]

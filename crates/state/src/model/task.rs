@@ -193,7 +193,7 @@ impl Task {
     }
 
     /// The last update from the agent. Skips statuses that the masters generated.
-    pub fn told_by_agent(&self) -> Option<&Arc<Report>> {
+    pub fn reported_by_agent(&self) -> Option<&Arc<Report>> {
         self.statuses.iter().rev().find(|report| report.uuid.is_some())
     }
 

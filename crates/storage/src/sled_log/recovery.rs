@@ -60,8 +60,8 @@ fn load_completely(
         Ok(log)
     };
     let syncs_found = match load() {
-        Ok(log) if backup.is_empty || log.witness.confirms_log() => return Ok(log),
-        Ok(log) => log.witness.newest(),
+        Ok(log) if backup.is_empty || log.sync_marker.confirms_log() => return Ok(log),
+        Ok(log) => log.sync_marker.newest(),
         Err(error @ DiskError::Corrupt { .. }) => {
             tracing::warn!(%error, "reading the log again, because a failed read looks like damage");
             0
@@ -70,7 +70,7 @@ fn load_completely(
     };
     backup.restore()?;
     let log = load()?;
-    if log.witness.newest() < syncs_found {
+    if log.sync_marker.newest() < syncs_found {
         return Err(DiskError::io(backup.path, "read", io::Error::other("two reads gave different logs")));
     }
     Ok(log)

@@ -50,7 +50,7 @@ impl Scan {
         self.log.load_key(&stored_key, &value, &mut records)?;
         self.ready.extend(records);
         // This data is needed only for writing and would grow with the log.
-        self.log.doomed.clear();
+        self.log.to_delete.clear();
         while self.log.chunks.len() > 1 {
             self.log.chunks.pop_first();
         }

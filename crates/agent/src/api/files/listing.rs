@@ -155,9 +155,9 @@ fn mode_text(mode: u32) -> String {
         0o020_000 => 'c',
         _ => '-',
     };
-    let bit = |place: u32, letter: char| if mode >> place & 1 == 1 { letter } else { '-' };
+    let bit = |position: u32, letter: char| if mode >> position & 1 == 1 { letter } else { '-' };
     let letters = "rwxrwxrwx".chars().enumerate();
-    std::iter::once(kind).chain(letters.map(|(place, letter)| bit(8 - place as u32, letter))).collect()
+    std::iter::once(kind).chain(letters.map(|(position, letter)| bit(8 - position as u32, letter))).collect()
 }
 
 /// User or group names by id, from the machine's own files.

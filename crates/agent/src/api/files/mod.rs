@@ -79,8 +79,8 @@ pub(crate) fn sandbox_of(facts: &StartupInfo, path: &str) -> Option<tree::Sandbo
 }
 
 fn open(facts: &StartupInfo, path: &str) -> Result<File, FileError> {
-    let place = sandbox_of(facts, path).ok_or(FileError::NotFound)?;
-    Ok(tree::open(&facts.work_dir, &place)?)
+    let location = sandbox_of(facts, path).ok_or(FileError::NotFound)?;
+    Ok(tree::open(&facts.work_dir, &location)?)
 }
 
 pub(crate) fn open_file(facts: &StartupInfo, path: &str) -> Result<(File, u64), FileError> {

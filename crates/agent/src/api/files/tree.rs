@@ -75,14 +75,14 @@ fn plain_parts(path: &str) -> Option<Vec<&str>> {
 ///
 /// # Errors
 /// Returns the error of the system call; `EXDEV` if the path leaves the sandbox.
-pub(super) fn open(work_dir: &Path, place: &SandboxPath) -> io::Result<File> {
+pub(super) fn open(work_dir: &Path, location: &SandboxPath) -> io::Result<File> {
     let root = File::open(work_dir)?;
-    let runs = beneath(&root, &place.runs, OFlags::DIRECTORY, ResolveFlags::NO_SYMLINKS)?;
-    let sandbox = beneath(&runs, Path::new(&place.container), OFlags::DIRECTORY, ResolveFlags::empty())?;
-    if place.rest.as_os_str().is_empty() {
+    let runs = beneath(&root, &location.runs, OFlags::DIRECTORY, ResolveFlags::NO_SYMLINKS)?;
+    let sandbox = beneath(&runs, Path::new(&location.container), OFlags::DIRECTORY, ResolveFlags::empty())?;
+    if location.rest.as_os_str().is_empty() {
         return Ok(sandbox.into());
     }
-    beneath(&sandbox, &place.rest, OFlags::empty(), ResolveFlags::empty()).map(File::from)
+    beneath(&sandbox, &location.rest, OFlags::empty(), ResolveFlags::empty()).map(File::from)
 }
 
 fn beneath(folder: impl AsFd, path: &Path, kind: OFlags, further: ResolveFlags) -> io::Result<OwnedFd> {
@@ -103,7 +103,7 @@ mod tests {
 
     use super::*;
 
-    fn place(runs: &str, container: &str, rest: &str) -> Option<SandboxPath> {
+    fn location(runs: &str, container: &str, rest: &str) -> Option<SandboxPath> {
         Some(SandboxPath { runs: runs.into(), container: container.into(), rest: rest.into() })
     }
 
@@ -113,10 +113,10 @@ mod tests {
         let runs = "slaves/S1/frameworks/F/executors/e/runs";
         let older = "slaves/S0/frameworks/F/executors/e/runs";
         let table = [
-            ("/w/d/slaves/S1/frameworks/F/executors/e/runs/c", place(runs, "c", "")),
-            ("/w/d/slaves/S0/frameworks/F/executors/e/runs/c/a/b", place(older, "c", "a/b")),
-            ("/frameworks/F/executors/e/runs/latest/stdout", place(runs, "latest", "stdout")),
-            ("//frameworks/F/executors/./e/runs/c/", place(runs, "c", "")),
+            ("/w/d/slaves/S1/frameworks/F/executors/e/runs/c", location(runs, "c", "")),
+            ("/w/d/slaves/S0/frameworks/F/executors/e/runs/c/a/b", location(older, "c", "a/b")),
+            ("/frameworks/F/executors/e/runs/latest/stdout", location(runs, "latest", "stdout")),
+            ("//frameworks/F/executors/./e/runs/c/", location(runs, "c", "")),
             ("/frameworks/F/executors/e/runs/c/../../x", None),
             ("/frameworks/../executors/e/runs/c", None),
             ("/frameworks/F/executors/e/runs", None),
@@ -144,16 +144,16 @@ mod tests {
             ("slaves/S1/frameworks/other/executors/e/runs", "c", false),
             ("slaves/S0/frameworks/F/executors/e/runs", "c", false),
         ] {
-            let sandbox = place(runs, container, "").expect("a sandbox");
+            let sandbox = location(runs, container, "").expect("a sandbox");
             assert_eq!(sandbox.may_be_of(Some(&"S1".into()), &run), expect, "{sandbox:?}");
         }
     }
 
     /// Returns the content of a file, or the error number.
     fn shown(work_dir: &Path, path: &str) -> Result<String, Option<i32>> {
-        let place = find(work_dir, Some(&"S1".into()), path).expect("a place");
+        let location = find(work_dir, Some(&"S1".into()), path).expect("a place");
         let mut text = String::new();
-        let read = open(work_dir, &place).and_then(|mut file| file.read_to_string(&mut text));
+        let read = open(work_dir, &location).and_then(|mut file| file.read_to_string(&mut text));
         read.map(|_| text).map_err(|error| error.raw_os_error())
     }
 

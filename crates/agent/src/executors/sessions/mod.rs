@@ -271,9 +271,9 @@ impl Sessions {
     /// Forgets an ended session. Returns false if it is still running.
     pub(crate) fn remove(&self, id: &ContainerId) -> bool {
         let mut known = self.0.known.lock();
-        let Some(place) = known.iter().position(|session| session.id == *id) else { return true };
-        let has_ended = known.get(place).is_some_and(|session| session.status.borrow().is_some());
-        if has_ended && let Some(meta) = known.remove(place).and_then(|session| session.meta) {
+        let Some(position) = known.iter().position(|session| session.id == *id) else { return true };
+        let has_ended = known.get(position).is_some_and(|session| session.status.borrow().is_some());
+        if has_ended && let Some(meta) = known.remove(position).and_then(|session| session.meta) {
             delete_meta(meta);
         }
         has_ended

@@ -8,7 +8,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use mesarch_http_server::{
     Admission, AuthenticationError, BodyReader, Caller, Client, ClientKind, ConnectionService,
-    ConnectionTimeouts, EndpointAccess, RequestContext, connection_places,
+    ConnectionTimeouts, EndpointAccess, RequestContext, connection_capacity,
     grpc::{self, Services, is_method_of},
     is_same_name,
 };
@@ -34,7 +34,7 @@ pub(crate) async fn serve(
     admission: Admission,
     stop: CancellationToken,
 ) {
-    let limits = server.options.port.limits(connection_places(FILES_RESERVE));
+    let limits = server.options.port.limits(connection_capacity(FILES_RESERVE));
     let ending = async {
         stop.cancelled().await;
         server.subscribers.close_all();

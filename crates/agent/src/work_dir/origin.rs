@@ -58,13 +58,13 @@ pub(crate) fn has_rebooted(work_dir: &Path) -> bool {
 
 /// The recorded origin of a work directory, and the current one.
 #[derive(Debug)]
-pub(crate) struct Home {
+pub(crate) struct WorkDirOrigin {
     record: PathBuf,
     recorded: Origin,
     current: Origin,
 }
 
-impl Home {
+impl WorkDirOrigin {
     /// Reads the record in `work_dir`. `current` is the result of [`origin`].
     pub(crate) fn new(work_dir: &Path, current: Origin) -> Self {
         let record = work_dir.join(RECORD);
@@ -115,7 +115,7 @@ mod tests {
     fn a_work_directory_belongs_to_the_host_that_attached_last() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("meta")).unwrap();
-        let on = |uuid: &str, id: &str| Home::new(dir.path(), [uuid, id, ""].map(str::to_owned));
+        let on = |uuid: &str, id: &str| WorkDirOrigin::new(dir.path(), [uuid, id, ""].map(str::to_owned));
         assert!(!on("a", "1").has_moved(), "a first start, or one after an upgrade");
         on("a", "1").store();
         for (uuid, id, has_moved) in [
@@ -146,15 +146,15 @@ mod tests {
     fn a_copy_on_the_same_machine_has_moved_until_a_leader_accepts_it() {
         let dir = tempfile::tempdir().unwrap();
         let [original, copy, renamed] = ["original", "copy", "renamed"].map(|name| dir.path().join(name));
-        let home = |dir: &Path| Home::new(dir, origin(dir));
+        let origin = |dir: &Path| WorkDirOrigin::new(dir, origin(dir));
         fs::create_dir_all(original.join(META)).unwrap();
-        home(&original).store();
+        origin(&original).store();
         // The clock for creation times advances only every few milliseconds.
         std::thread::sleep(Duration::from_millis(50));
         assert!(Command::new("cp").arg("-a").args([&original, &copy]).status().unwrap().success());
         fs::rename(&original, &renamed).unwrap();
-        assert!(home(&copy).has_moved() && !home(&renamed).has_moved());
-        home(&copy).store();
-        assert!(!home(&copy).has_moved());
+        assert!(origin(&copy).has_moved() && !origin(&renamed).has_moved());
+        origin(&copy).store();
+        assert!(!origin(&copy).has_moved());
     }
 }
