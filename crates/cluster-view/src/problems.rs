@@ -263,12 +263,15 @@ impl View {
     /// Says what happens to a disconnected framework.
     pub fn failover_consequence(&self, row: &FrameworkRow) -> String {
         // Each leader gives a framework its full timeout.
-        let start = self.wall_time(self.state.term_began()).0.max(row.since.map_or(0, |since| since.0));
-        let when =
-            match start.saturating_add(row.framework.spec.failover_timeout.0).saturating_sub(self.built.0) {
-                ..MINUTE_MS => "soon".to_owned(),
-                left => format!("in about {}", duration(left.max(2 * MINUTE_MS))),
-            };
+        let (term_began, since) =
+            (self.wall_time(self.state.term_began()).0, row.since.map_or(0, |since| since.0));
+        let end = term_began.max(since).saturating_add(row.framework.spec.failover_timeout.0);
+        let when = match end.saturating_sub(self.built.0) {
+            // After an election, all frameworks get at least --framework-reregister-timeout.
+            ..MINUTE_MS if since <= term_began => "after the new leader's grace period".to_owned(),
+            ..MINUTE_MS => "soon".to_owned(),
+            left => format!("in about {}", duration(left.max(2 * MINUTE_MS))),
+        };
         match row.live_tasks {
             0 => format!("It will be removed {when} unless it reconnects"),
             tasks => format!("Its {} will be killed {when} unless it reconnects", counted(tasks, "task")),

@@ -94,6 +94,9 @@ impl Status {
         };
         let mut text = format!("Cluster     {}\nMasters     {}, {leadership}\n", self.cluster, masters.len());
         text += &self.show_load(screen);
+        if self.summary.is_partial {
+            text += "\nThese numbers include only the roles and tasks that the ACLs let you see.\n";
+        }
         text += &match problems.len() {
             0 => "\nNo problems.\n".to_owned(),
             number => format!("\n{}:\n", count(number, "problem")),

@@ -117,11 +117,15 @@ impl Operator<'_> {
         commands: impl FnOnce(&State, &Framework) -> Result<Vec<Command>, ApiError>,
     ) -> Result<(), ApiError> {
         let (caller, published) = (&self.context.caller, self.server.newest());
-        let is_removed = || self.server.newest().state.removed_framework(id).is_some();
-        let visible = published
-            .state
-            .framework(id)
-            .filter(|framework| Viewer(&caller.permissions).sees_framework(framework));
+        let viewer = Viewer(&caller.permissions);
+        let is_removed = || {
+            let newest = self.server.newest();
+            let record = newest.state.removed_framework(id).map(|removed| removed.record.as_deref());
+            record.is_some_and(|record| {
+                record.map_or(viewer.sees_all(), |framework| viewer.sees_framework(framework))
+            })
+        };
+        let visible = published.state.framework(id).filter(|framework| viewer.sees_framework(framework));
         let stopped = match visible {
             Some(framework) => {
                 check_may_stop(caller, &framework.spec)?;

@@ -68,6 +68,20 @@ impl Parameters {
     }
 }
 
+/// Returns the names of the parameters of a path, separated by spaces.
+fn parameters_of(path: ClusterPath, has_name: bool) -> &'static str {
+    match path {
+        ClusterPath::Summary => "min_index wait_ms",
+        ClusterPath::Objects(_) if has_name => "name framework min_index wait_ms",
+        ClusterPath::Objects(_) => {
+            "name search state all framework agent descending limit page min_index wait_ms"
+        }
+        ClusterPath::Resolve => "kind name framework min_index wait_ms",
+        ClusterPath::Events => "since search kind id launch min_index wait_ms",
+        ClusterPath::Kill => "framework id launch grace_period_ms",
+    }
+}
+
 async fn execute(
     server: &ServerContext,
     path: ClusterPath,
@@ -75,9 +89,9 @@ async fn execute(
     context: &RequestContext,
 ) -> Result<Value, ApiError> {
     // A filter with a typing error must not select everything.
-    const KNOWN: &str = "agent all descending framework grace_period_ms id kind launch limit min_index name page search since state wait_ms";
-    if parameters.0.clone().only(&Vec::from_iter(KNOWN.split(' '))) != parameters.0 {
-        return Err(invalid(format!("unknown parameter; these exist: {KNOWN}")).into());
+    let known = parameters_of(path, parameters.0.get("name").is_some());
+    if parameters.0.clone().only(&Vec::from_iter(known.split(' '))) != parameters.0 {
+        return Err(invalid(format!("unknown parameter; this request has these: {known}")).into());
     }
     let reader = Reader { server, caller: &context.caller };
     let freshness = Some(Freshness {
