@@ -271,9 +271,9 @@ mod tests {
     }
 
     #[test]
-    fn only_damaged_replicas_stop_in_thousands_of_runs() {
+    fn only_damaged_replicas_stop() {
         let log = log();
-        for seed in 0..2_000 {
+        for seed in 0..if cfg!(debug_assertions) { 400 } else { 4000 } {
             for damaged in [false, true] {
                 play(&log, seed, damaged).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
             }

@@ -41,14 +41,14 @@ fn equal_seeds_produce_equal_logs() {
 
 #[test]
 fn clusters_survive_random_faults() {
-    (0..30).for_each(play);
+    (0..12).for_each(play);
 }
 
 /// Needs the release build, which `cargo xtask verify --full` uses: a seed takes more than a second in the dev build.
 #[test]
 #[ignore = "long"]
 fn clusters_survive_more_random_faults() {
-    (30..200).for_each(play);
+    (12..200).for_each(play);
 }
 
 #[test]

@@ -46,7 +46,13 @@ const COMPUTING: [&str; 12] = [
     "web-ui",
 ];
 /// Test binaries whose tests mostly wait, with the number of tests to run in parallel.
-const WAITING: [(&str, &str); 1] = [("consensus/one_process", "4")];
+const WAITING: [(&str, &str); 5] = [
+    ("agent/agent", "4"),
+    ("consensus/one_process", "4"),
+    ("jepsen/matrix", "4"),
+    ("master/one_process", "3"),
+    ("tests/main", "4"),
+];
 
 /// Packages whose property tests run with more cases with `--full` and in `cargo xtask laws`.
 pub(crate) const LAWS: [&str; 3] = ["mesarch-types", "mesarch-allocator", "mesarch-state"];
@@ -248,7 +254,7 @@ mod tests {
         assert_eq!(environment("state/random", None, "PROPTEST_CASES"), None);
         assert_eq!(environment("state/random", Some(7), "PROPTEST_CASES").as_deref(), Some("10000"));
         assert_eq!(environment("master/one_process", Some(7), "PROPTEST_CASES"), None);
-        assert_eq!(environment("master/one_process", None, "RUST_TEST_THREADS"), None);
+        assert_eq!(environment("master/mesarch_master", None, "RUST_TEST_THREADS"), None);
         assert_eq!(environment("state/random", None, "RUST_TEST_THREADS").as_deref(), Some("1"));
         assert_eq!(environment("master/one_process", Some(7), "MESARCH_FUZZ_SEED").as_deref(), Some("7"));
         assert_eq!(environment("state/random", Some(7), PROPERTY_SEED).as_deref(), Some("7"));
