@@ -153,7 +153,7 @@ groups:
       - record: job_state:mesarch_cluster_agents:last
         expr: max by (job, state) (last_over_time(mesarch_cluster_agents[1m]))
       - record: job:mesarch_agents_missing:sum
-        expr: sum by (job) (job_state:mesarch_cluster_agents:last{state=~"disconnected|unreachable"})
+        expr: sum by (job) (job_state:mesarch_cluster_agents:last{state=~"unresponsive|disconnected|unreachable"})
       # Agents that were lost one by one on earlier days are no outage.
       - record: job:mesarch_agents_missing:increase1d
         expr: job:mesarch_agents_missing:sum - min_over_time(job:mesarch_agents_missing:sum[1d])
@@ -164,11 +164,8 @@ groups:
 
       - alert: MesarchNoActiveAgents
         expr: |
-          (
-            sum by (job) (job_state:mesarch_cluster_agents:last{state="active"}) == 0
-            and sum by (job) (job_state:mesarch_cluster_agents:last) > 0
-          )
-          or count by (job) (mesarch_agent_refuses_launches == 1) >= sum by (job) (job_state:mesarch_cluster_agents:last{state="active"})
+          sum by (job) (job_state:mesarch_cluster_agents:last{state="active"}) == 0
+          and sum by (job) (job_state:mesarch_cluster_agents:last) > 0
         for: 10m
         labels: {severity: critical}
         annotations:

@@ -140,7 +140,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="active"}', values: 8x59 5x120}
-      - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="unreachable"}', values: 2x59 5x120}
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="unreachable"}', values: 2x59 3x120}
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",mesarch_component="master",state="unresponsive"}', values: 0x59 2x120}
     alert_rule_test: [{alertname: MesarchManyAgentsMissing, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchManyAgentsMissing",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
@@ -260,7 +261,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'mesarch_cluster_agents{job="m",instance="a",state="active"}', values: 1x59 0x120}
-      - {series: 'mesarch_cluster_agents{job="m",instance="a",state="deactivated"}', values: 0x59 1x120}
+      - {series: 'mesarch_cluster_agents{job="m",instance="a",state="full"}', values: 1x59 2x120}
+      - {series: 'mesarch_agent_refuses_launches{job="m",instance="b"}', values: 1x180}
     alert_rule_test: [{alertname: MesarchNoActiveAgents, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchNoActiveAgents",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}

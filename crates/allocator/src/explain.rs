@@ -49,7 +49,7 @@ pub enum Reason {
     NoAgents,
     /// The framework's own minimum offer is larger than every agent, even if all resources were free.
     NoAgentLargeEnough { needed: String, largest: String },
-    /// The agent is detached, draining or deactivated, or it lacks disk space or file descriptors.
+    /// The agent is detached, draining or deactivated, or cannot start tasks.
     AgentInactive,
     /// The agent's host is not on the whitelist.
     NotWhitelisted,
@@ -118,7 +118,7 @@ impl fmt::Display for Reason {
                 f,
                 "no agent is large enough: the framework needs {needed} on one agent, and the largest has {largest}"
             ),
-            Self::AgentInactive => f.write_str("the agent is detached, draining or deactivated, or it lacks disk space or file descriptors"),
+            Self::AgentInactive => f.write_str("the agent is not active; `mesarch get agents` shows its state"),
             Self::NotWhitelisted => f.write_str("the agent's host is not on the whitelist"),
             Self::Holds { resources } => write!(f, "the framework already holds {resources}"),
             Self::NothingFree => f.write_str("all resources of the agent are offered or in use"),

@@ -84,11 +84,15 @@ impl AllocatorIndex {
         }
     }
 
+    /// Returns true if an agent with a link cannot start tasks.
+    pub(crate) fn is_unfit(&self, id: &AgentId) -> bool {
+        self.refuse_launches.contains(id) || self.unresponsive.contains(id)
+    }
+
     fn set_agent(&mut self, state: &State, agent: &Agent) {
         let view = agent.view();
-        let is_unfit = self.refuse_launches.contains(&agent.id) || self.unresponsive.contains(&agent.id);
         // Resources that are free in a backup may be in use now.
-        let active = view.active && !state.is_unheard(agent) && !is_unfit;
+        let active = view.active && !state.is_unheard(agent) && !self.is_unfit(&agent.id);
         self.allocator.set_agent(AgentView { active, ..view });
     }
 

@@ -101,8 +101,8 @@ impl Config {
             ("allocation_interval", self.allocation_interval.0),
             ("offers_per_second_max", u64::from(self.offers_per_second_max)),
             ("unresponsive_after", self.unresponsive_after.0),
-            ("ping_timeout", self.ping_timeout.0),
-            ("max_ping_timeouts", u64::from(self.max_ping_timeouts)),
+            ("agent_ping_timeout", self.ping_timeout.0),
+            ("max_agent_ping_timeouts", u64::from(self.max_ping_timeouts)),
             ("agent_removals_per_second_max", u64::from(self.agent_removals_per_second_max)),
             ("inventory_timeout", self.inventory_timeout.0),
             ("offer_timeout", self.offer_timeout.map_or(1, |timeout| timeout.0)),
@@ -151,7 +151,7 @@ mod tests {
         let good = Config::default();
         assert_eq!(good.clone().validated(), Ok(good.clone()));
         for (bad, error) in [
-            (Config { ping_timeout: Millis::ZERO, ..good.clone() }, ConfigError::Zero("ping_timeout")),
+            (Config { ping_timeout: Millis::ZERO, ..good.clone() }, ConfigError::Zero("agent_ping_timeout")),
             (Config { offers_per_second_max: 0, ..good.clone() }, ConfigError::Zero("offers_per_second_max")),
             (
                 Config { offer_timeout: Some(Millis::ZERO), ..good.clone() },

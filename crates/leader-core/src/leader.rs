@@ -2,7 +2,10 @@
 
 use mesarch_allocator::Why;
 use mesarch_state::{
-    Change, Effect, Outcome, State, command::ExecutorKey, model::Attachment, open_work_of_framework,
+    Change, Command, Effect, Outcome, State,
+    command::{ExecutorKey, RescindOffers},
+    model::Attachment,
+    open_work_of_framework,
 };
 use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis, Role};
 
@@ -216,6 +219,7 @@ impl Components {
                 if let Some(agent) = self.links.agent_of(link).cloned() {
                     self.index.set_refuses_launches(context.state, &agent, refuses_launches);
                     self.check_responsiveness(context, &agent);
+                    self.rescind_if_unfit(context, &agent);
                 }
             }
             Input::StreamOpened { framework, epoch } => self.frameworks.stream_opened(framework, epoch),
@@ -261,6 +265,7 @@ impl Components {
                 self.links.ping_due(context, &mut self.removals, link);
                 if let Some(agent) = self.links.agent_of(link).cloned() {
                     self.check_responsiveness(context, &agent);
+                    self.rescind_if_unfit(context, &agent);
                 }
             }
             Timer::Inventory(link) => self.links.inventory_due(context, link),
@@ -339,6 +344,15 @@ impl Components {
         if let Some(agent) = state.agent(id) {
             self.removals.agent_changed(context, agent, self.links.last_seen(id));
             self.check_responsiveness(context, id);
+        }
+    }
+
+    /// Rescinds the offers of an agent that cannot start tasks.
+    fn rescind_if_unfit(&self, context: &mut StepContext<'_>, id: &AgentId) {
+        let agent = context.state.agent(id).filter(|_| self.index.is_unfit(id));
+        let offers: Vec<_> = agent.into_iter().flat_map(|agent| agent.offers.iter().cloned()).collect();
+        if !offers.is_empty() {
+            context.propose_with_retry(Command::RescindOffers(RescindOffers { offers }));
         }
     }
 

@@ -228,7 +228,7 @@ fn lost_offers_are_planned_again() {
 
 #[test]
 fn an_idle_leader_schedules_no_wakeup() {
-    let mut cluster = Cluster::new(Config::default());
+    let mut cluster = Cluster::new(Config { unresponsive_after: Millis::FOREVER, ..Config::default() });
     cluster.register(1);
     let (framework, epoch) = cluster.subscribe(subscription("eng", 600));
     cluster.pass(10 * SECOND);

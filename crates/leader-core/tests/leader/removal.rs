@@ -63,6 +63,8 @@ fn an_agent_is_not_offered_while_it_answers_no_ping() {
     assert_eq!(Vec::from_iter(cluster.state.offers().map(|offer| &offer.agent)), [&alive.0]);
     pass(&mut cluster, 7, &[alive.1, silent.1]);
     assert_eq!((unresponsive(&cluster), cluster.state.offers().count()), (vec![], 2));
+    pass(&mut cluster, 10, &[alive.1]);
+    assert!(cluster.state.offers().all(|offer| offer.agent == alive.0), "its offer is rescinded");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use mesarch_cluster_view::{AgentHealth, AllocationHealth};
+use mesarch_cluster_view::{AgentHealth, AllocationHealth, format::first_few};
 use mesarch_consensus::ProposalError;
 use mesarch_leader_core::{Input, Leader, Output, PlanInFlight, ProposalFailure, ProposalId};
 use mesarch_state::{Change, Command, State, model::Attachment};
@@ -261,7 +261,7 @@ impl Term {
             metrics::unanswered_offers(new, self.core.hoarding_frameworks());
             self.publish_held_removals();
             let starving = starving.iter().map(|(framework, role)| (framework.to_string(), role.to_string()));
-            self.leader.allocation.store(Arc::new(AllocationHealth {
+            let before = self.leader.allocation.swap(Arc::new(AllocationHealth {
                 starving: starving.take(REPORTED_MAX).collect(),
                 hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
                 agents: AgentHealth {
@@ -275,6 +275,7 @@ impl Term {
                 },
                 removals_held: self.removals_held,
             }));
+            log_responsiveness(&before.agents, &self.leader.allocation.load().agents);
         }
     }
 
@@ -410,5 +411,17 @@ async fn ready<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,
+    }
+}
+
+/// Logs the agents that have stopped to answer pings, and those that are not unresponsive any more.
+fn log_responsiveness(before: &AgentHealth, now: &AgentHealth) {
+    let agents = first_few(now.unresponsive.difference(&before.unresponsive));
+    if !agents.is_empty() {
+        tracing::warn!(agents, "agents do not answer pings; their resources are not offered");
+    }
+    let agents = first_few(before.unresponsive.difference(&now.unresponsive));
+    if !agents.is_empty() {
+        tracing::info!(agents, "unresponsive agents answer again, or have lost their links");
     }
 }

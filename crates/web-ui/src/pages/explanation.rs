@@ -72,12 +72,9 @@ fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
             );
             (0, Blocks, "No agent is large enough", advice)
         }
-        Reason::AgentInactive => fixed(
-            1,
-            Blocks,
-            "Agents are out of service",
-            "They are disconnected, draining or deactivated, or lack disk space or file descriptors.",
-        ),
+        Reason::AgentInactive => {
+            fixed(1, Blocks, "Agents are out of service", "The list of agents shows their states.")
+        }
         Reason::NotWhitelisted => fixed(
             2,
             Blocks,
