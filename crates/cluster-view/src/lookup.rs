@@ -115,6 +115,12 @@ impl View {
         let with_id: BTreeSet<usize> =
             found.iter().filter(|row| row.id() == name).map(|row| row.framework).collect();
         found.retain(|row| row.id() == name || !with_id.contains(&row.framework));
+        // The text may also be a short id from a table, which the name of another framework's task must not hide.
+        if with_id.is_empty() && name.len() >= TASK_ID_BYTES {
+            let with_name: BTreeSet<usize> = found.iter().map(|row| row.framework).collect();
+            let is_short_id = |row: &&TaskRow| row.id_hash == hash && row.id().starts_with(name);
+            found.extend(rows.iter().filter(is_short_id).filter(|row| !with_name.contains(&row.framework)));
+        }
         found.sort_by_key(|row| row.launch);
         Ok(found)
     }
@@ -216,11 +222,12 @@ impl View {
         Ok(Names { source: None, names: found.into_iter().collect() })
     }
 
-    /// Returns for each row the shortest prefix of its id that no other task has, but at least [`TASK_ID_BYTES`].
+    /// Returns for each row the shortest prefix of its id that no other task has as id or name, but at least [`TASK_ID_BYTES`].
     pub(crate) fn short_task_ids<'a>(&self, rows: &[&'a TaskRow]) -> Vec<&'a str> {
         let hashes: HashSet<u32, FixedState> = rows.iter().map(|row| row.id_hash).collect();
-        let similar = self.tasks.iter().filter(|row| hashes.contains(&row.id_hash));
-        unique_prefixes(&Vec::from_iter(rows.iter().map(|row| row.id())), similar.map(TaskRow::id))
+        let ids = self.tasks.iter().filter(|row| hashes.contains(&row.id_hash)).map(TaskRow::id);
+        let names = self.tasks.iter().filter(|row| hashes.contains(&row.name_hash)).map(TaskRow::name);
+        unique_prefixes(&Vec::from_iter(rows.iter().map(|row| row.id())), ids.chain(names))
     }
 }
 

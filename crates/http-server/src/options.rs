@@ -63,7 +63,7 @@ fn host_name(text: &str) -> Result<String, &'static str> {
 
 /// Error for a setting that is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{setting} must be from {min} to {max}")]
+#[error("{setting} must be from {min} to {max}{}", if setting.ends_with("_ms") { " ms" } else { "" })]
 pub struct InvalidPort {
     /// Name of the setting.
     pub setting: &'static str,
@@ -144,8 +144,11 @@ mod tests {
             assert_eq!(options.validate().unwrap_err().to_string(), expect);
         };
         check(|it| it.connections_max = 15, "connections_max must be from 16 to 1000000");
-        check(|it| it.first_request_timeout_ms = 0, "first_request_timeout_ms must be from 1000 to 3600000");
-        check(|it| it.idle_timeout_ms = 86_400_001, "idle_timeout_ms must be from 1000 to 86400000");
+        check(
+            |it| it.first_request_timeout_ms = 0,
+            "first_request_timeout_ms must be from 1000 to 3600000 ms",
+        );
+        check(|it| it.idle_timeout_ms = 86_400_001, "idle_timeout_ms must be from 1000 to 86400000 ms");
         check(|it| it.headers_bytes_max = 1, "headers_bytes_max must be from 4096 to 1048576");
         check(|it| it.body_bytes_max = 9 << 20, "body_bytes_max must be from 65536 to 8388608");
         check(|it| it.bodies_bytes_max = 0, "bodies_bytes_max must be from 8388608 to 68719476736");

@@ -186,7 +186,7 @@ pub enum OptionsError {
     #[error("snapshot_entries must be from {} to {}", SNAPSHOT_ENTRIES.start(), SNAPSHOT_ENTRIES.end())]
     SnapshotEntries,
     #[error(
-        "state_digest_interval_ms must be from {} to {}",
+        "state_digest_interval_ms must be from {} to {} ms",
         STATE_DIGEST_INTERVAL_MS.start(),
         STATE_DIGEST_INTERVAL_MS.end()
     )]

@@ -145,8 +145,10 @@ async fn select(
     framework: Option<&str>,
     mut tasks: Vec<Task>,
 ) -> Result<Vec<Task>> {
-    tasks.retain(|task| !has_ended(task) && (task.name == name || task.id == name));
-    if tasks.is_empty() || tasks.iter().any(|task| task.framework_id != tasks[0].framework_id) {
+    tasks.retain(|task| !has_ended(task));
+    let is_meant =
+        |task: &Task| (task.name == name || task.id == name) && task.framework_id == tasks[0].framework_id;
+    if tasks.is_empty() || !tasks.iter().all(is_meant) {
         return Ok(vec![model::task(operator, name, framework).await?]);
     }
     Ok(tasks)

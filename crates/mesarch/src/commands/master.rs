@@ -132,7 +132,11 @@ mod tests {
             named_as_flags::<Arguments>(&options.validate().unwrap_err().to_string())
         };
         assert_eq!(message(|it| it.node_id = 0), "--node-id must be above zero");
-        assert_eq!(message(|it| it.port.idle_timeout_ms = 0), "--idle-timeout must be from 1000 to 86400000");
+        assert_eq!(
+            message(|it| it.port.idle_timeout_ms = 0),
+            "--idle-timeout must be from 1000 to 86400000 ms"
+        );
+        assert_eq!(message(|it| it.agent_ping_timeout_ms = 0), "--agent-ping-timeout must be above zero");
         let elections = message(|it| it.heartbeat_ms = 0);
         assert!(
             elections.starts_with("--heartbeat, --election-min and --election-max must be"),

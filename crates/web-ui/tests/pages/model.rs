@@ -307,6 +307,22 @@ fn the_id_of_a_task_does_not_hide_a_name_in_another_framework() {
 }
 
 #[test]
+fn the_name_of_a_task_does_not_take_over_a_short_id_in_another_framework() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent("host", "z", "cpus:9;mem:999");
+    let [own, other] = ["f", "g"].map(|name| cluster.framework(name, "u", "r"));
+    let id = "name of 0123456789abcdefghijk";
+    cluster.launch(&own, &agent, &ids(&[id]), None);
+    let get = |cluster: &Cluster, name| {
+        view(cluster).get(&named(Kind::Task, name), &healthy()).map(|found| found.tasks[0].short_id.clone())
+    };
+    assert_eq!(get(&cluster, id).unwrap(), id[..24]);
+    cluster.launch(&other, &agent, &ids(&[&id[8..24]]), None);
+    assert!(matches!(get(&cluster, &id[..24]), Err(QueryError::Ambiguous(_))));
+    assert_eq!(get(&cluster, &id[..25]).unwrap(), id[..25]);
+}
+
+#[test]
 fn an_agent_is_suspected_only_if_the_same_framework_has_success_elsewhere() {
     let mut cluster = Cluster::new();
     let [sick, well] = ["sick", "well"].map(|host| cluster.agent(host, "z", "cpus:9;mem:999"));
