@@ -61,6 +61,13 @@ const TARGETS: &[Target] = &[
         accepted: &[],
     },
     Target {
+        name: "mesos-api",
+        programs: &["--lib"],
+        tests: &["scheduler::"],
+        functions: &[("scheduler.rs", "validate_principal")],
+        accepted: &[],
+    },
+    Target {
         name: "http-server",
         programs: &["--lib"],
         tests: &["admission", "cross_origin"],
@@ -132,7 +139,7 @@ const TARGETS: &[Target] = &[
     Target {
         name: "master",
         programs: &["--lib"],
-        tests: &["security::"],
+        tests: &["security::", "stream_id"],
         functions: &[
             (
                 "security/authenticator.rs",
@@ -140,7 +147,7 @@ const TARGETS: &[Target] = &[
             ),
             (
                 "security/authorization.rs",
-                "check_not_revoked require_admin forwarded_credential check_may_explain check_may_stop check_command check_roles \
+                "check_not_revoked require_admin forwarded_credential client_address check_may_explain check_may_stop check_command check_roles \
                  check_framework check_subscription check_conversion changed_reservations creator \
                  check_owner check_new_principals check_task images is_privileged",
             ),
@@ -149,6 +156,7 @@ const TARGETS: &[Target] = &[
                 "valid_agent_key has_joined check_join check_admitted_master may_open_link",
             ),
             ("security/mod.rs", "has_certified"),
+            ("scheduler/mod.rs", "check_stream_id"),
         ],
         accepted: &[],
     },

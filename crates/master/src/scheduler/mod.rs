@@ -351,6 +351,11 @@ fn present<T>(message: Option<T>, name: &'static str) -> Result<T, CallError> {
     message.ok_or(CallError::Invalid(InvalidCall::Missing(name)))
 }
 
+/// Refuses a call that does not name the framework's newest stream, so that a replaced scheduler cannot act.
+fn check_stream_id(given: Option<&str>, current: &str) -> Result<(), CallError> {
+    if given.ok_or(CallError::NoStreamId)? == current { Ok(()) } else { Err(CallError::WrongStreamId) }
+}
+
 /// Checks the framework id, the principal and the stream id of a call, and returns the framework's stream.
 fn admit(
     server: &ServerContext,
@@ -365,10 +370,7 @@ fn admit(
     check_owner(caller, &framework.spec)?;
     let (current, epoch) =
         framework.stream().filter(|_| framework.is_connected()).ok_or(CallError::NotSubscribed)?;
-    let given = stream_id.ok_or(CallError::NoStreamId)?;
-    if given != current.as_str() {
-        return Err(CallError::WrongStreamId);
-    }
+    check_stream_id(stream_id, current.as_str())?;
     server.streams.get(&id).filter(|stream| stream.epoch == epoch).ok_or(CallError::NotSubscribed)
 }
 
@@ -624,5 +626,12 @@ mod tests {
         assert_eq!(refused.await, Err(CallError::Busy));
         assert!(began.elapsed() >= PERMIT_WAIT);
         assert_eq!(in_time(async { Ok(7) }).await, Ok(7));
+    }
+
+    #[test]
+    fn a_call_needs_the_current_stream_id() {
+        assert!(check_stream_id(Some("a"), "a").is_ok());
+        assert!(matches!(check_stream_id(Some("b"), "a"), Err(CallError::WrongStreamId)));
+        assert!(matches!(check_stream_id(None, "a"), Err(CallError::NoStreamId)));
     }
 }

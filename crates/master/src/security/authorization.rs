@@ -1,5 +1,7 @@
 //! Applies the ACLs to the commands of operators, and to the roles, tasks and operations of frameworks.
 
+use std::net::IpAddr;
+
 use http::HeaderValue;
 use mesarch_http_server::{Caller, CallerKind};
 use mesarch_mesos_api::{
@@ -47,6 +49,11 @@ pub(crate) fn forwarded_credential(
         return None;
     }
     Some(received.cloned().unwrap_or(HeaderValue::from_static("Anonymous")))
+}
+
+/// Returns the address of the client for the audit trail. Only a master may name another one, whose request it forwards.
+pub(crate) fn client_address(own: IpAddr, forwarded_for: &str, is_master: bool) -> IpAddr {
+    forwarded_for.parse().ok().filter(|_| is_master).unwrap_or(own)
 }
 
 /// Checks that the caller may see the whole cluster, because explanations name other roles and their quotas.

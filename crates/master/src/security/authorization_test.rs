@@ -334,3 +334,9 @@ fn a_container_needs_the_acls_for_its_image_and_for_access_to_the_host() {
         );
     }
 }
+
+#[test]
+fn only_a_master_names_the_address_of_another_client() {
+    let address = |is_master| client_address([10, 0, 0, 1].into(), "10.9.9.9", is_master).to_string();
+    assert_eq!([true, false].map(address), ["10.9.9.9", "10.0.0.1"]);
+}

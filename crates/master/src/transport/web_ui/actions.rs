@@ -3,7 +3,7 @@
 //! A browser cannot follow the redirect of a form to another master, because that is another origin. A follower
 //! therefore forwards the form with the user's credential, and the leader authenticates and authorizes the user itself.
 
-use std::{io, net::IpAddr, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     leader::leadership::Leadership,
     operator::{self, ApiError, ErrorCode, MemberChange, Operator, validation::invalid},
-    security::authorization::forwarded_credential,
+    security::authorization::{client_address, forwarded_credential},
     transport::{
         operator_calls,
         protocol::{FRESHNESS, codes},
@@ -178,12 +178,7 @@ impl UiRequest<'_> {
         let (keys, RequestContext { id, caller, client, bodies, .. }) = (&self.server.keys, self.context);
         let is_trusted =
             keys.mode == SecurityMode::Off || keys.has_certified(&client.peer, MachineRole::Master);
-        let address = self
-            .header(FORWARDED_FOR)
-            .parse::<IpAddr>()
-            .ok()
-            .filter(|_| is_trusted)
-            .unwrap_or(client.address);
+        let address = client_address(client.address, self.header(FORWARDED_FOR), is_trusted);
         let context = RequestContext {
             id: id.clone(),
             caller: caller.clone(),
