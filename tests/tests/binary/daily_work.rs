@@ -185,7 +185,7 @@ async fn stopping() -> Result<()> {
     let mut attached = Running::start(shell.command("run --name attached", "echo up; exec sleep 600")?)?;
     ensure!(attached.line().await? == "up");
     let mut events = Running::start(shell.command("events -f web", "")?)?;
-    events.line().await?;
+    let mut printed = vec![events.line().await?];
     cluster.kill_leader().await?;
     cluster.wait_for_leader().await?;
 
@@ -195,7 +195,11 @@ async fn stopping() -> Result<()> {
     shell.exits(0, &format!("exec {} true", ids[1]), "").await?;
     ensure!(shell.out(&format!("stop {}", ids[0])).await? == format!("{} killed\n", ids[0]));
     ensure!(shell.out("get tasks web -o name").await?.trim() == ids[1]);
-    events.skip_to(&format!("({})  killed", ids[0])).await?;
+    while !printed.iter().any(|line| line.contains(&format!("({})  killed", ids[0]))) {
+        let line = events.line().await?;
+        ensure!(!printed.contains(&line), "printed twice: {line}");
+        printed.push(line);
+    }
     shell.out("stop web attached").await?;
     ensure!(attached.wait().await? == 128 + 15);
     ensure!(shell.out("get frameworks -o name").await?.is_empty());
@@ -411,6 +415,53 @@ async fn diagnosis() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_and_doctor_name_lost_machines() {
     diagnosis().await.unwrap();
+}
+
+/// The state of each agent in the table of `get agents`, on its page, and in the metrics.
+async fn states_agree(cluster: &Cluster, shell: &Shell, expected: [&str; 4]) -> Result<()> {
+    let master = &cluster.addresses()[0];
+    let page = async |path: &str| {
+        let reply = cluster.access().get(mesarch_client::MachineRole::Master, master, path).await.ok()?;
+        Some(String::from_utf8_lossy(&reply.body).to_lowercase())
+    };
+    for (number, state) in expected.into_iter().enumerate() {
+        let count = expected.iter().filter(|other| **other == state).count();
+        wait_for(&format!("agent {number} to be {state} everywhere"), async || {
+            let table = shell.out(&format!("get agents 1-S{number}")).await.ok()?;
+            let is_everywhere = table.split_whitespace().any(|word| word == state)
+                && page(&format!("/ui/agents/1-S{number}")).await?.contains(&format!(">{state}<"))
+                && page("/metrics")
+                    .await?
+                    .contains(&format!("mesarch_cluster_agents{{state=\"{state}\"}} {count}\n"));
+            is_everywhere.then_some(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_pages_and_metrics_agree_for_every_link_drain_and_deactivation() -> Result<()> {
+    let (mut cluster, shell) = cluster(1, 4, &[]).await?;
+    for number in [0, 1, 3] {
+        shell.out(&format!("deactivate 1-S{number}")).await?;
+    }
+    // Nobody acknowledges the end of this task, so the drain of its agent does not end.
+    drop(LongRunningTask::start_in(&cluster, "absent", 600.0).await?);
+    for line in ["reactivate 1-S0", "drain 1-S2 --yes", "drain 1-S3 --yes"] {
+        shell.out(line).await?;
+    }
+    let without_answer = |state| [state, state, state, "drained"];
+    states_agree(&cluster, &shell, ["active", "deactivated", "draining", "drained"]).await?;
+    cluster.agents.iter().try_for_each(|agent| agent.pause())?;
+    states_agree(&cluster, &shell, without_answer("unresponsive")).await?;
+    cluster.agents.iter_mut().try_for_each(|agent| agent.kill())?;
+    states_agree(&cluster, &shell, without_answer("disconnected")).await?;
+    cluster.masters[0].kill()?;
+    cluster.masters[0].add_flag("--agent-reregister-timeout=1s");
+    cluster.masters[0].add_flag("--agent-removal-limit-percent=100");
+    cluster.masters[0].start()?;
+    states_agree(&cluster, &shell, without_answer("unreachable")).await
 }
 
 async fn partition() -> Result<()> {

@@ -40,61 +40,6 @@ fn ids(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// The command line prints `Agent.state`, and the metrics are `agent_counts`.
-#[test]
-fn all_interfaces_have_the_same_state_for_every_link_drain_and_deactivation() {
-    use AgentState::{Active, Deactivated, Disconnected, Drained, Draining, Unreachable};
-    for (operation, states) in [
-        ("none", [Active, Disconnected, Unreachable]),
-        ("deactivate", [Deactivated, Disconnected, Unreachable]),
-        ("drain with a task", [Draining, Disconnected, Unreachable]),
-        ("drain", [Drained; 3]),
-    ] {
-        for (link, expect) in ["attached", "detached", "unreachable"].into_iter().zip(states) {
-            let mut cluster = Cluster::new();
-            let (agent, framework) =
-                (cluster.agent("host", "z", "cpus:1;mem:64"), cluster.framework("f", "u", "r"));
-            if operation == "drain with a task" {
-                cluster.launch(&framework, &agent, &ids(&["t"]), None);
-            }
-            match operation {
-                "none" => {}
-                "deactivate" => {
-                    cluster.operate("", Command::DeactivateAgent(DeactivateAgent { agent: agent.clone() }))
-                }
-                _ => cluster.operate(
-                    "",
-                    Command::DrainAgent(DrainAgent {
-                        agent: agent.clone(),
-                        max_grace_ns: None,
-                        mark_gone: false,
-                    }),
-                ),
-            }
-            let last = cluster.state.agent(&agent).unwrap().link;
-            match link {
-                "detached" => drop(cluster.apply(Command::DetachAgent(DetachAgent { agent, link: last }))),
-                "unreachable" => cluster.lose(&agent),
-                _ => {}
-            }
-            let (view, case) = (view(&cluster), format!("{operation}, {link}"));
-            assert_eq!(
-                view.get(&named(Kind::Agent, "host"), &healthy()).unwrap().agents[0].state(),
-                expect,
-                "{case}"
-            );
-            assert_eq!(Vec::from_iter(view.agent_counts.clone()), [(expect, 1)], "{case}");
-            let page = cluster.browser(None).open("/ui/agents/host").html.to_lowercase();
-            assert!(page.contains(&format!(">{expect}<")), "{case}: {page}");
-            assert_eq!(
-                codes(&view, &healthy()).len(),
-                usize::from(matches!(expect, Disconnected | Unreachable)),
-                "{case}"
-            );
-        }
-    }
-}
-
 #[test]
 fn a_reinstalled_machine_is_found_and_is_no_problem_but_a_full_or_unresponsive_one_is() {
     let mut cluster = Cluster::new();

@@ -215,3 +215,30 @@ impl Row for Role {
         ]
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::cluster::Task;
+
+    use super::*;
+
+    #[test]
+    fn tasks_with_long_names_fit_into_120_columns() {
+        let long = || "x".repeat(200);
+        let task = Task {
+            short_id: "i".repeat(24),
+            name: long(),
+            framework_name: long(),
+            host: long(),
+            reason: long(),
+            ..Task::default()
+        };
+        let table =
+            show(&[MeasuredTask::from(task)], Format::Table, Screen { width: 120, ..Screen::PLAIN }, 0.0)
+                .unwrap();
+        assert!(
+            table.lines().all(|line| line.chars().count() <= 120) && table.contains(&"i".repeat(24)),
+            "{table}"
+        );
+    }
+}
