@@ -47,12 +47,6 @@ impl Allocator {
         self.tree.role_node(role.as_str()).is_some()
     }
 
-    /// The resources that a role and its descendants hold, by kind.
-    pub fn role_holds(&self, role: &Role) -> Quantities {
-        let node = self.tree.role_node(role.as_str());
-        node.map(|node| self.kinds.quantities(&self.tree.node(node).held)).unwrap_or_default()
-    }
-
     /// The consumption of a role with quota: resources reserved for its subtree, and unreserved, non-revocable
     /// resources that the subtree holds. `None` if the role has no quota.
     pub fn consumed(&self, role: &Role) -> Option<Quantities> {

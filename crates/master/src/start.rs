@@ -161,7 +161,6 @@ pub struct Master;
 #[must_use = "call `shutdown` to stop the master"]
 pub struct Running {
     client: SocketAddr,
-    raft: SocketAddr,
     consensus: mesarch_consensus::RunningNode,
     stop: DropGuard,
     stop_serving: DropGuard,
@@ -290,7 +289,6 @@ impl Master {
         tracing::info!(client = %client_address, raft = %raft_address, "this master serves");
         Ok(Running {
             client: client_address,
-            raft: raft_address,
             consensus,
             leader: tokio::spawn(leader::run(leader, leadership_sender, stop.clone())),
             background: AbortOnDropHandle::new(tokio::spawn(background::run(server.clone()))),
@@ -454,16 +452,6 @@ fn initial_members(
 }
 
 impl Running {
-    /// The address on which clients are served.
-    pub fn client_addr(&self) -> SocketAddr {
-        self.client
-    }
-
-    /// The address on which other masters are served.
-    pub fn raft_addr(&self) -> SocketAddr {
-        self.raft
-    }
-
     /// Waits until the master fails. This method is cancel-safe.
     pub async fn wait(&mut self) -> Result<(), StopError> {
         tokio::select! {
