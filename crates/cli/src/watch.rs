@@ -6,11 +6,13 @@ use std::time::Duration;
 use anyhow::Result;
 use mesarch_proto::cluster::{Freshness, Source};
 use tokio::time::{Instant, sleep_until};
+use unicode_width::UnicodeWidthStr;
 
 use crate::format::{now, printable, utc_seconds};
 use crate::messages::eprint;
 use crate::model::not_older_than;
 use crate::process::{is_stdout_closed, print};
+use crate::table::Screen;
 
 /// Minimum time between two updates.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -64,12 +66,44 @@ pub(crate) fn visible_lines() -> Option<usize> {
     height.checked_sub(RESERVED_LINES).filter(|lines| *lines > 0)
 }
 
+/// Returns the number of first lines of a page that fit into a terminal, which wraps long lines.
+fn fitting_lines(page: &str, columns: usize, rows: usize) -> usize {
+    // A color has the form ESC [ … m, and takes no room.
+    let width = |line: &str| {
+        format!("m{line}")
+            .split('\x1b')
+            .filter_map(|part| Some(part.split_once('m')?.1.width()))
+            .sum::<usize>()
+    };
+    let mut used = 0;
+    page.lines()
+        .take_while(|line| {
+            used += width(line).div_ceil(columns).max(1);
+            used <= rows
+        })
+        .count()
+}
+
 fn draw(page: &str, footer: &str) -> Result<()> {
-    let mut lines = page.split_inclusive('\n');
-    let visible: String = lines.by_ref().take(visible_lines().unwrap_or(usize::MAX)).collect();
+    let (mut lines, visible) = (
+        page.split_inclusive('\n'),
+        fitting_lines(page, Screen::of_stdout().width, visible_lines().unwrap_or(usize::MAX)),
+    );
+    let visible: String = lines.by_ref().take(visible).collect();
     let hidden = match lines.count() {
         0 => String::new(),
         more => format!("… and {more} more\n"),
     };
     print(&format!("{CLEAR}{visible}{hidden}\n{}\n", printable(footer)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrapped_lines_take_several_rows_and_colors_take_none() {
+        let page = "12345\n\x1b[32m1234\x1b[0m\n\nlast\n";
+        assert_eq!([1, 2, 3, 4, 5].map(|rows| fitting_lines(page, 4, rows)), [0, 1, 2, 3, 4]);
+    }
 }

@@ -93,10 +93,9 @@ impl Status {
             (None, _) => screen.state("no leader"),
         };
         let mut text = format!("Cluster     {}\nMasters     {}, {leadership}\n", self.cluster, masters.len());
-        text += &self.show_load(screen);
-        if self.summary.is_partial {
-            text += "\nThese numbers include only the roles and tasks that the ACLs let you see.\n";
-        }
+        // A terminal that is watched shows only the first lines, so the load comes last.
+        let warnings = staleness(source.as_ref()).into_iter().chain(self.warnings.iter().cloned());
+        text.extend(warnings.map(|warning| format!("Warning: {}\n", printable(&warning))));
         text += &match problems.len() {
             0 => "\nNo problems.\n".to_owned(),
             number => format!("\n{}:\n", count(number, "problem")),
@@ -104,8 +103,10 @@ impl Status {
         for problem in problems {
             text += &format!("  {}\n    {}.\n", printable(&sentence(problem)), printable(&problem.remedy));
         }
-        let warnings = staleness(source.as_ref()).into_iter().chain(self.warnings.iter().cloned());
-        text.extend(warnings.map(|warning| format!("Warning: {}\n", printable(&warning))));
+        text += &format!("\n{}", self.show_load(screen));
+        if self.summary.is_partial {
+            text += "\nThese numbers include only the roles and tasks that the ACLs let you see.\n";
+        }
         text
     }
 
