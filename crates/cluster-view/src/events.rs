@@ -5,7 +5,7 @@ use mesarch_state::model::{AuditRecord, Connection};
 use mesarch_types::{CommandStamp, WallMillis};
 
 use crate::{
-    AgentRow, AgentState, FrameworkRow, FrameworkState, TaskRow, View,
+    AgentRow, AgentState, FrameworkRow, FrameworkState, QueryError, TaskRow, View,
     messages::{seconds, task_state},
     reports,
     view::prefix_hash,
@@ -56,14 +56,29 @@ fn is_kill_of(record: &AuditRecord, row: &TaskRow) -> bool {
         .and_then(|rest| rest.strip_prefix(" (")?.strip_suffix(')'));
     let launched = CommandStamp { index: row.task.launch.index, ..CommandStamp::default() }.epoch();
     record.action == "kill_task"
+        && (row.state.is_terminal() || row.task.kill.is_some())
         && record.epoch > launched
         && row.ended().is_none_or(|end| record.at <= end)
         && ids.is_some_and(|ids| format!(", {ids}, ").contains(&format!(", {}, ", row.id())))
 }
 
+fn check(request: &EventsRequest) -> Result<(), QueryError> {
+    let reason = match request.kind() {
+        _ if !request.since.is_finite() => "since: must be a number of seconds since 1970",
+        Kind::Master | Kind::Offer => "kind: must be agent, framework, task or role",
+        kind if (kind == Kind::Unspecified) != request.id.is_empty() => "kind and id must be given together",
+        kind if (kind == Kind::Task) == request.launch.is_empty() => {
+            "launch: is required for a task, and only for a task"
+        }
+        _ => return Ok(()),
+    };
+    Err(QueryError::Invalid(reason.to_owned()))
+}
+
 impl View {
     /// Returns the events that match a request. Only an administrator gets the changes by operators.
-    pub fn events(&self, request: &EventsRequest, is_admin: bool) -> Events {
+    pub fn events(&self, request: &EventsRequest, is_admin: bool) -> Result<Events, QueryError> {
+        check(request)?;
         let since = (request.since * 1000.0) as u64;
         let audit =
             self.state.audit().map(|record| &**record).filter(|record| is_admin && record.at.0 >= since);
@@ -126,7 +141,7 @@ impl View {
         });
         events.sort_by(|one, other| one.time.total_cmp(&other.time));
         let omitted = events.len().saturating_sub(EVENTS_MAX);
-        Events { source: None, events: events.split_off(omitted), omitted: omitted as u64 }
+        Ok(Events { source: None, events: events.split_off(omitted), omitted: omitted as u64 })
     }
 
     fn agent_events(&self, row: &AgentRow) -> impl Iterator<Item = Event> {

@@ -80,7 +80,7 @@ impl Reader<'_> {
         check_length("search", &request.search)?;
         let is_admin = self.caller.is_admin;
         let (events, source) =
-            self.read(request.freshness, move |view, _| Ok(view.events(&request, is_admin))).await?;
+            self.read(request.freshness, move |view, _| view.events(&request, is_admin)).await?;
         Ok(Events { source, ..events })
     }
 

@@ -207,7 +207,18 @@ fn a_kill_spares_a_later_launch_and_only_administrators_see_who_sent_it() {
         search: "by ann".into(),
         ..Default::default()
     };
-    assert_eq!([true, false].map(|is_admin| view(&cluster).events(&request, is_admin).events.len()), [2, 0]);
+    assert_eq!(
+        [true, false].map(|is_admin| view(&cluster).events(&request, is_admin).unwrap().events.len()),
+        [2, 0]
+    );
+    for wrong in [
+        EventsRequest { since: f64::NAN, ..request.clone() },
+        EventsRequest { launch: String::new(), ..request.clone() },
+        EventsRequest { id: String::new(), ..request.clone() },
+        EventsRequest { kind: Kind::Offer.into(), launch: String::new(), ..request },
+    ] {
+        assert!(matches!(view(&cluster).events(&wrong, true), Err(QueryError::Invalid(_))), "{wrong:?}");
+    }
 }
 
 #[test]

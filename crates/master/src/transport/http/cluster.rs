@@ -1,6 +1,6 @@
 //! The model of the cluster as JSON below `/v1/`. `ops/docs/api.md` describes the paths.
 
-use std::str::FromStr;
+use std::{collections::BTreeSet, str::FromStr};
 
 use axum::body::Body;
 use http::{Method, Response};
@@ -33,7 +33,7 @@ pub(super) async fn answer(
     }
     // JSONP would let any web page read the answer with the credentials of a browser.
     let plain = Query::parse(None);
-    match execute(server, path, Parameters(Query::parse(target.query.as_deref())), context).await {
+    match execute(server, path, target.query.as_deref(), context).await {
         Ok(value) => node::json(&value, &plain),
         Err(error @ ApiError::Elsewhere(_)) => target.failure(server, &error).await,
         Err(error) => {
@@ -85,9 +85,14 @@ fn parameters_of(path: ClusterPath, has_name: bool) -> &'static str {
 async fn execute(
     server: &ServerContext,
     path: ClusterPath,
-    parameters: Parameters,
+    query: Option<&str>,
     context: &RequestContext,
 ) -> Result<Value, ApiError> {
+    let (parameters, mut names) = (Parameters(Query::parse(query)), BTreeSet::new());
+    let mut given = query.unwrap_or_default().split('&').filter_map(|pair| Some(pair.split_once('=')?.0));
+    if !given.all(|name| names.insert(name)) {
+        return Err(invalid("a parameter is given twice; separate several states by commas").into());
+    }
     // A filter with a typing error must not select everything.
     let known = parameters_of(path, parameters.0.get("name").is_some());
     if parameters.0.clone().only(&Vec::from_iter(known.split(' '))) != parameters.0 {
