@@ -46,13 +46,8 @@ const COMPUTING: [&str; 12] = [
     "web-ui",
 ];
 /// Test binaries whose tests mostly wait, with the number of tests to run in parallel.
-const WAITING: [(&str, &str); 5] = [
-    ("agent/agent", "4"),
-    ("consensus/one_process", "4"),
-    ("jepsen/matrix", "4"),
-    ("master/one_process", "3"),
-    ("tests/main", "4"),
-];
+const WAITING: [(&str, &str); 4] =
+    [("agent/agent", "4"), ("consensus/one_process", "4"), ("jepsen/matrix", "3"), ("tests/main", "3")];
 
 /// Packages whose property tests run with more cases with `--full` and in `cargo xtask laws`.
 pub(crate) const LAWS: [&str; 3] = ["mesarch-types", "mesarch-allocator", "mesarch-state"];
