@@ -40,15 +40,24 @@ pub(super) fn staleness(source: Option<&Source>) -> Option<String> {
         .age_ms
         .map_or("from before its start".to_owned(), |ms| format!("{} old", duration(ms as f64 / 1000.0)));
     Some(format!(
-        "no leader has answered; this is the last known state of the master {}, {age}",
+        "no leader has answered in time; this is the last known state of the master {}, {age}",
         source.address
     ))
 }
 
-/// Finds one object, and warns if the answer may be out of date.
+/// Returns a remark if the ACLs can hide a part of the numbers of agents or roles.
+pub(crate) fn partiality(source: Option<&Source>) -> Option<String> {
+    let remark = "these numbers include only the roles and tasks that the ACLs let you see";
+    source.filter(|source| source.is_partial).map(|_| remark.to_owned())
+}
+
+/// Finds one object, and warns if the answer may be out of date or partial.
 pub(super) async fn find(operator: &Operator, request: NameRequest) -> Result<Objects> {
     let found = operator.find(&request).await?;
     staleness(found.source.as_ref()).iter().for_each(|text| eprint(text));
+    if matches!(request.kind(), Kind::Agent | Kind::Role) {
+        partiality(found.source.as_ref()).iter().for_each(|text| eprint(text));
+    }
     Ok(found)
 }
 

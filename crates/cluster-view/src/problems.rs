@@ -162,8 +162,12 @@ impl View {
                 agents.insert(row.agent);
             }
         }
-        self.agents.iter().filter(|agent| agent.failures >= FAILURES_IN_A_ROW).filter_map(move |agent| {
-            let has_failed = |row: &TaskRow| row.failed_since(self.hour_ago()).is_some();
+        let is_suspect =
+            |agent: &&AgentRow| agent.state == AgentState::Active && agent.failures >= FAILURES_IN_A_ROW;
+        self.agents.iter().filter(is_suspect).filter_map(move |agent| {
+            // Tasks that a crash of the machine has ended say nothing about the next ones.
+            let is_recent = |row: &TaskRow| row.started() >= agent.agent.reregistered;
+            let has_failed = |row: &TaskRow| row.failed_since(self.hour_ago()).is_some() && is_recent(row);
             let mut newest: Vec<_> =
                 self.tasks_on(agent).filter(|row| is_good(row) || has_failed(row)).collect();
             newest.sort_by_key(|row| Reverse(row.launch));
@@ -173,8 +177,17 @@ impl View {
             let blames_agent = |row: &&&TaskRow| {
                 let reason = row.task.statuses.last().and_then(|status| status.reason);
                 let elsewhere = successes.get(&row.framework).into_iter().flatten();
-                are_different && reason == Some(Reason::ContainerLaunchFailed)
-                    || elsewhere.into_iter().any(|other| *other != row.agent)
+                let has_run = row.task.statuses.iter().any(|status| status.state == TaskState::Running);
+                let could_not_start = !has_run
+                    && matches!(
+                        reason,
+                        Some(
+                            Reason::ContainerLaunchFailed
+                                | Reason::ExecutorTerminated
+                                | Reason::ExecutorRegistrationTimeout
+                        )
+                    );
+                are_different && could_not_start || elsewhere.into_iter().any(|other| *other != row.agent)
             };
             let found = problem(
                 Code::AgentFailing,

@@ -135,7 +135,6 @@ impl View {
             failures: totals.reasons.clone(),
             resources: totals.capacity.kinds().map(capacity).collect(),
             problems: self.problems(health),
-            is_partial: self.is_restricted,
         }
     }
 }

@@ -352,16 +352,16 @@ impl View {
         for (agent, absence) in agents {
             let (administration, drain) = (agent.administration, agent.administration.drain);
             let has_successor = || newest_at[&(&agent.spec.hostname, agent.spec.port)] > agent.registered;
+            let is_unresponsive = agent_health.unresponsive.contains(agent.id.as_str());
             let (status, since) = match (absence, drain) {
                 (Some((_, at)), _) if state.is_down(&agent.spec.hostname) => (AgentState::Down, Some(at)),
                 (Some((_, at)), _) if has_successor() => (AgentState::Replaced, Some(at)),
+                _ if is_unresponsive && has_successor() => (AgentState::Replaced, None),
                 (_, Some(drain)) if drain.state == DrainState::Drained => {
                     (AgentState::Drained, Some(drain.since))
                 }
                 (Some((absent, at)), _) => (absent, Some(at)),
-                _ if agent_health.unresponsive.contains(agent.id.as_str()) => {
-                    (AgentState::Unresponsive, None)
-                }
+                _ if is_unresponsive => (AgentState::Unresponsive, None),
                 (None, Some(drain)) => (AgentState::Draining, Some(drain.since)),
                 _ if administration.deactivated => (AgentState::Deactivated, None),
                 _ if agent_health.full.contains(agent.id.as_str()) => (AgentState::Full, None),
@@ -469,9 +469,9 @@ impl View {
         }
     }
 
-    /// Returns the framework that a path names, unless it was removed.
-    pub fn present_framework(&self, id: &str) -> Option<&Framework> {
-        self.framework(&self.full_id(id)).filter(|row| row.is_present()).map(|row| &*row.framework)
+    /// Returns the framework that a name means, unless it was removed.
+    pub fn present_framework(&self, name: &str) -> Option<&Framework> {
+        self.find_framework(name).ok().filter(|row| row.is_present()).map(|row| &*row.framework)
     }
 
     /// Number of agents in a state.

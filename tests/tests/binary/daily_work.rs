@@ -331,6 +331,12 @@ async fn stopping_for_others() -> Result<()> {
     ensure!(admin.out(&format!("stop {second} --yes")).await?.ends_with(" killed\n"));
     admin.shows(&format!("describe task {second}"), &["kill_task  by admin"]).await?;
     ensure!(!bob.out("events").await?.contains("kill_task"));
+    let set_acls = async |acls: Value| administer_with(&cluster, &["acl", "set"], &acls.to_string()).await;
+    for (permissive, is_partial) in [(false, true), (true, false)] {
+        set_acls(json!({ "permissive": permissive })).await?;
+        let notes = bob.exits(0, "get agents", "").await?.err;
+        ensure!(notes.contains("that the ACLs let you see") == is_partial, "{notes}");
+    }
 
     let task = admin.json(&format!("describe task {first}")).await?;
     let kill = |id: &str| mesarch_proto::cluster::KillTasksRequest {
@@ -455,6 +461,8 @@ async fn commands_pages_and_metrics_agree_for_every_link_drain_and_deactivation(
     states_agree(&cluster, &shell, ["active", "deactivated", "draining", "drained"]).await?;
     cluster.agents.iter().try_for_each(|agent| agent.pause())?;
     states_agree(&cluster, &shell, without_answer("unresponsive")).await?;
+    let waited = shell.exits(1, "drain 1-S2 --yes --wait --timeout 2s", "").await?;
+    ensure!(!waited.err.contains("gives it up"), "a drain waits for an unresponsive agent: {waited:?}");
     cluster.agents.iter_mut().try_for_each(|agent| agent.kill())?;
     states_agree(&cluster, &shell, without_answer("disconnected")).await?;
     cluster.masters[0].kill()?;

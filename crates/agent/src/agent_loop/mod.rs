@@ -263,6 +263,12 @@ impl AgentLoop {
             self.launch_failures += 1;
             ::metrics::counter!(metrics::LAUNCH_FAILURES).increment(1);
             tracing::warn!(framework = %key.framework, task = %key.task, why, "cannot start a task");
+        } else if let mesarch_agent_core::Body::Agent {
+            reason: Some(mesarch_types::Reason::ExecutorTerminated),
+            ..
+        } = update.body
+        {
+            tracing::warn!(framework = %key.framework, task = %key.task, "an executor has ended before its task");
         }
     }
 

@@ -238,7 +238,7 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
             _ if !now.has_drain => {
                 bail!("the drain of {} is over: somebody has reactivated the agent", agent_label(agent))
             }
-            State::Draining | State::Disconnected => {
+            State::Draining | State::Unresponsive | State::Disconnected => {
                 progress(&operator, &found, agent).await.into_iter().for_each(&mut report)
             }
             state => bail!(

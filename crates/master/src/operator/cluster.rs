@@ -110,9 +110,9 @@ impl Reader<'_> {
                 views.get(&permissions, &health.allocation.agents, min_index.unwrap_or(newest), || {
                     handles.newest()
                 });
-            answer(&view, &health).map(|answer| (answer, view.index, view.built))
+            answer(&view, &health).map(|answer| (answer, view.index, view.built, view.is_restricted))
         };
-        let (answer, index, built) =
+        let (answer, index, built, is_partial) =
             server.view_pool.run(read).await.map_err(|_| ApiError::TooManyReads)??;
         let now = wall_now();
         let cached_ms = if index < newest { now.0.saturating_sub(built.0) } else { 0 };
@@ -122,6 +122,7 @@ impl Reader<'_> {
             index,
             time: now.0 as f64 / 1000.0,
             is_leader,
+            is_partial,
             age_ms: age.map(|age| age.as_millis() as u64 + cached_ms),
         };
         Ok((answer, Some(source)))

@@ -168,7 +168,7 @@ impl Cluster {
             latest: state,
             uuid,
             source: Source::Executor,
-            reason: None,
+            reason: status.reason.and_then(mesarch_types::Reason::from_number),
         };
         self.apply(Command::RecordUpdates(RecordUpdates { agent: agent.clone(), updates: vec![update] }));
         let items = vec![Acknowledgement { framework: framework.clone(), agent, task: id.into(), uuid }];

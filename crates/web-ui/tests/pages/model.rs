@@ -5,6 +5,7 @@ use mesarch_cluster_view::{
     AgentHealth, AgentState, Health, Member, MemberVitals, QueryError, View, explanation,
 };
 use mesarch_proto::cluster::{EventsRequest, Kind, ListRequest, NameRequest, problem::Code};
+use mesarch_proto::mesos::v1;
 use mesarch_state::{Command, Outcome, Published, command::*};
 use mesarch_types::{Quota, Source, TaskState, UpdateUuid, WallMillis, acl::Permissions};
 
@@ -291,4 +292,58 @@ fn an_agent_is_suspected_only_if_the_same_framework_has_success_elsewhere() {
         cluster.update(&framework, id, TaskState::Finished, &Default::default());
         assert_eq!(codes(&view(&cluster), &healthy()), expect);
     }
+}
+
+#[test]
+fn executors_that_end_at_once_make_an_agent_suspect_until_it_is_out_of_service() {
+    let mut cluster = Cluster::new();
+    let (agent, framework) = (cluster.agent("host", "z", "cpus:9;mem:999"), cluster.framework("f", "u", "r"));
+    cluster.launch(&framework, &agent, &ids(&["a", "b", "c"]), None);
+    let status = v1::TaskStatus {
+        reason: Some(v1::task_status::Reason::ExecutorTerminated.into()),
+        ..Default::default()
+    };
+    ["a", "b", "c"].into_iter().for_each(|id| cluster.update(&framework, id, TaskState::Failed, &status));
+    assert_eq!(codes(&view(&cluster), &healthy()), [Code::AgentFailing]);
+    cluster.operate("", Command::DeactivateAgent(DeactivateAgent { agent }));
+    assert_eq!(codes(&view(&cluster), &healthy()), []);
+}
+
+#[test]
+fn tasks_that_a_reboot_has_ended_do_not_make_an_agent_suspect() {
+    let mut cluster = Cluster::new();
+    let [agent, other] = ["a", "b"].map(|host| cluster.agent(host, "z", "cpus:9;mem:999"));
+    let framework = cluster.framework("f", "u", "r");
+    cluster.launch(&framework, &agent, &ids(&["a", "b", "c"]), None);
+    cluster.launch(&framework, &other, &ids(&["d"]), None);
+    for id in ["a", "b", "c", "d"] {
+        cluster.update(&framework, id, TaskState::Running, &Default::default());
+    }
+    cluster.at.wall.0 += 1;
+    let (link, stored) = (Link { term: cluster.at.term, serial: 99 }, Default::default());
+    cluster.apply(Command::AttachAgent(AttachAgent {
+        agent,
+        link,
+        spec: None,
+        inventory: None,
+        stored,
+        nonce: None,
+    }));
+    ["a", "b", "c"].into_iter().for_each(|id| cluster.fail(&framework, id, "rebooted"));
+    assert_eq!(codes(&view(&cluster), &healthy()), []);
+}
+
+#[test]
+fn a_name_means_the_new_agent_while_the_link_of_the_old_one_is_open() {
+    let mut cluster = Cluster::new();
+    let old = cluster.agent("host", "z", "cpus:1");
+    cluster.at.wall.0 += 1;
+    let (new, framework) = (cluster.agent("host", "z", "cpus:1"), cluster.framework("f", "u", "r"));
+    let view = view_at(
+        &cluster,
+        NOW,
+        &AgentHealth { unresponsive: [old.to_string()].into(), ..AgentHealth::default() },
+    );
+    assert_eq!(view.find_agent("host").unwrap().agent.id, new);
+    assert_eq!(view.present_framework("f").unwrap().id, framework);
 }
