@@ -125,23 +125,24 @@ impl View {
         Ok(found)
     }
 
-    /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be unique.
+    /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be unique, and so
+    /// must a text that is an id in one framework and a name in another.
     fn find_task(&self, request: &NameRequest) -> Result<&TaskRow, QueryError> {
         let (name, mut found) = (&*request.name, self.tasks_named(request)?);
-        let is_one_job = found.iter().all(|row| row.name() == name || row.id() == name)
-            || found.iter().all(|row| row.id() == found[0].id());
+        let is_one_job =
+            found.iter().all(|row| row.name() == name) || found.iter().all(|row| row.id() == found[0].id());
         if is_one_job && found.iter().any(|row| !row.state.is_terminal()) {
             found.retain(|row| !row.state.is_terminal());
         } else if is_one_job {
             found.drain(..found.len().saturating_sub(1));
         }
         if let [first, second, ..] = found[..]
-            && first.id() == second.id()
+            && (first.id() == second.id() || found.iter().any(|row| row.id() == name))
         {
             let frameworks = first_few(found.iter().map(|row| self.short(&row.task.framework)));
             return Err(QueryError::Ambiguous(format!(
                 "several frameworks have a task {:?}; choose with --framework: {frameworks}",
-                first.id()
+                shortened(name)
             )));
         }
         only(Kind::Task, name, &found, |row| format!("{} ({})", row.id(), task_state(row.state)))

@@ -465,7 +465,7 @@ pub const FURTHER: &[Metric] = &[
         "mesarch_leader_job_last_run_time_seconds",
         Kind::Gauge,
         Unit::Seconds,
-        "End of the last pass of each background job of the leader, since 1970.",
+        "End of the last pass of each background job, since 1970. It advances only while this master leads.",
     ),
     metric("mesarch_leader_job_last_run_seconds", Kind::Gauge, Unit::Seconds, "Duration of that pass."),
     metric(

@@ -179,7 +179,7 @@ impl Session {
         {
             self.submit(Request::Drained { key: decode_key(kill.key.clone())? }).await?;
         }
-        if matches!(kind, Kind::Ping(_)) && self.progress.is_stuck() {
+        if matches!(kind, Kind::Ping(_)) && !self.progress.is_responsive() {
             tracing::error!(
                 work_dir = %self.rules.work_dir.display(),
                 "not answering the leader, because the agent is waiting for the disk of its work directory"

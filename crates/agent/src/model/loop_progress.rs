@@ -10,9 +10,11 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Maximum time for one batch of requests. A slow disk needs a few seconds. A longer pause is harmless as well, if it ends before
-/// the leader has missed several answers to its pings (75 s by default).
+/// Maximum time for one batch of requests. A slow disk needs a few seconds.
 const BATCH_WITHIN: Duration = Duration::from_secs(10);
+/// Time for one batch after which pings get no answer. The leader then names the agent within 15 s after the batch began, and
+/// marks it unreachable if this lasts (75 s by default).
+const PINGS_ANSWERED_FOR: Duration = Duration::from_secs(3);
 
 /// The time since which the main loop processes a batch. `None` while it waits for requests. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +34,11 @@ impl LoopProgress {
     /// Returns true if the main loop needs too long for a batch.
     pub(crate) fn is_stuck(&self) -> bool {
         self.0.lock().is_some_and(|since| since.elapsed() > BATCH_WITHIN)
+    }
+
+    /// Returns true if the agent may tell the leader that it can start tasks.
+    pub(crate) fn is_responsive(&self) -> bool {
+        self.0.lock().is_none_or(|since| since.elapsed() <= PINGS_ANSWERED_FOR)
     }
 
     /// Moves the beginning of the batch into the past. Returns false if there is none.

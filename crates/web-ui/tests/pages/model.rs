@@ -247,7 +247,7 @@ fn the_quota_comes_before_the_filter_that_it_causes() {
 }
 
 #[test]
-fn the_id_of_a_task_does_not_hide_a_name_in_another_framework() {
+fn an_id_and_a_name_in_another_framework_do_not_hide_each_other() {
     let mut cluster = Cluster::new();
     let agent = cluster.agent("host", "z", "cpus:9;mem:999");
     let [own, other] = ["f", "g"].map(|name| cluster.framework(name, "u", "r"));
@@ -256,7 +256,7 @@ fn the_id_of_a_task_does_not_hide_a_name_in_another_framework() {
     let get = |cluster: &Cluster| view(cluster).get(&named(Kind::Task, "name of t"), &healthy());
     assert!(matches!(get(&cluster), Err(QueryError::Ambiguous(_))));
     cluster.fail(&other, "name of t", "");
-    assert_eq!(get(&cluster).unwrap().tasks[0].id, "t");
+    assert!(matches!(get(&cluster), Err(QueryError::Ambiguous(text)) if text.contains("--framework")));
     cluster.lose(&agent);
     cluster.at.wall.0 += 1;
     cluster.agent("host", "z", "cpus:1");
