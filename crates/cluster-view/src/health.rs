@@ -1,6 +1,6 @@
 //! Measurements that are not part of the replicated state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::cluster::{Master, master::State};
 use serde::{Deserialize, Serialize};
@@ -34,6 +34,8 @@ pub struct AllocationHealth {
     pub agents: AgentHealth,
     /// Number of lost agents that are not marked unreachable, because too many agents are disconnected.
     pub removals_held: u64,
+    /// The cluster time at which each disconnected framework is removed, in milliseconds, by id.
+    pub failover_ends: BTreeMap<String, u64>,
 }
 
 /// Ids of the agents that have a link, but cannot start tasks.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use mesarch_proto::cluster::{Kind, Problem, master, problem::Code};
-use mesarch_types::{Reason, TaskState, WallMillis};
+use mesarch_types::{Millis, Reason, TaskState, WallMillis};
 
 use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, Health, Member, TaskRow, View,
@@ -69,7 +69,7 @@ impl View {
         problems.extend(self.problems_of_rows.get_or_init(|| self.of_agents_and_tasks()).iter().cloned());
         for code in [Code::FrameworkDisconnected, Code::FrameworkHoarding, Code::FrameworkStarving] {
             let rows = self.frameworks.iter().filter(|row| row.problem(health) == Some(code));
-            problems.extend(rows.take(SAME_CODE_MAX).map(|row| self.of_framework(row, code)));
+            problems.extend(rows.take(SAME_CODE_MAX).map(|row| self.of_framework(row, code, health)));
         }
         problems.sort_by_key(|problem| problem.code);
         problems
@@ -248,13 +248,13 @@ impl View {
         Some(about(found, Kind::Task, [""; 0], since))
     }
 
-    fn of_framework(&self, row: &FrameworkRow, code: Code) -> Problem {
+    fn of_framework(&self, row: &FrameworkRow, code: Code, health: &Health) -> Problem {
         let (name, id) = (&row.name, self.short(&row.framework.id));
         let found = match code {
             Code::FrameworkDisconnected => problem(
                 code,
                 format!("Framework {name} is disconnected"),
-                self.failover_consequence(row),
+                self.failover_consequence(row, health),
                 format!("Start its scheduler. `mesarch teardown {id}` removes it now"),
             ),
             Code::FrameworkHoarding => problem(
@@ -274,16 +274,12 @@ impl View {
     }
 
     /// Says what happens to a disconnected framework.
-    pub fn failover_consequence(&self, row: &FrameworkRow) -> String {
-        // Each leader gives a framework its full timeout.
-        let (term_began, since) =
-            (self.wall_time(self.state.term_began()).0, row.since.map_or(0, |since| since.0));
-        let end = term_began.max(since).saturating_add(row.framework.spec.failover_timeout.0);
-        let when = match end.saturating_sub(self.built.0) {
-            // After an election, all frameworks get at least --framework-reregister-timeout.
-            ..MINUTE_MS if since <= term_began => "after the new leader's grace period".to_owned(),
-            ..MINUTE_MS => "soon".to_owned(),
-            left => format!("in about {}", duration(left.max(2 * MINUTE_MS))),
+    pub fn failover_consequence(&self, row: &FrameworkRow, health: &Health) -> String {
+        let end = health.allocation.failover_ends.get(row.framework.id.as_str());
+        let when = match end.map(|end| self.wall_time(Millis(*end)).0.saturating_sub(health.now_ms)) {
+            None => "after its failover timeout".to_owned(),
+            Some(..MINUTE_MS) => "soon".to_owned(),
+            Some(left) => format!("in about {}", duration(left.max(2 * MINUTE_MS))),
         };
         match row.live_tasks {
             0 => format!("It will be removed {when} unless it reconnects"),

@@ -148,6 +148,11 @@ impl Leader {
         self.parts.index.unresponsive.iter()
     }
 
+    /// Returns the time at which each disconnected framework is removed. It may include frameworks that have returned.
+    pub fn failover_ends(&self) -> impl Iterator<Item = (&FrameworkId, Millis)> {
+        self.base.timers.failover_ends()
+    }
+
     /// The offer plan in flight, if any. One step may end a plan and start the next one.
     pub fn plan_in_flight(&self) -> Option<PlanInFlight> {
         self.parts.planner.in_flight()

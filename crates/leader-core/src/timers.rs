@@ -66,6 +66,15 @@ pub(crate) struct Timers {
 }
 
 impl Timers {
+    /// Returns the frameworks that have a [`Timer::FailoverEnd`], each with its time.
+    pub(crate) fn failover_ends(&self) -> impl Iterator<Item = (&FrameworkId, Millis)> {
+        let timers = self.keys.range(Timer::FailoverEnd("".into(), Epoch::default())..);
+        timers.map_while(|(timer, (at, _))| match timer {
+            Timer::FailoverEnd(framework, _) => Some((framework, *at)),
+            _ => None,
+        })
+    }
+
     /// Sets `timer` to `when`, and replaces an earlier timer with the same subject. A time of [`Millis::FOREVER`] only
     /// removes the earlier timer.
     pub(crate) fn at(&mut self, when: Millis, timer: Timer) {

@@ -358,9 +358,9 @@ impl Options {
         flags
     }
 
-    /// Returns the time without a message after which an agent looks for another leader.
+    /// Returns the time without a message after which an agent looks for another leader. It covers at least two pings.
     pub(crate) fn agent_silence_max(&self) -> Millis {
-        Millis(self.agent_ping_timeout_ms.saturating_mul(u64::from(self.max_agent_ping_timeouts)))
+        Millis(self.agent_ping_timeout_ms.saturating_mul(u64::from(self.max_agent_ping_timeouts.max(2))))
     }
 
     /// Returns the address as `host:port` that other machines use for the socket bound to `bound`.

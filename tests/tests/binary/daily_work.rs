@@ -453,7 +453,7 @@ async fn commands_pages_and_metrics_agree_for_every_link_drain_and_deactivation(
         shell.out(&format!("deactivate 1-S{number}")).await?;
     }
     // Nobody acknowledges the end of this task, so the drain of its agent does not end.
-    drop(LongRunningTask::start_in(&cluster, "absent", 600.0).await?);
+    drop(LongRunningTask::start_in(&cluster, "absent", 300.0).await?);
     for line in ["reactivate 1-S0", "drain 1-S2 --yes", "drain 1-S3 --yes"] {
         shell.out(line).await?;
     }
@@ -469,7 +469,9 @@ async fn commands_pages_and_metrics_agree_for_every_link_drain_and_deactivation(
     cluster.masters[0].add_flag("--agent-reregister-timeout=1s");
     cluster.masters[0].add_flag("--agent-removal-limit-percent=100");
     cluster.masters[0].start()?;
-    states_agree(&cluster, &shell, without_answer("unreachable")).await
+    states_agree(&cluster, &shell, without_answer("unreachable")).await?;
+    // A new leader waits for the framework for ten minutes, although its own timeout is shorter.
+    shell.shows("status", &["absent is disconnected", "in about 9 min"]).await
 }
 
 async fn partition() -> Result<()> {

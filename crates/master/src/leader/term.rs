@@ -274,6 +274,12 @@ impl Term {
                         .collect(),
                 },
                 removals_held: self.removals_held,
+                failover_ends: self
+                    .core
+                    .failover_ends()
+                    .take(REPORTED_MAX)
+                    .map(|(id, at)| (id.to_string(), at.0))
+                    .collect(),
             }));
             log_responsiveness(&before.agents, &self.leader.allocation.load().agents);
         }

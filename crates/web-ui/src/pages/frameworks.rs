@@ -138,7 +138,7 @@ impl PageContext {
                 @if framework.is_active() { (self.explanation_section(row, explanation)) } @else if framework.is_detached_run() {
                     p.note { "“mesarch run --detach” has started these tasks. They run without a scheduler until they end or “mesarch stop” stops them." }
                 } @else {
-                    p.note.bad { b { "It gets no offers, because it is not connected. " } (view.failover_consequence(row)) "." }
+                    p.note.bad { b { "It gets no offers, because it is not connected. " } (view.failover_consequence(row, &self.masters)) "." }
                 }
                 div.cols #holdings {
                     div { (self.holdings(row)) (self.offers(&offers, "Agent", |offer| self.agent_link(&offer.agent))) }
