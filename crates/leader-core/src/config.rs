@@ -27,6 +27,9 @@ pub struct Config {
     pub detach_after: Millis,
     /// Time without an answer to a ping after which an agent is unresponsive. Its resources are then not offered.
     pub unresponsive_after: Millis,
+    /// Number of links up to which every agent gets a ping within `unresponsive_after`. With more, an agent that answers gets one
+    /// per `ping_timeout`, because 1,000 pings per second take a tenth of a core.
+    pub frequent_pings_links_max: usize,
     /// Time for an agent to answer a ping.
     pub ping_timeout: Millis,
     /// Number of consecutive ping timeouts after which an agent is marked unreachable.
@@ -68,6 +71,7 @@ impl Default for Config {
             resume_grace: Millis::from_secs(5),
             detach_after: Millis::from_secs(1),
             unresponsive_after: Millis::from_secs(5),
+            frequent_pings_links_max: 2000,
             ping_timeout: Millis::from_secs(15),
             max_ping_timeouts: 5,
             agent_removals_per_second_max: 100,

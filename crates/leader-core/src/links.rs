@@ -345,7 +345,7 @@ impl Links {
         // agent has not answered the pings since then.
         let last_seen = match self.sessions.get(&link).map(|session| &session.phase) {
             Some(Phase::Attached { heard, .. }) => {
-                context.now.min(heard.saturating_add(context.config.ping_interval()))
+                context.now.min(heard.saturating_add(context.config.ping_timeout))
             }
             _ => context.now,
         };
@@ -429,13 +429,18 @@ impl Links {
         removals: &mut RemovalLimiter,
         link: Link,
     ) {
+        let is_large = self.sessions.len() > context.config.frequent_pings_links_max;
         let Some(session) = self.sessions.get_mut(&link) else {
             return;
         };
-        let (Some(agent), Phase::Attached { sent, answered, .. }) = (&session.agent, &mut session.phase)
+        let (Some(agent), Phase::Attached { sent, answered, heard }) = (&session.agent, &mut session.phase)
         else {
             return;
         };
+        let pause = Millis(context.config.ping_timeout.0 - context.config.ping_interval().0);
+        if is_large && sent == answered && context.now < heard.saturating_add(pause) {
+            return context.timers.at(context.after(pause), Timer::Ping(link));
+        }
         removals.silent(context, agent, link, Millis((*sent - *answered) * context.config.ping_interval().0));
         *sent += 1;
         context.proposals.send(link, ToAgent::Ping { number: *sent });

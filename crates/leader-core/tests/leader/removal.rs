@@ -68,6 +68,22 @@ fn an_agent_is_not_offered_while_it_answers_no_ping() {
 }
 
 #[test]
+fn agents_of_a_large_cluster_get_fewer_pings() {
+    for (frequent_pings_links_max, expected) in [(1, 12), (0, 4)] {
+        let (mut cluster, crowd) = crowd(Config { frequent_pings_links_max, ..Config::default() }, 1);
+        pass(&mut cluster, 60, &[crowd[0].1]);
+        cluster.pass(15 * SECOND);
+        let next = cluster.take_outputs().into_iter().find_map(|output| match output {
+            Output::Send { message: ToAgent::Ping { number }, .. } => Some(number),
+            _ => None,
+        });
+        assert_eq!(next, Some(expected + 1));
+        cluster.pass(5 * SECOND);
+        assert_eq!(cluster.leader.as_ref().unwrap().unresponsive_agents().count(), 1);
+    }
+}
+
+#[test]
 fn one_ping_answer_keeps_an_agent_attached() {
     let (mut cluster, crowd) = crowd(Config::default(), 1);
     for _ in 0..5 {
