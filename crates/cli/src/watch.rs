@@ -60,7 +60,7 @@ fn next_poll(pause_min: Duration, poll_began: Instant) -> Instant {
 
 /// Returns the number of lines of a page that the terminal can show. `None` without a terminal.
 pub(crate) fn visible_lines() -> Option<usize> {
-    /// Lines for the number of hidden lines, the footer and the cursor.
+    /// Lines for the sign of hidden lines, the footer and the cursor.
     const RESERVED_LINES: usize = 4;
     let height = usize::from(rustix::termios::tcgetwinsize(std::io::stdout()).ok()?.ws_row);
     height.checked_sub(RESERVED_LINES).filter(|lines| *lines > 0)
@@ -90,10 +90,7 @@ fn draw(page: &str, footer: &str) -> Result<()> {
         fitting_lines(page, Screen::of_stdout().width, visible_lines().unwrap_or(usize::MAX)),
     );
     let visible: String = lines.by_ref().take(visible).collect();
-    let hidden = match lines.count() {
-        0 => String::new(),
-        more => format!("… and {more} more\n"),
-    };
+    let hidden = if lines.next().is_some() { "…\n" } else { "" };
     print(&format!("{CLEAR}{visible}{hidden}\n{}\n", printable(footer)))
 }
 

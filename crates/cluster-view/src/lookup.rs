@@ -126,11 +126,15 @@ impl View {
     }
 
     /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be unique, and so
-    /// must a text that is an id in one framework and a name in another.
+    /// must a text that is an id in one framework and a name in another, or an id that another principal also uses.
     fn find_task(&self, request: &NameRequest) -> Result<&TaskRow, QueryError> {
         let (name, mut found) = (&*request.name, self.tasks_named(request)?);
-        let is_one_job =
-            found.iter().all(|row| row.name() == name) || found.iter().all(|row| row.id() == found[0].id());
+        let owner = |row: &TaskRow| &self.frameworks[row.framework].framework.spec.principal;
+        let is_shared_id =
+            found.iter().any(|row| row.id() == name) && found.iter().any(|row| owner(row) != owner(found[0]));
+        let is_one_job = !is_shared_id
+            && (found.iter().all(|row| row.name() == name)
+                || found.iter().all(|row| row.id() == found[0].id()));
         if is_one_job && found.iter().any(|row| !row.state.is_terminal()) {
             found.retain(|row| !row.state.is_terminal());
         } else if is_one_job {

@@ -153,6 +153,8 @@ impl View {
     /// A program that fails everywhere says nothing about its agent. Different programs must therefore have failed to start, or
     /// the framework must have success on another agent.
     fn failing_agents(&self) -> impl Iterator<Item = Problem> {
+        let has_run =
+            |row: &TaskRow| row.task.statuses.iter().any(|status| status.state == TaskState::Running);
         let is_good = |row: &TaskRow| matches!(row.state, TaskState::Running | TaskState::Finished);
         // Two agents are enough to know that a framework has success on another one.
         let mut successes = BTreeMap::<usize, BTreeSet<Option<usize>>>::new();
@@ -166,7 +168,7 @@ impl View {
             |agent: &&AgentRow| agent.state == AgentState::Active && agent.failures >= FAILURES_IN_A_ROW;
         self.agents.iter().filter(is_suspect).filter_map(move |agent| {
             // Tasks that a crash of the machine has ended say nothing about the next ones.
-            let is_recent = |row: &TaskRow| row.started() >= agent.agent.reregistered;
+            let is_recent = |row: &TaskRow| !has_run(row) || row.started() >= agent.agent.reregistered;
             let has_failed = |row: &TaskRow| row.failed_since(self.hour_ago()).is_some() && is_recent(row);
             let mut newest: Vec<_> =
                 self.tasks_on(agent).filter(|row| is_good(row) || has_failed(row)).collect();
@@ -177,16 +179,14 @@ impl View {
             let blames_agent = |row: &&&TaskRow| {
                 let reason = row.task.statuses.last().and_then(|status| status.reason);
                 let elsewhere = successes.get(&row.framework).into_iter().flatten();
-                let has_run = row.task.statuses.iter().any(|status| status.state == TaskState::Running);
-                let could_not_start = !has_run
-                    && matches!(
-                        reason,
-                        Some(
-                            Reason::ContainerLaunchFailed
-                                | Reason::ExecutorTerminated
-                                | Reason::ExecutorRegistrationTimeout
-                        )
-                    );
+                let is_built_in = row.task.spec.executor.is_none();
+                let could_not_start = match reason {
+                    Some(Reason::ContainerLaunchFailed) => true,
+                    Some(Reason::ExecutorTerminated | Reason::ExecutorRegistrationTimeout) => {
+                        is_built_in && !has_run(row)
+                    }
+                    _ => false,
+                };
                 are_different && could_not_start || elsewhere.into_iter().any(|other| *other != row.agent)
             };
             let found = problem(

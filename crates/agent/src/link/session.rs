@@ -30,6 +30,8 @@ use crate::{
     },
 };
 
+/// Interval at which the answer to a ping checks whether a slow batch has ended.
+const PROGRESS_POLL: Duration = Duration::from_millis(100);
 /// Maximum number of unsent messages. If a leader reads too slowly and the queue is full, the agent closes the link.
 const OUTGOING_MAX: usize = 4096;
 /// Maximum silence of the leader if it has not announced another value.
@@ -179,7 +181,11 @@ impl Session {
         {
             self.submit(Request::Drained { key: decode_key(kill.key.clone())? }).await?;
         }
-        if matches!(kind, Kind::Ping(_)) && !self.progress.is_responsive() {
+        // The answer waits for a slow batch, which may still end in time for the leader.
+        while matches!(kind, Kind::Ping(_)) && !self.progress.is_responsive() && !self.progress.is_stuck() {
+            tokio::time::sleep(PROGRESS_POLL).await;
+        }
+        if matches!(kind, Kind::Ping(_)) && self.progress.is_stuck() {
             tracing::error!(
                 work_dir = %self.rules.work_dir.display(),
                 "not answering the leader, because the agent is waiting for the disk of its work directory"

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 /// Maximum time for one batch of requests. A slow disk needs a few seconds.
 const BATCH_WITHIN: Duration = Duration::from_secs(10);
-/// Time for one batch after which pings get no answer. The leader then names the agent within 15 s after the batch began, and
+/// Time for one batch after which answers to pings wait for its end. The leader then names the agent within 15 s after the batch began, and
 /// marks it unreachable if this lasts (75 s by default).
 const PINGS_ANSWERED_FOR: Duration = Duration::from_secs(3);
 

@@ -37,6 +37,19 @@ fn named(kind: Kind, name: &str) -> NameRequest {
     NameRequest { kind: kind.into(), name: name.to_owned(), ..NameRequest::default() }
 }
 
+fn attach_again(cluster: &mut Cluster, agent: mesarch_types::AgentId) {
+    cluster.at.wall.0 += 1;
+    let (link, stored) = (Link { term: cluster.at.term, serial: 99 }, Default::default());
+    cluster.apply(Command::AttachAgent(AttachAgent {
+        agent,
+        link,
+        spec: None,
+        inventory: None,
+        stored,
+        nonce: None,
+    }));
+}
+
 fn ids(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
@@ -174,10 +187,10 @@ fn an_earlier_view_does_not_change_a_new_one() {
 fn one_task_id_in_two_frameworks_needs_the_framework() {
     let mut cluster = Cluster::new();
     let agent = cluster.agent("host", "z", "cpus:9;mem:999");
-    for name in ["f", "g"] {
-        let framework = cluster.framework(name, "u", "r");
-        cluster.launch(&framework, &agent, &ids(&["t"]), None);
-    }
+    let frameworks = ["f", "g"].map(|name| cluster.framework(name, "u", "r"));
+    frameworks.iter().for_each(|framework| cluster.launch(framework, &agent, &ids(&["t"]), None));
+    // The live task of another principal does not take the id over.
+    cluster.fail(&frameworks[0], "t", "");
     let get = |framework: Option<&str>| {
         let request = NameRequest { framework: framework.map(str::to_owned), ..named(Kind::Task, "t") };
         view(&cluster).get(&request, &healthy()).map(|found| found.tasks[0].framework_name.clone())
@@ -304,6 +317,8 @@ fn executors_that_end_at_once_make_an_agent_suspect_until_it_is_out_of_service()
         ..Default::default()
     };
     ["a", "b", "c"].into_iter().for_each(|id| cluster.update(&framework, id, TaskState::Failed, &status));
+    // A new link, as after an election, does not repair the agent.
+    attach_again(&mut cluster, agent.clone());
     assert_eq!(codes(&view(&cluster), &healthy()), [Code::AgentFailing]);
     cluster.operate("", Command::DeactivateAgent(DeactivateAgent { agent }));
     assert_eq!(codes(&view(&cluster), &healthy()), []);
@@ -319,16 +334,7 @@ fn tasks_that_a_reboot_has_ended_do_not_make_an_agent_suspect() {
     for id in ["a", "b", "c", "d"] {
         cluster.update(&framework, id, TaskState::Running, &Default::default());
     }
-    cluster.at.wall.0 += 1;
-    let (link, stored) = (Link { term: cluster.at.term, serial: 99 }, Default::default());
-    cluster.apply(Command::AttachAgent(AttachAgent {
-        agent,
-        link,
-        spec: None,
-        inventory: None,
-        stored,
-        nonce: None,
-    }));
+    attach_again(&mut cluster, agent);
     ["a", "b", "c"].into_iter().for_each(|id| cluster.fail(&framework, id, "rebooted"));
     assert_eq!(codes(&view(&cluster), &healthy()), []);
 }
