@@ -239,7 +239,8 @@ impl Sickness {
     /// `node_ids` has the ids of [`Self::nodes`].
     pub(crate) fn diagnosis(&self, node_ids: Vec<String>) -> Option<Diagnosis> {
         let (code, ids) = match (self.kind, self.target) {
-            (Nemesis::SlowDisk, _) if self.delay > SLOW_WRITE => ("master_slow", node_ids),
+            // A slow master that is then killed is unreachable instead.
+            (Nemesis::SlowDisk, _) if self.delay > SLOW_WRITE => ("master_", node_ids),
             (Nemesis::HungDisk, _) => ("master_", node_ids),
             (Nemesis::SilentFrameworks, _) => ("framework_", Vec::new()),
             (Nemesis::BlockClients, Target::All) => return None,
