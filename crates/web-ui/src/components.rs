@@ -124,8 +124,9 @@ pub(crate) fn role_link(role: &Role) -> Markup {
     html! { a href=(Section::Roles.url(&[("q", role.as_str())])) { (role.as_str()) } }
 }
 
-pub(crate) fn capacity_legend() -> Markup {
-    legend(&[("used", "used"), ("offered", "offered"), ("off", "out of service")])
+pub(crate) fn capacity_legend(has_unavailable: bool) -> Markup {
+    let parts = [("used", "used"), ("offered", "offered"), ("off", "out of service")];
+    legend(if has_unavailable { &parts } else { &parts[..2] })
 }
 
 /// Writes the table of the resources of an agent or of the cluster. `unavailable` is a part of `total`.

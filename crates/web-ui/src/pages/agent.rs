@@ -43,7 +43,7 @@ impl PageContext {
             (object_head(Section::Agents, title, self.agent_buttons(row)))
             (self.agent_facts(row))
             (self.agent_note(row))
-            (section("Resources", capacity_legend(), resources))
+            (section("Resources", capacity_legend(true), resources))
             (self.tasks_of_agent(row))
             div.cols.even {
                 div { (self.reservations(row)) }

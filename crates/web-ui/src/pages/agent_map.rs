@@ -26,7 +26,7 @@ const WIDTH: usize = 1200;
 pub(super) const NO_ZONE: &str = "none";
 /// Class and meaning of each color, in the order of the cells.
 const COLORS: [(&str, &str); 9] = [
-    ("lost", "unreachable or disconnected"),
+    ("lost", "lost or unresponsive"),
     ("warn", "draining"),
     ("off", "out of service"),
     ("l5", "over 90%"),

@@ -130,7 +130,7 @@ impl PageContext {
                 (self.agent_map())
                 div.cols {
                     div {
-                        (section("Capacity", capacity_legend(), capacity))
+                        (section("Capacity", capacity_legend(false), capacity))
                         (section("Failed tasks per minute", failed, chart(&totals.failures)))
                     }
                     div {
