@@ -92,7 +92,7 @@ pub struct Deps {
     pub exporter: Option<Exporter>,
     /// A bound client listener, which replaces [`Options::listen`].
     pub client_listener: Option<TcpListener>,
-    /// A bound Raft listener, which replaces [`Options::raft_listen`].
+    /// A bound Raft listener, which replaces [`Options::raft_listen`](field@Options::raft_listen).
     pub raft_listener: Option<TcpListener>,
     /// Allocation policies that operators can choose from. All masters of a cluster should have the same policies.
     pub policies: Registry,

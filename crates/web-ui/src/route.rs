@@ -25,7 +25,7 @@ pub enum Route {
     Action(Action),
     /// The asset with this file name.
     Asset(String),
-    /// The leader's [`Masters`](crate::Masters) as JSON, for followers.
+    /// The leader's [`Health`](mesarch_cluster_view::Health) as JSON, for followers.
     LeaderReport,
     /// The leader's [`Explanation`](crate::Explanation) for a framework as JSON, for followers.
     Explanation(String),

@@ -1,6 +1,6 @@
 //! `mesarch completion`: completes commands, flags and the names of live objects in shells.
 //!
-//! The script for the shell starts this program with [`VARIABLE`] set and with the words of the command line.
+//! The script for the shell starts this program with `MESARCH_COMPLETE` set and with the words of the command line.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
