@@ -108,3 +108,8 @@ fn any_principal_is_allowed_without_authentication() {
         format!(r#"{{"type":"SUBSCRIBE","subscribe":{{"framework_info":{{{INFO},"principal":"q"}}}}}}"#);
     assert_eq!(validated(&json, None), Ok(Type::Subscribe));
 }
+
+#[test]
+fn a_framework_may_name_its_own_principal() {
+    assert!(validate_principal(Some("p"), Some("p")).is_ok());
+}
