@@ -46,7 +46,7 @@ pub(super) fn staleness(source: Option<&Source>) -> Option<String> {
 }
 
 /// Returns a remark if the ACLs can hide a part of the numbers of agents or roles.
-pub(crate) fn partiality(source: Option<&Source>) -> Option<String> {
+pub(crate) fn acl_note(source: Option<&Source>) -> Option<String> {
     let remark = "these numbers include only the roles and tasks that the ACLs let you see";
     source.filter(|source| source.is_partial).map(|_| remark.to_owned())
 }
@@ -56,7 +56,7 @@ pub(super) async fn find(operator: &Operator, request: NameRequest) -> Result<Ob
     let found = operator.find(&request).await?;
     staleness(found.source.as_ref()).iter().for_each(|text| eprint(text));
     if matches!(request.kind(), Kind::Agent | Kind::Role) {
-        partiality(found.source.as_ref()).iter().for_each(|text| eprint(text));
+        acl_note(found.source.as_ref()).iter().for_each(|text| eprint(text));
     }
     Ok(found)
 }

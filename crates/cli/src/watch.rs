@@ -68,7 +68,8 @@ pub(crate) fn visible_lines() -> Option<usize> {
 
 /// Returns the number of first lines of a page that fit into a terminal, which wraps long lines.
 fn fitting_lines(page: &str, columns: usize, rows: usize) -> usize {
-    // A color has the form ESC [ … m, and takes no room.
+    // A color has the form ESC [ … m, and takes no room. With the added "m", the text before the first color has
+    // the same form as the others.
     let width = |line: &str| {
         format!("m{line}")
             .split('\x1b')
@@ -85,11 +86,9 @@ fn fitting_lines(page: &str, columns: usize, rows: usize) -> usize {
 }
 
 fn draw(page: &str, footer: &str) -> Result<()> {
-    let (mut lines, visible) = (
-        page.split_inclusive('\n'),
-        fitting_lines(page, Screen::of_stdout().width, visible_lines().unwrap_or(usize::MAX)),
-    );
-    let visible: String = lines.by_ref().take(visible).collect();
+    let count = fitting_lines(page, Screen::of_stdout().width, visible_lines().unwrap_or(usize::MAX));
+    let mut lines = page.split_inclusive('\n');
+    let visible: String = lines.by_ref().take(count).collect();
     let hidden = if lines.next().is_some() { "…\n" } else { "" };
     print(&format!("{CLEAR}{visible}{hidden}\n{}\n", printable(footer)))
 }

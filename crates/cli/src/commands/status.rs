@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::admin_request::{Output, Target};
 use crate::commands::get::masters;
 use crate::format::{amount, count, printable};
-use crate::model::{partiality, staleness};
+use crate::model::{acl_note, staleness};
 use crate::process::{command_runtime, print};
 use crate::table::{Screen, Style, render};
 use crate::watch::watch;
@@ -104,7 +104,7 @@ impl Status {
             text += &format!("  {}\n    {}.\n", printable(&sentence(problem)), printable(&problem.remedy));
         }
         text += &format!("\n{}", self.show_load(screen));
-        text.extend(partiality(source.as_ref()).map(|remark| format!("\nNote: {remark}.\n")));
+        text.extend(acl_note(source.as_ref()).map(|remark| format!("\nNote: {remark}.\n")));
         text
     }
 

@@ -40,13 +40,13 @@ impl Inner {
             record.as_ref().map_or(rebooted, |record| record.process.is_of_earlier_boot());
         let mut end = if is_of_earlier_boot { RunEnd::Rebooted } else { RunEnd::Unclean };
         if let Some(RunRecord { process, starter }) = record {
-            let mut read_state = process.read_state_with_retries().await;
+            let mut process_state = process.read_state_with_retries().await;
             if starter.is_some_and(|starter| is_elsewhere(&starter.work_dir, &self.work_dir)) {
                 tracing::warn!(executor = %run.executor, "ignoring an executor of the agent from which this work directory was copied");
-                read_state = ProcessState::Replaced;
+                process_state = ProcessState::Replaced;
                 end = RunEnd::Copied;
             }
-            if read_state == ProcessState::Runs {
+            if process_state == ProcessState::Runs {
                 // Their connections have ended with the previous agent.
                 let sessions = self.group(&run).map(|group| group.session_processes()).unwrap_or_default();
                 sessions.into_iter().for_each(|pid| send(pid, Signal::KILL));
@@ -58,7 +58,7 @@ impl Inner {
                     () = must_end(memory.as_ref(), &killed) => {}
                 }
             }
-            session = (read_state != ProcessState::Replaced).then_some(process.pid);
+            session = (process_state != ProcessState::Replaced).then_some(process.pid);
         }
         // The task of an ended executor may still run.
         end_run(session, self.group(&run)).await;

@@ -18,7 +18,7 @@ use crate::commands::status::sentence;
 use crate::exit_status::usage;
 use crate::format::{count, now};
 use crate::messages::eprint;
-use crate::model::{partiality, staleness};
+use crate::model::{acl_note, staleness};
 use crate::process::{command_runtime, print};
 use crate::table::Screen;
 use crate::watch::{visible_lines, watch};
@@ -202,8 +202,7 @@ impl Arguments {
         }
         if is_table && !self.watch {
             notes.extend(
-                partiality(objects.source.as_ref())
-                    .filter(|_| matches!(self.kind, Kind::Agents | Kind::Roles)),
+                acl_note(objects.source.as_ref()).filter(|_| matches!(self.kind, Kind::Agents | Kind::Roles)),
             );
             notes.extend(objects.problems.iter().map(sentence));
             let hidden = count(objects.hidden as usize, "ended task");
