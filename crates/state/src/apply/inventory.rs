@@ -120,7 +120,10 @@ impl ApplyContext<'_> {
             return self.confirm(&item);
         }
         let newest = self.newest_life(&key, returned).max(past.get(&key).copied());
-        if newest.is_some_and(|newest| newest > item.launch) {
+        // The leader sends a pending group again, and adds the secrets that its tasks name. No task of such a group may
+        // therefore have a description that an agent has written.
+        let is_in_pending_group = self.state.group_of_launch(&key.0, &key.1, item.launch).is_some();
+        if is_in_pending_group || newest.is_some_and(|newest| newest > item.launch) {
             return self.end_old_life(agent, &key, &item);
         }
         self.end_older_lives(&key);

@@ -90,12 +90,11 @@ impl TaskGroup {
         (0..).zip(&self.tasks).map(move |(place, task)| (task, launch(place)))
     }
 
-    /// Returns true if the task was launched with this group.
-    fn has(&self, task: &Task) -> bool {
-        let place = task.launch.position.checked_sub(self.launch.position);
-        let named = place.and_then(|place| self.tasks.get(usize::try_from(place).ok()?));
-        let same_command = task.launch.index == self.launch.index && task.framework == self.framework;
-        same_command && named == Some(&task.spec.id)
+    /// Returns true if this launch of a task belongs to the group.
+    fn has(&self, framework: &FrameworkId, task: &TaskId, launch: LaunchId) -> bool {
+        let offset = launch.position.checked_sub(self.launch.position);
+        let named = offset.and_then(|offset| self.tasks.get(usize::try_from(offset).ok()?));
+        launch.index == self.launch.index && *framework == self.framework && named == Some(task)
     }
 }
 
@@ -141,8 +140,18 @@ impl State {
 
     /// The group with which the task was launched. `None` once the agent has reported the whole group.
     pub(crate) fn group_of(&self, task: &Task) -> Option<&TaskGroup> {
-        let (_, group) = self.groups.range(..=task.launch).next_back()?;
-        Some(&**group).filter(|group| group.has(task))
+        self.group_of_launch(&task.framework, &task.spec.id, task.launch)
+    }
+
+    /// Same as [`Self::group_of`], for a task that need not be in the task table.
+    pub(crate) fn group_of_launch(
+        &self,
+        framework: &FrameworkId,
+        task: &TaskId,
+        launch: LaunchId,
+    ) -> Option<&TaskGroup> {
+        let (_, group) = self.groups.range(..=launch).next_back()?;
+        Some(&**group).filter(|group| group.has(framework, task, launch))
     }
 }
 
