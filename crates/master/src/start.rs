@@ -227,7 +227,6 @@ impl Master {
             streams: streams.clone(),
             links: links.clone(),
             silence_max: options.agent_silence_max(),
-            cluster_key: keys.cluster_key.clone(),
         };
         let (stop, stop_serving) = (CancellationToken::new(), CancellationToken::new());
         let (leadership_sender, leadership) = watch::channel(Leadership::Electing { term: 0 });

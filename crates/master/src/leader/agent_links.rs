@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use mesarch_http_server::ByteBudget;
 use mesarch_leader_core::CloseReason;
-use mesarch_proto::link::{RunTask, ToAgent, secret_value, to_agent::Kind};
+use mesarch_proto::link::{RunTask, ToAgent, to_agent::Kind};
 use mesarch_state::command::Link;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -24,7 +24,7 @@ const SCHEDULER_MESSAGES_BYTES_MAX: usize = 64 << 20;
 /// Maximum memory of the queued scheduler messages of all agents, in bytes. At this limit further messages are dropped.
 const ALL_SCHEDULER_MESSAGES_BYTES_MAX: usize = 8 * SCHEDULER_MESSAGES_BYTES_MAX;
 
-/// Maximum memory of queued resource lists and secrets per agent, in bytes. At this limit the link is closed. All other messages
+/// Maximum memory of queued resource lists per agent, in bytes. At this limit the link is closed. All other messages
 /// share their large content with the state.
 const RESOURCES_BYTES_MAX: usize = 64 << 20;
 
@@ -52,7 +52,7 @@ struct OpenLink {
     queue: mpsc::Sender<Outgoing>,
     /// Memory of the queued scheduler messages.
     scheduler_messages: ByteBudget,
-    /// Memory of the queued resource lists and secrets.
+    /// Memory of the queued resource lists.
     resources: ByteBudget,
     /// Id of the agent; `new` for one that registers.
     agent: String,
@@ -65,9 +65,9 @@ impl OpenLink {
     /// `None` if a limit is reached.
     fn admit(&mut self, mut message: ToAgent) -> Option<ToAgent> {
         match &mut message.kind {
-            Some(Kind::RunTask(run)) => self.admit_launch(run)?,
+            Some(Kind::RunTask(run)) => self.omit_known_framework(run),
             Some(Kind::RunTaskGroup(group)) => {
-                group.tasks.iter_mut().try_for_each(|run| self.admit_launch(run))?
+                group.tasks.iter_mut().for_each(|run| self.omit_known_framework(run));
             }
             Some(Kind::Resources(resources)) => {
                 for resource in resources.taken.iter_mut().chain(&mut resources.made) {
@@ -78,16 +78,6 @@ impl OpenLink {
         }
         // One slot is reserved for the final status.
         (self.queue.capacity() > 1).then_some(message)
-    }
-
-    fn admit_launch(&mut self, run: &mut RunTask) -> Option<()> {
-        self.omit_known_framework(run);
-        for secret in &mut run.secrets {
-            if let Some(secret_value::Value::Text(text)) = &mut secret.value {
-                *text = self.resources.charge(std::mem::take(text))?;
-            }
-        }
-        Some(())
     }
 
     /// Removes the FrameworkInfo from a launch if the previous launch had the same one.

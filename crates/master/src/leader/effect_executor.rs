@@ -59,8 +59,6 @@ pub(crate) struct EffectExecutor {
     pub(crate) links: Arc<Links>,
     /// Maximum time without a message from the master, announced to agents that attach.
     pub(crate) silence_max: Millis,
-    /// Opens the secrets of launched tasks.
-    pub(crate) cluster_key: mesarch_security::SealingKey,
 }
 
 /// Offers to send, per framework and in order. The offers of one framework are combined into few events.
@@ -170,14 +168,7 @@ impl EffectExecutor {
         }
         let built = agent_link_codec::to_agent(&published.state, leader.term, self.silence_max, message);
         match built {
-            Some(mut built) => {
-                crate::security::secrets::add_values(
-                    &mut built,
-                    published.state.security(),
-                    &self.cluster_key,
-                );
-                self.links.send(link, built);
-            }
+            Some(built) => self.links.send(link, built),
             None => tracing::debug!(?message, "skipped a message, because its subject no longer exists"),
         }
     }

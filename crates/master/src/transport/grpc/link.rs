@@ -114,7 +114,7 @@ impl Service {
         let reader =
             Reader { server: self.server.clone(), leader, link, key, agent: None, _keyless: keyless };
         tokio::spawn(reader.run(Messages { stream, bodies: self.bodies, last: None }));
-        Ok(encoded(outgoing(queue)))
+        Ok(encoded(outgoing(self.server.clone(), queue)))
     }
 
     fn check_in(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
@@ -171,10 +171,19 @@ fn encoded<M: Message>(
     Response::new(messages.map(|message| Ok(message?.encode_to_vec().into())).boxed())
 }
 
+/// Secrets are opened only when the connection takes their launch. In the queue, their values would have no bound.
 fn outgoing(
+    server: Arc<ServerContext>,
     queue: mpsc::Receiver<agent_links::Outgoing>,
 ) -> impl futures::Stream<Item = Result<ToAgent, Status>> {
-    stream::unfold(queue, |mut queue| async move { Some((*queue.recv().await?, queue)) })
+    stream::unfold((server, queue), |(server, mut queue)| async move {
+        let mut message = *queue.recv().await?;
+        if let Ok(message) = &mut message {
+            let security = server.handles.security.borrow().clone();
+            crate::security::secrets::add_values(message, &security, &server.keys.cluster_key);
+        }
+        Some((message, (server, queue)))
+    })
 }
 
 /// Sources of [`LeaderChange`] messages: the current leader and the members of the cluster.
