@@ -39,7 +39,7 @@ use crate::{
     grpc::{self, Services},
     metrics::{self, RejectReason},
     request_id::{REQUEST_ID, RequestId},
-    strangers::{Stranger, Strangers},
+    strangers::{CountedSocket, Stranger, Strangers},
     subscriptions::{OpenStream, SubscriptionId, Subscriptions},
 };
 
@@ -75,6 +75,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Size of the read buffer for request heads, as a multiple of the header limit. A head that exceeds a limit is read up
 /// to this size, so that the response can name the part that is too long.
 const HEAD_ROOM: usize = 4;
+/// Maximum number of headers of a request, as hyper has for HTTP/1. With HTTP/2, one byte can stand for a whole header.
+const HEADERS_MAX: usize = 100;
 /// Response to a connection above the connection limit.
 const CONNECTION_LIMIT_REACHED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
     Content-Type: text/plain; charset=utf-8\r\nContent-Length: 37\r\n\r\nconnection limit reached; retry later";
@@ -306,7 +308,7 @@ async fn connection<S: ConnectionService>(
     let accepted = tokio::select! {
         biased;
         // Boxed, so that the connection does not keep the memory of the handshake.
-        accepted = Box::pin(accept(stream, &port.admission)) => accepted,
+        accepted = Box::pin(accept(CountedSocket { socket: stream, stranger: stranger.clone() }, &port.admission)) => accepted,
         _ = &mut must_close => Err(io::ErrorKind::TimedOut.into()),
         () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
         () = evicted.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
@@ -336,7 +338,7 @@ async fn master_distrusted(admission: &Admission, peer: &Peer) {
     tokio::time::sleep(SHUTDOWN_WAIT).await;
 }
 
-async fn accept(stream: TcpStream, admission: &Admission) -> io::Result<(Stream, Peer)> {
+async fn accept(stream: CountedSocket, admission: &Admission) -> io::Result<(Stream, Peer)> {
     match &admission.identity {
         Some(identity) => identity.accept(stream).await,
         None => Ok((Box::new(stream), Peer::default())),
@@ -547,6 +549,9 @@ impl<S: ConnectionService> ConnectionHandler<S> {
             (RejectReason::Uri, StatusCode::URI_TOO_LONG, reason)
         } else if headers_bytes(request.headers()) > headers_bytes_max {
             let reason = format!("the headers are longer than {headers_bytes_max} bytes");
+            (RejectReason::Headers, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason)
+        } else if request.headers().len() > HEADERS_MAX {
+            let reason = format!("the request has more than {HEADERS_MAX} headers");
             (RejectReason::Headers, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason)
         } else if let Err(error) =
             self.port

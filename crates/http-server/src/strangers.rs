@@ -2,11 +2,21 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{Arc, OnceLock},
+    io,
+    pin::Pin,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, ready},
 };
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+    sync::{OwnedSemaphorePermit, Semaphore},
+};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of such connections, if half of all connections is more. The agents of a large cluster may all be in their
@@ -14,8 +24,10 @@ use tokio_util::sync::CancellationToken;
 const CONNECTIONS_MAX: usize = 16_384;
 /// Maximum number of unfinished requests without an identity on one connection.
 const REQUESTS_MAX: usize = 16;
+/// Maximum number of bytes that all open connections without an identity have sent. The server may still hold all of them.
+const BYTES_MAX: usize = 64 << 20;
 
-/// All connections without an identity. At the limit the oldest one is closed, so a client that has a credential always gets in.
+/// All connections without an identity. At a limit the oldest one is closed, so a client that has a credential always gets in.
 #[derive(Debug)]
 pub(crate) struct Strangers {
     connections_max: usize,
@@ -25,10 +37,30 @@ pub(crate) struct Strangers {
 
 #[derive(Debug, Default)]
 struct Open {
-    by_age: BTreeMap<u64, CancellationToken>,
+    by_age: BTreeMap<u64, Entry>,
+    /// Sum of [`Entry::bytes`].
+    bytes: usize,
     next: u64,
     /// Number of connections of each user or executor that cannot be evicted.
     by_owner: HashMap<Arc<str>, usize>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    evicted: CancellationToken,
+    /// Number of bytes that the client has sent.
+    bytes: usize,
+}
+
+impl Open {
+    fn remove(&mut self, number: u64) -> Option<Entry> {
+        self.by_age.remove(&number).inspect(|entry| self.bytes -= entry.bytes)
+    }
+
+    fn evict_oldest(&mut self) {
+        let oldest = self.by_age.first_key_value().map(|(number, _)| *number);
+        oldest.and_then(|number| self.remove(number)).inspect(|entry| entry.evicted.cancel());
+    }
 }
 
 /// The entry of one connection in [`Strangers`].
@@ -39,6 +71,8 @@ pub(crate) struct Stranger {
     requests: Arc<Semaphore>,
     /// The owner for whom the connection counts.
     owner: OnceLock<Arc<str>>,
+    /// True once the connection cannot be evicted. Its reads then need no lock.
+    has_left: AtomicBool,
     /// Cancelled when the connection must be closed.
     pub(crate) evicted: CancellationToken,
 }
@@ -57,20 +91,29 @@ impl Strangers {
     pub(crate) fn enter(self: &Arc<Self>) -> Stranger {
         let (mut open, evicted) = (self.open.lock(), CancellationToken::new());
         if open.by_age.len() >= self.connections_max {
-            open.by_age.pop_first().inspect(|(_, oldest)| oldest.cancel());
+            open.evict_oldest();
         }
         let number = open.next;
         open.next += 1;
-        open.by_age.insert(number, evicted.clone());
+        open.by_age.insert(number, Entry { evicted: evicted.clone(), bytes: 0 });
         let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
-        Stranger { all: self.clone(), number, requests, owner: OnceLock::new(), evicted }
+        Stranger {
+            all: self.clone(),
+            number,
+            requests,
+            owner: OnceLock::new(),
+            has_left: AtomicBool::new(false),
+            evicted,
+        }
     }
 }
 
 impl Stranger {
     /// Protects the connection from eviction, because its client has proved an identity.
     pub(crate) fn leave(&self) {
-        self.all.open.lock().by_age.remove(&self.number);
+        if !self.has_left.swap(true, Ordering::Relaxed) {
+            self.all.open.lock().remove(self.number);
+        }
     }
 
     /// Same as [`leave`](Self::leave), unless a quarter of all connections is already protected for `owner`.
@@ -82,7 +125,22 @@ impl Stranger {
         let count = open.by_owner.entry(owner.clone()).or_default();
         if *count < self.all.per_owner_max && self.owner.set(owner.clone()).is_ok() {
             *count += 1;
-            open.by_age.remove(&self.number);
+            drop(open);
+            self.leave();
+        }
+    }
+
+    /// Counts received bytes, and closes the oldest connections while all together have sent too many.
+    fn count_bytes(&self, bytes: usize) {
+        if self.has_left.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut open = self.all.open.lock();
+        let Some(entry) = open.by_age.get_mut(&self.number) else { return };
+        entry.bytes += bytes;
+        open.bytes += bytes;
+        while open.bytes > BYTES_MAX {
+            open.evict_oldest();
         }
     }
 
@@ -101,6 +159,58 @@ impl Drop for Stranger {
             Some(count @ 2..) => *count -= 1,
             _ => drop(by_owner.remove(owner)),
         }
+    }
+}
+
+/// A socket that counts what a stranger sends.
+pub(crate) struct CountedSocket {
+    pub(crate) socket: TcpStream,
+    /// `None` unless security is required.
+    pub(crate) stranger: Option<Arc<Stranger>>,
+}
+
+impl AsyncRead for CountedSocket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
+        if let Some(stranger) = &self.stranger {
+            stranger.count_bytes(buffer.filled().len() - before);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for CountedSocket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(context, data)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }
 
@@ -140,5 +250,16 @@ mod tests {
         assert_eq!(evicted, [false, false, true, true, false, false, false, false]);
         drop(connections);
         assert!(all.open.lock().by_owner.is_empty());
+    }
+
+    #[test]
+    fn all_strangers_share_one_budget_of_bytes() {
+        let all = Strangers::new(100);
+        let connections = [(); 4].map(|()| all.enter());
+        connections[0].leave();
+        connections.iter().for_each(|connection| connection.count_bytes(BYTES_MAX / 2));
+        assert_eq!(connections.each_ref().map(|it| it.evicted.is_cancelled()), [false, true, false, false]);
+        drop(connections);
+        assert_eq!(all.open.lock().bytes, 0);
     }
 }
