@@ -111,7 +111,8 @@ impl Fetcher<'_> {
 
     fn download(&self, uri: &str, to: &Path) -> io::Result<()> {
         let mut curl = program("curl");
-        curl.args(["--fail", "--silent", "--show-error", "--location", "--globoff"]);
+        // A `.curlrc` of the task's user could write the password of the proxy to a file.
+        curl.args(["--disable", "--fail", "--silent", "--show-error", "--location", "--globoff"]);
         let stall = self.settings.stall_timeout.as_secs().max(1).to_string();
         curl.args(["--max-time", DOWNLOAD_SECONDS_MAX, "--connect-timeout", &stall]);
         curl.args(["--speed-limit", "1", "--speed-time", &stall, "--output"]).arg(to);

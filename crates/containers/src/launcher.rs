@@ -34,7 +34,7 @@ use nix::{
         prctl::set_no_new_privs,
         signal::{SigSet, Signal},
     },
-    unistd::{Gid, Uid, User, getgrouplist, setgid, setgroups, setuid},
+    unistd::{Gid, Uid, User, getegid, getgrouplist, setgroups, setresgid, setuid},
 };
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -67,6 +67,8 @@ pub(crate) const STATUS: &str = "status";
 const NOT_STARTED: u8 = 127;
 /// Exit status if the program itself cannot be executed.
 pub(crate) const NOT_EXECUTED: u8 = 126;
+/// Real group of a launcher while it fetches files. By convention, no account has it, not even `nobody`.
+const FETCHING_GROUP: u32 = 65_533;
 /// Signals whose actions a program cannot change.
 const FIXED: [Signal; 5] =
     [Signal::SIGKILL, Signal::SIGSTOP, Signal::SIGILL, Signal::SIGFPE, Signal::SIGSEGV];
@@ -310,7 +312,7 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     program.open_files.into_iter().for_each(inherited::limit_open_files);
     set_limits(&RLimitInfo::decode(program.limits.as_slice())?)?;
     if let Some(user) = user {
-        user.assume()?;
+        user.assume(own_group.is_some())?;
         // A task can put a link into the path, which root has followed to a place that the user cannot reach. The user
         // starts again from `/`, because the link could now lead to `/proc/self/cwd`.
         if env::current_dir().ok().as_ref() != Some(&program.directory) {
@@ -328,6 +330,7 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
         let fetcher = Fetcher { cache: program.cache.as_ref(), settings: DownloadSettings::of_process() };
         fetcher.fetch(&uris.collect::<Result<Vec<_>, _>>()?, Path::new(".")).map_err(io::Error::other)?;
         own_group.enter()?;
+        setresgid(getegid(), getegid(), getegid())?;
     }
     if let Some((name, arguments)) = program.arguments.split_first() {
         command.arg0(name).args(arguments);
@@ -434,11 +437,16 @@ impl UserIds {
     }
 
     /// Gives up the privileges of the current user for those of this one.
-    fn assume(&self) -> io::Result<()> {
+    ///
+    /// With `is_fetching`, the real group differs from the effective one. The kernel then hides the memory and the environment
+    /// of the programs that download, which contain the password of the agent's proxy, from the user's other processes.
+    fn assume(&self, is_fetching: bool) -> io::Result<()> {
         if self.user.uid == Uid::effective() {
             return Ok(());
         }
-        let assumed = setgroups(&self.groups).and_then(|()| setgid(self.user.gid));
+        let group = self.user.gid;
+        let real_group = if is_fetching { Gid::from_raw(FETCHING_GROUP) } else { group };
+        let assumed = setgroups(&self.groups).and_then(|()| setresgid(real_group, group, group));
         let assumed = assumed.and_then(|()| setuid(self.user.uid));
         assumed.map_err(|errno| about(&format!("cannot run as the user {:?}", self.user.name), &errno.into()))
     }

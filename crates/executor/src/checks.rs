@@ -293,8 +293,23 @@ fn enter_network(pid: Option<i32>) -> io::Result<()> {
 /// Returns the status code of an HTTP response, like Mesos with the program `curl`. It follows redirects and accepts any
 /// certificate.
 fn request(url: &str, longest: Duration) -> Result<u32, ExecError> {
+    const NOBODY: u32 = 65_534;
     let mut curl = Command::new("curl");
-    curl.args(["--silent", "--location", "--insecure", "--globoff", "--output", "/dev/null"]);
+    // The task's server chooses the responses and the targets of redirects.
+    if mesarch_containers::users::can_switch() {
+        curl.uid(NOBODY).gid(NOBODY).current_dir("/");
+    }
+    curl.args([
+        "--disable",
+        "--proto",
+        "=http,https",
+        "--silent",
+        "--location",
+        "--insecure",
+        "--globoff",
+        "--output",
+        "/dev/null",
+    ]);
     curl.args(["--write-out", "%{http_code}", "--max-time", &longest.as_secs_f64().to_string(), "--", url]);
     // Otherwise, the executor could take it for an orphan and wait for it.
     curl.process_group(0);
