@@ -83,7 +83,26 @@ pub(super) fn first_few(items: impl IntoIterator<Item = impl ToString>) -> Strin
 
 /// Replaces control characters. Names and messages are untrusted, and must not control the terminal.
 pub(super) fn printable(text: &str) -> String {
-    text.trim_end_matches('\n').replace(['\n', '\t'], " ").replace(char::is_control, "?")
+    text.trim_end_matches('\n').replace(['\n', '\t'], " ").replace(controls_terminal, "?")
+}
+
+/// Returns true for control characters, and for those that change the direction of the following text.
+pub(crate) fn controls_terminal(letter: char) -> bool {
+    letter.is_control()
+        || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Writes the characters outside of ASCII that control a terminal as escapes. In JSON, these mean the same.
+pub(crate) fn with_escaped_controls(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for letter in text.chars() {
+        if controls_terminal(letter) && !letter.is_ascii() {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(letter)));
+        } else {
+            escaped.push(letter);
+        }
+    }
+    escaped
 }
 
 #[cfg(test)]
@@ -103,5 +122,14 @@ mod tests {
     fn long_lists_and_control_characters_are_replaced() {
         assert_eq!(first_few(1..=7), "1, 2, 3, 4, 5 and 2 more");
         assert_eq!(printable("a\x1b[2J\nb\n"), "a?[2J b");
+    }
+
+    #[test]
+    fn names_cannot_control_the_terminal() {
+        let name = "ä\u{9b}2J\u{202e}b";
+        assert_eq!(printable(name), "ä?2J?b");
+        let json = with_escaped_controls(&serde_json::to_string(name).unwrap());
+        assert_eq!(json, r#""ä\u009b2J\u202eb""#);
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), name);
     }
 }

@@ -17,7 +17,7 @@ static WRITER: OnceLock<fn(&[u8])> = OnceLock::new();
 /// Prints a message for the user on standard error.
 pub fn eprint(text: &str) {
     // Messages quote untrusted texts, which must not control the terminal.
-    let text = text.replace(|letter: char| letter.is_control() && letter != '\n', "?");
+    let text = text.replace(|letter: char| crate::format::controls_terminal(letter) && letter != '\n', "?");
     let queue = QUEUE.lock().clone();
     match queue {
         Some(queue) => drop(queue.try_send(text)),
