@@ -13,7 +13,10 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use mesarch_mesos_api::{ContentType, content_type::RECORDIO, encode, recordio};
 use prost::Message;
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::timeout,
+};
 
 use crate::error::OperatorError;
 use crate::http::{Connection, TransportError, connect, read_body, read_reason, request};
@@ -139,9 +142,13 @@ impl Session {
     /// Opens the input of the command. Senders wait while the command does not read its input. Dropping the sender does not
     /// close the input; see [`Input::End`].
     ///
+    /// The second result receives the agent's reason if it refuses the input. The command then waits for input forever.
+    ///
     /// # Errors
     /// Fails if the agent cannot be reached.
-    pub async fn attach_input(&self) -> Result<mpsc::Sender<Input>, OperatorError> {
+    pub async fn attach_input(
+        &self,
+    ) -> Result<(mpsc::Sender<Input>, oneshot::Receiver<String>), OperatorError> {
         let failed = |error| transport(&self.agent, error);
         let (stream, authorization) =
             connect(&self.access, MachineRole::Agent, &self.agent).await.map_err(failed)?;
@@ -172,11 +179,16 @@ impl Session {
             .body(StreamBody::new(Box::pin(records)))
             .map_err(|_| failed(TransportError::Address(self.agent.clone())))?;
         request.headers_mut().extend(authorization.map(|value| (header::AUTHORIZATION, value)));
-        tokio::spawn(async move {
-            // The response arrives when the command has ended. Errors only mean that it reads no more input.
-            let (_, _) = tokio::join!(connection, sender.send_request(request));
-        });
-        Ok(inputs)
+        let (refuse, refusal) = oneshot::channel();
+        let answer = async move {
+            // The response arrives when the command has ended. Other errors only mean that it reads no more input.
+            let Ok(response) = sender.send_request(request).await else { return };
+            if matches!(response.status().as_u16(), 401 | 403 | 429 | 503) {
+                let _ = refuse.send(read_reason(response).await);
+            }
+        };
+        tokio::spawn(futures::future::join(connection, answer));
+        Ok((inputs, refusal))
     }
 
     /// Waits until the command has ended. Returns its raw wait status.

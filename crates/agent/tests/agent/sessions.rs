@@ -74,7 +74,7 @@ async fn shows(session: &mut Session, text: &str) {
 async fn a_command_runs_in_the_sandbox_with_the_variables_of_the_task() {
     let test = Test::start().await;
     let session = test.session("pwd; echo $MESOS_SANDBOX; cat; echo err >&2; exit 3", None).await;
-    let input = session.attach_input().await.unwrap();
+    let (input, _) = session.attach_input().await.unwrap();
     for part in ["two ", "parts\n"] {
         input.send(Input::Data(Bytes::from_static(part.as_bytes()))).await.unwrap();
     }
@@ -110,7 +110,7 @@ async fn a_command_gets_a_terminal_with_the_size_of_the_client() {
     let size = WindowSize { rows: 56, columns: 78 };
     let line = "stty size; read go; tty; stty size; echo ready; read more";
     let mut session = test.session(line, Some(size)).await;
-    let input = session.attach_input().await.unwrap();
+    let (input, _) = session.attach_input().await.unwrap();
     shows(&mut session, "56 78").await;
     input.send(Input::Resize(WindowSize { rows: 12, columns: 34 })).await.unwrap();
     input.send(Input::Data(Bytes::from_static(b"go\n"))).await.unwrap();

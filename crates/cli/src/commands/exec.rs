@@ -93,7 +93,7 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
         OperatorError::Status { reason, .. } => anyhow!(reason),
         other => other.into(),
     })?;
-    let inputs = session.attach_input().await?;
+    let (inputs, mut refusal) = session.attach_input().await?;
     let terminal = if has_terminal { Some(RawTerminal::new()?) } else { None };
     if has_terminal {
         tokio::spawn(report_size(inputs.clone()));
@@ -107,6 +107,13 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
     loop {
         let output = tokio::select! {
             output = session.next() => output?,
+            Ok(reason) = &mut refusal, if !refusal.is_terminated() => {
+                if !arguments.no_stdin {
+                    bail!("the agent refuses the input of the command: {reason}");
+                }
+                eprint(&format!("the input of the command stays open: {reason}"));
+                continue;
+            }
             // The agent kills the command, because the connection ends.
             signal = signals.next() => return Ok(ExitCode::from(status_of_signal(signal))),
         };
