@@ -38,7 +38,7 @@ const TARGETS: &[Target] = &[
             ("authority.rs", "host"),
             ("connector.rs", "of_machine connect"),
             ("credential.rs", "parse hash proof_key header proves_token"),
-            ("failed_logins.rs", "wait key"),
+            ("failed_logins.rs", "wait limit is_repeated key"),
             ("identity.rs", "install has_certified distrusts client_config"),
             ("password.rs", "hash verify"),
             ("sealing_key.rs", "read sign open"),
@@ -122,7 +122,7 @@ const TARGETS: &[Target] = &[
         tests: &["executor_tokens", "api::auth", "api::permissions", "api::files::tree"],
         functions: &[
             ("executors/executor_tokens.rs", "tag authenticate admits verify"),
-            ("api/authenticator.rs", "only_sandboxes_of local_caller is_password anonymous caller"),
+            ("api/authenticator.rs", "only_sandboxes_of local_caller user_of_password anonymous caller"),
             (
                 "api/authorization.rs",
                 "root_of named_user framework_user executor_user task_user action sees_all sees_role sees_framework \

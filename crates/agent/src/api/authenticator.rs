@@ -25,6 +25,8 @@ use crate::{
 const CACHE_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of cached credentials. At this limit, all are forgotten.
 const CACHED_MAX: usize = 1000;
+/// Maximum length of a name in the counters of failed logins, in characters. No user has a longer one.
+const USER_CHARS_MAX: usize = 128;
 /// Timeout for the answer of one master.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
@@ -57,9 +59,14 @@ fn local_caller(is_master: bool, header: Option<&[u8]>, tokens: &ExecutorTokens)
     tokens.verify(header).map(|container| Caller::new(CallerKind::Executor(container), Arc::default()))
 }
 
-fn is_password(header: &[u8]) -> bool {
-    matches!(Authorization::parse(header),
-        Some(Authorization::Secret { secret, .. }) if UserToken::parse(secret.expose()).is_none())
+/// Returns the user that the header names, if it contains a password.
+fn user_of_password(header: &[u8]) -> Option<String> {
+    match Authorization::parse(header)? {
+        Authorization::Secret { user, secret } if UserToken::parse(secret.expose()).is_none() => {
+            Some(user.chars().take(USER_CHARS_MAX).collect())
+        }
+        _ => None,
+    }
 }
 
 impl Authenticator {
@@ -96,24 +103,32 @@ impl Authenticator {
             ));
         }
         // Before the cache, which would otherwise confirm guessed passwords without a limit.
-        let is_password = is_password(header);
-        if is_password && let Some(wait) = self.failures.wait(client.address, None, Instant::now()) {
+        let (user, hash, address) = (user_of_password(header), sha256(header), client.address);
+        if let Some(wait) =
+            user.as_deref().and_then(|user| self.failures.wait(address, Some(user), Instant::now()))
+        {
             return Err(AuthenticationError::TooManyFailures(wait));
         }
-        if let Some(caller) = self.cache.lock().get(&sha256(header)) {
+        if let Some(caller) = self.cache.lock().get(&hash) {
             return Ok(caller.clone());
         }
-        let caller = self.ask_masters(header).await.inspect_err(|error| {
-            if is_password && !matches!(error, AuthenticationError::Unavailable(_)) {
-                self.failures.record(client.address, None, Instant::now());
+        let answer = self.ask_masters(header).await;
+        match (&user, &answer) {
+            (None, _) | (_, Err(AuthenticationError::Unavailable(_))) => {}
+            (Some(user), Ok(_)) => self.failures.record_success(address, user, Instant::now()),
+            (Some(user), Err(_)) if self.failures.is_repeated(address, user, &hash) => {}
+            (Some(user), Err(_)) => {
+                self.failures.record(address, Some(user), Instant::now());
+                self.failures.remember_wrong(address, user, hash, Instant::now());
             }
-        })?;
+        }
+        let caller = answer?;
         if caller.principal().is_some() {
             let mut cache = self.cache.lock();
             if cache.len() >= CACHED_MAX {
                 cache.clear();
             }
-            cache.insert(sha256(header), caller.clone());
+            cache.insert(hash, caller.clone());
             self.tasks.spawn(
                 "check of a credential",
                 self.clone().recheck(header.to_vec(), Arc::downgrade(&caller)),
@@ -222,7 +237,7 @@ mod tests {
         let token = Credential::Token(UserToken::generate("ann"));
         let password = Credential::new(Some("ann"), "s1").unwrap();
         let headers = [password.header(None), token.header(None), token.header(Some(Fingerprint([1; 32])))];
-        assert_eq!(headers.map(|header| is_password(header.as_bytes())), [true, false, false]);
+        assert_eq!(headers.map(|header| user_of_password(header.as_bytes()).is_some()), [true, false, false]);
     }
 
     #[tokio::test]

@@ -99,7 +99,9 @@ impl Authenticator {
         let known = authorization.as_ref().and_then(|given| self.cache().user(given.user()));
         let (Some(given), Some(known)) = (authorization, known) else {
             // Frameworks that still send their credentials of Mesos must work before these are imported.
-            return self.anonymous(AuthenticationError::Invalid).map_err(|error| self.failed(address, error));
+            return self
+                .anonymous(AuthenticationError::Invalid)
+                .map_err(|error| self.failed(address, None, error));
         };
         let is_valid = match (&known.user.verifier, &given) {
             (Verifier::Token { hash, proof_key }, _) => given.proves_token(hash, proof_key, agent),
@@ -110,20 +112,21 @@ impl Authenticator {
         };
         match is_valid && !known.caller.revoked.is_cancelled() {
             true => Ok(known.caller),
-            false => Err(self.failed(address, AuthenticationError::Invalid)),
+            false => Err(self.failed(address, Some(given.user()), AuthenticationError::Invalid)),
         }
     }
 
     /// Counts a wrong credential. A right token is accepted regardless of this count: it cannot be guessed, and a task
-    /// must not be able to lock out a framework on its machine.
-    fn failed(&self, address: IpAddr, error: AuthenticationError) -> AuthenticationError {
+    /// must not be able to lock out a framework on its machine. `user` is `None` unless the user exists, because an unknown
+    /// name may be a mistyped password.
+    fn failed(&self, address: IpAddr, user: Option<&str>, error: AuthenticationError) -> AuthenticationError {
         if error != AuthenticationError::Invalid {
             return error;
         }
         let limited = self.check_failures(address, None);
         self.failures.record(address, None, Instant::now());
         if limited.is_ok() {
-            tracing::info!(%address, "rejected a wrong credential");
+            tracing::info!(%address, user, "rejected a wrong credential");
         }
         limited.err().unwrap_or(error)
     }
@@ -142,14 +145,25 @@ impl Authenticator {
         hash: &str,
         address: IpAddr,
     ) -> Result<bool, AuthenticationError> {
-        let given = mac(&self.password_key, &[password.expose().as_bytes()]);
+        let given = mac(&self.password_key, &[hash.as_bytes(), password.expose().as_bytes()]);
+        if self.failures.is_repeated(address, name, &given) {
+            return Ok(false);
+        }
+        let remember = |is_valid| {
+            if is_valid {
+                self.failures.record_success(address, name, Instant::now());
+            } else {
+                self.failures.remember_wrong(address, name, given, Instant::now());
+            }
+            is_valid
+        };
         let compare = |verified: [u8; 32]| {
             self.check_failures(address, Some(name))?;
             let is_valid = is_equal(&verified, &given);
             if !is_valid {
                 self.failures.record(address, Some(name), Instant::now());
             }
-            Ok(is_valid)
+            Ok(remember(is_valid))
         };
         if let Some(verified) = known.password {
             return compare(verified);
@@ -172,7 +186,7 @@ impl Authenticator {
         if let Some(now) = self.cache().users.get_mut(name).filter(|now| is_valid && same_user(now)) {
             now.password = Some(given);
         }
-        Ok(is_valid)
+        Ok(remember(is_valid))
     }
 
     /// Returns the caller without an identity, or `error` if this master requires one.

@@ -198,14 +198,25 @@ async fn guesses_are_limited_but_do_not_lock_out_a_token() {
     }
     master.fail_until_limited(&Credential::Token(UserToken::generate("ann"))).await;
     assert!(master.login(&ann).await.is_ok() && master.login(&bob).await.is_ok());
-    // The limit frees one attempt every few seconds, so a single round could miss it.
-    for _ in 0..ATTEMPTS_MAX {
-        master.login(&basic("bob", "s2")).await.unwrap_err();
+    // The limit frees attempts all the time, so a single round could miss it.
+    for guess in 0..100_000 {
+        master.login(&basic("bob", &guess.to_string())).await.unwrap_err();
         if matches!(master.login(&bob).await, Err(TooManyFailures(_))) {
+            assert!(guess >= 500, "{guess} wrong passwords lock out a known address");
             return;
         }
     }
     panic!("the right password still confirms a guess");
+}
+
+#[tokio::test]
+async fn a_repeated_wrong_password_does_not_lock_out_the_right_one() {
+    let master = Fixture::new(SecurityMode::Required);
+    let right = master.with_password("ann", "s1");
+    for _ in 0..ATTEMPTS_MAX {
+        master.login(&basic("ann", "old")).await.unwrap_err();
+    }
+    assert!(master.login(&right).await.is_ok());
 }
 
 #[tokio::test]
