@@ -38,7 +38,7 @@ pub const FEATURE_LEVEL_MIN: u32 = 1;
 /// A debug build has one level above [`FEATURE_LEVEL_MAX`], with which tests play the next version. That level changes no
 /// command, and a master reaches it only with `--feature-level-max`.
 pub const FEATURE_LEVELS: RangeInclusive<u32> =
-    FEATURE_LEVEL_MIN..=FEATURE_LEVEL_MAX + cfg!(debug_assertions) as u32;
+    FEATURE_LEVEL_MIN..=FEATURE_LEVEL_MAX + cfg!(any(test, debug_assertions)) as u32;
 
 /// The replicated state of the cluster. [`State::apply`] is the only writer; readers use the other methods.
 ///
