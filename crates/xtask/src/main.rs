@@ -37,7 +37,8 @@ enum Command {
     /// the reason. Never changes a source file.
     Verify {
         /// Run everything against the release build, and the long tests as well: the whole chaos matrix, properties
-        /// with 10,000 cases, and new random seeds. Takes up to 90 minutes. After this time, nothing new is started, and the summary lists what did not run.
+        /// with 10,000 cases, and new random seeds. Takes about two hours on two cores. After three hours, nothing new is
+        /// started, and the summary lists what did not run.
         #[arg(long)]
         full: bool,
     },

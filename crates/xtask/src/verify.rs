@@ -15,8 +15,10 @@ use crate::{packages, test_binaries};
 
 /// Time limit of a run. Steps and test binaries that would begin later do not run, which counts as a failure.
 const TIME_MAX: Duration = Duration::from_secs(90 * 60);
+/// Time limit with `--full`, which builds the release programs and their tests first.
+const TIME_MAX_FULL: Duration = Duration::from_secs(180 * 60);
 /// Reason in the summary for what did not run because of [`TIME_MAX`].
-pub(crate) const TIME_IS_UP: &str = "the time limit of 90 minutes was reached";
+pub(crate) const TIME_IS_UP: &str = "the time limit of the run was reached";
 /// Duration of the parser tests with random input, in seconds.
 const FUZZ_SECONDS: u64 = 60;
 /// Duration of the same tests with `--full`, in seconds.
@@ -38,13 +40,13 @@ struct Run {
 }
 
 impl Run {
-    fn start() -> Self {
+    fn start(limit: Duration) -> Self {
         // A running step is not interrupted, so this message may be the only sign that it hangs.
-        thread::spawn(|| {
-            thread::sleep(TIME_MAX);
+        thread::spawn(move || {
+            thread::sleep(limit);
             say(&format!("verify: {TIME_IS_UP}; after the running step, nothing else will run"))
         });
-        Self { end: Instant::now() + TIME_MAX, steps: Vec::new(), tests: Tests::default() }
+        Self { end: Instant::now() + limit, steps: Vec::new(), tests: Tests::default() }
     }
 
     /// Runs one step. Returns true if it succeeded.
@@ -82,7 +84,7 @@ impl Run {
 /// and are printed.
 pub(crate) fn verify(full: bool) -> Result<ExitCode> {
     let profile = if full { Profile::Release } else { Profile::Dev };
-    let mut run = Run::start();
+    let mut run = Run::start(if full { TIME_MAX_FULL } else { TIME_MAX });
     // Run cheap steps first, and build the programs before the tests that start them.
     run.step("packages", |_| packages::install().map(|()| true))?;
     run.command("format", cargo(&["fmt", "--all", "--", "--check"])?)?;
