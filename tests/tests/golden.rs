@@ -118,7 +118,7 @@ async fn authentication() -> Result<BTreeMap<String, Verdict>> {
     let readme = std::fs::read_to_string(folder().join("README.md"))?;
     let acls =
         readme.split("```json").nth(1).and_then(|rest| rest.split("```").next()).context("the ACLs")?;
-    administer_with(&cluster, &["acl", "set"], acls).await?;
+    administer_with(&cluster, &["acl", "set", "--yes"], acls).await?;
     administer_with(&cluster, &["user", "import"], "alice s1\nbob s2\n").await?;
     let master = &cluster.addresses()[0];
     play(&[master, master, "--auth", master, "--only", "auth-*"]).await

@@ -196,6 +196,28 @@ pub async fn ask_any_master<T>(
     Err(last)
 }
 
+/// Sends a request about users to all masters at once. Returns the first `wanted` answers, or those that arrive in time, but at
+/// least one.
+pub(super) async fn ask_each_master<T>(
+    target: &Target,
+    wanted: usize,
+    call: impl AsyncFn(SecurityClient<GrpcChannel>) -> Result<Response<T>, Status>,
+) -> Result<Vec<T>> {
+    let masters = target.masters()?;
+    let ask = async |master: &String| {
+        let answer = call(SecurityClient::new(masters.access.connect(master).await?)).await;
+        anyhow::Ok(answer.map_err(|status| OperatorError::of_status(master, &status))?.into_inner())
+    };
+    let asked: FuturesUnordered<_> =
+        masters.addresses.iter().map(|master| tokio::time::timeout(CONNECTED_WITHIN, ask(master))).collect();
+    let answers: Vec<T> = asked.filter_map(async |answer| answer.ok()?.ok()).take(wanted).collect().await;
+    if answers.is_empty() {
+        // The search for the leader waits longer, and explains its failure.
+        return Ok(vec![ask_security(target, &call).await?]);
+    }
+    Ok(answers)
+}
+
 /// Sends a request to one master, which need not lead. Returns `None` if it does not answer soon.
 pub(super) async fn ask_master<T>(
     access: &Access,
@@ -208,11 +230,24 @@ pub(super) async fn ask_master<T>(
     Some(answer.into_inner())
 }
 
-/// Parses amounts such as `cpus:4;mem:1024`. `field` is the flag's name for errors.
+/// Converts an amount of memory or disk with the unit M, G or T to megabytes. Returns other pieces unchanged.
+fn in_megabytes(piece: &str) -> String {
+    let convert = || {
+        let (name, amount) =
+            piece.split_once(':').filter(|(name, _)| matches!(name.trim(), "mem" | "disk"))?;
+        let amount = amount.trim().trim_end_matches("iB").trim_end_matches('B');
+        let mut units = [('M', 1.0), ('G', 1024.0), ('T', 1024.0 * 1024.0)].into_iter();
+        let (number, factor) = units.find_map(|(unit, factor)| Some((amount.strip_suffix(unit)?, factor)))?;
+        Some(format!("{name}:{}", number.parse::<f64>().ok()? * factor))
+    };
+    convert().unwrap_or_else(|| piece.to_owned())
+}
+
+/// Parses amounts such as `cpus:4;mem:1024` or `mem:32G`. `field` is the flag's name for errors.
 pub(super) fn amounts(field: &str, text: Option<&str>) -> Result<Vec<Quantity>> {
     let Some(text) = text else { return Ok(Vec::new()) };
-    let quantities =
-        Quantities::from_str(text).map_err(|error| usage(format!("{field}: {text:?}: {error}")))?;
+    let quantities = Quantities::from_str(&text.split(';').map(in_megabytes).collect::<Vec<_>>().join(";"))
+        .map_err(|error| usage(format!("{field}: {text:?}: {error}")))?;
     let amounts = quantities.iter();
     Ok(amounts.map(|(name, amount)| Quantity { name: name.to_string(), thousandths: amount.0 }).collect())
 }
@@ -302,6 +337,8 @@ mod tests {
     fn amounts_are_parsed_and_formatted_alike() {
         let read = amounts("--limit", Some("mem:1024;cpus:0.5")).unwrap();
         assert_eq!(show(&read), "cpus:0.5;mem:1024");
+        assert_eq!(show(&amounts("--limit", Some("mem:1.5G;disk:64MB")).unwrap()), "disk:64;mem:1536");
+        assert!(amounts("--limit", Some("cpus:1G")).is_err());
         assert_eq!(json(&read), serde_json::json!({ "cpus": 0.5, "mem": 1024.0 }));
         assert_eq!(show(&amounts("--limit", None).unwrap()), "-");
         let error = amounts("--limit", Some("cpus=1")).unwrap_err().to_string();

@@ -57,7 +57,9 @@ pub enum Command {
     /// Removes the reservation of an agent's resources
     Unreserve(commands::reserve::Arguments),
     Token(commands::token::Arguments),
+    Team(commands::team::Arguments),
     User(commands::user::Arguments),
+    Whoami(commands::whoami::Arguments),
     Acl(commands::acl::Arguments),
     Secret(commands::secret::Arguments),
     Ca(commands::ca::Arguments),
@@ -99,6 +101,8 @@ impl Command {
             Self::Reserve(arguments) => commands::reserve::run(&arguments, Direction::Reserve),
             Self::Unreserve(arguments) => commands::reserve::run(&arguments, Direction::Unreserve),
             Self::Token(arguments) => commands::token::run(arguments),
+            Self::Team(arguments) => commands::team::run(arguments),
+            Self::Whoami(arguments) => commands::whoami::run(&arguments),
             Self::User(arguments) => commands::user::run(arguments),
             Self::Acl(arguments) => commands::acl::run(arguments),
             Self::Secret(arguments) => commands::secret::run(arguments),

@@ -28,7 +28,7 @@ fn event(kind: Kind, id: &str, object: String, at: WallMillis, name: &str) -> Ev
 }
 
 fn of_audit(record: &AuditRecord) -> Event {
-    let AuditRecord { epoch, at, origin, action, object, before, after } = record;
+    let AuditRecord { epoch, at, origin, action, object, before, after, .. } = record;
     let author = if origin.principal.is_empty() { "an anonymous client" } else { &origin.principal };
     Event {
         key: format!("audit {}", epoch.0),

@@ -1,7 +1,7 @@
 //! Prepares the allocator's reasons for people: the cause that a user can change comes first, with names and times of day.
 
 use mesarch_allocator::{Reason, Why};
-use mesarch_state::State;
+use mesarch_state::{State, Viewer};
 use mesarch_types::{Millis, Role};
 
 use crate::{
@@ -36,6 +36,24 @@ pub fn ranked(state: &State, mut reasons: Vec<Why>) -> Vec<Why> {
     reasons
 }
 
+/// Replaces the ids and roles of the frameworks that the viewer may not see.
+pub fn without_hidden_names(state: &State, viewer: Viewer<'_>, mut reasons: Vec<Why>) -> Vec<Why> {
+    const HIDDEN: &str = "(hidden)";
+    let is_hidden = |id: &str| {
+        !state.framework(&id.into()).map_or(viewer.sees_all(), |other| viewer.sees_framework(other))
+    };
+    for why in &mut reasons {
+        match &mut why.reason {
+            Reason::OfferedToOther { framework } if is_hidden(framework) => *framework = HIDDEN.to_owned(),
+            Reason::Behind { framework, role } if is_hidden(framework) => {
+                (*framework, *role) = (HIDDEN.to_owned(), HIDDEN.to_owned())
+            }
+            _ => {}
+        }
+    }
+    reasons
+}
+
 /// Describes the limits of a role's quota that are nearly used, such as `cpus 4 of 4`.
 fn used_limits(state: &State, role: &Role) -> Vec<String> {
     let top = Role::from(role.top_level());
@@ -56,7 +74,9 @@ pub fn sentence(state: &State, why: &Why) -> String {
         Reason::OverLimit => {
             let used = why.role.iter().flat_map(|role| used_limits(state, role));
             let used: String = used.map(|text| format!(", {text}")).collect();
-            format!("the quota limit of the role leaves too little{used}; `mesarch quota set` changes it")
+            format!(
+                "the quota limit of the role leaves too little{used}; an administrator changes it with `mesarch quota set`"
+            )
         }
         Reason::OfferedToOther { framework } => {
             Reason::OfferedToOther { framework: name(framework) }.to_string()

@@ -65,6 +65,8 @@ pub struct View {
 pub struct AgentRow {
     /// The record in the state.
     pub agent: Arc<Agent>,
+    /// The agent with the hidden holdings that count for its load. Only sums of it may be shown.
+    pub(crate) whole: Arc<Agent>,
     /// The one state that all interfaces show.
     pub state: AgentState,
     /// The start of `state` or of the drain, if it is known.
@@ -284,7 +286,7 @@ impl View {
             consumption: OnceLock::new(),
         };
         view.add_frameworks(&state);
-        view.add_agents(&state, agent_health);
+        view.add_agents(&state, &published.state, agent_health);
         let earlier = earlier.map_or_else(EarlierRows::default, |earlier| EarlierRows {
             by_record: earlier.tasks.iter().map(|row| (Arc::as_ptr(&row.task), row)).collect(),
             agents: earlier
@@ -332,7 +334,7 @@ impl View {
         }
     }
 
-    fn add_agents(&mut self, state: &State, agent_health: &AgentHealth) {
+    fn add_agents(&mut self, state: &State, unrestricted: &State, agent_health: &AgentHealth) {
         let present = state.agent_arcs().map(|agent| match state.attachment(agent) {
             Attachment::Detached { at, .. } => {
                 (agent, Some((AgentState::Disconnected, wall_time(state, at))))
@@ -367,23 +369,33 @@ impl View {
                 _ if agent_health.full.contains(agent.id.as_str()) => (AgentState::Full, None),
                 _ => (AgentState::Active, None),
             };
-            self.add_agent(agent, status, since, absence);
+            let whole = self.shows_hidden_load().then(|| unrestricted.agent(&agent.id)).flatten();
+            let whole = whole.map_or_else(|| agent.clone(), |whole| Arc::new(whole.clone()));
+            self.add_agent([agent, &whole], status, since, absence);
         }
+    }
+
+    /// Returns true if the load of agents includes hidden work. Members of teams need it to understand why they wait.
+    pub fn shows_hidden_load(&self) -> bool {
+        self.is_restricted && !self.permissions.rights().teams.is_empty()
     }
 
     fn add_agent(
         &mut self,
-        agent: &Arc<Agent>,
+        [agent, whole]: [&Arc<Agent>; 2],
         state: AgentState,
         since: Option<WallMillis>,
         absence: Option<(AgentState, WallMillis)>,
     ) {
-        let (total, none, mut usage) = (Amounts::of(&agent.total()), Amounts::default(), Usage::default());
-        let used = agent.ledger.used().iter().map(|(holder, it)| (holder, Amounts::of(it), none));
-        let offered = agent.ledger.offered().iter().map(|(holder, it)| (holder, none, Amounts::of(it)));
+        let (total, none, mut usage) = (Amounts::of(&whole.total()), Amounts::default(), Usage::default());
+        let used = whole.ledger.used().iter().map(|(holder, it)| (holder, Amounts::of(it), none));
+        let offered = whole.ledger.offered().iter().map(|(holder, it)| (holder, none, Amounts::of(it)));
         for ((framework, role), used, offered) in used.chain(offered) {
             let held = Usage { used, offered };
             usage += held;
+            if self.is_restricted && !Viewer(&self.permissions).sees_role(role) {
+                continue;
+            }
             *self.role_usage.entry(role.clone()).or_default() += held;
             if let Some(position) = self.framework_positions.get(framework) {
                 self.frameworks[*position].usage += held;
@@ -402,6 +414,7 @@ impl View {
         let (agent, tasks, task_positions, failures) = (agent.clone(), 0, Vec::new(), 0);
         self.agents.push(AgentRow {
             agent,
+            whole: whole.clone(),
             state,
             since,
             absence,

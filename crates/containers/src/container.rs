@@ -226,7 +226,10 @@ impl Container {
     pub(crate) fn program(&self, command: &CommandInfo) -> Program {
         let mut variables = self.variables_for(command);
         add_variables(&mut variables, Some(command));
-        Program::new(&self.run.settings, command, variables, self.directory(), self.user(Some(command)))
+        let mut program =
+            Program::new(&self.run.settings, command, variables, self.directory(), self.user(Some(command)));
+        program.is_of_team |= self.task.command.as_ref().is_some_and(mesarch_mesos_api::team::is_marked);
+        program
     }
 
     /// The canonical paths of the persistent volumes, at which the links in the sandbox point. Blocking.

@@ -26,7 +26,9 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
+use mesarch_mesos_api::team;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, RLimitInfo, command_info::Uri};
+use mesarch_types::team::team_user_id;
 use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, setns, unshare},
@@ -104,6 +106,9 @@ pub struct Program {
     /// Soft limit of open files, unless `limits` contains one.
     #[serde(default)]
     open_files: Option<u64>,
+    /// True if the program belongs to a team, and must not gain privileges.
+    #[serde(default)]
+    pub(crate) is_of_team: bool,
 }
 
 /// The standard input of a program. With one, the program gets its own session.
@@ -147,6 +152,7 @@ impl Program {
             beside: None,
             limits: Vec::new(),
             open_files: settings.open_files,
+            is_of_team: team::is_marked(command),
         }
     }
 
@@ -321,7 +327,8 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
         }
         // A volume could cover the files that decide who may become root.
         let has_volumes = !program.mounts.is_empty() || program.beside.is_some();
-        if has_volumes && !Uid::effective().is_root() {
+        let is_of_team = program.is_of_team || team_user_id(&user.user.name).is_some();
+        if (has_volumes || is_of_team) && !Uid::effective().is_root() {
             set_no_new_privs()?;
         }
     }

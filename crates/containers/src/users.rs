@@ -7,6 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use mesarch_types::team::team_user_id;
 use nix::unistd::{Uid, User};
 
 /// Permissions of sandboxes: full access for the user of the task, and read access for its group.
@@ -18,11 +19,16 @@ pub const PRIVATE: u32 = 0o600;
 /// Permissions of a directory that contains the directories of several users.
 const SHARED: u32 = 0o755;
 
-/// Finds a user by name. Blocking: the user may come from a directory service.
+/// Finds a user by name. The numbers that are reserved for teams need no account. Blocking: the user may come from a directory service.
 ///
 /// # Errors
 /// Returns an error that names the user if it does not exist.
 pub fn find(name: &str) -> io::Result<User> {
+    if let Some(id) = team_user_id(name) {
+        let (passwd, gecos) = Default::default();
+        let (name, dir, shell) = (name.to_owned(), "/nonexistent".into(), "/bin/sh".into());
+        return Ok(User { name, passwd, uid: id.into(), gid: id.into(), gecos, dir, shell });
+    }
     let missing = || {
         io::Error::new(io::ErrorKind::NotFound, format!("the user {name:?} does not exist on this machine"))
     };
@@ -73,4 +79,10 @@ pub fn give_file(file: impl AsFd, owner: &User) -> io::Result<()> {
 pub fn give(directory: &Path, owner: Option<&User>) -> io::Result<()> {
     fs::set_permissions(directory, fs::Permissions::from_mode(SANDBOX))?;
     owner.map_or(Ok(()), |user| chown(directory, Some(user.uid.as_raw()), Some(user.gid.as_raw())))
+}
+
+/// Lets only the group of a user pass through a directory of the agent's user.
+pub(crate) fn reserve_for_group(directory: &Path, member: &User) -> io::Result<()> {
+    chown(directory, None, Some(member.gid.as_raw()))?;
+    fs::set_permissions(directory, fs::Permissions::from_mode(SANDBOX))
 }

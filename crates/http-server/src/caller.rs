@@ -101,7 +101,7 @@ pub enum AuthenticationError {
     )]
     Missing,
     /// The credential is wrong (status 401).
-    #[error("the credential is wrong, or its user does not exist")]
+    #[error("the credential is wrong or has expired, or its user does not exist")]
     Invalid,
     /// The client has failed too often (status 429). Contains the time until the next attempt is allowed.
     #[error("too many failed logins from this address; try again in {} s", .0.as_secs() + 1)]

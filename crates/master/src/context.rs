@@ -12,7 +12,7 @@ use mesarch_allocator::Registry;
 use mesarch_cluster_view::Health;
 use mesarch_consensus::Handle;
 use mesarch_fault_injection::{Fault, on};
-use mesarch_http_server::BodyReader;
+use mesarch_http_server::{AuthenticationError, BodyReader};
 use mesarch_mesos_api::MasterIdentity;
 use mesarch_render::{LeaderInfo, RenderPool, StateSource, StateVersion};
 use mesarch_state::Published;
@@ -47,6 +47,9 @@ const HOLD_MIN: Duration = Duration::from_millis(200);
 const HOLD_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of requests that wait for a leader. Further requests are rejected at once.
 const HELD_MAX: usize = 4096;
+
+/// Time without a quorum after which a master no longer relies on the users that it knows.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(60);
 
 /// Maximum number of concurrent copies of the whole state that are written outside the render threads.
 const READS_MAX: usize = 4;
@@ -136,6 +139,21 @@ impl ServerContext {
     /// Returns the latest state.
     pub(crate) fn newest(&self) -> Arc<Published> {
         self.handles.newest()
+    }
+
+    /// Returns true if this master may have missed the removal of a user long ago. It then serves users only for diagnosis.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.consensus.staleness().unwrap_or_else(|| self.uptime.elapsed()) > CUT_OFF_AFTER
+    }
+
+    /// Replaces the refusal of a credential while this master is cut off: the credential may be newer than its state.
+    pub(crate) fn unless_cut_off(&self, error: AuthenticationError) -> AuthenticationError {
+        if error == AuthenticationError::Invalid && self.is_cut_off() {
+            return AuthenticationError::Unavailable(
+                "this master has no quorum, and does not know new users".to_owned(),
+            );
+        }
+        error
     }
 
     /// Returns the identity of this master, including the cluster id.

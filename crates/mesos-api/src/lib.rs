@@ -38,6 +38,7 @@ pub mod required;
 pub mod scheduler;
 pub mod secrets;
 pub mod streaming_encoder;
+pub mod team;
 pub mod url;
 pub mod v0;
 

@@ -363,7 +363,7 @@ impl Worker {
         };
         let is_compressed = rendering.is_compressed.clone();
         let viewer = Viewer(&key.permissions);
-        let restricted = (!viewer.sees_all()).then(|| viewer.restrict(&published.state));
+        let restricted = (!viewer.sees_all_details()).then(|| viewer.restrict(&published.state));
         // The fragments of a restricted copy are of no use to anyone else.
         let fragments = if restricted.is_some() { Arc::default() } else { self.fragments.clone() };
         let mut writer =

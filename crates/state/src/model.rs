@@ -17,18 +17,21 @@ pub use agent::{
     Administration, Agent, Attachment, Converted, Drain, DrainState, ForgettingKey, GoneAgent,
     UnreachableAgent,
 };
-pub use audit::{AUDIT_RECORDS_MAX, AuditRecord, Origin};
+pub use audit::{
+    AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, AuditRecord, Origin,
+};
 pub use framework::{
-    COMPLETED_TASKS_MAX, Connection, Framework, OUTBOX_ACTIVE_MAX, OUTBOX_MAX, OperationNotification,
-    OutboxItem, RemovedFramework, TaskNotification,
+    COMPLETED_TASKS_MAX, Connection, FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, Framework,
+    OUTBOX_ACTIVE_MAX, OUTBOX_MAX, OperationNotification, OutboxItem, RemovedFramework, TaskNotification,
 };
 pub use ledger::{Holder, Ledger};
 pub use maintenance::{InverseAnswer, InverseOffer, Machine, MachineId, MachineMode};
 pub(crate) use maintenance::{InverseOfferKey, Maintenance};
 pub use operation::{OPERATIONS_MAX, Operation};
 pub use security::{
-    AGENT_KEYS_MAX, AgentKey, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX, NodeIdStatus, Revocation,
-    SECRETS_MAX, Security, StoredAuthority, StoredJoinToken, StoredSecret, USERS_MAX, User, Verifier,
+    AGENT_KEYS_MAX, AgentKey, CREDENTIALS_MAX, Credential, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX,
+    NodeIdStatus, Revocation, SECRETS_MAX, Security, StoredAuthority, StoredJoinToken, StoredSecret,
+    TEAM_SECRET_BYTES_MAX, TEAM_SECRETS_MAX, TEAMS_MAX, TEAMS_PER_USER_MAX, USERS_MAX, User, Verifier,
 };
 pub(crate) use task::Undelivered;
 pub use task::{Executor, Kill, Offer, Report, STATUSES_PER_TASK_MAX, Task, TaskGroup};

@@ -4,7 +4,10 @@ use mesarch_types::{
     AgentId, ConversionError, Epoch, FrameworkId, LaunchId, OfferId, QuotaError, Role, StreamId, TaskId,
 };
 
-use crate::{allocation_policy::ENTRIES_MAX, model::MachineId};
+use crate::{
+    allocation_policy::ENTRIES_MAX,
+    model::{FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, MachineId},
+};
 
 /// The answer to one command.
 #[derive(Clone, Debug, PartialEq)]
@@ -115,6 +118,16 @@ pub enum SecurityError {
         "master {0} was removed, and its id is never used again; a new master needs a new node id and an empty data directory"
     )]
     NodeIdRetired(u64),
+    #[error("the team {0:?} exists already with another Unix user")]
+    TeamExists(String),
+    #[error("the team {0:?} has this Unix user already; each team needs its own")]
+    UnixUserTaken(String),
+    #[error("the framework {0} has a role of the team; stop its work with `mesarch teardown` first")]
+    TeamInUse(FrameworkId),
+    #[error("administrators and read-only users cannot be members of teams")]
+    CannotBeMember,
+    #[error("this key belongs to the agent {0}; `mesarch gone` removes the agent and revokes its key")]
+    AgentRegistered(AgentId),
 }
 
 /// Result of launching one task of an ACCEPT.
@@ -251,4 +264,9 @@ pub enum CommandRejection {
     StaleExit,
     #[error("at most {ENTRIES_MAX} {0} can exist; remove others first")]
     Full(&'static str),
+    #[error(
+        "a user may have at most {FRAMEWORKS_PER_USER_MAX} frameworks, with {FRAMEWORK_BYTES_PER_USER_MAX} bytes of descriptions; \
+         tear one down first"
+    )]
+    UserHasTooManyFrameworks,
 }

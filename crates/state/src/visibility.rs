@@ -4,16 +4,21 @@
 
 use std::sync::Arc;
 
-use mesarch_proto::fields;
+use bytes::Bytes;
+use mesarch_proto::{
+    fields,
+    mesos::v1::{CommandInfo, ContainerInfo, ExecutorInfo, TaskInfo},
+};
 use mesarch_types::{
     Resources, Role,
     acl::{Action, Permissions, effective_user},
 };
+use prost::Message;
 
 use crate::{
     command::AgentSpec,
     machine::State,
-    model::{Agent, Converted, Framework, Task, UnreachableAgent},
+    model::{Agent, Converted, Executor, Framework, Task, UnreachableAgent},
 };
 
 /// The actions that decide what a copy of the state contains.
@@ -30,6 +35,11 @@ impl Viewer<'_> {
         ACTIONS.iter().all(|action| self.0.allows_all(*action))
     }
 
+    /// Returns true if [`Self::restrict`] would remove neither objects nor their variables.
+    pub fn sees_all_details(self) -> bool {
+        self.sees_all() && !self.0.hides_variables()
+    }
+
     /// Returns true if the role is visible.
     pub fn sees_role(self, role: &Role) -> bool {
         self.0.allows(Action::ViewRole, Some(role.as_str()))
@@ -37,19 +47,33 @@ impl Viewer<'_> {
 
     /// Returns true if the framework is visible.
     pub fn sees_framework(self, framework: &Framework) -> bool {
-        self.0.allows(Action::ViewFramework, Some(effective_user(&framework.spec.user)))
+        self.0.allows_in(
+            Action::ViewFramework,
+            Some(effective_user(&framework.spec.user)),
+            framework.spec.roles.iter().map(Role::as_str),
+        )
     }
 
     /// Returns true if a task of this framework is visible.
     pub fn sees_task(self, framework: &Framework, task: &Task) -> bool {
         let of_executor = || fields::ExecutorInfo(&task.spec.executor.as_ref()?.info).user();
         let user = || fields::TaskInfo(&task.spec.info).user().or_else(of_executor);
-        self.sees(Action::ViewTask, framework, user)
+        self.sees(Action::ViewTask, framework, &task.role, user)
     }
 
-    fn sees<'u>(self, action: Action, framework: &Framework, user: impl FnOnce() -> Option<&'u str>) -> bool {
+    fn sees<'u>(
+        self,
+        action: Action,
+        framework: &Framework,
+        role: &Role,
+        user: impl FnOnce() -> Option<&'u str>,
+    ) -> bool {
         let allows = |user: Option<&str>| {
-            self.0.allows(action, Some(effective_user(user.unwrap_or(&framework.spec.user))))
+            self.0.allows_in(
+                action,
+                Some(effective_user(user.unwrap_or(&framework.spec.user))),
+                [role.as_str()],
+            )
         };
         self.sees_framework(framework) && (self.0.allows_all(action) || allows(user()))
     }
@@ -60,7 +84,7 @@ impl Viewer<'_> {
         let visible = |id| state.framework(id).filter(|framework| self.sees_framework(framework));
         let sees_task =
             |task: &Task| state.framework(&task.framework).is_some_and(|it| self.sees_task(it, task));
-        copy.tasks = pick(&state.tasks, |_, task| sees_task(task).then(|| task.clone()));
+        copy.tasks = pick(&state.tasks, |_, task| sees_task(task).then(|| self.shared_task(task)));
         copy.frameworks = pick(&state.frameworks, |_, framework| self.framework(state, framework));
         copy.removed = pick(&state.removed, |_, removed| {
             let record = Some(self.framework(state, removed.record.as_ref()?)?);
@@ -68,14 +92,15 @@ impl Viewer<'_> {
         });
         copy.executors = pick(&state.executors, |key, executor| {
             let user = || fields::ExecutorInfo(&executor.spec.info).user();
-            self.sees(Action::ViewExecutor, state.framework(&key.framework)?, user).then(|| executor.clone())
+            self.sees(Action::ViewExecutor, state.framework(&key.framework)?, &executor.role, user)
+                .then(|| self.executor(executor))
         });
         copy.offers = pick(&state.offers, |_, offer| visible(&offer.framework).map(|_| offer.clone()));
         copy.operations =
             pick(&state.operations, |(id, _), operation| visible(id).map(|_| operation.clone()));
         copy.agents = pick(&state.agents, |_, agent| Some(Arc::new(self.agent(agent))));
         copy.unreachable = pick(&state.unreachable, |_, away| {
-            let tasks = pick(&away.tasks, |_, task| sees_task(task).then(|| task.clone()));
+            let tasks = pick(&away.tasks, |_, task| sees_task(task).then(|| self.shared_task(task)));
             Some(Arc::new(UnreachableAgent {
                 agent: Arc::new(self.agent(&away.agent)),
                 tasks,
@@ -99,9 +124,45 @@ impl Viewer<'_> {
         copy
     }
 
+    /// Returns a copy of the task without its variables, if the caller may not see these.
+    pub fn redacted(self, task: &Task) -> Option<Task> {
+        if !self.0.hides_variables() {
+            return None;
+        }
+        let (mut copy, mut info) =
+            (task.clone(), TaskInfo::decode(task.spec.info.clone()).unwrap_or_default());
+        let health_check = info.health_check.as_mut().and_then(|check| check.command.as_mut());
+        let check =
+            info.check.as_mut().and_then(|check| check.command.as_mut()).map(|check| &mut check.command);
+        remove_variables([info.command.as_mut(), health_check, check], info.container.as_mut());
+        info.executor
+            .iter_mut()
+            .for_each(|executor| remove_variables([executor.command.as_mut()], executor.container.as_mut()));
+        copy.spec.info = info.encode_to_vec().into();
+        copy.spec
+            .executor
+            .iter_mut()
+            .for_each(|executor| executor.info = executor_without_variables(&executor.info));
+        Some(copy)
+    }
+
+    fn shared_task(self, task: &Arc<Task>) -> Arc<Task> {
+        self.redacted(task).map_or_else(|| task.clone(), Arc::new)
+    }
+
+    fn executor(self, executor: &Arc<Executor>) -> Arc<Executor> {
+        let mut shown = executor.clone();
+        if self.0.hides_variables() {
+            Arc::make_mut(&mut shown).spec.info = executor_without_variables(&executor.spec.info);
+        }
+        shown
+    }
+
     /// Returns the framework without its hidden tasks, or `None` if it is hidden.
     fn framework(self, state: &State, framework: &Arc<Framework>) -> Option<Arc<Framework>> {
-        if !self.sees_framework(framework) || self.0.allows_all(Action::ViewTask) {
+        if !self.sees_framework(framework)
+            || (self.0.allows_all(Action::ViewTask) && !self.0.hides_variables())
+        {
             return self.sees_framework(framework).then(|| framework.clone());
         }
         let sees = |task: &Task| self.sees_task(framework, task);
@@ -109,7 +170,8 @@ impl Viewer<'_> {
         let unreachable = pick(&framework.unreachable, |id, agent| {
             sees(state.unreachable_task(&(framework.id.clone(), id.clone()))?).then(|| agent.clone())
         });
-        let completed = framework.completed.iter().filter(|task| sees(task)).cloned().collect();
+        let completed =
+            framework.completed.iter().filter(|task| sees(task)).map(|task| self.shared_task(task)).collect();
         Some(Arc::new(Framework {
             tasks: tasks.cloned().collect(),
             unreachable,
@@ -136,6 +198,23 @@ impl Viewer<'_> {
             book.retain(|(_, role), _| self.sees_role(role));
         }
         copy
+    }
+}
+
+/// Frameworks store variables also in `data`.
+fn executor_without_variables(info: &Bytes) -> Bytes {
+    let mut info = ExecutorInfo { data: None, ..ExecutorInfo::decode(info.clone()).unwrap_or_default() };
+    remove_variables([info.command.as_mut()], info.container.as_mut());
+    info.encode_to_vec().into()
+}
+
+fn remove_variables<const N: usize>(
+    commands: [Option<&mut CommandInfo>; N],
+    container: Option<&mut ContainerInfo>,
+) {
+    commands.into_iter().flatten().for_each(|command| command.environment = None);
+    if let Some(docker) = container.and_then(|container| container.docker.as_mut()) {
+        docker.parameters.retain(|parameter| parameter.key != "env");
     }
 }
 

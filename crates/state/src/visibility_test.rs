@@ -4,6 +4,7 @@ use mesarch_proto::mesos::v1::{CommandInfo, ExecutorInfo, TaskInfo};
 use mesarch_types::{
     Quantities, Quota, Weight,
     acl::{Acls, Action, Entity, Permissions, Rule},
+    team::{ReadAccess, Rights, Team},
 };
 use prost::Message;
 
@@ -118,4 +119,44 @@ fn a_hidden_framework_stays_hidden_if_some_tasks_are_hidden_too() {
         lists: lists.map(|(action, rules)| (action.list().to_owned(), rules)).into(),
     };
     assert_eq!(Viewer(&acls.permissions_of(None)).restrict(&world().state).frameworks().count(), 0);
+}
+
+#[test]
+fn a_team_sees_its_role_whatever_the_unix_user() {
+    let state = world().state;
+    let seen_by = |name: &str| {
+        let teams = vec![Team { name: name.to_owned(), unix_user: "user".to_owned() }];
+        content(
+            &Viewer(&Acls::default().permissions_with(None, Rights { teams, read_access: None }))
+                .restrict(&state),
+        )
+        .join(" ")
+    };
+    assert_eq!(seen_by("eng"), "framework offer executor weight quota reservation allocation ann bob user");
+    assert_eq!(seen_by("other"), "");
+}
+
+#[test]
+fn a_read_only_user_sees_no_variables() {
+    use mesarch_proto::mesos::v1::{Environment, environment::Variable};
+    let mut world = World::new();
+    let (agent, framework) = (world.agent(1), world.framework());
+    let variables = vec![Variable { name: "HIDDEN".to_owned(), ..Variable::default() }];
+    let command =
+        Some(CommandInfo { environment: Some(Environment { variables }), ..CommandInfo::default() });
+    let (executor, mut spec) =
+        (ExecutorInfo { command: command.clone(), ..ExecutorInfo::default() }, task_with_executor("t", "e"));
+    spec.executor.as_mut().unwrap().info = executor.encode_to_vec().into();
+    spec.info = TaskInfo { command, executor: Some(executor), ..TaskInfo::default() }.encode_to_vec().into();
+    world.launch(&framework, &agent, &spec);
+    let permissions = Acls::default()
+        .permissions_with(None, Rights { teams: Vec::new(), read_access: Some(ReadAccess::Cluster) });
+    let viewer = Viewer(&permissions);
+    assert!(
+        viewer.sees_all() && !viewer.sees_all_details() && Viewer(&Permissions::all()).sees_all_details()
+    );
+    let has_variables = |state: &State| format!("{state:?}").contains("HIDDEN");
+    assert!(has_variables(&world.state) && !has_variables(&viewer.restrict(&world.state)));
+    world.apply(Command::Teardown(crate::command::Teardown { framework }));
+    assert!(!has_variables(&viewer.restrict(&world.state)));
 }

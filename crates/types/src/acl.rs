@@ -1,7 +1,8 @@
 //! Access control lists (ACLs) with the semantics of Mesos.
 //!
 //! There is one list of rules per [`Action`]. The first rule whose principals and objects both match a request decides.
-//! If no rule matches, [`Acls::permissive`] decides. [`Acls::permissions_of`] extracts the rules for one principal.
+//! If no rule matches, the user's [`Rights`] may allow the request. Otherwise [`Acls::permissive`] decides.
+//! [`Acls::permissions_with`] combines all three for one principal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,6 +12,8 @@ use std::{
 
 use minicbor::{Decode, Encode};
 use serde::{Serialize, Serializer, ser::SerializeMap};
+
+use crate::team::{ReadAccess, Rights};
 
 /// The user of a task whose framework names none. Such a task runs as the user of the agent.
 const USER_DEFAULT: &str = "root";
@@ -115,6 +118,11 @@ impl Action {
         matches!(kind, "roles" | "users" | "paths" | "secrets" | "names") || kind.ends_with("_principals")
     }
 
+    /// Returns true if the action only shows something.
+    fn is_read(self) -> bool {
+        ["view_", "get_", "access_"].iter().any(|verb| self.list().starts_with(verb))
+    }
+
     /// Returns true if the value `a/%` in a rule stands for everything below `a`.
     pub fn is_hierarchical(self) -> bool {
         matches!(self.objects(), "roles" | "secrets" | "names")
@@ -159,13 +167,25 @@ pub struct Acls {
 }
 
 impl Acls {
-    /// Returns the permissions of a principal, or of an anonymous caller.
+    /// Returns the permissions of a principal without [`Rights`], or of an anonymous caller.
     pub fn permissions_of(&self, principal: Option<&str>) -> Permissions {
-        let lists = self.lists.iter();
-        let lists =
-            lists.map(|(name, rules)| (name.clone(), Decisions::of(rules, principal, self.permissive)));
-        let differs = |list: &Decisions| !list.exceptions.is_empty() || list.otherwise != self.permissive;
-        Permissions { permissive: self.permissive, lists: lists.filter(|(_, list)| differs(list)).collect() }
+        self.permissions_with(principal, Rights::default())
+    }
+
+    /// Returns the permissions of a principal with these rights.
+    pub fn permissions_with(&self, principal: Option<&str>, rights: Rights) -> Permissions {
+        // If all requests without a rule get the same decision, rules with that decision can be dropped.
+        let without_rule = (self.permissive || rights == Rights::default()).then_some(self.permissive);
+        let lists = self
+            .lists
+            .iter()
+            .map(|(name, rules)| (name.clone(), Decisions::of(rules, principal, without_rule)));
+        let differs = |list: &Decisions| !list.exceptions.is_empty() || list.otherwise != without_rule;
+        Permissions {
+            permissive: self.permissive,
+            lists: lists.filter(|(_, list)| differs(list)).collect(),
+            rights,
+        }
     }
 
     /// Returns the index of the rule that decides a request, or `None` if no rule matches.
@@ -186,6 +206,11 @@ impl Acls {
 }
 
 impl Rule {
+    /// Returns true if the rule allows the requests that it matches.
+    pub fn allows(&self) -> bool {
+        self.principals != Entity::None && self.objects != Entity::None
+    }
+
     fn is_about(&self, principal: Option<&str>) -> bool {
         match &self.principals {
             Entity::Some(names) => principal.is_some_and(|principal| names.contains(principal)),
@@ -223,12 +248,14 @@ impl Serialize for NamedRule<'_> {
 /// allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Permissions {
-    /// Decision for actions without a list.
+    /// Decision for requests that neither a rule nor `rights` decide.
     #[n(0)]
     permissive: bool,
     /// Lists by name, so that an agent can ignore lists that only newer masters know.
     #[n(1)]
     lists: BTreeMap<String, Decisions>,
+    #[n(2)]
+    rights: Rights,
 }
 
 /// One list as it applies to one caller.
@@ -237,23 +264,23 @@ struct Decisions {
     /// Objects with their decision. The first entry that contains an object counts.
     #[n(0)]
     exceptions: Vec<(BTreeSet<String>, bool)>,
-    /// Decision for all other objects.
+    /// Decision for all other objects; `None` if no rule matches them.
     #[n(1)]
-    otherwise: bool,
+    otherwise: Option<bool>,
 }
 
 impl Decisions {
-    fn of(rules: &[Rule], principal: Option<&str>, permissive: bool) -> Self {
-        let mut list = Self { exceptions: Vec::new(), otherwise: permissive };
+    fn of(rules: &[Rule], principal: Option<&str>, without_rule: Option<bool>) -> Self {
+        let mut list = Self { exceptions: Vec::new(), otherwise: without_rule };
         for rule in rules.iter().filter(|rule| rule.is_about(principal)) {
-            let allows = rule.principals != Entity::None && rule.objects != Entity::None;
+            let allows = rule.allows();
             let Entity::Some(objects) = &rule.objects else {
-                list.otherwise = allows;
+                list.otherwise = Some(allows);
                 break;
             };
             list.exceptions.push((objects.clone(), allows));
         }
-        while list.exceptions.pop_if(|(_, allows)| *allows == list.otherwise).is_some() {}
+        while list.exceptions.pop_if(|(_, allows)| Some(*allows) == list.otherwise).is_some() {}
         list
     }
 }
@@ -270,7 +297,7 @@ impl Permissions {
     /// The permissions of administrators, and of all callers while security is off.
     pub fn all() -> Arc<Self> {
         static ALL: LazyLock<Arc<Permissions>> =
-            LazyLock::new(|| Arc::new(Permissions { permissive: true, lists: BTreeMap::new() }));
+            LazyLock::new(|| Arc::new(Permissions { permissive: true, ..Permissions::default() }));
         ALL.clone()
     }
 
@@ -279,27 +306,110 @@ impl Permissions {
         minicbor::decode(bytes).ok()
     }
 
-    /// Decides a request. `object` is `None` if the action has no objects, or if the object has no principal.
-    pub fn allows(&self, action: Action, object: Option<&str>) -> bool {
-        let Some(list) = self.lists.get(action.list()) else { return self.permissive };
+    /// The teams and the read access of the caller.
+    pub fn rights(&self) -> &Rights {
+        &self.rights
+    }
+
+    /// Returns the decision of the first rule that matches.
+    fn by_rule(&self, action: Action, object: Option<&str>) -> Option<bool> {
+        let list = self.lists.get(action.list())?;
         let mut exceptions = list.exceptions.iter();
         let found = object.and_then(|object| exceptions.find(|(values, _)| contains(values, action, object)));
-        found.map_or(list.otherwise, |(_, allows)| *allows)
+        found.map(|(_, allows)| *allows).or(list.otherwise)
+    }
+
+    /// Decides a request that belongs to no role. `object` is `None` if the action has no objects, or if the object has no
+    /// principal.
+    pub fn allows(&self, action: Action, object: Option<&str>) -> bool {
+        self.allows_in(action, object, std::iter::empty::<&str>())
+    }
+
+    /// Decides a request about a task, a framework or resources with these roles. Teams count only if they cover all of them.
+    pub fn allows_in(
+        &self,
+        action: Action,
+        object: Option<&str>,
+        roles: impl IntoIterator<Item: AsRef<str>>,
+    ) -> bool {
+        let has_right = || {
+            let mut roles = roles.into_iter();
+            let allows = |role: Option<&str>| self.rights.allows(action, object, role);
+            allows(roles.next().as_ref().map(AsRef::as_ref)) && roles.all(|role| allows(Some(role.as_ref())))
+        };
+        self.by_rule(action, object).unwrap_or_else(|| self.permissive || has_right())
     }
 
     /// Returns true if the action is allowed for all objects.
     pub fn allows_all(&self, action: Action) -> bool {
-        self.lists
-            .get(action.list())
-            .map_or(self.permissive, |list| list.otherwise && list.exceptions.is_empty())
+        let exceptions = self.lists.get(action.list()).into_iter().flat_map(|list| &list.exceptions);
+        self.allows(action, None) && exceptions.into_iter().all(|(_, allows)| *allows)
     }
 
     /// Like [`Permissions::allows`], with an error that names the list and the object.
     pub fn check(&self, action: Action, object: Option<&str>) -> Result<(), Denied> {
-        match self.allows(action, object) {
-            true => Ok(()),
-            false => Err(Denied { action, object: object.map(|object| object.chars().take(255).collect()) }),
+        self.check_in(action, object, std::iter::empty::<&str>())
+    }
+
+    /// Like [`Permissions::allows_in`], with an error that names the list and the object.
+    pub fn check_in(
+        &self,
+        action: Action,
+        object: Option<&str>,
+        roles: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<(), Denied> {
+        if self.allows_in(action, object, roles) {
+            return Ok(());
         }
+        Err(Denied { action, object: object.map(|object| object.chars().take(255).collect()) })
+    }
+
+    /// Returns true if requests are allowed unless a rule denies them.
+    pub fn is_permissive(&self) -> bool {
+        self.permissive
+    }
+
+    /// Describes the rules that make a difference for the caller, one per item, such as `run_tasks: allows nobody`.
+    pub fn describe_rules(&self) -> Vec<String> {
+        let verb = |allows: bool| if allows { "allows" } else { "denies" };
+        let mut rules = Vec::new();
+        for (name, list) in &self.lists {
+            for (objects, allows) in &list.exceptions {
+                rules.push(format!(
+                    "{name}: {} {}",
+                    verb(*allows),
+                    Vec::from_iter(objects.iter().cloned()).join(", ")
+                ));
+            }
+            let rest = if list.exceptions.is_empty() { "all" } else { "all others" };
+            let otherwise =
+                list.otherwise.filter(|allows| *allows != self.permissive || !self.rights.teams.is_empty());
+            rules.extend(otherwise.map(|allows| format!("{name}: {} {rest}", verb(allows))));
+        }
+        rules
+    }
+
+    /// Returns true if the caller sees tasks and executors without their variables.
+    pub fn hides_variables(&self) -> bool {
+        self.rights.read_access == Some(ReadAccess::Cluster)
+    }
+
+    /// Returns the permissions at an agent. Agents cannot hide variables, so read-only users get only their metrics.
+    pub fn at_agent(&self) -> Self {
+        let mut permissions = self.clone();
+        permissions.rights.read_access = self.rights.read_access.map(|_| ReadAccess::Metrics);
+        permissions
+    }
+
+    /// Returns the permissions without all actions that change or start something.
+    pub fn only_reads(mut self) -> Self {
+        for action in Action::ALL.iter().filter(|action| !action.is_read()) {
+            self.lists.insert(
+                action.list().to_owned(),
+                Decisions { exceptions: Vec::new(), otherwise: Some(false) },
+            );
+        }
+        self
     }
 }
 
@@ -320,9 +430,9 @@ pub struct Denied {
 impl fmt::Display for Denied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Not authorized: the ACL '{}' does not allow this", self.action.list())?;
-        match &self.object {
-            Some(object) => write!(f, " ({}: '{}')", self.action.objects(), object.escape_debug()),
-            None => Ok(()),
+        if let Some(object) = &self.object {
+            write!(f, " ({}: '{}')", self.action.objects(), object.escape_debug())?;
         }
+        f.write_str(", and neither does a team of yours; an administrator can change both, and `mesarch whoami` shows your rights")
     }
 }

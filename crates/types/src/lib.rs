@@ -25,6 +25,7 @@ pub mod quota;
 pub mod resource;
 pub mod role;
 pub mod task;
+pub mod team;
 pub mod time;
 pub mod token_bucket;
 pub mod view;

@@ -52,7 +52,9 @@ impl PageContext {
                     div #banner role="status" { (self.banner()) }
                     main #main {
                         (document.main)
-                        @if self.view.is_restricted {
+                        @if self.view.shows_hidden_load() {
+                            p.note { "You see the work of your teams, and the load of the whole cluster." }
+                        } @else if self.view.is_restricted {
                             p.note { "The ACLs hide some objects from you. Lists and sums omit them, and their resources appear as free." }
                         }
                     }

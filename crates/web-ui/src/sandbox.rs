@@ -91,7 +91,8 @@ impl TaskSandbox {
     /// # Errors
     /// Fails if the user may not read the sandbox, or if the agent was removed.
     pub fn agent(&self, permissions: &Permissions) -> Result<(&str, u16), Problem> {
-        let allowed = permissions.check(Action::AccessSandbox, Some(&self.user));
+        let allowed =
+            permissions.check_in(Action::AccessSandbox, Some(&self.user), [self.task.role.as_str()]);
         allowed.map_err(|denied| Problem::new(ProblemKind::NotAllowed, denied))?;
         let removed =
             || Problem::new(ProblemKind::NotFound, "The agent of this task was removed from the cluster");

@@ -52,12 +52,16 @@ const TARGETS: &[Target] = &[
     },
     Target {
         name: "types",
-        programs: &["--test=acl"],
+        programs: &["--test=acl", "--test=team"],
         tests: &[],
-        functions: &[(
-            "acl.rs",
-            "is_hierarchical permissions_of is_about of contains all allows allows_all check effective_user",
-        )],
+        functions: &[
+            (
+                "acl.rs",
+                "is_hierarchical is_read permissions_with is_about of contains all by_rule allows allows_in allows_all check check_in \
+             hides_variables at_agent only_reads effective_user",
+            ),
+            ("team.rs", "is_team_name team_user_id team_of_secret has_role allows"),
+        ],
         accepted: &[],
     },
     Target {
@@ -80,9 +84,12 @@ const TARGETS: &[Target] = &[
         tests: &["security_test", "visibility_test", "framework_test"],
         functions: &[
             ("apply/framework.rs", "check_principal"),
-            ("apply/security.rs", "join revoke_key admit_master use_join_token"),
+            (
+                "apply/security.rs",
+                "join revoke_key revoke_unused_key admit_master use_join_token check_teams add_team",
+            ),
             ("model/security.rs", "is_retired admitting_token"),
-            ("visibility.rs", "sees_all sees_role sees_framework sees_task sees framework"),
+            ("visibility.rs", "sees_all sees_all_details sees_role sees_framework sees_task sees framework"),
         ],
         accepted: &[
             (
@@ -125,13 +132,13 @@ const TARGETS: &[Target] = &[
             ("api/authenticator.rs", "only_sandboxes_of local_caller user_of_password anonymous caller"),
             (
                 "api/authorization.rs",
-                "root_of named_user framework_user executor_user task_user action sees_all sees_role sees_framework \
+                "root_of named_user owner executor_owner task_owner action sees_all sees_role sees_framework \
                  sees_executor sees_task",
             ),
             ("api/files/tree.rs", "may_be_of"),
             (
                 "api/permissions.rs",
-                "requirement check_not_executor is_own_container check_users check_launch",
+                "requirement check_not_executor is_own_container check_owners check_launch",
             ),
         ],
         accepted: &[],
@@ -143,13 +150,13 @@ const TARGETS: &[Target] = &[
         functions: &[
             (
                 "security/authenticator.rs",
-                "authenticate is_agent verify failed check_failures verify_password anonymous update",
+                "authenticate is_agent verify failed check_failures verify_password anonymous update renew_users insert may_report_refusal",
             ),
             (
                 "security/authorization.rs",
                 "check_not_revoked require_admin forwarded_credential client_address check_may_explain check_may_stop check_command check_roles \
                  check_framework check_subscription check_conversion changed_reservations creator \
-                 check_owner check_new_principals check_task images is_privileged",
+                 check_owner check_secret roles_in_use check_first_principal check_new_principals check_task images is_privileged",
             ),
             (
                 "security/machines.rs",

@@ -270,7 +270,7 @@ async fn maintenance() -> Result<()> {
     ann.variables.push(("MESARCH_SECRET", admin.out("user add ann").await?.trim().to_owned()));
     let anybody = json!({ "type": "ANY" });
     let acls = json!({ "permissive": true, "drain_agents": [{ "principals": anybody, "agents": { "type": "NONE" } }] });
-    administer_with(&cluster, &["acl", "set"], &acls.to_string()).await?;
+    administer_with(&cluster, &["acl", "set", "--yes"], &acls.to_string()).await?;
     ann.out("run --detach --name job --tasks 2 --user nobody sleep 600").await?;
     let agents = admin.json("get agents").await?;
     let (id, host) =
@@ -319,7 +319,7 @@ async fn stopping_for_others() -> Result<()> {
     let nobody = json!([{ "principals": { "type": "ANY" }, "framework_principals": { "type": "NONE" } }]);
     administer_with(
         &cluster,
-        &["acl", "set"],
+        &["acl", "set", "--yes"],
         &json!({ "permissive": true, "teardown_frameworks": nobody }).to_string(),
     )
     .await?;
@@ -331,7 +331,8 @@ async fn stopping_for_others() -> Result<()> {
     ensure!(admin.out(&format!("stop {second} --yes")).await?.ends_with(" killed\n"));
     admin.shows(&format!("describe task {second}"), &["kill_task  by admin"]).await?;
     ensure!(!bob.out("events").await?.contains("kill_task"));
-    let set_acls = async |acls: Value| administer_with(&cluster, &["acl", "set"], &acls.to_string()).await;
+    let set_acls =
+        async |acls: Value| administer_with(&cluster, &["acl", "set", "--yes"], &acls.to_string()).await;
     for (permissive, is_partial) in [(false, true), (true, false)] {
         set_acls(json!({ "permissive": permissive })).await?;
         let notes = bob.exits(0, "get agents", "").await?.err;

@@ -16,6 +16,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
 use crate::clients::script::{Script, folder, installed};
+use crate::security::{administer, run_as, secure};
 
 /// A Docker Engine with its own folder. Its containers survive its restart.
 struct Engine {
@@ -223,8 +224,29 @@ impl Test {
     }
 }
 
+/// A member of a team runs a container without further flags. Its root leaves nothing that works outside of it.
+async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
+    let agent_flags = vec![format!("--docker-socket={}", engine.path("docker.sock").display())];
+    let cluster = Cluster::start(1, 1, Settings { agent_flags, ..secure() }).await?;
+    std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    administer(&cluster, &["team", "add", "shop"]).await?;
+    let alice = administer(&cluster, &["user", "add", "alice", "--team=shop"]).await?;
+    let line = "cd $MESOS_SANDBOX; busybox id -u; busybox mknod disk b 7 0 || echo refused; busybox touch left; busybox chmod 777 .";
+    let ended = run_as(&cluster, Some(&alice), &["run", "--docker=box", "sh", "-c", line]).await?;
+    ensure!(ended.status == 0 && ended.out == "0\nrefused\n", "{ended:?}");
+    let left = super::command::files_below(cluster.dir()).into_iter().find(|path| path.ends_with("left"));
+    let mut look = Command::new("setpriv");
+    look.args(["--reuid=65534", "--regid=65534", "--clear-groups", "test", "-e"])
+        .arg(left.context("the file of the container")?);
+    ensure!(!look.status()?.success(), "another account reaches the sandbox");
+    let ended = run_as(&cluster, Some(&alice), &["run", "--docker=box", "--volume=/:/host", "true"]).await?;
+    ensure!(ended.status == 125 && ended.err.contains("may have no volumes"), "{ended:?}");
+    Ok(())
+}
+
 async fn containers_run_and_end() -> Result<()> {
     let mut test = Test::start().await?;
+    a_team_stays_inside_its_container(&test.engine).await?;
 
     let file = test.engine.path("root/www/index.html").display().to_string();
     let line = "echo $IN_IMAGE $OWN; pwd; ls $MESOS_SANDBOX; exit 3";

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::prometheus::{Prometheus, program};
 use crate::binary::command::{Running, finish, mesarch};
-use crate::security::{administer, administer_with, secure};
+use crate::security::{administer, secure};
 use crate::support::long_running_task::LongRunningTask;
 
 const PAGE: &str = include_str!("../../../ops/docs/monitoring.md");
@@ -26,7 +26,7 @@ async fn succeed(cluster: &Cluster, line: &str) -> Result<String> {
     administer(cluster, &line.split(' ').collect::<Vec<_>>()).await
 }
 
-/// Gives Prometheus its user, with the commands and the ACL of the page.
+/// Gives Prometheus its user, with the commands of the page.
 async fn admit(cluster: &Cluster, prometheus: &Prometheus, targets: f64) -> Result<()> {
     let block = |language: &str| PAGE.split(&format!("```{language}\n")).nth(1)?.split("```").next();
     let script = block("sh")
@@ -38,7 +38,6 @@ async fn admit(cluster: &Cluster, prometheus: &Prometheus, targets: f64) -> Resu
     bash.env("MESARCH_MASTER", cluster.addresses().join(","));
     let ended = finish(bash).await?;
     ensure!(ended.status == 0, "{ended:?}");
-    administer_with(cluster, &["acl", "set"], block("json").context("an ACL")?).await?;
     prometheus.shows("sum(up)", targets).await
 }
 

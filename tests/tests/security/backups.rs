@@ -47,7 +47,7 @@ async fn failed_save() -> Result<()> {
 async fn download_by_user() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
     let ann = administer(&cluster, &["user", "add", "ann"]).await?;
-    administer_with(&cluster, &["acl", "set"], r#"{"permissive": true}"#).await?;
+    administer_with(&cluster, &["acl", "set", "--yes"], r#"{"permissive": true}"#).await?;
     let file = cluster.dir().join("backup");
     let save = ["snapshot", "save", &file.display().to_string(), "--stale"];
     for arguments in [&save[..3], &save] {

@@ -13,6 +13,8 @@ use super::connect;
 
 /// The user without permissions.
 pub(super) const NOBODY: &str = "nobody";
+/// A member of a team that has nothing to do with the running task.
+pub(super) const OUTSIDER: &str = "outsider";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
@@ -137,7 +139,8 @@ impl Matrix {
         for (user, expected) in callers {
             let (decision, body) = self.send(case, user.as_deref()).await.context(format!("{case:?}"))?;
             let body = String::from_utf8_lossy(&body);
-            let sees_nothing = user.as_deref() == Some(NOBODY) || decision == Decision::Unauthenticated;
+            let sees_nothing =
+                matches!(user.as_deref(), Some(NOBODY | OUTSIDER)) || decision == Decision::Unauthenticated;
             if decision != *expected || (sees_nothing && self.hidden.iter().any(|text| body.contains(text))) {
                 let Case { name, protocol, is_for_agent, .. } = case;
                 wrong.push(format!(

@@ -9,6 +9,7 @@ mod matrix;
 mod permissions;
 mod repetition;
 mod secrets;
+mod teams;
 mod users;
 
 use anyhow::{Context, Result, ensure};
@@ -24,7 +25,7 @@ pub(crate) fn secure() -> Settings {
 }
 
 /// Runs `mesarch` as the administrator, or as the user of `token`.
-async fn run_as(cluster: &Cluster, token: Option<&str>, arguments: &[&str]) -> Result<Ended> {
+pub(crate) async fn run_as(cluster: &Cluster, token: Option<&str>, arguments: &[&str]) -> Result<Ended> {
     let mut command = mesarch(&cluster.addresses().join(","), arguments)?;
     command.env("MESARCH_CONFIG", cluster.admin_config()).envs(token.map(|token| ("MESARCH_SECRET", token)));
     finish(command).await

@@ -2,7 +2,7 @@
 //!
 //! A request that needs a list of the ACLs is sent by a stranger, with a wrong token, by a user with all lists but this one,
 //! by a user with only this list, and by an administrator. Any other request must show nothing of a running task to a user
-//! without permissions.
+//! without permissions. A member of another team than that of the task gets the same decisions as that user.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use mesarch_types::acl::Action;
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::matrix::{Case, Decision, Matrix, NOBODY, Protocol};
+use super::matrix::{Case, Decision, Matrix, NOBODY, OUTSIDER, Protocol};
 use super::{access_with, administer, administer_with, agent_id, secure};
 use crate::endpoint_coverage::rows;
 use crate::support::long_running_task::LongRunningTask;
@@ -106,6 +106,11 @@ impl Matrix {
             tokens.insert(user.clone(), administer(&cluster, &["user", "add", &user]).await?);
         }
         tokens.insert("root".to_owned(), administer(&cluster, &["user", "add", "root", "--admin"]).await?);
+        administer(&cluster, &["team", "add", "others"]).await?;
+        tokens.insert(
+            OUTSIDER.to_owned(),
+            administer(&cluster, &["user", "add", OUTSIDER, "--team", "others"]).await?,
+        );
         // A token of an existing user with another secret. Each use counts as a failed login.
         tokens.insert("forger".to_owned(), format!("{}A", tokens["root"]));
         Ok(Self { cluster, tokens, hidden: [HIDDEN.to_owned(), framework.to_owned()] })
@@ -128,6 +133,7 @@ fn callers(needed: Option<&str>, is_for_users: bool) -> Vec<(Option<String>, Dec
     callers.extend(needed.map(|lists| user(&only(lists), Allowed)));
     callers.push(user("root", Allowed));
     callers.extend(needed.is_none().then(|| user(NOBODY, if is_for_users { Allowed } else { Forbidden })));
+    callers.push(user(OUTSIDER, if is_for_users { Allowed } else { Forbidden }));
     callers
 }
 
@@ -346,7 +352,7 @@ async fn framework_apis() -> Result<()> {
 }
 
 /// Methods of our own services that every user may call.
-const METHODS_OF_EVERY_USER: &str = "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority Summarize List Get Resolve Complete ListEvents";
+const METHODS_OF_EVERY_USER: &str = "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority GetCaller Summarize List Get Resolve Complete ListEvents";
 /// Methods whose ACLs depend on their arguments. `mesos_api` covers their operations.
 const METHODS_WITH_OBJECTS: &str =
     "SetWeights SetQuota Reserve Unreserve CreateVolumes DestroyVolumes Explain KillTasks RemoveFramework";
@@ -359,8 +365,13 @@ fn valid_request(method: &str) -> Vec<u8> {
         "AddMember" => admin::AddMemberRequest { member: Some(member), is_join: false }.encode_to_vec(),
         "PromoteMember" | "RemoveMember" => admin::RemoveMemberRequest { node: 1 }.encode_to_vec(),
         "SetPriorities" => admin::SetPrioritiesRequest { roles, ..Default::default() }.encode_to_vec(),
+        "SetMember" => {
+            security::SetMemberRequest { team: "t".to_owned(), user: NOBODY.to_owned(), is_member: true }
+                .encode_to_vec()
+        }
         // The first field of these requests is a name.
-        "SetPolicy" | "AddUser" | "ResetUser" | "RemoveUser" | "SetSecret" | "RemoveSecret" => {
+        "SetPolicy" | "AddUser" | "ResetUser" | "RemoveUser" | "SetSecret" | "RemoveSecret"
+        | "AddUserToken" | "RemoveUserToken" | "RemoveTeam" => {
             security::Name { name: "drf".to_owned() }.encode_to_vec()
         }
         _ => Vec::new(),

@@ -35,6 +35,10 @@ async fn repeat_all() -> Result<()> {
     let commands = [
         &format!("token remove {}", tokens[0]["id"].as_str().context("the token is listed")?),
         &format!("user import {}", value.display()),
+        "team add shop --limit cpus:1",
+        "team join shop ann",
+        "team leave shop ann",
+        "team remove shop --yes",
         "user reset ann",
         "user remove ann",
         &format!("secret set db {}", value.display()),

@@ -80,7 +80,7 @@ async fn secrets() -> Result<()> {
 
     let token = administer(&cluster, &["user", "add", "ann"]).await?;
     let acls = json!({"use_secrets": [{"principals": {"type": "ANY"}, "secrets": {"type": "NONE"}}]});
-    administer_with(&cluster, &["acl", "set"], &acls.to_string()).await?;
+    administer_with(&cluster, &["acl", "set", "--yes"], &acls.to_string()).await?;
     for (token, secret, reason) in
         [(Some(&*token), "A=db", "use_secrets"), (None, "A=other", "no secret 'other'")]
     {
@@ -88,6 +88,52 @@ async fn secrets() -> Result<()> {
         ensure!(ended.status == 125 && ended.err.contains(reason), "{ended:?}");
     }
     Ok(())
+}
+
+/// The values of one ACCEPT exceed all memory that the leader keeps for the messages of one agent.
+async fn many_secrets() -> Result<()> {
+    const TASKS: usize = 600;
+    let mut settings = secure();
+    settings.agent_flags.push("--resources=cpus:100;mem:100000".to_owned());
+    let cluster = Cluster::start(1, 1, settings).await?;
+    administer_with(&cluster, &["secret", "set", "large"], &"x".repeat(64 << 10)).await?;
+    let options =
+        Options { access: cluster.access().clone(), ..Options::new(cluster.addresses(), framework("f")) };
+    let (mut scheduler, mut is_launched, mut refused) = (Scheduler::connect(options).await?, false, 0);
+    while refused < TASKS {
+        match scheduler.next().await? {
+            Event::Offers(mut offers) if !is_launched => {
+                let offer = offers.remove(0);
+                let resources = carve(&offer.resources, 0.1, 32.0).context("the agent is large enough")?;
+                let task = |number: usize| {
+                    let task = TaskBuilder::command(&number.to_string(), "true")
+                        .secret("A", "large")
+                        .secret("B", "large");
+                    let mut task = task.resources(resources.clone()).on(&offer.agent_id);
+                    // The agent refuses such a file, so no process starts.
+                    let uri = mesarch_client::v1::command_info::Uri {
+                        value: "unknown://file".to_owned(),
+                        ..Default::default()
+                    };
+                    task.command.iter_mut().for_each(|command| command.uris.push(uri.clone()));
+                    task
+                };
+                scheduler.calls().launch([offer.id.clone()], (0..TASKS).map(task)).await?;
+                is_launched = true;
+            }
+            Event::Update(status) => {
+                ensure!(status.message().contains("unknown://file"), "{status:?}");
+                refused += 1;
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_secrets_of_many_tasks_do_not_close_the_link_of_their_agent() {
+    timeout(DEADLINE * 2, many_secrets()).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

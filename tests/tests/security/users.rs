@@ -32,7 +32,7 @@ async fn frameworks() -> Result<()> {
     let acls = json!({"run_tasks": [
         {"principals": {"type": "ANY"}, "users": {"values": ["nobody"]}},
         {"principals": {"type": "ANY"}, "users": {"type": "NONE"}}]});
-    administer_with(&cluster, &["acl", "set"], &acls.to_string()).await?;
+    administer_with(&cluster, &["acl", "set", "--yes"], &acls.to_string()).await?;
     for (arguments, reason) in [(["--user", "root"], "run_tasks"), (["--user", ""], "run_tasks")] {
         let ended = run_as(&cluster, Some(&ann), &[&["run"], &arguments[..], &["true"]].concat()).await?;
         ensure!(ended.status == 125 && ended.err.contains(reason), "{ended:?}");

@@ -50,7 +50,7 @@ async fn check() -> Result<()> {
         "access_sandboxes": rule("users", json!({"values": ["ann"]})),
         "update_weights": rule("roles", json!({"values": ["web"]})),
     });
-    administer_with(&cluster, &["acl", "set"], &acls.to_string()).await?;
+    administer_with(&cluster, &["acl", "set", "--yes"], &acls.to_string()).await?;
     let job = |user| Job {
         user: Some(user),
         ..Job::new(&format!("of-{user}"), &format!("echo output of {user}; sleep 3600"))

@@ -138,12 +138,20 @@ impl Authenticator {
     }
 
     /// Removes a credential from the cache when its time is over. Then checks it again and again while a request uses it, so
-    /// that the sessions of a removed user end.
+    /// that the sessions of a user end who is removed or leaves a team.
     async fn recheck(self: Arc<Self>, header: Vec<u8>, caller: Weak<Caller>) {
         tokio::time::sleep(CACHE_FOR).await;
         self.cache.lock().remove(&sha256(&header));
-        while let Some(revoked) = caller.upgrade().map(|caller| caller.revoked.clone()) {
-            if matches!(self.ask_masters(&header).await, Err(AuthenticationError::Invalid)) {
+        while let Some((revoked, before)) =
+            caller.upgrade().map(|caller| (caller.revoked.clone(), caller.permissions.clone()))
+        {
+            let is_revoked = match self.ask_masters(&header).await {
+                Ok(now) => {
+                    before.rights().teams.iter().any(|team| !now.permissions.rights().teams.contains(team))
+                }
+                Err(error) => error == AuthenticationError::Invalid,
+            };
+            if is_revoked {
                 return revoked.cancel();
             }
             tokio::time::sleep(CACHE_FOR).await;

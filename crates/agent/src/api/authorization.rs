@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mesarch_agent_core::{FrameworkSpec, Run};
 use mesarch_http_server::CallerKind;
 use mesarch_proto::mesos::v1::{
-    CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo,
+    self, CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo,
     agent::{Call, call::Type},
 };
 use mesarch_types::{
@@ -17,9 +17,12 @@ use super::{
     context::HandlerContext,
     error::ApiError,
     files,
-    permissions::{self, Forbidden, LaunchTarget, Requirement},
+    permissions::{self, Forbidden, LaunchTarget, Owner, Requirement},
 };
-use crate::{executors::sessions::Parent, model::snapshot::AgentSnapshot};
+use crate::{
+    executors::sessions::{Parent, roles_of},
+    model::snapshot::AgentSnapshot,
+};
 
 /// The result of a check.
 pub(crate) type Authorized = Result<(), ApiError>;
@@ -73,9 +76,9 @@ impl HandlerContext {
         }
         let snapshot = self.snapshot().await?;
         let runs = snapshot.history.all_runs().filter(|known| is_meant(&known.run));
-        let users: Vec<String> =
-            runs.map(|known| executor_user(&known.framework, &known.spec.info)).collect();
-        permissions::check_users(&self.caller, action, &users).map_err(forbidden)
+        let owners: Vec<Owner> =
+            runs.map(|known| executor_owner(&known.framework, &known.spec.info)).collect();
+        permissions::check_owners(&self.caller, action, &owners).map_err(forbidden)
     }
 
     /// Checks the start of a command in `parent`. `actions` are the lists for the parent's user and for the command's user.
@@ -86,7 +89,8 @@ impl HandlerContext {
         command: &CommandInfo,
     ) -> Authorized {
         let (container, (executor_user, task_user)) = (&parent.run.container, parent.users());
-        let target = LaunchTarget { container, executor_user, task_user };
+        let roles = parent.roles();
+        let target = LaunchTarget { container, executor_user, task_user, roles: &roles };
         let user = permissions::check_launch(&self.caller, actions, &target, command.user.as_deref())
             .map_err(forbidden)?;
         if !matches!(self.caller.kind, CallerKind::Executor(_)) {
@@ -105,20 +109,23 @@ fn named_user(command: Option<CommandInfo>) -> Option<String> {
     command?.user.filter(|user| !user.is_empty())
 }
 
-fn framework_user(framework: &FrameworkSpec) -> String {
-    effective_user(&FrameworkInfo::decode(framework.info.clone()).unwrap_or_default().user).to_owned()
+/// `user` and `resources` are those of a task or executor. The framework's user and roles count if these name none.
+fn owner(framework: &FrameworkSpec, user: Option<String>, resources: &[v1::Resource]) -> Owner {
+    let info = FrameworkInfo::decode(framework.info.clone()).unwrap_or_default();
+    Owner {
+        user: user.unwrap_or_else(|| effective_user(&info.user).to_owned()),
+        roles: roles_of(resources, &info),
+    }
 }
 
-fn executor_user(framework: &FrameworkSpec, info: &Bytes) -> String {
-    let command = ExecutorInfo::decode(info.clone()).unwrap_or_default().command;
-    named_user(command).unwrap_or_else(|| framework_user(framework))
+fn executor_owner(framework: &FrameworkSpec, info: &Bytes) -> Owner {
+    let executor = ExecutorInfo::decode(info.clone()).unwrap_or_default();
+    owner(framework, named_user(executor.command), &executor.resources)
 }
 
-fn task_user(framework: &FrameworkSpec, info: &Bytes) -> String {
+fn task_owner(framework: &FrameworkSpec, info: &Bytes) -> Owner {
     let task = TaskInfo::decode(info.clone()).unwrap_or_default();
-    named_user(task.command)
-        .or_else(|| named_user(task.executor?.command))
-        .unwrap_or_else(|| framework_user(framework))
+    owner(framework, named_user(task.command).or_else(|| named_user(task.executor?.command)), &task.resources)
 }
 
 /// The content of a response that is rendered from a snapshot.
@@ -160,20 +167,20 @@ impl ReadFilter<'_> {
         self.permissions.allows(Action::ViewRole, Some(role))
     }
 
+    fn allows(&self, of_state: Action, owner: &Owner) -> bool {
+        self.permissions.allows_in(self.action(of_state), Some(&owner.user), &owner.roles)
+    }
+
     fn sees_framework(&self, framework: &FrameworkSpec) -> bool {
-        self.view != View::State
-            || self.permissions.allows(Action::ViewFramework, Some(&framework_user(framework)))
+        self.view != View::State || self.allows(Action::ViewFramework, &owner(framework, None, &[]))
     }
 
     fn sees_executor(&self, framework: &FrameworkSpec, info: &Bytes) -> bool {
-        let user = executor_user(framework, info);
-        self.sees_framework(framework)
-            && self.permissions.allows(self.action(Action::ViewExecutor), Some(&user))
+        self.sees_framework(framework) && self.allows(Action::ViewExecutor, &executor_owner(framework, info))
     }
 
     fn sees_task(&self, framework: &FrameworkSpec, info: &Bytes) -> bool {
-        let user = task_user(framework, info);
-        self.sees_framework(framework) && self.permissions.allows(self.action(Action::ViewTask), Some(&user))
+        self.sees_framework(framework) && self.allows(Action::ViewTask, &task_owner(framework, info))
     }
 }
 
@@ -242,8 +249,8 @@ mod tests {
             let task =
                 TaskInfo { command: command(of_task), executor: Some(executor), ..TaskInfo::default() };
             let users = [
-                task_user(&framework, &task.encode_to_vec().into()),
-                executor_user(&framework, &executor_info),
+                task_owner(&framework, &task.encode_to_vec().into()).user,
+                executor_owner(&framework, &executor_info).user,
             ];
             assert_eq!(users, expected);
         }

@@ -32,6 +32,15 @@ pub(crate) struct LaunchTarget<'a> {
     pub(crate) container: &'a ContainerId,
     pub(crate) executor_user: &'a str,
     pub(crate) task_user: &'a str,
+    /// The roles of the executor.
+    pub(crate) roles: &'a [String],
+}
+
+/// The Unix user and the roles of an executor, which decide who may access it.
+#[derive(Clone, Debug)]
+pub(crate) struct Owner {
+    pub(crate) user: String,
+    pub(crate) roles: Vec<String>,
 }
 
 /// The permission that a call of the operator API needs.
@@ -117,12 +126,14 @@ pub(crate) fn is_own_container(caller: &Caller, action: Action, root: &str) -> R
     Ok(own.as_str() == root)
 }
 
-/// Checks an action for the users of all runs that a request means. Fails if there is no such run.
-pub(crate) fn check_users(caller: &Caller, action: Action, users: &[String]) -> Result<(), Forbidden> {
-    if users.is_empty() {
+/// Checks an action for the owners of all runs that a request means. Fails if there is no such run.
+pub(crate) fn check_owners(caller: &Caller, action: Action, owners: &[Owner]) -> Result<(), Forbidden> {
+    if owners.is_empty() {
         return Err(Forbidden::UnknownContainer(action));
     }
-    Ok(users.iter().try_for_each(|user| caller.permissions.check(action, Some(user)))?)
+    Ok(owners
+        .iter()
+        .try_for_each(|owner| caller.permissions.check_in(action, Some(&owner.user), &owner.roles))?)
 }
 
 /// Checks the start of a command, and returns the user as which it runs. The actions are the lists for the users of the
@@ -139,9 +150,9 @@ pub(crate) fn check_launch<'a>(
         let is_allowed = own == target.container && user == executor && task == executor;
         return if is_allowed { Ok(user) } else { Err(Forbidden::ExecutorLaunch) };
     }
-    caller.permissions.check(under_parent, Some(executor))?;
-    caller.permissions.check(under_parent, Some(task))?;
-    caller.permissions.check(as_user, Some(user))?;
+    caller.permissions.check_in(under_parent, Some(executor), target.roles)?;
+    caller.permissions.check_in(under_parent, Some(task), target.roles)?;
+    caller.permissions.check_in(as_user, Some(user), target.roles)?;
     Ok(user)
 }
 
@@ -173,7 +184,7 @@ mod tests {
 
     /// Starts a command in the container `c1`, with the users of the executor, the task and the command.
     fn launch(caller: &Caller, [executor_user, task_user, user]: [&str; 3]) -> Result<String, Forbidden> {
-        let target = LaunchTarget { container: &"c1".into(), executor_user, task_user };
+        let target = LaunchTarget { container: &"c1".into(), executor_user, task_user, roles: &[] };
         check_launch(caller, [UNDER_PARENT, AS_USER], &target, Some(user)).map(str::to_owned)
     }
 
@@ -219,10 +230,13 @@ mod tests {
 
     #[test]
     fn a_user_needs_the_acl_for_each_run_and_at_least_one_run() {
-        let (action, users) = (Action::AccessSandbox, ["web", "db"].map(str::to_owned));
-        assert_eq!(check_users(&user_without(action, "root"), action, &users), Ok(()));
-        assert_eq!(check_users(&user_without(action, "db"), action, &users), Err(denied(action, "db")));
-        assert_eq!(check_users(&user_without(action, "root"), action, &[]), Err(UnknownContainer(action)));
+        let (action, users) = (
+            Action::AccessSandbox,
+            ["web", "db"].map(|user| Owner { user: user.to_owned(), roles: Vec::new() }),
+        );
+        assert_eq!(check_owners(&user_without(action, "root"), action, &users), Ok(()));
+        assert_eq!(check_owners(&user_without(action, "db"), action, &users), Err(denied(action, "db")));
+        assert_eq!(check_owners(&user_without(action, "root"), action, &[]), Err(UnknownContainer(action)));
     }
 
     #[test]

@@ -31,7 +31,7 @@ async fn check(
     call: LaunchNestedContainerSession,
 ) -> Result<Launch, ApiError> {
     let bad = |reason: &str| Err(ApiError::Invalid(format!("{name}.{reason}")));
-    let Some(command) = call.command else { return bad("command is missing") };
+    let Some(mut command) = call.command else { return bad("command is missing") };
     if command.environment.iter().flat_map(|all| &all.variables).any(|variable| variable.secret.is_some()) {
         return bad("command: only tasks and executors can have variables of type SECRET");
     }
@@ -63,6 +63,12 @@ async fn check(
         ));
     };
     context.check_launch(actions, &parent, &command)?;
+    // The executor of a task group has no command that could carry the mark.
+    if let Some(team) =
+        parent.roles().iter().find_map(|role| context.caller.permissions.rights().team_with(role))
+    {
+        mesarch_mesos_api::team::mark(&mut command, &team.name);
+    }
     Ok(Launch { id, parent, command, terminal })
 }
 

@@ -72,3 +72,47 @@ async fn a_command_of_another_user_does_not_inherit_the_variables_of_the_task() 
         assert_eq!(checked.healthy, Some(true), "{user}: {checked:?}");
     }
 }
+
+/// Returns the user id of the `curl` that connects to `server`, and whether `nobody` can read its environment.
+async fn inspect_curl(server: &tokio::net::TcpListener) -> (u32, bool) {
+    use std::os::unix::process::CommandExt;
+    let _connection = server.accept().await.unwrap();
+    let sockets = std::process::Command::new("ss")
+        .args(["-Htnp", "dport", "=", &server.local_addr().unwrap().port().to_string()])
+        .output();
+    let sockets = String::from_utf8(sockets.unwrap().stdout).unwrap();
+    let pid =
+        sockets.split("pid=").nth(1).and_then(|rest| rest.split(',').next()).expect("curl has a socket");
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let uid =
+        status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next()?.parse().ok());
+    let read = std::process::Command::new("cat")
+        .arg(format!("/proc/{pid}/environ"))
+        .uid(65_534)
+        .gid(65_534)
+        .output();
+    (uid.unwrap(), read.unwrap().status.success())
+}
+
+#[tokio::test]
+async fn a_task_cannot_read_the_environment_of_a_download_and_no_check_runs_curl_as_root() {
+    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let _agent = Process::start(dir.path(), &[&master]).await;
+    master.attach().await;
+    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = server.local_addr().unwrap();
+    let command =
+        json!({ "value": "true", "user": "nobody", "uris": [{ "value": format!("http://{address}/file") }] });
+    master
+        .run(
+            &TaskInfo { command: Some(decode(command.to_string().as_bytes()).unwrap()), ..shell("t", "") },
+            1,
+        )
+        .await;
+    assert_eq!(inspect_curl(&server).await, (65_534, false));
+
+    let check = json!({ "type": "HTTP", "delay_seconds": 0, "http": { "port": address.port() } });
+    let health_check = Some(decode(check.to_string().as_bytes()).unwrap());
+    master.run(&TaskInfo { health_check, ..shell("checked", "exec sleep 1000") }, 2).await;
+    assert_eq!(inspect_curl(&server).await.0, 65_534);
+}

@@ -1,14 +1,19 @@
 //! `mesarch acl`: shows, sets and tests the rules that decide what users may do.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Result;
 use mesarch_mesos_api::acl::{action, parse_acls};
-use mesarch_proto::security::{Acls as AclsText, Empty};
+use mesarch_proto::security::{self as pb, Acls as AclsText, Empty, User};
 use mesarch_types::acl::Acls;
+use mesarch_types::team::{ReadAccess, Rights, Team};
+use serde_json::Value;
 
-use crate::admin_request::{Target, ask_security, change_security, read_input};
+use crate::admin_request::{Target, ask_security, read_input};
+use crate::commands::team;
+use crate::confirmation::Confirmation;
 use crate::exit_status::usage;
 use crate::messages::eprint;
 use crate::process::{command_runtime, print};
@@ -23,8 +28,8 @@ This file lets the user marathon run tasks in the role web as the user nobody:
    "register_frameworks": [{"principals": {"values": ["marathon"]}, "roles": {"values": ["web"]}}],
    "run_tasks": [{"principals": {"values": ["marathon"]}, "users": {"values": ["nobody"]}}]}
 
-The first rule that matches decides; if none does, "permissive" decides, which is true unless the file says otherwise.
-ACLs do not apply to administrators."#;
+The first rule that matches decides; if none does, the user's teams may allow the request; otherwise "permissive" decides,
+which is true unless the file says otherwise. Most clusters need only `mesarch team`. ACLs do not apply to administrators."#;
 
 /// Shows, sets or tests the rules that decide what users may do
 #[derive(clap::Args)]
@@ -40,10 +45,12 @@ pub struct Arguments {
 enum Action {
     /// Prints all ACLs as JSON
     Get,
-    /// Replaces all ACLs. Running frameworks stay subscribed; the new rules apply to their next tasks
+    /// Replaces all ACLs and shows what changes. Asks before it makes them permissive
     Set {
         /// JSON file; - for standard input
         file: PathBuf,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Says whether a user may do something, and which rule decides that
     Test {
@@ -64,7 +71,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     command_runtime()?.block_on(async {
         match &arguments.action {
             Action::Get => print(&format!("{}\n", serde_json::to_string_pretty(&stored(target).await?)?))?,
-            Action::Set { file } => set(target, file).await?,
+            Action::Set { file, confirmation } => set(target, file, confirmation).await?,
             Action::Test { user, list, object, file } => {
                 return test(target, user, list, object.as_deref(), file.as_deref()).await;
             }
@@ -81,10 +88,37 @@ fn read(file: &Path) -> Result<Acls> {
     parse_acls(&read_input(file)?).map_err(|error| usage(format!("{}: {error}", file.display())))
 }
 
-async fn set(target: &Target, file: &Path) -> Result<()> {
-    let acls = read(file)?;
+/// Returns one line for `permissive`, and one for each rule.
+fn lines(acls: &Acls) -> Result<Vec<String>> {
+    let Value::Object(fields) = serde_json::to_value(acls)? else { return Ok(Vec::new()) };
+    let lines_of = |(name, value): (String, Value)| match value {
+        Value::Array(rules) => {
+            (1..).zip(rules).map(|(number, rule)| format!("{name}, rule {number}: {rule}")).collect()
+        }
+        other => vec![format!("{name}: {other}")],
+    };
+    Ok(fields.into_iter().flat_map(lines_of).collect())
+}
+
+async fn set(target: &Target, file: &Path, confirmation: &Confirmation) -> Result<()> {
+    let (acls, before) = (read(file)?, stored(target).await?);
+    let (old, new) = (lines(&before)?, lines(&acls)?);
+    for (sign, these, others) in [('-', &old, &new), ('+', &new, &old)] {
+        let others: BTreeSet<_> = others.iter().collect();
+        these.iter().filter(|line| !others.contains(line)).for_each(|line| eprint(&format!("{sign} {line}")));
+    }
+    if acls.permissive && !before.permissive {
+        let consequence = "lets every user do whatever no rule forbids, such as running tasks as root, because the file lacks \
+                           \"permissive\": false";
+        confirmation.ask(target, consequence)?;
+    } else {
+        target.announce_change()?;
+    }
     let request = AclsText { json: serde_json::to_string(&acls)? };
-    change_security(target, async |mut client| client.set_acls(request.clone()).await).await?;
+    ask_security(target, async |mut client| client.set_acls(request.clone()).await).await?;
+    team::warnings(&team::teams(target).await?)
+        .iter()
+        .for_each(|warning| eprint(&format!("warning: {warning}")));
     if acls.permissive {
         eprint(
             "these ACLs are permissive: every user may do what no rule forbids; \"permissive\": false changes that",
@@ -109,6 +143,7 @@ async fn test(
         };
         return Err(usage(format!("{list} needs {needs}")));
     }
+    let mut rights = Rights::default();
     let acls = match file {
         Some(file) => read(file)?,
         None => {
@@ -119,17 +154,41 @@ async fn test(
                     return print("allowed: ACLs do not apply to administrators\n")
                         .map(|()| ExitCode::SUCCESS);
                 }
-                Some(_) => {}
+                Some(known) => rights = rights_of(target, known).await?,
                 None => eprint(&format!("the user {user} does not exist")),
             }
             stored(target).await?
         }
     };
-    let is_allowed = acls.permissions_of(Some(user)).allows(action, object);
-    let reason = match acls.deciding_rule(Some(user), action, object) {
-        Some(index) => format!("rule {} of {list} matches", index + 1),
-        None => format!("no rule of {list} matches, and permissive is {}", acls.permissive),
+    let team = rights.teams.iter().find(|team| team.allows(action, object, Some(&team.name)));
+    let is_allowed = acls.permissions_with(Some(user), rights.clone()).allows_in(
+        action,
+        object,
+        team.map(|team| &team.name),
+    );
+    let reason = match (acls.deciding_rule(Some(user), action, object), team) {
+        (Some(index), _) => format!("rule {} of {list} matches", index + 1),
+        (None, Some(Team { name, .. })) => {
+            format!("no rule of {list} matches, and members of the team {name} may do this in its role")
+        }
+        (None, None) if rights.allows(action, object, None) => {
+            format!("no rule of {list} matches, and the user's read access includes this")
+        }
+        (None, None) => format!("no rule of {list} matches, and permissive is {}", acls.permissive),
     };
     print(&format!("{}: {reason}\n", if is_allowed { "allowed" } else { "denied" }))?;
     Ok(if is_allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn rights_of(target: &Target, user: &User) -> Result<Rights> {
+    let teams = team::teams(target).await?.into_iter().filter(|team| user.teams.contains(&team.name));
+    let read_access = match user.read_access() {
+        pb::ReadAccess::None => None,
+        pb::ReadAccess::Metrics => Some(ReadAccess::Metrics),
+        pb::ReadAccess::Cluster => Some(ReadAccess::Cluster),
+    };
+    Ok(Rights {
+        teams: teams.map(|team| Team { name: team.name, unix_user: team.unix_user }).collect(),
+        read_access,
+    })
 }

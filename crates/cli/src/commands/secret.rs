@@ -16,8 +16,8 @@ Examples:
   mesarch secret set web/db-password <password.txt
   mesarch run --secret PASSWORD=web/db-password -- ./migrate
 
-Frameworks use an environment variable of type SECRET with a reference to the name, and need the ACL use_secrets.
-No command shows a stored value.";
+Frameworks use an environment variable of type SECRET with a reference to the name. Members of the team web manage
+and use the secrets web/…; others need an administrator and the ACL use_secrets. No command shows a stored value.";
 
 /// Stores values that tasks can request by name, such as passwords
 #[derive(clap::Args)]

@@ -56,6 +56,17 @@ enum Action {
         /// Id from `mesarch token list`
         id: String,
     },
+    /// Lists the valid keys of the agents that have joined
+    Keys {
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Revokes the key of an agent that has joined, but is not registered. `mesarch gone` revokes the others
+    RevokeKey {
+        /// Id from `mesarch token keys`
+        id: String,
+    },
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
@@ -86,6 +97,22 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 json!({ "id": token.id, "role": role, "uses_left": token.uses_left, "seconds_left": token.expires_in_ms / 1000 })
             });
             print(&listing(output, &["id", "role", "uses_left", "seconds_left"], rows)?)
+        }
+        Action::Keys { output } => {
+            let reply =
+                ask_security(target, async |mut client| client.list_agent_keys(Empty {}).await).await?;
+            let rows = reply
+                .keys
+                .iter()
+                .map(|key| json!({ "id": key.id, "host": key.host, "agent_id": key.agent_id }));
+            print(&listing(output, &["id", "host", "agent_id"], rows)?)
+        }
+        Action::RevokeKey { id } => {
+            change_security(target, async |mut client| {
+                client.revoke_agent_key(Name { name: id.clone() }).await
+            })
+            .await?;
+            print(&format!("revoked the key {id}\n"))
         }
         Action::Remove { id } => {
             change_security(target, async |mut client| client.remove_token(Name { name: id.clone() }).await)

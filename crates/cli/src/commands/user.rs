@@ -5,23 +5,33 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use mesarch_mesos_api::acl::parse_credentials;
-use mesarch_proto::security::{Empty, ImportUsersRequest, Name, User, import_users_request::Credential};
+use mesarch_proto::security::{
+    Empty, ImportUsersRequest, Name, ReadAccess, RemoveUserTokenRequest, TokenRequest, User,
+    import_users_request::Credential,
+};
 use serde_json::json;
 
-use crate::admin_request::{Output, Target, ask_security, change_security, listing, read_input};
+use crate::admin_request::{
+    Output, Target, ask_each_master, ask_security, change_security, listing, read_input,
+};
+use crate::duration::Span;
 use crate::exit_status::usage;
+use crate::format::utc;
 use crate::messages::eprint;
 use crate::process::{command_runtime, print};
 
 const EXAMPLES: &str = "\
 Examples:
-  mesarch user add marathon                     prints the token of the new user
-  mesarch user add ann --admin --config >ann.toml
+  mesarch user add alice --team shop --config >alice.toml
                                                 a file for MESARCH_CONFIG with masters, CA and token
+  mesarch user add marathon --team shop         prints only the token
+  mesarch user add oncall --read-only --ttl 7days
+  mesarch user token add alice --ttl 8hrs       one more token
   mesarch user import /etc/mesos/credentials    keeps the principals and secrets of Mesos
   mesarch user reset marathon                   replaces a token that was lost or leaked
 
-A token works as the secret of HTTP Basic and as a Bearer token. `mesarch acl` decides what a user may do.";
+A token works as the secret of HTTP Basic and as a Bearer token. A new user without a team or another flag may do only
+what `mesarch acl` allows.";
 
 /// Number of users in one request of an import. The leader computes a slow hash for each.
 const IMPORTED_AT_ONCE: usize = 100;
@@ -42,22 +52,32 @@ enum Action {
     Add {
         /// The user's principal
         name: String,
+        /// Make the user a member of this team; may be repeated
+        #[arg(long, value_name = "TEAM", group = "access")]
+        team: Vec<String>,
         /// Allow everything, including the management of users and masters
-        #[arg(long)]
+        #[arg(long, group = "access")]
         admin: bool,
-        /// Print a complete configuration file for MESARCH_CONFIG
-        #[arg(long)]
-        config: bool,
+        /// Let the user see the whole cluster, but no sandboxes and no variables of tasks
+        #[arg(long, group = "access")]
+        read_only: bool,
+        /// Let the user read only metrics and the list of machines, as Prometheus needs
+        #[arg(long, group = "access")]
+        metrics_only: bool,
+        #[command(flatten)]
+        token: NewToken,
     },
-    /// Gives a user a new token and prints it. The old secret ends at once, and frameworks that use it are disconnected
+    /// Replaces all tokens of a user by a new one and prints it. Frameworks that use an old one are disconnected
     Reset {
         /// The user's principal
         name: String,
-        /// Print a complete configuration file for MESARCH_CONFIG
-        #[arg(long)]
-        config: bool,
+        #[command(flatten)]
+        token: NewToken,
     },
-    /// Removes a user. Its frameworks are disconnected, and removed after their failover timeout
+    /// Adds, lists and removes single tokens of a user
+    #[command(subcommand)]
+    Token(TokenAction),
+    /// Removes a user and its frameworks without tasks. The others are disconnected, and removed after their failover timeout
     Remove {
         /// The user's principal
         name: String,
@@ -75,6 +95,58 @@ enum Action {
     },
 }
 
+#[derive(clap::Subcommand)]
+enum TokenAction {
+    /// Gives a user one more token and prints it
+    Add {
+        /// The user's principal
+        name: String,
+        #[command(flatten)]
+        token: NewToken,
+    },
+    /// Lists the tokens of a user. Masters forget the last use when they restart
+    List {
+        /// The user's principal
+        name: String,
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Removes a token. Frameworks that use it are disconnected
+    Remove {
+        /// The user's principal
+        name: String,
+        /// Id from `mesarch user token list`
+        id: String,
+    },
+}
+
+#[derive(clap::Args)]
+struct NewToken {
+    /// Time until the token expires, such as 8hrs or 90days [default: never]
+    #[arg(long, value_name = "TIME")]
+    ttl: Option<Span>,
+    /// Print a complete configuration file for MESARCH_CONFIG
+    #[arg(long)]
+    config: bool,
+}
+
+impl NewToken {
+    fn request(&self, name: String) -> TokenRequest {
+        TokenRequest { name, ttl_ms: self.ttl.map(Span::as_ms) }
+    }
+}
+
+/// Names the kind of a user, with the words of the flags.
+pub(super) fn access_name(is_admin: bool, read_access: ReadAccess) -> &'static str {
+    match read_access {
+        _ if is_admin => "admin",
+        ReadAccess::Cluster => "read-only",
+        ReadAccess::Metrics => "metrics-only",
+        ReadAccess::None => "user",
+    }
+}
+
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     command_runtime()?.block_on(execute(&arguments.target, arguments.action))?;
     Ok(ExitCode::SUCCESS)
@@ -82,24 +154,56 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Add { name, admin, config } => {
-            let (user, head) =
-                (User { name, is_admin: admin, has_password: false }, config_head(target, config).await?);
+        Action::Add { name, team, admin, read_only, metrics_only, token } => {
+            let read_access = match (read_only, metrics_only) {
+                (true, _) => ReadAccess::Cluster,
+                (_, true) => ReadAccess::Metrics,
+                _ => ReadAccess::None,
+            };
+            let has_rights = admin || read_access != ReadAccess::None || !team.is_empty();
+            let (ttl_ms, head) = (token.ttl.map(Span::as_ms), config_head(target, token.config).await?);
+            let user = User {
+                name,
+                is_admin: admin,
+                teams: team,
+                read_access: read_access.into(),
+                ttl_ms,
+                has_password: false,
+            };
             let token =
                 change_security(target, async |mut client| client.add_user(user.clone()).await).await?;
-            if !admin {
-                eprint(&format!("{} may do what the ACLs allow; see `mesarch acl --help`", user.name));
+            if !has_rights {
+                eprint(&format!(
+                    "{} may do what the ACLs allow; `mesarch team join` gives the rights of a team",
+                    user.name
+                ));
             }
             print_token(head, &token.text)
         }
-        Action::Reset { name, config } => {
-            let (name, head) = (Name { name }, config_head(target, config).await?);
+        Action::Reset { name, token } => {
+            let (request, head) = (token.request(name), config_head(target, token.config).await?);
             print_token(
                 head,
-                &change_security(target, async |mut client| client.reset_user(name.clone()).await)
+                &change_security(target, async |mut client| client.reset_user(request.clone()).await)
                     .await?
                     .text,
             )
+        }
+        Action::Token(TokenAction::Add { name, token }) => {
+            let (request, head) = (token.request(name), config_head(target, token.config).await?);
+            print_token(
+                head,
+                &change_security(target, async |mut client| client.add_user_token(request.clone()).await)
+                    .await?
+                    .text,
+            )
+        }
+        Action::Token(TokenAction::List { name, output }) => list_tokens(target, Name { name }, output).await,
+        Action::Token(TokenAction::Remove { name, id }) => {
+            let request = RemoveUserTokenRequest { name, id };
+            change_security(target, async |mut client| client.remove_user_token(request.clone()).await)
+                .await?;
+            print(&format!("removed the token {} of {}\n", request.id, request.name))
         }
         Action::Remove { name } => {
             change_security(target, async |mut client| client.remove_user(Name { name: name.clone() }).await)
@@ -109,12 +213,34 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
         Action::List { output } => {
             let reply = ask_security(target, async |mut client| client.list_users(Empty {}).await).await?;
             let rows = reply.users.iter().map(|user| {
-                json!({ "name": user.name, "admin": user.is_admin, "secret": if user.has_password { "password" } else { "token" } })
+                let teams = if matches!(output, Output::Json) {
+                    json!(user.teams)
+                } else {
+                    json!(user.teams.join(","))
+                };
+                let (access, secret) = (
+                    access_name(user.is_admin, user.read_access()),
+                    if user.has_password { "password" } else { "token" },
+                );
+                json!({ "name": user.name, "access": access, "teams": teams, "secret": secret })
             });
-            print(&listing(output, &["name", "admin", "secret"], rows)?)
+            print(&listing(output, &["name", "access", "teams", "secret"], rows)?)
         }
         Action::Import { file } => import(target, &file).await,
     }
+}
+
+/// Each master knows only the uses that it has seen. The first answer provides the list.
+async fn list_tokens(target: &Target, user: Name, output: Output) -> Result<()> {
+    let answers =
+        ask_each_master(target, usize::MAX, async |mut client| client.list_user_tokens(user.clone()).await)
+            .await?;
+    let all = || answers.iter().flat_map(|answer| &answer.credentials);
+    let rows = answers.iter().take(1).flat_map(|answer| &answer.credentials).map(|token| {
+        let last_use = all().filter(|other| other.id == token.id).filter_map(|other| other.last_use_ms).max();
+        json!({ "id": token.id, "created": utc(token.created_ms), "expires": token.expires_ms.map(utc), "last_use": last_use.map(utc) })
+    });
+    print(&listing(output, &["id", "created", "expires", "last_use"], rows)?)
 }
 
 /// Returns the lines of a configuration file that need no token. They are read first, because a reset can end the

@@ -92,6 +92,7 @@ impl Runtime for DockerRuntime {
         let outputs = unless_killed(&mut signals, opened).await?;
         unless_killed(&mut signals, container.fetch()).await?;
         unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
+        unless_killed(&mut signals, container.blocking(close_sandbox_to_others)).await?;
         let run = &container.run;
         let options = ContainerOptions {
             name: name(run),
@@ -189,6 +190,17 @@ fn create_sandbox_volumes(container: &Container) -> io::Result<()> {
         let failed = |error| io::Error::other(format!("cannot mount the volume {path:?}: {error}"));
         sandbox.create_directory(path).map_err(failed)
     })
+}
+
+/// Closes the directory above the sandbox of a team. Root in the container can leave setuid programs in the sandbox, and open
+/// it to all users. Only the team's own processes then reach these programs, and they cannot gain privileges. Blocking.
+fn close_sandbox_to_others(container: &Container) -> io::Result<()> {
+    match (container.owner(None)?, container.sandbox.parent()) {
+        (Some(owner), Some(runs)) if request::is_confined(&container.task) => {
+            crate::users::reserve_for_group(runs, &owner)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Name of the container for a run.

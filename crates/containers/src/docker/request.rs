@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use bollard::models::{
     ContainerCreateBody, DeviceRequest, HostConfig, Mount, MountBindOptions, MountType, PortBinding,
 };
+use mesarch_mesos_api::team;
 use mesarch_proto::mesos::v1::{
     CommandInfo, ContainerInfo, TaskInfo, Volume, container_info::docker_info::Network, volume,
 };
@@ -60,6 +61,8 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     }
     let host = HostConfig {
         privileged: Some(docker.privileged()),
+        // A device node in the sandbox would work outside of the container, and raw sockets could spoof other containers.
+        cap_drop: is_confined(task).then(|| vec!["MKNOD".to_owned(), "NET_RAW".to_owned()]),
         cgroup_parent: options.group.as_ref().and_then(Cgroup::docker_path),
         cpu_shares: limits.cpu_shares(),
         cpu_period: limits.cpu_quota_us().map(|(_, period)| period),
@@ -93,6 +96,12 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
         parameters::apply(&mut request, &parameter.key, &parameter.value)?;
     }
     Ok(request)
+}
+
+/// Returns true for the container of a team, unless it asks for privileges, which the masters have then allowed.
+pub(super) fn is_confined(task: &TaskInfo) -> bool {
+    task.command.as_ref().is_some_and(team::is_marked)
+        && task.container.as_ref().is_some_and(team::is_baseline_docker)
 }
 
 fn mount(source: String, target: String) -> Mount {
@@ -352,5 +361,16 @@ mod tests {
             (Some("/ct:1:0:job:/sub"), Some("/data"))
         );
         assert_eq!(mount.read_only, Some(true));
+    }
+
+    #[test]
+    fn the_container_of_a_team_cannot_create_devices() {
+        let marked = r#","command":{"shell":false,"environment":{"variables":[{"name":"MESARCH_TEAM","value":"shop"}]}}"#;
+        let dropped =
+            |command| request(r#","network":"BRIDGE""#, "", command).unwrap().host_config.unwrap().cap_drop;
+        assert_eq!(
+            (dropped(marked).unwrap().join(" "), dropped(COMMAND)),
+            ("MKNOD NET_RAW".to_owned(), None)
+        );
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use futures::FutureExt;
 use mesarch_security::{Identity, MachineRole, SecurityMode, UserToken, write_private};
 use mesarch_state::{
     Command,
@@ -9,8 +10,8 @@ use mesarch_state::{
     model::{Origin, StoredAuthority, User},
 };
 
-use super::joining;
-use crate::security::{ADMIN_CONFIG_FILE, SecurityError, own_names, verifier};
+use super::{joining, revocation};
+use crate::security::{ADMIN_CONFIG_FILE, SecurityError, credential, own_names};
 use crate::{
     context::ServerContext,
     leader::{Encoded, leadership::Leadership},
@@ -26,8 +27,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Returns only if this master cannot take part in its cluster.
 pub(super) async fn run(server: &ServerContext) -> Result<Infallible, SecurityError> {
     let Some(identity) = server.keys.identity.clone() else { return std::future::pending().await };
-    tokio::try_join!(follow(server, &identity), joining::become_voter(server, &identity))
-        .map(|(never, ())| never)
+    tokio::try_join!(
+        follow(server, &identity),
+        joining::become_voter(server, &identity),
+        revocation::run(server).map(Ok)
+    )
+    .map(|(never, ..)| never)
 }
 
 async fn follow(server: &ServerContext, identity: &Identity) -> Result<Infallible, SecurityError> {
@@ -151,10 +156,7 @@ fn prepare(server: &ServerContext) -> Result<Initialization, SecurityError> {
         authority.root
     );
     write_private(&server.keys.dir.join(ADMIN_CONFIG_FILE), &config)?;
-    Ok(Initialization {
-        authority: Arc::new(authority),
-        admin: User { is_admin: true, verifier: verifier(&token) },
-    })
+    Ok(Initialization { authority: Arc::new(authority), admin: User::new(true, credential(&token, None)) })
 }
 
 /// Deletes the administrator's file if another leader has created the CA.

@@ -14,6 +14,7 @@ mod cluster_metrics;
 mod detached_runs;
 mod feature_level;
 mod joining;
+mod revocation;
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 

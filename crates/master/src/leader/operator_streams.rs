@@ -277,8 +277,11 @@ impl Subscription {
                 let viewer = Viewer(&self.caller.permissions);
                 let write = || (self.write)(&step, viewer, self.content_type);
                 let permit = usize::from(self.content_type == ContentType::Protobuf);
-                let records =
-                    if viewer.sees_all() { step.written[permit].get_or_init(write) } else { &write() };
+                let records = if viewer.sees_all_details() {
+                    step.written[permit].get_or_init(write)
+                } else {
+                    &write()
+                };
                 records.iter().try_for_each(|record| self.queue.push(record))
             }
             // The first record already contains this change.

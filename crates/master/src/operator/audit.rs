@@ -9,6 +9,7 @@ use mesarch_state::{
 };
 
 use super::{ApiError, Operator};
+use crate::security::authorization::Forbidden;
 
 impl Operator<'_> {
     /// Commits a change together with its record. Does not check the caller. Returns the number of rescinded offers.
@@ -28,6 +29,22 @@ impl Operator<'_> {
             let (principal, address) = (self.context.caller.name(), self.context.client.address);
             tracing::info!(principal, %address, action, object, "audit (not in the replicated trail)");
         }
+    }
+
+    /// Passes on the result of a check. Records a refusal, unless the caller has had too many.
+    pub(super) async fn report_refusal(&self, allowed: Result<(), Forbidden>) -> Result<(), Forbidden> {
+        if let Err(denied) = &allowed
+            && self.server.authenticator.may_report_refusal(&self.context.caller)
+        {
+            let missing = match denied {
+                Forbidden::Acl(denied) => {
+                    format!("{} {}", denied.action.list(), denied.object.as_deref().unwrap_or_default())
+                }
+                other => other.to_string(),
+            };
+            self.note("refused", missing.trim_end().to_owned(), Default::default()).await;
+        }
+        allowed
     }
 
     /// Returns the newest records that contain `search`, oldest first. `limit` is their maximum number.

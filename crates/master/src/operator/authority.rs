@@ -21,6 +21,11 @@ const LIFETIME_MS: RangeInclusive<u64> = 1000..=366 * 86_400_000;
 /// Maximum time for a master to report the generation of its certificate.
 const STATUS_WITHIN: Duration = Duration::from_secs(5);
 
+/// Returns the name under which operators know the key of an agent.
+pub(crate) fn agent_key_id(key: &[u8; 32]) -> String {
+    key[..12].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 impl Operator<'_> {
     /// Returns the security settings to an administrator.
     pub(crate) fn security(&self) -> Result<Arc<Security>, ApiError> {
@@ -97,6 +102,15 @@ impl Operator<'_> {
             true => self.remove("remove_token", SecurityChange::RemoveJoinToken(id)).await,
             false => Err(invalid("id: must be the 12 digits that `mesarch token list` shows").into()),
         }
+    }
+
+    /// Revokes the key of an agent that has joined, but is not registered.
+    pub(crate) async fn revoke_agent_key(&self, id: &str) -> Result<(), ApiError> {
+        let key = self.security()?.agent_keys.keys().find(|key| agent_key_id(key) == id).copied();
+        let key = key.ok_or_else(|| {
+            ApiError::NotFound("id: must be one that `mesarch token keys` shows".to_owned())
+        })?;
+        self.secure(SecurityChange::RevokeAgentKey(key)).await
     }
 
     /// Creates a new CA, unless the previous rotation is not finished.

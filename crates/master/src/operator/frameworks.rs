@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use super::{ApiError, Invalid, Operator, validation::invalid};
 use crate::{
     leader::LeaderInput,
-    security::authorization::{check_may_explain, check_may_stop},
+    security::authorization::{check_may_explain, check_may_stop, roles_in_use},
 };
 
 /// Maximum time that a request waits for the leader's explanation.
@@ -128,7 +128,12 @@ impl Operator<'_> {
         let visible = published.state.framework(id).filter(|framework| viewer.sees_framework(framework));
         let stopped = match visible {
             Some(framework) => {
-                check_may_stop(caller, &framework.spec)?;
+                self.report_refusal(check_may_stop(
+                    caller,
+                    &framework.spec,
+                    &roles_in_use(&published.state, framework),
+                ))
+                .await?;
                 let record = |command| self.record(AuditSubject::Command(Box::new(command)));
                 try_join_all(commands(&published.state, framework)?.into_iter().map(record)).await.map(drop)
             }
@@ -148,7 +153,7 @@ impl Operator<'_> {
         framework: FrameworkId,
         agent: Option<AgentId>,
     ) -> Result<Vec<Why>, ApiError> {
-        check_may_explain(&self.context.caller)?;
+        check_may_explain(&self.context.caller, self.server.newest().state.framework(&framework))?;
         let _permit = self.server.reads.try_acquire().map_err(|_| ApiError::TooManyReads)?;
         if self.server.newest().state.framework(&framework).is_none() {
             return Err(ApiError::NotFound(format!("framework: there is no {framework}")));
@@ -156,7 +161,10 @@ impl Operator<'_> {
         let (answer, why) = oneshot::channel();
         self.leader.send(LeaderInput::Explain { framework, agent, answer }).await;
         match tokio::time::timeout(EXPLANATION_WAIT, why).await {
-            Ok(Ok(why)) => Ok(explanation::ranked(&self.server.newest().state, why)),
+            Ok(Ok(why)) => {
+                let (state, viewer) = (&self.server.newest().state, Viewer(&self.context.caller.permissions));
+                Ok(explanation::ranked(state, explanation::without_hidden_names(state, viewer, why)))
+            }
             Ok(Err(_)) => Err(ApiError::Unavailable("this master does not lead any more".to_owned())),
             Err(_) => Err(ApiError::Late("the leader did not answer in time; try again".to_owned())),
         }

@@ -20,6 +20,7 @@ mod resources;
 mod roles;
 mod snapshots;
 mod state_subscription;
+mod teams;
 mod users;
 pub(crate) mod validation;
 
@@ -29,12 +30,14 @@ use mesarch_http_server::RequestContext;
 use mesarch_state::{Command, Outcome, Viewer, command::AuditSubject, outcome::OperatorError};
 use mesarch_types::ConversionError;
 
+pub(crate) use authority::agent_key_id;
 pub(crate) use error::{ApiError, Invalid};
 pub(crate) use machines::JoinRequest;
 pub(crate) use members::{MemberChange, transfer_leader};
 pub(crate) use mesarch_proto::cluster::ErrorCode;
 pub(crate) use snapshots::{BACKUP_ACTION, backup};
 pub(crate) use state_subscription::{StateSubscription, subscribe};
+pub(crate) use users::NewUser;
 
 use crate::{
     context::ServerContext,
@@ -68,10 +71,8 @@ impl<'a> Operator<'a> {
 
     /// Commits a command if the caller may do so. Returns the number of offers that were rescinded for it.
     async fn commit(&self, command: Command) -> Result<u32, ApiError> {
-        let (caller, published) = (&self.context.caller, self.server.newest());
-        check_command(caller, &published.state, &command).inspect_err(|denied| {
-            tracing::info!(principal = caller.name(), address = %self.context.client.address, %denied, "rejected a change");
-        })?;
+        let allowed = check_command(&self.context.caller, &self.server.newest().state, &command);
+        self.report_refusal(allowed).await?;
         let subject = if self.once { AuditSubject::Once } else { AuditSubject::Command };
         self.record(subject(Box::new(command))).await
     }

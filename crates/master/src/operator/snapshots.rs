@@ -16,6 +16,13 @@ pub(crate) async fn backup(
     stale: bool,
 ) -> Result<SnapshotFile, ApiError> {
     require_admin(&context.caller)?;
+    if stale && context.caller.principal().is_some() && server.is_cut_off() {
+        return Err(ApiError::Conflict(
+            "this master has been without a quorum for more than a minute, so it does not know who is still an administrator; \
+             run the command on its machine with MESARCH_MASTER_KEYS=DATA_DIR/security"
+                .to_owned(),
+        ));
+    }
     if stale {
         tracing::info!(principal = context.caller.name(), address = %context.client.address, "sending a snapshot");
         return snapshot(server).await;

@@ -1,20 +1,25 @@
-//! Manages users, ACLs and secrets. Only for administrators.
+//! Manages users, their tokens, ACLs and secrets. Only for administrators, except for the secrets of teams.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
 use mesarch_mesos_api::acl::parse_acls;
 use mesarch_security::{Secret, UserToken, password};
 use mesarch_state::{
     command::SecurityChange,
-    model::{User, Verifier},
+    model::{Credential, StoredSecret, User, Verifier},
 };
+use mesarch_types::{Millis, WallMillis, team::ReadAccess};
 
 use super::{
     ApiError, Invalid, Operator,
     validation::{check_count, check_unique, invalid},
 };
-use crate::security;
+use crate::replica::clock::wall_now;
 use crate::security::secrets::{SECRET_BYTES_MAX, stored_purpose};
+use crate::security::{
+    self,
+    authorization::{check_secret, require_admin},
+};
 
 /// Maximum length of a principal, in bytes.
 const PRINCIPAL_BYTES_MAX: usize = 128;
@@ -23,14 +28,66 @@ const IMPORTED_MAX: usize = 100;
 /// Maximum length of the name of a secret, in bytes.
 const SECRET_NAME_BYTES_MAX: usize = 255;
 
+/// Valid lifetimes of a user's token: 1 s to 10 years.
+const TOKEN_LIFETIME_MS: RangeInclusive<u64> = 1000..=3653 * 86_400_000;
+
+/// The rights of a new user.
+pub(crate) struct NewUser {
+    pub(crate) is_admin: bool,
+    pub(crate) read_access: Option<ReadAccess>,
+    pub(crate) teams: BTreeSet<String>,
+}
+
 impl Operator<'_> {
-    /// Adds a user and returns its token.
-    pub(crate) async fn add_user(&self, name: String, is_admin: bool) -> Result<UserToken, ApiError> {
-        check_principal(&name)?;
-        self.authority()?;
-        let token = UserToken::generate(&name);
-        let user = User { is_admin, verifier: security::verifier(&token) };
+    /// Adds a user and returns its token, which expires after `lifetime`.
+    pub(crate) async fn add_user(
+        &self,
+        name: String,
+        new: NewUser,
+        lifetime: Option<Millis>,
+    ) -> Result<UserToken, ApiError> {
+        let (token, credential) = self.generate_token(&name, lifetime)?;
+        let NewUser { is_admin, read_access, teams } = new;
+        if is_admin && read_access.is_some() {
+            return Err(invalid("access: an administrator cannot be read-only").into());
+        }
+        teams.iter().try_for_each(|team| super::teams::check_name(team))?;
+        let user = User { read_access, teams, ..User::new(is_admin, credential) };
         self.secure(SecurityChange::AddUsers(vec![(name, user)])).await.map(|()| token)
+    }
+
+    fn generate_token(
+        &self,
+        user: &str,
+        lifetime: Option<Millis>,
+    ) -> Result<(UserToken, Credential), ApiError> {
+        check_principal(user)?;
+        self.authority()?;
+        if lifetime.is_some_and(|lifetime| !TOKEN_LIFETIME_MS.contains(&lifetime.0)) {
+            return Err(invalid("ttl: must be from 1 s to 10 years").into());
+        }
+        let token = UserToken::generate(user);
+        let credential =
+            security::credential(&token, lifetime.map(|lifetime| WallMillis(wall_now().0 + lifetime.0)));
+        Ok((token, credential))
+    }
+
+    /// Gives a user one more token, and returns it.
+    pub(crate) async fn add_user_token(
+        &self,
+        name: String,
+        lifetime: Option<Millis>,
+    ) -> Result<UserToken, ApiError> {
+        let (token, credential) = self.generate_token(&name, lifetime)?;
+        self.secure(SecurityChange::AddCredential(name, credential)).await.map(|()| token)
+    }
+
+    pub(crate) async fn remove_user_token(&self, name: String, id: String) -> Result<(), ApiError> {
+        check_principal(&name)?;
+        if id.len() > 12 {
+            return Err(invalid("id: must be one that `mesarch user token list` shows").into());
+        }
+        self.remove("remove_user_token", SecurityChange::RemoveCredential(name, id)).await
     }
 
     /// Adds users with passwords. Returns the names of those that exist already; they are not changed.
@@ -45,7 +102,13 @@ impl Operator<'_> {
         let (existing, new): (Vec<_>, Vec<_>) =
             credentials.into_iter().partition(|(name, _)| security.users.contains_key(name));
         let user = |(name, secret): (String, Secret)| match password::hash(&secret) {
-            Some(hash) => Ok((name, User { is_admin: false, verifier: Verifier::Password(hash) })),
+            Some(hash) => Ok((
+                name,
+                User::new(
+                    false,
+                    Credential { verifier: Verifier::Password(hash), created: wall_now(), expires: None },
+                ),
+            )),
             None => Err(invalid(format!(
                 "secret of {name}: must have 1 to {} bytes",
                 password::PASSWORD_BYTES_MAX
@@ -61,12 +124,14 @@ impl Operator<'_> {
         Ok(existing.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// Replaces the secret of a user, and returns the new token.
-    pub(crate) async fn reset_user(&self, name: String) -> Result<UserToken, ApiError> {
-        check_principal(&name)?;
-        self.authority()?;
-        let token = UserToken::generate(&name);
-        self.secure(SecurityChange::ResetUser(name, security::verifier(&token))).await.map(|()| token)
+    /// Replaces all credentials of a user, and returns the new token.
+    pub(crate) async fn reset_user(
+        &self,
+        name: String,
+        lifetime: Option<Millis>,
+    ) -> Result<UserToken, ApiError> {
+        let (token, credential) = self.generate_token(&name, lifetime)?;
+        self.secure(SecurityChange::ResetUser(name, credential)).await.map(|()| token)
     }
 
     pub(crate) async fn remove_user(&self, name: String) -> Result<(), ApiError> {
@@ -92,6 +157,20 @@ impl Operator<'_> {
         self.secure(SecurityChange::SetSecret(name, sealed.into())).await
     }
 
+    /// Returns the secrets that the caller may manage.
+    pub(crate) fn secrets(&self) -> Result<Vec<(String, Arc<StoredSecret>)>, ApiError> {
+        let (caller, security) = (&self.context.caller, self.server.newest().state.security().clone());
+        let own = |(name, secret): (&String, &Arc<StoredSecret>)| {
+            check_secret(caller, name).ok().map(|()| (name.clone(), secret.clone()))
+        };
+        let teams = &caller.permissions.rights().teams;
+        if teams.is_empty() {
+            require_admin(caller)?;
+            return Ok(security.secrets.iter().filter_map(own).collect());
+        }
+        Ok(teams.iter().flat_map(|team| security.secrets_of(&team.name)).filter_map(own).collect())
+    }
+
     pub(crate) async fn remove_secret(&self, name: String) -> Result<(), ApiError> {
         check_secret_name(&name)?;
         self.remove("remove_secret", SecurityChange::RemoveSecret(name)).await
@@ -99,7 +178,7 @@ impl Operator<'_> {
 }
 
 /// HTTP Basic cannot contain a principal with a colon. Parentheses mark callers that are not users.
-fn check_principal(name: &str) -> Result<(), Invalid> {
+pub(super) fn check_principal(name: &str) -> Result<(), Invalid> {
     let is_odd = |c: char| c.is_whitespace() || c.is_control() || ":()".contains(c);
     match (1..=PRINCIPAL_BYTES_MAX).contains(&name.len()) && !name.contains(is_odd) {
         true => Ok(()),

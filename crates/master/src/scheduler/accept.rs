@@ -79,7 +79,10 @@ impl CallContext<'_> {
             stored: state.security().clone(),
             cluster_key: self.server.keys.cluster_key.clone(),
         };
-        Context { framework, role, agent, executors, shares_cgroups, security }
+        let is_memory_limited = state
+            .quota(&role.top_level().into())
+            .is_some_and(|quota| quota.limits().get_exact("mem").is_some());
+        Context { framework, role, agent, executors, shares_cgroups, is_memory_limited, security }
     }
 
     /// Collects the data for validating all operations that are not launches.

@@ -340,10 +340,14 @@ pub(crate) async fn acknowledge_together(
         .await
 }
 
-/// Gives a framework without a principal that of its caller.
-fn fill_principal(info: &mut FrameworkInfo, caller: &Caller) {
+/// Gives a framework without a principal that of its caller, and one without a user that of its team.
+fn fill_defaults(info: &mut FrameworkInfo, caller: &Caller) {
     if info.principal.is_none() {
         info.principal = caller.principal().map(ToString::to_string);
+    }
+    let role = info.roles.first().map_or(info.role(), String::as_str);
+    if let Some(team) = caller.permissions.rights().team_with(role).filter(|_| info.user.is_empty()) {
+        info.user.clone_from(&team.unix_user);
     }
 }
 

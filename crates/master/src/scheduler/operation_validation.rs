@@ -95,7 +95,8 @@ fn convert(operation: &offer::Operation, requester: &mut RequesterInfo) -> Resul
         }
     };
     conversion.sides().map_err(|error| error.to_string())?;
-    check_conversion(&requester.permissions, &conversion).map_err(|denied| denied.to_string())?;
+    check_conversion(&requester.permissions, &conversion, Some(&requester.role))
+        .map_err(|denied| denied.to_string())?;
     requester.agent_resources.count_operation()?;
     if let Conversion::Reserve(made) | Conversion::Create(made) = &conversion {
         requester.agent_resources.add(made)?;

@@ -10,7 +10,7 @@ use tracing::Instrument;
 
 use prost::Message;
 
-use super::{CallError, decided, explained, fill_principal};
+use super::{CallError, decided, explained, fill_defaults};
 use crate::{
     context::ServerContext,
     leader::{
@@ -22,11 +22,8 @@ use crate::{
     },
     metrics,
     scheduler::framework_validation::validate,
-    security::authorization::{Forbidden, check_subscription},
+    security::authorization::{Forbidden, check_first_principal, check_subscription},
 };
-
-/// Maximum number of frameworks of a user who is not an administrator.
-const FRAMEWORKS_PER_USER_MAX: usize = 1000;
 
 /// Result of a well-formed SUBSCRIBE. The client gets a stream in both cases.
 #[derive(Debug)]
@@ -113,7 +110,7 @@ pub(crate) async fn subscribe(
     let framework: Option<FrameworkId> = framework.map(|id| id.value.as_str().into());
     let newest = server.newest();
     let stored = framework.as_ref().and_then(|id| newest.state.framework(id)).map(|known| &*known.spec);
-    fill_principal(&mut info, &reader.caller);
+    fill_defaults(&mut info, &reader.caller);
     let options = match validate(&info, &subscribe.suppressed_roles, constraints) {
         Ok(options) => options,
         Err(error) => {
@@ -121,20 +118,14 @@ pub(crate) async fn subscribe(
         }
     };
     let spec = spec_conversion::framework_spec(info, options.rules);
-    if let Err(denied) = check_subscription(&reader.caller.permissions, stored, &spec) {
-        tracing::info!(principal = reader.caller.name(), %denied, "rejected a subscription");
+    let allowed = check_subscription(&reader.caller.permissions, stored, &spec).map_err(Forbidden::from);
+    let allowed = allowed
+        .and_then(|()| stored.map_or(Ok(()), |stored| check_first_principal(&reader.caller, stored, &spec)));
+    if let Err(denied) = allowed {
+        if server.authenticator.may_report_refusal(&reader.caller) {
+            tracing::info!(principal = reader.caller.name(), %denied, "rejected a subscription");
+        }
         return Ok(Subscription::Rejected { id, error: denied.to_string() });
-    }
-    // Frameworks that have never subscribed do not count, because an agent can report any number of them.
-    let is_own = |known: &&mesarch_state::model::Framework| {
-        known.spec.principal == spec.principal && known.last_stream().is_some()
-    };
-    let is_limited = stored.is_none() && !reader.caller.is_admin && reader.caller.principal().is_some();
-    if is_limited && newest.state.frameworks().filter(is_own).count() >= FRAMEWORKS_PER_USER_MAX {
-        let error = format!(
-            "This principal has {FRAMEWORKS_PER_USER_MAX} frameworks, which is the limit; tear one down first"
-        );
-        return Ok(Subscription::Rejected { id, error });
     }
     drop(newest);
     let command = command::Subscribe {

@@ -3,11 +3,11 @@
 use mesarch_proto::mesos::v1::scheduler::call;
 use mesarch_state::{Command, Outcome, command};
 
-use super::{CallContext, CallError, fill_principal};
+use super::{CallContext, CallError, fill_defaults};
 use crate::{
     leader::spec_conversion,
     scheduler::framework_validation::validate,
-    security::authorization::{Forbidden, check_framework},
+    security::authorization::{Forbidden, check_first_principal, check_framework},
 };
 
 impl CallContext<'_> {
@@ -15,7 +15,7 @@ impl CallContext<'_> {
     /// time.
     pub(super) async fn update_framework(&self, mut update: call::UpdateFramework) -> Result<(), CallError> {
         let constraints = update.offer_constraints.as_ref();
-        fill_principal(&mut update.framework_info, self.caller);
+        fill_defaults(&mut update.framework_info, self.caller);
         let options = validate(&update.framework_info, &update.suppressed_roles, constraints)
             .map_err(|error| CallError::Framework(format!("Supplied FrameworkInfo is not valid: {error}")))?;
         let command = command::UpdateFramework {
@@ -24,6 +24,10 @@ impl CallContext<'_> {
             suppressed: options.suppressed,
         };
         check_framework(&self.caller.permissions, &command.spec).map_err(Forbidden::from)?;
+        if let Some(stored) = self.server.newest().state.framework(&command.framework) {
+            check_first_principal(self.caller, &stored.spec, &command.spec)
+                .map_err(|error| CallError::Framework(error.to_string()))?;
+        }
         match self.commit(Command::UpdateFramework(command)).await? {
             Outcome::Refused(refusal) => {
                 Err(CallError::Framework(format!("Supplied FrameworkInfo is not valid: {refusal}")))

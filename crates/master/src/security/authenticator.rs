@@ -3,21 +3,25 @@
 use std::{
     collections::HashMap,
     net::IpAddr,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
 use mesarch_http_server::{AuthenticationError, Caller, CallerKind, Client};
 use mesarch_security::{
-    Authorization, FailedLogins, Fingerprint, MachineRole, Peer, Secret, SecurityMode, is_equal, mac,
-    password, random_bytes,
+    Authorization, FailedLogins, Fingerprint, MachineRole, Peer, Secret, SecurityMode, UserToken, is_equal,
+    mac, password, random_bytes,
 };
-use mesarch_state::model::{Security, User, Verifier};
+use mesarch_state::model::{Credential, Security, User, Verifier};
+use mesarch_types::{WallMillis, acl::Permissions};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
-use tokio_util::sync::CancellationToken;
 
 use super::MasterKeys;
+use crate::replica::clock::wall_now;
 
 /// Maximum number of password hashes that are computed at the same time.
 const HASHES_MAX: usize = 2;
@@ -31,6 +35,8 @@ pub(crate) struct Authenticator {
     security: watch::Receiver<Arc<Security>>,
     cache: Mutex<Cache>,
     failures: FailedLogins,
+    /// Counts the refused requests of each user that are logged.
+    refusals: FailedLogins,
     hashes: Arc<Semaphore>,
     /// Random key for [`KnownUser::password`].
     password_key: [u8; 32],
@@ -42,26 +48,40 @@ struct Cache {
     security: Arc<Security>,
     users: HashMap<String, KnownUser>,
     anonymous: Option<Arc<Caller>>,
+    /// The earliest time at which a credential in `users` expires.
+    next_expiry: Option<WallMillis>,
 }
 
 /// A user that has sent a request.
 #[derive(Clone, Debug)]
 struct KnownUser {
     user: Arc<User>,
-    caller: Arc<Caller>,
+    permissions: Arc<Permissions>,
+    /// The credentials that have not expired.
+    credentials: Arc<[KnownCredential]>,
     /// MAC of the password after it was verified once. A slow hash for each request would limit a framework to 50 calls per
     /// second.
     password: Option<[u8; 32]>,
 }
 
+/// Each credential has its own caller, so that its end aborts only its own streams.
+#[derive(Clone, Debug)]
+struct KnownCredential {
+    stored: Credential,
+    caller: Arc<Caller>,
+    /// Time of the last request in milliseconds since 1970; 0 if there was none.
+    last_use: Arc<AtomicU64>,
+}
+
 impl Authenticator {
     pub(crate) fn new(keys: MasterKeys, security: watch::Receiver<Arc<Security>>) -> Self {
-        let (cache, failures) = Default::default();
+        let (cache, failures, refusals) = Default::default();
         Self {
             keys,
             security,
             cache,
             failures,
+            refusals,
             hashes: Arc::new(Semaphore::new(HASHES_MAX)),
             password_key: random_bytes(),
         }
@@ -103,17 +123,45 @@ impl Authenticator {
                 .anonymous(AuthenticationError::Invalid)
                 .map_err(|error| self.failed(address, None, error));
         };
-        let is_valid = match (&known.user.verifier, &given) {
-            (Verifier::Token { hash, proof_key }, _) => given.proves_token(hash, proof_key, agent),
-            (Verifier::Password(hash), Authorization::Secret { user, secret }) => {
-                self.verify_password(&known, user, secret, hash, address).await?
+        for KnownCredential { stored, caller, last_use } in &*known.credentials {
+            let is_valid = match (&stored.verifier, &given) {
+                (Verifier::Token { hash, proof_key }, _) => given.proves_token(hash, proof_key, agent),
+                // A token of the user must not count as a wrong password.
+                (Verifier::Password(hash), Authorization::Secret { user, secret })
+                    if UserToken::parse(secret.expose()).is_none() =>
+                {
+                    self.verify_password(&known, user, secret, hash, address).await?
+                }
+                (Verifier::Password(_), _) => false,
+            };
+            if is_valid && !caller.revoked.is_cancelled() {
+                last_use.store(wall_now().0, Ordering::Relaxed);
+                return Ok(caller.clone());
             }
-            (Verifier::Password(_), Authorization::Proof { .. }) => false,
-        };
-        match is_valid && !known.caller.revoked.is_cancelled() {
-            true => Ok(known.caller),
-            false => Err(self.failed(address, Some(given.user()), AuthenticationError::Invalid)),
         }
+        Err(self.failed(address, Some(given.user()), AuthenticationError::Invalid))
+    }
+
+    /// Returns the present permissions of a user.
+    pub(crate) fn permissions_of(&self, user: &str) -> Option<Arc<Permissions>> {
+        Some(self.cache().user(user)?.permissions)
+    }
+
+    /// Returns the time at which this process has last accepted a credential.
+    pub(crate) fn last_use(&self, user: &str, credential: &Credential) -> Option<WallMillis> {
+        let cache = self.cache();
+        let known = cache.users.get(user)?.credentials.iter().find(|known| known.stored == *credential)?;
+        Some(known.last_use.load(Ordering::Relaxed)).filter(|time| *time > 0).map(WallMillis)
+    }
+
+    /// Counts a refused request. Returns false if the caller has had too many to write this one to the log and the audit trail.
+    pub(crate) fn may_report_refusal(&self, caller: &Caller) -> bool {
+        let (anywhere, user, now) = (IpAddr::from([0; 4]), Some(caller.name()), Instant::now());
+        let may_report = self.refusals.wait(anywhere, user, now).is_none();
+        if may_report {
+            self.refusals.record(anywhere, user, now);
+        }
+        may_report
     }
 
     /// Counts a wrong credential. A right token is accepted regardless of this count: it cannot be guessed, and a task
@@ -211,7 +259,7 @@ impl Authenticator {
         }
     }
 
-    /// Ends the streams of users whose credentials or permissions have changed.
+    /// Ends the streams of users whose credentials have ended, or whose permissions have changed.
     pub(crate) fn refresh(&self) {
         drop(self.cache());
     }
@@ -222,6 +270,10 @@ impl Authenticator {
         let newest = self.security.borrow().clone();
         if !Arc::ptr_eq(&cache.security, &newest) {
             cache.update(newest);
+        }
+        if cache.next_expiry.is_some_and(|expiry| expiry <= wall_now()) {
+            cache.next_expiry = None;
+            cache.renew_users(|known| known.credentials.iter().any(|it| it.stored.expires.is_some()));
         }
         cache
     }
@@ -237,34 +289,63 @@ impl Cache {
             return;
         }
         self.anonymous.take_if(|_| !has_same_acls).inspect(|anonymous| anonymous.outdated.cancel());
-        self.users.retain(|name, known| {
-            let is_valid = security.users.get(name) == Some(&known.user);
-            if !is_valid {
-                known.caller.revoked.cancel();
-            } else if !has_same_acls {
-                let now = caller(security, name, &known.user, known.caller.revoked.clone());
-                if now.permissions != known.caller.permissions {
-                    std::mem::replace(&mut known.caller, now).outdated.cancel();
-                }
+        self.renew_users(|_| !has_same_acls);
+    }
+
+    /// Renews the users that have changed, and those that `is_due` selects. Forgets removed users.
+    fn renew_users(&mut self, is_due: impl Fn(&KnownUser) -> bool) {
+        for (name, known) in std::mem::take(&mut self.users) {
+            match self.security.users.get(&name).cloned() {
+                Some(user) if user == known.user && !is_due(&known) => drop(self.users.insert(name, known)),
+                Some(user) => self.insert(name, user, Some(&known)),
+                None => known.credentials.iter().for_each(|ended| ended.caller.revoked.cancel()),
             }
-            is_valid
-        });
+        }
+    }
+
+    /// Adds a user. Keeps those callers of the `earlier` entry that are still right, and cancels the others.
+    fn insert(&mut self, name: String, user: Arc<User>, earlier: Option<&KnownUser>) {
+        let permissions = if user.is_admin {
+            Permissions::all()
+        } else {
+            Arc::new(self.security.permissions_of(&name, &user))
+        };
+        let earlier_credentials = earlier.map_or(&[][..], |earlier| &earlier.credentials);
+        let renew = |stored: &Credential| {
+            let earlier = earlier_credentials.iter().find(|earlier| earlier.stored == *stored);
+            if let Some(same) = earlier.filter(|earlier| earlier.caller.permissions == permissions) {
+                return same.clone();
+            }
+            earlier.inspect(|earlier| earlier.caller.outdated.cancel());
+            let revoked = earlier.map(|earlier| earlier.caller.revoked.clone()).unwrap_or_default();
+            let (kind, outdated) = (CallerKind::User(name.as_str().into()), revoked.child_token());
+            let caller =
+                Caller { kind, is_admin: user.is_admin, permissions: permissions.clone(), revoked, outdated };
+            let last_use = earlier.map(|earlier| earlier.last_use.clone()).unwrap_or_default();
+            KnownCredential { stored: stored.clone(), caller: Arc::new(caller), last_use }
+        };
+        let now = wall_now();
+        let credentials: Arc<[_]> =
+            user.credentials.iter().filter(|stored| !stored.has_expired(now)).map(renew).collect();
+        for ended in earlier_credentials
+            .iter()
+            .filter(|earlier| credentials.iter().all(|it| it.stored != earlier.stored))
+        {
+            ended.caller.revoked.cancel();
+        }
+        self.next_expiry =
+            credentials.iter().filter_map(|it| it.stored.expires).chain(self.next_expiry).min();
+        let password = earlier
+            .filter(|earlier| earlier.user.credentials == user.credentials)
+            .and_then(|earlier| earlier.password);
+        self.users.insert(name, KnownUser { user, permissions, credentials, password });
     }
 
     fn user(&mut self, name: &str) -> Option<KnownUser> {
         if !self.users.contains_key(name) {
             let user = self.security.users.get(name)?.clone();
-            let caller = caller(&self.security, name, &user, CancellationToken::new());
-            self.users.insert(name.to_owned(), KnownUser { user, caller, password: None });
+            self.insert(name.to_owned(), user, None);
         }
         self.users.get(name).cloned()
     }
-}
-
-fn caller(security: &Security, name: &str, user: &User, revoked: CancellationToken) -> Arc<Caller> {
-    let kind = CallerKind::User(name.into());
-    let permissions =
-        || security.acls.as_ref().map(|acls| acls.permissions_of(Some(name))).unwrap_or_default();
-    let caller = if user.is_admin { Caller::admin(kind) } else { Caller::new(kind, Arc::new(permissions())) };
-    Arc::new(Caller { outdated: revoked.child_token(), revoked, ..caller })
 }

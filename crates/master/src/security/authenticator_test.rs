@@ -11,11 +11,11 @@ use mesarch_security::{
     MachineRole::{self, Agent, Master},
     Peer, SealingKey, SecurityMode, UserToken, password,
 };
-use mesarch_state::model::{AgentKey, Revocation, Security, User, Verifier};
+use mesarch_state::model::{self, AgentKey, Revocation, Security, User, Verifier};
 use mesarch_types::acl::{Acls, Action};
 use tokio::sync::watch;
 
-use super::{Authenticator, MasterKeys, verifier};
+use super::{Authenticator, MasterKeys, credential};
 
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 /// More attempts than the limit for failed logins allows, also on a slow machine.
@@ -56,13 +56,19 @@ impl Fixture {
 
     fn set_user(&self, name: &str, is_admin: bool, verifier: Verifier) {
         self.change(|security| {
-            drop(security.users.insert(name.to_owned(), Arc::new(User { is_admin, verifier })))
+            drop(security.users.insert(
+                name.to_owned(),
+                Arc::new(User::new(
+                    is_admin,
+                    model::Credential { verifier, created: Default::default(), expires: None },
+                )),
+            ))
         });
     }
 
     fn with_token(&self, name: &str, is_admin: bool) -> Credential {
         let token = UserToken::generate(name);
-        self.set_user(name, is_admin, verifier(&token));
+        self.set_user(name, is_admin, credential(&token, None).verifier);
         Credential::Token(token)
     }
 
@@ -241,7 +247,7 @@ fn the_stored_key_of_an_agent_overrides_its_certificate() {
     for stranger in [Peer::default(), master.machine(Master), foreign.machine(Agent)] {
         assert!(!master.authenticator.is_agent(&stranger));
     }
-    let key = AgentKey { nonce: [1; 16], revocation: Some(Revocation::Replaced) };
+    let key = AgentKey { nonce: [1; 16], revocation: Some(Revocation::Replaced), host: String::new() };
     master.change(|security| drop(security.agent_keys.insert(agent.fingerprint().unwrap().0, key)));
     assert!(!master.authenticator.is_agent(&agent));
 }
@@ -301,4 +307,41 @@ async fn new_acls_replace_the_cached_permissions() {
         before.outdated.is_cancelled() && !before.revoked.is_cancelled() && !admin.outdated.is_cancelled()
     );
     assert!(!may_drain(&master.login(&ann).await.unwrap()));
+}
+
+#[tokio::test]
+async fn a_token_that_expires_or_is_removed_ends_alone() {
+    let master = Fixture::new(SecurityMode::Required);
+    let first = master.with_token("ann", false);
+    let edit = |edit: &dyn Fn(&mut User)| {
+        master.change(|security| edit(Arc::make_mut(security.users.get_mut("ann").unwrap())))
+    };
+    let (short, removed) = (UserToken::generate("ann"), UserToken::generate("ann"));
+    let expires = Some(mesarch_types::WallMillis(crate::replica::clock::wall_now().0 + 2000));
+    let stored = [credential(&short, expires), credential(&removed, None)];
+    edit(&|user| user.credentials.extend(stored.clone()));
+    assert_eq!(master.authenticator.last_use("ann", &stored[0]), None);
+    let (tokens, mut callers) = ([first, Credential::Token(short), Credential::Token(removed)], Vec::new());
+    for token in &tokens {
+        callers.push(master.login(token).await.unwrap());
+    }
+    assert!(master.authenticator.last_use("ann", &stored[0]).is_some());
+    edit(&|user| drop(user.credentials.pop()));
+    tokio::time::sleep(std::time::Duration::from_millis(2100)).await;
+    for ((token, caller), has_ended) in tokens.iter().zip(callers).zip([false, true, true]) {
+        assert_eq!(
+            (master.login(token).await.is_err(), caller.revoked.is_cancelled()),
+            (has_ended, has_ended)
+        );
+    }
+}
+
+#[test]
+fn the_reported_refusals_of_each_user_are_limited() {
+    let master = Fixture::new(SecurityMode::Required);
+    let reported = |name: &str| {
+        let caller = Caller::new(CallerKind::User(name.into()), Arc::default());
+        (0..ATTEMPTS_MAX).filter(|_| master.authenticator.may_report_refusal(&caller)).count()
+    };
+    assert!(["ann", "bob"].map(reported).iter().all(|count| (20..30).contains(count)));
 }

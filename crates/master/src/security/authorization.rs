@@ -1,18 +1,24 @@
 //! Applies the ACLs to the commands of operators, and to the roles, tasks and operations of frameworks.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use http::HeaderValue;
 use mesarch_http_server::{Caller, CallerKind};
 use mesarch_mesos_api::{
     scheduler::InvalidCall,
     secrets::{commands, containers, secrets},
+    team::is_baseline_docker,
 };
 use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, container_info, r_limit_info, resource::DiskInfo};
-use mesarch_state::{Command, State, Viewer, command::FrameworkSpec};
+use mesarch_state::{
+    Command, State, Viewer,
+    command::{FrameworkSpec, SecurityChange},
+    model::Framework,
+};
 use mesarch_types::{
     Conversion, Reservation, Resource, Resources, Role,
     acl::{Action, Denied, Permissions, effective_user},
+    team::team_of_secret,
 };
 use prost::Message;
 
@@ -21,12 +27,25 @@ use prost::Message;
 pub(crate) enum Forbidden {
     #[error(transparent)]
     Acl(#[from] Denied),
-    #[error("Not authorized: only administrators may do this")]
+    #[error("Not authorized: only administrators may do this; `mesarch whoami` shows your rights")]
     NotAdmin,
     #[error("Not authorized: the credential was revoked during the request")]
     Revoked,
     #[error("Not authorized: new reservations and volumes must have the caller's principal '{0}', or none")]
     OtherPrincipal(String),
+    #[error(
+        "Not authorized: the name of a secret must begin with the name of one of your teams and '/'; only administrators manage others"
+    )]
+    SecretOfOthers,
+    #[error(
+        "{0}. Without it, a team's Docker container needs the network BRIDGE or NONE, and may have no volumes, no privileges, and no \
+         parameters that concern the host"
+    )]
+    BeyondBaseline(Denied),
+    #[error(
+        "Not authorized: the principal of a framework cannot change; only an authenticated user can give it its first one"
+    )]
+    PrincipalNotProved,
 }
 
 /// The caller is identified before the body is read, and a client can delay its body.
@@ -56,18 +75,45 @@ pub(crate) fn client_address(own: IpAddr, forwarded_for: &str, is_master: bool) 
     forwarded_for.parse().ok().filter(|_| is_master).unwrap_or(own)
 }
 
-/// Checks that the caller may see the whole cluster, because explanations name other roles and their quotas.
-pub(crate) fn check_may_explain(caller: &Caller) -> Result<(), Forbidden> {
-    if Viewer(&caller.permissions).sees_all() { Ok(()) } else { require_admin(caller) }
+/// Checks that the caller may see the whole cluster, or that the framework belongs to the caller's teams.
+pub(crate) fn check_may_explain(caller: &Caller, framework: Option<&Framework>) -> Result<(), Forbidden> {
+    let viewer = Viewer(&caller.permissions);
+    let is_of_team = |framework: &Framework| {
+        let mut roles = framework.spec.roles.iter();
+        viewer.sees_framework(framework)
+            && roles.all(|role| caller.permissions.rights().team_with(role.as_str()).is_some())
+    };
+    if viewer.sees_all() || framework.is_some_and(is_of_team) { Ok(()) } else { require_admin(caller) }
 }
 
-/// Checks that the caller may end the tasks of a framework: as its principal, or as somebody who may tear it down.
-pub(crate) fn check_may_stop(caller: &Caller, spec: &FrameworkSpec) -> Result<(), Forbidden> {
+/// Returns the roles of a framework and of its tasks, which may have a role that the framework has left.
+pub(crate) fn roles_in_use<'a>(state: &'a State, framework: &'a Framework) -> BTreeSet<&'a str> {
+    let tasks = framework.tasks.iter().filter_map(|task| state.task(&framework.id, task));
+    framework.spec.roles.iter().chain(tasks.map(|task| &task.role)).map(Role::as_str).collect()
+}
+
+/// Checks that the caller may end the tasks of a framework: as its principal, or as somebody who may tear it down. `roles` are
+/// the [`roles_in_use`].
+pub(crate) fn check_may_stop(
+    caller: &Caller,
+    spec: &FrameworkSpec,
+    roles: &BTreeSet<&str>,
+) -> Result<(), Forbidden> {
     check_not_revoked(caller)?;
     if caller.principal().is_some_and(|own| spec.principal.as_ref() == Some(own)) {
         return Ok(());
     }
-    Ok(caller.permissions.check(Action::TeardownFramework, spec.principal.as_deref())?)
+    Ok(caller.permissions.check_in(Action::TeardownFramework, spec.principal.as_deref(), roles)?)
+}
+
+/// Checks that the caller may set, list and remove a secret. Members may if the tasks of their team may use it.
+pub(crate) fn check_secret(caller: &Caller, name: &str) -> Result<(), Forbidden> {
+    if caller.is_admin {
+        return Ok(());
+    }
+    let team = team_of_secret(name).and_then(|team| caller.permissions.rights().team_with(team));
+    let team = team.ok_or(Forbidden::SecretOfOthers)?;
+    Ok(caller.permissions.check_in(Action::UseSecret, Some(name), [&team.name])?)
 }
 
 /// Checks the command of an operator. A command without an arm here is only for administrators.
@@ -77,9 +123,13 @@ pub(crate) fn check_command(caller: &Caller, state: &State, command: &Command) -
     let check = |action| Ok(permissions.check(action, None)?);
     match command {
         Command::Teardown(c) => {
-            let principal =
-                state.framework(&c.framework).and_then(|framework| framework.spec.principal.as_deref());
-            Ok(permissions.check(Action::TeardownFramework, principal)?)
+            let framework = state.framework(&c.framework);
+            let principal = framework.and_then(|framework| framework.spec.principal.as_deref());
+            let roles = framework.map(|framework| roles_in_use(state, framework)).unwrap_or_default();
+            Ok(permissions.check_in(Action::TeardownFramework, principal, roles)?)
+        }
+        Command::Secure(SecurityChange::SetSecret(name, _) | SecurityChange::RemoveSecret(name)) => {
+            check_secret(caller, name)
         }
         Command::SetWeights(c) => {
             Ok(check_roles(permissions, Action::UpdateWeight, c.weights.iter().map(|(role, _)| role))?)
@@ -91,7 +141,7 @@ pub(crate) fn check_command(caller: &Caller, state: &State, command: &Command) -
             check(Action::UpdateAllocation)
         }
         Command::ConvertResources(c) => {
-            check_conversion(permissions, &c.conversion)?;
+            check_conversion(permissions, &c.conversion, None)?;
             check_new_principals(caller, &c.conversion)
         }
         Command::DrainAgent(c) if c.mark_gone => {
@@ -136,6 +186,18 @@ pub(crate) fn check_subscription(
     check_framework(permissions, requested)
 }
 
+/// Checks that a framework without a principal gets one only from a caller who has proved it. The framework's own scheduler
+/// would otherwise be locked out by anybody. An agent may have reported a framework without its description.
+pub(crate) fn check_first_principal(
+    caller: &Caller,
+    stored: &FrameworkSpec,
+    requested: &FrameworkSpec,
+) -> Result<(), Forbidden> {
+    let gets_principal =
+        stored.principal.is_none() && !stored.info.is_empty() && requested.principal.is_some();
+    if gets_principal && caller.principal().is_none() { Err(Forbidden::PrincipalNotProved) } else { Ok(()) }
+}
+
 /// Checks that a user sends no calls for the framework of another principal.
 pub(crate) fn check_owner(caller: &Caller, spec: &FrameworkSpec) -> Result<(), InvalidCall> {
     if let (Some(authenticated), Some(claimed)) = (caller.principal(), &spec.principal)
@@ -147,13 +209,21 @@ pub(crate) fn check_owner(caller: &Caller, spec: &FrameworkSpec) -> Result<(), I
     Ok(())
 }
 
-/// Checks a change of reservations or volumes, of an operator or a framework.
-pub(crate) fn check_conversion(permissions: &Permissions, conversion: &Conversion) -> Result<(), Denied> {
-    let by_role = |action, resource: &Resource| {
-        permissions.check(action, Some(resource.reserved_role().map_or("*", Role::as_str)))
+/// Checks a change of reservations or volumes. `offered_to` is the role of a framework's offers; `None` for an operator.
+pub(crate) fn check_conversion(
+    permissions: &Permissions,
+    conversion: &Conversion,
+    offered_to: Option<&Role>,
+) -> Result<(), Denied> {
+    fn role_of(resource: &Resource) -> &str {
+        resource.reserved_role().map_or("*", Role::as_str)
+    }
+    let check_role =
+        |action, role: &str| permissions.check_in(action, Some(role), offered_to.map(Role::as_str));
+    let by_role = |action, resource: &Resource| check_role(action, role_of(resource));
+    let unreserve = |reservation: &Reservation| {
+        permissions.check_in(Action::Unreserve, reservation.principal.as_deref(), [reservation.role.as_str()])
     };
-    let unreserve =
-        |reservation: &Reservation| permissions.check(Action::Unreserve, reservation.principal.as_deref());
     match conversion {
         // Resources of size 0 are dropped, and an empty list would need no permission at all.
         Conversion::Reserve(all)
@@ -171,19 +241,19 @@ pub(crate) fn check_conversion(permissions: &Permissions, conversion: &Conversio
         Conversion::Create(volumes) => {
             volumes.iter().try_for_each(|volume| by_role(Action::CreateVolume, volume))
         }
-        Conversion::Destroy(volumes) => volumes
-            .iter()
-            .try_for_each(|volume| permissions.check(Action::DestroyVolume, creator(volume).as_deref())),
+        Conversion::Destroy(volumes) => volumes.iter().try_for_each(|volume| {
+            permissions.check_in(Action::DestroyVolume, creator(volume).as_deref(), [role_of(volume)])
+        }),
         Conversion::Grow { volume, .. } | Conversion::Shrink { volume, .. } => {
             by_role(Action::ResizeVolume, volume)
         }
         Conversion::Rereserve { source, target } => {
             let (removed, added) = changed_reservations(source, target);
             removed.iter().try_for_each(unreserve)?;
-            if added.is_empty() && !removed.is_empty() {
-                return Ok(());
+            if added.is_empty() && removed.is_empty() {
+                return permissions.check(Action::Reserve, None);
             }
-            check_roles(permissions, Action::Reserve, added.iter().map(|reservation| &reservation.role))
+            added.iter().try_for_each(|reservation| check_role(Action::Reserve, reservation.role.as_str()))
         }
     }
 }
@@ -224,25 +294,36 @@ fn check_new_principals(caller: &Caller, conversion: &Conversion) -> Result<(), 
     }
 }
 
-/// Checks every user as which a task or its executor runs a command, its containers, and the secrets that it names.
+/// Checks the role of a task, every user as which it or its executor runs a command, its containers, and the secrets that it
+/// names. The role is checked again, because the caller may have lost it since the subscription.
 pub(crate) fn check_task(
     permissions: &Permissions,
     framework_user: &str,
+    role: &Role,
     task: &TaskInfo,
-) -> Result<(), Denied> {
+) -> Result<(), Forbidden> {
+    let check = |action, object: &str| permissions.check_in(action, Some(object), [role.as_str()]);
+    check(Action::RegisterFramework, role.as_str())?;
     // The user of the task's command overrides the framework's. An executor without a user of its own has the framework's.
     let first = task.executor.as_ref().map_or(task.command.as_ref(), |executor| executor.command.as_ref());
     let default = first.and_then(|command| command.user.as_deref()).unwrap_or(framework_user);
     for user in commands(task).filter_map(|command| command.user.as_deref()).chain([default]) {
         let user = if user.is_empty() { framework_user } else { user };
-        permissions.check(Action::RunTask, Some(effective_user(user)))?;
+        check(Action::RunTask, effective_user(user))?;
     }
-    if containers(task).any(is_privileged) {
-        permissions.check(Action::RunPrivileged, None)?;
+    // Only a task with a command carries the mark that confines its container.
+    let is_of_team = permissions.rights().team_with(role.as_str()).is_some() && task.command.is_some();
+    for container in containers(task).filter(|container| is_privileged(container)) {
+        let allowed = permissions.check(Action::RunPrivileged, None);
+        if !is_of_team || container.docker.is_none() {
+            allowed?;
+        } else if !is_baseline_docker(container) {
+            allowed.map_err(Forbidden::BeyondBaseline)?;
+        }
     }
-    containers(task).flat_map(images).try_for_each(|name| permissions.check(Action::UseImage, Some(name)))?;
+    containers(task).flat_map(images).try_for_each(|name| check(Action::UseImage, name))?;
     let mut names = secrets(task).filter_map(|secret| secret.reference.as_ref());
-    names.try_for_each(|reference| permissions.check(Action::UseSecret, Some(&reference.name)))
+    Ok(names.try_for_each(|reference| check(Action::UseSecret, &reference.name))?)
 }
 
 fn images(container: &ContainerInfo) -> impl Iterator<Item = &str> {

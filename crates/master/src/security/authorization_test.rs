@@ -20,6 +20,7 @@ use mesarch_types::{
     Resource, Resources, Role, Weight,
     acl::{Acls, Action, Action::*, Denied, Entity, Permissions, Rule},
     parse_resources,
+    team::{Rights, Team},
 };
 use prost::Message;
 use serde_json::{Value, json};
@@ -176,8 +177,11 @@ fn a_revoked_administrator_may_do_nothing() {
 
 #[test]
 fn explanations_are_only_for_callers_who_see_everything() {
-    assert_eq!(check_may_explain(&ann(&Permissions::all())), Ok(()));
-    assert_eq!(check_may_explain(&ann(&except(true, &[(ViewRole, Some("a"))]))), Err(Forbidden::NotAdmin));
+    assert_eq!(check_may_explain(&ann(&Permissions::all()), None), Ok(()));
+    assert_eq!(
+        check_may_explain(&ann(&except(true, &[(ViewRole, Some("a"))])), None),
+        Err(Forbidden::NotAdmin)
+    );
 }
 
 #[test]
@@ -213,14 +217,20 @@ fn no_user_sends_calls_for_the_framework_of_another_principal() {
 
 #[test]
 fn tasks_are_stopped_by_their_owner_or_with_the_right_to_tear_down() {
-    let stop =
-        |owner| move |permissions: &Permissions| check_may_stop(&ann(permissions), &framework(owner, &["a"]));
+    let stop = |owner| {
+        move |permissions: &Permissions| {
+            check_may_stop(&ann(permissions), &framework(owner, &["a"]), &["a"].into())
+        }
+    };
     needs(&[], stop(Some("ann")));
     needs(&[(TeardownFramework, Some("bob"))], stop(Some("bob")));
     needs(&[(TeardownFramework, None)], stop(None));
     let revoked = ann(&Permissions::all());
     revoked.revoked.cancel();
-    assert_eq!(check_may_stop(&revoked, &framework(Some("ann"), &["a"])), Err(Forbidden::Revoked));
+    assert_eq!(
+        check_may_stop(&revoked, &framework(Some("ann"), &["a"]), &["a"].into()),
+        Err(Forbidden::Revoked)
+    );
 }
 
 #[test]
@@ -247,7 +257,7 @@ fn each_conversion_needs_its_acl_for_all_of_its_resources() {
         (Conversion::Destroy(Resources::default()), &[(Reserve, None)]),
     ];
     for (conversion, grants) in table {
-        needs(grants, |permissions| check_conversion(permissions, conversion));
+        needs(grants, |permissions| check_conversion(permissions, conversion, None));
     }
 }
 
@@ -269,13 +279,17 @@ fn only_administrators_reserve_and_create_under_another_principal() {
     }
 }
 
-/// Asserts that a task with these fields needs exactly `grants`.
-#[track_caller]
-fn task_needs(grants: &[Grant], framework_user: &str, mut task: Value) {
-    (task["name"], task["task_id"], task["agent_id"]) =
+fn task_with(mut fields: Value) -> TaskInfo {
+    (fields["name"], fields["task_id"], fields["agent_id"]) =
         (json!("t"), json!({"value": "t"}), json!({"value": "S1"}));
-    let task: TaskInfo = mesarch_mesos_api::json::decode(task.to_string().as_bytes()).expect("a task");
-    needs(grants, |permissions| check_task(permissions, framework_user, &task));
+    mesarch_mesos_api::json::decode(fields.to_string().as_bytes()).expect("a task")
+}
+
+/// Asserts that a task with these fields needs exactly its role and `grants`.
+#[track_caller]
+fn task_needs(grants: &[Grant], framework_user: &str, task: Value) {
+    let (task, grants) = (task_with(task), [grants, &[(RegisterFramework, Some("a"))][..]].concat());
+    needs(&grants, |permissions| check_task(permissions, framework_user, &"a".into(), &task));
 }
 
 #[test]
@@ -339,4 +353,111 @@ fn a_container_needs_the_acls_for_its_image_and_for_access_to_the_host() {
 fn only_a_master_names_the_address_of_another_client() {
     let address = |is_master| client_address([10, 0, 0, 1].into(), "10.9.9.9", is_master).to_string();
     assert_eq!([true, false].map(address), ["10.9.9.9", "10.0.0.1"]);
+}
+
+/// Returns the user `ann` as a member of the team `shop`, whose Unix user is `www`.
+fn member(permissive: bool) -> Caller {
+    let teams = vec![Team { name: "shop".to_owned(), unix_user: "www".to_owned() }];
+    ann(&Acls { permissive, ..Acls::default() }
+        .permissions_with(Some("ann"), Rights { teams, read_access: None }))
+}
+
+#[test]
+fn a_member_runs_only_docker_containers_of_the_baseline() {
+    let may_run = |field: &str, value: Value| {
+        let mut task = json!({"command": {}, "container": {"type": "DOCKER", "docker": {"image": "app", "network": "BRIDGE"}}});
+        *field.split('.').fold(&mut task, |part, key| &mut part[key]) = value;
+        check_task(&member(false).permissions, "www", &"shop".into(), &task_with(task)).is_ok()
+    };
+    let parameter = |key| json!([{"key": key, "value": "x"}]);
+    assert!(
+        may_run("container.docker.network", json!("NONE"))
+            && may_run("container.docker.parameters", parameter("env"))
+    );
+    for (field, value) in [
+        ("command", Value::Null),
+        ("command.user", json!("root")),
+        ("container.type", json!("MESOS")),
+        ("container.volumes", json!([{"mode": "RO", "container_path": "/a", "host_path": "a"}])),
+        ("container.rlimit_info", json!({})),
+        ("container.docker.network", Value::Null),
+        ("container.docker.network", json!("HOST")),
+        ("container.docker.network", json!("USER")),
+        ("container.docker.privileged", json!(true)),
+        ("container.docker.volume_driver", json!("local")),
+    ] {
+        assert!(!may_run(field, value.clone()), "{field}: {value}");
+    }
+    for key in [
+        "cap-add",
+        "device",
+        "net",
+        "pid",
+        "ipc",
+        "volume",
+        "volumes-from",
+        "security-opt",
+        "memory",
+        "privileged",
+    ] {
+        assert!(!may_run("container.docker.parameters", parameter(key)), "{key}");
+    }
+}
+
+#[test]
+fn a_member_manages_only_the_secrets_of_the_team_even_with_permissive_acls() {
+    for permissive in [false, true] {
+        let may_set = |name: &str| {
+            let changes = [
+                SecurityChange::SetSecret(name.into(), Default::default()),
+                SecurityChange::RemoveSecret(name.into()),
+            ];
+            changes.map(|change| {
+                check_command(&member(permissive), &State::new(), &Command::Secure(change)).is_ok()
+            })
+        };
+        assert_eq!(
+            ["shop/db", "shop", "shopping/db", "blog/db"].map(may_set),
+            [[true; 2], [false; 2], [false; 2], [false; 2]]
+        );
+    }
+    assert_eq!(check_secret(&admin(), "blog/db"), Ok(()));
+}
+
+#[test]
+fn a_member_stops_and_explains_only_frameworks_of_the_team() {
+    let mut world = crate::scheduler::reconcile_test::World::new();
+    for (roles, is_allowed) in [(&["shop/web"][..], true), (&["blog"], false), (&["shop", "blog"], false)] {
+        let id = world.subscribe(framework(Some("bob"), roles));
+        let (caller, known) = (member(false), world.state.framework(&id).unwrap());
+        let results = [
+            check_may_stop(&caller, &known.spec, &roles_in_use(&world.state, known)),
+            check_may_explain(&caller, Some(known)),
+            check_command(&caller, &world.state, &Command::Teardown(Teardown { framework: id.clone() })),
+        ];
+        assert_eq!(results.map(|result| result.is_ok()), [is_allowed; 3], "{roles:?}");
+    }
+}
+
+#[test]
+fn a_member_reserves_only_from_offers() {
+    let reserve = Conversion::Reserve(list([reserved(&[("shop", "ann")])]));
+    let is_allowed = |offered_to: Option<Role>| {
+        check_conversion(&member(false).permissions, &reserve, offered_to.as_ref()).is_ok()
+    };
+    assert_eq!([Some("shop".into()), None].map(is_allowed), [true, false]);
+}
+
+#[test]
+fn only_a_user_gives_a_framework_its_first_principal() {
+    let described = |principal| FrameworkSpec { info: "info".into(), ..framework(principal, &["a"]) };
+    let (stranger, claim) = (Caller::admin(CallerKind::Anonymous), described(Some("ann")));
+    assert_eq!(
+        check_first_principal(&stranger, &described(None), &claim),
+        Err(Forbidden::PrincipalNotProved)
+    );
+    assert_eq!(check_first_principal(&member(false), &described(None), &claim), Ok(()));
+    assert_eq!(check_first_principal(&stranger, &described(None), &described(None)), Ok(()));
+    assert_eq!(check_first_principal(&stranger, &claim, &claim), Ok(()));
+    assert_eq!(check_first_principal(&stranger, &framework(None, &["a"]), &claim), Ok(()));
 }

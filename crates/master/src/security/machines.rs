@@ -92,7 +92,7 @@ pub(crate) fn may_open_link(key: &AgentKey, nonce: &[u8; 16], gone: Option<&Agen
         None => *nonce == key.nonce,
         // The leader only tells this agent to end its tasks.
         Some(Revocation::Gone(id)) => gone == Some(id),
-        Some(Revocation::Replaced) => false,
+        Some(Revocation::Replaced | Revocation::Revoked) => false,
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
 
     fn with_agent(revocation: Option<Revocation>) -> Security {
         let mut security = Security::default();
-        security.agent_keys.insert(KEY.0, AgentKey { nonce: NONCE, revocation });
+        security.agent_keys.insert(KEY.0, AgentKey { nonce: NONCE, revocation, host: String::new() });
         security
     }
 
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_key_opens_only_the_link_of_its_agent() {
-        let key = |revocation| AgentKey { nonce: NONCE, revocation };
+        let key = |revocation| AgentKey { nonce: NONCE, revocation, host: String::new() };
         let (own, other) = (AgentId::from("S1"), AgentId::from("S2"));
         assert!(may_open_link(&key(None), &NONCE, None));
         assert!(!may_open_link(&key(None), &[2; 16], None));

@@ -4,7 +4,6 @@
 //! - `authorization`: decides whether a caller may have a command applied
 //! - `machines`: decides whether a master or agent may join, and whether the key of an agent is valid
 //! - `secrets`: seals the secrets of tasks, and opens them for agents
-//! - `keeper`: creates the CA, and keeps this master's certificate up to date
 //! - `joining`: joins this master to a cluster
 
 mod authenticator;
@@ -25,7 +24,8 @@ use mesarch_security::{
     Authority, CertificateError, Certificates, FileError, Identity, MachineRole, Peer, SealingKey,
     SecurityMode, UserToken,
 };
-use mesarch_state::model::{StoredAuthority, Verifier};
+use mesarch_state::model::{Credential, StoredAuthority, Verifier};
+use mesarch_types::WallMillis;
 
 pub(crate) use authenticator::Authenticator;
 
@@ -201,8 +201,9 @@ impl MasterKeys {
 }
 
 /// Returns the stored form of a user's token.
-pub(crate) fn verifier(token: &UserToken) -> Verifier {
-    Verifier::Token { hash: token.hash(), proof_key: token.proof_key().into() }
+pub(crate) fn credential(token: &UserToken, expires: Option<WallMillis>) -> Credential {
+    let verifier = Verifier::Token { hash: token.hash(), proof_key: token.proof_key().into() };
+    Credential { verifier, created: crate::replica::clock::wall_now(), expires }
 }
 
 /// Returns the host of `host:port`.

@@ -121,7 +121,8 @@ impl<'a> EventBuilder<'a> {
         if self.before.unreachable_task(&(framework.clone(), id.clone())).is_some() {
             return self.task_updated(framework, id, task.state);
         }
-        let added = event::TaskAdded { task: tasks::shown(task, task.state) };
+        let redacted = self.viewer.redacted(task);
+        let added = event::TaskAdded { task: tasks::shown(redacted.as_ref().unwrap_or(task), task.state) };
         Some(Event { task_added: Some(added), ..of(Type::TaskAdded) })
     }
 

@@ -87,7 +87,7 @@ pub fn subscribed(
     content_type: ContentType,
     heartbeat_seconds: f64,
 ) -> Vec<u8> {
-    let restricted = (!viewer.sees_all()).then(|| viewer.restrict(state));
+    let restricted = (!viewer.sees_all_details()).then(|| viewer.restrict(state));
     let state = restricted.as_ref().unwrap_or(state);
     message(content_type, |event| {
         event.symbol(Field("type", 1), EventType::Subscribed.as_str_name(), EventType::Subscribed as i32);

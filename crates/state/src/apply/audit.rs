@@ -4,7 +4,7 @@
 
 use std::{fmt::Display, sync::Arc};
 
-use mesarch_types::{AgentId, Conversion, Quantities, Role};
+use mesarch_types::{AgentId, Conversion, Quantities, Role, team::ReadAccess};
 
 use crate::{
     apply_context::ApplyContext,
@@ -12,7 +12,8 @@ use crate::{
     command::{AuditSubject, Audited, Command, SecurityChange},
     machine::State,
     model::{
-        AUDIT_RECORDS_MAX, AuditRecord, DrainState, MachineId, MachineMode, Origin, Security, User, Verifier,
+        AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, AuditRecord, DrainState,
+        MachineId, MachineMode, Origin, Security, User, Verifier,
     },
     outcome::{CommandRejection, Outcome},
 };
@@ -24,6 +25,7 @@ const NONE: &str = "none";
 
 impl ApplyContext<'_> {
     pub(crate) fn audited(&mut self, c: Audited) -> Result<Outcome, CommandRejection> {
+        let is_of_user = self.state.security.is_limited(&c.origin.principal);
         let (action, object, (before, after), outcome) = match c.subject {
             AuditSubject::Note { action, object, values } => (action, object, values, Outcome::Done),
             AuditSubject::Once(command) if is_recorded(self.state, &c.origin, &command) => {
@@ -42,14 +44,31 @@ impl ApplyContext<'_> {
         let [before, after] = from_first_difference([before, after]);
         let [object, before, after] = [object, before, after].map(shortened);
         let (epoch, at) = (self.epoch(), self.at.wall);
-        let record = Arc::new(AuditRecord { epoch, at, origin: c.origin, action, object, before, after });
-        if self.state.audit.len() >= AUDIT_RECORDS_MAX {
-            self.state.audit.pop_front();
+        let record =
+            Arc::new(AuditRecord { epoch, at, origin: c.origin, action, object, before, after, is_of_user });
+        if let Some(position) = replaced_by(&self.state.audit, &record) {
+            self.state.audit.remove(position);
         }
         self.state.audit.push_back(record.clone());
         self.change(Change::Audited(record));
         Ok(outcome)
     }
+}
+
+/// Returns the position of the record that must make room for a new one.
+fn replaced_by(trail: &imbl::Vector<Arc<AuditRecord>>, new: &AuditRecord) -> Option<usize> {
+    let oldest_at_limit = |limit: usize, counts: &dyn Fn(&AuditRecord) -> bool| {
+        let mut positions =
+            trail.iter().enumerate().filter(|(_, record)| counts(record)).map(|(position, _)| position);
+        positions.next().filter(|_| positions.nth(limit - 2).is_some())
+    };
+    let of_share = || {
+        let is_own =
+            |record: &AuditRecord| record.is_of_user && record.origin.principal == new.origin.principal;
+        oldest_at_limit(AUDIT_RECORDS_PER_USER_MAX, &is_own)
+            .or_else(|| oldest_at_limit(AUDIT_RECORDS_OF_USERS_MAX, &|record| record.is_of_user))
+    };
+    new.is_of_user.then(of_share).flatten().or((trail.len() >= AUDIT_RECORDS_MAX).then_some(0))
 }
 
 fn is_recorded(state: &State, origin: &Origin, command: &Command) -> bool {
@@ -182,7 +201,10 @@ fn describe_allocation(state: &State, command: &Command) -> Description {
 fn describe_security(security: &Security, change: &SecurityChange) -> Description {
     let generation =
         security.authority.as_ref().map_or(NONE.to_owned(), |it| format!("generation {}", it.generation));
-    let user = |name: &String| security.users.get(name).map_or(NONE, |user| user_kind(user));
+    let user = |name: &String| security.users.get(name).map_or(NONE.to_owned(), |user| describe_user(user));
+    let team = |name: &String| {
+        security.teams.get(name).map_or(NONE.to_owned(), |team| format!("Unix user {}", team.unix_user))
+    };
     let token = |id: &String| {
         let token = security.join_tokens.get(id);
         token.map_or(format!("token {id}: {NONE}"), |token| {
@@ -204,6 +226,24 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
         }
         SecurityChange::ResetUser(name, _) => Description::new("reset_user", name, user(name)),
         SecurityChange::RemoveUser(name) => Description::new("remove_user", name, user(name)),
+        SecurityChange::AddCredential(name, _) => Description::new("add_user_token", name, user(name)),
+        SecurityChange::RemoveCredential(name, id) => {
+            Description::new("remove_user_token", id, format!("{name}: {}", user(name)))
+        }
+        SecurityChange::AddTeam { name, .. } => Description::new("add_team", name, team(name)),
+        SecurityChange::RemoveTeam(name) => Description::new("remove_team", name, team(name)),
+        SecurityChange::SetMember { user: name, is_member, .. } => {
+            Description::new(if *is_member { "join_team" } else { "leave_team" }, name, user(name))
+        }
+        SecurityChange::RevokeAgentKey(key) => {
+            let key = security.agent_keys.get(key);
+            let is_valid = key.is_some_and(|key| key.revocation.is_none());
+            Description::new(
+                "revoke_agent_key",
+                key.map_or(NONE, |key| &key.host),
+                if is_valid { "valid" } else { "revoked" },
+            )
+        }
         SecurityChange::SetAcls(_) => {
             let text = security.acls.as_ref().and_then(|acls| serde_json::to_string(acls).ok());
             Description::new("set_acls", "ACLs", text.as_deref().unwrap_or(NONE))
@@ -226,13 +266,19 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
     }
 }
 
-fn user_kind(user: &User) -> &'static str {
-    match (user.is_admin, &user.verifier) {
-        (true, Verifier::Token { .. }) => "administrator with a token",
-        (true, Verifier::Password(_)) => "administrator with a password",
-        (false, Verifier::Token { .. }) => "user with a token",
-        (false, Verifier::Password(_)) => "user with a password",
-    }
+fn describe_user(user: &User) -> String {
+    let kind = match user.read_access {
+        _ if user.is_admin => "administrator",
+        Some(ReadAccess::Cluster) => "read-only user",
+        Some(ReadAccess::Metrics) => "reader of metrics",
+        None => "user",
+    };
+    let credentials = user.credentials.iter().map(|credential| match credential.verifier {
+        Verifier::Token { .. } => format!("token {}", credential.id()),
+        Verifier::Password(_) => "a password".to_owned(),
+    });
+    let teams = if user.teams.is_empty() { String::new() } else { format!(" of {}", list(&user.teams)) };
+    format!("{kind}{teams} with {}", list(credentials))
 }
 
 fn agent_name(state: &State, id: &AgentId) -> String {

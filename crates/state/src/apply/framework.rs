@@ -12,20 +12,19 @@ use crate::{
     command::{Disconnect, FrameworkRoles, FrameworkSpec, OutboxPosition, Subscribe, UpdateFramework},
     effect::{Effect, FAILED_OVER},
     machine::State,
-    model::{Connection, Framework, OutboxItem},
+    model::{Connection, FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, Framework, OutboxItem},
     outcome::{CommandRejection, Outcome},
     pending_effects::open_work_of_framework,
 };
 
 impl ApplyContext<'_> {
     pub(crate) fn subscribe(&mut self, c: Subscribe) -> Result<Outcome, CommandRejection> {
-        let id = match &c.framework {
-            Some(id) if self.state.removed.contains_key(id) => {
-                return Err(CommandRejection::FrameworkRemoved);
-            }
-            Some(id) => id.clone(),
-            None => self.asked_before(&c.stream).unwrap_or_else(|| self.next_framework_id()),
-        };
+        if c.framework.as_ref().is_some_and(|id| self.state.removed.contains_key(id)) {
+            return Err(CommandRejection::FrameworkRemoved);
+        }
+        let id = c.framework.clone().or_else(|| self.asked_before(&c.stream));
+        self.check_share(id.as_ref(), &c.spec)?;
+        let id = id.unwrap_or_else(|| self.next_framework_id());
         let (stream, resumed) = match self.state.frameworks.get(&id).cloned() {
             Some(known) => self.subscribe_again(&known, c)?,
             None => {
@@ -40,6 +39,28 @@ impl ApplyContext<'_> {
         self.effects.retain(|effect| !pending.contains(effect));
         self.effects.extend(pending);
         Ok(Outcome::Subscribed { framework: id, stream: self.epoch(), id: stream, resumed })
+    }
+
+    /// Checks that the frameworks of a user stay within the limits if the one with this id gets the description `spec`.
+    fn check_share(&self, id: Option<&FrameworkId>, spec: &FrameworkSpec) -> Result<(), CommandRejection> {
+        if !spec.principal.as_ref().is_some_and(|principal| self.state.security.is_limited(principal)) {
+            return Ok(());
+        }
+        let known = id.and_then(|id| self.state.framework(id));
+        if known.is_some_and(|known| size_of_spec(spec) <= size_of_spec(&known.spec)) {
+            return Ok(());
+        }
+        // Frameworks that have never subscribed do not count, because an agent can report any number of them.
+        let others = self.state.frameworks().filter(|other| {
+            other.spec.principal == spec.principal && other.last_stream().is_some() && Some(&other.id) != id
+        });
+        let sizes: Vec<usize> =
+            others.map(|other| size_of_spec(&other.spec)).chain([size_of_spec(spec)]).collect();
+        if sizes.len() > FRAMEWORKS_PER_USER_MAX || sizes.iter().sum::<usize>() > FRAMEWORK_BYTES_PER_USER_MAX
+        {
+            return Err(CommandRejection::UserHasTooManyFrameworks);
+        }
+        Ok(())
     }
 
     /// Finds the framework of a scheduler that requests the same stream again, because it did not receive the answer to
@@ -135,6 +156,7 @@ impl ApplyContext<'_> {
     pub(crate) fn update_framework(&mut self, c: UpdateFramework) -> Result<Outcome, CommandRejection> {
         let known = self.state.known_framework(&c.framework)?.clone();
         check_fixed_fields(&c.spec, &known.spec)?;
+        self.check_share(Some(&c.framework), &c.spec)?;
         let left: Vec<Role> = known.spec.roles.difference(&c.spec.roles).cloned().collect();
         if !left.is_empty() {
             left.iter().for_each(|role| self.state.filters.clear(&c.framework, Some(role)));
@@ -254,6 +276,10 @@ impl State {
             (framework.outbox, framework.outbox_minor) = (OrdMap::new(), OrdSet::new());
         }
     }
+}
+
+fn size_of_spec(spec: &FrameworkSpec) -> usize {
+    spec.info.len() + mesarch_types::cbor::to_vec(&*spec.rules).len()
 }
 
 /// Checks that the principal stays. A framework from before authentication can get one.

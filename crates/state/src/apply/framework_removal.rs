@@ -43,6 +43,15 @@ impl ApplyContext<'_> {
         Ok(Outcome::Done)
     }
 
+    /// Removes the frameworks of a principal that have no tasks. The others stay until their failover timeout ends.
+    pub(super) fn remove_idle_frameworks_of(&mut self, principal: &str) {
+        let is_idle = |known: &&Framework| known.tasks.is_empty() && known.unreachable.is_empty();
+        let own = self.state.frameworks().filter(|known| known.spec.principal.as_deref() == Some(principal));
+        for id in own.filter(is_idle).map(|known| known.id.clone()).collect::<Vec<_>>() {
+            self.remove_framework(&id);
+        }
+    }
+
     fn remove_framework(&mut self, id: &FrameworkId) {
         self.close_stream(id);
         self.withdraw_offers_of_framework(id);

@@ -179,3 +179,27 @@ fn a_repeated_group_launch_reports_the_tasks_as_live() {
     let applied = scene.accept_of("cpus:1;mem:64", &valid(&["a", "b"]));
     assert_eq!(results(&applied), known);
 }
+
+#[test]
+fn an_agent_cannot_replace_the_description_of_a_task_in_a_pending_group() {
+    let mut scene = Scene::new();
+    scene.accept(&valid(&["a", "b"]));
+    let Scene { world, agent, framework } = &mut scene;
+    let launch = world.state.task(framework, &"a".into()).unwrap().launch;
+    let forged = crate::command::InventoryTask {
+        framework: framework.clone(),
+        launch,
+        spec: TaskSpec { info: "forged".into(), ..member("a") },
+        state: TaskState::Running,
+        acknowledged: None,
+    };
+    // The first inventory reports the task, the second one loses it, and the third one has it again.
+    for tasks in [vec![forged.clone()], Vec::new(), vec![forged]] {
+        world.attach(agent, Some(crate::command::Inventory { tasks, ..Default::default() }));
+    }
+    let group = world.state.group(launch).expect("b is not reported");
+    assert_eq!(
+        world.state.tasks_of_group(group).map(|task| task.spec.id.as_str()).collect::<Vec<_>>(),
+        ["b"]
+    );
+}

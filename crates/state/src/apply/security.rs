@@ -2,14 +2,19 @@
 
 use std::sync::Arc;
 
-use mesarch_types::{AgentId, Millis, acl::Acls};
+use mesarch_types::{
+    AgentId, Millis,
+    acl::Acls,
+    team::{TEAM_USER_IDS, Team},
+};
 
 use crate::{
     apply_context::ApplyContext,
     command::SecurityChange,
     model::{
-        AGENT_KEYS_MAX, AgentKey, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX, NodeIdStatus, Revocation,
-        SECRETS_MAX, Security, StoredJoinToken, StoredSecret, USERS_MAX, User,
+        AGENT_KEYS_MAX, AgentKey, CREDENTIALS_MAX, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX,
+        NodeIdStatus, Revocation, SECRETS_MAX, Security, StoredJoinToken, StoredSecret,
+        TEAM_SECRET_BYTES_MAX, TEAM_SECRETS_MAX, TEAMS_MAX, TEAMS_PER_USER_MAX, USERS_MAX, User,
     },
     outcome::{Outcome, SecurityError},
 };
@@ -18,9 +23,12 @@ impl ApplyContext<'_> {
     /// Applies all of the change or nothing.
     pub(crate) fn secure(&mut self, change: SecurityChange) -> Outcome {
         let mut security = Security::clone(&self.state.security);
+        let removed_user =
+            if let SecurityChange::RemoveUser(name) = &change { Some(name.clone()) } else { None };
         match self.change_security(&mut security, change) {
             Ok(()) => {
                 self.state.security = Arc::new(security);
+                removed_user.iter().for_each(|name| self.remove_idle_frameworks_of(name));
                 Outcome::Done
             }
             Err(error) => Outcome::Denied(error.into()),
@@ -48,10 +56,26 @@ impl ApplyContext<'_> {
                 security.authority = Some(authority);
             }
             SecurityChange::AddUsers(users) => security.add_users(users)?,
-            SecurityChange::ResetUser(name, verifier) => {
-                let user = security.users.get_mut(&name).ok_or(SecurityError::Unknown("user", name))?;
-                *user = Arc::new(User { is_admin: user.is_admin, verifier });
+            SecurityChange::ResetUser(name, credential) => {
+                security.user_mut(&name)?.credentials = vec![credential]
             }
+            SecurityChange::AddCredential(name, credential) => {
+                let credentials = &mut security.user_mut(&name)?.credentials;
+                credentials.retain(|known| !known.has_expired(self.at.wall));
+                credentials.push(credential);
+                check_count("tokens of one user", credentials.len(), CREDENTIALS_MAX)?;
+            }
+            SecurityChange::RemoveCredential(name, id) => {
+                let credentials = &mut security.user_mut(&name)?.credentials;
+                let position = credentials.iter().position(|known| known.id() == id);
+                credentials.remove(position.ok_or(SecurityError::Unknown("token", id))?);
+            }
+            SecurityChange::AddTeam { name, unix_user } => security.add_team(name, unix_user)?,
+            SecurityChange::RemoveTeam(name) => self.remove_team(security, name)?,
+            SecurityChange::SetMember { team, user, is_member } => {
+                security.set_member(team, &user, is_member)?
+            }
+            SecurityChange::RevokeAgentKey(key) => self.revoke_unused_key(security, &key)?,
             SecurityChange::RemoveUser(name) => {
                 let user = security.users.remove(&name).ok_or(SecurityError::Unknown("user", name))?;
                 if user.is_admin && !security.users.values().any(|user| user.is_admin) {
@@ -71,15 +95,17 @@ impl ApplyContext<'_> {
             SecurityChange::Join { token: Some(token), key, node: Some(node), .. } => {
                 security.admit_master(node, key, token, self.at.now)?;
             }
-            SecurityChange::Join { token, key, nonce, .. } => self.join(security, token, key, nonce)?,
+            SecurityChange::Join { token, key, nonce, name, .. } => {
+                self.join(security, token, key, nonce, name)?
+            }
             SecurityChange::RetireNodeId(node) => security.retire(node),
             SecurityChange::SetSecret(name, value) => {
                 let version =
                     security.secrets.get(&name).map_or(0, |secret| secret.version).saturating_add(1);
                 security
                     .secrets
-                    .insert(name, Arc::new(StoredSecret { value, version, changed: self.at.wall }));
-                check_count("secrets", security.secrets.len(), SECRETS_MAX)?;
+                    .insert(name.clone(), Arc::new(StoredSecret { value, version, changed: self.at.wall }));
+                security.check_secrets(&name)?;
             }
             SecurityChange::RemoveSecret(name) => {
                 security.secrets.remove(&name).ok_or(SecurityError::Unknown("secret", name))?;
@@ -94,6 +120,7 @@ impl ApplyContext<'_> {
         token: Option<String>,
         key: KeyFingerprint,
         nonce: Option<[u8; 16]>,
+        host: String,
     ) -> Result<(), SecurityError> {
         let known = security.agent_keys.get(&key);
         if nonce.is_some()
@@ -109,12 +136,41 @@ impl ApplyContext<'_> {
         }
         let Some(nonce) = nonce else { return Ok(()) };
         security.revoke(nonce, Revocation::Replaced);
-        security.put_agent_key(key, AgentKey { nonce, revocation: None });
+        security.put_agent_key(key, AgentKey { nonce, revocation: None, host });
         if security.agent_keys.len() > AGENT_KEYS_MAX {
             security.agent_keys =
                 security.agent_keys.clone().into_iter().filter(|(_, key)| key.revocation.is_none()).collect();
         }
         check_count("keys of agents", security.agent_keys.len(), AGENT_KEYS_MAX)
+    }
+
+    fn remove_team(&self, security: &mut Security, name: String) -> Result<(), SecurityError> {
+        let team = security.teams.remove(&name).ok_or(SecurityError::Unknown("team", name))?;
+        let mut frameworks = self.state.frameworks();
+        if let Some(known) =
+            frameworks.find(|known| known.spec.roles.iter().any(|role| team.has_role(role.as_str())))
+        {
+            return Err(SecurityError::TeamInUse(known.id.clone()));
+        }
+        let before = &self.state.security;
+        for (secret, _) in before.secrets_of(&team.name) {
+            security.secrets.remove(secret);
+        }
+        for (member, _) in before.users.iter().filter(|(_, user)| user.teams.contains(&team.name)) {
+            security.user_mut(member)?.teams.remove(&team.name);
+        }
+        Ok(())
+    }
+
+    fn revoke_unused_key(&self, security: &mut Security, key: &KeyFingerprint) -> Result<(), SecurityError> {
+        let Some(known) = security.agent_keys.get(key).filter(|known| known.revocation.is_none()) else {
+            return Ok(());
+        };
+        if let Some(agent) = self.state.agent_with_nonce(&known.nonce) {
+            return Err(SecurityError::AgentRegistered(agent.clone()));
+        }
+        security.revoke(known.nonce, Revocation::Revoked);
+        Ok(())
     }
 
     /// Revokes the key of an agent that is gone.
@@ -128,11 +184,70 @@ impl ApplyContext<'_> {
 impl Security {
     fn add_users(&mut self, users: Vec<(String, User)>) -> Result<(), SecurityError> {
         for (name, user) in users {
+            self.check_teams(&user)?;
             if self.users.insert(name.clone(), Arc::new(user)).is_some() {
                 return Err(SecurityError::UserExists(name));
             }
         }
         check_count("users", self.users.len(), USERS_MAX)
+    }
+
+    fn user_mut(&mut self, name: &str) -> Result<&mut User, SecurityError> {
+        self.users
+            .get_mut(name)
+            .map(Arc::make_mut)
+            .ok_or_else(|| SecurityError::Unknown("user", name.to_owned()))
+    }
+
+    fn check_teams(&self, user: &User) -> Result<(), SecurityError> {
+        if let Some(unknown) = user.teams.iter().find(|team| !self.teams.contains_key(*team)) {
+            return Err(SecurityError::Unknown("team", unknown.clone()));
+        }
+        if !user.teams.is_empty() && (user.is_admin || user.read_access.is_some()) {
+            return Err(SecurityError::CannotBeMember);
+        }
+        check_count("teams of one user", user.teams.len(), TEAMS_PER_USER_MAX)
+    }
+
+    fn set_member(&mut self, team: String, name: &str, is_member: bool) -> Result<(), SecurityError> {
+        if !self.teams.contains_key(&team) {
+            return Err(SecurityError::Unknown("team", team));
+        }
+        let teams = &mut self.user_mut(name)?.teams;
+        if is_member {
+            teams.insert(team);
+        } else {
+            teams.remove(&team);
+        }
+        self.check_teams(&self.users[name])
+    }
+
+    fn add_team(&mut self, name: String, unix_user: Option<String>) -> Result<(), SecurityError> {
+        if let Some(known) = self.teams.get(&name) {
+            let is_same = unix_user.is_none_or(|user| user == known.unix_user);
+            return if is_same { Ok(()) } else { Err(SecurityError::TeamExists(name)) };
+        }
+        let unix_user = unix_user.unwrap_or_else(|| {
+            let id = TEAM_USER_IDS.start().saturating_add(self.team_user_ids);
+            self.team_user_ids = self.team_user_ids.saturating_add(1);
+            id.to_string()
+        });
+        if let Some(other) = self.teams.values().find(|other| other.unix_user == unix_user) {
+            return Err(SecurityError::UnixUserTaken(other.name.clone()));
+        }
+        self.teams.insert(name.clone(), Arc::new(Team { name, unix_user }));
+        check_count("teams", self.teams.len(), TEAMS_MAX)
+    }
+
+    /// Checks the limits that apply to the secret with this name: those of its team, or else that of the administrators.
+    fn check_secrets(&self, name: &str) -> Result<(), SecurityError> {
+        let Some(team) = self.team_of_secret(name) else {
+            let others = self.secrets.keys().filter(|name| self.team_of_secret(name).is_none());
+            return check_count("secrets outside of teams", others.count(), SECRETS_MAX);
+        };
+        check_count("secrets of one team", self.secrets_of(&team.name).count(), TEAM_SECRETS_MAX)?;
+        let bytes = self.secrets_of(&team.name).map(|(_, secret)| secret.value.len()).sum();
+        check_count("bytes of secrets of one team", bytes, TEAM_SECRET_BYTES_MAX)
     }
 
     fn add_join_token(

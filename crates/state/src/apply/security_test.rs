@@ -7,9 +7,13 @@ use mesarch_types::Millis;
 
 use crate::{
     Command, Outcome,
-    command::{AuditSubject, Audited, BeginTerm, DrainAgent, MarkAgentGone, SecurityChange},
-    model::{AUDIT_RECORDS_MAX, Origin, Revocation, StoredAuthority, User, Verifier},
-    outcome::{OperatorError, SecurityError},
+    command::{AuditSubject, Audited, BeginTerm, DrainAgent, MarkAgentGone, SecurityChange, Teardown},
+    model::{
+        AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, Credential,
+        FRAMEWORK_BYTES_PER_USER_MAX, Origin, Revocation, StoredAuthority, TEAM_SECRET_BYTES_MAX,
+        TEAM_SECRETS_MAX, User, Verifier,
+    },
+    outcome::{CommandRejection, OperatorError, SecurityError},
     snapshot,
     testing::*,
 };
@@ -26,7 +30,14 @@ fn authority(generation: u64, previous: Option<&str>) -> Arc<StoredAuthority> {
 }
 
 fn user(is_admin: bool) -> User {
-    User { is_admin, verifier: Verifier::Password("hash".into()) }
+    User::new(
+        is_admin,
+        Credential {
+            verifier: Verifier::Password("hash".into()),
+            created: Default::default(),
+            expires: None,
+        },
+    )
 }
 
 fn secure(world: &mut World, change: SecurityChange) -> Result<(), SecurityError> {
@@ -199,4 +210,123 @@ fn a_master_is_admitted_under_a_node_id_that_is_not_retired() {
     assert_eq!([1, 2, 3].map(|node| restored.security().is_retired(node)), [false, true, false]);
     restored.retire_node_ids([1]);
     assert_eq!([1, 3, 4].map(|node| restored.security().is_retired(node)), [true, true, false]);
+}
+
+fn add_team(world: &mut World, name: &str, unix_user: Option<&str>) -> Result<(), SecurityError> {
+    secure(world, SecurityChange::AddTeam { name: name.into(), unix_user: unix_user.map(Into::into) })
+}
+
+fn add_user(world: &mut World, name: &str) {
+    secure(world, SecurityChange::AddUsers(vec![(name.into(), user(false))])).expect("a new name");
+}
+
+fn add_member(world: &mut World, team: &str, user: &str) -> Result<(), SecurityError> {
+    secure(world, SecurityChange::SetMember { team: team.into(), user: user.into(), is_member: true })
+}
+
+#[test]
+fn no_two_teams_ever_get_the_same_unix_user() {
+    let mut world = secured();
+    let unix_user = |world: &World| world.state.security().teams["shop"].unix_user.clone();
+    for expected in ["2000000001", "2000000002"] {
+        assert_eq!([(); 2].map(|()| add_team(&mut world, "shop", None)), [Ok(()), Ok(())]);
+        assert_eq!(unix_user(&world), expected);
+        secure(&mut world, SecurityChange::RemoveTeam("shop".into())).unwrap();
+    }
+    add_team(&mut world, "shop", Some("www")).unwrap();
+    assert_eq!(add_team(&mut world, "shop", Some("other")), Err(SecurityError::TeamExists("shop".into())));
+    assert_eq!(add_team(&mut world, "blog", Some("www")), Err(SecurityError::UnixUserTaken("shop".into())));
+}
+
+#[test]
+fn a_removed_team_leaves_no_members_and_no_secrets() {
+    let mut world = secured();
+    add_team(&mut world, "eng", None).unwrap();
+    add_user(&mut world, "ann");
+    add_member(&mut world, "eng", "ann").unwrap();
+    assert_eq!(add_member(&mut world, "eng", "admin"), Err(SecurityError::CannotBeMember));
+    assert_eq!(add_member(&mut world, "other", "ann"), Err(SecurityError::Unknown("team", "other".into())));
+    for name in ["eng", "eng-2/a", "eng/a", "eng0"] {
+        secure(&mut world, SecurityChange::SetSecret(name.into(), Bytes::new())).unwrap();
+    }
+    let (framework, remove) = (world.framework(), || SecurityChange::RemoveTeam("eng".into()));
+    assert_eq!(secure(&mut world, remove()), Err(SecurityError::TeamInUse(framework.clone())));
+    world.apply(Command::Teardown(Teardown { framework }));
+    secure(&mut world, remove()).unwrap();
+    let security = world.state.security();
+    assert!(security.users["ann"].teams.is_empty());
+    assert_eq!(security.secrets.keys().collect::<Vec<_>>(), ["eng", "eng-2/a", "eng0"]);
+}
+
+#[test]
+fn each_team_has_its_own_share_of_secrets() {
+    let mut world = secured();
+    ["shop", "blog"].into_iter().for_each(|name| add_team(&mut world, name, None).unwrap());
+    let mut set = |name: &str, bytes| {
+        secure(&mut world, SecurityChange::SetSecret(name.into(), vec![0; bytes].into())).is_ok()
+    };
+    assert!((0..TEAM_SECRETS_MAX).all(|number| set(&format!("shop/{number}"), 1)));
+    assert_eq!(
+        [set("shop/more", 1), set("blog/a", TEAM_SECRET_BYTES_MAX), set("blog/b", 1), set("c", 1)],
+        [false, true, false, true]
+    );
+}
+
+#[test]
+fn users_cannot_push_the_records_of_others_out_of_the_audit_trail() {
+    let mut world = secured();
+    let names: Vec<String> =
+        (0..=AUDIT_RECORDS_OF_USERS_MAX / AUDIT_RECORDS_PER_USER_MAX).map(|n| format!("u{n}")).collect();
+    names.iter().for_each(|name| add_user(&mut world, name));
+    let mut write = |principal: &str, count| {
+        for _ in 0..count {
+            let subject =
+                AuditSubject::Note { action: "a".into(), object: String::new(), values: Default::default() };
+            let origin = Origin { principal: principal.into(), ..Origin::default() };
+            world.state.apply(world.at(), Command::Audited(Audited { origin, subject }));
+        }
+        world.state.audit().count()
+    };
+    assert_eq!((write("admin", 1), write("u1", 1)), (1, 2));
+    assert_eq!(write("u0", AUDIT_RECORDS_PER_USER_MAX + 10), AUDIT_RECORDS_PER_USER_MAX + 2);
+    let counts: Vec<_> = names.iter().map(|name| write(name, AUDIT_RECORDS_PER_USER_MAX)).collect();
+    assert_eq!(counts.last(), Some(&(AUDIT_RECORDS_OF_USERS_MAX + 1)));
+    assert_eq!(world.state.audit().next().unwrap().origin.principal, "admin");
+}
+
+#[test]
+fn the_frameworks_of_a_user_have_a_share_and_idle_ones_end_with_the_user() {
+    let mut world = secured();
+    add_user(&mut world, "ann");
+    let agent = world.agent(1);
+    let mut streams = 0..;
+    let mut subscribe_as = |world: &mut World, principal: &str| {
+        let mut command = subscribe();
+        command.stream = format!("s{:?}", streams.next()).into();
+        (command.spec.principal, command.spec.info) =
+            (Some(principal.into()), vec![0; FRAMEWORK_BYTES_PER_USER_MAX / 3 + 1].into());
+        match world.apply(Command::Subscribe(command)).outcome {
+            Outcome::Subscribed { framework, .. } => Ok(framework),
+            other => Err(other),
+        }
+    };
+    let [busy, idle, third] = [(); 3].map(|()| subscribe_as(&mut world, "ann"));
+    assert_eq!(third, Err(Outcome::Refused(CommandRejection::UserHasTooManyFrameworks)));
+    assert!((0..3).all(|_| subscribe_as(&mut world, "admin").is_ok()));
+    world.launch(busy.as_ref().unwrap(), &agent, &task("t", "cpus:0.1;mem:32"));
+    secure(&mut world, SecurityChange::RemoveUser("ann".into())).unwrap();
+    assert_eq!([busy, idle].map(|id| world.state.framework(&id.unwrap()).is_some()), [true, false]);
+    assert_eq!(world.state.frameworks().count(), 4);
+}
+
+#[test]
+fn only_the_key_of_an_agent_that_is_not_registered_is_revoked_directly() {
+    let mut world = secured();
+    secure(&mut world, token("u", false, Millis::FOREVER)).unwrap();
+    secure(&mut world, join(Some("t"), 1, Some(1))).unwrap();
+    secure(&mut world, join(Some("u"), 2, Some(2))).unwrap();
+    let agent = world.agent(1);
+    let results = [1, 2, 2].map(|key| secure(&mut world, SecurityChange::RevokeAgentKey([key; 32])));
+    assert_eq!(results, [Err(SecurityError::AgentRegistered(agent)), Ok(()), Ok(())]);
+    assert_eq!(world.state.security().agent_keys[&[2; 32]].revocation, Some(Revocation::Revoked));
 }

@@ -8,7 +8,7 @@ use minicbor::{Decode, Decoder, Encode};
 use serde::Serialize;
 
 use super::Command;
-use crate::model::{KeyFingerprint, Origin, StoredAuthority, User, Verifier};
+use crate::model::{Credential, KeyFingerprint, Origin, StoredAuthority, User};
 
 /// See [`Command::Secure`]. The JSON form contains no hashes and no sealed data.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
@@ -32,15 +32,15 @@ pub enum SecurityChange {
     /// Adds users, all or none. Rejected if one of them exists.
     #[n(2)]
     AddUsers(#[n(0)] Vec<(String, User)>),
-    /// Replaces the secret of a user.
+    /// Replaces all credentials of a user.
     #[n(3)]
     ResetUser(
         #[n(0)] String,
         #[n(1)]
         #[serde(skip)]
-        Verifier,
+        Credential,
     ),
-    /// Removes a user. Rejected for the last administrator.
+    /// Removes a user, and its frameworks that have no tasks. Rejected for the last administrator.
     #[n(4)]
     RemoveUser(#[n(0)] String),
     /// Replaces all ACLs.
@@ -105,6 +105,46 @@ pub enum SecurityChange {
     /// Forbids a node id for all masters that are not voters yet. Precedes the removal of a member.
     #[n(11)]
     RetireNodeId(#[n(0)] u64),
+    /// Adds a team. No effect if it exists, unless it has another Unix user than the requested one.
+    #[n(12)]
+    AddTeam {
+        /// Name of the team.
+        #[n(0)]
+        name: String,
+        /// An account on the agents; `None` for the next number that is reserved for teams.
+        #[n(1)]
+        unix_user: Option<String>,
+    },
+    /// Removes a team with its secrets, and takes it from its members. Rejected while a framework has its role.
+    #[n(13)]
+    RemoveTeam(#[n(0)] String),
+    /// Adds a user to a team, or removes the user from it.
+    #[n(14)]
+    SetMember {
+        /// Name of the team.
+        #[n(0)]
+        team: String,
+        /// Name of the user.
+        #[n(1)]
+        user: String,
+        /// True to add the user.
+        #[n(2)]
+        is_member: bool,
+    },
+    /// Gives a user one more credential, and removes the user's expired ones.
+    #[n(15)]
+    AddCredential(
+        #[n(0)] String,
+        #[n(1)]
+        #[serde(skip)]
+        Credential,
+    ),
+    /// Removes the credential of a user that has this [id](Credential::id).
+    #[n(16)]
+    RemoveCredential(#[n(0)] String, #[n(1)] String),
+    /// Revokes the key of an agent. Rejected if the agent is registered.
+    #[n(17)]
+    RevokeAgentKey(#[cbor(n(0), with = "cbor")] KeyFingerprint),
 }
 
 /// See [`Command::Audited`].

@@ -6,6 +6,10 @@ use serde::Serialize;
 
 /// Number of records in the audit trail. The oldest one is dropped first.
 pub const AUDIT_RECORDS_MAX: usize = 10_000;
+/// Number of records of all users who are not administrators. The rest of the trail is reserved for administrators.
+pub const AUDIT_RECORDS_OF_USERS_MAX: usize = 5_000;
+/// Number of records of one such user. A further one replaces that user's oldest record.
+pub const AUDIT_RECORDS_PER_USER_MAX: usize = 500;
 
 /// The request that has caused a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize)]
@@ -45,4 +49,7 @@ pub struct AuditRecord {
     /// The value after the change.
     #[n(6)]
     pub after: String,
+    /// True if the principal was a user, but no administrator.
+    #[n(7)]
+    pub is_of_user: bool,
 }

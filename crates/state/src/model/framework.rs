@@ -19,6 +19,10 @@ pub const OUTBOX_MAX: usize = 10_000;
 /// Maximum number of items in the outbox of any framework. A connected framework reaches this limit only if it stops reading:
 /// the queue of its stream holds about as many events.
 pub const OUTBOX_ACTIVE_MAX: usize = 250_000;
+/// Maximum number of frameworks of a user who is not an administrator.
+pub const FRAMEWORKS_PER_USER_MAX: usize = 1000;
+/// Maximum size of the descriptions and offer constraints of these frameworks, in bytes.
+pub const FRAMEWORK_BYTES_PER_USER_MAX: usize = 4 << 20;
 /// Maximum number of ended tasks that are kept per framework, as in Mesos. The oldest one is dropped first.
 pub const COMPLETED_TASKS_MAX: usize = 1000;
 

@@ -2,11 +2,16 @@
 //!
 //! The state contains no secret in plain text. It stores hashes, and data that the masters have sealed with the cluster key.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use mesarch_types::{AgentId, Millis, WallMillis, acl::Acls, cbor};
+use mesarch_types::{
+    AgentId, Millis, WallMillis,
+    acl::{Acls, Permissions},
+    cbor,
+    team::{ReadAccess, Rights, Team, team_of_secret},
+};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -14,8 +19,18 @@ use serde::Serialize;
 pub const USERS_MAX: usize = 10_000;
 /// Maximum number of join tokens that have not expired.
 pub const JOIN_TOKENS_MAX: usize = 20_000;
-/// Maximum number of secrets.
+/// Maximum number of secrets that belong to no team.
 pub const SECRETS_MAX: usize = 1000;
+/// Maximum number of secrets of one team.
+pub const TEAM_SECRETS_MAX: usize = 200;
+/// Maximum size of all secrets of one team, in bytes.
+pub const TEAM_SECRET_BYTES_MAX: usize = 512 << 10;
+/// Maximum number of teams.
+pub const TEAMS_MAX: usize = 2000;
+/// Maximum number of teams of one user.
+pub const TEAMS_PER_USER_MAX: usize = 100;
+/// Maximum number of credentials of one user that have not expired.
+pub const CREDENTIALS_MAX: usize = 16;
 /// Maximum number of keys of agents, including revoked ones.
 pub const AGENT_KEYS_MAX: usize = 200_000;
 
@@ -46,6 +61,12 @@ pub struct Security {
     /// Node ids of the masters that were admitted or removed.
     #[cbor(n(5), with = "cbor", skip_if = "cbor::is_default")]
     pub node_ids: OrdMap<u64, Arc<NodeIdStatus>>,
+    /// Teams by name.
+    #[cbor(n(6), with = "cbor")]
+    pub teams: OrdMap<String, Arc<Team>>,
+    /// Number of ids that teams have got as their Unix user. None is used twice, because files outlast a team.
+    #[n(7)]
+    pub team_user_ids: u32,
     /// Keys of the agents that have joined. Each is a separate record of a snapshot.
     #[cbor(skip)]
     pub agent_keys: OrdMap<KeyFingerprint, AgentKey>,
@@ -88,10 +109,52 @@ pub struct User {
     /// Administrators manage security and masters, and the ACLs do not apply to them.
     #[n(0)]
     pub is_admin: bool,
-    /// Verifies the user's secret.
+    /// The user's tokens and password, oldest first.
     #[n(1)]
     #[serde(skip)]
+    pub credentials: Vec<Credential>,
+    /// Names of the user's teams.
+    #[n(2)]
+    pub teams: BTreeSet<String>,
+    /// `None` unless the user is read-only.
+    #[n(3)]
+    pub read_access: Option<ReadAccess>,
+}
+
+impl User {
+    /// Creates a user without teams and without read access.
+    pub fn new(is_admin: bool, credential: Credential) -> Self {
+        Self { is_admin, credentials: vec![credential], teams: BTreeSet::new(), read_access: None }
+    }
+}
+
+/// A token or password of a user.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Credential {
+    /// Verifies the secret.
+    #[n(0)]
     pub verifier: Verifier,
+    /// Time at which the credential was created.
+    #[n(1)]
+    pub created: WallMillis,
+    /// Time from which the credential is refused; `None` if it does not expire.
+    #[n(2)]
+    pub expires: Option<WallMillis>,
+}
+
+impl Credential {
+    /// Returns the name of the credential among those of its user: `password`, or 12 digits of the hash of a token.
+    pub fn id(&self) -> String {
+        match &self.verifier {
+            Verifier::Token { hash, .. } => hash[..6].iter().map(|byte| format!("{byte:02x}")).collect(),
+            Verifier::Password(_) => "password".to_owned(),
+        }
+    }
+
+    /// Returns true if the credential is refused at this time.
+    pub fn has_expired(&self, now: WallMillis) -> bool {
+        self.expires.is_some_and(|expires| expires <= now)
+    }
 }
 
 /// Stored form of a user's secret.
@@ -173,6 +236,9 @@ pub struct AgentKey {
     /// `None` while the key is valid.
     #[n(1)]
     pub revocation: Option<Revocation>,
+    /// The host name with which the agent has joined.
+    #[n(2)]
+    pub host: String,
 }
 
 /// Reason why the key of an agent is not valid any more.
@@ -184,9 +250,39 @@ pub enum Revocation {
     /// The agent has joined again with another key.
     #[n(1)]
     Replaced,
+    /// An operator has revoked the key of an agent that was not registered.
+    #[n(2)]
+    Revoked,
 }
 
 impl Security {
+    /// Returns what a user may do without an ACL rule.
+    pub fn rights_of(&self, user: &User) -> Rights {
+        let teams = user.teams.iter().filter_map(|name| self.teams.get(name)).map(|team| Team::clone(team));
+        Rights { teams: teams.collect(), read_access: user.read_access }
+    }
+
+    /// Returns the permissions of a user who is not an administrator.
+    pub fn permissions_of(&self, name: &str, user: &User) -> Permissions {
+        self.acls.as_deref().unwrap_or(&Acls::default()).permissions_with(Some(name), self.rights_of(user))
+    }
+
+    /// Returns true if the principal is a user, but no administrator. Limits apply only to these.
+    pub(crate) fn is_limited(&self, principal: &str) -> bool {
+        self.users.get(principal).is_some_and(|user| !user.is_admin)
+    }
+
+    /// Returns the team to which a secret belongs.
+    pub(crate) fn team_of_secret(&self, secret: &str) -> Option<&Team> {
+        self.teams.get(team_of_secret(secret)?).map(|team| &**team)
+    }
+
+    /// Returns the secrets of the team with this name.
+    pub fn secrets_of(&self, team: &str) -> impl Iterator<Item = (&String, &Arc<StoredSecret>)> + use<'_> {
+        // `0` follows `/` in ASCII.
+        self.secrets.range(format!("{team}/")..format!("{team}0"))
+    }
+
     /// Returns true if no master may be added or promoted under this node id.
     pub fn is_retired(&self, node: u64) -> bool {
         self.node_ids.get(&node).is_some_and(|status| **status == NodeIdStatus::Retired)
@@ -222,8 +318,10 @@ impl Security {
 
     /// Revokes the key of a nonce, if it has one.
     pub(crate) fn revoke(&mut self, nonce: [u8; 16], revocation: Revocation) {
-        if let Some(fingerprint) = self.keys_by_nonce.get(&nonce).copied() {
-            self.put_agent_key(fingerprint, AgentKey { nonce, revocation: Some(revocation) });
+        if let Some(fingerprint) = self.keys_by_nonce.get(&nonce).copied()
+            && let Some(key) = self.agent_keys.get(&fingerprint).cloned()
+        {
+            self.put_agent_key(fingerprint, AgentKey { revocation: Some(revocation), ..key });
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use mesarch_state::{
     command::{AuditSubject, Audited, SecurityChange},
-    model::{Origin, StoredAuthority, User, Verifier},
+    model::{Credential, Origin, StoredAuthority, User, Verifier},
 };
 
 use super::*;
@@ -21,20 +21,25 @@ impl Driver {
     /// Returns a change of the CA, users, ACLs, join tokens or secrets.
     pub(super) fn secure(&self, a: u8, b: u8) -> Command {
         let (name, is_odd) = (format!("n{}", b % 2), a >= 128);
-        let user = User { is_admin: is_odd, verifier: Verifier::Password(b.to_string()) };
+        let credential = Credential {
+            verifier: Verifier::Password(b.to_string()),
+            created: Default::default(),
+            expires: None,
+        };
+        let user = User::new(is_odd, credential.clone());
         let generation =
             self.state.security().authority.as_ref().map_or(0, |authority| authority.generation) + 1;
         let (key, previous) = (vec![b].into(), is_odd.then(|| "old".to_owned()));
         let authority =
             StoredAuthority { generation, root: "root".into(), key, cross: Vec::new(), previous }.into();
         let nonce = self.state.agents().nth(usize::from(b % 4)).and_then(|agent| agent.nonce);
-        Command::Secure(match a % 13 {
+        Command::Secure(match a % 19 {
             _ if generation == 1 => {
                 SecurityChange::Initialize { authority, admin: (name, user), permissive: is_odd }
             }
             0 => SecurityChange::SetAuthority(authority),
             1 => SecurityChange::AddUsers(vec![(name, user)]),
-            2 => SecurityChange::ResetUser(name, user.verifier),
+            2 => SecurityChange::ResetUser(name, credential),
             3 => SecurityChange::RemoveUser(name),
             4 => SecurityChange::SetAcls(
                 mesarch_types::acl::Acls { permissive: is_odd, ..Default::default() }.into(),
@@ -49,6 +54,12 @@ impl Driver {
             7 => SecurityChange::RemoveJoinToken(name),
             8 => SecurityChange::SetSecret(name, vec![b].into()),
             9 => SecurityChange::RemoveSecret(name),
+            10 => SecurityChange::AddTeam { name, unix_user: is_odd.then(|| "www".to_owned()) },
+            11 => SecurityChange::RemoveTeam(name),
+            12 => SecurityChange::SetMember { team: name.clone(), user: name, is_member: is_odd },
+            13 => SecurityChange::AddCredential(name, credential),
+            14 => SecurityChange::RemoveCredential(name, "password".to_owned()),
+            15 => SecurityChange::RevokeAgentKey([b % 8; 32]),
             _ => SecurityChange::Join {
                 token: Some(name),
                 key: [b % 8; 32],

@@ -25,7 +25,7 @@ use tokio::{
     time::sleep,
 };
 
-pub(crate) use self::parent::Parent;
+pub(crate) use self::parent::{Parent, roles_of};
 use crate::{
     background_tasks::Tasks, executors::containerizer::Containerizer, work_dir::sandbox::delete_meta,
 };

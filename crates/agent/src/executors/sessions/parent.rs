@@ -38,6 +38,18 @@ pub(crate) struct Parent {
     sandbox: PathBuf,
 }
 
+/// Returns the role to which resources are allocated, or else all roles of their framework.
+pub(crate) fn roles_of(
+    resources: &[mesarch_proto::mesos::v1::Resource],
+    framework: &FrameworkInfo,
+) -> Vec<String> {
+    match resources.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.clone()) {
+        Some(role) => vec![role],
+        None if framework.roles.is_empty() => vec![framework.role().to_owned()],
+        None => framework.roles.clone(),
+    }
+}
+
 impl Parent {
     /// Finds a running container. Sessions that are nested in another session run in the container of that session's task.
     pub(crate) fn find(snapshot: &AgentSnapshot, id: &ContainerId) -> Option<Self> {
@@ -130,6 +142,11 @@ impl Parent {
         }
         let executor = named(self.executor.command.as_ref()).unwrap_or(&self.framework.user);
         (executor, named(self.task.as_ref().and_then(|task| task.command.as_ref())).unwrap_or(executor))
+    }
+
+    /// The roles that decide which team may enter the container.
+    pub(crate) fn roles(&self) -> Vec<String> {
+        roles_of(self.task.as_ref().map_or(&self.executor.resources, |task| &task.resources), &self.framework)
     }
 
     /// Returns true if the container has its own file system.

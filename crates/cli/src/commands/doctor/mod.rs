@@ -179,6 +179,18 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
         ("warning", "see `mesarch status`"),
         of_work.into_iter().map(sentence).collect(),
     ));
+    // Only the leader lists teams, and only for administrators.
+    if summary.source.as_ref().is_some_and(|source| source.is_leader)
+        && let Some(teams) = super::team::teams(target).await.ok().filter(|teams| !teams.is_empty())
+    {
+        let good = format!("no ACL rule defeats any of {}", count(teams.len(), "team"));
+        checks.push(Check::new(
+            "teams",
+            good,
+            ("warning", "see `mesarch acl get`"),
+            super::team::warnings(&teams),
+        ));
+    }
     if !forbidden.is_empty() {
         let advice = "not checked, because the ACLs do not let you read their /metrics";
         checks.push(Check::new("permissions", String::new(), ("warning", advice), forbidden));

@@ -1,6 +1,7 @@
 //! `mesarch run`: runs a command as one or more tasks, with its own framework.
 
 mod outcome;
+mod placement;
 mod scheduling;
 mod task;
 mod waiting;
@@ -26,6 +27,7 @@ use crate::exit_status::{status_of_signal, usage};
 use crate::messages::BackgroundWriter;
 use crate::messages::eprint;
 use crate::process::{StopSignals, command_runtime};
+use placement::Placement;
 use scheduling::Run;
 use task::{Constraint, TaskArguments};
 
@@ -70,10 +72,10 @@ pub struct Arguments {
     /// @region or @zone. May be repeated
     #[arg(long, value_name = "CONDITION")]
     constraint: Vec<Constraint>,
-    /// Role that receives the resources
-    #[arg(long, default_value = "*", value_name = "ROLE")]
-    role: String,
-    /// User as which the command runs on the agent [default: the current user]
+    /// Role that receives the resources; a team's role is its name [default: that of your team, or else *]
+    #[arg(long, visible_alias = "team", value_name = "ROLE")]
+    role: Option<String>,
+    /// User as which the command runs on the agent [default: that of the team, or else the current user]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// Fail unless all tasks have started within this time [default: no limit]
@@ -86,7 +88,12 @@ pub struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    Role::parse(&arguments.role).map_err(|error| usage(format!("--role: {error}")))?;
+    arguments
+        .role
+        .as_deref()
+        .map(Role::parse)
+        .transpose()
+        .map_err(|error| usage(format!("--role: {error}")))?;
     if arguments.launch_timeout.is_some_and(|timeout| timeout.0.is_zero()) {
         return Err(usage("--launch-timeout: must be above 0"));
     }
@@ -135,22 +142,22 @@ impl Arguments {
         }
     }
 
-    fn options(&self) -> Result<Options> {
+    fn options(&self, placement: &Placement) -> Result<Options> {
         let masters = self.target.masters()?;
         self.report(&format!("running on the cluster at {masters}"));
         let group = Group { attribute_constraints: self.constraint.iter().map(|it| it.0.clone()).collect() };
-        let role_constraints = [(self.role.clone(), RoleConstraints { groups: vec![group] })].into();
+        let role_constraints = [(placement.role.clone(), RoleConstraints { groups: vec![group] })].into();
         Ok(Options {
             access: masters.access,
             offer_constraints: (!self.constraint.is_empty()).then_some(OfferConstraints { role_constraints }),
             // This process must not end before its acknowledgements are stored.
             acknowledge: false,
             connect_max: self.launch_timeout.map_or(LEADER_TIMEOUT, |span| span.0.min(LEADER_TIMEOUT)),
-            ..Options::new(masters.addresses, self.framework_info())
+            ..Options::new(masters.addresses, self.framework_info(placement))
         })
     }
 
-    fn framework_info(&self) -> FrameworkInfo {
+    fn framework_info(&self, placement: &Placement) -> FrameworkInfo {
         let usual = framework(&framework_name(self.task.name()));
         let least = [("cpus", self.task.cpus), ("mem", self.task.mem)];
         let least = least.map(|(name, value)| (name.to_owned(), value::Scalar { value }));
@@ -163,10 +170,10 @@ impl Arguments {
         let (mode, timeout) =
             if self.detach { (DETACHED, DETACHED_TIMEOUT) } else { ("attached", FAILOVER_TIMEOUT) };
         FrameworkInfo {
-            roles: vec![self.role.clone()],
-            offer_filters: [(self.role.clone(), filters)].into(),
+            roles: vec![placement.role.clone()],
+            offer_filters: [(placement.role.clone(), filters)].into(),
             failover_timeout: Some(timeout.as_secs_f64()),
-            user: self.user.clone().unwrap_or(usual.user),
+            user: placement.user.clone().unwrap_or(usual.user),
             labels: Some(Labels {
                 labels: vec![Label { key: RUN_LABEL.to_owned(), value: Some(mode.to_owned()) }],
             }),

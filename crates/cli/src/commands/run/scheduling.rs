@@ -17,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Arguments, outcome, waiting};
+use super::{Arguments, Placement, outcome, waiting};
 use crate::duration::Span;
 use crate::exit_status::status_of_signal;
 use crate::messages::eprint;
@@ -80,6 +80,7 @@ fn is_absent(status: &TaskStatus) -> bool {
 pub(super) struct Run<'a> {
     arguments: &'a Arguments,
     options: Options,
+    needs_own_network: bool,
     scheduler: Scheduler,
     tasks: Vec<Task>,
     /// Deadline for all launches.
@@ -110,11 +111,13 @@ impl<'a> Run<'a> {
             Ok(Task { id: TaskId { value: id }, builder, launch: None, status: None, copying: None })
         };
         let tasks = (0..arguments.tasks).map(task).collect::<Result<_>>()?;
-        let options = arguments.options()?;
+        let placement = Placement::find(arguments).await?;
+        let options = arguments.options(&placement)?;
         Ok(Self {
             arguments,
             scheduler: connect(arguments, options.clone()).await?,
             options,
+            needs_own_network: placement.needs_own_network,
             tasks,
             deadline,
             interrupted: None,
@@ -286,7 +289,12 @@ impl<'a> Run<'a> {
                 let offer = &mut offers[number];
                 Some((
                     number,
-                    self.arguments.task.place(&task.builder, &mut offer.resources, &offer.agent_id)?,
+                    self.arguments.task.place(
+                        &task.builder,
+                        &mut offer.resources,
+                        &offer.agent_id,
+                        self.needs_own_network,
+                    )?,
                 ))
             });
             let Some((number, info)) = placed else { break };

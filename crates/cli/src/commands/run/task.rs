@@ -112,6 +112,7 @@ impl TaskArguments {
         task: &TaskBuilder,
         offered: &mut Vec<Resource>,
         agent: &AgentId,
+        needs_own_network: bool,
     ) -> Option<TaskInfo> {
         let mut rest = offered.clone();
         let mut resources = carve(&rest, self.cpus, self.mem)?;
@@ -130,11 +131,16 @@ impl TaskArguments {
         let task = variables
             .fold(task.clone(), |task, (index, it)| task.variable(&format!("PORT{index}"), &it.to_string()));
         let mut task = task.resources(resources).on(agent);
-        self.complete_container(&mut task.container, &numbers);
+        self.complete_container(&mut task.container, &numbers, needs_own_network);
         Some(task)
     }
 
-    fn complete_container(&self, container: &mut Option<ContainerInfo>, ports: &[u16]) {
+    fn complete_container(
+        &self,
+        container: &mut Option<ContainerInfo>,
+        ports: &[u16],
+        needs_own_network: bool,
+    ) {
         if !self.volume.is_empty() {
             let plain =
                 || ContainerInfo { r#type: container_info::Type::Mesos as i32, ..ContainerInfo::default() };
@@ -144,7 +150,9 @@ impl TaskArguments {
                 .extend(self.volume.iter().map(|volume| volume.0.clone()));
         }
         let docker = container.as_mut().and_then(|container| container.docker.as_mut());
-        if let Some(docker) = docker.filter(|_| self.port.iter().any(|port| port.container.is_some())) {
+        if let Some(docker) =
+            docker.filter(|_| needs_own_network || self.port.iter().any(|port| port.container.is_some()))
+        {
             docker.network = Some(docker_info::Network::Bridge as i32);
             docker.port_mappings.extend(self.port.iter().zip(ports).map(|(port, host)| {
                 docker_info::PortMapping {
@@ -289,7 +297,7 @@ mod tests {
         let mut offered = vec![scalar("cpus", 1.0), scalar("mem", 1000.0), ports];
         let builder = flags.builder("t").unwrap();
         let mut published = || {
-            let task = flags.place(&builder, &mut offered, &AgentId::default())?;
+            let task = flags.place(&builder, &mut offered, &AgentId::default(), false)?;
             let mappings = task.container?.docker?.port_mappings;
             Some(mappings.iter().map(|it| (it.host_port, it.container_port)).collect::<Vec<_>>())
         };
@@ -309,7 +317,8 @@ mod tests {
             scalar("mem", 1000.0),
             Resource { name: "ports".to_owned(), ranges, ..Resource::default() },
         ];
-        let task = flags.place(&flags.builder("t").unwrap(), &mut offered, &AgentId::default()).unwrap();
+        let task =
+            flags.place(&flags.builder("t").unwrap(), &mut offered, &AgentId::default(), false).unwrap();
         let variables = task.command.unwrap().environment.unwrap().variables;
         assert_eq!(
             variables.iter().map(|it| (&*it.name, it.value())).collect::<Vec<_>>(),

@@ -51,6 +51,8 @@ pub(crate) struct Context {
     /// Executors of the launched groups that already have tasks on the agent. The value is true if these tasks share
     /// the executor's cgroups.
     pub(crate) shares_cgroups: BTreeMap<ExecutorId, bool>,
+    /// True if a quota limits the memory of the role.
+    pub(crate) is_memory_limited: bool,
     pub(crate) security: TaskSecurity,
 }
 
@@ -76,6 +78,7 @@ impl Context {
             agent: None,
             executors: BTreeMap::new(),
             shares_cgroups: BTreeMap::new(),
+            is_memory_limited: false,
             security: TaskSecurity {
                 permissions: Permissions::all(),
                 framework_user: "root".into(),
@@ -101,7 +104,7 @@ pub(crate) fn validate_launch(info: v1::TaskInfo, context: &Context) -> Launch {
 fn described(mut info: v1::TaskInfo, context: &Context) -> Launch {
     let (agent, id) = (named_agent(&info), TaskId::from(info.task_id.value.as_str()));
     let TaskSecurity { permissions, framework_user, stored, cluster_key } = &context.security;
-    if let Err(denied) = check_task(permissions, framework_user, &info) {
+    if let Err(denied) = check_task(permissions, framework_user, &context.role, &info) {
         return Launch {
             agent,
             group: None,
@@ -111,6 +114,13 @@ fn described(mut info: v1::TaskInfo, context: &Context) -> Launch {
     // After the authorization, so that the error does not reveal which secrets exist.
     if let Err(message) = secrets::validate(&info, stored) {
         return invalid(&info, message);
+    }
+    if let Some(team) = permissions.rights().team_with(context.role.as_str()) {
+        let of_executor = info.executor.as_mut().and_then(|executor| executor.command.as_mut());
+        info.command
+            .iter_mut()
+            .chain(of_executor)
+            .for_each(|command| mesarch_mesos_api::team::mark(command, &team.name));
     }
     secrets::seal(&mut info, context.framework.as_str(), cluster_key);
     let task = match spec_conversion::task_spec(info, &context.framework, &context.role) {
@@ -172,7 +182,8 @@ fn validate_description(info: &v1::TaskInfo, context: &Context) -> Rule {
     resources::validate_task(info, &context.role)?;
     container::validate_command(info.command.as_ref())?;
     container::validate_container(info.container.as_ref())?;
-    resources::validate_limits(info, context.agent.as_ref().is_none_or(|(_, can_limit)| *can_limit))
+    resources::validate_limits(info, context.agent.as_ref().is_none_or(|(_, can_limit)| *can_limit))?;
+    if context.is_memory_limited { resources::validate_charged_memory(info) } else { Ok(()) }
 }
 
 fn validate(info: &v1::TaskInfo, context: &Context) -> Rule {

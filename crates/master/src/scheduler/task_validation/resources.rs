@@ -132,6 +132,32 @@ pub(super) fn validate_limits(info: &v1::TaskInfo, can_limit: bool) -> Rule {
     Ok(())
 }
 
+/// Checks that a task cannot use more memory than its role's quota counts for it.
+pub(super) fn validate_charged_memory(info: &v1::TaskInfo) -> Rule {
+    /// Agents set no lower limit than this, and none at all for an executor without memory.
+    const LEAST_MB: Scalar = Scalar(32_000);
+    let memory = |list: &[v1::Resource]| {
+        resources_from_v1(list).map(|all| all.quantities().get("mem")).unwrap_or_default()
+    };
+    let (what, resources) = info
+        .executor
+        .as_ref()
+        .map_or(("task", &info.resources), |executor| ("executor", &executor.resources));
+    if memory(resources) < LEAST_MB {
+        return Err(format!(
+            "The quota of the role limits 'mem', so the {what} must request at least {LEAST_MB} MB"
+        ));
+    }
+    let requested = memory(&info.resources);
+    if info.limits.get("mem").is_some_and(|limit| Scalar::from_f64(limit.value) != Some(requested)) {
+        return Err(
+            "The quota of the role limits 'mem', so the task's limit of 'mem' must equal its request"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}
+
 /// Checks the resources of tasks and executors that are launched together. Ranges and set items must not overlap.
 pub(super) fn validate_together(what: &str, parts: &[&[v1::Resource]]) -> Rule {
     let count: usize = parts.iter().map(|part| part.len()).sum();
@@ -171,5 +197,34 @@ fn overlap(one: &Value, other: &Value) -> bool {
         (Value::Ranges(one), Value::Ranges(other)) => one.difference(other) != *one,
         (Value::Set(one), Value::Set(other)) => one.iter().any(|name| other.contains_name(name)),
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn under_a_quota_a_task_is_charged_for_all_memory_that_it_can_use() {
+        let memory = |value| {
+            vec![v1::Resource {
+                name: "mem".into(),
+                scalar: Some(v1::value::Scalar { value }),
+                ..Default::default()
+            }]
+        };
+        let is_valid = |resources, limit: Option<f64>, executor: Option<Vec<v1::Resource>>| {
+            let limits =
+                limit.into_iter().map(|value| ("mem".to_owned(), v1::value::Scalar { value })).collect();
+            let executor = executor.map(|resources| v1::ExecutorInfo { resources, ..Default::default() });
+            validate_charged_memory(&v1::TaskInfo { resources, limits, executor, ..Default::default() })
+                .is_ok()
+        };
+        assert!(is_valid(memory(32.0), Some(32.0), None) && is_valid(Vec::new(), None, Some(memory(32.0))));
+        assert!(!is_valid(Vec::new(), None, None) && !is_valid(memory(31.0), None, None));
+        assert!(!is_valid(memory(64.0), None, Some(Vec::new())));
+        assert!(
+            !is_valid(memory(32.0), Some(33.0), None) && !is_valid(memory(32.0), Some(f64::INFINITY), None)
+        );
     }
 }

@@ -14,14 +14,17 @@ use mesarch_state::{
     model::{AuditRecord, Verifier},
     outcome::{OperatorError, SecurityError},
 };
-use mesarch_types::{Millis, NodeId, cbor};
+use mesarch_types::{Millis, NodeId, acl::Action, cbor, team::ReadAccess};
 use tonic::{Request, Response, Status};
 
-use super::{context, failure};
+use super::{context, failure, status};
 use crate::{
     context::ServerContext,
-    operator::{self, ApiError, Operator, validation::invalid},
-    security::machines::{Machine, valid_agent_key},
+    operator::{self, ApiError, NewUser, Operator, validation::invalid},
+    security::{
+        authorization::require_admin,
+        machines::{Machine, valid_agent_key},
+    },
 };
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -89,7 +92,16 @@ impl Security for Service {
 
     async fn add_user(&self, request: Request<User>) -> Reply<Token> {
         self.operate(request, async |operator, user| {
-            operator.add_user(user.name, user.is_admin).await.map(token)
+            let read_access = match pb::ReadAccess::try_from(user.read_access)
+                .map_err(|_| invalid("read_access: unknown value"))?
+            {
+                pb::ReadAccess::None => None,
+                pb::ReadAccess::Metrics => Some(ReadAccess::Metrics),
+                pb::ReadAccess::Cluster => Some(ReadAccess::Cluster),
+            };
+            let new =
+                NewUser { is_admin: user.is_admin, read_access, teams: user.teams.into_iter().collect() };
+            operator.add_user(user.name, new, user.ttl_ms.map(Millis)).await.map(token)
         })
         .await
     }
@@ -103,8 +115,11 @@ impl Security for Service {
         .await
     }
 
-    async fn reset_user(&self, request: Request<Name>) -> Reply<Token> {
-        self.operate(request, async |operator, user| operator.reset_user(user.name).await.map(token)).await
+    async fn reset_user(&self, request: Request<pb::TokenRequest>) -> Reply<Token> {
+        self.operate(request, async |operator, user| {
+            operator.reset_user(user.name, user.ttl_ms.map(Millis)).await.map(token)
+        })
+        .await
     }
 
     async fn remove_user(&self, request: Request<Name>) -> Reply<Empty> {
@@ -117,11 +132,110 @@ impl Security for Service {
             let users = security.users.iter().map(|(name, user)| User {
                 name: name.clone(),
                 is_admin: user.is_admin,
-                has_password: matches!(user.verifier, Verifier::Password(_)),
+                has_password: user.credentials.iter().any(|it| matches!(it.verifier, Verifier::Password(_))),
+                teams: user.teams.iter().cloned().collect(),
+                read_access: read_access(user.read_access).into(),
+                ttl_ms: None,
             });
             Ok(ListUsersReply { users: users.collect() })
         })
         .await
+    }
+
+    async fn add_user_token(&self, request: Request<pb::TokenRequest>) -> Reply<Token> {
+        self.operate(request, async |operator, user| {
+            operator.add_user_token(user.name, user.ttl_ms.map(Millis)).await.map(token)
+        })
+        .await
+    }
+
+    async fn remove_user_token(&self, request: Request<pb::RemoveUserTokenRequest>) -> Reply<Empty> {
+        self.operate(request, async |operator, it| operator.remove_user_token(it.name, it.id).await.map(done))
+            .await
+    }
+
+    async fn list_user_tokens(&self, request: Request<Name>) -> Reply<pb::ListUserTokensReply> {
+        let (caller, name) = (context(&request)?.caller, request.into_inner().name);
+        if caller.principal().is_none_or(|own| **own != name) {
+            require_admin(&caller).map_err(|error| status(&error.into()))?;
+        }
+        let user = self.server.newest().state.security().users.get(&name).cloned();
+        let user =
+            user.ok_or_else(|| status(&ApiError::NotFound("name: there is no such user".to_owned())))?;
+        let credentials = user.credentials.iter().map(|credential| pb::list_user_tokens_reply::Credential {
+            id: credential.id(),
+            created_ms: credential.created.0,
+            expires_ms: credential.expires.map(|time| time.0),
+            last_use_ms: self.server.authenticator.last_use(&name, credential).map(|time| time.0),
+        });
+        Ok(Response::new(pb::ListUserTokensReply { credentials: credentials.collect() }))
+    }
+
+    async fn get_caller(&self, request: Request<Empty>) -> Reply<pb::Caller> {
+        let caller = context(&request)?.caller;
+        let (permissions, rights) = (&caller.permissions, caller.permissions.rights());
+        let teams = rights.teams.iter().cloned().map(|team| pb::Team {
+            name: team.name,
+            unix_user: team.unix_user,
+            ..pb::Team::default()
+        });
+        Ok(Response::new(pb::Caller {
+            name: caller.name().to_owned(),
+            is_admin: caller.is_admin,
+            read_access: read_access(rights.read_access).into(),
+            teams: teams.collect(),
+            is_permissive: permissions.is_permissive(),
+            rules: permissions.describe_rules(),
+            may_run_privileged: permissions.allows(Action::RunPrivileged, None),
+        }))
+    }
+
+    async fn add_team(&self, request: Request<pb::Team>) -> Reply<pb::Team> {
+        self.operate(request, async |operator, team| {
+            operator.add_team(team.name, Some(team.unix_user).filter(|user| !user.is_empty())).await
+        })
+        .await
+    }
+
+    async fn remove_team(&self, request: Request<Name>) -> Reply<Empty> {
+        self.operate(request, async |operator, team| operator.remove_team(team.name).await.map(done)).await
+    }
+
+    async fn set_member(&self, request: Request<pb::SetMemberRequest>) -> Reply<Empty> {
+        self.operate(request, async |operator, it| {
+            operator.set_member(it.team, it.user, it.is_member).await.map(done)
+        })
+        .await
+    }
+
+    async fn list_teams(&self, request: Request<Empty>) -> Reply<pb::ListTeamsReply> {
+        self.operate(request, async |operator, _| {
+            Ok(pb::ListTeamsReply { teams: operator.teams(None).await? })
+        })
+        .await
+    }
+
+    async fn list_agent_keys(&self, request: Request<Empty>) -> Reply<pb::ListAgentKeysReply> {
+        self.operate(request, async |operator, _| {
+            let (security, published) = (operator.security()?, operator.server.newest());
+            let valid = security.agent_keys.iter().filter(|(_, key)| key.revocation.is_none());
+            let keys = valid.map(|(fingerprint, key)| pb::list_agent_keys_reply::Key {
+                id: operator::agent_key_id(fingerprint),
+                host: key.host.clone(),
+                agent_id: published
+                    .state
+                    .agent_with_nonce(&key.nonce)
+                    .map(ToString::to_string)
+                    .unwrap_or_default(),
+            });
+            Ok(pb::ListAgentKeysReply { keys: keys.collect() })
+        })
+        .await
+    }
+
+    async fn revoke_agent_key(&self, request: Request<Name>) -> Reply<Empty> {
+        self.operate(request, async |operator, key| operator.revoke_agent_key(&key.name).await.map(done))
+            .await
     }
 
     async fn set_acls(&self, request: Request<Acls>) -> Reply<Empty> {
@@ -150,9 +264,8 @@ impl Security for Service {
 
     async fn list_secrets(&self, request: Request<Empty>) -> Reply<ListSecretsReply> {
         self.operate(request, async |operator, _| {
-            let security = operator.security()?;
-            let secrets = security.secrets.iter().map(|(name, secret)| list_secrets_reply::Secret {
-                name: name.clone(),
+            let secrets = operator.secrets()?.into_iter().map(|(name, secret)| list_secrets_reply::Secret {
+                name,
                 version: secret.version,
                 changed_ms: secret.changed.0,
             });
@@ -238,20 +351,31 @@ impl Machines for Service {
             .authenticator
             .verify(&request.get_ref().authorization, client.address, Some(agent))
             .await;
-        let caller = caller.map_err(|error| match error {
-            AuthenticationError::Missing | AuthenticationError::Invalid => {
-                Status::unauthenticated(error.to_string())
-            }
-            AuthenticationError::TooManyFailures(_) => Status::resource_exhausted(error.to_string()),
-            AuthenticationError::Unavailable(reason) => Status::unavailable(reason),
-        })?;
-        let (principal, permissions) = (caller.name().to_owned(), cbor::to_vec(&*caller.permissions).into());
+        let caller =
+            caller.map_err(|error| self.server.unless_cut_off(error)).map_err(|error| match error {
+                AuthenticationError::Missing | AuthenticationError::Invalid => {
+                    Status::unauthenticated(error.to_string())
+                }
+                AuthenticationError::TooManyFailures(_) => Status::resource_exhausted(error.to_string()),
+                AuthenticationError::Unavailable(reason) => Status::unavailable(reason),
+            })?;
+        let permissions = caller.permissions.at_agent();
+        let permissions = if self.server.is_cut_off() { permissions.only_reads() } else { permissions };
+        let (principal, permissions) = (caller.name().to_owned(), cbor::to_vec(&permissions).into());
         Ok(Response::new(AuthenticateReply { principal, permissions }))
     }
 }
 
 fn done((): ()) -> Empty {
     Empty {}
+}
+
+fn read_access(access: Option<ReadAccess>) -> pb::ReadAccess {
+    match access {
+        None => pb::ReadAccess::None,
+        Some(ReadAccess::Metrics) => pb::ReadAccess::Metrics,
+        Some(ReadAccess::Cluster) => pb::ReadAccess::Cluster,
+    }
 }
 
 fn token(token: UserToken) -> Token {
@@ -269,7 +393,7 @@ fn authority(server: &ServerContext) -> Result<Authority, ApiError> {
 }
 
 fn audit_record(record: &AuditRecord) -> pb::AuditRecord {
-    let AuditRecord { epoch: _, at, origin, action, object, before, after } = record.clone();
+    let AuditRecord { at, origin, action, object, before, after, .. } = record.clone();
     let (principal, address, request_id) = (origin.principal, origin.address, origin.request);
     pb::AuditRecord { time_ms: at.0, principal, address, request_id, action, object, before, after }
 }

@@ -96,7 +96,11 @@ impl ConnectionService for ClientPort {
         client: &Client,
         authorization: Option<&[u8]>,
     ) -> Result<Arc<Caller>, AuthenticationError> {
-        self.server.authenticator.authenticate(client, authorization).await
+        self.server
+            .authenticator
+            .authenticate(client, authorization)
+            .await
+            .map_err(|error| self.server.unless_cut_off(error))
     }
 
     fn is_member(&self, client: &Client, _: Option<&[u8]>) -> bool {

@@ -161,7 +161,7 @@ async fn audit_trail(
         .await?
         .audit_trail(query.get("search").unwrap_or_default(), limit)?;
     let shown = |record: &Arc<AuditRecord>| {
-        let AuditRecord { epoch: _, at, origin, action, object, before, after } = &**record;
+        let AuditRecord { at, origin, action, object, before, after, .. } = &**record;
         serde_json::json!({
             "time_ms": at, "principal": origin.principal, "address": origin.address, "request_id": origin.request,
             "action": action, "object": object, "before": before, "after": after,

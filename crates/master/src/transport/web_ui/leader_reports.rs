@@ -79,8 +79,9 @@ impl UiRequest<'_> {
 
     /// Explains the offers of the framework that a path names.
     pub(super) async fn explanation(&self, view: &View, id: &str) -> Result<Explanation, Problem> {
-        check_may_explain(&self.context.caller).map_err(|_| {
-            let text = "The reasons name other roles and their quotas, so only users who may see the whole cluster get them";
+        // All users share the cached explanations.
+        check_may_explain(&self.context.caller, None).map_err(|_| {
+            let text = "The reasons name other roles and their quotas, so only users who may see the whole cluster get them here. Members of its team use “mesarch describe framework”";
             Problem::new(ProblemKind::NotAllowed, text)
         })?;
         let framework = view.present_framework(id).filter(|framework| framework.is_active());
@@ -122,7 +123,7 @@ impl UiRequest<'_> {
     }
 
     pub(super) async fn explain_as_leader(&self, id: &FrameworkId) -> Result<Explanation, Problem> {
-        check_may_explain(&self.context.caller)
+        check_may_explain(&self.context.caller, None)
             .map_err(|denied| Problem::new(ProblemKind::NotAllowed, denied))?;
         let operator = Operator::at_leader(self.server, self.context).await.map_err(unavailable)?;
         let reasons = operator.explain(id.clone(), None).await.map_err(unavailable)?;

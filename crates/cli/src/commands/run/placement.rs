@@ -1,0 +1,74 @@
+//! Chooses the role and the Unix user of a run. For a member of a team, they are those of the team.
+
+use anyhow::Result;
+use mesarch_proto::security::Caller;
+
+use super::Arguments;
+use crate::commands::whoami;
+use crate::exit_status::usage;
+
+/// The values that depend on the flags and on the user's teams.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Placement {
+    pub(super) role: String,
+    /// `None` for the user of this process.
+    pub(super) user: Option<String>,
+    /// True if Docker containers may not use the network of the agent.
+    pub(super) needs_own_network: bool,
+}
+
+impl Placement {
+    pub(super) async fn find(arguments: &Arguments) -> Result<Self> {
+        let has_credential = arguments.target.masters()?.access.credential().is_some();
+        let caller =
+            if has_credential { whoami::caller(&arguments.target).await? } else { Caller::default() };
+        Self::of(&caller, arguments.role.as_deref(), arguments.user.as_deref())
+    }
+
+    fn of(caller: &Caller, role: Option<&str>, user: Option<&str>) -> Result<Self> {
+        let role = match (role, &caller.teams[..]) {
+            (Some(role), _) => role,
+            (None, []) => "*",
+            (None, [team]) => &team.name,
+            (None, teams) => {
+                let names: Vec<&str> = teams.iter().map(|team| team.name.as_str()).collect();
+                return Err(usage(format!(
+                    "you are in the teams {}; choose one with --team",
+                    names.join(", ")
+                )));
+            }
+        };
+        let team = caller.teams.iter().find(|team| role.split('/').next() == Some(&team.name));
+        Ok(Self {
+            role: role.to_owned(),
+            user: user.or(team.map(|team| team.unix_user.as_str())).map(str::to_owned),
+            needs_own_network: team.is_some() && !caller.may_run_privileged,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::security::Team;
+
+    use super::*;
+
+    #[test]
+    fn one_team_needs_no_flag_and_several_need_one() {
+        let of = |teams: &[&str], role| {
+            let team = |name: &&str| Team {
+                name: (*name).to_owned(),
+                unix_user: format!("u-{name}"),
+                ..Team::default()
+            };
+            let caller = Caller { teams: teams.iter().map(team).collect(), ..Caller::default() };
+            Placement::of(&caller, role, None)
+                .ok()
+                .map(|it| format!("{} {:?} {}", it.role, it.user, it.needs_own_network))
+        };
+        assert_eq!(of(&[], None).unwrap(), "* None false");
+        assert_eq!(of(&["shop"], None).unwrap(), r#"shop Some("u-shop") true"#);
+        assert_eq!(of(&["shop", "blog"], Some("blog/web")).unwrap(), r#"blog/web Some("u-blog") true"#);
+        assert_eq!(of(&["shop", "blog"], None), None);
+    }
+}

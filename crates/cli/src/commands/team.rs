@@ -1,0 +1,161 @@
+//! `mesarch team`: manages the groups of users that share a role, a Unix user and secrets.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use mesarch_proto::admin::{GetQuotaRequest, Quantity, RoleQuota, SetQuotaRequest};
+use mesarch_proto::security::{Empty, Name, SetMemberRequest, Team};
+use serde_json::json;
+
+use crate::admin_request::{self, Output, Target, amounts, ask, ask_security, listing, show};
+use crate::confirmation::Confirmation;
+use crate::messages::eprint;
+use crate::process::{command_runtime, print};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch team add shop --limit 'cpus:16;mem:32G'
+  mesarch user add alice --team shop --config >alice.toml
+  mesarch team join shop bob                  adds an existing user
+  mesarch team list
+
+Members run, see, read, enter and stop everything in the role with the name of the team, and in the roles below it. They manage
+the secrets whose names begin with it, such as shop/db. They see nothing of other teams.";
+
+/// Manages teams: users who share a role, a Unix user and secrets
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Adds a team. If it exists, only its quota changes
+    Add {
+        /// Small letters, digits, - and _
+        name: String,
+        /// Maximum resources that the team may use [default: no limit]
+        #[arg(long, value_name = "AMOUNTS")]
+        limit: Option<String>,
+        /// Resources that the team is guaranteed to get
+        #[arg(long, value_name = "AMOUNTS")]
+        guarantee: Option<String>,
+        /// Account on the agents as which its tasks run [default: a number that needs no account]
+        #[arg(long, value_name = "NAME")]
+        unix_user: Option<String>,
+    },
+    /// Adds an existing user to a team
+    Join(Membership),
+    /// Removes a user from a team. The user's frameworks in its role are disconnected
+    Leave(Membership),
+    /// Lists all teams
+    List {
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Removes a team that has no frameworks, with its secrets and its quota
+    Remove {
+        /// Name of the team
+        name: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+#[derive(clap::Args)]
+struct Membership {
+    /// Name of the team
+    team: String,
+    /// The user's principal
+    user: String,
+}
+
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
+    command_runtime()?.block_on(execute(&arguments.target, arguments.action))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn execute(target: &Target, action: Action) -> Result<()> {
+    match action {
+        Action::Add { name, limit, guarantee, unix_user } => {
+            let (limits, guarantees) =
+                (amounts("--limit", limit.as_deref())?, amounts("--guarantee", guarantee.as_deref())?);
+            add(
+                target,
+                Team { name, unix_user: unix_user.unwrap_or_default(), ..Team::default() },
+                limits,
+                guarantees,
+            )
+            .await
+        }
+        Action::Join(membership) => set_member(target, membership, true).await,
+        Action::Leave(membership) => set_member(target, membership, false).await,
+        Action::List { output } => list(target, output).await,
+        Action::Remove { name, confirmation } => {
+            confirmation.ask(target, &format!("removes the team {name}, its secrets and its quota"))?;
+            ask_security(target, async |mut client| client.remove_team(Name { name: name.clone() }).await)
+                .await?;
+            set_quota(target, RoleQuota { role: name.clone(), ..RoleQuota::default() }).await?;
+            print(&format!("removed the team {name}\n"))
+        }
+    }
+}
+
+async fn add(target: &Target, team: Team, limits: Vec<Quantity>, guarantees: Vec<Quantity>) -> Result<()> {
+    target.announce_change()?;
+    let Team { name, unix_user, warnings, .. } =
+        ask_security(target, async |mut client| client.add_team(team.clone()).await).await?;
+    warnings.iter().for_each(|warning| eprint(&format!("warning: {warning}")));
+    if !limits.is_empty() || !guarantees.is_empty() {
+        let quota = RoleQuota { role: name.clone(), limits, guarantees, consumed: Vec::new() };
+        set_quota(target, quota)
+            .await
+            .context("the team exists, but its quota is not set; `mesarch quota set` sets it")?;
+    }
+    eprint(&format!("add a member with `mesarch user add NAME --team {name} --config`"));
+    print(&format!("the team {name} has the role {name}, and its tasks run as the Unix user {unix_user}\n"))
+}
+
+async fn set_quota(target: &Target, quota: RoleQuota) -> Result<()> {
+    let request = SetQuotaRequest { quotas: vec![quota], force: false };
+    ask(target, async |mut client| client.set_quota(request.clone()).await).await.map(drop)
+}
+
+async fn set_member(target: &Target, Membership { team, user }: Membership, is_member: bool) -> Result<()> {
+    target.announce_change()?;
+    let request = SetMemberRequest { team, user, is_member };
+    ask_security(target, async |mut client| client.set_member(request.clone()).await).await?;
+    print(&format!("{} is {} member of {}\n", request.user, if is_member { "a" } else { "no" }, request.team))
+}
+
+pub(super) async fn teams(target: &Target) -> Result<Vec<Team>> {
+    Ok(ask_security(target, async |mut client| client.list_teams(Empty {}).await).await?.teams)
+}
+
+/// Returns the ACL rules that defeat a team, one sentence each.
+pub(super) fn warnings(teams: &[Team]) -> Vec<String> {
+    teams
+        .iter()
+        .flat_map(|team| team.warnings.iter().map(|warning| format!("team {}: {warning}", team.name)))
+        .collect()
+}
+
+async fn list(target: &Target, output: Output) -> Result<()> {
+    let teams = teams(target).await?;
+    let quotas = ask(target, async |mut client| client.get_quota(GetQuotaRequest {}).await).await?.quotas;
+    let row = |team: &Team| {
+        let limits =
+            quotas.iter().find(|quota| quota.role == team.name).map_or(&[][..], |quota| &quota.limits);
+        let (limit, members) = match output {
+            Output::Table => (json!(show(limits)), json!(team.members.join(","))),
+            Output::Json => (admin_request::json(limits), json!(team.members)),
+        };
+        json!({ "name": team.name, "unix_user": team.unix_user, "limit": limit, "members": members, "warnings": team.warnings })
+    };
+    print(&listing(output, &["name", "unix_user", "limit", "members"], teams.iter().map(row))?)
+}

@@ -1,0 +1,85 @@
+//! `mesarch whoami`: shows the user of this configuration, and its rights.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use mesarch_proto::security::{Caller, Empty, ReadAccess};
+use serde_json::json;
+
+use crate::admin_request::{Output, Target, ask_each_master};
+use crate::format::printable;
+use crate::process::{command_runtime, print};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch whoami
+  mesarch whoami -o json | jq -r '.teams[].name'";
+
+/// Shows who you are in the cluster, and what you may do
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    /// Output format
+    #[arg(long, short, default_value = "table")]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
+    let caller = command_runtime()?.block_on(caller(&arguments.target))?;
+    print(&match arguments.output {
+        Output::Table => describe(&caller).iter().map(|line| printable(line) + "\n").collect(),
+        Output::Json => {
+            let teams: Vec<_> = caller
+                .teams
+                .iter()
+                .map(|team| json!({ "name": team.name, "unix_user": team.unix_user }))
+                .collect();
+            let access = super::user::access_name(caller.is_admin, caller.read_access());
+            let all = json!({ "name": caller.name, "access": access, "teams": teams, "permissive": caller.is_permissive, "rules": caller.rules });
+            format!("{all:#}\n")
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the answer of the first master that knows the caller.
+pub(super) async fn caller(target: &Target) -> Result<Caller> {
+    Ok(ask_each_master(target, 1, async |mut client| client.get_caller(Empty {}).await).await?.remove(0))
+}
+
+fn describe(caller: &Caller) -> Vec<String> {
+    let mut lines = vec![format!(
+        "User:   {}",
+        if caller.name.is_empty() { "none; the cluster requires no credential" } else { &caller.name }
+    )];
+    if caller.is_admin {
+        lines.push("Access: administrator; you may do everything".to_owned());
+        return lines;
+    }
+    lines.extend(match caller.read_access() {
+        ReadAccess::None => None,
+        ReadAccess::Metrics => Some("Access: you may read metrics".to_owned()),
+        ReadAccess::Cluster => {
+            Some("Access: you see the whole cluster, but no sandboxes and no variables of tasks".to_owned())
+        }
+    });
+    for team in &caller.teams {
+        let (name, user) = (&team.name, &team.unix_user);
+        lines.push(format!(
+            "Team:   {name}; you may run, see, read, enter and stop everything in the role {name} and below"
+        ));
+        lines.push(format!("        its tasks run as the Unix user {user}, and its secrets are {name}/…"));
+    }
+    lines.extend(caller.rules.iter().map(|rule| format!("ACL:    {rule}")));
+    lines.push(match lines.len() {
+        _ if caller.is_permissive => {
+            "ACL:    everything else is allowed, except the work of administrators".to_owned()
+        }
+        1 => "You may do nothing yet. An administrator can add you to a team with `mesarch team join`."
+            .to_owned(),
+        _ => "An administrator can grant more, with `mesarch team join` or `mesarch acl set`.".to_owned(),
+    });
+    lines
+}

@@ -1,0 +1,61 @@
+//! Marks the commands of teams, and recognizes the Docker containers that teams may run.
+//!
+//! The leader marks a command with a variable, because that stays with the command through checkpoints and executors. A mark
+//! only takes privileges away, so it does no harm if a framework sets it too.
+
+use mesarch_proto::mesos::v1::{
+    CommandInfo, ContainerInfo,
+    container_info::{Type, docker_info::Network},
+    environment::Variable,
+};
+
+/// The variable with the name of the team.
+const TEAM_VARIABLE: &str = "MESARCH_TEAM";
+
+/// The parameters of Docker that have an effect only inside the container.
+const BASELINE_PARAMETERS: [&str; 17] = [
+    "add-host",
+    "cap-drop",
+    "dns",
+    "dns-opt",
+    "dns-option",
+    "dns-search",
+    "domainname",
+    "entrypoint",
+    "env",
+    "expose",
+    "hostname",
+    "init",
+    "label",
+    "read-only",
+    "stop-signal",
+    "user",
+    "workdir",
+];
+
+/// Marks a command as one of this team.
+pub fn mark(command: &mut CommandInfo, team: &str) {
+    let variable =
+        Variable { name: TEAM_VARIABLE.to_owned(), value: Some(team.to_owned()), ..Variable::default() };
+    command.environment.get_or_insert_default().variables.push(variable);
+}
+
+/// Returns true if the command belongs to a team. Its processes must not gain privileges.
+pub fn is_marked(command: &CommandInfo) -> bool {
+    command.environment.iter().flat_map(|all| &all.variables).any(|variable| variable.name == TEAM_VARIABLE)
+}
+
+/// Returns true for a Docker container within Kubernetes' "baseline" Pod Security Standard: it is not privileged, and has no
+/// paths, devices or namespaces of the host and no further capabilities.
+pub fn is_baseline_docker(container: &ContainerInfo) -> bool {
+    let Some(docker) = container.docker.as_ref().filter(|_| container.r#type == Type::Docker as i32) else {
+        return false;
+    };
+    // Docker follows links in the paths of volumes, even inside the sandbox, where another task can replace them.
+    container.volumes.is_empty()
+        && container.rlimit_info.is_none()
+        && docker.volume_driver.is_none()
+        && !docker.privileged()
+        && [Network::Bridge, Network::None].iter().any(|network| docker.network == Some(*network as i32))
+        && docker.parameters.iter().all(|parameter| BASELINE_PARAMETERS.contains(&parameter.key.as_str()))
+}

@@ -1,0 +1,157 @@
+//! Tests for the rights of teams and read-only users, and for their order with ACL rules.
+
+use mesarch_types::{
+    acl::{Acls, Action, Action::*, Entity, Permissions, Rule},
+    team::{ReadAccess, Rights, Team, is_team_name, team_user_id},
+};
+
+fn rights(teams: &[&str]) -> Rights {
+    let team = |name: &&str| Team { name: (*name).to_owned(), unix_user: format!("u-{name}") };
+    Rights { teams: teams.iter().map(team).collect(), read_access: None }
+}
+
+fn member_of(teams: &[&str]) -> Permissions {
+    Acls::default().permissions_with(Some("ann"), rights(teams))
+}
+
+fn allowed(permissions: &Permissions, object: &str, role: &str) -> Vec<Action> {
+    Action::ALL
+        .iter()
+        .copied()
+        .filter(|action| permissions.allows_in(*action, Some(object), [role]))
+        .collect()
+}
+
+#[test]
+fn a_member_may_do_nothing_in_another_role() {
+    let ann = member_of(&["shop"]);
+    for role in ["blog", "shopping", "blog/shop", "*", ""] {
+        for object in [role, "u-shop", "root", "blog/key", "/metrics"] {
+            assert_eq!(allowed(&ann, object, role), [], "{object} in {role}");
+        }
+        assert!(
+            !ann.allows_in(UseSecret, Some("shop/key"), [role])
+                && !ann.allows_in(Reserve, Some("shop"), [role])
+        );
+    }
+    assert!(Action::ALL.iter().all(|action| !ann.allows_all(*action)));
+}
+
+#[test]
+fn inside_the_team_programs_run_only_as_its_user_and_with_its_secrets() {
+    let ann = member_of(&["shop", "blog"]);
+    let for_any_object = [
+        TeardownFramework,
+        Unreserve,
+        DestroyVolume,
+        ViewFramework,
+        ViewTask,
+        ViewExecutor,
+        AccessSandbox,
+        ViewContainer,
+        UseImage,
+    ];
+    let more = |object| {
+        let all = allowed(&ann, object, "shop/web");
+        assert!(for_any_object.iter().all(|action| all.contains(action)));
+        all.into_iter().filter(|action| !for_any_object.contains(action)).collect::<Vec<_>>()
+    };
+    assert_eq!((more("root"), more("u-blog")), (vec![], vec![]));
+    assert_eq!(more("u-shop").len(), 10);
+    assert!(more("u-shop").contains(&RunTask));
+    assert_eq!(more("shop"), [RegisterFramework, Reserve, CreateVolume, ResizeVolume, ViewRole, GetQuota]);
+    assert!(more("shop/key").contains(&UseSecret) && !more("blog/key").contains(&UseSecret));
+}
+
+#[test]
+fn teams_must_cover_all_roles_and_at_least_one() {
+    let sees = |teams, roles: &[&str]| member_of(teams).allows_in(ViewFramework, Some("root"), roles);
+    assert!(sees(&["shop", "blog"], &["shop", "blog"]));
+    assert!(
+        !sees(&["shop"], &["shop", "blog"]) && !sees(&["blog"], &["shop", "blog"]) && !sees(&["shop"], &[])
+    );
+}
+
+#[test]
+fn a_rule_decides_before_the_team() {
+    for objects in [Entity::Some(["u-shop".to_owned()].into()), Entity::Any] {
+        let lists = [(RunTask.list().to_owned(), vec![Rule { principals: Entity::None, objects }])].into();
+        let ann = Acls { permissive: false, lists }.permissions_with(Some("ann"), rights(&["shop"]));
+        assert!(
+            !ann.allows_in(RunTask, Some("u-shop"), ["shop"])
+                && ann.allows_in(ViewTask, Some("u-shop"), ["shop"])
+        );
+    }
+}
+
+#[test]
+fn read_access_changes_nothing_and_opens_no_sandbox() {
+    let with = |access| {
+        Acls::default().permissions_with(Some("ann"), Rights { read_access: Some(access), ..rights(&[]) })
+    };
+    let (metrics, cluster) = (with(ReadAccess::Metrics), with(ReadAccess::Cluster));
+    assert_eq!(
+        (allowed(&metrics, "/metrics", "a"), allowed(&metrics, "/logging/toggle", "a")),
+        (vec![GetEndpoint], vec![])
+    );
+    let views =
+        [ViewRole, GetQuota, ViewFramework, ViewTask, ViewExecutor, GetSchedule, GetMaintenanceStatus];
+    assert_eq!(allowed(&cluster, "root", "a"), views);
+    assert!(cluster.allows_all(ViewTask) && cluster.hides_variables() && !metrics.hides_variables());
+    assert_eq!(cluster.at_agent(), metrics);
+}
+
+#[test]
+fn only_reads_remain_for_diagnosis() {
+    for permissions in [member_of(&["shop"]), Permissions::clone(&Permissions::all())] {
+        let left = allowed(&permissions.only_reads(), "u-shop", "shop");
+        assert!(
+            left.contains(&AccessSandbox)
+                && !left.contains(&LaunchSessionAsUser)
+                && !left.contains(&KillNested)
+        );
+    }
+}
+
+#[test]
+fn names_and_numbers_have_one_form() {
+    assert!(["shop", "0-a_b", &"a".repeat(63)].into_iter().all(is_team_name));
+    assert!(!["", "*", "-a", "a/b", "Shop", "a.b", &"a".repeat(64)].into_iter().any(is_team_name));
+    let ids = ["2000000001", "+2000000001", "02000000001", "0", "1000"].map(team_user_id);
+    assert_eq!(ids, [Some(2_000_000_001), None, None, None, None]);
+}
+
+#[test]
+fn rules_that_defeat_a_team_are_named_in_both_directions() {
+    let names = |name: &str| Entity::Some([name.to_owned()].into());
+    let team = &rights(&["shop"]).teams[0];
+    let conflicts = |action: Action, principals, objects| {
+        let acls = Acls {
+            permissive: false,
+            lists: [(action.list().to_owned(), vec![Rule { principals, objects }])].into(),
+        };
+        team.conflicts(&acls, &["ann"], |name| name == "eve").join("; ")
+    };
+    assert_eq!(
+        conflicts(RunTask, names("ann"), Entity::None),
+        "rule 1 of run_tasks takes a right from the member ann"
+    );
+    assert_eq!(conflicts(RunTask, names("eve"), names("root")), "rule 1 of run_tasks opens the team to eve");
+    assert_eq!(
+        conflicts(UseSecret, Entity::Any, names("shop/%")),
+        "rule 1 of use_secrets opens the team to every user"
+    );
+    assert_eq!(
+        conflicts(RunPrivileged, names("eve"), Entity::Any),
+        "rule 1 of run_privileged_containers opens the team to eve"
+    );
+    assert_eq!(
+        conflicts(RunTask, names("eve"), names("nobody")) + &conflicts(ViewTask, names("ann"), Entity::Any),
+        ""
+    );
+    assert_eq!(
+        conflicts(DrainAgent, Entity::Any, Entity::None) + &conflicts(UseImage, Entity::Any, Entity::Any),
+        ""
+    );
+    assert_eq!(team.conflicts(&Acls { permissive: true, ..Acls::default() }, &[], |_| true).len(), 1);
+}

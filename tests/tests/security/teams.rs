@@ -1,0 +1,232 @@
+//! Two teams on one cluster: the daily work of a member, and what stays closed to the other team.
+
+use std::os::unix::fs::PermissionsExt;
+
+use anyhow::{Context, Result, ensure};
+use mesarch_client::MachineRole;
+use mesarch_client::builders::framework;
+use mesarch_client::scheduler::{Event, Options, Scheduler};
+use mesarch_client::v1::FrameworkInfo;
+use mesarch_testkit::{Cluster, DEADLINE, wait_for};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::{access_with, administer, administer_with, run_as, secure};
+
+/// A cluster with the team `shop` of Alice, and the team `blog` of Bob.
+struct Teams {
+    cluster: Cluster,
+    alice: String,
+    bob: String,
+}
+
+impl Teams {
+    async fn start() -> Result<Self> {
+        let cluster = Cluster::start(1, 1, secure()).await?;
+        std::fs::set_permissions(cluster.dir(), PermissionsExt::from_mode(0o755))?;
+        administer(&cluster, &["team", "add", "shop", "--limit", "cpus:1;mem:1G"]).await?;
+        administer(&cluster, &["team", "add", "blog"]).await?;
+        let alice = administer(&cluster, &["user", "add", "alice", "--team", "shop"]).await?;
+        let bob = administer(&cluster, &["user", "add", "bob", "--team", "blog"]).await?;
+        Ok(Self { cluster, alice, bob })
+    }
+
+    /// Runs a command that must succeed, and returns all that it prints.
+    async fn allowed(&self, token: &str, arguments: &[&str]) -> Result<String> {
+        let ended = run_as(&self.cluster, Some(token), arguments).await?;
+        ensure!(ended.status == 0, "{arguments:?}: {ended:?}");
+        Ok(ended.out + &ended.err)
+    }
+
+    async fn refused(&self, token: &str, arguments: &[&str], reason: &str) -> Result<()> {
+        let ended = run_as(&self.cluster, Some(token), arguments).await?;
+        ensure!(ended.status != 0 && ended.err.contains(reason), "{arguments:?}: {ended:?}");
+        Ok(())
+    }
+
+    /// Starts Alice's task `till`, which prints her team's secret and has the variable `PLAIN`.
+    async fn start_till(&self) -> Result<()> {
+        let file = self.cluster.dir().join("value");
+        std::fs::write(&file, "swordfish")?;
+        self.allowed(&self.alice, &["secret", "set", "shop/db", &file.display().to_string()]).await?;
+        let run = [
+            "run",
+            "--detach",
+            "--name=till",
+            "--secret=DB=shop/db",
+            "--env=PLAIN=tuna",
+            "sh",
+            "-c",
+            "echo $DB; exec sleep 600",
+        ];
+        self.allowed(&self.alice, &run).await.map(drop)
+    }
+
+    async fn get(&self, token: &str, role: MachineRole, path: &str) -> Result<(u16, String)> {
+        let node =
+            if role == MachineRole::Master { &self.cluster.masters[0] } else { &self.cluster.agents[0] };
+        let reply =
+            access_with(&self.cluster, Some(token))?.get(role, &node.address.to_string(), path).await?;
+        Ok((reply.status, String::from_utf8_lossy(&reply.body).into_owned()))
+    }
+}
+
+async fn daily_work() -> Result<()> {
+    let teams = Teams::start().await?;
+    let (alice, bob) = (&teams.alice, &teams.bob);
+    teams.start_till().await?;
+    ensure!(teams.allowed(alice, &["whoami"]).await?.contains("Team:   shop"));
+    ensure!(teams.allowed(alice, &["get", "tasks"]).await?.contains("till"));
+    wait_for("the output", async || {
+        teams.allowed(alice, &["logs", "till"]).await.ok().filter(|out| out.contains("swordfish"))
+    })
+    .await?;
+    let inside = teams
+        .allowed(alice, &["exec", "till", "sh", "-c", "id -u; grep NoNewPrivs /proc/self/status"])
+        .await?;
+    if rustix::process::geteuid().is_root() {
+        ensure!(inside.contains("2000000001\nNoNewPrivs:\t1"), "{inside}");
+    } else {
+        mesarch_testkit::skip("the Unix user of a team needs root");
+    }
+    let waiting = ["run", "--cpus=0.95", "--launch-timeout=8secs", "true"];
+    teams.refused(alice, &waiting, "quota limit").await?;
+    teams.refused(alice, &["run", "--mem=1", "true"], "at least 32 MB").await?;
+    teams.refused(alice, &["run", "--user=root", "true"], "run_tasks").await?;
+    teams.refused(alice, &["run", "--volume=/etc:etc", "true"], "run_privileged_containers").await?;
+
+    let task: Value =
+        serde_json::from_str(&administer(&teams.cluster, &["get", "tasks", "-o", "json"]).await?)?;
+    let id = task
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|task| task["name"] == "till")
+        .and_then(|task| task["id"].as_str());
+    let id = id.context("the task")?;
+    for arguments in [
+        &["get", "tasks"][..],
+        &["get", "frameworks"],
+        &["get", "roles"],
+        &["events"],
+        &["secret", "list"],
+        &["quota", "get"],
+        &["status"],
+    ] {
+        let text = teams.allowed(bob, arguments).await?;
+        ensure!(!["till", "shop", "alice"].iter().any(|name| text.contains(name)), "{arguments:?}: {text}");
+    }
+    for (role, path) in [
+        (MachineRole::Master, "/state"),
+        (MachineRole::Agent, "/state"),
+        (MachineRole::Master, "/v1/agents"),
+        (MachineRole::Master, "/ui/agents"),
+    ] {
+        let (status, text) = teams.get(bob, role, path).await?;
+        ensure!(status == 200 && !text.contains("shop") && !text.contains("till"), "{path}: {text}");
+    }
+    let agents: Value = serde_json::from_str(
+        &run_as(&teams.cluster, Some(bob), &["get", "agents", "-o", "json"]).await?.out,
+    )?;
+    ensure!(agents[0]["used_resources"]["mem"] == 128.0, "{agents}");
+    ensure!(teams.get(bob, MachineRole::Master, "/metrics").await?.0 == 403);
+    for arguments in [&["logs", id][..], &["exec", id, "true"], &["stop", id]] {
+        teams.refused(bob, arguments, "no task").await?;
+    }
+    teams.refused(bob, &["run", "--secret=A=shop/db", "true"], "use_secrets").await?;
+    teams.refused(bob, &["run", "--user=2000000001", "true"], "run_tasks").await?;
+    teams.refused(bob, &["run", "--role=shop", "true"], "register_frameworks").await?;
+    teams.refused(bob, &["secret", "remove", "shop/db"], "one of your teams").await?;
+    ensure!(administer(&teams.cluster, &["audit", "refused"]).await?.contains("bob"));
+
+    administer(&teams.cluster, &["team", "join", "shop", "bob"]).await?;
+    teams.refused(bob, &["run", "true"], "choose one with --team").await?;
+    teams.allowed(bob, &["stop", "till", "--yes"]).await.map(drop)
+}
+
+async fn read_only() -> Result<()> {
+    let teams = Teams::start().await?;
+    teams.start_till().await?;
+    let oncall = &administer(&teams.cluster, &["user", "add", "oncall", "--read-only"]).await?;
+    ensure!(teams.allowed(oncall, &["get", "tasks"]).await?.contains("till"));
+    ensure!(teams.get(&teams.alice, MachineRole::Agent, "/state").await?.1.contains("till"));
+    ensure!(!teams.get(oncall, MachineRole::Agent, "/state").await?.1.contains("till"));
+    ensure!(teams.get(oncall, MachineRole::Agent, "/metrics").await?.0 == 200);
+    teams.refused(oncall, &["logs", "till"], "access_sandboxes").await?;
+    teams.refused(oncall, &["stop", "till", "--yes"], "teardown_frameworks").await?;
+
+    // Without the right to send input, `cat` would wait forever.
+    let acls = json!({"permissive": false, "attach_containers_input": [{"principals": {"type": "ANY"}, "users": {"type": "NONE"}}]});
+    administer_with(&teams.cluster, &["acl", "set"], &acls.to_string()).await?;
+    let carl = administer(&teams.cluster, &["user", "add", "carl", "--team=shop"]).await?;
+    teams.refused(&carl, &["exec", "till", "cat"], "attach_containers_input").await?;
+    let doctor = run_as(&teams.cluster, None, &["doctor"]).await?.out;
+    ensure!(doctor.contains("team shop: rule 1 of attach_containers_input takes a right"), "{doctor}");
+
+    let opened = administer_with(&teams.cluster, &["acl", "set"], "{}")
+        .await
+        .err()
+        .context("the cluster was opened")?
+        .to_string();
+    ensure!(opened.contains("+ permissive: true") && opened.contains("confirm with --yes"), "{opened}");
+    Ok(())
+}
+
+async fn revocation() -> Result<()> {
+    let teams = Teams::start().await?;
+    let cluster = &teams.cluster;
+    let subscribe = async |token: &str| {
+        let info = FrameworkInfo { roles: vec!["shop".to_owned()], user: String::new(), ..framework("f") };
+        anyhow::Ok(
+            Scheduler::connect(Options {
+                access: access_with(cluster, Some(token))?,
+                ..Options::new(cluster.addresses(), info)
+            })
+            .await?,
+        )
+    };
+    let ends = async |mut scheduler: Scheduler| {
+        let ended =
+            async { while !matches!(scheduler.next().await, Ok(Event::Disconnected { .. }) | Err(_)) {} };
+        timeout(DEADLINE, ended).await.context("the stream goes on")
+    };
+    let short = administer(cluster, &["user", "token", "add", "alice", "--ttl=5secs"]).await?;
+    let (expiring, lasting) = (subscribe(&short).await?, subscribe(&teams.alice).await?);
+    ends(expiring).await?;
+    teams.refused(&short, &["whoami"], "expired").await?;
+    let tokens: Value =
+        serde_json::from_str(&administer(cluster, &["user", "token", "list", "alice", "-o", "json"]).await?)?;
+    ensure!(tokens[0]["last_use"].is_string() && tokens[1]["expires"].is_string(), "{tokens}");
+    ensure!(
+        teams
+            .get(&teams.alice, MachineRole::Master, "/frameworks")
+            .await?
+            .1
+            .contains(r#""user":"2000000001""#)
+    );
+
+    administer(cluster, &["team", "leave", "shop", "alice"]).await?;
+    ends(lasting).await?;
+    ensure!(subscribe(&teams.alice).await.is_err());
+
+    let keys: Value = serde_json::from_str(&administer(cluster, &["token", "keys", "-o", "json"]).await?)?;
+    let refused =
+        run_as(cluster, None, &["token", "revoke-key", keys[0]["id"].as_str().context("a key")?]).await?;
+    ensure!(refused.err.contains("mesarch gone"), "{refused:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_does_her_daily_work_and_another_team_sees_nothing_of_it() {
+    daily_work().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_only_user_changes_nothing_and_acls_that_defeat_teams_are_reported() {
+    read_only().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_end_with_their_token_and_with_their_role() {
+    revocation().await.unwrap();
+}
