@@ -47,7 +47,7 @@ pub(super) fn staleness(source: Option<&Source>) -> Option<String> {
 
 /// Returns a remark if the ACLs can hide a part of the numbers of agents or roles.
 pub(crate) fn acl_note(source: Option<&Source>) -> Option<String> {
-    let remark = "you see only some roles and tasks; the load includes the others only for members of teams";
+    let remark = "these numbers include only the roles and tasks that the ACLs let you see; members of teams also see the total load";
     source.filter(|source| source.is_partial).map(|_| remark.to_owned())
 }
 

@@ -321,6 +321,16 @@ impl Cgroup {
         self.set(&[("pids.max", PIDS_MAX.to_string())])
     }
 
+    /// Sets the memory limit of a run's group, even below its current use.
+    ///
+    /// # Errors
+    /// Version 1 of control groups fails if the processes use more. Version 2 kills one of them.
+    pub fn force_memory_limit(&self, limits: &Limits) -> io::Result<()> {
+        let Some(bytes) = limits.memory_bytes() else { return Ok(()) };
+        self.child(TASKS)
+            .set(&[("memory.limit_in_bytes", bytes.to_string()), ("memory.max", bytes.to_string())])
+    }
+
     /// Sets the part of the CPU time that the group gets while the machine is busy.
     fn share_cpus(&self, limits: &Limits) -> io::Result<()> {
         let Some((shares, cpus)) = limits.cpu_shares().zip(limits.cpus) else { return Ok(()) };

@@ -299,8 +299,12 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     let user = program.user.as_deref().map(UserIds::find).transpose()?;
     let mut command = Command::new(&program.path);
     set_input(&mut command, &program.input)?;
+    let has_volumes = !program.mounts.is_empty() || program.beside.is_some();
+    let is_of_team = program.is_of_team || program.user.as_deref().and_then(team_user_id).is_some();
+    // A volume could cover `curl` or one of its libraries. The fetcher then gets no more than the task itself.
+    let trusts_fetcher = !(is_of_team && has_volumes);
     // This writes files as root. After the mounts, the task could decide where their paths lead.
-    let own_group = (!program.uris.is_empty()).then(begin_fetching).transpose()?;
+    let own_group = (!program.uris.is_empty() && trusts_fetcher).then(begin_fetching).transpose()?;
     if program.layers > 0 || !program.mounts.is_empty() {
         own_mounts().map_err(|error| {
             about(&"cannot mount anything for the container; this needs an agent that runs as root", &error)
@@ -326,16 +330,18 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
             enter()?;
         }
         // A volume could cover the files that decide who may become root.
-        let has_volumes = !program.mounts.is_empty() || program.beside.is_some();
-        let is_of_team = program.is_of_team || team_user_id(&user.user.name).is_some();
         if (has_volumes || is_of_team) && !Uid::effective().is_root() {
             set_no_new_privs()?;
         }
     }
-    if let Some(own_group) = own_group {
+    if !program.uris.is_empty() {
+        let mut settings = DownloadSettings::of_process();
+        settings.variables.retain(|_, value| trusts_fetcher || !value.contains('@'));
         let uris = program.uris.iter().map(|uri| Uri::decode(uri.as_slice()));
-        let fetcher = Fetcher { cache: program.cache.as_ref(), settings: DownloadSettings::of_process() };
+        let fetcher = Fetcher { cache: program.cache.as_ref(), settings };
         fetcher.fetch(&uris.collect::<Result<Vec<_>, _>>()?, Path::new(".")).map_err(io::Error::other)?;
+    }
+    if let Some(own_group) = own_group {
         own_group.enter()?;
         setresgid(getegid(), getegid(), getegid())?;
     }

@@ -293,11 +293,12 @@ fn enter_network(pid: Option<i32>) -> io::Result<()> {
 /// Returns the status code of an HTTP response, like Mesos with the program `curl`. It follows redirects and accepts any
 /// certificate.
 fn request(url: &str, longest: Duration) -> Result<u32, ExecError> {
-    const NOBODY: u32 = 65_534;
+    /// By convention, no account has this id. Tasks that run as `nobody` could send signals to a process with that one.
+    const UNUSED_ID: u32 = 65_533;
     let mut curl = Command::new("curl");
     // The task's server chooses the responses and the targets of redirects.
     if mesarch_containers::users::can_switch() {
-        curl.uid(NOBODY).gid(NOBODY).current_dir("/");
+        curl.uid(UNUSED_ID).gid(UNUSED_ID).current_dir("/");
     }
     curl.args([
         "--disable",

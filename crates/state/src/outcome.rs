@@ -124,6 +124,10 @@ pub enum SecurityError {
     UnixUserTaken(String),
     #[error("the framework {0} has a role of the team; stop its work with `mesarch teardown` first")]
     TeamInUse(FrameworkId),
+    #[error(
+        "the agent {0} has reservations or volumes of the team; destroy the volumes, and run `mesarch unreserve`"
+    )]
+    TeamHasReservations(AgentId),
     #[error("administrators and read-only users cannot be members of teams")]
     CannotBeMember,
     #[error("this key belongs to the agent {0}; `mesarch gone` removes the agent and revokes its key")]

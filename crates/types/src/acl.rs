@@ -185,6 +185,7 @@ impl Acls {
             permissive: self.permissive,
             lists: lists.filter(|(_, list)| differs(list)).collect(),
             rights,
+            is_only_reads: false,
         }
     }
 
@@ -256,6 +257,9 @@ pub struct Permissions {
     lists: BTreeMap<String, Decisions>,
     #[n(2)]
     rights: Rights,
+    /// True after [`Permissions::only_reads`].
+    #[n(3)]
+    is_only_reads: bool,
 }
 
 /// One list as it applies to one caller.
@@ -401,8 +405,14 @@ impl Permissions {
         permissions
     }
 
+    /// Returns true for the result of [`Permissions::only_reads`].
+    pub fn is_only_reads(&self) -> bool {
+        self.is_only_reads
+    }
+
     /// Returns the permissions without all actions that change or start something.
     pub fn only_reads(mut self) -> Self {
+        self.is_only_reads = true;
         for action in Action::ALL.iter().filter(|action| !action.is_read()) {
             self.lists.insert(
                 action.list().to_owned(),

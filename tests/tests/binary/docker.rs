@@ -231,8 +231,11 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     administer(&cluster, &["team", "add", "shop"]).await?;
     let alice = administer(&cluster, &["user", "add", "alice", "--team=shop"]).await?;
+    engine.docker(&["create", "--name=template", "box"])?;
+    engine.docker(&["commit", r#"--change=ENTRYPOINT ["/bin/sh", "-c"]"#, "template", "shell"])?;
+    engine.docker(&["rm", "template"])?;
     let line = "cd $MESOS_SANDBOX; busybox id -u; busybox mknod disk b 7 0 || echo refused; busybox touch left; busybox chmod 777 .";
-    let ended = run_as(&cluster, Some(&alice), &["run", "--docker=box", "sh", "-c", line]).await?;
+    let ended = run_as(&cluster, Some(&alice), &["run", "--docker=shell", line]).await?;
     ensure!(ended.status == 0 && ended.out == "0\nrefused\n", "{ended:?}");
     let left = super::command::files_below(cluster.dir()).into_iter().find(|path| path.ends_with("left"));
     let mut look = Command::new("setpriv");

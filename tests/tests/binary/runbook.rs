@@ -111,7 +111,7 @@ async fn start_by_the_page() -> Result<()> {
             _ => is_complete(&config, 2).await?,
         }
     }
-    output("audit shop", &config, |out| out.contains("add_user")).await?;
+    output("audit alice", &config, |out| out.contains("add_user")).await?;
 
     // An agent must come back without its token, and without the only master that the token names.
     std::fs::remove_dir_all(place.path().join("mesarch"))?;

@@ -209,6 +209,19 @@ async fn revocation() -> Result<()> {
     ends(lasting).await?;
     ensure!(subscribe(&teams.alice).await.is_err());
 
+    administer_with(cluster, &["secret", "set", "db/root"], "x").await?;
+    ensure!(
+        run_as(cluster, None, &["team", "add", "db"])
+            .await?
+            .err
+            .contains("secrets db/root; confirm with --yes")
+    );
+    administer(cluster, &["reserve", "--agent", &super::agent_id(cluster, 0).await?, "cpus(blog):0.1"])
+        .await?;
+    ensure!(
+        run_as(cluster, None, &["team", "remove", "blog", "--yes"]).await?.err.contains("has reservations")
+    );
+
     let keys: Value = serde_json::from_str(&administer(cluster, &["token", "keys", "-o", "json"]).await?)?;
     let refused =
         run_as(cluster, None, &["token", "revoke-key", keys[0]["id"].as_str().context("a key")?]).await?;

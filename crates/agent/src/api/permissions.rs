@@ -23,6 +23,10 @@ pub(crate) enum Forbidden {
     ExecutorLaunch,
     #[error("Not authorized: the container is unknown, and the ACL '{}' does not allow all users", .0.list())]
     UnknownContainer(Action),
+    #[error(
+        "Not authorized: the masters that this agent reaches have had no quorum for a minute, so they allow only reads"
+    )]
+    NoQuorum,
 }
 
 /// The container in which a caller wants to start a command.
@@ -150,6 +154,9 @@ pub(crate) fn check_launch<'a>(
         let is_allowed = own == target.container && user == executor && task == executor;
         return if is_allowed { Ok(user) } else { Err(Forbidden::ExecutorLaunch) };
     }
+    if caller.permissions.is_only_reads() {
+        return Err(Forbidden::NoQuorum);
+    }
     caller.permissions.check_in(under_parent, Some(executor), target.roles)?;
     caller.permissions.check_in(under_parent, Some(task), target.roles)?;
     caller.permissions.check_in(as_user, Some(user), target.roles)?;
@@ -260,5 +267,15 @@ mod tests {
         ] {
             assert_eq!(launch(&user_without(action, user), users), Err(denied(action, user)));
         }
+    }
+
+    #[test]
+    fn a_launch_without_a_quorum_names_this_cause() {
+        let permissions =
+            mesarch_types::acl::Permissions::clone(&mesarch_types::acl::Permissions::all()).only_reads();
+        assert_eq!(
+            launch(&Caller::new(CallerKind::User("ann".into()), Arc::new(permissions)), ["web"; 3]),
+            Err(NoQuorum)
+        );
     }
 }

@@ -114,5 +114,34 @@ async fn a_task_cannot_read_the_environment_of_a_download_and_no_check_runs_curl
     let check = json!({ "type": "HTTP", "delay_seconds": 0, "http": { "port": address.port() } });
     let health_check = Some(decode(check.to_string().as_bytes()).unwrap());
     master.run(&TaskInfo { health_check, ..shell("checked", "exec sleep 1000") }, 2).await;
-    assert_eq!(inspect_curl(&server).await.0, 65_534);
+    assert_eq!(inspect_curl(&server).await.0, 65_533);
+}
+
+#[tokio::test]
+async fn a_team_that_replaces_curl_gets_no_password_of_a_proxy() {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = tempfile::tempdir().unwrap();
+    let tools = dir.path().join("tools");
+    fs::create_dir(&tools).unwrap();
+    fs::write(tools.join("curl"), "#!/bin/sh\necho \"<$http_proxy> <$no_proxy>\" >&2; exit 1").unwrap();
+    for path in [dir.path(), &tools, &tools.join("curl")] {
+        fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap();
+    }
+    let uri = prost::Message::encode_to_vec(&mesarch_proto::mesos::v1::command_info::Uri {
+        value: "http://host/file".to_owned(),
+        ..Default::default()
+    });
+    let program = json!({ "path": "/bin/true", "arguments": [], "variables": {}, "directory": dir.path(), "user": "2000000001",
+        "uris": [uri], "input": "Nothing", "layers": 0, "mounts": [{ "source": { "Machine": tools }, "target": { "Machine": "/usr/local/sbin" }, "read_only": true }] });
+    let variables = json!({ "http_proxy": "http://agent:swordfish@proxy", "no_proxy": "localhost" });
+    let settings = json!({ "stall_timeout": { "secs": 1, "nanos": 0 }, "insecure_registries": [], "variables": variables });
+    let mut command = tokio::process::Command::new(crate::process::executor_program());
+    command.arg(SUBCOMMAND).env("MESARCH_DOWNLOADS", settings.to_string());
+    let error = Launch::spawn(command)
+        .unwrap()
+        .run(&serde_json::from_value(program).unwrap())
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.ends_with("<> <localhost>"), "{error}");
 }

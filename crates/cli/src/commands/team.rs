@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use mesarch_proto::admin::{GetQuotaRequest, Quantity, RoleQuota, SetQuotaRequest};
 use mesarch_proto::security::{Empty, Name, SetMemberRequest, Team};
+use mesarch_types::team::team_of_secret;
 use serde_json::json;
 
 use crate::admin_request::{self, Output, Target, amounts, ask, ask_security, listing, show};
@@ -34,7 +35,7 @@ pub struct Arguments {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Adds a team. If it exists, only its quota changes
+    /// Adds a team. If it exists, --limit and --guarantee replace its whole quota
     Add {
         /// Small letters, digits, - and _
         name: String,
@@ -47,6 +48,8 @@ enum Action {
         /// Account on the agents as which its tasks run [default: a number that needs no account]
         #[arg(long, value_name = "NAME")]
         unix_user: Option<String>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Adds an existing user to a team
     Join(Membership),
@@ -58,7 +61,7 @@ enum Action {
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
-    /// Removes a team that has no frameworks, with its secrets and its quota
+    /// Removes a team that has no frameworks and no reservations, with its secrets and its quota
     Remove {
         /// Name of the team
         name: String,
@@ -82,9 +85,10 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Add { name, limit, guarantee, unix_user } => {
+        Action::Add { name, limit, guarantee, unix_user, confirmation } => {
             let (limits, guarantees) =
                 (amounts("--limit", limit.as_deref())?, amounts("--guarantee", guarantee.as_deref())?);
+            confirm_adoption(target, &name, &confirmation).await?;
             add(
                 target,
                 Team { name, unix_user: unix_user.unwrap_or_default(), ..Team::default() },
@@ -106,8 +110,25 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
     }
 }
 
+/// Names the cluster, and asks if a new team would get secrets that exist already.
+async fn confirm_adoption(target: &Target, name: &str, confirmation: &Confirmation) -> Result<()> {
+    let exists = teams(target).await?.iter().any(|team| team.name == name);
+    let secrets = ask_security(target, async |mut client| client.list_secrets(Empty {}).await).await?.secrets;
+    let adopted: Vec<&str> = secrets
+        .iter()
+        .map(|secret| secret.name.as_str())
+        .filter(|secret| team_of_secret(secret) == Some(name))
+        .collect();
+    if exists || adopted.is_empty() {
+        return target.announce_change();
+    }
+    confirmation.ask(
+        target,
+        &format!("lets the members of {name} read and change the secrets {}", adopted.join(", ")),
+    )
+}
+
 async fn add(target: &Target, team: Team, limits: Vec<Quantity>, guarantees: Vec<Quantity>) -> Result<()> {
-    target.announce_change()?;
     let Team { name, unix_user, warnings, .. } =
         ask_security(target, async |mut client| client.add_team(team.clone()).await).await?;
     warnings.iter().for_each(|warning| eprint(&format!("warning: {warning}")));

@@ -94,7 +94,7 @@ fn check_account(name: &str) -> Result<(), Invalid> {
         return Ok(());
     }
     Err(invalid(format!(
-        "unix_user: must be the name of an account other than root, with at most {ACCOUNT_BYTES_MAX} bytes"
+        "unix_user: must be the name of an account, neither root nor a number, with at most {ACCOUNT_BYTES_MAX} bytes"
     )))
 }
 

@@ -92,6 +92,11 @@ impl CallContext<'_> {
         let spec = published.state.framework(&self.framework()).map(|framework| framework.spec.clone());
         RequesterInfo {
             role: context.role.clone(),
+            limits: published
+                .state
+                .quota(&context.role.top_level().into())
+                .map(|quota| quota.limits().clone())
+                .unwrap_or_default(),
             permissions: self.caller.permissions.clone(),
             agent_resources: agent.map(|agent| ResourcesSize::of(&agent.total())).unwrap_or_default(),
             principal: spec.as_ref().and_then(|spec| spec.principal.clone()),
@@ -202,6 +207,7 @@ mod tests {
         let mut requester = RequesterInfo {
             permissions: mesarch_types::acl::Permissions::all(),
             role: Role::any(),
+            limits: Default::default(),
             principal: None,
             capabilities: Default::default(),
             agent_resources: Default::default(),

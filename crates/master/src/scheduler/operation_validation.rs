@@ -32,6 +32,8 @@ pub(crate) struct RequesterInfo {
     pub(crate) principal: Option<Arc<str>>,
     /// Permissions of the caller.
     pub(crate) permissions: Arc<Permissions>,
+    /// The limits of the role's quota.
+    pub(crate) limits: mesarch_types::Quantities,
     /// Capabilities of the framework.
     pub(crate) capabilities: FrameworkCapabilities,
     /// Size of the agent's resources, with those that earlier operations of the call may have added.
@@ -95,7 +97,7 @@ fn convert(operation: &offer::Operation, requester: &mut RequesterInfo) -> Resul
         }
     };
     conversion.sides().map_err(|error| error.to_string())?;
-    check_conversion(&requester.permissions, &conversion, Some(&requester.role))
+    check_conversion(&requester.permissions, &conversion, Some((&requester.role, &requester.limits)))
         .map_err(|denied| denied.to_string())?;
     requester.agent_resources.count_operation()?;
     if let Conversion::Reserve(made) | Conversion::Create(made) = &conversion {
@@ -206,6 +208,7 @@ mod tests {
             role: "ra".into(),
             principal: Some("pp".into()),
             permissions: Permissions::all(),
+            limits: Default::default(),
             capabilities,
             agent_resources,
         }

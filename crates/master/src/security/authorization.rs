@@ -16,7 +16,7 @@ use mesarch_state::{
     model::Framework,
 };
 use mesarch_types::{
-    Conversion, Reservation, Resource, Resources, Role,
+    Conversion, Quantities, Reservation, Resource, Resources, Role,
     acl::{Action, Denied, Permissions, effective_user},
     team::team_of_secret,
 };
@@ -209,18 +209,22 @@ pub(crate) fn check_owner(caller: &Caller, spec: &FrameworkSpec) -> Result<(), I
     Ok(())
 }
 
-/// Checks a change of reservations or volumes. `offered_to` is the role of a framework's offers; `None` for an operator.
+/// Checks a change of reservations or volumes. `offered_to` is the role of a framework's offers, with the limits of its quota;
+/// `None` for an operator.
 pub(crate) fn check_conversion(
     permissions: &Permissions,
     conversion: &Conversion,
-    offered_to: Option<&Role>,
+    offered_to: Option<(&Role, &Quantities)>,
 ) -> Result<(), Denied> {
     fn role_of(resource: &Resource) -> &str {
         resource.reserved_role().map_or("*", Role::as_str)
     }
-    let check_role =
-        |action, role: &str| permissions.check_in(action, Some(role), offered_to.map(Role::as_str));
-    let by_role = |action, resource: &Resource| check_role(action, role_of(resource));
+    // A reservation outlasts its framework, so a team may make only those that its quota bounds.
+    let check_role = |action, role: &str, resource: &Resource| {
+        let bounded = offered_to.filter(|(_, limits)| limits.get_exact(&resource.name).is_some());
+        permissions.check_in(action, Some(role), bounded.map(|(role, _)| role.as_str()))
+    };
+    let by_role = |action, resource: &Resource| check_role(action, role_of(resource), resource);
     let unreserve = |reservation: &Reservation| {
         permissions.check_in(Action::Unreserve, reservation.principal.as_deref(), [reservation.role.as_str()])
     };
@@ -253,7 +257,10 @@ pub(crate) fn check_conversion(
             if added.is_empty() && removed.is_empty() {
                 return permissions.check(Action::Reserve, None);
             }
-            added.iter().try_for_each(|reservation| check_role(Action::Reserve, reservation.role.as_str()))
+            let check_added = |resource| {
+                added.iter().try_for_each(|added| check_role(Action::Reserve, added.role.as_str(), resource))
+            };
+            target.iter().try_for_each(check_added)
         }
     }
 }

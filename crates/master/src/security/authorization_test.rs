@@ -440,12 +440,14 @@ fn a_member_stops_and_explains_only_frameworks_of_the_team() {
 }
 
 #[test]
-fn a_member_reserves_only_from_offers() {
-    let reserve = Conversion::Reserve(list([reserved(&[("shop", "ann")])]));
-    let is_allowed = |offered_to: Option<Role>| {
-        check_conversion(&member(false).permissions, &reserve, offered_to.as_ref()).is_ok()
+fn a_member_reserves_only_offered_resources_that_the_quota_limits() {
+    let (reserve, role) = (Conversion::Reserve(list([reserved(&[("shop", "ann")])])), Role::from("shop"));
+    let is_allowed = |limits: Option<&str>| {
+        let limits: Option<Quantities> = limits.map(|text| text.parse().unwrap());
+        check_conversion(&member(false).permissions, &reserve, limits.as_ref().map(|limits| (&role, limits)))
+            .is_ok()
     };
-    assert_eq!([Some("shop".into()), None].map(is_allowed), [true, false]);
+    assert_eq!([Some("disk:10"), Some("cpus:1"), None].map(is_allowed), [true, false, false]);
 }
 
 #[test]

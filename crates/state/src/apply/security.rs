@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mesarch_types::{
-    AgentId, Millis,
+    AgentId, Millis, Resource,
     acl::Acls,
     team::{TEAM_USER_IDS, Team},
 };
@@ -151,6 +151,15 @@ impl ApplyContext<'_> {
             frameworks.find(|known| known.spec.roles.iter().any(|role| team.has_role(role.as_str())))
         {
             return Err(SecurityError::TeamInUse(known.id.clone()));
+        }
+        // A later team with this name would get the volumes.
+        let is_left =
+            |resource: &Resource| resource.reserved_role().is_some_and(|role| team.has_role(role.as_str()));
+        let mut agents = self.state.agents().chain(self.state.unreachable_agents().map(|away| &*away.agent));
+        if let Some(agent) = agents.find(|agent| {
+            agent.converted.as_ref().is_some_and(|converted| converted.made.iter().any(is_left))
+        }) {
+            return Err(SecurityError::TeamHasReservations(agent.id.clone()));
         }
         let before = &self.state.security;
         for (secret, _) in before.secrets_of(&team.name) {

@@ -115,7 +115,7 @@ pub enum SecurityChange {
         #[n(1)]
         unix_user: Option<String>,
     },
-    /// Removes a team with its secrets, and takes it from its members. Rejected while a framework has its role.
+    /// Removes a team with its secrets, and takes it from its members. Rejected while a framework or a reservation has its role.
     #[n(13)]
     RemoveTeam(#[n(0)] String),
     /// Adds a user to a team, or removes the user from it.

@@ -254,8 +254,7 @@ fn the_quota_comes_before_the_filter_that_it_causes() {
     let filter = "role r, agent host: the framework has declined these resources until 2027-01-15T08:00:05Z";
     assert_eq!(lines(&cluster), [filter]);
     cluster.launch(&framework, &agent, &ids(&["t"]), None);
-    let limit =
-        "role r: the quota limit of the role leaves too little, cpus 1 of 1; `mesarch quota set` changes it";
+    let limit = "role r: the quota limit of the role leaves too little, cpus 1 of 1; an administrator changes it with `mesarch quota set`";
     assert_eq!(lines(&cluster), [limit, filter]);
 }
 

@@ -14,7 +14,31 @@ use tokio_util::sync::CancellationToken;
 use super::{BUSY_PAUSE, BUSY_TRIES, Inner};
 use crate::model::requests::Request;
 
+/// Time for a team's custom executor to free the memory of its ended tasks.
+const MEMORY_FREED_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
+
 impl Inner {
+    /// Kills a team's custom executor that keeps the memory of ended tasks, for which its quota is no longer charged.
+    pub(super) async fn enforce_memory_limit(self: std::sync::Arc<Self>, run: Run) {
+        tokio::time::sleep(MEMORY_FREED_WITHIN).await;
+        // The lock keeps the limits of a new task from being overwritten.
+        let exceeded = {
+            let mut runs = self.runs.lock();
+            let Some(tracked) = runs.get_mut(&run.container) else { return };
+            let Some((limits, group)) = tracked.limits_to_enforce.take().zip(self.group(&run)) else {
+                return;
+            };
+            group
+                .force_memory_limit(&limits)
+                .is_err_and(|error| error.kind() == ErrorKind::ResourceBusy)
+                .then(|| tracked.killed.clone())
+        };
+        if let Some(killed) = exceeded {
+            tracing::info!(executor = %run.executor, "killing an executor that keeps the memory of its ended tasks");
+            killed.cancel();
+        }
+    }
+
     /// Begins to watch the memory of a custom executor and its tasks. Returns `None` for built-in executors, which control the
     /// memory of their tasks themselves.
     pub(super) fn watch_memory(&self, run: &Run) -> Option<MemoryWatch> {

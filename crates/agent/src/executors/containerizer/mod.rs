@@ -88,6 +88,10 @@ struct TrackedRun {
     sandbox: PathBuf,
     /// The limits with which this agent process has started the run, until its first launch.
     first_limits: Option<Limits>,
+    /// True for the custom executor of a team.
+    is_of_team: bool,
+    /// The newest limits, while they wait for [`Inner::enforce_memory_limit`].
+    limits_to_enforce: Option<Limits>,
 }
 
 impl Containerizer {
@@ -125,6 +129,14 @@ impl Containerizer {
 
     /// Changes the limits of a run, because its tasks have changed.
     pub(crate) fn limit(&self, run: &Run, limits: &Limits) {
+        let mut runs = self.0.runs.lock();
+        let of_team = runs.get_mut(&run.container).filter(|tracked| tracked.is_of_team);
+        if of_team.is_some_and(|tracked| tracked.limits_to_enforce.replace(*limits).is_none()) {
+            self.0
+                .tasks
+                .spawn("memory limit of an executor", self.0.clone().enforce_memory_limit(run.clone()));
+        }
+        drop(runs);
         let first =
             self.0.runs.lock().get_mut(&run.container).and_then(|tracked| tracked.first_limits.take());
         if first != Some(*limits)
@@ -241,6 +253,8 @@ impl Inner {
         let tracked = TrackedRun {
             killed: killed.clone(),
             pid: None,
+            is_of_team: info.command.as_ref().is_some_and(mesarch_mesos_api::team::is_marked),
+            limits_to_enforce: None,
             container: info.container,
             sandbox,
             first_limits,
