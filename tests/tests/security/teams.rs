@@ -216,7 +216,7 @@ async fn revocation() -> Result<()> {
             .err
             .contains("secrets db/root; confirm with --yes")
     );
-    administer(cluster, &["reserve", "--agent", &super::agent_id(cluster, 0).await?, "cpus(blog):0.1"])
+    administer(cluster, &["reserve", "--agent", &super::agent_id(cluster, 0).await?, "cpus(blog,admin):0.1"])
         .await?;
     ensure!(
         run_as(cluster, None, &["team", "remove", "blog", "--yes"]).await?.err.contains("has reservations")

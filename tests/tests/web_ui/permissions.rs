@@ -105,7 +105,8 @@ async fn check() -> Result<()> {
     let records = cluster.operator().get_json("/v1/audit?search=update_weights").await?;
     let origins =
         records["records"].as_array().into_iter().flatten().map(|it| json!([it["principal"], it["address"]]));
-    ensure!(origins.eq([json!(["ann", "127.0.0.1"]), json!(["ann", "127.0.0.1"])]), "{records}");
+    // One refusal and two changes.
+    ensure!(origins.eq(vec![json!(["ann", "127.0.0.1"]); 3]), "{records}");
 
     check_agent(&cluster).await?;
     if has_chromium() {
