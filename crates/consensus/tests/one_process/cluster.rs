@@ -218,6 +218,8 @@ async fn commands_commit_after_the_leader_regains_its_quorum() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_isolated_leader_reports_lost_commands() {
     let mut cluster = Cluster::start_wired(3, plain).await;
+    // A leader that has not got its first lease yet would look as if its lease had ended.
+    cluster.commit(1).await;
     let (leader, term) = cluster.leader().await;
     let handle = cluster.handle(leader).clone();
     for id in 1..=3 {
