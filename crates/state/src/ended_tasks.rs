@@ -2,54 +2,57 @@
 
 use std::sync::Arc;
 
-use imbl::OrdSet;
-use mesarch_types::{FrameworkId, WallMillis};
+use imbl::{OrdMap, OrdSet};
+use mesarch_types::FrameworkId;
 
 use crate::{
     machine::State,
     model::{COMPLETED_TASKS_MAX, Framework, Task},
 };
 
-/// Maximum total size of the ended tasks of all frameworks, in bytes. The oldest ones are dropped first.
+/// Maximum total size of the ended tasks of all frameworks, in bytes. The framework with the largest history loses its oldest task, so
+/// that it cannot push out the tasks of others.
 pub(crate) const ENDED_TASKS_BYTES_MAX: usize = 512 << 20;
 /// Estimated memory for an ended task without its texts, statuses and resources, in bytes.
 const TASK_BYTES: usize = 512;
 /// Estimated memory for a status or a resource without its texts, in bytes.
 const PART_BYTES: usize = 128;
 
-/// Total size of all ended tasks, and the frameworks by the age of their oldest one. Derived from the frameworks, and not
-/// part of snapshots.
+/// Sizes of the ended tasks in bytes. Derived from the frameworks, and not part of snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EndedTasks {
     bytes: usize,
-    oldest: OrdSet<(WallMillis, FrameworkId)>,
+    by_framework: OrdMap<FrameworkId, usize>,
+    by_size: OrdSet<(usize, FrameworkId)>,
 }
 
 impl EndedTasks {
     /// Adds all ended tasks of a framework.
     fn added(&mut self, framework: &Framework) {
-        self.bytes += framework.completed.iter().map(size).sum::<usize>();
-        self.oldest.extend(oldest_of(framework));
+        self.resize(&framework.id, |_| framework.completed.iter().map(size).sum());
     }
 
     /// Removes all ended tasks of a framework.
     pub(crate) fn removed(&mut self, framework: &Framework) {
-        self.bytes -= framework.completed.iter().map(size).sum::<usize>();
-        oldest_of(framework).into_iter().for_each(|oldest| drop(self.oldest.remove(&oldest)));
+        self.resize(&framework.id, |_| 0);
     }
 
     /// Drops the oldest ended task of a framework.
     fn drop_first(&mut self, framework: &mut Framework) {
-        oldest_of(framework).into_iter().for_each(|oldest| drop(self.oldest.remove(&oldest)));
-        self.bytes -= framework.completed.pop_front().as_ref().map_or(0, size);
-        self.oldest.extend(oldest_of(framework));
+        let dropped = framework.completed.pop_front().as_ref().map_or(0, size);
+        self.resize(&framework.id, |bytes| bytes - dropped);
     }
-}
 
-/// The framework's id with the time of the last status of its oldest ended task.
-fn oldest_of(framework: &Framework) -> Option<(WallMillis, FrameworkId)> {
-    let ended = framework.completed.front()?.statuses.last().map_or(WallMillis(0), |last| last.at);
-    Some((ended, framework.id.clone()))
+    fn resize(&mut self, id: &FrameworkId, change: impl FnOnce(usize) -> usize) {
+        let before = self.by_framework.remove(id).unwrap_or(0);
+        self.by_size.remove(&(before, id.clone()));
+        let after = change(before);
+        self.bytes = self.bytes - before + after;
+        if after > 0 {
+            self.by_framework.insert(id.clone(), after);
+            self.by_size.insert((after, id.clone()));
+        }
+    }
 }
 
 fn size(task: &Arc<Task>) -> usize {
@@ -59,8 +62,8 @@ fn size(task: &Arc<Task>) -> usize {
 }
 
 impl State {
-    /// Adds an ended task to its framework. Drops the oldest task of the framework if there are too many, and the oldest
-    /// tasks of all frameworks while they have more than `bytes_max` bytes.
+    /// Adds an ended task to its framework. Drops the oldest task of the framework if there are too many, and tasks of the
+    /// largest histories while all together have more than `bytes_max` bytes.
     pub(crate) fn add_ended_task(&mut self, task: Arc<Task>, bytes_max: usize) {
         let Some(framework) = self.frameworks.get_mut(&task.framework).map(Arc::make_mut) else {
             return;
@@ -68,11 +71,10 @@ impl State {
         if framework.completed.len() >= COMPLETED_TASKS_MAX {
             self.ended.drop_first(framework);
         }
-        self.ended.bytes += size(&task);
+        self.ended.resize(&framework.id, |bytes| bytes + size(&task));
         framework.completed.push_back(task);
-        self.ended.oldest.extend(oldest_of(framework));
         while self.ended.bytes > bytes_max {
-            let Some((_, id)) = self.ended.oldest.get_min().cloned() else { return };
+            let Some((_, id)) = self.ended.by_size.get_max().cloned() else { return };
             let removed = &mut self.removed;
             let framework = self.frameworks.get_mut(&id).or_else(|| {
                 let removed = removed.get_mut(&id).map(Arc::make_mut)?;
@@ -102,12 +104,11 @@ mod tests {
     };
 
     #[test]
-    fn the_oldest_tasks_of_all_frameworks_are_dropped_first() {
+    fn the_largest_history_loses_its_oldest_tasks() {
         let mut world = World::new();
         let agent = world.agent(1);
         let frameworks = [world.framework(), world.framework(), world.framework()];
-        // The second framework has the oldest task.
-        for (number, owner) in [1, 0, 1, 2, 0].into_iter().enumerate() {
+        for (number, owner) in [0, 1, 1, 1, 1].into_iter().enumerate() {
             let (framework, name) = (&frameworks[owner], format!("t{number}"));
             world.now += 1;
             world.launch(framework, &agent, &task(&name, "cpus:1;mem:128"));
@@ -116,8 +117,9 @@ mod tests {
         }
         world.apply(Command::Teardown(Teardown { framework: frameworks[1].clone() }));
         let mut state = world.state;
-        let mut last = state.framework(&frameworks[2]).expect("known").completed[0].clone();
+        let mut last = state.framework(&frameworks[0]).expect("known").completed[0].clone();
         Arc::make_mut(&mut last).spec.id = "t5".into();
+        Arc::make_mut(&mut last).framework = frameworks[2].clone();
         let bytes_max = state.ended.bytes - 2 * size(&last);
         state.add_ended_task(last, bytes_max);
         assert_eq!(check(&state), Ok(()));
@@ -126,6 +128,6 @@ mod tests {
         let names =
             |framework: &Framework| framework.completed.iter().map(|task| task.spec.id.to_string()).collect();
         let names: [Vec<String>; 3] = all.map(|framework| names(framework.expect("known")));
-        assert_eq!(names, [vec!["t4"], vec![], vec!["t3", "t5"]]);
+        assert_eq!(names, [vec!["t0"], vec!["t4"], vec!["t5"]]);
     }
 }

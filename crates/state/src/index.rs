@@ -46,6 +46,7 @@ impl State {
         edit_all(&mut self.executors, |executor| executor.tasks = BTreeSet::new());
         self.unreachable_by_age = OrdSet::new();
         self.removed_by_age = OrdSet::new();
+        self.removed_records = OrdSet::new();
         self.gone_by_age = self.gone.iter().map(|(id, gone)| (gone.epoch, id.clone())).collect();
     }
 
@@ -69,6 +70,7 @@ impl State {
         }
         for (id, removed) in &self.removed {
             self.removed_by_age.insert((removed.epoch, id.clone()));
+            self.removed_records.extend(removed.record.as_ref().map(|_| (removed.epoch, id.clone())));
         }
     }
 

@@ -68,6 +68,7 @@ fn check_indexes(state: &State) -> Result<(), Violation> {
     require(state.ended == rebuilt.ended, "the size and age of ended tasks match the histories", "ended")?;
     let order = state.unreachable_by_age == rebuilt.unreachable_by_age
         && state.removed_by_age == rebuilt.removed_by_age
+        && state.removed_records == rebuilt.removed_records
         && state.gone_by_age == rebuilt.gone_by_age;
     require(order, "the order of removal matches the tables", "those who are gone")?;
     require(state.filters.ends == rebuilt.filters.ends, "the expiry times match the filters", "filters")

@@ -61,6 +61,8 @@ pub struct State {
     pub(crate) removed: OrdMap<FrameworkId, Arc<RemovedFramework>>,
     /// Removed frameworks by age.
     pub(crate) removed_by_age: OrdSet<(Epoch, FrameworkId)>,
+    /// The part of `removed_by_age` whose frameworks still have their records.
+    pub(crate) removed_records: OrdSet<(Epoch, FrameworkId)>,
     pub(crate) tasks: OrdMap<TaskKey, Arc<Task>>,
     /// Index of tasks with messages that are not yet delivered to their framework or agent.
     pub(crate) pending_deliveries: PendingDeliveries,

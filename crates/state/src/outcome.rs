@@ -254,6 +254,11 @@ pub enum CommandRejection {
         "the agent has fewer resources than its reservations and volumes use; restore its resources, or remove reservations and volumes"
     )]
     Shrunk,
+    #[error(
+        "the agent has new static reservations for a team, which would count against its quota; start it with the earlier resources, \
+         and use `mesarch reserve`"
+    )]
+    ReservesForTeam,
     #[error("an operator marked the agent gone")]
     AgentGone,
     #[error("the agent's machine is down for maintenance")]

@@ -26,6 +26,7 @@ fn may_be_lost(command: &Command, effect: &Effect) -> bool {
         Effect::CloseStream { .. } => true,
         Effect::SendAcknowledgement { .. } => matches!(command, Command::RecordUpdates(_)),
         Effect::KillTask { .. } => matches!(command, Command::RecordUpdates(_) | Command::AttachAgent(_)),
+        Effect::ShutdownExecutor(_) => matches!(command, Command::AttachAgent(_)),
         _ => false,
     }
 }

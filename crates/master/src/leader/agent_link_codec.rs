@@ -301,7 +301,9 @@ fn decode_essentials<M: ApiMessage>(
 
 fn status_update(update: link::Update) -> Result<StatusUpdate, InvalidMessage> {
     let key = decode_key(update.key)?;
-    let status = decode_essentials::<v1::TaskStatus>(&update.status, "status", &STATUS_ESSENTIALS)?;
+    let mut status = decode_essentials::<v1::TaskStatus>(&update.status, "status", &STATUS_ESSENTIALS)?;
+    // The masters check only the key, and the framework reads only the status.
+    status.task_id.value = key.task.to_string();
     Ok(StatusUpdate {
         framework: key.framework,
         task: key.task,

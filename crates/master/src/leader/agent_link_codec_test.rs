@@ -50,3 +50,13 @@ fn ids_and_host_names_of_agents_cannot_contain_paths_or_lines() {
     }
     assert!(attach("S1", "h", "1\n").unwrap_err().contains("version"));
 }
+
+#[test]
+fn a_status_names_the_task_of_its_key() {
+    let task_id = v1::TaskId { value: "on-another-agent".into() };
+    let status = v1::TaskStatus { task_id, uuid: Some(vec![2; 16].into()), ..Default::default() };
+    let key = Some(key(&"f".into(), &"own".into(), LaunchId::default()));
+    let update =
+        status_update(link::Update { key, status: status.encode_to_vec().into(), latest: 0 }).unwrap();
+    assert_eq!(v1::TaskStatus::decode(update.status).unwrap().task_id.value, "own");
+}

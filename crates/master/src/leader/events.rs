@@ -80,9 +80,11 @@ fn failure(agent: &AgentId, executor: Option<&ExecutorId>, status: Option<i32>) 
 pub(crate) fn of_status(state: &State, effect: &Effect) -> Option<Event> {
     match effect {
         Effect::SendUpdate { framework, task, uuid } => {
-            let pending = state.task(framework, task)?.pending()?;
+            let task = state.task(framework, task)?;
+            let pending = task.pending()?;
             let status = status::of_report(pending).filter(|_| pending.uuid == Some(*uuid))?;
-            Some(update(status))
+            // The agent has written the status, and could name another agent.
+            Some(update(v1::TaskStatus { agent_id: Some(agent_id(&task.agent)), ..status }))
         }
         Effect::SendOperation { framework, operation, uuid } => {
             let known = state.operation(framework, operation)?;

@@ -48,6 +48,13 @@ impl ApplyContext<'_> {
                 Some(known) => self.state.is_unheard(known),
                 None => self.at.now < restored.saturating_add(UNKNOWN_AGENTS_TRUSTED),
             });
+        // With security, an agent's report of work that the masters have not sent counts only after a restore.
+        let is_new_since_backup =
+            self.state.meta.restored_at.is_some() && self.state.remembered_agent(&c.agent).is_none();
+        let is_believed = self.state.security.authority.is_none() || may_know_more || is_new_since_backup;
+        if !is_believed && self.reserves_more_for_teams(&c) {
+            return Err(CommandRejection::ReservesForTeam);
+        }
         let mut returned = self.admit(&c)?;
         if let Some(nonce) = c.nonce {
             self.store_nonce(&c.agent, nonce);
@@ -55,10 +62,13 @@ impl ApplyContext<'_> {
         let is_restored = self.state.agents.get(&c.agent).is_some_and(|known| self.state.is_unheard(known));
         self.link_up(&c);
         let reported = c.inventory.as_ref().and_then(|inventory| inventory.resources.as_ref());
-        self.settle_resources(&c.agent, c.stored, reported);
+        self.settle_resources(&c.agent, c.stored, reported.filter(|_| is_believed));
         if let Some(mut inventory) = c.inventory {
             if !may_know_more {
                 self.reject_tasks_of_others(&c.agent, &mut inventory);
+            }
+            if !is_believed {
+                self.reject_invented_work(&c.agent, &mut inventory, &returned);
             }
             if self.state.meta.restored_at.is_some() {
                 self.reject_claimed_frameworks(&c.agent, &mut inventory);
@@ -136,6 +146,18 @@ impl ApplyContext<'_> {
             .filter(|known| stored.is_none_or(|stored| stored.version <= known.converted_at))
             .zip(c.spec.as_ref())
             .is_some_and(|(known, spec)| known.stores_resources() && !known.can_bring(spec))
+    }
+
+    /// Returns true if a known agent reports static reservations for teams that it did not have before.
+    fn reserves_more_for_teams(&self, c: &AttachAgent) -> bool {
+        let Some((known, spec)) = self.state.remembered_agent(&c.agent).zip(c.spec.as_ref()) else {
+            return false;
+        };
+        let teams = &self.state.security.teams;
+        let of_teams = spec
+            .total
+            .filter(|it| it.reserved_role().is_some_and(|role| teams.contains_key(role.top_level())));
+        !known.spec.total.contains(&of_teams)
     }
 
     fn hostname_of<'b>(&'b self, c: &'b AttachAgent) -> Option<&'b str> {

@@ -1,9 +1,13 @@
 //! Removal of frameworks.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use imbl::{OrdMap, OrdSet};
-use mesarch_types::{AgentId, FrameworkId, Reason, TaskState};
+use mesarch_types::{AgentId, Epoch, FrameworkId, Reason, TaskState};
 
 use super::task_lifecycle::{GeneratedStatus, report};
 use crate::{
@@ -17,8 +21,10 @@ use crate::{
 
 /// Maximum number of removed frameworks whose ids are remembered. The oldest one is forgotten first.
 pub(crate) const REMOVED_FRAMEWORKS_MAX: usize = 100_000;
-/// Maximum number of removed frameworks whose tasks are kept, as in Mesos.
-pub(crate) const REMOVED_RECORDS_MAX: usize = 50;
+/// Maximum number of removed frameworks of one principal whose tasks are kept. Mesos has this limit for all together.
+pub(crate) const REMOVED_RECORDS_PER_PRINCIPAL_MAX: usize = 50;
+/// Maximum number of removed frameworks whose tasks are kept. The principal with the most loses its oldest one.
+pub(crate) const REMOVED_RECORDS_MAX: usize = 250;
 
 impl ApplyContext<'_> {
     pub(crate) fn teardown(&mut self, c: &Teardown) -> Result<Outcome, CommandRejection> {
@@ -150,21 +156,42 @@ impl ApplyContext<'_> {
         record.connection = Connection::Disconnected { epoch, at, last: None };
         let removed = RemovedFramework { epoch, at, wall, record: Some(framework) };
         self.state.removed.insert(id.clone(), Arc::new(removed));
+        self.state.removed_records.insert((epoch, id.clone()));
         self.state.removed_by_age.insert((epoch, id));
         self.bound_removed();
     }
 
     fn bound_removed(&mut self) {
-        let older = self.state.removed_by_age.iter().rev().nth(REMOVED_RECORDS_MAX).map(|(_, id)| id.clone());
-        let older = older.and_then(|id| self.state.removed.get_mut(&id)).map(Arc::make_mut);
-        if let Some(record) = older.and_then(|removed| removed.record.take()) {
-            self.state.ended.removed(&record);
+        if let Some(surplus) = self.surplus_record() {
+            self.drop_record(&surplus);
         }
         while self.state.removed.len() > REMOVED_FRAMEWORKS_MAX
-            && let Some((_, id)) = self.state.removed_by_age.remove_min()
+            && let Some(oldest) = self.state.removed_by_age.remove_min()
         {
-            let record = self.state.removed.remove(&id).and_then(|removed| removed.record.clone());
-            record.iter().for_each(|record| self.state.ended.removed(record));
+            self.drop_record(&oldest);
+            self.state.removed.remove(&oldest.1);
+        }
+    }
+
+    /// Returns the oldest record of the principal with the most records, if these exceed a limit.
+    fn surplus_record(&self) -> Option<(Epoch, FrameworkId)> {
+        let records = &self.state.removed_records;
+        let mut by_principal = BTreeMap::new();
+        for entry in records {
+            let principal = &self.state.removed.get(&entry.1)?.record.as_ref()?.spec.principal;
+            by_principal.entry(principal).or_insert((0, Reverse(entry))).0 += 1;
+        }
+        let (count, Reverse(oldest)) = by_principal.into_values().max()?;
+        (count > REMOVED_RECORDS_PER_PRINCIPAL_MAX || records.len() > REMOVED_RECORDS_MAX)
+            .then(|| oldest.clone())
+    }
+
+    fn drop_record(&mut self, entry: &(Epoch, FrameworkId)) {
+        self.state.removed_records.remove(entry);
+        if let Some(record) =
+            self.state.removed.get_mut(&entry.1).and_then(|removed| Arc::make_mut(removed).record.take())
+        {
+            self.state.ended.removed(&record);
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mesarch_types::{AgentId, FrameworkId, LaunchId, Reason, TaskState, resource::Resources};
+use mesarch_types::{AgentId, FrameworkId, LaunchId, Reason, Source, TaskState, resource::Resources};
 
 use super::{
     attach::Returned,
@@ -66,6 +66,65 @@ impl ApplyContext<'_> {
         for item in inventory.tasks.extract_if(.., replaces_other).collect::<Vec<_>>() {
             self.end_old_life(agent, &key_of(&item), &item);
         }
+    }
+
+    /// Removes the tasks and executors from an inventory that the masters have not started on this agent, and ends them. They would
+    /// count against the quota of any role that the agent names.
+    pub(crate) fn reject_invented_work(
+        &mut self,
+        agent: &AgentId,
+        inventory: &mut Inventory,
+        returned: &Returned,
+    ) {
+        let state = &*self.state;
+        let frameworks: BTreeSet<_> = inventory
+            .tasks
+            .iter()
+            .map(|item| item.framework.clone())
+            .chain(inventory.executors.iter().map(|item| item.framework.clone()))
+            .collect();
+        let history =
+            frameworks.iter().filter_map(|id| state.frameworks.get(id)).flat_map(|known| &known.completed);
+        let earlier: Vec<&Task> = history
+            .filter(|task| task.agent == *agent)
+            .chain(returned.values())
+            .map(|task| &**task)
+            .collect();
+        // The masters end the tasks of an agent that is away, although these may still run.
+        let may_run = |task: &&&Task| {
+            returned.get(&task.key()).is_some_and(|away| away.launch == task.launch)
+                || task.statuses.last().is_some_and(|last| last.source == Source::Master)
+        };
+        let tasks: BTreeMap<_, _> = earlier
+            .iter()
+            .filter(may_run)
+            .map(|task| ((task.key(), task.launch), &task.spec.resources))
+            .collect();
+        let executors: BTreeMap<_, _> = (earlier.iter())
+            .filter_map(|task| {
+                task.spec.executor.as_ref().map(|spec| ((&task.framework, &spec.id), &spec.resources))
+            })
+            .collect();
+        let executor_key = |item: &InventoryExecutor| ExecutorKey {
+            framework: item.framework.clone(),
+            agent: agent.clone(),
+            executor: item.spec.id.clone(),
+        };
+        // The work of removed frameworks is shut down as a whole.
+        let invented_tasks = inventory.tasks.extract_if(.., |item| {
+            !state.removed.contains_key(&item.framework)
+                && !self.is_known(agent, item)
+                && tasks.get(&(key_of(item), item.launch)) != Some(&&item.spec.resources)
+        });
+        let invented_tasks: Vec<_> = invented_tasks.collect();
+        let invented_executors = inventory.executors.extract_if(.., |item| {
+            !state.removed.contains_key(&item.framework)
+                && !state.executors.contains_key(&executor_key(item))
+                && executors.get(&(&item.framework, &item.spec.id)) != Some(&&item.spec.resources)
+        });
+        let invented_executors: Vec<_> = invented_executors.map(|item| executor_key(&item)).collect();
+        invented_tasks.iter().for_each(|item| self.end_old_life(agent, &key_of(item), item));
+        invented_executors.into_iter().for_each(|key| self.effect(Effect::ShutdownExecutor(key)));
     }
 
     /// Removes the frameworks from an inventory whose id now has another owner, and shuts them down on this agent. After a
