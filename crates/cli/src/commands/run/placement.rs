@@ -1,6 +1,6 @@
 //! Chooses the role and the Unix user of a run. For a member of a team, they are those of the team.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use mesarch_proto::security::Caller;
 
 use super::Arguments;
@@ -28,6 +28,12 @@ impl Placement {
     fn of(caller: &Caller, role: Option<&str>, user: Option<&str>) -> Result<Self> {
         let role = match (role, &caller.teams[..]) {
             (Some(role), _) => role,
+            (None, []) if has_no_rights(caller) => {
+                bail!(
+                    "you are in no team, and no ACL rule lets you run tasks; an administrator adds you with `mesarch team join TEAM {}`",
+                    caller.name
+                )
+            }
             (None, []) => "*",
             (None, [team]) => &team.name,
             (None, teams) => {
@@ -45,6 +51,11 @@ impl Placement {
             needs_own_network: team.is_some() && !caller.may_run_privileged,
         })
     }
+}
+
+/// The masters would refuse the role `*`, which such a user has never heard of.
+fn has_no_rights(caller: &Caller) -> bool {
+    !caller.name.is_empty() && !caller.is_admin && !caller.is_permissive && caller.rules.is_empty()
 }
 
 #[cfg(test)]
@@ -70,5 +81,18 @@ mod tests {
         assert_eq!(of(&["shop"], None).unwrap(), r#"shop Some("u-shop") true"#);
         assert_eq!(of(&["shop", "blog"], Some("blog/web")).unwrap(), r#"blog/web Some("u-blog") true"#);
         assert_eq!(of(&["shop", "blog"], None), None);
+    }
+
+    #[test]
+    fn a_user_without_rights_is_told_to_join_a_team() {
+        let ann = Caller { name: "ann".to_owned(), ..Caller::default() };
+        assert!(Placement::of(&ann, None, None).unwrap_err().to_string().contains("team join TEAM ann"));
+        for allowed in [
+            Caller { is_admin: true, ..ann.clone() },
+            Caller { is_permissive: true, ..ann.clone() },
+            Caller { rules: vec![String::new()], ..ann.clone() },
+        ] {
+            assert_eq!(Placement::of(&allowed, None, None).unwrap().role, "*");
+        }
     }
 }
