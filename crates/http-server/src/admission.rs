@@ -212,17 +212,21 @@ impl Rejection {
         matches!(self, Self::Limit(..) | Self::Authentication(_, AuthenticationError::Unavailable(_)))
     }
 
+    pub(crate) fn asks_for_credential(&self) -> bool {
+        matches!(self, Self::Authentication(_, error) if !matches!(error, AuthenticationError::Unavailable(_)))
+    }
+
     /// Returns true if the client has proved no identity.
     pub(crate) fn is_of_stranger(&self) -> bool {
         !matches!(self, Self::Limit(..))
     }
 
     pub(crate) fn into_response(self, is_grpc: bool) -> Response<Body> {
-        use AuthenticationError::{Invalid, Missing, TooManyFailures, Unavailable};
+        use AuthenticationError::{Invalid, Missing, NoMember, TooManyFailures, Unavailable};
         let (reason, status, code) = match &self {
             // Status 401 would make clients send their passwords without TLS.
             Self::NoTls => (RejectReason::NoTls, StatusCode::FORBIDDEN, tonic::Code::Unauthenticated),
-            Self::Authentication(_, Missing | Invalid) => {
+            Self::Authentication(_, Missing | Invalid | NoMember) => {
                 (RejectReason::Unauthenticated, StatusCode::UNAUTHORIZED, tonic::Code::Unauthenticated)
             }
             Self::Authentication(_, Unavailable(_)) => {
@@ -245,7 +249,7 @@ impl Rejection {
             Self::Authentication(_, TooManyFailures(wait)) => {
                 headers.insert(header::RETRY_AFTER, HeaderValue::from(wait.as_secs() + 1));
             }
-            Self::Authentication(realm, Missing | Invalid) => {
+            Self::Authentication(realm, Missing | Invalid | NoMember) => {
                 headers.extend(
                     HeaderValue::try_from(format!("Basic realm=\"{realm}\""))
                         .map(|it| (header::WWW_AUTHENTICATE, it)),

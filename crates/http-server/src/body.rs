@@ -159,7 +159,8 @@ impl BodyReader {
     }
 
     /// Returns a reader for one principal, which may use a quarter of the memory limit.
-    pub(crate) fn with_share(&self) -> Self {
+    #[must_use]
+    pub fn with_share(&self) -> Self {
         Self { share: Some(Arc::default()), ..self.clone() }
     }
 

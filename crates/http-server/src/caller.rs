@@ -103,6 +103,9 @@ pub enum AuthenticationError {
     /// The credential is wrong (status 401).
     #[error("the credential is wrong or has expired, or its user does not exist")]
     Invalid,
+    /// The client has the certificate of a master, but not the key of a member (status 401).
+    #[error("these keys belong to no member of the cluster; use those of another master, or a token")]
+    NoMember,
     /// The client has failed too often (status 429). Contains the time until the next attempt is allowed.
     #[error("too many failed logins from this address; try again in {} s", .0.as_secs() + 1)]
     TooManyFailures(Duration),

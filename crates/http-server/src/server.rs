@@ -125,6 +125,16 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
         false
     }
 
+    /// Returns the credential of a browser that has signed in. It replaces a missing header `Authorization` in requests for pages.
+    fn session(&self, _headers: &http::HeaderMap) -> Option<http::HeaderValue> {
+        None
+    }
+
+    /// Returns the response to a request for a page that has no valid credential.
+    fn sign_in_page(&self, _uri: &http::Uri) -> Option<Response<Body>> {
+        None
+    }
+
     /// Reader for request bodies, with its limits.
     fn bodies(&self) -> &BodyReader;
 
@@ -498,13 +508,18 @@ impl<S: ConnectionService> ConnectionHandler<S> {
 
     async fn answer(
         self,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         connection: Arc<ConnectionTimeouts>,
         id: RequestId,
     ) -> (Response<Body>, Sender) {
         let count_stranger = || self.stranger.as_ref().and_then(|stranger| stranger.count_request());
         if let Some(refused) = self.refused(&request) {
             return (*refused, Sender::new(None, count_stranger()));
+        }
+        let is_of_browser = self.service.is_page(request.uri().path())
+            && !request.headers().contains_key(header::AUTHORIZATION);
+        if is_of_browser && let Some(credential) = self.service.session(request.headers()) {
+            request.headers_mut().insert(header::AUTHORIZATION, credential);
         }
         let (path, authorization) = (request.uri().path(), request.headers().get(header::AUTHORIZATION));
         let is_call = grpc::is_call(path);
@@ -521,7 +536,10 @@ impl<S: ConnectionService> ConnectionHandler<S> {
                     self.service.client_refused(Some(ClientKind::Frameworks));
                 }
                 let permit = rejection.is_of_stranger().then(count_stranger).flatten();
-                return (rejection.into_response(is_call), Sender::new(None, permit));
+                let page = (is_of_browser && rejection.asks_for_credential())
+                    .then(|| self.service.sign_in_page(request.uri()));
+                let response = rejection.into_response(is_call);
+                return (page.flatten().unwrap_or(response), Sender::new(None, permit));
             }
         };
         match (&self.stranger, owner) {

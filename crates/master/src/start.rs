@@ -213,7 +213,7 @@ impl Master {
             raft_options,
             replica,
             raft,
-            keys.transport(),
+            keys.transport(handles.security.clone()),
             stamps(clock.clone()),
             check_ins.clone(),
         );
@@ -261,7 +261,7 @@ impl Master {
             identity,
             raft_address: advertise.raft,
             reserve_shares: Default::default(),
-            authenticator: Authenticator::new(keys.clone(), handles.security.clone()),
+            authenticator: Authenticator::new(keys.clone(), handles.security.clone(), handle.memberships()),
             keys,
             clock,
             handles,

@@ -20,7 +20,9 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use crate::{Identity, MachineRole, Peer, SecurityMode, Stream, Trust, identity::server_name, resolve};
+use crate::{
+    Fingerprint, Identity, MachineRole, Peer, SecurityMode, Stream, Trust, identity::server_name, resolve,
+};
 
 /// Default timeout for a TCP connection to one address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,6 +39,8 @@ pub struct Connector {
     tls: Tls,
     /// The role that the server must prove.
     role: MachineRole,
+    /// The key that the server must prove.
+    key: Option<Fingerprint>,
     local: Option<IpAddr>,
     connect_timeout: Duration,
     handshake_timeout: Duration,
@@ -59,7 +63,7 @@ impl Default for Connector {
 impl Connector {
     fn new(tls: Tls) -> Self {
         let (connect_timeout, handshake_timeout) = (CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT);
-        Self { tls, role: MachineRole::Master, local: None, connect_timeout, handshake_timeout }
+        Self { tls, role: MachineRole::Master, key: None, local: None, connect_timeout, handshake_timeout }
     }
 
     /// Connects to masters as a client without a certificate.
@@ -81,6 +85,11 @@ impl Connector {
     /// Sets the role that the server must prove.
     pub fn to(self, role: MachineRole) -> Self {
         Self { role, ..self }
+    }
+
+    /// Sets the key that the server must prove, in addition to its role. Has no effect without TLS.
+    pub fn to_key(self, key: Fingerprint) -> Self {
+        Self { key: Some(key), ..self }
     }
 
     /// Sets the local address of connections. By default, the system chooses it.
@@ -168,6 +177,10 @@ impl Connector {
         let stream = within(self.handshake_timeout, "TLS handshake", handshake).await;
         let stream = stream.map_err(|error| self.explain(error))?;
         let peer = Peer::with_chain(stream.get_ref().1.peer_certificates().unwrap_or_default());
+        if self.key.is_some_and(|key| peer.fingerprint() != Some(key)) {
+            let reason = Untrusted("the server has another key than the one with which it joined".to_owned());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        }
         Ok((Box::new(stream), peer))
     }
 

@@ -28,6 +28,7 @@ pub mod password;
 mod resolver;
 mod sealing_key;
 mod secret;
+mod session;
 mod verifier;
 
 use std::{fmt, str::FromStr};
@@ -46,6 +47,7 @@ pub use key::Fingerprint;
 pub use resolver::resolve;
 pub use sealing_key::SealingKey;
 pub use secret::{Secret, is_equal, mac, random_bytes, sha256};
+pub use session::Session;
 pub use verifier::Trust;
 
 /// The policy of a master or agent for peers without TLS and credentials.

@@ -46,23 +46,25 @@ impl SealingKey {
         &self.0
     }
 
-    /// Reads a file with the key in Base64. Returns `None` if the file does not exist.
+    /// Reads a file with one key in Base64 per line. Returns no keys if the file does not exist.
     ///
     /// # Errors
     /// Fails if the file cannot be read or has another content.
-    pub fn read(path: &Path) -> Result<Option<Self>, FileError> {
-        let Some(text) = read_optional(path)? else { return Ok(None) };
-        let key = BASE64_STANDARD.decode(text.trim()).ok().and_then(|bytes| Self::from_bytes(&bytes));
-        let key = key.filter(|key| *key != Self::PUBLIC);
-        key.map(Some).ok_or_else(|| FileError::at(path)("must contain 32 random bytes in Base64"))
+    pub fn read_all(path: &Path) -> Result<Vec<Self>, FileError> {
+        let Some(text) = read_optional(path)? else { return Ok(Vec::new()) };
+        let parse =
+            |line| Self::from_bytes(&BASE64_STANDARD.decode(line).ok()?).filter(|key| *key != Self::PUBLIC);
+        let keys: Option<Vec<_>> = text.split_whitespace().map(parse).collect();
+        keys.filter(|keys| !keys.is_empty())
+            .ok_or_else(|| FileError::at(path)("each line must contain 32 random bytes in Base64"))
     }
 
-    /// Writes the file that [`SealingKey::read`] reads.
+    /// Writes the file that [`SealingKey::read_all`] reads.
     ///
     /// # Errors
     /// See [`write_private`].
-    pub fn write(&self, path: &Path) -> Result<(), FileError> {
-        write_private(path, &(BASE64_STANDARD.encode(self.0) + "\n"))
+    pub fn write_all(keys: &[Self], path: &Path) -> Result<(), FileError> {
+        write_private(path, &keys.iter().map(|key| BASE64_STANDARD.encode(key.0) + "\n").collect::<String>())
     }
 
     /// Returns a MAC of `data` that is valid only for `purpose`.
@@ -134,18 +136,21 @@ mod tests {
     #[test]
     fn only_the_owner_can_read_the_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, key) = (dir.path().join("security/cluster.key"), SealingKey::generate());
-        assert_eq!(SealingKey::read(&path).unwrap(), None);
-        key.write(&path).unwrap();
-        assert_eq!(SealingKey::read(&path).unwrap(), Some(key));
+        let (path, keys) =
+            (dir.path().join("security/cluster.key"), [SealingKey::generate(), SealingKey::generate()]);
+        assert_eq!(SealingKey::read_all(&path).unwrap(), []);
+        SealingKey::write_all(&keys, &path).unwrap();
+        assert_eq!(SealingKey::read_all(&path).unwrap(), keys);
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
 
     #[test]
-    fn a_file_with_the_public_key_is_refused() {
+    fn a_file_without_keys_or_with_the_public_key_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.key");
-        SealingKey::PUBLIC.write(&path).unwrap();
-        assert!(SealingKey::read(&path).is_err());
+        for keys in [&[][..], &[SealingKey::generate(), SealingKey::PUBLIC]] {
+            SealingKey::write_all(keys, &path).unwrap();
+            assert!(SealingKey::read_all(&path).is_err());
+        }
     }
 }

@@ -18,7 +18,8 @@ pub use agent::{
     UnreachableAgent,
 };
 pub use audit::{
-    AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, AuditRecord, Origin,
+    AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, AuditRecord, EXEC_ACTION,
+    EXEC_RECORDS_MAX, Origin,
 };
 pub use framework::{
     COMPLETED_TASKS_MAX, Connection, FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, Framework,

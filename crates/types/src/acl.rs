@@ -167,6 +167,29 @@ pub struct Acls {
 }
 
 impl Acls {
+    /// Describes the ACLs for people, with one line for each rule.
+    pub fn lines(&self) -> Vec<String> {
+        let entity = |entity: &Entity| match entity {
+            Entity::Any => "ANY".to_owned(),
+            Entity::None => "NONE".to_owned(),
+            Entity::Some(values) => {
+                Vec::from_iter(values.iter().map(|value| format!("'{}'", value.escape_debug()))).join(", ")
+            }
+        };
+        let mut lines = vec![format!("permissive: {}", self.permissive)];
+        for (name, rules) in &self.lists {
+            let field = Action::of_list(name).map_or("objects", Action::objects);
+            for (number, Rule { principals, objects }) in (1..).zip(rules) {
+                lines.push(format!(
+                    "{name}, rule {number}: principals {}; {field} {}",
+                    entity(principals),
+                    entity(objects)
+                ));
+            }
+        }
+        lines
+    }
+
     /// Returns the permissions of a principal without [`Rights`], or of an anonymous caller.
     pub fn permissions_of(&self, principal: Option<&str>) -> Permissions {
         self.permissions_with(principal, Rights::default())

@@ -3,7 +3,7 @@
 use maud::{DOCTYPE, Markup, html};
 use mesarch_types::WallMillis;
 
-use crate::{PageContext, Section, Theme, format::count, view::AgentState};
+use crate::{Assets, PageContext, Section, SignIn, Theme, format::count, view::AgentState};
 
 /// Interval at which the script requests a live page again, in seconds.
 const REFRESH_SECONDS: u32 = 5;
@@ -31,20 +31,43 @@ impl Document {
     }
 }
 
+pub(crate) fn name_or_default(cluster: &str) -> &str {
+    if cluster.is_empty() { "Mesarch" } else { cluster }
+}
+
+fn asset(assets: &Assets, name: &str) -> String {
+    format!("/ui/{name}?v={}", assets.version())
+}
+
+/// Writes the head of a page, without the script.
+pub(crate) fn styles(assets: &Assets, title: &str, cluster: &str) -> Markup {
+    html! {
+        meta charset="utf-8";
+        meta name="viewport" content="width=device-width, initial-scale=1";
+        title { (title) " · " (cluster) }
+        link rel="icon" href=(asset(assets, "icon.svg"));
+        link rel="stylesheet" href=(asset(assets, "style.css"));
+    }
+}
+
+pub(crate) fn home_link(cluster: &str) -> Markup {
+    html! {
+        a.home href="/" {
+            svg.mark viewBox="0 0 20 20" aria-hidden="true" { @for (x, y) in LOGO { circle cx=(x) cy=(y) r="2.6" {} } }
+            span { (cluster) }
+        }
+    }
+}
+
 impl PageContext {
     pub(crate) fn layout(&self, document: &Document) -> String {
         let theme = self.theme.map(|theme| if theme == Theme::Dark { "dark" } else { "light" });
-        let asset = |name: &str| format!("/ui/{name}?v={}", self.assets.version());
         let page = html! {
             (DOCTYPE)
             html lang="en" data-theme=[theme] {
                 head {
-                    meta charset="utf-8";
-                    meta name="viewport" content="width=device-width, initial-scale=1";
-                    title { (document.title) " · " (self.cluster_name()) }
-                    link rel="icon" href=(asset("icon.svg"));
-                    link rel="stylesheet" href=(asset("style.css"));
-                    script type="module" src=(asset("app.js")) {}
+                    (styles(&self.assets, &document.title, self.cluster_name()))
+                    script type="module" src=(asset(&self.assets, "app.js")) {}
                 }
                 body data-refresh=(if document.is_live { REFRESH_SECONDS } else { 0 }) data-now=(self.now.0) {
                     a.skip href="#main" { "Skip to content" }
@@ -66,17 +89,14 @@ impl PageContext {
     }
 
     fn cluster_name(&self) -> &str {
-        if self.cluster.is_empty() { "Mesarch" } else { &self.cluster }
+        name_or_default(&self.cluster)
     }
 
     fn top_bar(&self, document: &Document) -> Markup {
         let has_leader = self.masters.leader.is_some();
         html! {
             header.top {
-                a.home href="/" {
-                    svg.mark viewBox="0 0 20 20" aria-hidden="true" { @for (x, y) in LOGO { circle cx=(x) cy=(y) r="2.6" {} } }
-                    span { (self.cluster_name()) }
-                }
+                (home_link(self.cluster_name()))
                 nav aria-label="Main" {
                     @for section in Section::ALL.into_iter().filter(|section| *section != Section::Search) {
                         @let problems = self.problems_in(section);
@@ -150,10 +170,13 @@ impl PageContext {
                 span {
                     @match (&*self.visitor.name, self.visitor.is_admin) {
                         ("", true) => "Not signed in: anyone who reaches this address may change the cluster",
-                        ("", false) => "Not signed in",
+                        ("", false) => { "Not signed in. " a href=(SignIn::PATH) { "Sign in" } }
                         (name, true) => { "Signed in as " (name) ", administrator" }
                         (name, false) => { "Signed in as " (name) }
                     }
+                }
+                @if !self.visitor.name.is_empty() {
+                    form method="post" action="/ui/sign-out" { button { "Sign out" } }
                 }
                 a href="/help" { "HTTP endpoints" }
                 button type="button" data-keys hidden { "Keyboard shortcuts" }

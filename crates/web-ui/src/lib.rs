@@ -25,6 +25,7 @@ mod list;
 mod pages;
 mod route;
 mod sandbox;
+mod sign_in;
 mod view;
 
 use mesarch_cluster_view::{Member, amounts, reports};
@@ -34,6 +35,7 @@ pub use assets::{Asset, Assets, BarColor, BarColorError, CONTENT_SECURITY_POLICY
 pub use context::{PageContext, Theme, Visitor};
 pub use list::{PAGE_ROWS, Parameters};
 pub use pages::{Content, Explanation, Page, Problem, ProblemKind};
-pub use route::{Route, Section, TaskAddress, explanation_path, is_ui_path};
+pub use route::{Route, Section, TaskAddress, explanation_path, is_public_path, is_ui_path};
 pub use sandbox::{FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, SandboxContent, TaskSandbox};
+pub use sign_in::SignIn;
 pub use view::{OverviewCache, View};

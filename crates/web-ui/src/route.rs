@@ -29,6 +29,10 @@ pub enum Route {
     LeaderReport,
     /// The leader's [`Explanation`](crate::Explanation) for a framework as JSON, for followers.
     Explanation(String),
+    /// The page for signing in, and the target of its form.
+    SignIn,
+    /// The target of the button for signing out.
+    SignOut,
     /// No page has this path.
     Unknown,
 }
@@ -110,6 +114,11 @@ pub fn is_ui_path(path: &str) -> bool {
     path == "/" || path == "/ui" || path.starts_with("/ui/")
 }
 
+/// Returns true if this path of the web UI needs no credential.
+pub fn is_public_path(path: &str) -> bool {
+    is_ui_path(path) && matches!(Route::parse(path), Route::SignIn | Route::Asset(_))
+}
+
 /// Returns the path of [`Route::Explanation`].
 pub fn explanation_path(framework: &str) -> String {
     format!("/ui/leader/explanation/{}", encode(framework))
@@ -128,6 +137,8 @@ impl Route {
             |framework: &str, task: &str| TaskAddress { framework: framework.into(), task: task.into() };
         match segments[..] {
             [] | ["ui"] => Self::Section(Section::Overview),
+            ["ui", "sign-in"] => Self::SignIn,
+            ["ui", "sign-out"] => Self::SignOut,
             ["ui", "leader", "report"] => Self::LeaderReport,
             ["ui", "leader", "explanation", id] => Self::Explanation(id.to_owned()),
             ["ui", "agents", id] => Self::Agent(id.to_owned()),

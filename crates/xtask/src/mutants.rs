@@ -41,8 +41,9 @@ const TARGETS: &[Target] = &[
             ("failed_logins.rs", "wait limit is_repeated key"),
             ("identity.rs", "install has_certified distrusts client_config"),
             ("password.rs", "hash verify"),
-            ("sealing_key.rs", "read sign open"),
+            ("sealing_key.rs", "read_all sign open"),
             ("secret.rs", "has_hash is_equal sha256 mac"),
+            ("session.rs", "seal open"),
             ("verifier.rs", "verify verify_server_cert verify_client_cert"),
         ],
         accepted: &[(
@@ -83,7 +84,11 @@ const TARGETS: &[Target] = &[
         programs: &["--lib"],
         tests: &["security_test", "visibility_test", "framework_test"],
         functions: &[
+            ("apply/attach.rs", "reserves_more_for_teams"),
+            ("apply/audit.rs", "replaced_by"),
             ("apply/framework.rs", "check_principal"),
+            ("apply/framework_removal.rs", "surplus_record"),
+            ("apply/inventory.rs", "reject_invented_work"),
             (
                 "apply/security.rs",
                 "join revoke_key revoke_unused_key admit_master use_join_token check_teams add_team",
@@ -126,10 +131,11 @@ const TARGETS: &[Target] = &[
     Target {
         name: "agent",
         programs: &["--lib"],
-        tests: &["executor_tokens", "api::auth", "api::permissions", "api::files::tree"],
+        tests: &["executor_tokens", "api::auth", "api::permissions", "api::files::tree", "roles_leave"],
         functions: &[
             ("executors/executor_tokens.rs", "tag authenticate admits verify"),
-            ("api/authenticator.rs", "only_sandboxes_of local_caller user_of_password anonymous caller"),
+            ("executors/sessions/mod.rs", "check_room"),
+            ("api/authenticator.rs", "only_sandboxes_of user_of_password anonymous caller"),
             (
                 "api/authorization.rs",
                 "root_of named_user owner executor_owner task_owner action sees_all sees_role sees_framework \
@@ -150,7 +156,7 @@ const TARGETS: &[Target] = &[
         functions: &[
             (
                 "security/authenticator.rs",
-                "authenticate is_agent verify failed check_failures verify_password anonymous update renew_users insert may_report_refusal",
+                "authenticate is_master is_key_of_member refresh is_agent verify failed check_failures verify_password anonymous update renew_users insert may_report_refusal",
             ),
             (
                 "security/authorization.rs",
@@ -158,6 +164,7 @@ const TARGETS: &[Target] = &[
                  check_framework check_subscription check_conversion changed_reservations creator \
                  check_owner check_secret roles_in_use check_first_principal check_new_principals check_task images is_privileged",
             ),
+            ("security/cluster_keys.rs", "ring from_message"),
             (
                 "security/machines.rs",
                 "valid_agent_key has_joined check_join check_admitted_master may_open_link",

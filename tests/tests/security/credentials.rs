@@ -57,7 +57,7 @@ async fn join_tokens() -> Result<()> {
         }
         let reply = join(token).await??;
         ensure!(
-            reply.cluster_key.is_empty() == (role == MachineRole::Agent),
+            reply.cluster_keys.is_none() == (role == MachineRole::Agent),
             "only masters get the cluster key"
         );
     }
@@ -99,7 +99,8 @@ async fn agent_keys() -> Result<()> {
     }
     // Only agents may have the masters check the credentials of users.
     let header = cluster.access().credential().context("the administrator has a token")?.header(None);
-    let request = AuthenticateRequest { authorization: header.as_bytes().to_vec().into() };
+    let request =
+        AuthenticateRequest { authorization: header.as_bytes().to_vec().into(), ..Default::default() };
     MachinesClient::new(joined).authenticate(request.clone()).await?;
     let refused = MachinesClient::new(stranger).authenticate(request).await.map_err(|status| status.code());
     ensure!(refused.as_ref().err() == Some(&Code::PermissionDenied), "{refused:?}");

@@ -9,8 +9,10 @@ use memchr::memmem;
 use mesarch_client::config::Config;
 use mesarch_client::v1::TaskState;
 use mesarch_client::{Access, MachineRole, join};
+use mesarch_proto::admin::Member;
 use mesarch_proto::link::{CheckInRequest, agent_link_client::AgentLinkClient};
 use mesarch_proto::raft::{ClusterRequest, raft_client::RaftClient};
+use mesarch_proto::security::{ClusterKeys, Name, RecordRequest, machines_client::MachinesClient};
 use mesarch_proto::security::{JoinRequest, join_request::Machine};
 use mesarch_security::{Connector, Identity, SecurityMode};
 use mesarch_testkit::faulty_host::FaultyHost;
@@ -29,6 +31,16 @@ const TEN_YEARS_S: i64 = 10 * 365 * 86_400;
 fn connector_of(dir: &Path, role: MachineRole) -> Result<Connector> {
     let identity = Identity::open(&dir.join("security"), role)?;
     Ok(Connector::of_machine(&identity, SecurityMode::Required).to(MachineRole::Master))
+}
+
+/// Copies the folder `security` of a master into the returned directory.
+fn steal_keys(cluster: &Cluster, index: usize) -> Result<std::path::PathBuf> {
+    let copy = cluster.dir().join("stolen");
+    std::fs::create_dir_all(copy.join("security"))?;
+    for file in std::fs::read_dir(cluster.data_dir(index).join("security"))?.flatten() {
+        std::fs::copy(file.path(), copy.join("security").join(file.file_name()))?;
+    }
+    Ok(copy)
 }
 
 /// Returns true if the Raft port of a master answers the only request that needs no membership.
@@ -123,11 +135,7 @@ async fn rotation() -> Result<()> {
     cluster.agents[1].terminate().await?;
     cluster.wait_until_ready().await?;
     let task = LongRunningTask::start_in(&cluster, "rotated", 600.0).await?;
-    let old = cluster.dir().join("old");
-    std::fs::create_dir_all(old.join("security"))?;
-    for file in std::fs::read_dir(cluster.data_dir(1).join("security"))?.flatten() {
-        std::fs::copy(file.path(), old.join("security").join(file.file_name()))?;
-    }
+    let old = steal_keys(&cluster, 1)?;
     for (name, ahead_s, index) in [("past", -TEN_YEARS_S, 1), ("future", TEN_YEARS_S, 2)] {
         std::fs::create_dir(cluster.dir().join(name))?;
         let host = FaultyHost::build(&cluster.dir().join(name))?;
@@ -189,6 +197,143 @@ async fn stolen_key() -> Result<()> {
     // TLS reports an error if the connection closes without a notice.
     ensure!(closed.unwrap_or(true), "the server has responded");
     Ok(())
+}
+
+/// Sends a Raft request in the name of the node `from`, with the ids that the disk of every master has.
+async fn raft_request_as(
+    cluster: &Cluster,
+    from: usize,
+    to: usize,
+    connector: Connector,
+) -> Result<(), String> {
+    let send = async {
+        // The directory of a running master is locked.
+        let identity = |index: usize| {
+            let copy = tempfile::tempdir()?;
+            std::fs::copy(cluster.data_dir(index).join("identity"), copy.path().join("identity"))?;
+            for folder in ["log", "snapshots"] {
+                std::fs::create_dir(copy.path().join(folder))?;
+            }
+            anyhow::Ok(
+                mesarch_storage::DataDir::open(copy.path(), mesarch_types::NodeId(index as u64 + 1))?
+                    .identity(),
+            )
+        };
+        let (sender, receiver) = (identity(from)?, identity(to)?);
+        let header = mesarch_proto::raft::Header {
+            cluster: receiver.cluster.context("a cluster")?.0.to_vec().into(),
+            incarnation: receiver.incarnation,
+            from: sender.node.0,
+            to: receiver.node.0,
+            disk: sender.disk.0.to_vec().into(),
+            to_disk: receiver.disk.0.to_vec().into(),
+        };
+        let mut request = tonic::Request::new(mesarch_proto::raft::KnownLevelRequest::default());
+        let header = tonic::metadata::MetadataValue::from_bytes(&prost::Message::encode_to_vec(&header));
+        request.metadata_mut().insert_bin("mesarch-raft-bin", header);
+        let member = cluster.member(to);
+        let endpoint = Endpoint::from_shared(format!(
+            "http://{}",
+            member.split(['=', '/']).nth(1).context("node=raft/client")?
+        ))?;
+        anyhow::Ok(
+            RaftClient::new(endpoint.connect_with_connector(connector).await?).known_level(request).await?,
+        )
+    };
+    send.await.map(drop).map_err(|error| error.to_string())
+}
+
+/// Returns the status of a read with the keys in this directory.
+async fn status_with_keys(dir: &Path, role: MachineRole, node: &Node) -> Result<u16> {
+    let connector = connector_of(dir, MachineRole::Master)?.to(role);
+    Ok(RawHttp::connect_with(&connector, &node.address.to_string())
+        .await?
+        .request("GET", "/flags", &[], b"")
+        .await?
+        .status)
+}
+
+async fn removed_master() -> Result<()> {
+    let mut cluster = Cluster::start(3, 1, secure()).await?;
+    let leader = cluster.wait_for_leader().await?;
+    let (removed, follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    let stolen = steal_keys(&cluster, removed)?;
+    let thief = || connector_of(&stolen, MachineRole::Master);
+    ensure!(status_with_keys(&stolen, MachineRole::Master, &cluster.masters[follower]).await? == 200);
+    ensure!(raft_request_as(&cluster, removed, leader, thief()?).await == Ok(()));
+    let refusal = raft_request_as(&cluster, follower, leader, thief()?).await;
+    ensure!(refusal.as_ref().is_err_and(|text| text.contains("does not have the key")), "{refusal:?}");
+
+    administer(&cluster, &["members", "remove", &(removed + 1).to_string()]).await?;
+    wait_for("the removed master to stop", async || cluster.masters[removed].newly_ended()).await?;
+    for (role, node) in [
+        (MachineRole::Master, &cluster.masters[leader]),
+        (MachineRole::Master, &cluster.masters[follower]),
+        (MachineRole::Agent, &cluster.agents[0]),
+    ] {
+        ensure!(status_with_keys(&stolen, role, node).await? == 401, "{role}");
+        ensure!(status_with_keys(&cluster.data_dir(leader), role, node).await? == 200, "{role}");
+    }
+    let refusal = raft_request_as(&cluster, removed, leader, thief()?).await;
+    ensure!(refusal.as_ref().is_err_and(|text| text.contains("not a member")), "{refusal:?}");
+
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.masters[leader].address))?;
+    let mut machines = MachinesClient::new(endpoint.connect_with_connector(thief()?).await?);
+    let member =
+        Member { node: leader as u64 + 1, raft: "h:1".to_owned(), client: "h:2".to_owned(), voter: true };
+    let refusals = [
+        machines.store_cluster_keys(ClusterKeys { keys: vec![vec![7; 32].into()] }).await,
+        machines.record(RecordRequest::default()).await,
+        machines.end_sessions(Name { name: "admin".to_owned() }).await,
+        machines.become_voter(member).await,
+    ];
+    ensure!(
+        refusals
+            .iter()
+            .all(|it| it.as_ref().is_err_and(|status| status.code() == tonic::Code::PermissionDenied)),
+        "{refusals:?}"
+    );
+    Ok(())
+}
+
+async fn new_cluster_key() -> Result<()> {
+    let mut cluster = Cluster::start(3, 1, secure()).await?;
+    let stolen = steal_keys(&cluster, 0)?.join("security/cluster.key");
+    super::administer_with(&cluster, &["secret", "set", "before"], "one").await?;
+    let (down, rotate) = (cluster.kill_leader().await?, ["ca", "rotate", "--replace-cluster-key"]);
+    cluster.wait_for_leader().await?;
+    let refused = run_as(&cluster, None, &rotate).await?;
+    ensure!(
+        refused.status == 1 && refused.err.contains(&format!("remove master {}", down + 1)),
+        "{refused:?}"
+    );
+    cluster.masters[down].start()?;
+    cluster.wait_until_joined(down).await?;
+    administer(&cluster, &rotate).await?;
+    super::administer_with(&cluster, &["secret", "set", "after"], "two").await?;
+
+    let down = cluster.kill_leader().await?;
+    cluster.masters[down].start()?;
+    cluster.wait_until_complete().await?;
+    let run = ["run", "--secret=A=before", "--secret=B=after", "--", "sh", "-c", "test $A$B = onetwo"];
+    administer(&cluster, &run).await?;
+    let backup = cluster.dir().join("backup");
+    administer(&cluster, &["snapshot", "save", "--stale", &backup.display().to_string()]).await?;
+    let audit = administer(&cluster, &["audit"]).await?;
+    ensure!(audit.contains("replace_cluster_key") && audit.contains("save_stale_snapshot"), "{audit}");
+
+    // Only the new file opens a later backup.
+    let new = cluster.data_dir(1).join("security/cluster.key");
+    cluster.masters.iter_mut().try_for_each(Node::kill)?;
+    cluster.masters.truncate(1);
+    cluster.restore_master(0, &backup)?;
+    fails_with(&mut cluster.masters[0], "the cluster key is missing").await?;
+    std::fs::copy(stolen, cluster.data_dir(0).join("security/cluster.key"))?;
+    cluster.masters[0].start()?;
+    fails_with(&mut cluster.masters[0], "not the key of this cluster").await?;
+    std::fs::copy(new, cluster.data_dir(0).join("security/cluster.key"))?;
+    cluster.masters[0].start()?;
+    cluster.wait_for_leader().await.map(drop)
 }
 
 /// Kills an agent. Any task could now listen on its port, so executors must not connect to it.
@@ -341,4 +486,14 @@ async fn a_rotation_ends_the_open_requests_of_an_old_master_key() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_master_refuses_the_certificates_of_a_later_ca() {
     restore_with_newer_certificates().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_keys_of_a_removed_master_open_no_port() {
+    removed_master().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cluster_key_keeps_old_secrets_and_locks_later_backups() {
+    new_cluster_key().await.unwrap();
 }

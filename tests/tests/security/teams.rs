@@ -89,6 +89,13 @@ async fn daily_work() -> Result<()> {
     } else {
         mesarch_testkit::skip("the Unix user of a team needs root");
     }
+    wait_for("the record of the command", async || {
+        let audit = administer(&teams.cluster, &["audit", "exec"]).await.ok()?;
+        (audit.contains("alice") && audit.contains("sh -c id -u")).then_some(())
+    })
+    .await?;
+    let page = teams.get(alice, MachineRole::Master, "/ui/frameworks/1-0000").await?;
+    ensure!(page.0 == 200 && !page.1.contains("only for members"), "{page:?}");
     let waiting = ["run", "--cpus=0.95", "--launch-timeout=8secs", "true"];
     teams.refused(alice, &waiting, "quota limit").await?;
     teams.refused(alice, &["run", "--mem=1", "true"], "at least 32 MB").await?;

@@ -68,8 +68,8 @@ async fn check() -> Result<()> {
         (tasks.1.contains("of-bob") && task.1.contains("output of ann")).then_some(())
     })
     .await?;
-    for path in ["/", "/ui/tasks", "/ui/app.js", "/ui/leader/report"] {
-        expect(request(&connector, &follower, &[], path, None).await?, 401, "")?;
+    for path in ["/", "/ui/tasks", "/ui/leader/report"] {
+        expect(request(&connector, &follower, &[], path, None).await?, 401, "Sign in")?;
     }
     ensure!(!as_ann("/ui/tasks", None).await?.1.contains("of-eve"), "a hidden task is listed");
     for (path, status, part) in [
@@ -79,7 +79,7 @@ async fn check() -> Result<()> {
         ("/ui/tasks/1-0000/of-bob/log?file=stdout", 403, "access_sandboxes"),
         ("/ui/tasks/1-0000/of-bob/log?file=stdout&download=1", 403, "access_sandboxes"),
         ("/ui/tasks/1-0000/of-eve/log?file=stdout", 404, "Task not found"),
-        ("/ui/frameworks/1-0000", 200, "only users who may see the whole cluster"),
+        ("/ui/frameworks/1-0000", 200, "for users who may see the whole cluster"),
         ("/ui/leader/explanation/x", 403, "administrators"),
         ("/ui/leader/report", 403, "administrators"),
         ("/ui/audit", 403, "administrators"),
@@ -109,11 +109,58 @@ async fn check() -> Result<()> {
     ensure!(origins.eq(vec![json!(["ann", "127.0.0.1"]); 3]), "{records}");
 
     check_agent(&cluster).await?;
+    check_sessions(&cluster, &follower).await?;
     if has_chromium() {
-        let settings = json!({"follower": follower, "user": "ann", "token": token});
+        let settings = json!({"follower": follower, "token": token});
         in_chromium("sign_in.mjs", &cluster, settings).await?.finish(&[]).await?;
     }
     Ok(())
+}
+
+/// A session is valid on every master and only for pages, until the user signs out or loses the token.
+async fn check_sessions(cluster: &Cluster, follower: &str) -> Result<()> {
+    let (connector, leader) =
+        (cluster.access().connector(MachineRole::Master), cluster.operator().leader().await?);
+    let token = administer(cluster, &["user", "add", "oncall", "--read-only"]).await?;
+    let form = format!("secret={token}&next=/ui/tasks");
+    let sign_in = async || {
+        let head = RawHttp::connect_with(&connector, &leader)
+            .await?
+            .request("POST", "/ui/sign-in", &[], form.as_bytes())
+            .await?;
+        let cookie = head.header("set-cookie").context("a cookie")?;
+        ensure!(head.header("location") == Some("/ui/tasks") && !cookie.contains(&token), "{head:?}");
+        ensure!(cookie.ends_with("; Max-Age=43200; Path=/; HttpOnly; SameSite=Lax; Secure"), "{cookie}");
+        Ok(format!("Cookie: other=1; {}", cookie.split(';').next().unwrap_or_default()))
+    };
+    let get =
+        async |address: &str, cookie: &str, path| request(&connector, address, &[cookie], path, None).await;
+    expect(
+        request(&connector, follower, &[], "/ui/sign-in", Some(&format!("secret={token}A"))).await?,
+        401,
+        "is wrong",
+    )?;
+    expect(request(&Connector::default(), follower, &[], "/ui/sign-in", Some(&form)).await?, 403, "TLS")?;
+
+    let cookie = sign_in().await?;
+    wait_for("the follower to know the user", async || {
+        expect(get(follower, &cookie, "/").await.ok()?, 200, "Signed in as oncall").ok()
+    })
+    .await?;
+    expect(get(&leader, &cookie, "/state").await?, 401, "")?;
+    expect(
+        request(&connector, follower, &[&cookie], "/ui/roles/weight", Some("role=web&weight=2")).await?,
+        403,
+        "update_weights",
+    )?;
+    expect(request(&connector, follower, &[&cookie], "/ui/sign-out", Some("")).await?, 303, "")?;
+    for master in [follower, &leader] {
+        expect(get(master, &cookie, "/").await?, 401, "Sign in")?;
+    }
+    let cookie = sign_in().await?;
+    expect(get(&leader, &cookie, "/").await?, 200, "")?;
+    administer(cluster, &["user", "reset", "oncall"]).await?;
+    expect(get(&leader, &cookie, "/").await?, 401, "Sign in")
 }
 
 /// The agent enforces the user that a master names, and accepts such a request only from a master.

@@ -7,13 +7,17 @@ use std::{
 };
 
 use mesarch_http_server::{AuthenticationError, Caller, CallerKind, Client};
-use mesarch_proto::security::{AuthenticateReply, AuthenticateRequest, machines_client::MachinesClient};
+use mesarch_proto::security::{
+    AuthenticateReply, AuthenticateRequest, RecordRequest, machines_client::MachinesClient,
+};
 use mesarch_security::{
-    Authorization, FailedLogins, Identity, MachineRole, SandboxUser, SecurityMode, UserToken, sha256,
+    Authorization, FailedLogins, Fingerprint, Identity, MachineRole, SandboxUser, SecurityMode, UserToken,
+    sha256,
 };
 use mesarch_types::acl::{Acls, Action, Entity, Permissions, Rule};
 use parking_lot::Mutex;
-use tonic::{Code, Status};
+use prost::Message;
+use tonic::{Code, Status, transport::Channel};
 
 use crate::{
     background_tasks::Tasks,
@@ -36,7 +40,7 @@ pub(crate) struct Authenticator {
     identity: Option<Identity>,
     tokens: ExecutorTokens,
     masters: WatchedMasters,
-    /// Callers by the hash of their header.
+    /// Callers by the hash of the request that has identified them.
     cache: Mutex<HashMap<[u8; 32], Arc<Caller>>>,
     /// Counts only passwords. Tokens cannot be guessed, and a task must not lock out the other clients on its machine.
     failures: FailedLogins,
@@ -50,13 +54,9 @@ fn only_sandboxes_of(SandboxUser(user): SandboxUser) -> Permissions {
     Acls { permissive: false, lists }.permissions_of(None)
 }
 
-/// Identifies the callers for which the agent needs no master: the masters themselves, and its executors.
-fn local_caller(is_master: bool, header: Option<&[u8]>, tokens: &ExecutorTokens) -> Option<Caller> {
-    let Some(header) = header else { return is_master.then(|| Caller::admin(CallerKind::Master)) };
-    if let Some(user) = SandboxUser::parse(header).filter(|_| is_master) {
-        return Some(Caller::new(CallerKind::Master, Arc::new(only_sandboxes_of(user))));
-    }
-    tokens.verify(header).map(|container| Caller::new(CallerKind::Executor(container), Arc::default()))
+/// Returns the key under which the answer to a request is cached.
+fn hash_of(request: &AuthenticateRequest) -> [u8; 32] {
+    sha256(&request.encode_to_vec())
 }
 
 /// Returns the user that the header names, if it contains a password.
@@ -93,8 +93,18 @@ impl Authenticator {
     ) -> Result<Arc<Caller>, AuthenticationError> {
         let identity = self.identity.as_ref().filter(|identity| identity.generation() > 0);
         let is_master = identity.is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master));
-        if let Some(caller) = local_caller(is_master, header, &self.tokens) {
-            return Ok(Arc::new(caller));
+        if let Some(key) = client.peer.fingerprint().filter(|_| is_master) {
+            match header.map(SandboxUser::parse) {
+                None => return self.master(key).await,
+                Some(Some(user)) => {
+                    self.master(key).await?;
+                    return Ok(Arc::new(Caller::new(CallerKind::Master, Arc::new(only_sandboxes_of(user)))));
+                }
+                Some(None) => {}
+            }
+        }
+        if let Some(container) = header.and_then(|header| self.tokens.verify(header)) {
+            return Ok(Arc::new(Caller::new(CallerKind::Executor(container), Arc::default())));
         }
         let Some(header) = header else { return self.anonymous(AuthenticationError::Missing) };
         if identity.is_none() {
@@ -102,8 +112,9 @@ impl Authenticator {
                 "this agent has not joined its cluster yet".to_owned(),
             ));
         }
+        let request = AuthenticateRequest { authorization: header.to_vec().into(), ..Default::default() };
         // Before the cache, which would otherwise confirm guessed passwords without a limit.
-        let (user, hash, address) = (user_of_password(header), sha256(header), client.address);
+        let (user, hash, address) = (user_of_password(header), hash_of(&request), client.address);
         if let Some(wait) =
             user.as_deref().and_then(|user| self.failures.wait(address, Some(user), Instant::now()))
         {
@@ -112,7 +123,7 @@ impl Authenticator {
         if let Some(caller) = self.cache.lock().get(&hash) {
             return Ok(caller.clone());
         }
-        let answer = self.ask_masters(header).await;
+        let answer = self.ask_masters(&request).await;
         match (&user, &answer) {
             (None, _) | (_, Err(AuthenticationError::Unavailable(_))) => {}
             (Some(user), Ok(_)) => self.failures.record_success(address, user, Instant::now()),
@@ -122,34 +133,43 @@ impl Authenticator {
                 self.failures.remember_wrong(address, user, hash, Instant::now());
             }
         }
-        let caller = answer?;
-        if caller.principal().is_some() {
-            let mut cache = self.cache.lock();
-            if cache.len() >= CACHED_MAX {
-                cache.clear();
-            }
-            cache.insert(hash, caller.clone());
-            self.tasks.spawn(
-                "check of a credential",
-                self.clone().recheck(header.to_vec(), Arc::downgrade(&caller)),
-            );
+        answer.inspect(|caller| self.remember(request, caller))
+    }
+
+    /// Checks that a key with the certificate of a master belongs to a member.
+    async fn master(self: &Arc<Self>, key: Fingerprint) -> Result<Arc<Caller>, AuthenticationError> {
+        let request = AuthenticateRequest { master_key: key.0.to_vec().into(), ..Default::default() };
+        if let Some(caller) = self.cache.lock().get(&hash_of(&request)) {
+            return Ok(caller.clone());
         }
-        Ok(caller)
+        self.ask_masters(&request).await.inspect(|caller| self.remember(request, caller))
+    }
+
+    fn remember(self: &Arc<Self>, request: AuthenticateRequest, caller: &Arc<Caller>) {
+        if caller.kind == CallerKind::Anonymous {
+            return;
+        }
+        let mut cache = self.cache.lock();
+        if cache.len() >= CACHED_MAX {
+            cache.clear();
+        }
+        cache.insert(hash_of(&request), caller.clone());
+        self.tasks.spawn("check of a credential", self.clone().recheck(request, Arc::downgrade(caller)));
     }
 
     /// Removes a credential from the cache when its time is over. Then checks it again and again while a request uses it, so
     /// that the sessions of a user end who is removed or leaves a team.
-    async fn recheck(self: Arc<Self>, header: Vec<u8>, caller: Weak<Caller>) {
+    async fn recheck(self: Arc<Self>, request: AuthenticateRequest, caller: Weak<Caller>) {
         tokio::time::sleep(CACHE_FOR).await;
-        self.cache.lock().remove(&sha256(&header));
+        self.cache.lock().remove(&hash_of(&request));
         while let Some((revoked, before)) =
             caller.upgrade().map(|caller| (caller.revoked.clone(), caller.permissions.clone()))
         {
-            let is_revoked = match self.ask_masters(&header).await {
+            let is_revoked = match self.ask_masters(&request).await {
                 Ok(now) => {
                     before.rights().teams.iter().any(|team| !now.permissions.rights().teams.contains(team))
                 }
-                Err(error) => error == AuthenticationError::Invalid,
+                Err(error) => matches!(error, AuthenticationError::Invalid | AuthenticationError::NoMember),
             };
             if is_revoked {
                 return revoked.cancel();
@@ -163,20 +183,44 @@ impl Authenticator {
         if self.mode == SecurityMode::Required { Err(error) } else { Ok(Caller::unrestricted()) }
     }
 
-    async fn ask_masters(&self, header: &[u8]) -> Result<Arc<Caller>, AuthenticationError> {
+    /// Returns clients for the masters that answer. The leader is first, because it has the newest state.
+    fn clients(&self) -> Vec<MachinesClient<Channel>> {
         let mut masters: Vec<MasterStatus> =
             self.masters.borrow().iter().map(|master| master.borrow().clone()).collect();
-        // The leader first, because it has the newest users.
         masters.sort_by_key(|master| std::cmp::Reverse(master.leads.as_ref().map(|(term, _)| *term)));
+        masters.into_iter().filter_map(|master| master.channel).map(MachinesClient::new).collect()
+    }
+
+    /// Sends a record for the audit trail to the leader. Does not wait, so that a cluster without a leader can be diagnosed.
+    pub(crate) fn record(&self, record: RecordRequest) {
+        let clients = if self.identity.is_some() { self.clients() } else { return };
+        self.tasks.spawn("record for the audit trail", async move {
+            for mut client in clients {
+                if let Ok(Ok(_)) = tokio::time::timeout(ANSWER_WITHIN, client.record(record.clone())).await {
+                    return;
+                }
+            }
+            tracing::info!(
+                request = record.request_id,
+                "no leader has added this request to the audit trail"
+            );
+        });
+    }
+
+    async fn ask_masters(&self, request: &AuthenticateRequest) -> Result<Arc<Caller>, AuthenticationError> {
+        let is_for_master = !request.master_key.is_empty();
         let mut reason = "no master answers".to_owned();
-        for channel in masters.into_iter().filter_map(|master| master.channel) {
-            let request = AuthenticateRequest { authorization: header.to_vec().into() };
-            let reply =
-                tokio::time::timeout(ANSWER_WITHIN, MachinesClient::new(channel).authenticate(request)).await;
+        for mut client in self.clients() {
+            let reply = tokio::time::timeout(ANSWER_WITHIN, client.authenticate(request.clone())).await;
             match reply.unwrap_or_else(|_| Err(Status::unavailable("no master answers in time"))) {
+                Ok(_) if is_for_master => return Ok(Arc::new(Caller::admin(CallerKind::Master))),
                 Ok(reply) => return self.caller(reply.into_inner()),
                 Err(status) if status.code() == Code::Unauthenticated => {
-                    return Err(AuthenticationError::Invalid);
+                    return Err(if is_for_master {
+                        AuthenticationError::NoMember
+                    } else {
+                        AuthenticationError::Invalid
+                    });
                 }
                 Err(status) if status.code() == Code::ResourceExhausted => {
                     return Err(AuthenticationError::TooManyFailures(ANSWER_WITHIN));
@@ -216,28 +260,26 @@ mod tests {
     }
 
     #[test]
-    fn only_a_master_needs_no_credential() {
-        assert!(local_caller(true, None, &tokens(1)).unwrap().is_admin);
-        assert!(local_caller(false, None, &tokens(1)).is_none());
-        assert!(local_caller(true, Some(b"Unknown scheme"), &tokens(1)).is_none());
-    }
-
-    #[test]
-    fn only_a_master_names_a_sandbox_user_and_then_may_do_nothing_else() {
-        let header = SandboxUser("ann".to_owned()).header();
-        assert!(local_caller(false, Some(header.as_bytes()), &tokens(1)).is_none());
-        let caller = local_caller(true, Some(header.as_bytes()), &tokens(1)).unwrap();
-        assert!(!caller.is_admin && !caller.permissions.allows(Action::AccessSandbox, Some("bob")));
-        let allowed = Action::ALL.iter().filter(|action| caller.permissions.allows(**action, Some("ann")));
+    fn a_sandbox_user_allows_nothing_else() {
+        let permissions = only_sandboxes_of(SandboxUser("ann".to_owned()));
+        assert!(!permissions.allows(Action::AccessSandbox, Some("bob")));
+        let allowed = Action::ALL.iter().filter(|action| permissions.allows(**action, Some("ann")));
         assert_eq!(allowed.collect::<Vec<_>>(), [&Action::AccessSandbox]);
     }
 
-    #[test]
-    fn an_executor_needs_a_token_of_this_agent_and_gets_no_permissions() {
-        let header = format!("Bearer {}", tokens(1).issue(&"c1".into()));
-        assert!(local_caller(false, Some(header.as_bytes()), &tokens(2)).is_none());
-        let caller = local_caller(false, Some(header.as_bytes()), &tokens(1)).unwrap();
-        assert_eq!((caller.kind, caller.permissions), (CallerKind::Executor("c1".into()), Arc::default()));
+    #[tokio::test]
+    async fn an_executor_needs_a_token_of_this_agent_and_gets_no_permissions() {
+        let client = Client { address: [127, 0, 0, 1].into(), peer: Peer::default() };
+        let caller = async |nonce| {
+            let header = format!("Bearer {}", tokens(nonce).issue(&"c1".into()));
+            authenticator(SecurityMode::Required).authenticate(&client, Some(header.as_bytes())).await
+        };
+        assert!(caller(2).await.is_err());
+        let caller = caller(1).await.unwrap();
+        assert_eq!(
+            (&caller.kind, &caller.permissions),
+            (&CallerKind::Executor("c1".into()), &Arc::default())
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@ use mesarch_proto::mesos::v1::{
     self, CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo,
     agent::{Call, call::Type},
 };
+use mesarch_proto::security::RecordRequest;
 use mesarch_types::{
     Resource,
     acl::{Action, Permissions, effective_user},
@@ -96,9 +97,28 @@ impl HandlerContext {
         if !matches!(self.caller.kind, CallerKind::Executor(_)) {
             let principal = self.caller.name();
             tracing::info!(principal, %container, user, command = ?command.value(), "starting a command in the container of a task");
+            let (request_id, address) =
+                self.origin.as_ref().map(|(id, address)| (id.to_string(), address.to_string())).unzip();
+            self.authenticator.record(RecordRequest {
+                principal: principal.to_owned(),
+                address: address.unwrap_or_default(),
+                request_id: request_id.unwrap_or_default(),
+                task: parent.name().to_owned(),
+                command: command_line(command),
+            });
         }
         Ok(())
     }
+}
+
+/// Returns the beginning of a command with its arguments.
+fn command_line(command: &CommandInfo) -> String {
+    /// Maximum length, in characters.
+    const CHARS_MAX: usize = 500;
+    // The first argument repeats the name of the program.
+    let arguments = command.arguments.iter().skip(1).filter(|_| !command.shell());
+    let arguments = arguments.flat_map(|argument| std::iter::once(' ').chain(argument.chars()));
+    command.value().chars().chain(arguments).take(CHARS_MAX).collect()
 }
 
 fn root_of(id: &ContainerId) -> &str {

@@ -34,10 +34,12 @@ const FILE_READS_MAX: usize = 8;
 /// Maximum number of concurrent downloads.
 const DOWNLOADS_MAX: usize = 16;
 
-/// Context of a request handler. All fields except `caller` and `bodies` are the same for all requests.
+/// Context of a request handler. All fields except `caller`, `origin` and `bodies` are the same for all requests.
 #[derive(Clone)]
 pub(crate) struct HandlerContext {
     pub(crate) caller: Arc<Caller>,
+    /// The id of the request and the address of its client.
+    pub(crate) origin: Option<(mesarch_http_server::request_id::RequestId, std::net::IpAddr)>,
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) bodies: BodyReader,
     pub(crate) tokens: ExecutorTokens,
@@ -72,6 +74,7 @@ impl HandlerContext {
         let permits = |count| Arc::new(Semaphore::new(count));
         Self {
             caller: Caller::unknown(),
+            origin: None,
             authenticator: port.authenticator,
             bodies: BodyReader::new(port.bodies),
             tokens: port.tokens,
@@ -89,7 +92,8 @@ impl HandlerContext {
 
     /// Returns the context for one request.
     pub(crate) fn of(&self, request: RequestContext) -> Self {
-        Self { caller: request.caller, bodies: request.bodies, ..self.clone() }
+        let origin = Some((request.id, request.client.address));
+        Self { caller: request.caller, origin, bodies: request.bodies, ..self.clone() }
     }
 
     /// Renders a result from the part of a snapshot that the caller may see. The main loop only takes the snapshot, and a separate

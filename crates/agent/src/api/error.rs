@@ -33,7 +33,7 @@ impl From<SessionError> for ApiError {
         match error {
             SessionError::Unknown(_) => Self::NotFound(text),
             SessionError::Exists(_) | SessionError::Start(_) => Self::Invalid(text),
-            SessionError::TooMany => Self::Unavailable(text),
+            SessionError::TooMany | SessionError::ShareUsed(_) => Self::Unavailable(text),
         }
     }
 }

@@ -56,13 +56,15 @@ async fn check(
         return bad("container_id.parent is missing; it names the container of the task");
     };
     let snapshot = context.snapshot().await?;
-    let Some(parent) = Parent::find(&snapshot, &parent) else {
+    let Some(mut parent) = Parent::find(&snapshot, &parent) else {
         return bad(&format!(
             "container_id.parent: the container {} does not run on this agent",
             parent.value
         ));
     };
     context.check_launch(actions, &parent, &command)?;
+    let top_level = |role: &String| role.split('/').next().unwrap_or_default().to_owned();
+    parent.share = parent.roles().first().map(top_level).filter(|_| !context.caller.is_admin);
     // The executor of a task group has no command that could carry the mark.
     if let Some(team) =
         parent.roles().iter().find_map(|role| context.caller.permissions.rights().team_with(role))

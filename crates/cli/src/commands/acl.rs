@@ -9,7 +9,6 @@ use mesarch_mesos_api::acl::{action, parse_acls};
 use mesarch_proto::security::{self as pb, Acls as AclsText, Empty, User};
 use mesarch_types::acl::Acls;
 use mesarch_types::team::{ReadAccess, Rights, Team};
-use serde_json::Value;
 
 use crate::admin_request::{Target, ask_security, read_input};
 use crate::commands::team;
@@ -88,21 +87,9 @@ fn read(file: &Path) -> Result<Acls> {
     parse_acls(&read_input(file)?).map_err(|error| usage(format!("{}: {error}", file.display())))
 }
 
-/// Returns one line for `permissive`, and one for each rule.
-fn lines(acls: &Acls) -> Result<Vec<String>> {
-    let Value::Object(fields) = serde_json::to_value(acls)? else { return Ok(Vec::new()) };
-    let lines_of = |(name, value): (String, Value)| match value {
-        Value::Array(rules) => {
-            (1..).zip(rules).map(|(number, rule)| format!("{name}, rule {number}: {rule}")).collect()
-        }
-        other => vec![format!("{name}: {other}")],
-    };
-    Ok(fields.into_iter().flat_map(lines_of).collect())
-}
-
 async fn set(target: &Target, file: &Path, confirmation: &Confirmation) -> Result<()> {
     let (acls, before) = (read(file)?, stored(target).await?);
-    let (old, new) = (lines(&before)?, lines(&acls)?);
+    let (old, new) = (before.lines(), acls.lines());
     for (sign, these, others) in [('-', &old, &new), ('+', &new, &old)] {
         let others: BTreeSet<_> = others.iter().collect();
         these.iter().filter(|line| !others.contains(line)).for_each(|line| eprint(&format!("{sign} {line}")));

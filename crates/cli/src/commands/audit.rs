@@ -54,7 +54,8 @@ fn row(record: AuditRecord, output: Output) -> Value {
     let AuditRecord { time_ms, principal, address, request_id, action, object, before, after } = record;
     let [before, after] =
         [before, after].map(|value| match (output, value.char_indices().nth(CELL_CHARS_MAX)) {
-            (Output::Table, Some((end, _))) => format!("{}…", &value[..end]),
+            (Output::Table, Some((end, _))) => format!("{}…", value[..end].replace('\n', " | ")),
+            (Output::Table, None) => value.replace('\n', " | "),
             _ => value,
         });
     json!({

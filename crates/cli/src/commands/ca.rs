@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use mesarch_client::config::Config;
 use mesarch_proto::admin::MembersRequest;
-use mesarch_proto::security::Empty;
+use mesarch_proto::security::{Empty, RotateAuthorityRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::admin_request::{Target, ask, ask_security, change_security};
@@ -20,6 +20,7 @@ const EXAMPLES: &str = "\
 Examples:
   mesarch ca show >ca.pem; curl --cacert ca.pem https://10.0.0.1:5050/health
   mesarch ca rotate
+  mesarch ca rotate --replace-cluster-key       after the disk of a master was stolen
   mesarch ca update       on every other client, after a rotation or a change of the masters
 
 Masters, agents and clients continue to work during a rotation, also those that are switched off for up to four rotations.";
@@ -43,7 +44,11 @@ enum Action {
     /// Prints the certificate of the CA in PEM format
     Show,
     /// Replaces the CA and all certificates, and removes all join tokens. Repeat it if it was interrupted
-    Rotate,
+    Rotate {
+        /// Also replace the key that seals the CA and the secrets. Later backups need the new file cluster.key
+        #[arg(long)]
+        replace_cluster_key: bool,
+    },
     /// Writes the current CA and masters to this client's configuration
     Update,
 }
@@ -53,7 +58,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     command_runtime()?.block_on(async {
         match arguments.action {
             Action::Show => print(&roots(target).await?),
-            Action::Rotate => rotate(target).await,
+            Action::Rotate { replace_cluster_key } => rotate(target, replace_cluster_key).await,
             Action::Update => update(target).await,
         }
     })?;
@@ -70,9 +75,32 @@ pub(super) async fn member_addresses(target: &Target) -> Result<String> {
     Ok(reply.members.into_iter().filter_map(|it| Some(it.member?.client)).collect::<Vec<_>>().join(","))
 }
 
-async fn rotate(target: &Target) -> Result<()> {
-    change_security(target, async |mut client| client.rotate_authority(Empty {}).await).await?;
+async fn rotate(target: &Target, replace_cluster_key: bool) -> Result<()> {
+    let request = RotateAuthorityRequest { replace_cluster_key };
+    let authority = ask_security(target, async |mut client| client.get_authority(Empty {}).await).await?;
+    if replace_cluster_key && authority.is_rotating {
+        eprint("finishing an interrupted rotation first");
+        retire_previous(target).await?;
+    }
+    change_security(target, async |mut client| client.rotate_authority(request).await).await?;
+    if replace_cluster_key {
+        print(
+            "the cluster key is replaced; copy the file cluster.key of a master to a safe place now, because later backups need it. \
+             Then change all secrets\n",
+        )?;
+    }
     eprint("created a new CA; waiting until all masters have its certificates");
+    retire_previous(target).await?;
+    print(
+        "the cluster trusts only the new CA; run `mesarch ca update` on all other clients, and take a new backup\n",
+    )?;
+    if let Err(error) = update(target).await {
+        eprint(&format!("the configuration of this client is not updated: {error:#}"));
+    }
+    Ok(())
+}
+
+async fn retire_previous(target: &Target) -> Result<()> {
     let deadline = Instant::now() + RENEWED_WITHIN;
     while let Err(error) =
         ask_security(target, async |mut client| client.retire_authority(Empty {}).await).await
@@ -83,12 +111,6 @@ async fn rotate(target: &Target) -> Result<()> {
             return Err(error).context("the rotation is not finished; repeat the command");
         }
         sleep(RETRY_PAUSE).await;
-    }
-    print(
-        "the cluster trusts only the new CA; run `mesarch ca update` on all other clients, and take a new backup\n",
-    )?;
-    if let Err(error) = update(target).await {
-        eprint(&format!("the configuration of this client is not updated: {error:#}"));
     }
     Ok(())
 }

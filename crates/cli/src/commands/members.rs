@@ -133,7 +133,7 @@ async fn members(target: &Target) -> Result<MembersReply> {
 async fn add(target: &Target, text: &str, timeout: Span) -> Result<()> {
     let member = parse(text, "master")?;
     let node = member.node;
-    let request = AddMemberRequest { member: Some(member), is_join: false };
+    let request = AddMemberRequest { member: Some(member) };
     change(target, async |mut client| client.add_member(request.clone()).await).await?;
     let deadline = Instant::now() + Duration::from_millis(timeout.as_ms());
     let mut report_at = Instant::now() + REPORT_EVERY;
@@ -218,7 +218,8 @@ async fn promote(target: &Target, node: u64) -> Result<()> {
 async fn remove(target: &Target, node: u64) -> Result<()> {
     change(target, async |mut client| client.remove_member(RemoveMemberRequest { node }).await).await?;
     print(&format!(
-        "master {node} is removed; its process stops within seconds, and its data directory is no longer needed\n"
+        "master {node} is removed; its process stops within seconds, and its data directory is no longer needed\n\
+         wipe its disk; if others may have read it, run `mesarch ca rotate --replace-cluster-key`\n"
     ))
 }
 

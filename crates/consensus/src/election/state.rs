@@ -308,6 +308,11 @@ impl ElectionState {
         }
     }
 
+    /// Returns true if this node has a leader, and that is not `node`.
+    pub(crate) fn has_other_leader(&self, node: u64, now: Instant) -> bool {
+        self.has_leader(now) && self.leader.is_none_or(|leader| leader.node != node)
+    }
+
     fn crashed_at(&self, leader: Leader) -> Option<Instant> {
         self.peers.dead_since(leader.node).filter(|_| self.detects_crashes)
     }

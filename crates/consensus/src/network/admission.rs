@@ -5,7 +5,11 @@ use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 use mesarch_proto::raft::raft_server::{RaftServer, SERVICE_NAME};
+use mesarch_security::Fingerprint;
+use mesarch_types::NodeId;
 use openraft::async_runtime::WatchReceiver;
+use tokio::time::Instant;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service as TowerService;
 use tonic::codegen::http::{Request, Response};
@@ -13,14 +17,19 @@ use tonic::metadata::MetadataMap;
 use tonic::server::NamedService;
 
 use super::MESSAGE_BYTES_MAX;
-use super::peer_verifier::PeerVerifier;
+use super::peer_verifier::{PeerVerifier, Refusal, claimed_sender};
 use super::server::Service;
+use super::transport::Transport;
+use crate::election::Election;
 use crate::state_machine::Raft;
 
 /// Path of the only call without a header. Its callers belong to no cluster yet.
 const CLUSTER_PATH: &str = "/mesarch.raft.Raft/Cluster";
 /// Maximum size of the request of this call, in bytes.
 const CLUSTER_REQUEST_BYTES_MAX: usize = 1024;
+
+/// Path of the call with which a removed master learns of its removal.
+const MEMBERSHIP_STATUS_PATH: &str = "/mesarch.raft.Raft/MembershipStatus";
 
 /// Node id of an admitted sender. Handlers find it in the extensions of their request.
 #[derive(Clone, Copy)]
@@ -32,28 +41,54 @@ pub(super) struct Admission {
     server: RaftServer<Service>,
     verifier: PeerVerifier,
     raft: Raft,
+    transport: Transport,
+    election: Election,
 }
 
 impl Admission {
-    pub(super) fn new(service: Service) -> Self {
-        let (verifier, raft) = (service.verifier.clone(), service.raft.clone());
+    pub(super) fn new(service: Service, transport: Transport) -> Self {
+        let (verifier, raft, election) =
+            (service.verifier.clone(), service.raft.clone(), service.election.clone());
         let server = RaftServer::new(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Self { server, verifier, raft }
+        Self { server, verifier, raft, transport, election }
+    }
+
+    /// Checks a sender that has a master's certificate. That alone proves little, because the disk of a removed master
+    /// contains the key of the CA and the disk ids of all members.
+    fn check_key(&self, key: Fingerprint, from: u64, path: &str) -> Result<(), Status> {
+        if self.transport.key_of(NodeId(from)).is_some_and(|bound| bound != key) {
+            return Err(self.verifier.refuse(&Refusal::OtherKey { node: from }));
+        }
+        let is_member = self.raft.metrics().borrow_watched().membership_config.get_node(&from).is_some();
+        // A node that catches up does not know its leader as a member yet. One without a leader may have missed any addition.
+        if is_member
+            || path == MEMBERSHIP_STATUS_PATH
+            || !self.election.borrow().has_other_leader(from, Instant::now())
+        {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(Refusal::NotMember { node: from }.to_string()))
     }
 
     async fn answer(mut self, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
         if request.uri().path() == CLUSTER_PATH {
             return self.server.max_decoding_message_size(CLUSTER_REQUEST_BYTES_MAX).call(request).await;
         }
+        let metadata = MetadataMap::from_headers(request.headers().clone());
+        let key = request.extensions().get::<Option<Fingerprint>>().copied().flatten();
+        if let Some((key, from)) = key.zip(claimed_sender(&metadata))
+            && let Err(status) = self.check_key(key, from, request.uri().path())
+        {
+            return Ok(status.into_http());
+        }
         let members = self.raft.metrics().borrow_watched().membership_config.clone();
         let members = members.nodes().map(|(node, _)| *node).collect();
-        let from =
-            match self.verifier.admit(&MetadataMap::from_headers(request.headers().clone()), members).await {
-                Ok(from) => from,
-                Err(status) => return Ok(status.into_http()),
-            };
+        let from = match self.verifier.admit(&metadata, members).await {
+            Ok(from) => from,
+            Err(status) => return Ok(status.into_http()),
+        };
         request.extensions_mut().insert(Sender(from));
         let mut response = self.server.call(request).await?;
         response.headers_mut().extend(self.verifier.reply_header(from).into_headers());

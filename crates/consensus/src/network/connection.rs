@@ -10,10 +10,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use mesarch_security::Stream;
+use mesarch_security::{Fingerprint, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
+
+use super::transport::Accepted;
 
 /// Time for sending the last answers after the shutdown signal. Raft has already stopped then.
 const DRAIN: Duration = Duration::from_millis(20);
@@ -21,24 +23,27 @@ const DRAIN: Duration = Duration::from_millis(20);
 /// A connection that another master has opened.
 pub(super) struct Connection {
     stream: Stream,
+    key: Option<Fingerprint>,
     ended: BoxFuture<'static, ()>,
 }
 
 impl Connection {
-    /// The connection also breaks when `distrusted` completes.
-    pub(super) fn new(stream: Stream, distrusted: BoxFuture<'static, ()>, stop: CancellationToken) -> Self {
+    /// The connection also breaks when its peer is not trusted any more.
+    pub(super) fn new(Accepted { stream, key, distrusted }: Accepted, stop: CancellationToken) -> Self {
         let ended = Box::pin(async move {
             stop.run_until_cancelled(distrusted).await;
             tokio::time::sleep(DRAIN).await;
         });
-        Self { stream, ended }
+        Self { stream, key, ended }
     }
 }
 
 impl Connected for Connection {
-    type ConnectInfo = ();
+    type ConnectInfo = Option<Fingerprint>;
 
-    fn connect_info(&self) {}
+    fn connect_info(&self) -> Self::ConnectInfo {
+        self.key
+    }
 }
 
 impl AsyncRead for Connection {
@@ -100,8 +105,7 @@ mod tests {
         let mut idle = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stop = CancellationToken::new();
         let mut accepted = Connection::new(
-            Box::new(listener.accept().await.unwrap().0),
-            Box::pin(std::future::pending()),
+            Accepted::without_key(Box::new(listener.accept().await.unwrap().0)),
             stop.clone(),
         );
         let reading = tokio::spawn(async move { accepted.read(&mut [0; 8]).await });

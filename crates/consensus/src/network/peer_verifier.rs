@@ -44,6 +44,10 @@ pub(crate) enum Refusal {
     NotMember { node: u64 },
     #[error("the term {theirs} is more than {TERMS_SKIPPED} above the term {ours} of this node")]
     TermTooHigh { theirs: u64, ours: u64 },
+    #[error(
+        "the sender does not have the key with which node {node} joined; a master that has lost its key needs a new node id"
+    )]
+    OtherKey { node: u64 },
     #[error("node {node} returned with another disk: it needs a new node id")]
     OtherDisk { node: u64 },
     #[error(
@@ -252,6 +256,11 @@ impl PeerVerifier {
         let known = known.map_err(|error| Refusal::Disk(error.to_string()))?;
         if known == claim.disk { Ok(()) } else { Err(Refusal::OtherDisk { node: claim.from }) }
     }
+}
+
+/// Returns the node id that the sender claims to have.
+pub(super) fn claimed_sender(metadata: &MetadataMap) -> Option<u64> {
+    read(metadata).ok().map(|header| header.from)
 }
 
 fn read(metadata: &MetadataMap) -> Result<PeerHeader, Refusal> {

@@ -63,7 +63,7 @@ pub(crate) async fn serve(
         .http2_keepalive_timeout(Some(KEEPALIVE_DEADLINE))
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(2 * WINDOW_BYTES)
-        .add_service(Admission::new(service))
+        .add_service(Admission::new(service, transport.clone()))
         .serve_with_incoming_shutdown(
             Box::pin(connections(accepting, transport, stop.clone())),
             stop.cancelled_owned(),
@@ -94,8 +94,7 @@ fn connections(
                 Ok(stream) => aborted.run_until_cancelled(transport.accept(stream)).await?,
                 Err(error) => return Some(Err(error)),
             };
-            let (stream, distrusted) = admitted.inspect_err(log_rejection).ok()?;
-            Some(Ok(Connection::new(stream, distrusted, stop)))
+            Some(Ok(Connection::new(admitted.inspect_err(log_rejection).ok()?, stop)))
         }
     };
     accepted.map(authenticate).buffer_unordered(2 * HANDSHAKES_MAX).filter_map(future::ready)

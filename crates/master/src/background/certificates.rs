@@ -146,7 +146,8 @@ async fn initialize(
 
 /// Stores the administrator's token before the commit, so that no crash leaves a cluster whose token nobody has.
 fn prepare(server: &ServerContext) -> Result<Initialization, SecurityError> {
-    let (authority, token) = (server.keys.new_authority(None)?, UserToken::generate(ADMIN));
+    let (authority, token) =
+        (server.keys.new_authority(None, &server.keys.key_file.ring(None))?, UserToken::generate(ADMIN));
     let members = server.consensus.membership();
     let masters: Vec<&str> = members.all().map(|(_, member)| member.client.as_str()).collect();
     let config = format!(

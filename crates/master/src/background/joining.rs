@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io::ErrorKind, time::Duration};
 
 use mesarch_client::join::JoinRefused;
-use mesarch_proto::admin::{AddMemberRequest, Member, admin_client::AdminClient};
+use mesarch_proto::{admin::Member, security::machines_client::MachinesClient};
 use mesarch_security::{Connector, FileError, Identity, SecurityMode};
 use mesarch_types::NodeId;
 use tokio::time::{Instant, sleep, timeout};
@@ -46,7 +46,14 @@ pub(super) async fn become_voter(server: &ServerContext, identity: &Identity) ->
             Err(JoinFailure::Removed) => return Err(SecurityError::Removed(server.options.node_id)),
             Err(JoinFailure::NotAdmitted(refusal)) => {
                 let token = unused_token.take().ok_or(refusal)?;
-                request_admission(&server.options, server.identity.address(), token, identity).await?;
+                request_admission(
+                    &server.options,
+                    server.identity.address(),
+                    token,
+                    identity,
+                    &server.keys.key_file,
+                )
+                .await?;
             }
             Err(JoinFailure::NotYet(reasons)) if Instant::now() >= warn_at => {
                 tracing::warn!(reasons = %reasons.join("; "), "this master is not a voter yet; still trying");
@@ -83,10 +90,9 @@ async fn ask_masters(
         };
         match status.code() {
             Code::NotFound => return Err(JoinFailure::Removed),
-            Code::PermissionDenied => return Err(JoinFailure::NotAdmitted(JoinRefused(status.message().to_owned()))),
-            Code::Unauthenticated => reasons.push(
-                "if the CA was replaced since this master joined, empty its data directory and use a new token".to_owned(),
-            ),
+            Code::PermissionDenied => {
+                return Err(JoinFailure::NotAdmitted(JoinRefused(status.message().to_owned())));
+            }
             _ => {}
         }
         let leader = mesarch_http_server::grpc::text(status.metadata(), mesarch_http_server::grpc::LEADER);
@@ -107,8 +113,5 @@ async fn add_self(server: &ServerContext, connector: &Connector, master: &str) -
         client: server.identity.address().to_owned(),
         voter: false,
     };
-    AdminClient::new(channel)
-        .add_member(AddMemberRequest { member: Some(member), is_join: true })
-        .await
-        .map(drop)
+    MachinesClient::new(channel).become_voter(member).await.map(drop)
 }

@@ -14,6 +14,7 @@ mod cluster_metrics;
 mod detached_runs;
 mod feature_level;
 mod joining;
+mod master_keys;
 mod revocation;
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
@@ -61,6 +62,7 @@ async fn run_jobs(server: &ServerContext, leader: &LeaderHandle) -> Infallible {
             server, leader
         )),
         drive("feature_level", Duration::ZERO, || feature_level::raise(server, leader, &logged_levels)),
+        drive("master_keys", Duration::ZERO, || master_keys::bind(server, leader)),
         drive("cluster_metrics", cluster_metrics::PAUSE_MIN, || cluster_metrics::refresh(server, leader)),
     );
     jobs.0

@@ -1,15 +1,21 @@
 //! Writes and reads the audit trail.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
+use mesarch_proto::security::RecordRequest;
 use mesarch_state::{
     Command,
     command::{AuditSubject, Audited},
-    model::{AuditRecord, Origin},
+    model::{AuditRecord, EXEC_ACTION, Origin},
 };
 
 use super::{ApiError, Operator};
-use crate::security::authorization::Forbidden;
+use crate::security::{authorization::Forbidden, machines::valid_agent_key};
+
+/// Maximum length of a name that a machine reports, in characters.
+const NAME_CHARS_MAX: usize = 128;
+/// Maximum length of a command that an agent reports, in characters.
+const COMMAND_CHARS_MAX: usize = 500;
 
 impl Operator<'_> {
     /// Commits a change together with its record. Does not check the caller. Returns the number of rescinded offers.
@@ -29,6 +35,37 @@ impl Operator<'_> {
             let (principal, address) = (self.context.caller.name(), self.context.client.address);
             tracing::info!(principal, %address, action, object, "audit (not in the replicated trail)");
         }
+    }
+
+    /// Records what has happened on the calling master or agent. Its key decides the action and the object.
+    pub(crate) async fn record_report(&self, report: RecordRequest) -> Result<(), ApiError> {
+        let text = |text: &str, max| {
+            String::from_iter(text.chars().take(max).map(|it| if it.is_control() { ' ' } else { it }))
+        };
+        let (peer, published) = (&self.context.client.peer, self.server.newest());
+        let (state, key) = (&published.state, peer.fingerprint().ok_or(Forbidden::NotMachine)?);
+        let (action, object, after) = if self.server.authenticator.is_master(peer) {
+            (
+                "save_stale_snapshot",
+                format!("state of the master at {}", self.context.client.address),
+                String::new(),
+            )
+        } else {
+            let id =
+                valid_agent_key(state.security(), key).and_then(|key| state.agent_with_nonce(&key.nonce));
+            let agent = id.and_then(|id| state.agent(id)).ok_or(Forbidden::NotMachine)?;
+            let (task, command) =
+                (text(&report.task, NAME_CHARS_MAX), text(&report.command, COMMAND_CHARS_MAX));
+            (EXEC_ACTION, format!("{} ({})", agent.id, agent.spec.hostname), format!("in {task}: {command}"))
+        };
+        let origin = Origin {
+            principal: text(&report.principal, NAME_CHARS_MAX),
+            address: report.address.parse::<IpAddr>().map(|address| address.to_string()).unwrap_or_default(),
+            request: text(&report.request_id, NAME_CHARS_MAX),
+        };
+        let subject =
+            AuditSubject::Note { action: action.to_owned(), object, values: (String::new(), after) };
+        self.propose(&Command::Audited(Audited { origin, subject })).await.map(drop)
     }
 
     /// Passes on the result of a check. Records a refusal, unless the caller has had too many.
@@ -64,4 +101,4 @@ impl Operator<'_> {
 }
 
 /// Maximum time that an operation waits for its note.
-const NOTE_WITHIN: std::time::Duration = std::time::Duration::from_secs(2);
+pub(super) const NOTE_WITHIN: std::time::Duration = std::time::Duration::from_secs(2);

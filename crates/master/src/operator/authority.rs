@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use mesarch_proto::admin::{StatusRequest, admin_client::AdminClient};
+use mesarch_proto::{
+    admin::{StatusRequest, admin_client::AdminClient},
+    security::machines_client::MachinesClient,
+};
 use mesarch_security::{Connector, Fingerprint, JoinToken, MachineRole, SecurityMode, sha256};
 use mesarch_state::{
     Command,
@@ -14,12 +17,12 @@ use mesarch_state::{
 use mesarch_types::{Millis, NodeId};
 
 use super::{ApiError, Operator, validation::invalid};
-use crate::security::authorization::require_admin;
+use crate::security::{KeyRing, authorization::require_admin};
 
 /// Valid lifetimes of a join token: 1 s to 366 days.
 const LIFETIME_MS: RangeInclusive<u64> = 1000..=366 * 86_400_000;
-/// Maximum time for a master to report the generation of its certificate.
-const STATUS_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum time for a master to report the generation of its certificate, or to store a key.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns the name under which operators know the key of an agent.
 pub(crate) fn agent_key_id(key: &[u8; 32]) -> String {
@@ -114,13 +117,58 @@ impl Operator<'_> {
     }
 
     /// Creates a new CA, unless the previous rotation is not finished.
-    pub(crate) async fn rotate_authority(&self) -> Result<(), ApiError> {
+    pub(crate) async fn rotate_authority(&self, replace_cluster_key: bool) -> Result<(), ApiError> {
+        self.authority()?;
+        // A master that is added meanwhile would miss the new key.
+        let _changing = self.server.member_change.lock().await;
         let current = self.authority()?;
-        if current.previous.is_some() {
+        if current.previous.is_some() && !replace_cluster_key {
             return Ok(());
         }
-        self.secure(SecurityChange::SetAuthority(Arc::new(self.server.keys.new_authority(Some(&current))?)))
-            .await
+        if current.previous.is_some() {
+            return Err(ApiError::Conflict(
+                "a rotation is not finished; `mesarch ca rotate` finishes it".to_owned(),
+            ));
+        }
+        let mut ring = self.server.keys.key_file.ring(Some(&current));
+        if replace_cluster_key {
+            ring = ring.with_new_key();
+            self.distribute(&ring).await?;
+        }
+        let authority = self.server.keys.new_authority(Some(&current), &ring)?;
+        self.secure(SecurityChange::SetAuthority(Arc::new(authority))).await?;
+        if replace_cluster_key {
+            self.note("replace_cluster_key", "cluster key".to_owned(), Default::default()).await;
+        }
+        Ok(())
+    }
+
+    /// Stores keys on all members. A member without the key in use could not lead.
+    async fn distribute(&self, ring: &KeyRing) -> Result<(), ApiError> {
+        let (members, security) = (self.server.consensus.membership(), self.security()?);
+        let store = async |node: &NodeId, address: &str| {
+            let key = security.master_keys.get(&node.0).zip(self.server.keys.identity.as_ref());
+            let (key, identity) = key.ok_or("it has not proved its key yet")?;
+            let connector = Connector::of_machine(identity, SecurityMode::Required).to_key(Fingerprint(*key));
+            let channel = mesarch_client::dial(&connector, address).await;
+            let channel = channel.map_err(|error| mesarch_client::with_causes(&error))?;
+            let stored = MachinesClient::new(channel).store_cluster_keys(ring.to_message()).await;
+            stored.map(drop).map_err(|status| status.message().to_owned())
+        };
+        let failure = async |(node, member): (_, &mesarch_consensus::NodeInfo)| {
+            let stored = tokio::time::timeout(ANSWER_WITHIN, store(node, &member.client)).await;
+            let reason = stored.unwrap_or_else(|_| Err("no answer in time".to_owned())).err()?;
+            Some(format!("master {node} ({}): {reason}", member.client))
+        };
+        let failures: Vec<String> =
+            join_all(members.all().map(failure).collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        if failures.is_empty() {
+            return Ok(());
+        }
+        Err(ApiError::Conflict(format!(
+            "the CA and the cluster key stay in use, because all masters must store the new key first; repair or remove {}",
+            failures.join("; ")
+        )))
     }
 
     /// Ends the trust in the previous CA. A master that still had its certificate could never receive the new one.
@@ -131,7 +179,7 @@ impl Operator<'_> {
         }
         let members = self.server.consensus.membership();
         let lags = async |(node, member): (_, &mesarch_consensus::NodeInfo)| {
-            let generation = tokio::time::timeout(STATUS_WITHIN, self.generation_of(&member.client)).await;
+            let generation = tokio::time::timeout(ANSWER_WITHIN, self.generation_of(&member.client)).await;
             (generation.ok().flatten() < Some(current.generation))
                 .then(|| format!("{node} ({})", member.client))
         };

@@ -39,13 +39,17 @@ pub(crate) enum MemberChange {
 }
 
 impl MemberChange {
-    /// Executes the change for an administrator.
+    /// Executes the change for an administrator, or for a master that joins.
     pub(crate) async fn apply(
         self,
         server: &ServerContext,
         context: &RequestContext,
     ) -> Result<(), ApiError> {
-        require_admin(&context.caller)?;
+        match &self {
+            // Before the lock, for which strangers must not queue.
+            Self::Join(node, _) => Operator::at_leader(server, context).await?.check_admitted(*node)?,
+            _ => require_admin(&context.caller)?,
+        }
         // A removal must not fall between the check of a node id and its addition.
         let _changing = server.member_change.lock().await;
         let operator = Operator::at_leader(server, context).await?;
@@ -63,13 +67,14 @@ impl MemberChange {
 }
 
 impl Operator<'_> {
-    /// Checks that the caller is a voter already, or was admitted as `node` with a token that is still valid.
+    /// Checks that the caller is the voter `node` already, or was admitted as `node` with a token that is still valid.
     fn check_admitted(&self, node: NodeId) -> Result<(), ApiError> {
-        if self.server.consensus.membership().voters.contains_key(&node) {
-            return Ok(());
-        }
         let published = self.server.newest();
         let (state, key) = (&published.state, self.context.client.peer.fingerprint());
+        let is_own = key.is_some_and(|key| state.security().master_keys.get(&node.0) == Some(&key.0));
+        if is_own && self.server.consensus.membership().voters.contains_key(&node) {
+            return Ok(());
+        }
         check_admitted_master(state.security(), node, key, state.now()).map_err(|error| match error {
             SecurityError::NodeIdRetired(_) => ApiError::NotFound(error.to_string()),
             _ => ApiError::NotAdmitted(error),

@@ -23,7 +23,7 @@ impl Operator<'_> {
                 Conversion::Reserve(_) | Conversion::Create(_) | Conversion::Rereserve { .. }
             )
         {
-            ResourcesSize::of(&known.total())
+            ResourcesSize::for_caller(&known.total(), self.context.caller.permissions.rights())
                 .add(&made)
                 .map_err(|error| invalid(format!("{field}: {error}")))?;
         }

@@ -2,9 +2,13 @@
 
 use mesarch_consensus::{SnapshotError, SnapshotFile};
 use mesarch_http_server::RequestContext;
+use mesarch_proto::security::RecordRequest;
 
-use super::{ApiError, Operator};
-use crate::{context::ServerContext, security::authorization::require_admin};
+use super::{ApiError, Operator, audit::NOTE_WITHIN};
+use crate::{
+    context::ServerContext,
+    security::{authorization::require_admin, connection::dial_leader},
+};
 
 /// The action of a backup in the audit log.
 pub(crate) const BACKUP_ACTION: &str = "save_snapshot";
@@ -24,7 +28,7 @@ pub(crate) async fn backup(
         ));
     }
     if stale {
-        tracing::info!(principal = context.caller.name(), address = %context.client.address, "sending a snapshot");
+        report_stale_backup(server, context).await;
         return snapshot(server).await;
     }
     let operator = Operator::at_leader(server, context).await?;
@@ -37,6 +41,21 @@ pub(crate) async fn backup(
     tokio::select! {
         snapshot = newest => snapshot,
         () = operator.leader.ended() => Err(ApiError::NoLeader),
+    }
+}
+
+/// A failure is only logged, because a cluster without a leader must allow backups.
+async fn report_stale_backup(server: &ServerContext, context: &RequestContext) {
+    let (principal, address) = (context.caller.name().to_owned(), context.client.address.to_string());
+    tracing::info!(principal, %address, "sending a snapshot");
+    if server.keys.identity.is_none() {
+        return;
+    }
+    let record =
+        RecordRequest { principal, address, request_id: context.id.to_string(), ..Default::default() };
+    let report = async { dial_leader(server).await?.record(record).await };
+    if !matches!(tokio::time::timeout(NOTE_WITHIN, report).await, Ok(Ok(_))) {
+        tracing::info!("no leader has added this snapshot to the audit trail");
     }
 }
 

@@ -139,6 +139,14 @@ impl Operator<'_> {
         self.remove("remove_user", SecurityChange::RemoveUser(name)).await
     }
 
+    /// Ends the sessions of a user in the web UI. Only for masters.
+    pub(crate) async fn end_sessions(&self, name: String) -> Result<(), ApiError> {
+        if !self.server.authenticator.is_master(&self.context.client.peer) {
+            return Err(crate::security::authorization::Forbidden::NotMachine.into());
+        }
+        self.propose(&mesarch_state::Command::Secure(SecurityChange::EndSessions(name))).await.map(drop)
+    }
+
     /// Replaces all ACLs by those in the JSON text.
     pub(crate) async fn set_acls(&self, json: &str) -> Result<(), ApiError> {
         self.security()?;
@@ -153,7 +161,8 @@ impl Operator<'_> {
                 invalid(format!("value: must have at most {SECRET_BYTES_MAX} bytes, without NUL")).into()
             );
         }
-        let sealed = self.server.keys.cluster_key.seal(&stored_purpose(&name), value.as_bytes());
+        let ring = self.server.keys.ring(self.server.newest().state.security());
+        let sealed = ring.current().seal(&stored_purpose(&name), value.as_bytes());
         self.secure(SecurityChange::SetSecret(name, sealed.into())).await
     }
 

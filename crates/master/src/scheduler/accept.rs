@@ -77,7 +77,7 @@ impl CallContext<'_> {
                 .map(|framework| framework.spec.user.clone())
                 .unwrap_or_default(),
             stored: state.security().clone(),
-            cluster_key: self.server.keys.cluster_key.clone(),
+            ring: self.server.keys.ring(state.security()),
         };
         let is_memory_limited = state
             .quota(&role.top_level().into())
@@ -98,7 +98,9 @@ impl CallContext<'_> {
                 .map(|quota| quota.limits().clone())
                 .unwrap_or_default(),
             permissions: self.caller.permissions.clone(),
-            agent_resources: agent.map(|agent| ResourcesSize::of(&agent.total())).unwrap_or_default(),
+            agent_resources: agent
+                .map(|agent| ResourcesSize::for_caller(&agent.total(), self.caller.permissions.rights()))
+                .unwrap_or_default(),
             principal: spec.as_ref().and_then(|spec| spec.principal.clone()),
             capabilities: spec.map(|spec| spec.capabilities).unwrap_or_default(),
         }

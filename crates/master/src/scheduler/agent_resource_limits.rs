@@ -2,7 +2,7 @@
 
 use mesarch_mesos_api::convert::{ResourceForm, resources_to_v1};
 use mesarch_proto::mesos::v1::resource::AllocationInfo;
-use mesarch_types::Resources;
+use mesarch_types::{Resources, team::Rights};
 use prost::Message;
 
 /// Maximum number of distinct resources of an agent, to which each reservation with its own labels and each volume adds
@@ -12,6 +12,9 @@ const AGENT_RESOURCES_MAX: usize = 10_000;
 /// Maximum total size of an agent's resources with their labels, in bytes of protobuf. A single offer can contain all of
 /// them with the agent's attributes, which have at most 1 MiB, and gRPC clients refuse messages above 4 MiB by default.
 const AGENT_RESOURCES_BYTES_MAX: usize = 3 << 20;
+
+/// The teams of one user may have this part of both limits on each agent.
+const TEAM_SHARE: usize = 20;
 
 /// Maximum number of operations of one call, multiplied by the distinct resources of their agent. Every master needs time for
 /// this product, also after a restart.
@@ -25,10 +28,22 @@ pub(crate) struct ResourcesSize {
     bytes: usize,
     /// Number of operations of the call so far.
     operations: usize,
+    /// Number and size of the resources that are reserved for the caller's teams; `None` without a team.
+    of_teams: Option<(usize, usize)>,
 }
 
 impl ResourcesSize {
-    pub(crate) fn of(resources: &Resources) -> Self {
+    /// Measures the resources of an agent for a caller with these rights.
+    pub(crate) fn for_caller(total: &Resources, rights: &Rights) -> Self {
+        let of_teams = (!rights.teams.is_empty()).then(|| {
+            Self::of(&total.filter(|it| {
+                it.reserved_role().is_some_and(|role| rights.team_with(role.as_str()).is_some())
+            }))
+        });
+        Self { of_teams: of_teams.map(|size| (size.count, size.bytes)), ..Self::of(total) }
+    }
+
+    fn of(resources: &Resources) -> Self {
         let mut list = resources_to_v1(resources, ResourceForm::New);
         for resource in &mut list {
             // An offer also names the role of the framework, which usually is the role of the reservation.
@@ -36,7 +51,7 @@ impl ResourcesSize {
             resource.allocation_info = Some(AllocationInfo { role });
         }
         let bytes = list.iter().map(|resource| size_in_list(resource.encoded_len())).sum();
-        Self { count: resources.iter_counted().len(), bytes, operations: 0 }
+        Self { count: resources.iter_counted().len(), bytes, operations: 0, of_teams: None }
     }
 
     /// Counts an operation. Returns an error if the call has too many for an agent of this size.
@@ -67,7 +82,18 @@ impl ResourcesSize {
                  {AGENT_RESOURCES_BYTES_MAX} are allowed"
             ));
         }
-        (self.count, self.bytes) = (count, bytes);
+        let of_teams = self.of_teams.map(|(count, bytes)| (count + made.count, bytes + made.bytes));
+        let (count_max, bytes_max) =
+            (AGENT_RESOURCES_MAX / TEAM_SHARE, AGENT_RESOURCES_BYTES_MAX / TEAM_SHARE);
+        if let Some((count, bytes)) =
+            of_teams.filter(|(count, bytes)| *count > count_max || *bytes > bytes_max)
+        {
+            return Err(format!(
+                "your teams would have {count} reservations and volumes with {bytes} bytes on this agent; at most {count_max} with \
+                 {bytes_max} bytes are allowed"
+            ));
+        }
+        (self.count, self.bytes, self.of_teams) = (count, bytes, of_teams);
         Ok(())
     }
 }
@@ -110,6 +136,20 @@ mod tests {
         assert!(check(AGENT_RESOURCES_MAX, 0).is_err_and(|error| error.contains("at most 10000")));
         assert_eq!(check(200, 15_000), Ok(()));
         assert!(check(2000, 15_000).is_err_and(|error| error.contains("at most 3145728")));
+    }
+
+    #[test]
+    fn a_team_has_a_share_of_an_agent() {
+        let team =
+            |number| mesarch_types::team::Team { name: format!("r{number}"), unix_user: String::new() };
+        let check = |teams: usize, count, label_bytes| {
+            let rights = Rights { teams: (0..teams).map(team).collect(), read_access: None };
+            ResourcesSize::for_caller(&reservations(count, label_bytes), &rights)
+                .add(&reservations(1, 1))
+                .is_ok()
+        };
+        assert_eq!([check(499, 600, 0), check(500, 600, 0), check(0, 600, 0)], [true, false, true]);
+        assert_eq!([check(10, 20, 15_000), check(11, 20, 15_000)], [true, false]);
     }
 
     #[test]

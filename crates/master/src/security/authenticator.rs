@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use mesarch_consensus::Members;
 use mesarch_http_server::{AuthenticationError, Caller, CallerKind, Client};
 use mesarch_security::{
     Authorization, FailedLogins, Fingerprint, MachineRole, Peer, Secret, SecurityMode, UserToken, is_equal,
@@ -33,6 +34,7 @@ const HASH_WAIT: Duration = Duration::from_secs(10);
 pub(crate) struct Authenticator {
     keys: MasterKeys,
     security: watch::Receiver<Arc<Security>>,
+    members: watch::Receiver<Members>,
     cache: Mutex<Cache>,
     failures: FailedLogins,
     /// Counts the refused requests of each user that are logged.
@@ -48,6 +50,8 @@ struct Cache {
     security: Arc<Security>,
     users: HashMap<String, KnownUser>,
     anonymous: Option<Arc<Caller>>,
+    /// The masters that have sent a request.
+    masters: HashMap<Fingerprint, Arc<Caller>>,
     /// The earliest time at which a credential in `users` expires.
     next_expiry: Option<WallMillis>,
 }
@@ -74,11 +78,16 @@ struct KnownCredential {
 }
 
 impl Authenticator {
-    pub(crate) fn new(keys: MasterKeys, security: watch::Receiver<Arc<Security>>) -> Self {
+    pub(crate) fn new(
+        keys: MasterKeys,
+        security: watch::Receiver<Arc<Security>>,
+        members: watch::Receiver<Members>,
+    ) -> Self {
         let (cache, failures, refusals) = Default::default();
         Self {
             keys,
             security,
+            members,
             cache,
             failures,
             refusals,
@@ -93,12 +102,32 @@ impl Authenticator {
         client: &Client,
         header: Option<&[u8]>,
     ) -> Result<Arc<Caller>, AuthenticationError> {
-        let is_master = || self.keys.has_certified(&client.peer, MachineRole::Master);
-        match header {
-            None if is_master() => Ok(Arc::new(Caller::admin(CallerKind::Master))),
-            None => self.anonymous(AuthenticationError::Missing),
-            Some(header) => self.verify(header, client.address, None).await,
+        if let Some(header) = header {
+            return self.verify(header, client.address, None).await;
         }
+        match client.peer.fingerprint().filter(|_| self.keys.has_certified(&client.peer, MachineRole::Master))
+        {
+            Some(key) if self.is_key_of_member(key) => {
+                let create = || Arc::new(Caller::admin(CallerKind::Master));
+                Ok(self.cache().masters.entry(key).or_insert_with(create).clone())
+            }
+            Some(_) => self.anonymous(AuthenticationError::NoMember),
+            None => self.anonymous(AuthenticationError::Missing),
+        }
+    }
+
+    /// Returns true if the peer is a master that belongs to the cluster now.
+    pub(crate) fn is_master(&self, peer: &Peer) -> bool {
+        self.keys.has_certified(peer, MachineRole::Master)
+            && peer.fingerprint().is_some_and(|key| self.is_key_of_member(key))
+    }
+
+    /// Returns true for the key of this master or of another member. A certificate is not enough: whoever has the disk of a removed
+    /// master can issue one.
+    pub(crate) fn is_key_of_member(&self, key: Fingerprint) -> bool {
+        let security = self.security.borrow().clone();
+        self.keys.identity.as_ref().is_some_and(|own| own.fingerprint() == key)
+            || self.members.borrow().all().any(|(node, _)| security.master_keys.get(&node.0) == Some(&key.0))
     }
 
     /// Returns true if the peer is an agent of this cluster. After a restore, only its certificate may show that.
@@ -259,9 +288,11 @@ impl Authenticator {
         }
     }
 
-    /// Ends the streams of users whose credentials have ended, or whose permissions have changed.
+    /// Ends the streams of removed masters, and of users whose credentials have ended or whose permissions have changed.
     pub(crate) fn refresh(&self) {
-        drop(self.cache());
+        for (_, removed) in self.cache().masters.extract_if(|key, _| !self.is_key_of_member(*key)) {
+            removed.revoked.cancel();
+        }
     }
 
     /// Returns the cache for the newest state.

@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
+use mesarch_consensus::{Members, NodeInfo};
 use mesarch_http_server::{
     AuthenticationError::{self, Invalid, Missing, TooManyFailures, Unavailable},
     Caller, CallerKind, Client,
@@ -12,10 +13,13 @@ use mesarch_security::{
     Peer, SealingKey, SecurityMode, UserToken, password,
 };
 use mesarch_state::model::{self, AgentKey, Revocation, Security, User, Verifier};
-use mesarch_types::acl::{Acls, Action};
+use mesarch_types::{
+    NodeId,
+    acl::{Acls, Action},
+};
 use tokio::sync::watch;
 
-use super::{Authenticator, MasterKeys, credential};
+use super::{Authenticator, KeyFile, MasterKeys, credential};
 
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 /// More attempts than the limit for failed logins allows, also on a slow machine.
@@ -25,6 +29,7 @@ const ATTEMPTS_MAX: usize = 200;
 struct Fixture {
     keys: MasterKeys,
     security: watch::Sender<Arc<Security>>,
+    members: watch::Sender<Members>,
     authenticator: Authenticator,
 }
 
@@ -34,15 +39,16 @@ impl Fixture {
         let keys = MasterKeys {
             mode,
             identity: Some(identity.clone()),
-            cluster_key: SealingKey::generate(),
-            key_path: PathBuf::new(),
+            key_file: KeyFile::in_memory(SealingKey::generate()),
             dir: PathBuf::new(),
         };
-        let authority = keys.new_authority(None).expect("a CA");
+        let authority = keys.new_authority(None, &keys.key_file.ring(None)).expect("a CA");
         let certificates = keys.certify(&authority, Master, &identity.as_peer(), &[]).expect("certificates");
         identity.install(&certificates).expect("they fit");
         let (security, receiver) = watch::channel(Arc::default());
-        let fixture = Self { authenticator: Authenticator::new(keys.clone(), receiver), keys, security };
+        let members = watch::Sender::default();
+        let authenticator = Authenticator::new(keys.clone(), receiver, members.subscribe());
+        let fixture = Self { authenticator, keys, security, members };
         fixture.change(|security| {
             (security.authority, security.acls) = (Some(Arc::new(authority)), Some(Arc::default()));
         });
@@ -84,6 +90,14 @@ impl Fixture {
             self.keys.certify(&authority, role, &identity.as_peer(), &[]).expect("certificates");
         identity.install(&certificates).expect("they fit");
         identity.as_peer()
+    }
+
+    /// Returns a master that is the member with this node id.
+    fn member(&self, node: u64) -> Peer {
+        let peer = self.machine(Master);
+        self.change(|security| security.master_keys.extend(peer.fingerprint().map(|key| (node, key.0))));
+        self.members.send_modify(|members| drop(members.learners.insert(NodeId(node), NodeInfo::default())));
+        peer
     }
 
     async fn request(
@@ -228,15 +242,15 @@ async fn a_repeated_wrong_password_does_not_lock_out_the_right_one() {
 #[tokio::test]
 async fn only_the_certificate_of_a_master_replaces_a_credential() {
     let (master, foreign) = (Fixture::new(SecurityMode::Required), Fixture::new(SecurityMode::Required));
-    let caller = master.request(master.machine(Master), None).await.unwrap();
+    let caller = master.request(master.member(2), None).await.unwrap();
     assert_eq!((&caller.kind, caller.is_admin), (&CallerKind::Master, true));
     for peer in [Peer::default(), master.machine(Agent), foreign.machine(Master)] {
         assert_eq!(master.request(peer, None).await.err(), Some(Missing));
     }
     // A master that forwards a request has only the rights of its user.
     let ann = master.with_token("ann", false);
-    assert!(!master.request(master.machine(Master), Some(&ann)).await.unwrap().is_admin);
-    assert_eq!(master.request(master.machine(Master), Some(&basic("ann", "x"))).await.err(), Some(Invalid));
+    assert!(!master.request(master.member(2), Some(&ann)).await.unwrap().is_admin);
+    assert_eq!(master.request(master.member(2), Some(&basic("ann", "x"))).await.err(), Some(Invalid));
 }
 
 #[test]
@@ -344,4 +358,21 @@ fn the_reported_refusals_of_each_user_are_limited() {
         (0..ATTEMPTS_MAX).filter(|_| master.authenticator.may_report_refusal(&caller)).count()
     };
     assert!(["ann", "bob"].map(reported).iter().all(|count| (20..30).contains(count)));
+}
+
+#[tokio::test]
+async fn the_certificate_of_a_master_counts_only_with_the_key_of_a_member() {
+    let master = Fixture::new(SecurityMode::Required);
+    let (removed, staying, forged) = (master.member(2), master.member(3), master.machine(Master));
+    let before = master.request(removed.clone(), None).await.unwrap();
+    let other = master.request(staying.clone(), None).await.unwrap();
+    master.members.send_modify(|members| drop(members.learners.remove(&NodeId(2))));
+    for peer in [removed, forged] {
+        assert!(!master.authenticator.is_master(&peer));
+        assert_eq!(master.request(peer, None).await.err(), Some(AuthenticationError::NoMember));
+    }
+    master.authenticator.refresh();
+    assert!(before.revoked.is_cancelled() && !other.revoked.is_cancelled());
+    let own = master.keys.identity.as_ref().unwrap().as_peer();
+    assert!(master.authenticator.is_master(&own) && master.authenticator.is_master(&staying));
 }

@@ -29,6 +29,8 @@ pub(crate) enum Forbidden {
     Acl(#[from] Denied),
     #[error("Not authorized: only administrators may do this; `mesarch whoami` shows your rights")]
     NotAdmin,
+    #[error("Not authorized: this call is only for the machines of the cluster")]
+    NotMachine,
     #[error("Not authorized: the credential was revoked during the request")]
     Revoked,
     #[error("Not authorized: new reservations and volumes must have the caller's principal '{0}', or none")]

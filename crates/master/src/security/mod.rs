@@ -2,6 +2,7 @@
 //!
 //! - `authenticator`: identifies the sender of a request
 //! - `authorization`: decides whether a caller may have a command applied
+//! - `cluster_keys`: the key that seals the CA and the secrets, and its predecessors
 //! - `machines`: decides whether a master or agent may join, and whether the key of an agent is valid
 //! - `secrets`: seals the secrets of tasks, and opens them for agents
 //! - `joining`: joins this master to a cluster
@@ -12,22 +13,26 @@ mod authenticator_test;
 pub(crate) mod authorization;
 #[cfg(test)]
 mod authorization_test;
+mod cluster_keys;
 pub(crate) mod connection;
 pub(crate) mod joining;
 pub(crate) mod machines;
 pub(crate) mod secrets;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
 
 use mesarch_consensus::{DataDirError, SECURITY_FOLDER, Transport, belongs_to_cluster};
 use mesarch_security::{
-    Authority, CertificateError, Certificates, FileError, Identity, MachineRole, Peer, SealingKey,
+    Authority, CertificateError, Certificates, FileError, Fingerprint, Identity, MachineRole, Peer,
     SecurityMode, UserToken,
 };
-use mesarch_state::model::{Credential, StoredAuthority, Verifier};
+use mesarch_state::model::{Credential, Security, StoredAuthority, Verifier};
 use mesarch_types::WallMillis;
+use tokio::sync::watch;
 
 pub(crate) use authenticator::Authenticator;
+pub(crate) use cluster_keys::KeyRing;
+use cluster_keys::{CA_KEY, KeyFile};
 
 use crate::Options;
 
@@ -35,9 +40,6 @@ use crate::Options;
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 /// Name of the client configuration of the first administrator, in the folder [`SECURITY_FOLDER`] of the first leader.
 pub const ADMIN_CONFIG_FILE: &str = "admin.toml";
-
-/// The purpose under which the key of the CA is sealed.
-const CA_KEY: &str = "CA key";
 
 /// Reason why this master has no identity in its cluster.
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +80,7 @@ pub enum SecurityError {
     )]
     NoKey(PathBuf),
     /// The cluster key does not open the sealed key of the CA.
-    #[error("{}: this is not the key of this cluster; copy it from another master or from your backup", .0.display())]
+    #[error("{}: this is not the key of this cluster; copy the newest version from another master or from your backup", .0.display())]
     WrongKey(PathBuf),
     /// The master has a certificate of a later CA than the one in its state.
     #[error(
@@ -105,8 +107,7 @@ pub(crate) struct MasterKeys {
     pub(crate) mode: SecurityMode,
     /// `None` if security is off.
     pub(crate) identity: Option<Identity>,
-    pub(crate) cluster_key: SealingKey,
-    key_path: PathBuf,
+    pub(crate) key_file: KeyFile,
     /// The folder [`SECURITY_FOLDER`].
     pub(crate) dir: PathBuf,
 }
@@ -116,16 +117,10 @@ impl MasterKeys {
     /// `address` is its client address.
     pub(crate) async fn open(options: &Options, address: &str) -> Result<Self, SecurityError> {
         let (mode, dir) = (options.security, options.data_dir.join(SECURITY_FOLDER));
-        let key_path = options.cluster_key.clone().unwrap_or_else(|| dir.join(CLUSTER_KEY_FILE));
-        let stored_key = SealingKey::read(&key_path)?;
+        let key_file =
+            KeyFile::open(options.cluster_key.clone().unwrap_or_else(|| dir.join(CLUSTER_KEY_FILE)))?;
         if mode == SecurityMode::Off {
-            return Ok(Self {
-                mode,
-                identity: None,
-                cluster_key: stored_key.unwrap_or(SealingKey::PUBLIC),
-                key_path,
-                dir,
-            });
+            return Ok(Self { mode, identity: None, key_file, dir });
         }
         let is_new = !belongs_to_cluster(&options.data_dir)?;
         if is_new && options.creates_cluster_alone() {
@@ -133,25 +128,32 @@ impl MasterKeys {
         }
         let identity = Identity::open(&dir, MachineRole::Master)?;
         let needs_certificate = is_new && identity.generation() == 0;
-        let cluster_key = match (&options.join, stored_key) {
-            (Some(token), _) if needs_certificate => {
-                joining::join(options, address, token, &identity, &key_path).await?
+        match &options.join {
+            Some(token) if needs_certificate => {
+                joining::join(options, address, token, &identity, &key_file).await?
             }
-            (_, None) if needs_certificate && options.creates_cluster_alone() => {
-                let key = SealingKey::generate();
-                key.write(&key_path)?;
-                key
+            _ if needs_certificate && options.creates_cluster_alone() && key_file.is_empty() => {
+                key_file.add(&KeyRing::generate())?;
             }
             _ if needs_certificate && mode == SecurityMode::Required && !options.creates_cluster_alone() => {
                 return Err(SecurityError::NoCertificate);
             }
-            (_, key) => key.ok_or_else(|| SecurityError::NoKey(key_path.clone()))?,
-        };
-        Ok(Self { mode, identity: Some(identity), cluster_key, key_path, dir })
+            _ if key_file.is_empty() => return Err(SecurityError::NoKey(key_file.path().to_owned())),
+            _ => {}
+        }
+        Ok(Self { mode, identity: Some(identity), key_file, dir })
     }
 
-    pub(crate) fn transport(&self) -> Transport {
-        self.identity.clone().map(|identity| Transport::new(identity, self.mode)).unwrap_or_default()
+    pub(crate) fn transport(&self, security: watch::Receiver<Arc<Security>>) -> Transport {
+        let key_of = move |node: mesarch_types::NodeId| {
+            security.borrow().master_keys.get(&node.0).copied().map(Fingerprint)
+        };
+        self.identity.clone().map(|identity| Transport::new(identity, self.mode, key_of)).unwrap_or_default()
+    }
+
+    /// Returns the cluster keys that belong to a state.
+    pub(crate) fn ring(&self, security: &Security) -> KeyRing {
+        self.key_file.ring(security.authority.as_deref())
     }
 
     /// Returns true if the CA of this cluster has certified the peer for `role`.
@@ -161,14 +163,21 @@ impl MasterKeys {
 
     /// Opens the stored CA.
     pub(crate) fn authority(&self, stored: &StoredAuthority) -> Result<Authority, SecurityError> {
-        let key = self.cluster_key.open(CA_KEY, &stored.key).and_then(|key| String::from_utf8(key).ok());
-        Ok(Authority::from_key(&key.ok_or_else(|| SecurityError::WrongKey(self.key_path.clone()))?.into())?)
+        let key = self
+            .key_file
+            .ring(Some(stored))
+            .open(CA_KEY, &stored.key)
+            .and_then(|key| String::from_utf8(key).ok());
+        Ok(Authority::from_key(
+            &key.ok_or_else(|| SecurityError::WrongKey(self.key_file.path().to_owned()))?.into(),
+        )?)
     }
 
-    /// Creates the first CA, or the successor of `previous`.
+    /// Creates the first CA, or the successor of `previous`, and seals it with the key that is in use in `ring`.
     pub(crate) fn new_authority(
         &self,
         previous: Option<&StoredAuthority>,
+        ring: &KeyRing,
     ) -> Result<StoredAuthority, SecurityError> {
         /// Number of rotations that a client or agent can miss. Verifiers limit the length of a chain.
         const CROSS_CERTIFICATES_MAX: usize = 4;
@@ -181,7 +190,7 @@ impl MasterKeys {
         Ok(StoredAuthority {
             generation: previous.map_or(0, |previous| previous.generation) + 1,
             root: authority.certify(&authority)?,
-            key: self.cluster_key.seal(CA_KEY, authority.key().expose().as_bytes()).into(),
+            key: ring.current().seal(CA_KEY, authority.key().expose().as_bytes()).into(),
             cross,
             previous: previous.map(|previous| previous.root.clone()),
         })

@@ -13,6 +13,8 @@ use mesarch_security::SealingKey;
 use mesarch_state::model::Security;
 use prost::Message;
 
+use super::KeyRing;
+
 /// Maximum size of one secret, in bytes. Linux limits a variable to 128 KiB.
 pub(crate) const SECRET_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of variables of type SECRET in a task.
@@ -58,12 +60,16 @@ fn unknown(name: &str) -> String {
     )
 }
 
-/// Seals all values of secrets in a task.
-pub(crate) fn seal(task: &mut TaskInfo, framework: &str, key: &SealingKey) {
+/// Seals all values of secrets in a task. `running` is the stored description of its executor, if that exists.
+pub(crate) fn seal(task: &mut TaskInfo, framework: &str, ring: &KeyRing, running: Option<&Bytes>) {
     let seal = |secret: &mut Secret| {
-        if let Some(value) = &mut secret.value {
-            value.data = key.seal(&inline_purpose(framework), &value.data).into();
-        }
+        let Some(value) = &mut secret.value else { return };
+        let with = |key: &SealingKey| key.seal(&inline_purpose(framework), &value.data);
+        // The description of an executor must stay the same after the cluster key was replaced.
+        let earlier = running.and_then(|running| {
+            ring.earlier().iter().map(with).find(|sealed| memchr::memmem::find(running, sealed).is_some())
+        });
+        value.data = earlier.unwrap_or_else(|| with(ring.current())).into();
     };
     secret_variables_mut(task).filter_map(|variable| variable.secret.as_mut()).for_each(seal);
     // Agents do not support these secrets, but the log must not contain them either.
@@ -78,7 +84,7 @@ pub(crate) fn seal(task: &mut TaskInfo, framework: &str, key: &SealingKey) {
 }
 
 /// Adds the values of their secrets to the launches in a message.
-pub(crate) fn add_values(message: &mut ToAgent, security: &Security, key: &SealingKey) {
+pub(crate) fn add_values(message: &mut ToAgent, security: &Security, ring: &KeyRing) {
     let launches = match &mut message.kind {
         Some(Kind::RunTask(launch)) => std::slice::from_mut(launch),
         Some(Kind::RunTaskGroup(group)) => &mut group.tasks,
@@ -88,17 +94,17 @@ pub(crate) fn add_values(message: &mut ToAgent, security: &Security, key: &Seali
     for launch in launches {
         let mut left = free.min(TASK_BYTES_MAX);
         free -= left;
-        launch.secrets = values(launch, security, key, &mut left);
+        launch.secrets = values(launch, security, ring, &mut left);
         free += left;
     }
 }
 
-fn values(launch: &RunTask, security: &Security, key: &SealingKey, free: &mut usize) -> Vec<SecretValue> {
+fn values(launch: &RunTask, security: &Security, ring: &KeyRing, free: &mut usize) -> Vec<SecretValue> {
     // The masters have encoded this message, so it is valid.
     let task = TaskInfo::decode(launch.info.clone()).unwrap_or_default();
     let framework = launch.key.as_ref().map_or("", |key| &key.framework);
     let value = |secret: &Secret| {
-        let text = open(secret, framework, security, key)?;
+        let text = open(secret, framework, security, ring)?;
         *free = free.checked_sub(text.len()).ok_or_else(|| {
             format!("the secrets exceed {TASK_BYTES_MAX} bytes for a task, or {MESSAGE_BYTES_MAX} bytes for a group")
         })?;
@@ -110,7 +116,7 @@ fn values(launch: &RunTask, security: &Security, key: &SealingKey, free: &mut us
     secrets(&task).map(value).map(wrap).collect()
 }
 
-fn open(secret: &Secret, framework: &str, security: &Security, key: &SealingKey) -> Result<Bytes, String> {
+fn open(secret: &Secret, framework: &str, security: &Security, ring: &KeyRing) -> Result<Bytes, String> {
     let (purpose, sealed) = match (&secret.reference, &secret.value) {
         (Some(reference), _) => {
             let stored = security.secrets.get(&reference.name).ok_or_else(|| unknown(&reference.name))?;
@@ -119,8 +125,35 @@ fn open(secret: &Secret, framework: &str, security: &Security, key: &SealingKey)
         (None, value) => (inline_purpose(framework), value.clone().unwrap_or_default().data),
     };
     // The secret may be from the time when the cluster ran without security.
-    let opened = key.open(&purpose, &sealed).or_else(|| SealingKey::PUBLIC.open(&purpose, &sealed));
+    let opened = ring.open(&purpose, &sealed).or_else(|| SealingKey::PUBLIC.open(&purpose, &sealed));
     opened
         .map(Bytes::from)
         .ok_or_else(|| "the leader's cluster key does not open a secret of the task".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_new_cluster_key_seals_everything_but_the_values_of_a_running_executor() {
+        let variable =
+            json!({"name": "A", "type": "SECRET", "secret": {"type": "VALUE", "value": {"data": "YQ=="}}});
+        let executor =
+            json!({"executor_id": {"value": "e"}, "command": {"environment": {"variables": [variable]}}});
+        let task =
+            json!({"name": "t", "task_id": {"value": "t"}, "agent_id": {"value": "a"}, "executor": executor});
+        let sealed = |ring: &KeyRing, running: Option<&Bytes>| {
+            let mut task: TaskInfo = serde_json::from_value(task.clone()).unwrap();
+            seal(&mut task, "f", ring, running);
+            Bytes::from(task.executor.unwrap().encode_to_vec())
+        };
+        let first = KeyRing::generate();
+        let (second, running) = (first.with_new_key(), sealed(&first, None));
+        assert_eq!(sealed(&second, Some(&running)), running);
+        assert_ne!(sealed(&second, None), running);
+        assert_eq!(sealed(&second, Some(&Bytes::new())), sealed(&second, None));
+    }
 }

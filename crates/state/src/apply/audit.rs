@@ -2,7 +2,7 @@
 //!
 //! The texts are part of the replicated state, so a change of their wording needs a new feature level.
 
-use std::{fmt::Display, sync::Arc};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
 use mesarch_types::{AgentId, Conversion, Quantities, Role, team::ReadAccess};
 
@@ -13,7 +13,7 @@ use crate::{
     machine::State,
     model::{
         AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, AuditRecord, DrainState,
-        MachineId, MachineMode, Origin, Security, User, Verifier,
+        EXEC_ACTION, EXEC_RECORDS_MAX, MachineId, MachineMode, Origin, Security, User, Verifier,
     },
     outcome::{CommandRejection, Outcome},
 };
@@ -25,7 +25,7 @@ const NONE: &str = "none";
 
 impl ApplyContext<'_> {
     pub(crate) fn audited(&mut self, c: Audited) -> Result<Outcome, CommandRejection> {
-        let is_of_user = self.state.security.is_limited(&c.origin.principal);
+        let is_limited = self.state.security.is_limited(&c.origin.principal);
         let (action, object, (before, after), outcome) = match c.subject {
             AuditSubject::Note { action, object, values } => (action, object, values, Outcome::Done),
             AuditSubject::Once(command) if is_recorded(self.state, &c.origin, &command) => {
@@ -41,7 +41,8 @@ impl ApplyContext<'_> {
                 (before.action.to_owned(), before.object, values, outcome)
             }
         };
-        let [before, after] = from_first_difference([before, after]);
+        let is_of_user = is_limited && action != EXEC_ACTION;
+        let [before, after] = from_first_difference(changed_lines([before, after]));
         let [object, before, after] = [object, before, after].map(shortened);
         let (epoch, at) = (self.epoch(), self.at.wall);
         let record =
@@ -68,7 +69,16 @@ fn replaced_by(trail: &imbl::Vector<Arc<AuditRecord>>, new: &AuditRecord) -> Opt
         oldest_at_limit(AUDIT_RECORDS_PER_USER_MAX, &is_own)
             .or_else(|| oldest_at_limit(AUDIT_RECORDS_OF_USERS_MAX, &|record| record.is_of_user))
     };
-    new.is_of_user.then(of_share).flatten().or((trail.len() >= AUDIT_RECORDS_MAX).then_some(0))
+    let of_agent = || {
+        let [of_user, of_agent, of_all] = EXEC_RECORDS_MAX;
+        let is_here = |record: &AuditRecord| record.action == EXEC_ACTION && record.object == new.object;
+        oldest_at_limit(of_user, &|record| is_here(record) && record.origin.principal == new.origin.principal)
+            .or_else(|| oldest_at_limit(of_agent, &is_here))
+            .or_else(|| oldest_at_limit(of_all, &|record| record.action == EXEC_ACTION))
+    };
+    let replaced =
+        if new.action == EXEC_ACTION { of_agent() } else { new.is_of_user.then(of_share).flatten() };
+    replaced.or((trail.len() >= AUDIT_RECORDS_MAX).then_some(0))
 }
 
 fn is_recorded(state: &State, origin: &Origin, command: &Command) -> bool {
@@ -79,6 +89,18 @@ fn is_recorded(state: &State, origin: &Origin, command: &Command) -> bool {
             record.origin.request == origin.request && record.origin.principal == origin.principal;
         is_same_request && record.action == action && record.object == object
     })
+}
+
+/// Removes the lines that both values have, if one has several lines.
+fn changed_lines(values: [String; 2]) -> [String; 2] {
+    if !values.iter().any(|value| value.contains('\n')) {
+        return values;
+    }
+    let only_in = |these: &str, others: &str| {
+        let others: BTreeSet<_> = others.lines().collect();
+        Vec::from_iter(these.lines().filter(|line| !others.contains(line))).join("\n")
+    };
+    [only_in(&values[0], &values[1]), only_in(&values[1], &values[0])]
 }
 
 /// Removes the common beginning of two long values, so that their difference survives [`shortened`].
@@ -230,6 +252,7 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
         SecurityChange::RemoveCredential(name, id) => {
             Description::new("remove_user_token", id, format!("{name}: {}", user(name)))
         }
+        SecurityChange::EndSessions(name) => Description::new("sign_out", name, ""),
         SecurityChange::AddTeam { name, .. } => Description::new("add_team", name, team(name)),
         SecurityChange::RemoveTeam(name) => Description::new("remove_team", name, team(name)),
         SecurityChange::SetMember { user: name, is_member, .. } => {
@@ -245,7 +268,7 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
             )
         }
         SecurityChange::SetAcls(_) => {
-            let text = security.acls.as_ref().and_then(|acls| serde_json::to_string(acls).ok());
+            let text = security.acls.as_ref().map(|acls| acls.lines().join("\n"));
             Description::new("set_acls", "ACLs", text.as_deref().unwrap_or(NONE))
         }
         SecurityChange::CreateJoinToken { id, is_for_masters, .. } => {
@@ -256,6 +279,11 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
             let value = id.as_ref().map_or("certificate from before a restore".to_owned(), token);
             Description::new("join", format!("{name} ({})", role(nonce.is_none())), value)
         }
+        SecurityChange::BindMasterKey(node, _) => Description::new(
+            "bind_master_key",
+            node,
+            if security.master_keys.contains_key(node) { "bound" } else { NONE },
+        ),
         SecurityChange::RetireNodeId(node) => Description::new(
             "retire_node_id",
             node,

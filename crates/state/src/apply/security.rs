@@ -70,6 +70,7 @@ impl ApplyContext<'_> {
                 let position = credentials.iter().position(|known| known.id() == id);
                 credentials.remove(position.ok_or(SecurityError::Unknown("token", id))?);
             }
+            SecurityChange::EndSessions(name) => security.user_mut(&name)?.sign_outs += 1,
             SecurityChange::AddTeam { name, unix_user } => security.add_team(name, unix_user)?,
             SecurityChange::RemoveTeam(name) => self.remove_team(security, name)?,
             SecurityChange::SetMember { team, user, is_member } => {
@@ -97,6 +98,9 @@ impl ApplyContext<'_> {
             }
             SecurityChange::Join { token, key, nonce, name, .. } => {
                 self.join(security, token, key, nonce, name)?
+            }
+            SecurityChange::BindMasterKey(node, key) => {
+                security.master_keys.entry(node).or_insert(key);
             }
             SecurityChange::RetireNodeId(node) => security.retire(node),
             SecurityChange::SetSecret(name, value) => {
@@ -290,6 +294,7 @@ impl Security {
             return Ok(());
         }
         self.use_join_token(&token, key, true, now)?;
+        self.master_keys.insert(node, key);
         self.node_ids.insert(node, Arc::new(NodeIdStatus::Admitted { key, token }));
         check_count("node ids", self.node_ids.len(), NODE_IDS_MAX)
     }

@@ -3,15 +3,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mesarch_types::Millis;
+use mesarch_types::{AgentId, Millis, ResourceVersion, TaskState};
 
 use crate::{
-    Command, Outcome,
-    command::{AuditSubject, Audited, BeginTerm, DrainAgent, MarkAgentGone, SecurityChange, Teardown},
+    Command, Effect, Outcome,
+    command::{
+        AttachAgent, AuditSubject, Audited, BeginTerm, DrainAgent, InventoryExecutor, InventoryTask,
+        MarkAgentGone, SecurityChange, StoredResources, Teardown,
+    },
     model::{
-        AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, Credential,
-        FRAMEWORK_BYTES_PER_USER_MAX, Origin, Revocation, StoredAuthority, TEAM_SECRET_BYTES_MAX,
-        TEAM_SECRETS_MAX, User, Verifier,
+        AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, Credential, EXEC_ACTION,
+        EXEC_RECORDS_MAX, FRAMEWORK_BYTES_PER_USER_MAX, Origin, Revocation, StoredAuthority,
+        TEAM_SECRET_BYTES_MAX, TEAM_SECRETS_MAX, User, Verifier,
     },
     outcome::{CommandRejection, OperatorError, SecurityError},
     snapshot,
@@ -202,6 +205,11 @@ fn a_master_is_admitted_under_a_node_id_that_is_not_retired() {
     assert_eq!(world.state.security().admitting_token(2, &[2; 32]), Some("m"));
     assert_eq!(world.state.security().admitting_token(2, &[3; 32]), None);
 
+    for node in [1, 2] {
+        secure(&mut world, SecurityChange::BindMasterKey(node, [9; 32])).unwrap();
+    }
+    assert_eq!([1, 2].map(|node| world.state.security().master_keys[&node]), [[9; 32], [2; 32]]);
+
     secure(&mut world, SecurityChange::RetireNodeId(2)).unwrap();
     assert_eq!(admit(&mut world, 2), Err(SecurityError::NodeIdRetired(2)));
     let mut bytes = Vec::new();
@@ -329,4 +337,136 @@ fn only_the_key_of_an_agent_that_is_not_registered_is_revoked_directly() {
     let results = [1, 2, 2].map(|key| secure(&mut world, SecurityChange::RevokeAgentKey([key; 32])));
     assert_eq!(results, [Err(SecurityError::AgentRegistered(agent)), Ok(()), Ok(())]);
     assert_eq!(world.state.security().agent_keys[&[2; 32]].revocation, Some(Revocation::Revoked));
+}
+
+#[test]
+fn the_reports_of_an_agent_replace_only_its_own() {
+    let (mut world, [of_user, of_agent, of_all]) = (secured(), EXEC_RECORDS_MAX);
+    add_user(&mut world, "ann");
+    let mut write = |action: &str, agent: usize, principal: &str, count| {
+        for _ in 0..count {
+            let subject = AuditSubject::Note {
+                action: action.into(),
+                object: agent.to_string(),
+                values: Default::default(),
+            };
+            let origin = Origin { principal: principal.into(), ..Origin::default() };
+            world.state.apply(world.at(), Command::Audited(Audited { origin, subject }));
+        }
+        world.state.audit().count()
+    };
+    assert_eq!(
+        (write("other", 1, "ann", AUDIT_RECORDS_PER_USER_MAX - 1), write(EXEC_ACTION, 0, "ann", 1)),
+        (499, 500)
+    );
+    assert_eq!(write(EXEC_ACTION, 1, "ann", 2 * of_user), 500 + of_user);
+    assert_eq!(write("other", 1, "ann", 1), 501 + of_user);
+    let mut flood =
+        |agent| (0..2 * of_agent).map(|number| write(EXEC_ACTION, agent, &format!("u{number}"), 1)).last();
+    assert_eq!(flood(1), Some(501 + of_agent));
+    assert_eq!((2..7).map(flood).last(), Some(Some(500 + of_all)));
+}
+
+#[test]
+fn the_record_of_new_acls_has_the_rules_that_changed() {
+    use mesarch_types::acl::{Acls, Entity, Rule};
+    let mut world = secured();
+    let rule = |user: &str| Rule { principals: Entity::Some([user.to_owned()].into()), objects: Entity::Any };
+    for second in ["bob", "eve"] {
+        let lists = [("run_tasks".to_owned(), vec![rule("ann"), rule(second)])].into();
+        world.apply(audited(Command::Secure(SecurityChange::SetAcls(
+            Acls { permissive: false, lists }.into(),
+        ))));
+    }
+    let record = world.state.audit().last().unwrap();
+    assert_eq!(record.before, "run_tasks, rule 2: principals 'bob'; users ANY");
+    assert_eq!(record.after, "run_tasks, rule 2: principals 'eve'; users ANY");
+}
+
+#[test]
+fn with_security_an_agent_reports_only_work_that_was_sent_to_it() {
+    let mut world = secured();
+    let (agent, framework) = (world.agent(1), world.framework());
+    for name in ["real", "grown", "finished"] {
+        world.launch(&framework, &agent, &task_with_executor(name, name));
+        world.record(&framework, name, TaskState::Running, 1);
+        world.acknowledge(&framework, &agent, name, 1);
+    }
+    let mut inventory = world.inventory(&agent);
+    world.record(&framework, "finished", TaskState::Finished, 2);
+    world.acknowledge(&framework, &agent, "finished", 2);
+    let finished = inventory.tasks.iter().find(|item| item.spec.id.as_str() == "finished").unwrap();
+    world.forgot(&agent, &framework, "finished", finished.launch, 2);
+    let ghost = task_with_executor("ghost", "ghost");
+    inventory
+        .executors
+        .push(InventoryExecutor { framework: framework.clone(), spec: ghost.executor.clone().unwrap() });
+    inventory.tasks.push(InventoryTask { spec: ghost, ..inventory.tasks[0].clone() });
+    let (taken, made) = (resources("cpus:1"), resources("cpus(shop):1"));
+    inventory.resources = Some(StoredResources {
+        version: ResourceVersion { incarnation: 9, ..Default::default() },
+        taken,
+        made,
+    });
+    for item in inventory.tasks.iter_mut().filter(|item| item.spec.id.as_str() == "grown") {
+        item.spec.resources = resources("cpus:1000");
+    }
+    for item in inventory.executors.iter_mut().filter(|item| item.spec.id.as_str() == "grown") {
+        item.spec.resources = resources("cpus:1000");
+    }
+    world.detach(&agent);
+    world.give_up(&agent);
+    let applied = world.attach(&agent, Some(inventory));
+    let names = ["real", "grown", "finished", "ghost"];
+    assert_eq!(
+        names.map(|name| world.state.task(&framework, &name.into()).is_some()),
+        [true, false, false, false]
+    );
+    let executors: Vec<_> =
+        world.state.executors_on(&agent).map(|executor| executor.key.executor.as_str()).collect();
+    assert_eq!(executors, ["finished", "real"]);
+    let count =
+        |is_meant: fn(&Effect) -> bool| applied.effects.iter().filter(|effect| is_meant(effect)).count();
+    assert_eq!(count(|effect| matches!(effect, Effect::KillTask { .. })), 3);
+    assert_eq!(count(|effect| matches!(effect, Effect::ShutdownExecutor(_))), 2);
+    assert_eq!(world.state.agent(&agent).unwrap().converted, None);
+}
+
+#[test]
+fn an_agent_cannot_reserve_more_for_a_team_than_when_it_registered() {
+    let mut world = secured();
+    add_team(&mut world, "shop", None).unwrap();
+    let agent = world.agent(1);
+    let mut attach = |serial, total: &str| {
+        let spec = Some(crate::command::AgentSpec { total: resources(total), ..agent_spec() });
+        let (agent, stored): (AgentId, _) = (agent.clone(), ResourceVersion::default());
+        let attach = AttachAgent { agent, link: link(serial), spec, inventory: None, stored, nonce: None };
+        world.apply(Command::AttachAgent(attach)).outcome
+    };
+    assert_eq!(attach(100, "cpus:4;cpus(shop/web):9"), Outcome::Refused(CommandRejection::ReservesForTeam));
+    assert!(matches!(attach(101, "cpus:8;cpus(other):9"), Outcome::AgentAttached { .. }));
+}
+
+#[test]
+fn a_user_cannot_push_out_the_removed_frameworks_of_others() {
+    use crate::apply::framework_removal::{REMOVED_RECORDS_MAX, REMOVED_RECORDS_PER_PRINCIPAL_MAX};
+    let mut world = secured();
+    let mut run = |principal: &str, count| {
+        for _ in 0..count {
+            let framework =
+                world.framework_with(|subscribe| subscribe.spec.principal = Some(principal.into()));
+            world.apply(Command::Teardown(Teardown { framework }));
+        }
+        let records = Vec::from_iter(
+            world.state.removed_frameworks().filter_map(|(_, removed)| removed.record.clone()),
+        );
+        (
+            records.len(),
+            records.iter().filter(|record| record.spec.principal.as_deref() == Some("ann")).count(),
+        )
+    };
+    assert_eq!(run("ann", 3), (3, 3));
+    assert_eq!(run("eve", 2 * REMOVED_RECORDS_PER_PRINCIPAL_MAX), (REMOVED_RECORDS_PER_PRINCIPAL_MAX + 3, 3));
+    let counts = (0..6).map(|number| run(&format!("u{number}"), REMOVED_RECORDS_PER_PRINCIPAL_MAX));
+    assert_eq!(counts.last(), Some((REMOVED_RECORDS_MAX, 3)));
 }

@@ -145,6 +145,12 @@ pub enum SecurityChange {
     /// Revokes the key of an agent. Rejected if the agent is registered.
     #[n(17)]
     RevokeAgentKey(#[cbor(n(0), with = "cbor")] KeyFingerprint),
+    /// Stores the key of a master that has not joined with a token. No effect if its node id has a key.
+    #[n(18)]
+    BindMasterKey(#[n(0)] u64, #[cbor(n(1), with = "cbor")] KeyFingerprint),
+    /// Ends all sessions of a user in the web UI.
+    #[n(19)]
+    EndSessions(#[n(0)] String),
 }
 
 /// See [`Command::Audited`].

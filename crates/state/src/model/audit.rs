@@ -10,6 +10,10 @@ pub const AUDIT_RECORDS_MAX: usize = 10_000;
 pub const AUDIT_RECORDS_OF_USERS_MAX: usize = 5_000;
 /// Number of records of one such user. A further one replaces that user's oldest record.
 pub const AUDIT_RECORDS_PER_USER_MAX: usize = 500;
+/// The action of a command that a user has started in a container. An agent reports it, so these records have shares of their own.
+pub const EXEC_ACTION: &str = "exec";
+/// Maximum number of records of [`EXEC_ACTION`]: for one user on one agent, for one agent, and in total.
+pub const EXEC_RECORDS_MAX: [usize; 3] = [50, 500, 2_000];
 
 /// The request that has caused a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize)]
@@ -49,7 +53,7 @@ pub struct AuditRecord {
     /// The value after the change.
     #[n(6)]
     pub after: String,
-    /// True if the principal was a user, but no administrator.
+    /// True if the record counts for the share of a user who is no administrator.
     #[n(7)]
     pub is_of_user: bool,
 }

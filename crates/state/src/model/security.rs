@@ -67,6 +67,9 @@ pub struct Security {
     /// Number of ids that teams have got as their Unix user. None is used twice, because files outlast a team.
     #[n(7)]
     pub team_user_ids: u32,
+    /// The key of each master, by node id. A key has the rights of a master only while its node is a member.
+    #[cbor(n(8), with = "cbor", skip_if = "cbor::is_default")]
+    pub master_keys: OrdMap<u64, KeyFingerprint>,
     /// Keys of the agents that have joined. Each is a separate record of a snapshot.
     #[cbor(skip)]
     pub agent_keys: OrdMap<KeyFingerprint, AgentKey>,
@@ -119,12 +122,21 @@ pub struct User {
     /// `None` unless the user is read-only.
     #[n(3)]
     pub read_access: Option<ReadAccess>,
+    /// Number of times that the user has signed out of the web UI. A session is valid until it changes.
+    #[cbor(n(4), default, skip_if = "cbor::is_default")]
+    pub sign_outs: u64,
 }
 
 impl User {
     /// Creates a user without teams and without read access.
     pub fn new(is_admin: bool, credential: Credential) -> Self {
-        Self { is_admin, credentials: vec![credential], teams: BTreeSet::new(), read_access: None }
+        Self {
+            is_admin,
+            credentials: vec![credential],
+            teams: BTreeSet::new(),
+            read_access: None,
+            sign_outs: 0,
+        }
     }
 }
 

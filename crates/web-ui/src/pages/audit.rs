@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use maud::{Markup, html};
 use mesarch_state::model::AuditRecord;
+use similar::{ChangeTag, TextDiff};
 
 use crate::{
     PageContext, Problem, Section,
@@ -14,6 +15,38 @@ use crate::{
 
 fn author(record: &AuditRecord) -> &str {
     if record.origin.principal.is_empty() { "(anonymous)" } else { &record.origin.principal }
+}
+
+/// Writes what a record has changed: the rules of ACLs, or the words of a value.
+fn difference(AuditRecord { action, before, after, .. }: &AuditRecord) -> Markup {
+    /// Share of common words below which both values are shown in full.
+    const COMMON_MIN: f32 = 0.6;
+    if action == "set_acls" {
+        return html! {
+            div.changed-lines {
+                @for line in before.lines() { del { "− " (line) } }
+                @for line in after.lines() { ins { "+ " (line) } }
+            }
+        };
+    }
+    if before.is_empty() || before == after {
+        return html! { (after) };
+    }
+    let words = TextDiff::from_words(before, after);
+    if words.ratio() < COMMON_MIN {
+        return html! { span.soft { (before) } " → " (after) };
+    }
+    let changes: Vec<_> = words.iter_all_changes().collect();
+    html! {
+        @for run in changes.chunk_by(|one, next| one.tag() == next.tag()) {
+            @let text = String::from_iter(run.iter().map(|change| change.value()));
+            @match run[0].tag() {
+                ChangeTag::Equal => span.soft { (text) },
+                ChangeTag::Delete => del { (text) },
+                ChangeTag::Insert => ins { (text) },
+            }
+        }
+    }
 }
 
 impl PageContext {
@@ -110,7 +143,7 @@ impl PageContext {
                     td { (author(record)) }
                     td { (words(&record.action)) }
                     td.text.strong { @if let Some(url) = url { a href=(url) { (object) } } @else { (object) } }
-                    td.text { span.soft { (record.before) } " → " (record.after) }
+                    td.text { (difference(record)) }
                     td.addr.p2 title={ "Request " (record.origin.request) } { (record.origin.address) }
                 }
             }
@@ -118,5 +151,27 @@ impl PageContext {
         let columns =
             [("When", ""), ("Who", ""), ("Action", ""), ("Object", ""), ("Change", ""), ("From", "p2")];
         table("list stack", headings(&columns), rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_shows_only_what_differs() {
+        let shown = |action: &str, before: &str, after: &str| {
+            let [action, before, after] = [action, before, after].map(str::to_owned);
+            let (epoch, at, origin, object) = Default::default();
+            difference(&AuditRecord { epoch, at, origin, action, object, before, after, is_of_user: false })
+                .into_string()
+        };
+        assert!(
+            shown("update_quota", "limit cpus:2 and mem:9", "limit cpus:4 and mem:9")
+                .contains("<del>cpus:2</del><ins>cpus:4</ins>")
+        );
+        assert!(shown("drain_agent", "active", "draining").ends_with("active</span> → draining"));
+        assert!(shown("set_acls", "a", "b\nc").contains("<del>− a</del><ins>+ b</ins><ins>+ c</ins>"));
+        assert_eq!(shown("exec", "", "<b>"), "&lt;b&gt;");
     }
 }

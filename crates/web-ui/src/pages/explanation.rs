@@ -35,6 +35,8 @@ struct Exclusion {
     agents: u32,
     /// Id of one of the agents.
     example: Option<String>,
+    /// Id of the framework that holds the offers. Not every visitor may see it.
+    holder: Option<String>,
 }
 
 /// The effect of a reason, most important first.
@@ -84,11 +86,11 @@ fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
         Reason::NothingFree | Reason::Holds { .. } => {
             fixed(3, Blocks, "All resources are in use or offered", "Add agents, or wait until tasks end.")
         }
-        Reason::OfferedToOther { framework } => (
+        Reason::OfferedToOther { .. } => fixed(
             2,
             Blocks,
             "Another framework has not answered its offers",
-            format!("The offers to {} are rescinded when their timeout ends.", shortened(framework)),
+            "Its offers are rescinded when their timeout ends.",
         ),
         Reason::Hoards | Reason::Paused { .. } => fixed(
             0,
@@ -179,11 +181,26 @@ impl Explanation {
             let (order, effect, title, advice) = describe(&why.reason);
             let (role, example) =
                 (why.role.as_ref().map(Role::to_string), why.agent.as_ref().map(ToString::to_string));
-            let new = Exclusion { role, title: title.to_owned(), advice, effect, agents: 0, example };
+            let holder = match &why.reason {
+                Reason::OfferedToOther { framework } => Some(framework.clone()),
+                _ => None,
+            };
+            let new = Exclusion { role, title: title.to_owned(), advice, effect, agents: 0, example, holder };
             merged.entry((order, &why.role)).or_insert(new).agents += why.agents;
         }
         let surplus = merged.len().saturating_sub(REASONS_MAX);
         Self { reasons: merged.into_values().skip(surplus).collect() }
+    }
+
+    /// Names the other frameworks that are visible in this view.
+    #[must_use]
+    pub fn with_names(mut self, view: &crate::View) -> Self {
+        for reason in &mut self.reasons {
+            if let Some(holder) = reason.holder.take().and_then(|id| view.present_framework(&id)) {
+                reason.advice = format!("It is {}. {}", shortened(&holder.spec.name), reason.advice);
+            }
+        }
+        self
     }
 
     /// Returns the reason that matters most. For each role, this is the suppression or the quota limit, or else the last reason, which applies

@@ -60,6 +60,8 @@ pub(crate) enum SessionError {
     Exists(String),
     #[error("the agent already runs {SESSIONS_MAX} sessions; try again later")]
     TooMany,
+    #[error("the role '{0}' has its share of the {SESSIONS_MAX} sessions of this agent; end one of them")]
+    ShareUsed(String),
     #[error("cannot start the command: {0}")]
     Start(String),
 }
@@ -87,12 +89,32 @@ struct Session {
     readers: Readers,
     /// Directory with the files of a nested container.
     meta: Option<PathBuf>,
+    /// See [`Parent::share`].
+    share: Option<String>,
 }
 
 impl Session {
     fn is_running(&self) -> bool {
         self.status.borrow().is_none()
     }
+}
+
+/// Checks that one more session fits. `running` has the shares of the others. A role gets no more sessions than stay free, so
+/// that some remain for other roles and for administrators.
+fn check_room<'a>(
+    running: impl Iterator<Item = Option<&'a str>>,
+    share: Option<&str>,
+) -> Result<(), SessionError> {
+    let (all, own) = running.fold((0, 0), |(all, own), other| (all + 1, own + usize::from(other == share)));
+    match share {
+        _ if all >= SESSIONS_MAX => Err(SessionError::TooMany),
+        Some(role) if own + 1 >= SESSIONS_MAX - all => Err(SessionError::ShareUsed(role.to_owned())),
+        _ => Ok(()),
+    }
+}
+
+fn running_shares(known: &VecDeque<Session>) -> impl Iterator<Item = Option<&str>> {
+    known.iter().filter(|session| session.is_running()).map(|session| session.share.as_deref())
 }
 
 /// Readers of a session's output, besides the client that has started the session.
@@ -111,7 +133,7 @@ impl Sessions {
                 }
             };
             // Fails only if there are too many. Those end with the control group of their run.
-            let _ = sessions.watch(container, executor_ended);
+            let _ = sessions.watch(container, None, executor_ended);
         }
         sessions
     }
@@ -133,24 +155,23 @@ impl Sessions {
             return Ok(false);
         }
         // Check the limit before the start, because a refused container would continue to run.
-        if self.0.known.lock().iter().filter(|session| session.is_running()).count() >= SESSIONS_MAX {
-            return Err(SessionError::TooMany);
-        }
+        check_room(running_shares(&self.0.known.lock()), parent.share.as_deref())?;
         let started =
             async { nested::launch(&parent.container(&self.0.containerizer).await?, id, command).await };
         let container = started.await.map_err(|error| SessionError::Start(error.to_string()))?;
-        self.watch(container, parent.ended(&self.0.containerizer)).map(|()| true)
+        self.watch(container, parent.share.clone(), parent.ended(&self.0.containerizer)).map(|()| true)
     }
 
     fn watch(
         &self,
         container: Nested,
+        share: Option<String>,
         parent_ended: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), SessionError> {
         let ((input, _), (signals, received)) = (mpsc::channel(1), mpsc::channel(CHUNKS_MAX));
         let (ended, status) = watch::channel(None);
         let (id, meta) = (container.id.clone(), Some(container.meta()));
-        self.admit(Session { id, input, signals, status, readers: Readers::default(), meta })?;
+        self.admit(Session { id, input, signals, status, readers: Readers::default(), meta, share })?;
         self.0.tasks.spawn("nested container", async move {
             ended.send_replace(Some(container.watch(received, parent_ended).await));
         });
@@ -181,7 +202,15 @@ impl Sessions {
         let (signals, mut received) = mpsc::channel(CHUNKS_MAX);
         let (ended, status) = watch::channel(None);
         let readers = Readers::default();
-        self.admit(Session { id, input, signals, status, readers: readers.clone(), meta: None })?;
+        self.admit(Session {
+            id,
+            input,
+            signals,
+            status,
+            readers: readers.clone(),
+            meta: None,
+            share: parent.share.clone(),
+        })?;
         let (output, chunks) = mpsc::channel(CHUNKS_MAX);
         let (reply, started) = oneshot::channel();
         let inner = self.0.clone();
@@ -226,9 +255,7 @@ impl Sessions {
             return Err(SessionError::Exists(name(&session.id)));
         }
         let running = known.iter().filter(|session| session.is_running()).count();
-        if running >= SESSIONS_MAX {
-            return Err(SessionError::TooMany);
-        }
+        check_room(running_shares(&known), session.share.as_deref())?;
         if known.len() - running >= ENDED_MAX
             && let Some(oldest) = known.iter().position(|session| !session.is_running())
         {
@@ -386,4 +413,22 @@ async fn write(input: &mut Option<Pin<Box<dyn AsyncWrite + Send>>>, data: &[u8])
 /// Creates the error for a container that has ended.
 fn gone_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{what} has ended"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn roles_leave_sessions_for_others_and_for_administrators() {
+        let mut running = Vec::new();
+        let mut fill = |share| {
+            let before = running.len();
+            while running.len() <= SESSIONS_MAX && check_room(running.iter().copied(), share).is_ok() {
+                running.push(share);
+            }
+            running.len() - before
+        };
+        assert_eq!([Some("a"), Some("b"), Some("a"), None].map(&mut fill), [128, 64, 0, 64]);
+    }
 }

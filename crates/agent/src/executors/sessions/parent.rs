@@ -23,6 +23,8 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Parent {
     pub(crate) run: Run,
+    /// The top-level role whose share a new session uses; `None` for an administrator.
+    pub(crate) share: Option<String>,
     /// The executor's process.
     pid: i32,
     /// `None` for the framework's own executors.
@@ -51,6 +53,11 @@ pub(crate) fn roles_of(
 }
 
 impl Parent {
+    /// Returns the id of the task, or of an executor with several tasks.
+    pub(crate) fn name(&self) -> &str {
+        self.task.as_ref().map_or(&self.executor.executor_id.value, |task| &task.task_id.value)
+    }
+
     /// Finds a running container. Sessions that are nested in another session run in the container of that session's task.
     pub(crate) fn find(snapshot: &AgentSnapshot, id: &ContainerId) -> Option<Self> {
         let mut root = id;
@@ -105,6 +112,7 @@ impl Parent {
             executor,
             framework: FrameworkInfo::decode(framework.spec.info.clone()).ok()?,
             task,
+            share: None,
             program: program.and_then(|pid| i32::try_from(pid).ok()),
             nested: nested.map(|(id, ..)| id),
             sandbox,

@@ -18,7 +18,6 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use mesarch_mesos_api::essentials::executor_essentials;
 use mesarch_proto::mesos::v1::{self, executor_info};
-use mesarch_security::SealingKey;
 use mesarch_state::{
     command::{ExecutorSpec, Launch, ValidatedTask},
     model::Security,
@@ -30,7 +29,7 @@ use prost::Message;
 
 use crate::{
     leader::spec_conversion,
-    security::{authorization::check_task, secrets},
+    security::{KeyRing, authorization::check_task, secrets},
 };
 
 /// Maximum size of a TaskInfo, in bytes of protobuf.
@@ -63,7 +62,7 @@ pub(crate) struct TaskSecurity {
     pub(crate) permissions: Arc<Permissions>,
     pub(crate) framework_user: Arc<str>,
     pub(crate) stored: Arc<Security>,
-    pub(crate) cluster_key: SealingKey,
+    pub(crate) ring: KeyRing,
 }
 
 const EXECUTOR_SHARES: &str = "The 'share_cgroups' of an executor's container must not be true";
@@ -83,7 +82,7 @@ impl Context {
                 permissions: Permissions::all(),
                 framework_user: "root".into(),
                 stored: Arc::default(),
-                cluster_key: SealingKey::PUBLIC,
+                ring: KeyRing::default(),
             },
         }
     }
@@ -103,7 +102,7 @@ pub(crate) fn validate_launch(info: v1::TaskInfo, context: &Context) -> Launch {
 /// Authorizes a valid task, and converts it to its stored form.
 fn described(mut info: v1::TaskInfo, context: &Context) -> Launch {
     let (agent, id) = (named_agent(&info), TaskId::from(info.task_id.value.as_str()));
-    let TaskSecurity { permissions, framework_user, stored, cluster_key } = &context.security;
+    let TaskSecurity { permissions, framework_user, stored, ring } = &context.security;
     if let Err(denied) = check_task(permissions, framework_user, &context.role, &info) {
         return Launch {
             agent,
@@ -122,7 +121,10 @@ fn described(mut info: v1::TaskInfo, context: &Context) -> Launch {
             .chain(of_executor)
             .for_each(|command| mesarch_mesos_api::team::mark(command, &team.name));
     }
-    secrets::seal(&mut info, context.framework.as_str(), cluster_key);
+    let executor =
+        info.executor.as_ref().map(|executor| ExecutorId::from(executor.executor_id.value.as_str()));
+    let running = executor.and_then(|id| context.executors.get(&id));
+    secrets::seal(&mut info, context.framework.as_str(), ring, running);
     let task = match spec_conversion::task_spec(info, &context.framework, &context.role) {
         Ok(mut spec) => {
             spec.executor.iter_mut().for_each(|executor| adopt_shortened(executor, &context.executors));

@@ -1,6 +1,7 @@
 //! The gRPC service for agents: their links to the leader, and a stream that announces the current leader.
 
 use std::{
+    collections::HashMap,
     convert::Infallible,
     sync::Arc,
     time::{Duration, Instant},
@@ -27,7 +28,7 @@ use mesarch_state::{
 };
 use mesarch_types::{AgentId, valid_text_id};
 use prost::Message;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tonic::{Code, Request, Response, Status};
 
 use super::{Outgoing, context};
@@ -54,12 +55,24 @@ const MESSAGE_ITEMS_MAX: usize = 250_000;
 /// Time for the rest of a message that has begun. Pings detect silent agents earlier; this limit frees the memory.
 const MESSAGE_WAIT: Duration = Duration::from_secs(300);
 
+/// Maximum number of links of one agent. It needs one; the others are broken without the leader knowing.
+const LINKS_PER_AGENT_MAX: usize = 64;
+
 /// The gRPC service for agents.
 #[derive(Clone, Debug)]
 pub(super) struct Service {
     server: Arc<ServerContext>,
     /// Has its own memory limit, so that the requests of other clients cannot end links.
     bodies: BodyReader,
+    /// The share of each agent that has a key, by nonce.
+    shares: Arc<parking_lot::Mutex<HashMap<[u8; 16], Share>>>,
+}
+
+/// The part of the leader that all links of one agent can hold together.
+#[derive(Clone, Debug)]
+struct Share {
+    bodies: BodyReader,
+    links: Arc<Semaphore>,
 }
 
 impl BytesService for Service {
@@ -89,7 +102,29 @@ impl Service {
             in_flight_max: server.bodies.limits().in_flight_max.max(MESSAGE_BYTES_MAX),
             ..BodyLimits::of(MESSAGE_BYTES_MAX)
         });
-        Self { server, bodies }
+        Self { server, bodies, shares: Arc::default() }
+    }
+
+    /// Returns the reader for a new link with this key, and the permit that counts the link.
+    fn take_share(
+        &self,
+        key: Option<Fingerprint>,
+    ) -> Result<(BodyReader, Option<OwnedSemaphorePermit>), Status> {
+        let Some(key) = key.and_then(|key| stored_key(&self.server, key)) else {
+            return Ok((self.bodies.clone(), None));
+        };
+        let mut shares = self.shares.lock();
+        if shares.len() >= 2 * mesarch_state::model::AGENT_KEYS_MAX {
+            shares.retain(|_, share| share.links.available_permits() < LINKS_PER_AGENT_MAX);
+        }
+        let create = || Share {
+            bodies: self.bodies.with_share(),
+            links: Arc::new(Semaphore::new(LINKS_PER_AGENT_MAX)),
+        };
+        let Share { bodies, links } = shares.entry(key.nonce).or_insert_with(create).clone();
+        let too_many =
+            |_| Status::resource_exhausted(format!("this agent has {LINKS_PER_AGENT_MAX} open links"));
+        Ok((bodies, Some(links.try_acquire_owned().map_err(too_many)?)))
     }
 
     /// Opens a link. Masters that do not lead reject agents at once, because agents learn from `watch_leader` when to
@@ -108,12 +143,20 @@ impl Service {
             }
             _ => None,
         };
+        let (bodies, permit) = self.take_share(key)?;
         let stream = request.into_inner();
         let link = self.server.links.name(leader.term);
         let queue = self.server.links.open(link);
-        let reader =
-            Reader { server: self.server.clone(), leader, link, key, agent: None, _keyless: keyless };
-        tokio::spawn(reader.run(Messages { stream, bodies: self.bodies, last: None }));
+        let reader = Reader {
+            server: self.server.clone(),
+            leader,
+            link,
+            key,
+            agent: None,
+            _keyless: keyless,
+            _permit: permit,
+        };
+        tokio::spawn(reader.run(Messages { stream, bodies, last: None }));
         Ok(encoded(outgoing(self.server.clone(), queue)))
     }
 
@@ -180,7 +223,7 @@ fn outgoing(
         let mut message = *queue.recv().await?;
         if let Ok(message) = &mut message {
             let security = server.handles.security.borrow().clone();
-            crate::security::secrets::add_values(message, &security, &server.keys.cluster_key);
+            crate::security::secrets::add_values(message, &security, &server.keys.ring(&security));
         }
         Some((message, (server, queue)))
     })
@@ -240,6 +283,7 @@ struct Reader {
     /// The key that the agent has proved; `None` if it needs none.
     key: Option<Fingerprint>,
     _keyless: Option<KeylessLink>,
+    _permit: Option<OwnedSemaphorePermit>,
     /// The id that the agent claims. If the agent registered on this link, the id is looked up when it is first needed.
     agent: Option<AgentId>,
 }

@@ -9,7 +9,7 @@ use mesarch_proto::security::{
     ListSecretsReply, ListTokensReply, ListUsersReply, Name, SetSecretRequest, Token, User, join_request,
     list_secrets_reply, list_tokens_reply, machines_server::Machines, security_server::Security,
 };
-use mesarch_security::{MachineRole, UserToken};
+use mesarch_security::{Fingerprint, MachineRole, UserToken};
 use mesarch_state::{
     model::{AuditRecord, Verifier},
     outcome::{OperatorError, SecurityError},
@@ -20,9 +20,10 @@ use tonic::{Request, Response, Status};
 use super::{context, failure, status};
 use crate::{
     context::ServerContext,
-    operator::{self, ApiError, NewUser, Operator, validation::invalid},
+    operator::{self, ApiError, MemberChange, NewUser, Operator, validation::invalid},
     security::{
-        authorization::require_admin,
+        KeyRing,
+        authorization::{Forbidden, require_admin},
         machines::{Machine, valid_agent_key},
     },
 };
@@ -278,9 +279,12 @@ impl Security for Service {
         self.operate(request, async |operator, _| authority(operator.server)).await
     }
 
-    async fn rotate_authority(&self, request: Request<Empty>) -> Reply<Authority> {
-        self.operate(request, async |operator, _| {
-            operator.rotate_authority().await.and_then(|()| authority(operator.server))
+    async fn rotate_authority(&self, request: Request<pb::RotateAuthorityRequest>) -> Reply<Authority> {
+        self.operate(request, async |operator, request| {
+            operator
+                .rotate_authority(request.replace_cluster_key)
+                .await
+                .and_then(|()| authority(operator.server))
         })
         .await
     }
@@ -331,14 +335,43 @@ impl Machines for Service {
                         other => other,
                     }
                 })?;
-            let cluster_key = match machine {
-                Machine::Master(_) => operator.server.keys.cluster_key.expose().to_vec(),
-                Machine::Agent { .. } => Vec::new(),
-            };
+            let ring = || operator.server.keys.ring(operator.server.newest().state.security());
+            let cluster_keys = matches!(machine, Machine::Master(_)).then(|| ring().to_message());
             let mesarch_security::Certificates { generation, chain, roots } = certificates;
-            Ok(JoinReply { generation, chain, roots, cluster_key: cluster_key.into() })
+            Ok(JoinReply { generation, chain, roots, cluster_keys })
         })
         .await
+    }
+
+    async fn become_voter(&self, request: Request<mesarch_proto::admin::Member>) -> Reply<Empty> {
+        self.operate(request, async |operator, member| {
+            let (node, info) = super::admin::request::member(Some(member))?;
+            MemberChange::Join(node, info).apply(operator.server, operator.context).await.map(done)
+        })
+        .await
+    }
+
+    async fn store_cluster_keys(&self, request: Request<pb::ClusterKeys>) -> Reply<Empty> {
+        if !self.server.authenticator.is_master(&context(&request)?.client.peer) {
+            return Err(status(&Forbidden::NotMachine.into()));
+        }
+        let ring = KeyRing::from_message(request.get_ref());
+        let ring =
+            ring.ok_or_else(|| status(&invalid("keys: must be one or more, with 32 bytes each").into()))?;
+        let file = self.server.keys.key_file.clone();
+        let stored = tokio::task::spawn_blocking(move || file.add(&ring)).await;
+        let stored = stored.map_err(|error| Status::internal(error.to_string()))?;
+        stored
+            .map(|()| Response::new(Empty {}))
+            .map_err(|error| Status::internal(mesarch_client::with_causes(&error)))
+    }
+
+    async fn record(&self, request: Request<pb::RecordRequest>) -> Reply<Empty> {
+        self.operate(request, async |operator, report| operator.record_report(report).await.map(done)).await
+    }
+
+    async fn end_sessions(&self, request: Request<Name>) -> Reply<Empty> {
+        self.operate(request, async |operator, user| operator.end_sessions(user.name).await.map(done)).await
     }
 
     async fn authenticate(&self, request: Request<AuthenticateRequest>) -> Reply<AuthenticateReply> {
@@ -346,6 +379,12 @@ impl Machines for Service {
         let agent = client.peer.fingerprint().filter(|key| valid_agent_key(&security, *key).is_some());
         let agent = agent
             .ok_or_else(|| Status::permission_denied("the master does not know the key of this agent"))?;
+        if let Ok(key) = request.get_ref().master_key[..].try_into() {
+            if !self.server.authenticator.is_key_of_member(Fingerprint(key)) {
+                return Err(Status::unauthenticated(AuthenticationError::NoMember.to_string()));
+            }
+            return Ok(Response::new(AuthenticateReply::default()));
+        }
         let caller = self
             .server
             .authenticator
@@ -353,9 +392,9 @@ impl Machines for Service {
             .await;
         let caller =
             caller.map_err(|error| self.server.unless_cut_off(error)).map_err(|error| match error {
-                AuthenticationError::Missing | AuthenticationError::Invalid => {
-                    Status::unauthenticated(error.to_string())
-                }
+                AuthenticationError::Missing
+                | AuthenticationError::Invalid
+                | AuthenticationError::NoMember => Status::unauthenticated(error.to_string()),
                 AuthenticationError::TooManyFailures(_) => Status::resource_exhausted(error.to_string()),
                 AuthenticationError::Unavailable(reason) => Status::unavailable(reason),
             })?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use hyper::body::Incoming;
 use mesarch_http_server::{
     Admission, AuthenticationError, BodyReader, Caller, Client, ClientKind, ConnectionService,
@@ -18,7 +18,11 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::routes::{self, Endpoint, READ_WRITE_REALM};
-use crate::{context::ServerContext, leader::leadership::Leadership, transport::web_ui::WebUi};
+use crate::{
+    context::ServerContext,
+    leader::leadership::Leadership,
+    transport::web_ui::{WebUi, sign_in},
+};
 
 /// Number of file descriptors that client connections cannot use.
 ///
@@ -87,6 +91,7 @@ impl ConnectionService for ClientPort {
                 EndpointAccess::Administration(READ_WRITE_REALM)
             }
             true => EndpointAccess::Realm(READ_WRITE_REALM),
+            false if mesarch_web_ui::is_public_path(path) => EndpointAccess::Open,
             false => routes::resolve(path).map_or(EndpointAccess::Open, |route| route.endpoint.access()),
         }
     }
@@ -119,6 +124,14 @@ impl ConnectionService for ClientPort {
 
     fn is_page(&self, path: &str) -> bool {
         mesarch_web_ui::is_ui_path(path)
+    }
+
+    fn session(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+        sign_in::session(&self.server, headers)
+    }
+
+    fn sign_in_page(&self, uri: &Uri) -> Option<Response<Body>> {
+        Some(self.web_ui.sign_in_page(&self.server, uri.path_and_query()?.as_str(), None))
     }
 
     fn bodies(&self) -> &BodyReader {

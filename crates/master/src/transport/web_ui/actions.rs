@@ -176,8 +176,7 @@ impl UiRequest<'_> {
     /// Executes a forwarded form. Never forwards it again.
     async fn answer_follower(&self, action: &Action, form: &Bytes) -> Response<Body> {
         let (keys, RequestContext { id, caller, client, bodies, .. }) = (&self.server.keys, self.context);
-        let is_trusted =
-            keys.mode == SecurityMode::Off || keys.has_certified(&client.peer, MachineRole::Master);
+        let is_trusted = keys.mode == SecurityMode::Off || self.server.authenticator.is_master(&client.peer);
         let address = client_address(client.address, self.header(FORWARDED_FOR), is_trusted);
         let context = RequestContext {
             id: id.clone(),

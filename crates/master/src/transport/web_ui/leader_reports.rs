@@ -4,11 +4,13 @@
 
 use std::{
     collections::HashMap,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use http::HeaderMap;
 use mesarch_cluster_view::Health;
+use mesarch_http_server::{Caller, CallerKind, RequestContext};
 use mesarch_security::MachineRole;
 use mesarch_types::{Epoch, FrameworkId};
 use mesarch_web_ui::{Explanation, Problem, ProblemKind, View, explanation_path};
@@ -79,12 +81,12 @@ impl UiRequest<'_> {
 
     /// Explains the offers of the framework that a path names.
     pub(super) async fn explanation(&self, view: &View, id: &str) -> Result<Explanation, Problem> {
-        // All users share the cached explanations.
-        check_may_explain(&self.context.caller, None).map_err(|_| {
-            let text = "The reasons name other roles and their quotas, so only users who may see the whole cluster get them here. Members of its team use “mesarch describe framework”";
+        let framework = view.present_framework(id);
+        check_may_explain(&self.context.caller, framework).map_err(|_| {
+            let text = "The reasons concern other roles, so they are only for members of the framework's team, and for users who may see the whole cluster";
             Problem::new(ProblemKind::NotAllowed, text)
         })?;
-        let framework = view.present_framework(id).filter(|framework| framework.is_active());
+        let framework = framework.filter(|framework| framework.is_active());
         let framework = framework.ok_or_else(|| unavailable("The framework is not connected"))?;
         if view.agents.len().saturating_mul(framework.spec.roles.len()) > EXPLANATION_CHECKS_MAX {
             let text = "With this many agents and roles, an open page would slow the leader. Use “mesarch allocator explain”";
@@ -94,7 +96,7 @@ impl UiRequest<'_> {
         let lifetime = REPORT_LIFETIME
             + EXPLANATION_LIFETIME_PER_AGENT * view.agents.len().try_into().unwrap_or(u32::MAX);
         let explanation = timeout(EXPLANATION_WAIT, self.cached_explanation(id, lifetime)).await;
-        explanation.map_err(|_| unavailable("The leader has not answered in time"))?
+        Ok(explanation.map_err(|_| unavailable("The leader has not answered in time"))??.with_names(view))
     }
 
     async fn cached_explanation(&self, id: FrameworkId, lifetime: Duration) -> Result<Explanation, Problem> {
@@ -109,7 +111,11 @@ impl UiRequest<'_> {
         }
         let leadership = server.leadership.borrow().clone();
         let explanation = match leadership {
-            Leadership::Leading(_) => self.explain_as_leader(&id).await?,
+            // All users share the cached explanation, so it must not depend on this one.
+            Leadership::Leading(_) => {
+                let caller = Arc::new(Caller::admin(CallerKind::Master));
+                explain(server, &RequestContext { caller, ..self.context.clone() }, &id).await?
+            }
             Leadership::Following { leader, .. } => {
                 fetch(server, &leader, &explanation_path(id.as_str())).await?
             }
@@ -125,8 +131,15 @@ impl UiRequest<'_> {
     pub(super) async fn explain_as_leader(&self, id: &FrameworkId) -> Result<Explanation, Problem> {
         check_may_explain(&self.context.caller, None)
             .map_err(|denied| Problem::new(ProblemKind::NotAllowed, denied))?;
-        let operator = Operator::at_leader(self.server, self.context).await.map_err(unavailable)?;
-        let reasons = operator.explain(id.clone(), None).await.map_err(unavailable)?;
-        Ok(Explanation::new(&reasons))
+        explain(self.server, self.context, id).await
     }
+}
+
+async fn explain(
+    server: &ServerContext,
+    context: &RequestContext,
+    id: &FrameworkId,
+) -> Result<Explanation, Problem> {
+    let operator = Operator::at_leader(server, context).await.map_err(unavailable)?;
+    Ok(Explanation::new(&operator.explain(id.clone(), None).await.map_err(unavailable)?))
 }

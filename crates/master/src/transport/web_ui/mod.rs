@@ -3,10 +3,12 @@
 //! - `leader_reports`: the allocator's reasons, which only the leader knows
 //! - `actions`: executes a form at the leader
 //! - `sandboxes`: reads the files of tasks from agents
+//! - `sign_in`: the sessions of browsers
 
 mod actions;
 mod leader_reports;
 mod sandboxes;
+pub(crate) mod sign_in;
 
 use std::sync::{
     Arc,
@@ -20,7 +22,7 @@ use mesarch_http_server::{RequestContext, refusal};
 use mesarch_node_api::{endpoints::empty, request_parsing::method_not_allowed};
 use mesarch_web_ui::{
     Assets, CONTENT_SECURITY_POLICY, Content, OverviewCache, PageContext, Parameters, Problem, ProblemKind,
-    Route, Section, TaskAddress, TaskSandbox, Theme, View, Visitor,
+    Route, Section, TaskAddress, TaskSandbox, View, Visitor,
 };
 
 use crate::{
@@ -80,14 +82,19 @@ pub(crate) async fn answer(
     let parameters = Parameters::parse(head.uri.query().unwrap_or_default().as_bytes());
     let request = UiRequest { server, ui, context, headers: head.headers, parameters };
     let answered = match (Route::parse(head.uri.path()), head.method) {
+        (Route::SignIn, Method::POST) => Ok(request.sign_in(Some(body)).await),
+        (Route::SignOut, Method::POST) => Ok(request.sign_out().await),
         (route, Method::GET | Method::HEAD) => request.get(route).await,
         (Route::Action(action), Method::POST) => request.submit(action, body).await,
-        (Route::Action(_), _) => Ok(method_not_allowed(&["GET", "POST"])),
+        (Route::Action(_) | Route::SignIn, _) => Ok(method_not_allowed(&["GET", "POST"])),
         _ => Ok(method_not_allowed(&["GET"])),
     };
     let busy =
         |Busy| refusal(StatusCode::SERVICE_UNAVAILABLE, "this master has too many pages to write; try again");
-    let mut response = answered.unwrap_or_else(busy);
+    with_page_headers(answered.unwrap_or_else(busy))
+}
+
+fn with_page_headers(mut response: Response<Body>) -> Response<Body> {
     let headers = response.headers_mut();
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
@@ -127,6 +134,8 @@ impl UiRequest<'_> {
     async fn get(&self, route: Route) -> Result<Response<Body>, Busy> {
         let content = match route {
             Route::Asset(name) => return Ok(self.asset(&name)),
+            Route::SignIn => return Ok(self.sign_in(None).await),
+            Route::SignOut => return Ok(method_not_allowed(&["POST"])),
             Route::LeaderReport => return Ok(json(self.report_for_follower().await)),
             Route::Explanation(id) => return Ok(json(self.explain_as_leader(&id.into()).await)),
             Route::File(address) => return self.file(&address).await,
@@ -186,7 +195,6 @@ impl UiRequest<'_> {
 
     async fn page_context(&self) -> Result<PageContext, Busy> {
         let (server, caller) = (self.server, &self.context.caller);
-        let mut cookies = self.headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
         let (name, permissions) = (caller.name().to_owned(), caller.permissions.clone());
         Ok(PageContext {
             masters: health::current(server).await,
@@ -198,7 +206,7 @@ impl UiRequest<'_> {
             policies: server.policies.names().map(str::to_owned).collect(),
             assets: self.ui.assets.clone(),
             parameters: self.parameters.clone(),
-            theme: cookies.find_map(Theme::of_cookies),
+            theme: sign_in::theme(&self.headers),
             now: wall_now(),
         })
     }

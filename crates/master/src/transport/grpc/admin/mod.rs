@@ -1,7 +1,7 @@
 //! The gRPC service for administrators. `request.rs` translates requests, and `reply.rs` builds responses.
 
 mod reply;
-mod request;
+pub(super) mod request;
 mod snapshot_download;
 
 use std::sync::Arc;
@@ -108,8 +108,7 @@ impl Admin for Service {
         request: Request<AddMemberRequest>,
     ) -> Result<Response<AddMemberReply>, Status> {
         let (node, info) = valid(request::member(request.get_ref().member.clone()))?;
-        let change = if request.get_ref().is_join { MemberChange::Join } else { MemberChange::Add };
-        self.change_members(&context(&request)?, change(node, info)).await?;
+        self.change_members(&context(&request)?, MemberChange::Add(node, info)).await?;
         Ok(Response::new(AddMemberReply {}))
     }
 

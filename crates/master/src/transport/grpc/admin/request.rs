@@ -50,7 +50,7 @@ pub(super) fn node(number: u64) -> Result<NodeId, Invalid> {
 }
 
 /// Converts a new member.
-pub(super) fn member(member: Option<Member>) -> Result<(NodeId, NodeInfo), Invalid> {
+pub(crate) fn member(member: Option<Member>) -> Result<(NodeId, NodeInfo), Invalid> {
     let member = member.ok_or_else(|| invalid("member: must be set"))?;
     let node = node(member.node)?;
     for (field, address) in [("raft", &member.raft), ("client", &member.client)] {

@@ -1,0 +1,160 @@
+//! Signing in and out. [`Session`] describes the cookie.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use hyper::body::Incoming;
+use mesarch_http_server::{AuthenticationError, refusal};
+use mesarch_node_api::endpoints::empty;
+use mesarch_proto::security::Name;
+use mesarch_security::{Authorization, Credential, SecurityMode, Session};
+use mesarch_state::model::Security;
+use mesarch_web_ui::{Parameters, SignIn, Theme};
+use tokio::time::timeout;
+
+use super::{UiRequest, WebUi, with_page_headers, with_type};
+use crate::{context::ServerContext, replica::clock::wall_now, security::connection::dial_leader};
+
+const COOKIE: &str = "mesarch-session";
+/// Lifetime of a session.
+const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+/// Maximum size of the form, in bytes.
+const FORM_BYTES_MAX: usize = 16 << 10;
+/// Maximum time until a sign-out is committed, and applied on this master.
+const SIGN_OUT_WITHIN: Duration = Duration::from_secs(5);
+
+fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok())
+}
+
+pub(super) fn theme(headers: &HeaderMap) -> Option<Theme> {
+    cookies(headers).find_map(Theme::of_cookies)
+}
+
+fn sign_outs(security: &Security, user: &str) -> Option<u64> {
+    Some(security.users.get(user)?.sign_outs)
+}
+
+/// Returns the credential in the cookie, unless its session has ended. The caller must still verify it.
+pub(crate) fn session(server: &ServerContext, headers: &HeaderMap) -> Option<HeaderValue> {
+    let security = server.handles.security.borrow().clone();
+    let ring = server.keys.ring(&security);
+    let values = cookies(headers).flat_map(|line| line.split(';'));
+    let mut values = values.filter_map(|cookie| cookie.trim().strip_prefix(COOKIE)?.strip_prefix('='));
+    let session = values.find_map(|value| Session::open(value, ring.current(), wall_now().0))?;
+    let authorization = Authorization::parse(session.credential.as_bytes())?;
+    // This master may lag behind the one that has started the session.
+    (sign_outs(&security, authorization.user())? <= session.sign_outs).then_some(session.credential)
+}
+
+impl WebUi {
+    /// Responds with the form. After signing in, the browser opens the address `next`.
+    pub(crate) fn sign_in_page(
+        &self,
+        server: &ServerContext,
+        next: &str,
+        message: Option<&str>,
+    ) -> Response<Body> {
+        let page = SignIn { cluster: &server.options.cluster, assets: &self.assets, next, message };
+        let mut response = with_type("text/html; charset=utf-8", page.render());
+        *response.status_mut() = StatusCode::UNAUTHORIZED;
+        // For the scheme Basic, browsers would show their own dialog.
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        with_page_headers(response)
+    }
+}
+
+impl UiRequest<'_> {
+    /// Shows the form, or checks the submitted one.
+    pub(super) async fn sign_in(&self, body: Option<Incoming>) -> Response<Body> {
+        let server = self.server;
+        if server.keys.mode == SecurityMode::Off {
+            return redirect("/");
+        }
+        if !self.context.client.peer.is_encrypted && !server.options.port.plain_http {
+            return refusal(StatusCode::FORBIDDEN, "this server requires TLS: use https://");
+        }
+        let Some(body) = body else { return self.form("/", None, StatusCode::OK) };
+        let form = match self.context.bodies.read_up_to(&self.headers, body, FORM_BYTES_MAX).await {
+            Ok(form) => Parameters::parse(&form.bytes),
+            Err(error) => return refusal(error.status(), &error.to_string()),
+        };
+        let next = SignIn::target(form.get("next"));
+        let error = match self.start_session(form.get("user").trim(), form.get("secret")).await {
+            Ok(cookie) => return self.with_cookie(redirect(next), &cookie, SESSION_LIFETIME),
+            Err(error) => server.unless_cut_off(error),
+        };
+        let (message, status) = match error {
+            AuthenticationError::Missing => {
+                ("this is not a token; a password also needs its user".to_owned(), StatusCode::UNAUTHORIZED)
+            }
+            AuthenticationError::TooManyFailures(_) => (error.to_string(), StatusCode::TOO_MANY_REQUESTS),
+            AuthenticationError::Unavailable(_) => (error.to_string(), StatusCode::SERVICE_UNAVAILABLE),
+            AuthenticationError::Invalid | AuthenticationError::NoMember => {
+                (error.to_string(), StatusCode::UNAUTHORIZED)
+            }
+        };
+        self.form(next, Some(&format!("You are not signed in: {message}.")), status)
+    }
+
+    /// Returns the value of the cookie.
+    async fn start_session(&self, user: &str, secret: &str) -> Result<String, AuthenticationError> {
+        // A copied token often ends with a space or a line break.
+        let token = || Credential::new(None, secret.trim());
+        let given = token().or_else(|| Credential::new(Some(user).filter(|user| !user.is_empty()), secret));
+        let (server, address) = (self.server, self.context.client.address);
+        let credential = given.ok_or(AuthenticationError::Missing)?.header(None);
+        let caller = server.authenticator.verify(credential.as_bytes(), address, None).await?;
+        let security = server.handles.security.borrow().clone();
+        let sign_outs = caller.principal().and_then(|user| sign_outs(&security, user));
+        let sign_outs = sign_outs.ok_or(AuthenticationError::Invalid)?;
+        let expires_ms = wall_now().0 + SESSION_LIFETIME.as_millis() as u64;
+        Ok(Session { credential, expires_ms, sign_outs }.seal(server.keys.ring(&security).current()))
+    }
+
+    /// Ends all sessions of the caller, so that a copy of the cookie ends too.
+    pub(super) async fn sign_out(&self) -> Response<Body> {
+        let Some(user) = self.context.caller.principal() else { return redirect("/") };
+        let mut security = self.server.handles.security.clone();
+        let before = sign_outs(&security.borrow(), user);
+        let end = async {
+            dial_leader(self.server).await.ok()?.end_sessions(Name { name: user.to_string() }).await.ok()?;
+            security.wait_for(|security| sign_outs(security, user) != before).await.ok().map(drop)
+        };
+        let response = match timeout(SIGN_OUT_WITHIN, end).await {
+            Ok(Some(())) => redirect(SignIn::PATH),
+            _ => {
+                let message = "This browser is signed out. Your other sessions continue, because no leader has answered.";
+                self.form("/", Some(message), StatusCode::SERVICE_UNAVAILABLE)
+            }
+        };
+        self.with_cookie(response, "", Duration::ZERO)
+    }
+
+    fn form(&self, next: &str, message: Option<&str>, status: StatusCode) -> Response<Body> {
+        let mut response = self.ui.sign_in_page(self.server, next, message);
+        *response.status_mut() = status;
+        response
+    }
+
+    fn with_cookie(&self, mut response: Response<Body>, value: &str, lifetime: Duration) -> Response<Body> {
+        let secure = if self.context.client.peer.is_encrypted { "; Secure" } else { "" };
+        // With `Strict`, a link from an alert would ask a user who is signed in to sign in.
+        let cookie = format!(
+            "{COOKIE}={value}; Max-Age={}; Path=/; HttpOnly; SameSite=Lax{secure}",
+            lifetime.as_secs()
+        );
+        response
+            .headers_mut()
+            .extend(HeaderValue::try_from(cookie).map(|cookie| (header::SET_COOKIE, cookie)));
+        response
+    }
+}
+
+fn redirect(target: &str) -> Response<Body> {
+    let mut response = empty(StatusCode::SEE_OTHER);
+    let target = HeaderValue::try_from(target).unwrap_or(HeaderValue::from_static("/"));
+    response.headers_mut().insert(header::LOCATION, target);
+    response
+}
