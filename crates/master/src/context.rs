@@ -148,7 +148,10 @@ impl ServerContext {
 
     /// Replaces the refusal of a credential while this master is cut off: the credential may be newer than its state.
     pub(crate) fn unless_cut_off(&self, error: AuthenticationError) -> AuthenticationError {
-        if error == AuthenticationError::Invalid && self.is_cut_off() {
+        // A client that repeats its request soon reaches the limit of failed logins.
+        if matches!(error, AuthenticationError::Invalid | AuthenticationError::TooManyFailures(_))
+            && self.is_cut_off()
+        {
             return AuthenticationError::Unavailable(
                 "this master has no quorum, and does not know new users".to_owned(),
             );

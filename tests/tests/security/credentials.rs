@@ -107,6 +107,27 @@ async fn agent_keys() -> Result<()> {
     Ok(())
 }
 
+async fn links_of_one_agent() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let token: JoinToken = administer(&cluster, &["token", "create", "agent", "--uses=2"]).await?.parse()?;
+    let mut links = Vec::new();
+    for (nonce, attempts, opened) in [([1; 16], 70, 64), ([2; 16], 1, 65)] {
+        let identity = Identity::in_memory(MachineRole::Agent)?;
+        join::join(&identity, &token, &[], join_request(Machine::AgentNonce(nonce.to_vec().into()))).await?;
+        let channel = channel(&cluster, &Connector::joining(&identity, Trust::pinned(token.ca))).await?;
+        for _ in 0..attempts {
+            links.extend(
+                AgentLinkClient::new(channel.clone())
+                    .connect(tokio_stream::pending::<FromAgent>())
+                    .await
+                    .ok(),
+            );
+        }
+        ensure!(links.len() == opened, "{} links", links.len());
+    }
+    Ok(())
+}
+
 /// Returns the status of a request that every user may send.
 async fn status(connector: &Connector, node: &Node, authorization: Option<&str>) -> Result<u16> {
     let header = authorization.map(|value| format!("Authorization: {value}"));
@@ -162,4 +183,9 @@ async fn an_agent_needs_the_key_with_which_it_has_joined() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_proofs_passwords_and_certificates_are_refused() {
     callers().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_agent_cannot_take_the_links_of_others() {
+    links_of_one_agent().await.unwrap();
 }

@@ -336,6 +336,41 @@ async fn new_cluster_key() -> Result<()> {
     cluster.wait_for_leader().await.map(drop)
 }
 
+/// A master misses the removal of an administrator and the addition of a user, and then loses the other masters.
+async fn cut_off_master() -> Result<()> {
+    let mut cluster = Cluster::start(3, 0, secure()).await?;
+    let removed = administer(&cluster, &["user", "add", "former", "--admin"]).await?;
+    let (alone, backup) =
+        (cluster.addresses()[0].clone(), cluster.dir().join("backup").display().to_string());
+    let (config, keys) = (cluster.admin_config(), cluster.data_dir(0).join("security"));
+    let save = async |variable: &str, value: &std::ffi::OsStr| {
+        let mut save = mesarch(&alone, &["snapshot", "save", "--stale", &backup])?;
+        save.env("MESARCH_CONFIG", &config).env(variable, value);
+        finish(save).await
+    };
+    wait_for("a backup", async || {
+        save("MESARCH_SECRET", removed.as_ref()).await.ok().filter(|it| it.status == 0)
+    })
+    .await?;
+    cluster.masters[0].terminate().await?;
+    cluster.wait_for_leader().await?;
+    administer(&cluster, &["user", "remove", "former"]).await?;
+    let new = super::access_with(&cluster, Some(&administer(&cluster, &["user", "add", "new"]).await?))?;
+    cluster.masters[1..].iter_mut().try_for_each(Node::kill)?;
+    cluster.masters[0].start()?;
+    tokio::time::sleep(Duration::from_secs(45)).await;
+    wait_for("status 503", async || {
+        new.get(MachineRole::Master, &alone, "/flags").await.ok().filter(|it| it.status == 503)
+    })
+    .await?;
+    std::fs::remove_file(&backup)?;
+    let refused = save("MESARCH_SECRET", removed.as_ref()).await?;
+    ensure!(refused.status == 1 && refused.err.contains("MESARCH_MASTER_KEYS"), "{refused:?}");
+    let saved = save("MESARCH_MASTER_KEYS", keys.as_os_str()).await?;
+    ensure!(saved.status == 0, "{saved:?}");
+    Ok(())
+}
+
 /// Kills an agent. Any task could now listen on its port, so executors must not connect to it.
 async fn check_port_is_unused(agent: &mut Node) -> Result<()> {
     agent.kill()?;
@@ -496,4 +531,10 @@ async fn the_keys_of_a_removed_master_open_no_port() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_key_keeps_old_secrets_and_locks_later_backups() {
     new_cluster_key().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn a_master_without_a_quorum_stops_trusting_its_users() {
+    cut_off_master().await.unwrap();
 }

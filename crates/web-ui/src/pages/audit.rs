@@ -17,6 +17,13 @@ fn author(record: &AuditRecord) -> &str {
     if record.origin.principal.is_empty() { "(anonymous)" } else { &record.origin.principal }
 }
 
+fn words_and_separators(text: &str) -> Vec<&str> {
+    const SEPARATORS: [char; 3] = [' ', ',', ';'];
+    let parts =
+        text.split_inclusive(SEPARATORS).map(|part| part.split_at(part.trim_end_matches(SEPARATORS).len()));
+    parts.flat_map(<[&str; 2]>::from).filter(|part| !part.is_empty()).collect()
+}
+
 /// Writes what a record has changed: the rules of ACLs, or the words of a value.
 fn difference(AuditRecord { action, before, after, .. }: &AuditRecord) -> Markup {
     /// Share of common words below which both values are shown in full.
@@ -32,7 +39,8 @@ fn difference(AuditRecord { action, before, after, .. }: &AuditRecord) -> Markup
     if before.is_empty() || before == after {
         return html! { (after) };
     }
-    let words = TextDiff::from_words(before, after);
+    let (old, new) = (words_and_separators(before), words_and_separators(after));
+    let words = TextDiff::from_slices(&old, &new);
     if words.ratio() < COMMON_MIN {
         return html! { span.soft { (before) } " → " (after) };
     }
@@ -167,7 +175,7 @@ mod tests {
                 .into_string()
         };
         assert!(
-            shown("update_quota", "limit cpus:2 and mem:9", "limit cpus:4 and mem:9")
+            shown("update_quota", "limit cpus:2;mem:9", "limit cpus:4;mem:9")
                 .contains("<del>cpus:2</del><ins>cpus:4</ins>")
         );
         assert!(shown("drain_agent", "active", "draining").ends_with("active</span> → draining"));

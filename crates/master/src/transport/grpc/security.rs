@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mesarch_http_server::AuthenticationError;
+use mesarch_http_server::{AuthenticationError, Caller, CallerKind, RequestContext};
 use mesarch_proto::security::{
     self as pb, Acls, AuthenticateReply, AuthenticateRequest, Authority, CreateTokenRequest, Empty,
     ImportUsersReply, ImportUsersRequest, JoinReply, JoinRequest, ListAuditReply, ListAuditRequest,
@@ -346,7 +346,10 @@ impl Machines for Service {
     async fn become_voter(&self, request: Request<mesarch_proto::admin::Member>) -> Reply<Empty> {
         self.operate(request, async |operator, member| {
             let (node, info) = super::admin::request::member(Some(member))?;
-            MemberChange::Join(node, info).apply(operator.server, operator.context).await.map(done)
+            // This caller has no permissions, and only names the author in the audit trail.
+            let caller = Arc::new(Caller::new(CallerKind::Master, Arc::default()));
+            let context = RequestContext { caller, ..operator.context.clone() };
+            MemberChange::Join(node, info).apply(operator.server, &context).await.map(done)
         })
         .await
     }
