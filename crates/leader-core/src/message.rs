@@ -320,6 +320,6 @@ pub enum CloseReason {
     Gone,
     #[error("the agent's machine is down for maintenance")]
     MachineDown,
-    #[error("the masters rejected the agent")]
-    Refused(#[source] CommandRejection),
+    #[error("the masters rejected the agent: {0}")]
+    Refused(CommandRejection),
 }

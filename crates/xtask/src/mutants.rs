@@ -88,7 +88,7 @@ const TARGETS: &[Target] = &[
             ("apply/audit.rs", "replaced_by"),
             ("apply/framework.rs", "check_principal"),
             ("apply/framework_removal.rs", "surplus_record"),
-            ("apply/inventory.rs", "reject_invented_work"),
+            ("apply/inventory.rs", "reject_invented_work may_run"),
             (
                 "apply/security.rs",
                 "join revoke_key revoke_unused_key admit_master use_join_token check_teams add_team",

@@ -199,7 +199,43 @@ async fn stolen_key() -> Result<()> {
     Ok(())
 }
 
-/// Sends a Raft request in the name of the node `from`, with the ids that the disk of every master has.
+/// Prepares a Raft request in the name of the node `from`, with the ids that the disk of every master has.
+async fn raft_call_as<T>(
+    cluster: &Cluster,
+    (from, to): (usize, usize),
+    connector: Connector,
+    message: T,
+) -> Result<(RaftClient<tonic::transport::Channel>, tonic::Request<T>)> {
+    // The directory of a running master is locked.
+    let identity = |index: usize| {
+        let copy = tempfile::tempdir()?;
+        std::fs::copy(cluster.data_dir(index).join("identity"), copy.path().join("identity"))?;
+        for folder in ["log", "snapshots"] {
+            std::fs::create_dir(copy.path().join(folder))?;
+        }
+        anyhow::Ok(
+            mesarch_storage::DataDir::open(copy.path(), mesarch_types::NodeId(index as u64 + 1))?.identity(),
+        )
+    };
+    let (sender, receiver) = (identity(from)?, identity(to)?);
+    let header = mesarch_proto::raft::Header {
+        cluster: receiver.cluster.context("a cluster")?.0.to_vec().into(),
+        incarnation: receiver.incarnation,
+        from: sender.node.0,
+        to: receiver.node.0,
+        disk: sender.disk.0.to_vec().into(),
+        to_disk: receiver.disk.0.to_vec().into(),
+    };
+    let mut request = tonic::Request::new(message);
+    let header = tonic::metadata::MetadataValue::from_bytes(&prost::Message::encode_to_vec(&header));
+    request.metadata_mut().insert_bin("mesarch-raft-bin", header);
+    let member = cluster.member(to);
+    let address = member.split(['=', '/']).nth(1).context("node=raft/client")?;
+    let channel =
+        Endpoint::from_shared(format!("http://{address}"))?.connect_with_connector(connector).await?;
+    Ok((RaftClient::new(channel), request))
+}
+
 async fn raft_request_as(
     cluster: &Cluster,
     from: usize,
@@ -207,38 +243,8 @@ async fn raft_request_as(
     connector: Connector,
 ) -> Result<(), String> {
     let send = async {
-        // The directory of a running master is locked.
-        let identity = |index: usize| {
-            let copy = tempfile::tempdir()?;
-            std::fs::copy(cluster.data_dir(index).join("identity"), copy.path().join("identity"))?;
-            for folder in ["log", "snapshots"] {
-                std::fs::create_dir(copy.path().join(folder))?;
-            }
-            anyhow::Ok(
-                mesarch_storage::DataDir::open(copy.path(), mesarch_types::NodeId(index as u64 + 1))?
-                    .identity(),
-            )
-        };
-        let (sender, receiver) = (identity(from)?, identity(to)?);
-        let header = mesarch_proto::raft::Header {
-            cluster: receiver.cluster.context("a cluster")?.0.to_vec().into(),
-            incarnation: receiver.incarnation,
-            from: sender.node.0,
-            to: receiver.node.0,
-            disk: sender.disk.0.to_vec().into(),
-            to_disk: receiver.disk.0.to_vec().into(),
-        };
-        let mut request = tonic::Request::new(mesarch_proto::raft::KnownLevelRequest::default());
-        let header = tonic::metadata::MetadataValue::from_bytes(&prost::Message::encode_to_vec(&header));
-        request.metadata_mut().insert_bin("mesarch-raft-bin", header);
-        let member = cluster.member(to);
-        let endpoint = Endpoint::from_shared(format!(
-            "http://{}",
-            member.split(['=', '/']).nth(1).context("node=raft/client")?
-        ))?;
-        anyhow::Ok(
-            RaftClient::new(endpoint.connect_with_connector(connector).await?).known_level(request).await?,
-        )
+        let (mut client, request) = raft_call_as(cluster, (from, to), connector, Default::default()).await?;
+        anyhow::Ok(client.known_level(request).await?)
     };
     send.await.map(drop).map_err(|error| error.to_string())
 }
@@ -264,6 +270,12 @@ async fn removed_master() -> Result<()> {
     let refusal = raft_request_as(&cluster, follower, leader, thief()?).await;
     ensure!(refusal.as_ref().is_err_and(|text| text.contains("does not have the key")), "{refusal:?}");
 
+    let (heartbeats, stream) = futures::channel::mpsc::unbounded();
+    let (mut client, request) = raft_call_as(&cluster, (removed, leader), thief()?, stream).await?;
+    let mut answers = client.heartbeats(request).await?.into_inner();
+    heartbeats.unbounded_send(Default::default())?;
+    answers.message().await?.context("an answer")?;
+
     administer(&cluster, &["members", "remove", &(removed + 1).to_string()]).await?;
     wait_for("the removed master to stop", async || cluster.masters[removed].newly_ended()).await?;
     for (role, node) in [
@@ -276,6 +288,9 @@ async fn removed_master() -> Result<()> {
     }
     let refusal = raft_request_as(&cluster, removed, leader, thief()?).await;
     ensure!(refusal.as_ref().is_err_and(|text| text.contains("not a member")), "{refusal:?}");
+    heartbeats.unbounded_send(Default::default())?;
+    let answer = answers.message().await;
+    ensure!(answer.as_ref().is_err_and(|status| status.message().contains("not a member")), "{answer:?}");
 
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.masters[leader].address))?;
     let mut machines = MachinesClient::new(endpoint.connect_with_connector(thief()?).await?);

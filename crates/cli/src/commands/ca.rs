@@ -20,10 +20,11 @@ const EXAMPLES: &str = "\
 Examples:
   mesarch ca show >ca.pem; curl --cacert ca.pem https://10.0.0.1:5050/health
   mesarch ca rotate
-  mesarch ca rotate --replace-cluster-key       after the disk of a master was stolen
+  mesarch members remove 2; mesarch ca rotate --replace-cluster-key       after the disk of master 2 was read
   mesarch ca update       on every other client, after a rotation or a change of the masters
 
-Masters, agents and clients continue to work during a rotation, also those that are switched off for up to four rotations.";
+Masters, agents and clients continue to work during a rotation, also those that are switched off for up to four rotations.
+Machines keep their private keys. To revoke one, remove its master or mark its agent gone.";
 
 /// Time for all masters to get their new certificates.
 const RENEWED_WITHIN: Duration = Duration::from_secs(20);

@@ -31,9 +31,44 @@ const CLUSTER_REQUEST_BYTES_MAX: usize = 1024;
 /// Path of the call with which a removed master learns of its removal.
 const MEMBERSHIP_STATUS_PATH: &str = "/mesarch.raft.Raft/MembershipStatus";
 
-/// Node id of an admitted sender. Handlers find it in the extensions of their request.
-#[derive(Clone, Copy)]
-pub(super) struct Sender(pub(super) u64);
+/// An admitted sender. Handlers find it in the extensions of their request.
+#[derive(Clone)]
+pub(super) struct Sender {
+    pub(super) node: u64,
+    /// Set if the sender has proved a key.
+    keyed: Option<(Fingerprint, KeyCheck)>,
+}
+
+impl Sender {
+    /// Fails if the sender would not be admitted any more. Streams check each message, because they outlast a removal.
+    pub(super) fn check(&self) -> Result<(), Status> {
+        self.keyed.as_ref().map_or(Ok(()), |(key, check)| check.check(*key, self.node))
+    }
+}
+
+/// Checks senders that have a master's certificate. That alone proves little, because the disk of a removed master contains the
+/// key of the CA and the disk ids of all members.
+#[derive(Clone)]
+struct KeyCheck {
+    verifier: PeerVerifier,
+    raft: Raft,
+    transport: Transport,
+    election: Election,
+}
+
+impl KeyCheck {
+    fn check(&self, key: Fingerprint, from: u64) -> Result<(), Status> {
+        if self.transport.key_of(NodeId(from)).is_some_and(|bound| bound != key) {
+            return Err(self.verifier.refuse(&Refusal::OtherKey { node: from }));
+        }
+        let is_member = self.raft.metrics().borrow_watched().membership_config.get_node(&from).is_some();
+        // A node that catches up does not know its leader as a member yet. One without a leader may have missed any addition.
+        if is_member || !self.election.borrow().has_other_leader(from, Instant::now()) {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(Refusal::NotMember { node: from }.to_string()))
+    }
+}
 
 /// Middleware around the Raft service.
 #[derive(Clone)]
@@ -41,8 +76,7 @@ pub(super) struct Admission {
     server: RaftServer<Service>,
     verifier: PeerVerifier,
     raft: Raft,
-    transport: Transport,
-    election: Election,
+    keys: KeyCheck,
 }
 
 impl Admission {
@@ -52,24 +86,26 @@ impl Admission {
         let server = RaftServer::new(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Self { server, verifier, raft, transport, election }
+        let keys = KeyCheck { verifier: verifier.clone(), raft: raft.clone(), transport, election };
+        Self { server, verifier, raft, keys }
     }
 
-    /// Checks a sender that has a master's certificate. That alone proves little, because the disk of a removed master
-    /// contains the key of the CA and the disk ids of all members.
-    fn check_key(&self, key: Fingerprint, from: u64, path: &str) -> Result<(), Status> {
-        if self.transport.key_of(NodeId(from)).is_some_and(|bound| bound != key) {
-            return Err(self.verifier.refuse(&Refusal::OtherKey { node: from }));
+    async fn admit(
+        &self,
+        metadata: &MetadataMap,
+        key: Option<Fingerprint>,
+        path: &str,
+    ) -> Result<Sender, Status> {
+        let members = self.raft.metrics().borrow_watched().membership_config.clone();
+        let members: Vec<u64> = members.nodes().map(|(node, _)| *node).collect();
+        if path == MEMBERSHIP_STATUS_PATH {
+            return Ok(Sender { node: self.verifier.admit_former_member(metadata, &members)?, keyed: None });
         }
-        let is_member = self.raft.metrics().borrow_watched().membership_config.get_node(&from).is_some();
-        // A node that catches up does not know its leader as a member yet. One without a leader may have missed any addition.
-        if is_member
-            || path == MEMBERSHIP_STATUS_PATH
-            || !self.election.borrow().has_other_leader(from, Instant::now())
-        {
-            return Ok(());
+        if let Some((key, from)) = key.zip(claimed_sender(metadata)) {
+            self.keys.check(key, from)?;
         }
-        Err(Status::failed_precondition(Refusal::NotMember { node: from }.to_string()))
+        let node = self.verifier.admit(metadata, members).await?;
+        Ok(Sender { node, keyed: key.map(|key| (key, self.keys.clone())) })
     }
 
     async fn answer(mut self, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
@@ -78,18 +114,13 @@ impl Admission {
         }
         let metadata = MetadataMap::from_headers(request.headers().clone());
         let key = request.extensions().get::<Option<Fingerprint>>().copied().flatten();
-        if let Some((key, from)) = key.zip(claimed_sender(&metadata))
-            && let Err(status) = self.check_key(key, from, request.uri().path())
-        {
-            return Ok(status.into_http());
-        }
-        let members = self.raft.metrics().borrow_watched().membership_config.clone();
-        let members = members.nodes().map(|(node, _)| *node).collect();
-        let from = match self.verifier.admit(&metadata, members).await {
-            Ok(from) => from,
+        let path = request.uri().path().to_owned();
+        let sender = match self.admit(&metadata, key, &path).await {
+            Ok(sender) => sender,
             Err(status) => return Ok(status.into_http()),
         };
-        request.extensions_mut().insert(Sender(from));
+        let from = sender.node;
+        request.extensions_mut().insert(sender);
         let mut response = self.server.call(request).await?;
         response.headers_mut().extend(self.verifier.reply_header(from).into_headers());
         Ok(response)

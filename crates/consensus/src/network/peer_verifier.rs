@@ -164,6 +164,19 @@ impl PeerVerifier {
         checked.map_err(|refusal| self.refuse(&refusal))
     }
 
+    /// Verifies the header of a request that a removed master may send, and returns the id of the sender. Stores nothing: an
+    /// invented disk id would block the master that later gets this node id.
+    pub(crate) fn admit_former_member(&self, metadata: &MetadataMap, members: &[u64]) -> Result<u64, Status> {
+        let own = self.dir.identity();
+        let checked = read(metadata).and_then(|claim| {
+            claim.check_target(&own)?;
+            claim.check_cluster(&own)?;
+            claim.check_member(&own, members)?;
+            Ok(claim.from)
+        });
+        checked.map_err(|refusal| self.refuse(&refusal))
+    }
+
     /// Records a refusal, and returns the status for the sender.
     pub(crate) fn refuse(&self, refusal: &Refusal) -> Status {
         self.note(refusal);
@@ -405,5 +418,23 @@ mod tests {
         ] {
             assert_eq!(receiver.verifier.admit(&header, members).await.is_ok(), is_admitted);
         }
+    }
+
+    #[test]
+    fn a_former_member_must_know_the_cluster_and_leaves_no_disk_id() {
+        let receiver = bootstrapped(1);
+        let disk = receiver.dir.identity().disk.0.to_vec();
+        let admit = |change: fn(&mut pb::Header)| {
+            let header = header_for(&receiver, |header| {
+                header.to_disk = disk.clone().into();
+                change(header);
+            });
+            receiver.verifier.admit_former_member(&header, &[1]).ok()
+        };
+        assert_eq!(admit(|_| {}), Some(2));
+        assert_eq!(receiver.verifier.disks(), BTreeMap::new());
+        assert_eq!(admit(|header| header.to = 3), None);
+        assert_eq!(admit(|header| header.incarnation += 1), None);
+        assert_eq!(admit(|header| header.to_disk.clear()), None);
     }
 }

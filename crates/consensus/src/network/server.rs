@@ -137,12 +137,13 @@ impl RaftService for Service {
         &self,
         request: Request<Streaming<pb::Heartbeat>>,
     ) -> Result<Response<Self::HeartbeatsStream>, Status> {
-        let from = sender(&request)?;
+        let sender = sender(&request)?;
         let (raft, verifier, election) = (self.raft.clone(), self.verifier.clone(), self.election.clone());
         let answers = request.into_inner().map(move |message| {
             let (heartbeat, now) = (heartbeat_of(message?), Instant::now());
+            sender.check()?;
             check_term(&raft, &verifier, heartbeat.term)?;
-            election.send_modify(|state| state.heard(from, &heartbeat, now));
+            election.send_modify(|state| state.heard(sender.node, &heartbeat, now));
             Ok(to_heartbeat(election.borrow().heartbeat(now)))
         });
         Ok(Response::new(Box::pin(answers)))
@@ -152,16 +153,17 @@ impl RaftService for Service {
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Replies>, Status> {
-        let from = sender(&request)?;
+        let sender = sender(&request)?;
         // Answers arrive in the order of the appends, so a queue matches them.
         let (notices, mut answered) = mpsc::channel(UNANSWERED_MAX);
         let (raft, verifier, election) = (self.raft.clone(), self.verifier.clone(), self.election.clone());
         let appends = request.into_inner().scan((), move |(), message| {
-            let append = message.and_then(|message| append_of(message).map_err(invalid));
+            let append = sender.check().and(message).and_then(|message| append_of(message).map_err(invalid));
             let append = append
                 .and_then(|append| check_term(&raft, &verifier, append.vote.leader_id.term).map(|()| append));
-            let append =
-                append.inspect_err(|status| tracing::debug!(from, %status, "an append stream ended")).ok();
+            let append = append
+                .inspect_err(|status| tracing::debug!(from = sender.node, %status, "an append stream ended"))
+                .ok();
             // End the stream if its answers are no longer read, or if there are more than `UNANSWERED_MAX` unanswered
             // appends.
             future::ready(append.filter(|append| notices.try_send(Arrival::of(append, &election)).is_ok()))
@@ -183,6 +185,7 @@ impl RaftService for Service {
     }
 
     async fn append(&self, request: Request<pb::AppendRequest>) -> Result<Response<pb::AppendReply>, Status> {
+        sender(&request)?.check()?;
         let append = append_of(request.into_inner()).map_err(invalid)?;
         self.check_term(&append.vote)?;
         let Arrival { committed, at, lease_ms } = Arrival::of(&append, &self.election);
@@ -205,7 +208,7 @@ impl RaftService for Service {
     }
 
     async fn pre_vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
-        let from = sender(&request)?;
+        let from = sender(&request)?.node;
         let (theirs, ours) = (self.candidate_request(request).await?.last_log_id, self.log.last());
         Ok(self.vote_reply(update(&self.election, |state| {
             state.grant_pre_vote(from, theirs, ours, Instant::now())
@@ -216,7 +219,9 @@ impl RaftService for Service {
         &self,
         request: Request<Streaming<pb::SnapshotPart>>,
     ) -> Result<Response<pb::SnapshotReply>, Status> {
+        let sender = sender(&request)?;
         let (vote, file) = self.receive(request.into_inner()).await?;
+        sender.check()?;
         let snapshot = Snapshot { meta: file.meta().clone(), snapshot: file };
         // No timeout here: the duration of the installation depends on the size, and the sender has a timeout.
         let answer = self.raft.install_full_snapshot(vote, snapshot).await.map_err(unavailable)?;
@@ -224,7 +229,7 @@ impl RaftService for Service {
     }
 
     async fn compare_digests(&self, request: Request<pb::Digests>) -> Result<Response<pb::Digests>, Status> {
-        let from = sender(&request)?;
+        let from = sender(&request)?.node;
         let theirs = digests_of(request.into_inner()).map_err(invalid)?;
         let ours = self.digests.exchange(NodeId(from), &theirs);
         Ok(Response::new(to_digests(&ours)))
@@ -241,7 +246,7 @@ impl RaftService for Service {
         &self,
         request: Request<pb::MembershipStatusRequest>,
     ) -> Result<Response<pb::MembershipStatusReply>, Status> {
-        let from = sender(&request)?;
+        let from = sender(&request)?.node;
         let members = self.raft.metrics().borrow_watched().membership_config.clone();
         let decided = members.log_id().as_ref().map_or(0, |id| id.index);
         let is_member = |node: NodeId| members.get_node(&node.0).is_some();
@@ -258,6 +263,7 @@ impl RaftService for Service {
         &self,
         request: Request<pb::NodeDisks>,
     ) -> Result<Response<pb::NodeDisks>, Status> {
+        sender(&request)?.check()?;
         let theirs = disks_of(request.into_inner()).map_err(invalid)?;
         self.verifier.learn_disks(theirs).await.map_err(unavailable)?;
         Ok(Response::new(to_disks(&self.verifier.disks())))
@@ -280,10 +286,10 @@ impl Arrival {
     }
 }
 
-/// Returns the node id of the sender of an admitted request.
-fn sender<T>(request: &Request<T>) -> Result<u64, Status> {
+/// Returns the sender of an admitted request.
+fn sender<T>(request: &Request<T>) -> Result<Sender, Status> {
     let sender = request.extensions().get::<Sender>();
-    sender.map(|sender| sender.0).ok_or_else(|| Status::internal("the request has no sender"))
+    sender.cloned().ok_or_else(|| Status::internal("the request has no sender"))
 }
 
 /// Rejects a term that neither elections nor a restore can have reached. Terms are stored and never fall, so the highest
@@ -310,6 +316,7 @@ impl Service {
         &self,
         request: Request<pb::VoteRequest>,
     ) -> Result<VoteRequest<Types>, Status> {
+        sender(&request)?.check()?;
         let vote = vote_request_of(request.into_inner()).map_err(invalid)?;
         self.check_term(&vote.vote)?;
         let mut election = self.election.subscribe();

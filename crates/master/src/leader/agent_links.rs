@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mesarch_http_server::ByteBudget;
 use mesarch_leader_core::CloseReason;
 use mesarch_proto::link::{RunTask, ToAgent, to_agent::Kind};
-use mesarch_state::command::Link;
+use mesarch_state::{command::Link, outcome::CommandRejection};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -188,7 +188,12 @@ impl Links {
     /// must not reconnect unchanged.
     pub(crate) fn dismiss(&self, link: Link, reason: CloseReason) {
         let text = reason.to_string();
-        if matches!(reason, CloseReason::TooLarge | CloseReason::WrongNonce) {
+        if matches!(
+            reason,
+            CloseReason::TooLarge
+                | CloseReason::WrongNonce
+                | CloseReason::Refused(CommandRejection::Shrunk | CommandRejection::ReservesForTeam)
+        ) {
             return self.refuse(link, &text);
         }
         self.end(

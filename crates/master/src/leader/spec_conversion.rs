@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use mesarch_mesos_api::{
     ContentType,
-    convert::{InvalidResource, attributes_from_v1, resources_from_v1},
+    convert::{InvalidResource, attributes_from_v1, requested_resources_from_v1},
 };
 use mesarch_proto::mesos::v1;
 use mesarch_state::command::{AgentSpec, ExecutorSpec, FrameworkSpec, OfferRules, TaskSpec};
@@ -17,6 +17,9 @@ use mesarch_types::{
 };
 use prost::Message;
 
+/// Maximum number of different names among the resources of an agent. Each name slows down the shares of all roles.
+const RESOURCE_NAMES_MAX: usize = 100;
+
 /// Reason why a description is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InvalidSpec {
@@ -24,6 +27,8 @@ pub(crate) enum InvalidSpec {
     Undecodable { what: &'static str, reason: String },
     #[error("{0}")]
     Resources(#[from] InvalidResource),
+    #[error("the agent's resources have {0} different names; the limit is {RESOURCE_NAMES_MAX}")]
+    ResourceNames(usize),
     #[error("the agent's port {0} is not between 0 and 65535")]
     Port(i32),
     #[error(
@@ -60,12 +65,17 @@ pub(crate) fn agent_spec(info: &[u8], version: &str, capabilities: &[i32]) -> Re
     if version.len() > TEXT_ID_BYTES_MAX || version.contains(char::is_control) {
         return Err(InvalidSpec::Version);
     }
+    let total = requested_resources_from_v1(&info.resources)?.without_allocation();
+    let names = total.iter().map(|resource| &resource.name).collect::<BTreeSet<_>>().len();
+    if names > RESOURCE_NAMES_MAX {
+        return Err(InvalidSpec::ResourceNames(names));
+    }
     let port = info.port.unwrap_or(v1::AgentInfo::default().port());
     let listed = AgentCapabilities::from_numbers(capabilities.iter().copied());
     Ok(AgentSpec {
         hostname: info.hostname.as_str().into(),
         port: u16::try_from(port).map_err(|_| InvalidSpec::Port(port))?,
-        total: resources_from_v1(&info.resources)?.without_allocation(),
+        total,
         attributes: attributes_from_v1(&info.attributes).into_iter().map(Attribute::rounded).collect(),
         capabilities: base_capabilities().iter().chain(listed.iter()).collect(),
         version: version.into(),
@@ -151,7 +161,7 @@ fn marked_executor(mut info: v1::ExecutorInfo, framework: &FrameworkId, role: &R
 }
 
 fn marked_resources(list: &[v1::Resource], role: &Role) -> Result<Resources, InvalidSpec> {
-    Ok(resources_from_v1(list)?.allocated_to(role))
+    Ok(requested_resources_from_v1(list)?.allocated_to(role))
 }
 
 fn mark(resources: &mut [v1::Resource], role: &Role) {
@@ -237,5 +247,22 @@ mod tests {
         assert_eq!(stored_executor.framework_id.as_ref().map(|id| id.value.as_str()), Some("f"));
         assert_eq!(spec.executor.expect("kept").info, stored_executor.encode_to_vec());
         assert_eq!(stored.health_check.and_then(|check| check.r#type), Some(1));
+    }
+
+    #[test]
+    fn the_resources_of_an_agent_are_limited_in_number_and_in_names() {
+        let spec = |count: usize, names: usize| {
+            let resource = |index| v1::Resource {
+                name: format!("r{}", index % names),
+                scalar: Some(v1::value::Scalar { value: 1.0 }),
+                ..Default::default()
+            };
+            let resources = (0..count).map(resource).collect();
+            let info = v1::AgentInfo { hostname: "h".into(), resources, ..Default::default() };
+            agent_spec(&info.encode_to_vec(), "1", &[]).map(drop)
+        };
+        assert_eq!(spec(1000, 100), Ok(()));
+        assert_eq!(spec(1000, 101), Err(InvalidSpec::ResourceNames(101)));
+        assert_eq!(spec(1001, 100), Err(InvalidResource::TooMany { count: 1001 }.into()));
     }
 }

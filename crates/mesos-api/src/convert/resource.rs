@@ -27,11 +27,10 @@ pub enum ResourceForm {
     Both,
 }
 
-/// Maximum number of resources of one task, executor or operation. Merging the ranges and sets of resources takes time
-/// that grows with the square of their number.
+/// Maximum number of resources of one task, executor, operation or agent.
 pub const RESOURCES_MAX: usize = 1000;
 
-/// Converts the resources of one task, executor or operation, at most [`RESOURCES_MAX`].
+/// Converts the resources of one task, executor, operation or agent, at most [`RESOURCES_MAX`].
 pub fn requested_resources_from_v1(list: &[v1::Resource]) -> Result<Resources, InvalidResource> {
     match list.len() {
         count if count > RESOURCES_MAX => Err(InvalidResource::TooMany { count }),

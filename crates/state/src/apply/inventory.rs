@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mesarch_types::{AgentId, FrameworkId, LaunchId, Reason, Source, TaskState, resource::Resources};
+use mesarch_types::{AgentId, FrameworkId, LaunchId, Reason, TaskState, resource::Resources};
 
 use super::{
     attach::Returned,
@@ -69,7 +69,7 @@ impl ApplyContext<'_> {
     }
 
     /// Removes the tasks and executors from an inventory that the masters have not started on this agent, and ends them. They would
-    /// count against the quota of any role that the agent names.
+    /// count against the quota of any role that the agent names. A task that returns keeps the description that the masters sent.
     pub(crate) fn reject_invented_work(
         &mut self,
         agent: &AgentId,
@@ -90,16 +90,8 @@ impl ApplyContext<'_> {
             .chain(returned.values())
             .map(|task| &**task)
             .collect();
-        // The masters end the tasks of an agent that is away, although these may still run.
-        let may_run = |task: &&&Task| {
-            returned.get(&task.key()).is_some_and(|away| away.launch == task.launch)
-                || task.statuses.last().is_some_and(|last| last.source == Source::Master)
-        };
-        let tasks: BTreeMap<_, _> = earlier
-            .iter()
-            .filter(may_run)
-            .map(|task| ((task.key(), task.launch), &task.spec.resources))
-            .collect();
+        // A launch that came back once is in the history twice. Its newer entry counts.
+        let tasks: BTreeMap<_, _> = earlier.iter().map(|task| ((task.key(), task.launch), *task)).collect();
         let executors: BTreeMap<_, _> = (earlier.iter())
             .filter_map(|task| {
                 task.spec.executor.as_ref().map(|spec| ((&task.framework, &spec.id), &spec.resources))
@@ -112,9 +104,16 @@ impl ApplyContext<'_> {
         };
         // The work of removed frameworks is shut down as a whole.
         let invented_tasks = inventory.tasks.extract_if(.., |item| {
-            !state.removed.contains_key(&item.framework)
-                && !self.is_known(agent, item)
-                && tasks.get(&(key_of(item), item.launch)) != Some(&&item.spec.resources)
+            if state.removed.contains_key(&item.framework) || self.is_known(agent, item) {
+                return false;
+            }
+            let sent = tasks.get(&(key_of(item), item.launch));
+            let Some(sent) = sent.filter(|sent| may_run(sent) && sent.spec.resources == item.spec.resources)
+            else {
+                return true;
+            };
+            item.spec = sent.spec.clone();
+            false
         });
         let invented_tasks: Vec<_> = invented_tasks.collect();
         let invented_executors = inventory.executors.extract_if(.., |item| {
@@ -413,6 +412,14 @@ impl ApplyContext<'_> {
         });
         self.take(LedgerKind::Used, &agent, &holder, &resources);
     }
+}
+
+/// Returns true if the masters have given up a task because its agent was away. An agent can write any source and reason into a
+/// status, but its statuses always have a UUID.
+fn may_run(task: &Task) -> bool {
+    task.statuses.last().is_some_and(|last| {
+        last.uuid.is_none() && matches!(last.reason, Some(Reason::AgentDisconnected | Reason::AgentRemoved))
+    })
 }
 
 pub(super) fn not_found() -> GeneratedStatus {

@@ -40,10 +40,11 @@ pub struct DroppedRequests {
 }
 
 impl State {
-    /// Retires the node ids of `members`, and of all masters that were admitted. Only for a state from which a cluster is
-    /// restored.
+    /// Retires the node ids of `members` and of all masters that were admitted, and forgets their keys. Only for a state from
+    /// which a cluster is restored.
     pub fn retire_node_ids(&mut self, members: impl IntoIterator<Item = u64>) {
         let admitted: Vec<u64> = self.security.node_ids.keys().copied().collect();
+        Arc::make_mut(&mut self.security).master_keys.clear();
         for node in members.into_iter().chain(admitted) {
             Arc::make_mut(&mut self.security).retire(node);
         }

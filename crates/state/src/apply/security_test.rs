@@ -218,6 +218,7 @@ fn a_master_is_admitted_under_a_node_id_that_is_not_retired() {
     assert_eq!([1, 2, 3].map(|node| restored.security().is_retired(node)), [false, true, false]);
     restored.retire_node_ids([1]);
     assert_eq!([1, 3, 4].map(|node| restored.security().is_retired(node)), [true, true, false]);
+    assert!(restored.security().master_keys.is_empty());
 }
 
 fn add_team(world: &mut World, name: &str, unix_user: Option<&str>) -> Result<(), SecurityError> {
@@ -347,7 +348,7 @@ fn the_reports_of_an_agent_replace_only_its_own() {
         for _ in 0..count {
             let subject = AuditSubject::Note {
                 action: action.into(),
-                object: agent.to_string(),
+                object: format!("S{agent} (host-of-{principal})"),
                 values: Default::default(),
             };
             let origin = Origin { principal: principal.into(), ..Origin::default() };
@@ -430,6 +431,45 @@ fn with_security_an_agent_reports_only_work_that_was_sent_to_it() {
     assert_eq!(count(|effect| matches!(effect, Effect::KillTask { .. })), 3);
     assert_eq!(count(|effect| matches!(effect, Effect::ShutdownExecutor(_))), 2);
     assert_eq!(world.state.agent(&agent).unwrap().converted, None);
+}
+
+#[test]
+fn only_a_task_that_the_masters_gave_up_returns_and_only_as_it_was_sent() {
+    let mut world = secured();
+    let (agent, framework) = (world.agent(1), world.framework_with(|it| it.spec.checkpoint = false));
+    world.launch(&framework, &agent, &task("t", "cpus:1"));
+    world.record(&framework, "t", TaskState::Running, 1);
+    world.acknowledge(&framework, &agent, "t", 1);
+    let mut inventory = world.inventory(&agent);
+    let sent = std::mem::replace(&mut inventory.tasks[0].spec.info, Bytes::from_static(b"forged"));
+    let returned = |world: &mut World, inventory: &crate::command::Inventory| {
+        world.detach(&agent);
+        world.attach(&agent, Some(inventory.clone()));
+        world.state.task(&framework, &"t".into()).map(|task| task.spec.info.clone())
+    };
+    assert_eq!(returned(&mut world, &inventory), Some(sent));
+
+    let mut finished = world.status(&framework, "t", TaskState::Finished, 2);
+    for update in &mut finished.updates {
+        (update.source, update.reason) =
+            (mesarch_types::Source::Master, Some(mesarch_types::Reason::AgentDisconnected));
+    }
+    world.apply(Command::RecordUpdates(finished));
+    world.acknowledge(&framework, &agent, "t", 2);
+    world.forgot(&agent, &framework, "t", inventory.tasks[0].launch, 2);
+    assert_eq!(returned(&mut world, &inventory), None);
+}
+
+#[test]
+fn a_task_that_its_agent_has_denied_does_not_return() {
+    let mut world = secured();
+    let (agent, framework) = (world.agent(1), world.framework());
+    world.launch(&framework, &agent, &task("t", "cpus:1"));
+    world.record(&framework, "t", TaskState::Running, 1);
+    let inventory = world.inventory(&agent);
+    world.attach(&agent, Some(Default::default()));
+    world.attach(&agent, Some(inventory));
+    assert!(world.state.task(&framework, &"t".into()).is_none());
 }
 
 #[test]

@@ -222,17 +222,9 @@ impl Resources {
     }
 
     /// Sorts and merges entries after their keys have changed.
-    pub(super) fn normalize(mut entries: Vec<Entry>) -> Self {
-        entries.sort_by(|left, right| left.resource.cmp_key(&right.resource));
-        let mut merged: Vec<Entry> = Vec::with_capacity(entries.len());
-        for entry in entries {
-            match merged.last_mut() {
-                Some(last) if last.resource.cmp_key(&entry.resource).is_eq() => {
-                    *last = last.saturating_add(&entry);
-                }
-                _ => merged.push(entry),
-            }
-        }
+    pub(super) fn normalize(entries: Vec<Entry>) -> Self {
+        let add = |left: &Entry, right: &Entry| Ok::<_, std::convert::Infallible>(left.saturating_add(right));
+        let Ok(merged) = super::resources::merge(entries, &add);
         Self::from_canonical(merged)
     }
 }

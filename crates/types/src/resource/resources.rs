@@ -41,16 +41,7 @@ impl Resources {
                 entries.push(Entry { resource, copies: 1 });
             }
         }
-        entries.sort_by(|left, right| left.resource.cmp_key(&right.resource));
-        let mut merged: Vec<Entry> = Vec::with_capacity(entries.len());
-        for entry in entries {
-            match merged.last_mut() {
-                Some(last) if last.resource.cmp_key(&entry.resource).is_eq() => {
-                    *last = last.checked_add(&entry).ok_or_else(|| overflow(&entry))?;
-                }
-                _ => merged.push(entry),
-            }
-        }
+        let merged = merge(entries, &|left, right| left.checked_add(right).ok_or_else(|| overflow(right)))?;
         match kind_conflict(&merged) {
             Some(name) => Err(ResourceError::KindConflict { name }),
             None => Ok(Self::from_canonical(merged)),
@@ -185,6 +176,24 @@ fn check(resource: &Resource) -> Result<(), ResourceError> {
         return Err(ResourceError::Negative { name: resource.name.clone() });
     }
     Ok(())
+}
+
+/// Sorts entries, and combines those with the same key.
+pub(super) fn merge<E>(
+    mut entries: Vec<Entry>,
+    add: &impl Fn(&Entry, &Entry) -> Result<Entry, E>,
+) -> Result<Vec<Entry>, E> {
+    // Adding ranges or sets one by one would take quadratic time.
+    fn by_halves<E>(run: &[Entry], add: &impl Fn(&Entry, &Entry) -> Result<Entry, E>) -> Result<Entry, E> {
+        if let [only] = run {
+            return Ok(only.clone());
+        }
+        let (left, right) = run.split_at(run.len() / 2);
+        add(&by_halves(left, add)?, &by_halves(right, add)?)
+    }
+    entries.sort_by(|left, right| left.resource.cmp_key(&right.resource));
+    let runs = entries.chunk_by(|left, right| left.resource.cmp_key(&right.resource).is_eq());
+    runs.map(|run| by_halves(run, add)).collect()
 }
 
 fn overflow(entry: &Entry) -> ResourceError {

@@ -177,3 +177,16 @@ fn invalid_resources_are_rejected() {
         Err(ResourceError::Negative { name: "x".into() })
     );
 }
+
+/// This takes minutes if the ranges are added one by one.
+#[test]
+fn many_ranges_of_one_resource_are_merged_quickly() {
+    let port =
+        |number: u64| Resource::new("ports", Value::Ranges(Ranges::new([(2 * number, 2 * number)]).unwrap()));
+    let allocated =
+        |number| Resource { allocated_to: Some(format!("r{number}").as_str().into()), ..port(number) };
+    let started = std::time::Instant::now();
+    let all = Resources::new((0..100_000).map(port)).unwrap();
+    assert_eq!(Resources::new((0..100_000).map(allocated)).unwrap().without_allocation(), all);
+    assert!(started.elapsed().as_secs() < 60);
+}
