@@ -20,6 +20,7 @@ mod handover;
 mod levels;
 mod lost_agents;
 mod monitoring;
+mod networks;
 mod operations;
 mod protocol;
 mod repeated_leader_kill;

@@ -61,8 +61,8 @@ pub struct Agent {
     /// The next link must send the full inventory, because the masters may have missed the end of an executor. Set
     /// after a restart and when `exited` overflows.
     pub(crate) owes_inventory: bool,
-    /// The reason that the masters gave when they shut this agent down.
-    pub(crate) ended: Option<Arc<str>>,
+    /// Set once this agent is shut down.
+    pub(crate) ended: Option<crate::Shutdown>,
 }
 
 /// The end of an executor that has no run left and none planned.
@@ -194,6 +194,7 @@ impl Agent {
             Input::ExecutorNeverStarted { run } => self.never_started(&mut out, &run),
             Input::ExecutorExited { run, status } => self.executor_exited(&mut out, &run, status),
             Input::VolumesWiped(volumes) => self.volumes_wiped(&mut out, &volumes),
+            Input::Shutdown(reason) => self.shut_down(&mut out, reason),
             Input::Timer => self.fire(&mut out),
         }
         out.outputs
@@ -241,12 +242,12 @@ impl Agent {
         self.runs.iter().map(|(key, state)| RunView { run: key.run(&state.container), phase: state.phase })
     }
 
-    /// The reason for the shutdown, once the masters have shut this agent down and all executors have ended.
-    pub fn ended(&self) -> Option<&Arc<str>> {
+    /// The reason for the shutdown, once this agent is shut down and all executors have ended.
+    pub fn ended(&self) -> Option<&crate::Shutdown> {
         self.ended.as_ref().filter(|_| self.runs.is_empty())
     }
 
-    fn shut_down(&mut self, out: &mut StepOutput, reason: Arc<str>) {
+    fn shut_down(&mut self, out: &mut StepOutput, reason: crate::Shutdown) {
         self.ended = Some(reason);
         let frameworks: Vec<FrameworkId> = self.durable.frameworks.keys().cloned().collect();
         frameworks.iter().for_each(|framework| self.shutdown_framework(out, framework));
@@ -259,7 +260,7 @@ impl Agent {
     }
 
     fn master(&mut self, out: &mut StepOutput, link: u64, fence: FencingToken, message: MasterMessage) {
-        if self.link.is_none_or(|newest| newest.number != link) {
+        if self.ended.is_some() || self.link.is_none_or(|newest| newest.number != link) {
             return;
         }
         if let Err(why) = self.check_fencing_token(out, fence) {

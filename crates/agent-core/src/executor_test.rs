@@ -141,10 +141,13 @@ fn an_agent_that_is_shut_down_ends_after_its_executors() {
     let mut driver = Driver::attached();
     let run = driver.running("t", 10);
     assert_eq!(driver.agent.ended(), None);
-    expect(&driver.master(MasterMessage::Shutdown("why".into())), &["t<shutdown"]);
+    expect(
+        &driver.master(MasterMessage::Shutdown(crate::Shutdown { reason: "why".into(), is_gone: true })),
+        &["t<shutdown"],
+    );
     assert_eq!(driver.agent.ended(), None, "something runs");
     driver.input(Input::ExecutorExited { run, status: 0 });
-    assert_eq!(driver.agent.ended().map(|why| &**why), Some("why"));
+    assert_eq!(driver.agent.ended().map(|why| &*why.reason), Some("why"));
 }
 
 #[test]

@@ -29,6 +29,8 @@ pub enum Input {
         /// Number of the link. The shell assigns increasing numbers.
         link: u64,
     },
+    /// The operator shuts the agent down, with all its tasks.
+    Shutdown(Shutdown),
     /// A link has closed.
     LinkClosed {
         /// Number of the link. The event is ignored if a newer link exists.
@@ -167,8 +169,8 @@ pub enum MasterMessage {
     ShutdownExecutor(ExecutorKey),
     /// Ends all tasks and executors of a removed framework.
     ShutdownFramework(FrameworkId),
-    /// Shuts the agent down for good, because the masters no longer accept it. The text is the reason.
-    Shutdown(Arc<str>),
+    /// Shuts the agent down, because the masters no longer accept it.
+    Shutdown(Shutdown),
     /// A message from a scheduler to an executor. It is dropped if the executor is not subscribed.
     Message {
         /// The receiver.
@@ -235,4 +237,13 @@ impl ExecutorKey {
     pub fn new(framework: &FrameworkId, executor: &ExecutorId) -> Self {
         Self { framework: framework.clone(), executor: executor.clone() }
     }
+}
+
+/// The cause for which an agent ends all tasks and exits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shutdown {
+    /// The reason, for the log.
+    pub reason: Arc<str>,
+    /// True if the masters never accept the agent again.
+    pub is_gone: bool,
 }

@@ -80,6 +80,8 @@ pub use attach::{Hello, Inventory, InventoryTask, LISTED_MAX};
 pub use durable::{
     DurableState, FINISHED_MAX, FrameworkFacts, RECENT_UPDATES_MAX, RunFacts, TaskFacts, UPDATES_MAX,
 };
-pub use input::{ExecutorUpdate, FrameworkSpec, Input, MasterMessage, Now, Resume, RunTask, RunTaskGroup};
+pub use input::{
+    ExecutorUpdate, FrameworkSpec, Input, MasterMessage, Now, Resume, RunTask, RunTaskGroup, Shutdown,
+};
 pub use output::{ExecutorEvent, LinkRefusal, Output, StartExecutor, ToMaster};
 pub use record::{Body, ExecutorKey, ExecutorSpec, Record, ResourceFacts, Run, TaskRecord, Update};

@@ -68,6 +68,7 @@ use crate::{
 
 /// An agent that has locked its work directory and bound its address, but does not run yet.
 pub struct Agent {
+    retire: CancellationToken,
     options: Options,
     program: ExecutorProgram,
     settings: Settings,
@@ -175,11 +176,14 @@ pub enum RunError {
     #[error(transparent)]
     NotAdmitted(JoinRefused),
     /// The masters have shut this agent down, and all its executors have ended.
-    #[error(
-        "the masters shut this agent down: {0}. If it is gone and shall join as a new agent, empty its work directory and give it a \
-         new token"
-    )]
+    #[error("the masters shut this agent down: {0}")]
     ShutDown(Arc<str>),
+    /// Same as [`RunError::ShutDown`], and the masters never accept this agent again.
+    #[error(
+        "the masters shut this agent down: {0}. To have this machine join as a new agent, empty its work directory and give it a new \
+         token"
+    )]
+    Gone(Arc<str>),
     /// The HTTP server failed.
     #[error("the HTTP server failed")]
     Http(#[source] io::Error),
@@ -223,6 +227,7 @@ impl Agent {
             &options.port,
         )?;
         Ok(Self {
+            retire: CancellationToken::new(),
             options,
             program,
             settings,
@@ -250,6 +255,11 @@ impl Agent {
         self.identity.address
     }
 
+    /// Returns a token that retires the agent: it unregisters and ends all tasks, and [`Agent::run`] returns.
+    pub fn retirement(&self) -> CancellationToken {
+        self.retire.clone()
+    }
+
     /// Runs until `shutdown` completes or an error ends the agent. Executors continue to run after `shutdown`.
     ///
     /// # Errors
@@ -272,6 +282,12 @@ impl Agent {
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         let listener = tokio::net::TcpListener::from_std(self.listener).map_err(RunError::Http)?;
         let tasks = Tasks::default();
+        let (retire, requests_of_signal) = (self.retire.clone(), sender.clone());
+        tasks.spawn("retirement", async move {
+            retire.cancelled().await;
+            // Fails only if the main loop has ended.
+            let _ = requests_of_signal.send(crate::model::requests::Request::Retire).await;
+        });
         let clock = Clock::start();
         let (work_dir, flags) = (self.options.work_dir.clone(), self.options.flags());
         let secrets = TaskSecrets::new(self.checkpoint.nonce());
@@ -374,6 +390,7 @@ impl Agent {
             detached: Some(Instant::now()),
             origin,
             has_cleaned: false,
+            is_retiring: false,
             limits_due: Default::default(),
             gpus,
             launch_failures: 0,
@@ -403,7 +420,7 @@ impl Agent {
         let ended = tokio::select! {
             ended = runner.run() => match ended {
                 Ok(never) => match never {},
-                Err(end) => Err(end.into()),
+                Err(end) => end.into_result(),
             },
             refusal = connector.run() => Err(refused(refusal)),
             () = serving.as_mut() => Err(RunError::Broken),
@@ -420,13 +437,15 @@ impl Agent {
     }
 }
 
-impl From<LoopEnd> for RunError {
-    fn from(end: LoopEnd) -> Self {
-        match end {
-            LoopEnd::Checkpoint(error) => Self::Checkpoint(error),
-            LoopEnd::ShutDown(reason) => Self::ShutDown(reason),
-            LoopEnd::Broken => Self::Broken,
-        }
+impl LoopEnd {
+    fn into_result(self) -> Result<(), RunError> {
+        Err(match self {
+            Self::Retired => return Ok(()),
+            Self::Checkpoint(error) => RunError::Checkpoint(error),
+            Self::ShutDown(shutdown) if shutdown.is_gone => RunError::Gone(shutdown.reason),
+            Self::ShutDown(shutdown) => RunError::ShutDown(shutdown.reason),
+            Self::Broken => RunError::Broken,
+        })
     }
 }
 

@@ -4,8 +4,8 @@
 use std::cell::RefCell;
 
 use mesarch_types::{
-    Constraints, FrameworkCapability, FrameworkView, Millis, PatternCache, Quantities, Resource, Resources,
-    Role, Scalar, Value, can_handle,
+    Constraints, FrameworkCapability, FrameworkView, Millis, PatternCache, Resource, Resources, Role, Scalar,
+    can_handle, is_allocatable,
 };
 
 use crate::{
@@ -211,9 +211,9 @@ impl EligibilityContext<'_> {
             return no(or_cut(Refusal::NothingForRole));
         }
         let enough = match view.min_allocatable.get(role) {
-            Some(own) => is_enough(&resources, own),
+            Some(own) => is_allocatable(&resources, own),
             None if resources.ptr_eq(&stock.resources) => stock.facts.enough,
-            None => is_enough(&resources, &self.config.min_allocatable),
+            None => is_allocatable(&resources, &self.config.min_allocatable),
         };
         if !enough {
             return no(or_cut(Refusal::TooSmall));
@@ -259,19 +259,4 @@ fn sum_of(amounts: &[Amount], kind: usize) -> i64 {
 /// Returns true if all amounts fit into `room`.
 fn holds(room: &Headroom, amounts: &[Amount]) -> bool {
     room.limit.iter().chain(&room.headroom).all(|(kind, room)| sum_of(amounts, *kind) <= *room)
-}
-
-/// Same result as the shared predicate `is_allocatable`, but without building quantities, because this is the planner's
-/// inner loop.
-pub(crate) fn is_enough(chunk: &Resources, alternatives: &[Quantities]) -> bool {
-    let amount_of = |name: &str| -> i64 {
-        let named = chunk.iter_counted().filter(|(resource, _)| &*resource.name == name);
-        named.fold(0, |sum, (resource, copies)| match &resource.value {
-            Value::Scalar(amount) if resource.shared => sum.saturating_add(amount.0),
-            Value::Scalar(amount) => sum.saturating_add(amount.0.saturating_mul(i64::from(copies))),
-            Value::Ranges(_) | Value::Set(_) => sum,
-        })
-    };
-    alternatives.is_empty()
-        || alternatives.iter().any(|least| least.iter().all(|(name, amount)| amount_of(name) >= amount.0))
 }

@@ -242,8 +242,10 @@ impl Allocator {
         let mut best = (-1, String::new(), String::new());
         for slot in slots {
             let total = self.agents.slots[*slot].total();
-            let total = total.filter(|resource| resource.is_allocatable_to(role)).quantities();
+            let total = total.filter(|resource| resource.is_allocatable_to(role));
             for needed in alternatives {
+                let total: Quantities =
+                    needed.iter().map(|(name, _)| (name.clone(), total.size_of(name))).collect();
                 if total.contains(needed) {
                     return None;
                 }

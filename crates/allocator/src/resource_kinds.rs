@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use mesarch_types::{Quantities, Resource, Resources, Scalar};
 
-use crate::{eligibility::is_enough, share::Usage};
+use crate::share::Usage;
 
 /// An amount of one resource kind: the number of the kind, and thousandths.
 pub(crate) type Amount = (usize, i64);
@@ -37,7 +37,7 @@ impl FreeResources {
             plain: resources.iter_counted().all(|(resource, _)| is_plain(resource)),
             all_revocable: resources.iter_counted().all(|(resource, _)| resource.revocable),
             shares: resources.iter_counted().any(|(resource, _)| resource.shared),
-            enough: is_enough(&resources, least),
+            enough: mesarch_types::is_allocatable(&resources, least),
             amounts,
         };
         Self { resources, facts: Arc::new(facts) }

@@ -1,18 +1,24 @@
 //! TLS and credentials of a client.
 
-use std::{path::Path, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use http::HeaderValue;
-use mesarch_security::{Connector, Credential, FileError, Identity, MachineRole, SecurityMode, Trust};
+use http::{HeaderValue, Uri};
+use hyper_util::rt::TokioIo;
+use mesarch_security::{
+    Connector, Credential, FileError, Fingerprint, Identity, MachineRole, Peer, SecurityMode, Stream, Trust,
+};
+use tokio::sync::OnceCell;
 use tonic::{
     Request, Status,
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
+use tower::util::BoxService;
 
 use crate::OperatorError;
 use crate::http::{CONNECT_MAX, HANDSHAKE_MAX};
+use crate::relay::Relays;
 
 /// Maximum time for which [`resolve_ahead`] waits.
 pub(crate) const RESOLVE_WITHIN: Duration = Duration::from_secs(7);
@@ -35,12 +41,13 @@ pub type GrpcChannel = InterceptedService<Channel, AddCredential>;
 pub struct Access {
     connector: Connector,
     credential: Option<Credential>,
+    relays: Option<Relays>,
 }
 
 impl Access {
     /// Uses TLS with the servers of a cluster's CA. The credential is never sent to another server.
     pub fn new(trust: &Trust, credential: Option<Credential>) -> Self {
-        Self { connector: Connector::trusting(trust), credential }
+        Self { connector: Connector::trusting(trust), credential, relays: None }
     }
 
     /// Uses the key of a master, which is in the folder `security` of its data directory. Such a client may do
@@ -53,7 +60,13 @@ impl Access {
             return Err(FileError::at(dir)("cannot read the certificates of a master here"));
         }
         let identity = Identity::open(dir, MachineRole::Master)?;
-        Ok(Self { connector: Connector::of_machine(&identity, SecurityMode::Required), credential: None })
+        Ok(Self { connector: Connector::of_machine(&identity, SecurityMode::Required), ..Self::default() })
+    }
+
+    /// Lets masters relay the connections to those masters and agents that this machine cannot reach, as behind a load balancer
+    /// or an SSH tunnel. One reachable master is then enough.
+    pub fn with_relays(self) -> Self {
+        Self { relays: Some(Relays::default()), ..self }
     }
 
     /// Returns true if connections use TLS.
@@ -61,7 +74,7 @@ impl Access {
         self.connector.uses_tls()
     }
 
-    /// The connector for servers of this role.
+    /// The connector for direct connections to servers of this role.
     pub fn connector(&self, role: MachineRole) -> Connector {
         self.connector.clone().to(role).connect_timeout(CONNECT_MAX).handshake_timeout(HANDSHAKE_MAX)
     }
@@ -76,8 +89,10 @@ impl Access {
     /// # Errors
     /// Fails if the master cannot be reached, or is not trusted.
     pub async fn channel(&self, endpoint: &Endpoint) -> Result<GrpcChannel, tonic::transport::Error> {
-        let channel = endpoint.connect_with_connector(self.connector(MachineRole::Master)).await?;
-        Ok(self.with_credential(channel))
+        let channel = endpoint
+            .connect_with_connector(self.for_tonic(self.connector(MachineRole::Master), None))
+            .await?;
+        Ok(InterceptedService::new(channel, AddCredential(self.authorization(None))))
     }
 
     /// Connects to the master at `host:port` for gRPC.
@@ -89,13 +104,73 @@ impl Access {
         connect.await.map_err(|source| OperatorError::Connect { address: address.to_owned(), source })
     }
 
-    /// Like [`Access::channel`], for an agent. Connects at the first call, and again after an error.
-    pub fn agent_channel(&self, endpoint: &Endpoint) -> GrpcChannel {
-        self.with_credential(endpoint.connect_with_connector_lazy(self.connector(MachineRole::Agent)))
+    /// Returns a gRPC connection to the agent at `host:port`, which is opened at its first use.
+    pub fn agent_channel(&self, address: &str) -> AgentChannel {
+        AgentChannel { access: self.clone(), address: address.to_owned(), channel: Arc::default() }
     }
 
-    fn with_credential(&self, channel: Channel) -> GrpcChannel {
-        InterceptedService::new(channel, AddCredential(self.credential.as_ref().map(|it| it.header(None))))
+    /// Returns the header `Authorization` for a master, or for the agent with this key.
+    pub(crate) fn authorization(&self, agent: Option<Fingerprint>) -> Option<HeaderValue> {
+        self.credential.as_ref().map(|credential| credential.header(agent))
+    }
+
+    /// Connects to the server at `host:port`, directly or through a master.
+    pub(crate) async fn open(&self, connector: &Connector, address: &str) -> io::Result<(Stream, Peer)> {
+        match &self.relays {
+            Some(relays) => Box::pin(relays.connect(self, connector, address)).await,
+            None => connector.connect(address).await,
+        }
+    }
+
+    /// Returns a connector for tonic. It uses `first` before it opens a connection.
+    fn for_tonic(
+        &self,
+        connector: Connector,
+        first: Option<Stream>,
+    ) -> BoxService<Uri, TokioIo<Stream>, io::Error> {
+        let (access, mut first) = (self.clone(), first);
+        BoxService::new(tower::service_fn(move |uri: Uri| {
+            let (access, connector, first) = (access.clone(), connector.clone(), first.take());
+            async move {
+                let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
+                Ok(TokioIo::new(match first {
+                    Some(stream) => stream,
+                    None => access.open(&connector, address.as_str()).await?.0,
+                }))
+            }
+        }))
+    }
+}
+
+/// A gRPC connection to an agent. Clones share it.
+#[derive(Clone, Debug)]
+pub struct AgentChannel {
+    access: Access,
+    address: String,
+    channel: Arc<OnceCell<GrpcChannel>>,
+}
+
+impl AgentChannel {
+    /// Returns the connection, which connects again after an error. Its calls have a proof for this agent instead of the token.
+    ///
+    /// # Errors
+    /// Fails if the agent has not been reached yet. The call can be repeated.
+    pub async fn get(&self) -> Result<GrpcChannel, Status> {
+        let connect = async || {
+            let mut connector = self.access.connector(MachineRole::Agent);
+            let endpoint =
+                endpoint(&self.address).map_err(|_| Status::invalid_argument("invalid address"))?;
+            let opened = self.access.open(&connector, &self.address).await;
+            let (stream, peer) = opened.map_err(|error| Status::unavailable(error.to_string()))?;
+            // Another agent that takes over the address must not get the proof.
+            if let Some(key) = peer.fingerprint() {
+                connector = connector.to_key(key);
+            }
+            let channel =
+                endpoint.connect_with_connector_lazy(self.access.for_tonic(connector, Some(stream)));
+            Ok(InterceptedService::new(channel, AddCredential(self.access.authorization(peer.fingerprint()))))
+        };
+        self.channel.get_or_try_init(connect).await.cloned()
     }
 }
 
@@ -125,5 +200,45 @@ impl Interceptor for AddCredential {
             request.metadata_mut().as_mut().insert(http::header::AUTHORIZATION, header.clone());
         }
         Ok(request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::api::agent_operator_client::AgentOperatorClient;
+    use mesarch_security::{Authority, Certificates, UserToken};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_call_to_an_agent_has_a_proof_instead_of_the_token() {
+        let (authority, agent) =
+            (Authority::generate().unwrap(), Identity::in_memory(MachineRole::Agent).unwrap());
+        let roots = authority.certify(&authority).unwrap();
+        let chain = authority.issue(MachineRole::Agent, &agent.as_peer(), &[]).unwrap();
+        agent.install(&Certificates { generation: 1, chain, roots: roots.clone() }).unwrap();
+        let credential = Credential::Token(UserToken::generate("ann"));
+        let access = Access::new(&Trust::from_pem(&roots).unwrap(), Some(credential.clone()));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let channel = access.agent_channel(&listener.local_addr().unwrap().to_string());
+
+        let (headers, mut received) = tokio::sync::mpsc::unbounded_channel();
+        let serve = async {
+            let (stream, _) = agent.accept(listener.accept().await.unwrap().0, None).await.unwrap();
+            let service = hyper::service::service_fn(|request: http::Request<_>| {
+                headers.send(request.headers()[http::header::AUTHORIZATION].clone()).unwrap();
+                std::future::pending::<io::Result<http::Response<String>>>()
+            });
+            let builder = hyper::server::conn::http2::Builder::new(hyper_util::rt::TokioExecutor::new());
+            builder.serve_connection(TokioIo::new(stream), service).await
+        };
+        let call = async {
+            AgentOperatorClient::new(channel.get().await?).submit(crate::v1::agent::Call::default()).await
+        };
+        tokio::select! {
+            header = received.recv() => assert_eq!(header, Some(credential.header(Some(agent.fingerprint())))),
+            ended = serve => panic!("{ended:?}"),
+            ended = call => panic!("{ended:?}"),
+        }
     }
 }

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use mesarch_security::{Fingerprint, MachineRole, Stream, is_untrusted};
+use mesarch_security::{Fingerprint, MachineRole, Peer, Stream, is_untrusted};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -82,13 +82,16 @@ pub(crate) async fn connect(
     role: MachineRole,
     address: &str,
 ) -> Result<(Stream, Option<HeaderValue>), TransportError> {
-    let (stream, peer) = access.connector(role).connect(address).await.map_err(TransportError::Connect)?;
+    let (stream, peer) = open(access, role, address).await?;
     Ok((stream, authorization(access, role, peer.fingerprint())))
 }
 
+async fn open(access: &Access, role: MachineRole, address: &str) -> Result<(Stream, Peer), TransportError> {
+    access.open(&access.connector(role), address).await.map_err(TransportError::Connect)
+}
+
 fn authorization(access: &Access, role: MachineRole, key: Option<Fingerprint>) -> Option<HeaderValue> {
-    let agent = key.filter(|_| role == MachineRole::Agent);
-    access.credential().map(|credential| credential.header(agent))
+    access.authorization(key.filter(|_| role == MachineRole::Agent))
 }
 
 impl Connection {
@@ -107,8 +110,7 @@ impl Connection {
         role: MachineRole,
         address: &str,
     ) -> Result<(Self, Option<Fingerprint>), TransportError> {
-        let (stream, peer) =
-            access.connector(role).connect(address).await.map_err(TransportError::Connect)?;
+        let (stream, peer) = open(access, role, address).await?;
         let key = peer.fingerprint();
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|_| TransportError::NotSent)?;

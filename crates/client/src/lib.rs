@@ -35,13 +35,15 @@ pub mod exec;
 pub mod executor;
 mod http;
 pub mod join;
+mod learned_masters;
 pub mod master_discovery;
 pub mod operator;
 pub mod orphans;
 pub mod readiness;
+mod relay;
 pub mod scheduler;
 
-pub use access::{Access, AddCredential, GrpcChannel, dial, endpoint, resolve_ahead};
+pub use access::{Access, AddCredential, AgentChannel, GrpcChannel, dial, endpoint, resolve_ahead};
 pub use error::{CallError, Ended, OperatorError, ResolveError, Retry, with_causes};
 pub use mesarch_mesos_api::ContentType;
 pub use mesarch_proto::mesos::v1;

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::{Access, config::Config, error::ResolveError, operator::Operator};
+use crate::{
+    Access, config::Config, error::ResolveError, learned_masters::LearnedMasters, operator::Operator,
+};
 
 /// Environment variable with the masters' addresses.
 pub const MASTERS_VARIABLE: &str = "MESARCH_MASTER";
@@ -25,12 +27,15 @@ const ALIVE_WITHIN: Duration = Duration::from_millis(200);
 /// The masters of a cluster, and the source of their addresses.
 #[derive(Clone, Debug)]
 pub struct Masters {
-    /// Addresses as `host:port`.
+    /// Addresses as `host:port`: the configured ones, then those that earlier clients have learned from the masters.
     pub addresses: Vec<String>,
     /// Source of the addresses.
     pub source: Source,
     /// TLS and the credential for these masters.
     pub access: Access,
+    /// Number of configured addresses.
+    configured: usize,
+    learned: Option<LearnedMasters>,
 }
 
 /// Source of the masters' addresses.
@@ -53,7 +58,7 @@ pub enum Source {
 /// Formats the addresses and their source, for example `m1:5050,m2:5050 (from MESARCH_MASTER)`.
 impl fmt::Display for Masters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.addresses.join(","))?;
+        f.write_str(&self.configured().join(","))?;
         match &self.source {
             Source::Flag => Ok(()),
             Source::Variable => write!(f, " (from {MASTERS_VARIABLE})"),
@@ -66,9 +71,31 @@ impl fmt::Display for Masters {
 }
 
 impl Masters {
+    /// Adds the learned addresses, unless the user has chosen masters for this one command.
+    fn new(
+        mut addresses: Vec<String>,
+        source: Source,
+        config: &Config,
+        is_chosen: bool,
+    ) -> Result<Self, ResolveError> {
+        let (configured, access) = (addresses.len(), config.access()?.with_relays());
+        let learned = LearnedMasters::of(config, &addresses).filter(|_| !is_chosen);
+        for master in learned.iter().flat_map(LearnedMasters::read) {
+            if !addresses.contains(&master) {
+                addresses.push(master);
+            }
+        }
+        Ok(Self { addresses, source, access, configured, learned })
+    }
+
+    /// The addresses that the source names.
+    pub fn configured(&self) -> &[String] {
+        &self.addresses[..self.configured.min(self.addresses.len())]
+    }
+
     /// Returns a client for these masters.
     pub fn operator(&self) -> Operator {
-        Operator::new(self.addresses.clone()).with_access(self.access.clone())
+        Operator::new(self.addresses.clone()).with_access(self.access.clone()).learning(self.learned.clone())
     }
 }
 
@@ -95,7 +122,8 @@ pub fn resolve(flag: Option<&str>) -> Result<Masters, ResolveError> {
         Some(None) => Config::default(),
         None => config,
     };
-    Ok(Masters { addresses, source, access: config.with_environment().access()? })
+    let is_chosen = matches!(source, Source::Flag | Source::DevCluster(_));
+    Masters::new(addresses, source, &config.with_environment(), is_chosen)
 }
 
 /// Like [`resolve`], for a context that the user has just named. Environment variables do not override its settings.
@@ -108,7 +136,7 @@ pub fn resolve_context(name: &str, flag: Option<&str>) -> Result<Masters, Resolv
         Some(text) => parse(text, "--master")?,
         None => parse(config.master.as_deref().unwrap_or_default(), "master")?,
     };
-    Ok(Masters { addresses, source: Source::Context(name.to_owned()), access: config.access()? })
+    Masters::new(addresses, Source::Context(name.to_owned()), &config, flag.is_some())
 }
 
 fn addresses(flag: Option<&str>, config: &Config) -> Result<(Vec<String>, Source), ResolveError> {
@@ -175,9 +203,11 @@ pub fn runtime_dir() -> PathBuf {
 fn only_dev(dir: &Path) -> Result<Option<Masters>, ResolveError> {
     let running = registered(dir)?.into_iter().filter(|dev| dev.masters.iter().any(|master| answers(master)));
     let masters = |dev: Dev| Masters {
+        configured: dev.masters.len(),
         addresses: dev.masters,
         source: Source::DevCluster(dev.dir),
         access: Access::default(),
+        learned: None,
     };
     let mut clusters: Vec<Masters> = running.map(masters).collect();
     clusters.sort_by(|one, other| one.addresses.cmp(&other.addresses));

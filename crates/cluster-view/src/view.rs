@@ -341,8 +341,12 @@ impl View {
             }
             Attachment::Attached { .. } | Attachment::Expected => (agent, None),
         });
-        let unreachable =
-            state.unreachable_agents().map(|away| (&away.agent, Some((AgentState::Unreachable, away.wall))));
+        let unreachable = state.unreachable_agents().map(|away| {
+            (
+                &away.agent,
+                Some((if away.has_left { AgentState::Down } else { AgentState::Unreachable }, away.wall)),
+            )
+        });
         let agents: Vec<_> = present.chain(unreachable).collect();
         self.agents.reserve(agents.len());
         self.agent_positions.reserve(agents.len());

@@ -14,10 +14,11 @@ use openraft::{ChangeMembers, RaftMetrics, ReadPolicy};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::address_check::port_of;
 use crate::election::Election;
 use crate::leadership::RaftLeadership;
 use crate::membership_health::{
-    Health, HealthTracker, MembershipRefusal, may_add, may_promote, may_remove, may_replace,
+    Health, HealthTracker, MembershipRefusal, is_loopback, may_add, may_promote, may_remove, may_replace,
 };
 use crate::network::client::Dialer;
 use crate::network::leader_lease::LeaseRequest;
@@ -235,6 +236,61 @@ impl RaftControl {
             }
             .into())
         })
+    }
+
+    pub(crate) fn update(&self, node: NodeId, info: NodeInfo) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            self.require_leadership()?;
+            let members = self.members();
+            let (_, known) =
+                members.all().find(|(id, _)| **id == node).ok_or(MembershipRefusal::NotAMember(node))?;
+            if *known == info && self.committed_members().get(&node) == Some(&info) {
+                return Ok(());
+            }
+            let is_remote = |member: &NodeInfo| is_loopback(member) == Some(false);
+            if is_loopback(&info) == Some(true)
+                && members.all().any(|(id, other)| *id != node && is_remote(other))
+            {
+                return Err(MembershipRefusal::Loopback { address: info.raft, node }.into());
+            }
+            self.check_move(node, known, &info).await?;
+            self.change(ChangeMembers::SetNodes(BTreeMap::from([(node.0, info)]))).await
+        })
+    }
+
+    /// Checks that the member runs at `new`, and that no copy of it runs at `old`. Two copies could vote twice.
+    async fn check_move(
+        &self,
+        node: NodeId,
+        old: &NodeInfo,
+        new: &NodeInfo,
+    ) -> Result<(), MembershipRefusal> {
+        let refusal = |why: String| MembershipRefusal::DoesNotAnswer { node, address: new.raft.clone(), why };
+        let (at_old, at_new) = (self.dialer.peer(node, old), self.dialer.peer(node, new));
+        let reply = at_new.describe().await.map_err(|error| refusal(error.to_string()))?;
+        if port_of(&reply.client) != port_of(&new.client) {
+            return Err(refusal(format!("it serves clients at {}, not at {}", reply.client, new.client)));
+        }
+        let is_copy = if node.0 == self.metrics().id {
+            reply.process[..] != self.dialer.verifier.process
+        } else {
+            // This request checks the cluster and the disk.
+            at_new.known_level().await.map_err(|error| refusal(error.to_string()))?;
+            at_old
+                .describe()
+                .await
+                .is_ok_and(|other| other.cluster == reply.cluster && other.process != reply.process)
+        };
+        if is_copy { Err(MembershipRefusal::StillRuns { node, address: old.raft.clone() }) } else { Ok(()) }
+    }
+
+    /// The addresses in the newest membership that this node knows to be committed.
+    pub(crate) fn committed_members(&self) -> BTreeMap<NodeId, NodeInfo> {
+        self.metrics()
+            .committed_membership_config
+            .nodes()
+            .map(|(node, info)| (NodeId(*node), info.clone()))
+            .collect()
     }
 
     pub(crate) fn promote(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {

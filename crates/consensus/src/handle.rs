@@ -328,6 +328,14 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.add_learner(node, info, level).await
     }
 
+    /// Changes the addresses of a member. It must respond at the new Raft address, and no copy of it at the old one.
+    ///
+    /// # Errors
+    /// See [`Handle::add_learner`].
+    pub async fn update(&self, node: NodeId, info: NodeInfo) -> Result<(), MembershipError> {
+        self.shared.control.update(node, info).await
+    }
+
     /// Returns the member whose Raft address the new `node` has taken over, if there is one. That member cannot run any more,
     /// because `node` has answered at its address. Changes nothing.
     ///

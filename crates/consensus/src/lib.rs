@@ -41,6 +41,7 @@ mod leadership;
 mod machine;
 mod membership_health;
 pub mod metrics;
+mod moves;
 mod network;
 mod node;
 mod options;
@@ -54,6 +55,7 @@ mod state_digest;
 mod state_machine;
 mod status;
 
+pub use address_check::address_mismatch;
 pub use blocking::lower_thread_priority;
 pub use control::{MembershipError, ReadError, SnapshotError};
 pub use election::handover::{CountAgents, SLOW_WRITE, TransferError};

@@ -55,8 +55,7 @@ pub enum MembershipRefusal {
     },
     /// A member has a loopback address, which the new node on another machine cannot reach.
     #[error(
-        "rule \"address\": node {node} has the loopback address {address}, and a member keeps its addresses; create the cluster \
-         again, or restore a backup with another address"
+        "rule \"address\": node {node} has the loopback address {address}; start it with another one, and run `mesarch members update`"
     )]
     Loopback {
         /// The Raft address of the member.
@@ -65,8 +64,20 @@ pub enum MembershipRefusal {
         node: NodeId,
     },
     /// The node is already a member with a different address.
-    #[error("rule \"address\": node {0} is a member under another address; a member keeps its addresses")]
+    #[error(
+        "rule \"address\": node {0} is a member under another address; `mesarch members update` changes it"
+    )]
     OtherAddress(NodeId),
+    /// Two processes run with copies of one data directory.
+    #[error(
+        "rule \"one process\": another process still runs as node {node} at {address}; stop it for good first"
+    )]
+    StillRuns {
+        /// The node.
+        node: NodeId,
+        /// The Raft address in the log.
+        address: String,
+    },
     /// The new node does not respond, or responds with another identity.
     #[error("rule \"answers\": node {node} does not answer at {address}: {why}")]
     DoesNotAnswer {
@@ -204,7 +215,7 @@ fn vitals(status: &Status, node: NodeId) -> (Option<u64>, Option<u64>) {
 }
 
 /// `None` if the Raft address has a host name.
-fn is_loopback(info: &NodeInfo) -> Option<bool> {
+pub(crate) fn is_loopback(info: &NodeInfo) -> Option<bool> {
     info.raft.parse().ok().map(|address: std::net::SocketAddr| address.ip().is_loopback())
 }
 

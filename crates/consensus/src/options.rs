@@ -22,6 +22,8 @@ pub struct Options {
     /// Initial members of the cluster, including this node. Use the same list on all of them, at every start: it is
     /// ignored once the node belongs to a cluster.
     pub bootstrap: Option<BTreeMap<NodeId, NodeInfo>>,
+    /// New addresses of members. They replace those in the log until a leader has committed them.
+    pub moved: BTreeMap<NodeId, NodeInfo>,
     /// Heartbeat interval and election timeouts.
     pub timing: Timing,
     /// Replaces a leader at once if it refuses the connections of a quorum. Disable this if a proxy or firewall between the
@@ -45,6 +47,7 @@ impl Options {
             raft_listen,
             advertise,
             bootstrap: None,
+            moved: BTreeMap::new(),
             timing: Timing::default(),
             crash_detector: true,
             compaction: Compaction::default(),
@@ -62,7 +65,10 @@ impl Options {
         if self.compaction.snapshot_entries == 0 || self.compaction.snapshot_bytes == 0 {
             return Err(OptionsError::Compaction);
         }
-        for info in std::iter::once(&self.advertise).chain(self.bootstrap.iter().flat_map(BTreeMap::values)) {
+        for info in std::iter::once(&self.advertise)
+            .chain(self.bootstrap.iter().flat_map(BTreeMap::values))
+            .chain(self.moved.values())
+        {
             check_address(&info.raft)?;
         }
         match &self.bootstrap {

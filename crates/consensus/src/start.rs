@@ -32,6 +32,7 @@ use crate::handle::{Handle, Shared};
 use crate::leadership::{RaftLeadership, follow};
 use crate::machine::{Machine, Stamp};
 use crate::membership_health::{HealthTracker, watch_members};
+use crate::moves::{self, Moves};
 use crate::network::client::Dialer;
 use crate::network::peer_verifier::PeerVerifier;
 use crate::network::server::{Service, serve};
@@ -176,6 +177,7 @@ struct OpenStorage {
     dir: Arc<DataDir>,
     log: Log,
     snapshots: SnapshotStore,
+    moves: Moves,
 }
 
 impl Consensus {
@@ -256,7 +258,9 @@ impl Node {
         let applier = Applier::new(machine, stored.snapshots.clone(), applied_sender, fatal.clone());
         let applier = applier.comparing(checkpoints);
         let verifier = PeerVerifier::new(stored.dir.clone());
-        let dialer = Dialer::new(verifier.clone(), route, transport, VoterLogEnds::new(stored.log.clone()));
+        let mut dialer =
+            Dialer::new(verifier.clone(), route, transport, VoterLogEnds::new(stored.log.clone()));
+        dialer.moves = stored.moves.clone();
         let config = Arc::new(config(options)?);
         let raft = Raft::new(node, config, dialer.clone(), stored.log.clone(), applier).await;
         let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
@@ -340,7 +344,9 @@ impl Node {
         running.spawn("proposer", Proposer::new(parts).run());
         let watching = watch_members(control.clone(), self.dialer.throttle.clone(), proposals, stop.clone());
         running.spawn("members", watching);
-        let checking = check_address(options.node_id, options.advertise, members.clone());
+        let committing = moves::commit(control.clone(), stored.dir.clone(), options.moved);
+        running.spawn("moves", stop.clone().run_until_cancelled_owned(committing).map(drop));
+        let checking = check_address(options.node_id, options.advertise, stored.moves, members.clone());
         running.spawn("address", checking);
         let watcher = self.removal_watcher(control.clone(), stored.dir.clone());
         running.spawn("removal watcher", watcher.run(stop.clone()));
@@ -482,7 +488,8 @@ async fn open(options: &Options, disk: Option<Disk>, fatal: Fatal) -> Result<Ope
         require_continuity(&dir, &log, &snapshots)?;
         refuse_damage(&dir, &snapshots)?;
         refuse_removed(&dir)?;
-        Ok(OpenStorage { dir: Arc::new(dir), log, snapshots })
+        let moves = Moves::open(&dir, &options.moved)?;
+        Ok(OpenStorage { dir: Arc::new(dir), log, snapshots, moves })
     })
     .await?
 }

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use mesarch_mesos_api::command_exit::CommandExit;
-use mesarch_proto::mesos::v1::{CommandInfo, TaskInfo};
+use mesarch_proto::mesos::v1::{CommandInfo, Resource, TaskInfo, Volume, volume};
 use nix::unistd::User;
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::spawn_blocking};
@@ -149,7 +149,22 @@ impl Container {
             link_targets: None,
         };
         let program = self.program(command).with_cache(&self.run.settings, command, owner.as_ref());
-        program.in_container(self.task.container.as_ref(), &sandbox)
+        let mut info = self.task.container.clone();
+        // The sandbox has only a link to a persistent volume, so a mount over its directory protects it.
+        for path in self.read_only_volumes()?.iter().map(|volume| volume.display().to_string()) {
+            if !rustix::process::geteuid().is_root() {
+                tracing::warn!(path, "the volume stays writable, because the agent does not run as root");
+                continue;
+            }
+            let (host_path, mode) = (Some(path.clone()), volume::Mode::Ro as i32);
+            info.get_or_insert_default().volumes.push(Volume {
+                container_path: path,
+                host_path,
+                mode,
+                ..Volume::default()
+            });
+        }
+        program.in_container(info.as_ref(), &sandbox)
     }
 
     fn runtime(&self) -> &'static dyn Runtime {
@@ -235,6 +250,17 @@ impl Container {
     /// The canonical paths of the persistent volumes, at which the links in the sandbox point. Blocking.
     pub(crate) fn resolve_volumes(&self) -> io::Result<Vec<PathBuf>> {
         self.persistent_volumes.iter().map(fs::canonicalize).collect()
+    }
+
+    /// Like [`Container::resolve_volumes`], but returns only the volumes that the task uses with the mode RO.
+    pub(crate) fn read_only_volumes(&self) -> io::Result<Vec<PathBuf>> {
+        let mode = |resource: &Resource| Some(resource.disk.as_ref()?.volume.as_ref()?.mode());
+        let read_only =
+            self.task.resources.iter().filter(|resource| mode(resource) == Some(volume::Mode::Ro));
+        let located = read_only.filter_map(|resource| {
+            crate::volume_paths::locate(&self.run.settings.work_dir, resource).transpose()
+        });
+        located.map(|volume| fs::canonicalize(volume?.1)).collect()
     }
 
     /// Creates the directory of a task in a group, for its user. Blocking.

@@ -104,13 +104,17 @@ impl Admission {
         Ok(Self { mode, identity, options: options.clone(), ..Self::default() })
     }
 
-    /// Reads the operator's certificate again and again, so that it can be renewed without a restart. Never returns.
+    /// Reads the operator's certificate periodically and after SIGHUP, so that it can be renewed without a restart. Never returns.
     pub(crate) async fn reload_certificate(&self) {
         let (Some(identity), Some(files)) = (&self.identity, &self.options.https_certificate) else {
             return std::future::pending().await;
         };
+        let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok();
         loop {
-            tokio::time::sleep(RELOAD_INTERVAL).await;
+            match &mut hangups {
+                Some(hangups) => drop(tokio::time::timeout(RELOAD_INTERVAL, hangups.recv()).await),
+                None => tokio::time::sleep(RELOAD_INTERVAL).await,
+            }
             let (identity, files): (_, HttpsCertificate) = (identity.clone(), files.clone());
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || identity.serve_https(&files)).await {
                 tracing::warn!(%error, "cannot read the certificate for HTTPS; the earlier one stays in use");

@@ -58,5 +58,5 @@ pub use metrics::{ANONYMOUS_REQUESTS, BODY_BYTES, CONNECTIONS, CONNECTIONS_REFUS
 pub use options::{InvalidPort, PortOptions};
 pub use request_context::{Consistency, RequestContext};
 pub use request_stream::RequestStream;
-pub use server::{ClientKind, ConnectionService, refusal, serve};
+pub use server::{ClientKind, ConnectionService, OutlastsCredential, refusal, serve};
 pub use subscriptions::SubscriptionId;

@@ -157,6 +157,10 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
     fn spawn(&self, stream: BoxFuture<'static, ()>);
 }
 
+/// Extension of a streaming response that handles the revocation of its caller's credential itself. All others end at once.
+#[derive(Clone, Copy, Debug)]
+pub struct OutlastsCredential;
+
 /// Builds an error response with a plain-text reason. The statuses 429 and 503 also get a `Retry-After` header.
 pub fn refusal(status: StatusCode, reason: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(reason.to_owned()));
@@ -350,7 +354,10 @@ async fn master_distrusted(admission: &Admission, peer: &Peer) {
 
 async fn accept(stream: CountedSocket, admission: &Admission) -> io::Result<(Stream, Peer)> {
     match &admission.identity {
-        Some(identity) => identity.accept(stream).await,
+        Some(identity) => {
+            let local = stream.socket.local_addr()?.ip().to_canonical();
+            identity.accept(stream, Some(local)).await
+        }
         None => Ok((Box::new(stream), Peer::default())),
     }
 }
@@ -487,6 +494,13 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         let (service, stranger) = (self.service.clone(), self.stranger.clone());
         let (mut response, mut sender) =
             self.answer(request, connection.clone(), id.clone()).instrument(span).await;
+        if response.extensions().get::<OutlastsCredential>().is_some() {
+            sender.caller = None;
+        }
+        if response.body().size_hint().exact().is_none() {
+            // By default, nginx holds events back until its buffer is full.
+            response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+        }
         let client = response.extensions_mut().remove().or_else(|| SubscriptionId::of(response.headers()));
         let stream = client.or(called).and_then(|client| {
             if response.body().size_hint().exact().is_none() {

@@ -153,6 +153,7 @@ fn register(load: &mut Load, nth: u64) {
         attributes: [].into(),
         capabilities: AgentCapabilities::all(),
         version: "1".into(),
+        ip: None,
     };
     load.step(Input::LinkOpened {
         link: Link { term: 1, serial: nth + 1 },

@@ -53,6 +53,10 @@ impl StepContext<'_> {
     /// Proposes the detachment of an agent.
     pub(crate) fn detach(&mut self, agent: &AgentId, link: Link) {
         self.counters.detached += 1;
-        self.propose_with_retry(Command::DetachAgent(DetachAgent { agent: agent.clone(), link }));
+        self.propose_with_retry(Command::DetachAgent(DetachAgent {
+            agent: agent.clone(),
+            link,
+            has_left: false,
+        }));
     }
 }

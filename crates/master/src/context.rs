@@ -62,6 +62,10 @@ pub(crate) struct ServerContext {
     pub(crate) identity: MasterIdentity,
     /// The address at which other masters reach this one, as `host:port`.
     pub(crate) raft_address: String,
+    /// The address at which this master reaches its own client port.
+    pub(crate) local_address: std::net::SocketAddr,
+    /// Limits the connections that this master relays.
+    pub(crate) relays: crate::shared_limit::SharedLimit,
     pub(crate) keys: MasterKeys,
     pub(crate) authenticator: Authenticator,
     pub(crate) clock: Arc<Clock>,

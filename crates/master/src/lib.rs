@@ -37,6 +37,7 @@ mod options;
 mod replica;
 mod scheduler;
 mod security;
+mod shared_limit;
 mod start;
 mod transport;
 

@@ -64,6 +64,10 @@ pub struct Options {
     /// once this master belongs to a cluster. Several first members need --insecure or --accept-insecure
     #[arg(long, default_value = "", value_name = "LIST", value_parser = parse_members)]
     pub initial_masters: BTreeMap<u64, MasterAddress>,
+    /// New addresses of members, in the form of --initial-masters, if a majority has moved; the same on all masters. Ignored once the
+    /// cluster has committed them. Otherwise use `mesarch members update`
+    #[arg(long, default_value = "", value_name = "LIST", value_parser = parse_members)]
+    pub moved_masters: BTreeMap<u64, MasterAddress>,
     /// Create a cluster of this master alone, unless it already belongs to a cluster or --initial-masters is given
     #[arg(long)]
     pub bootstrap: bool,

@@ -203,6 +203,16 @@ impl Master {
         }
         let admission =
             Admission::new(keys.mode, keys.identity.clone(), &options.port).map_err(SecurityError::from)?;
+        if keys
+            .identity
+            .as_ref()
+            .is_some_and(|own| own.serves_https_for(crate::security::host_of(&advertise.client)))
+        {
+            tracing::warn!(
+                "the certificate of --tls-cert is for the advertised address {}, so Prometheus and frameworks must trust its issuer too",
+                advertise.client
+            );
+        }
         let raft = raft.open()?;
         let clock = Arc::new(Clock::new());
         let (replica, handles) = MasterStateMachine::new(Millis(options.state_digest_interval_ms));
@@ -260,6 +270,9 @@ impl Master {
             options,
             identity,
             raft_address: advertise.raft,
+            // Linux connects an unspecified address to this machine.
+            local_address: client_address,
+            relays: crate::shared_limit::SharedLimit::new(crate::transport::http::relays_max()),
             reserve_shares: Default::default(),
             authenticator: Authenticator::new(keys.clone(), handles.security.clone(), handle.memberships()),
             keys,
@@ -422,6 +435,7 @@ fn consensus_options(options: &Options, advertise: NodeInfo) -> mesarch_consensu
     let ms = std::time::Duration::from_millis;
     mesarch_consensus::Options {
         bootstrap: initial_members(options, node, &advertise),
+        moved: node_infos(&options.moved_masters),
         timing: Timing {
             heartbeat: ms(options.heartbeat_ms),
             election_min: ms(options.election_min_ms),
@@ -434,6 +448,15 @@ fn consensus_options(options: &Options, advertise: NodeInfo) -> mesarch_consensu
     }
 }
 
+fn node_infos(
+    masters: &BTreeMap<u64, mesarch_client::master_discovery::MasterAddress>,
+) -> BTreeMap<NodeId, NodeInfo> {
+    masters
+        .iter()
+        .map(|(node, it)| (NodeId(*node), NodeInfo { raft: it.raft.clone(), client: it.client.clone() }))
+        .collect()
+}
+
 /// Returns the initial members of the cluster, or `None` if this master waits until operators add it to a cluster.
 fn initial_members(
     options: &Options,
@@ -443,10 +466,7 @@ fn initial_members(
     if options.initial_masters.is_empty() {
         return options.bootstrap.then(|| [(node, advertise.clone())].into());
     }
-    let members = options.initial_masters.iter();
-    let members: BTreeMap<_, _> = members
-        .map(|(node, it)| (NodeId(*node), NodeInfo { raft: it.raft.clone(), client: it.client.clone() }))
-        .collect();
+    let members = node_infos(&options.initial_masters);
     members.contains_key(&node).then_some(members)
 }
 

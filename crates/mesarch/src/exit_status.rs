@@ -6,7 +6,7 @@ use mesarch_cli::exit_status::{self, STATUS_RUN, STATUS_USAGE, line};
 use mesarch_consensus::StartError::{Damaged, Removed};
 use mesarch_master::{SecurityError, StartError, StopError};
 
-/// Exit status of a master that can never start on its data directory again. The systemd unit does not restart it.
+/// Exit status of a master or agent that can never start on its directory again. The systemd units do not restart it.
 const STATUS_REPLACE: u8 = 3;
 
 /// Prints the error with its causes and returns the exit status.
@@ -25,6 +25,8 @@ fn status(error: &anyhow::Error) -> u8 {
         _ if matches!(error.downcast_ref(), Some(StopError::Security(SecurityError::Removed(_)))) => {
             STATUS_REPLACE
         }
+        _ if matches!(error.downcast_ref(), Some(mesarch_agent::RunError::Gone(_))) => STATUS_REPLACE,
+        _ if matches!(error.downcast_ref(), Some(mesarch_agent::RunError::NotAdmitted(_))) => STATUS_REPLACE,
         _ => exit_status::status(error),
     }
 }

@@ -19,30 +19,86 @@ fn invalid<T>(text: String) -> Result<T, InvalidFile> {
     Err(InvalidFile(text))
 }
 
-/// Parses the JSON of Mesos' flag `--acls`.
+/// A part of an ACL file that has no effect, here or in Mesos.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Skipped {
+    /// Names the part, and says why it is skipped.
+    pub text: String,
+    /// True if the author probably meant to forbid something that is allowed without this part.
+    pub allows_more: bool,
+}
+
+/// Lists of older versions of Mesos, with their successors.
+const RENAMED_LISTS: [(&str, &str); 3] = [
+    ("shutdown_frameworks", "teardown_frameworks"),
+    ("set_quotas", "update_quotas"),
+    ("remove_quotas", "update_quotas"),
+];
+/// Fields with the objects of a rule in older versions of Mesos.
+const OLD_OBJECTS: [&str; 2] = ["resources", "volume_types"];
+
+/// Parses the JSON of Mesos' flag `--acls`, without skipping anything.
 ///
 /// # Errors
-/// Unknown lists and fields are errors. Mesos ignores them, so that a misspelled rule silently has no effect.
+/// Same as [`import_acls`]. Also fails if that function skips something, because no person sees a warning.
 pub fn parse_acls(text: &str) -> Result<Acls, InvalidFile> {
+    let (acls, skipped) = import_acls(text)?;
+    skipped.into_iter().next().map_or(Ok(acls), |skipped| invalid(skipped.text))
+}
+
+/// Parses the JSON of Mesos' flag `--acls`. Skips unknown lists and fields as Mesos does, and returns them too.
+///
+/// # Errors
+/// Fails if a rule is incomplete or invalid, or if the file exceeds a limit.
+pub fn import_acls(text: &str) -> Result<(Acls, Vec<Skipped>), InvalidFile> {
     if text.len() > ACLS_BYTES_MAX {
         return invalid(format!("{} bytes exceed the limit of {ACLS_BYTES_MAX}", text.len()));
     }
-    let fields: Map<String, Value> =
+    let mut fields: Map<String, Value> =
         serde_json::from_str(text).or_else(|error| invalid(format!("not a JSON object: {error}")))?;
-    let mut acls = Acls { permissive: true, ..Acls::default() };
+    let permissive = match fields.remove("permissive").unwrap_or_default() {
+        Value::Null => true,
+        Value::Bool(permissive) => permissive,
+        value => value
+            .as_str()
+            .and_then(|text| text.parse().ok())
+            .ok_or(InvalidFile("permissive: must be true or false".to_owned()))?,
+    };
+    let (mut acls, mut skipped) = (Acls { permissive, ..Acls::default() }, Vec::new());
     for (name, value) in fields {
-        if name == "permissive" {
-            acls.permissive = match (value.as_bool(), value.as_str()) {
-                (Some(true), _) | (_, Some("true")) => true,
-                (Some(false), _) | (_, Some("false")) => false,
-                _ => return invalid("permissive: must be true or false".to_owned()),
-            };
-            continue;
+        match action(&name) {
+            Ok(action) => drop(acls.lists.insert(name, list(action, &value, &mut skipped)?)),
+            Err(InvalidFile(unknown)) => {
+                let successor = RENAMED_LISTS.iter().find(|(old, _)| *old == name);
+                let text = successor
+                    .map_or(unknown, |(_, new)| format!("{name:?} is a list of older versions; use {new}"));
+                // A value that is no list may be a misspelled `permissive`.
+                skipped.push(Skipped {
+                    text,
+                    allows_more: permissive && (forbids(&value) || !value.is_array()),
+                });
+            }
         }
-        let action = action(&name)?;
-        acls.lists.insert(name, list(action, &value)?);
     }
-    Ok(acls)
+    Ok((acls, skipped))
+}
+
+/// Returns true if a list or rule contains an entity of the type NONE.
+fn forbids(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(forbids),
+        Value::Object(fields) => fields.values().any(forbids),
+        other => other == "NONE",
+    }
+}
+
+/// Returns the items of a list. Like Mesos, it accepts a single item or `null` too.
+fn items(value: &Value) -> &[Value] {
+    match value {
+        Value::Array(items) => items,
+        Value::Null => &[],
+        single => std::slice::from_ref(single),
+    }
 }
 
 /// Finds the action of a list.
@@ -59,28 +115,47 @@ pub fn action(list: &str) -> Result<Action, InvalidFile> {
     })
 }
 
-fn list(action: Action, value: &Value) -> Result<Vec<Rule>, InvalidFile> {
-    let name = action.list();
-    let Some(rules) = value.as_array().filter(|rules| rules.len() <= RULES_MAX) else {
+fn list(action: Action, value: &Value, skipped: &mut Vec<Skipped>) -> Result<Vec<Rule>, InvalidFile> {
+    let (name, mut rules) = (action.list(), Vec::new());
+    if items(value).len() > RULES_MAX {
         return invalid(format!("{name}: must be a list of at most {RULES_MAX} rules"));
-    };
-    let rules = rules.iter().enumerate();
-    rules
-        .map(|(index, value)| {
-            rule(action, value).or_else(|error| invalid(format!("{name}[{index}]: {error}")))
-        })
-        .collect()
+    }
+    for (index, value) in items(value).iter().enumerate() {
+        let mut skip = |text: String, allows_more| {
+            skipped.push(Skipped { text: format!("{name}[{index}]: {text}"), allows_more })
+        };
+        let old = OLD_OBJECTS
+            .into_iter()
+            .find(|old| value.get(old).is_some() && value.get(action.objects()).is_none());
+        if let Some(old) = old {
+            skip(
+                format!("the rule has '{old}' of older versions instead of '{}'", action.objects()),
+                forbids(value),
+            );
+            continue;
+        }
+        rules.push(
+            rule(action, value, &mut skip).or_else(|error| invalid(format!("{name}[{index}]: {error}")))?,
+        );
+    }
+    Ok(rules)
 }
 
-fn rule(action: Action, value: &Value) -> Result<Rule, String> {
+fn rule(action: Action, value: &Value, skip: &mut impl FnMut(String, bool)) -> Result<Rule, String> {
     let field = action.objects();
-    let (Some(principals), Some(objects), Some(2)) =
-        (value.get("principals"), value.get(field), value.as_object().map(Map::len))
+    let Some(fields) =
+        value.as_object().filter(|fields| fields.contains_key("principals") && fields.contains_key(field))
     else {
-        return Err(format!("must have exactly the fields 'principals' and '{field}'"));
+        return Err(format!("must have the fields 'principals' and '{field}'"));
     };
-    let principals = entity(principals).map_err(|error| format!("principals: {error}"))?;
-    let objects = entity(objects).map_err(|error| format!("{field}: {error}"))?;
+    for (name, other) in fields.iter().filter(|(name, _)| *name != "principals" && *name != field) {
+        skip(format!("{name:?} is not a field of this list"), other.is_object() && other["type"] != "ANY");
+    }
+    let mut read = |name: &str| {
+        let mut skip = |text: String, widens: bool| skip(format!("{name}: {text}"), widens || forbids(value));
+        entity(&value[name], &mut skip).map_err(|error| format!("{name}: {error}"))
+    };
+    let (principals, objects) = (read("principals")?, read(field)?);
     match &objects {
         Entity::Some(_) if !action.names_objects() => Err(format!("{field}: type must be ANY or NONE")),
         Entity::Some(values) if action.is_hierarchical() && !has_valid_patterns(values) => {
@@ -94,22 +169,24 @@ fn has_valid_patterns(values: &BTreeSet<String>) -> bool {
     values.iter().filter(|value| value.ends_with('%')).all(|value| value.ends_with("/%") && values.len() == 1)
 }
 
-fn entity(value: &Value) -> Result<Entity, &'static str> {
-    let fields = value.as_object().filter(|fields| fields.keys().all(|key| key == "type" || key == "values"));
-    let fields = fields.ok_or("must be an object with 'type' or 'values'")?;
-    let values: BTreeSet<String> = match fields.get("values") {
-        None => BTreeSet::new(),
-        Some(values) => {
-            serde_json::from_value(values.clone()).map_err(|_| "values: must be a list of strings")?
-        }
-    };
-    match fields.get("type").map_or(Some("SOME"), Value::as_str) {
-        Some("SOME") => Ok(Entity::Some(values)),
-        Some("ANY" | "NONE") if !values.is_empty() => Err("the types ANY and NONE must have no values"),
-        Some("ANY") => Ok(Entity::Any),
-        Some("NONE") => Ok(Entity::None),
-        _ => Err("type: must be SOME, ANY or NONE"),
+fn entity(value: &Value, skip: &mut impl FnMut(String, bool)) -> Result<Entity, &'static str> {
+    let fields = value.as_object().ok_or("must be an object with 'type' or 'values'")?;
+    for name in fields.keys().filter(|name| *name != "type" && *name != "values") {
+        skip(format!("{name:?} is neither 'type' nor 'values'"), false);
     }
+    let values: Option<BTreeSet<String>> =
+        items(&value["values"]).iter().map(|item| item.as_str().map(str::to_owned)).collect();
+    let values = values.ok_or("values: must be a list of strings")?;
+    let entity = match fields.get("type").map_or(Some("SOME"), Value::as_str) {
+        Some("SOME") => return Ok(Entity::Some(values)),
+        Some("ANY") => Entity::Any,
+        Some("NONE") => Entity::None,
+        _ => return Err("type: must be SOME, ANY or NONE"),
+    };
+    if !values.is_empty() {
+        skip("the types ANY and NONE ignore their values".to_owned(), entity == Entity::Any);
+    }
+    Ok(entity)
 }
 
 /// Parses the file of Mesos' flag `--credentials`: JSON, or lines with a principal and a secret. Returns these pairs.
@@ -163,7 +240,7 @@ mod tests {
         let any = r#""principals":{"type":"ANY"}"#;
         for (text, expected) in [
             (r#"{"run_task":[]}"#.to_owned(), "\"run_task\" is not an ACL; use one of run_tasks, "),
-            (format!(r#"{{"run_tasks":[{{{any},"roles":{{}}}}]}}"#), "run_tasks[0]: must have exactly"),
+            (format!(r#"{{"run_tasks":[{{{any},"roles":{{}}}}]}}"#), "run_tasks[0]: must have the fields"),
             (
                 format!(r#"{{"view_flags":[{{{any},"flags":{{"values":["x"]}}}}]}}"#),
                 "view_flags[0]: flags: type must",
@@ -179,6 +256,32 @@ mod tests {
         ] {
             let error = parse_acls(&text).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_parts_that_mesos_ignores_are_skipped_and_listed() {
+        let (any, none) = (r#"{"type":"ANY"}"#, r#"{"type":"NONE"}"#);
+        let file = |head: &str, list: &str, rule: &str| {
+            format!(r#"{{{head}"{list}":[{{"principals":{any},{rule}}}]}}"#)
+        };
+        let closed = r#""permissive":false,"#;
+        for (text, rules, allows_more) in [
+            (file("", "shutdown_frameworks", &format!(r#""framework_principals":{any}"#)), 0, false),
+            (file("", "remove_quotas", &format!(r#""quota_principals":{none}"#)), 0, true),
+            (file(closed, "remove_quotas", &format!(r#""quota_principals":{none}"#)), 0, false),
+            (file(r#""permisive":false,"#, "run_tasks", &format!(r#""users":{any}"#)), 1, true),
+            (file(closed, "create_volumes", &format!(r#""roles":{any},"volume_types":{any}"#)), 1, false),
+            (file(closed, "create_volumes", &format!(r#""roles":{any},"volume_types":{none}"#)), 1, true),
+            (file("", "reserve_resources", &format!(r#""resources":{any}"#)), 0, false),
+            (file("", "reserve_resources", &format!(r#""resources":{none}"#)), 0, true),
+            (file("", "run_tasks", r#""users":{"type":"ANY","values":"ann"}"#), 1, true),
+            (file("", "run_tasks", r#""users":{"value":["ann"]}"#), 1, false),
+        ] {
+            let (acls, skipped) = import_acls(&text).unwrap();
+            assert_eq!(acls.lists.values().flatten().count(), rules, "{text}");
+            assert_eq!(Vec::from_iter(skipped.iter().map(|it| it.allows_more)), [allows_more], "{text}");
+            assert!(parse_acls(&text).is_err());
         }
     }
 

@@ -104,7 +104,7 @@ pub fn url(agent: &Agent) -> v1::Url {
         scheme: "http".to_owned(),
         address: v1::Address {
             hostname: Some(host.to_owned()),
-            ip: host.parse::<std::net::IpAddr>().ok().map(|ip| ip.to_string()),
+            ip: agent.spec.host().parse::<std::net::IpAddr>().ok().map(|ip| ip.to_string()),
             port: i32::from(agent.spec.port),
         },
         path: Some("/slave(1)".to_owned()),

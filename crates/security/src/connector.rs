@@ -107,6 +107,11 @@ impl Connector {
         Self { handshake_timeout, ..self }
     }
 
+    /// The role that the server must prove.
+    pub fn role(&self) -> MachineRole {
+        self.role
+    }
+
     /// Returns true unless all connections are without TLS.
     pub fn uses_tls(&self) -> bool {
         !matches!(self.tls, Tls::Off)
@@ -118,6 +123,31 @@ impl Connector {
     /// [`is_untrusted`] recognizes the errors of the handshake that a retry does not change.
     pub fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<(Stream, Peer)>> {
         Box::pin(async move { self.connect_to_any(resolve(address).await?).await })
+    }
+
+    /// Like [`Connector::connect`], on a stream that already leads to the server. Uses TLS even if it is optional.
+    ///
+    /// # Errors
+    /// See [`Connector::connect`].
+    pub async fn connect_over(&self, stream: Stream) -> io::Result<(Stream, Peer)> {
+        match self.config()? {
+            Some(config) => self.handshake(stream, config).await,
+            None => Ok((stream, Peer::default())),
+        }
+    }
+
+    /// Returns `None` for connections without TLS.
+    fn config(&self) -> io::Result<Option<Arc<ClientConfig>>> {
+        match &self.tls {
+            Tls::Off => Ok(None),
+            Tls::Client(config) => Ok(Some(config.clone())),
+            Tls::Machine { identity, pinned, is_optional } => match identity.client_config(pinned.as_ref()) {
+                None if !is_optional => {
+                    Err(io::Error::other("this machine has no certificate of the cluster yet"))
+                }
+                config => Ok(config),
+            },
+        }
     }
 
     /// Returns the first connection to one of these addresses. A machine that is down or frozen must not hide the other
@@ -148,20 +178,12 @@ impl Connector {
     }
 
     async fn connect_to(self, remote: SocketAddr) -> io::Result<(Stream, Peer)> {
-        let (config, is_optional) = match &self.tls {
-            Tls::Off => (None, true),
-            Tls::Client(config) => (Some(config.clone()), false),
-            Tls::Machine { identity, pinned, is_optional } => {
-                (identity.client_config(pinned.as_ref()), *is_optional)
-            }
-        };
-        match config {
-            Some(config) => match self.handshake(self.tcp(remote).await?, config).await {
+        let is_optional = matches!(self.tls, Tls::Machine { is_optional: true, .. });
+        if let Some(config) = self.config()? {
+            match self.handshake(Box::new(self.tcp(remote).await?), config).await {
                 Err(error) if is_optional && error.kind() != io::ErrorKind::TimedOut => {}
                 result => return result,
-            },
-            None if is_optional => {}
-            None => return Err(io::Error::other("this machine has no certificate of the cluster yet")),
+            }
         }
         Ok((Box::new(self.tcp(remote).await?) as Stream, Peer::default()))
     }
@@ -172,7 +194,7 @@ impl Connector {
         Ok(stream)
     }
 
-    async fn handshake(&self, stream: TcpStream, config: Arc<ClientConfig>) -> io::Result<(Stream, Peer)> {
+    async fn handshake(&self, stream: Stream, config: Arc<ClientConfig>) -> io::Result<(Stream, Peer)> {
         let handshake = TlsConnector::from(config).connect(server_name(self.role), stream);
         let stream = within(self.handshake_timeout, "TLS handshake", handshake).await;
         let stream = stream.map_err(|error| self.explain(error))?;
@@ -281,7 +303,7 @@ mod tests {
         master.install(&crate::Certificates { generation: 1, chain, roots }).unwrap();
         let (frozen, open) = (bound().listen(1).unwrap(), bound().listen(1).unwrap());
         let remotes = [frozen.local_addr(), open.local_addr()].map(Result::unwrap);
-        let _server = tokio::spawn(async move { master.accept(open.accept().await?.0).await });
+        let _server = tokio::spawn(async move { master.accept(open.accept().await?.0, None).await });
         timeout(HANDSHAKE_TIMEOUT / 2, client.connect_to_any(remotes.into())).await.unwrap().unwrap();
     }
 }

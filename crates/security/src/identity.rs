@@ -3,6 +3,7 @@
 use std::sync::Weak;
 use std::{
     fmt, io,
+    net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 use rcgen::KeyPair;
 use rustls::{
     ClientConfig, ServerConfig,
-    pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, pem::PemObject},
+    pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName},
     server::{Acceptor, NoClientAuth, NoServerSessionStorage, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
@@ -23,9 +24,10 @@ use tokio::{
 use tokio_rustls::LazyConfigAcceptor;
 
 use crate::{
-    CertificateError, Certificates, FileError, Fingerprint, Io, MachineRole, Stream, Trust,
+    CertificateError, Certificates, FileError, Fingerprint, HttpsCertificate, Io, MachineRole, Stream, Trust,
     authority::machine_parameters,
     files::{read_optional, write_private},
+    https_certificate::has_name,
     key::{PublicKey, certificates, generate_key},
     verifier::{AnyClient, FixedTime, provider},
 };
@@ -37,15 +39,6 @@ const ROOTS_FILE: &str = "ca.pem";
 const GENERATION_PREFIX: &str = "# generation ";
 /// First byte of a TLS connection. No HTTP request begins with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
-
-/// A certificate of the operator's own CA, for browsers and other HTTPS clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HttpsCertificate {
-    /// PEM file with the certificate and its intermediate certificates.
-    pub chain: PathBuf,
-    /// PEM file with the private key.
-    pub key: PathBuf,
-}
 
 /// The TLS identity of the other side of a connection.
 #[derive(Clone, Debug, Default)]
@@ -87,7 +80,8 @@ struct Shared {
     /// `None` if nothing is stored.
     dir: Option<PathBuf>,
     configs: ArcSwap<Configs>,
-    https: ArcSwapOption<ServerConfig>,
+    /// The operator's certificate, and the settings that serve it.
+    https: ArcSwapOption<(CertificateDer<'static>, Arc<ServerConfig>)>,
     generation: watch::Sender<u64>,
     /// Held while certificates are replaced.
     installing: Mutex<()>,
@@ -222,17 +216,28 @@ impl Identity {
         })
     }
 
-    /// Reads a certificate and serves it to all clients except machines and the SDK. Can be repeated.
+    /// Reads a certificate and serves it to the clients that use one of its names. Can be repeated.
     ///
     /// # Errors
     /// Fails if a file cannot be read, or the key does not belong to the certificate. The earlier certificate then stays.
     pub fn serve_https(&self, files: &HttpsCertificate) -> Result<(), FileError> {
-        let text = std::fs::read_to_string(&files.chain).map_err(FileError::at(&files.chain))?;
-        let chain = certificates(&text).map_err(FileError::at(&files.chain))?;
-        let key = PrivateKeyDer::from_pem_file(&files.key).map_err(FileError::at(&files.key))?;
-        let own = CertifiedKey::from_der(chain, key, &provider()).map_err(FileError::at(&files.key))?;
-        self.0.https.store(Some(server_config(Arc::new(own), false)));
+        let own = files.read()?;
+        self.0.https.store(Some(Arc::new((own.cert[0].clone(), server_config(Arc::new(own), false)))));
         Ok(())
+    }
+
+    /// Returns true if clients that use this host name or IP address get the certificate of [`Identity::serve_https`].
+    pub fn serves_https_for(&self, host: &str) -> bool {
+        ServerName::try_from(host.trim_matches(['[', ']'])).is_ok_and(|name| self.https_for(&name).is_some())
+    }
+
+    fn https_for(&self, name: &ServerName<'_>) -> Option<Arc<ServerConfig>> {
+        self.0
+            .https
+            .load()
+            .as_deref()
+            .filter(|(leaf, _)| has_name(leaf, name))
+            .map(|(_, config)| config.clone())
     }
 
     /// Returns true if a CA that this machine trusts has certified the peer for `role`.
@@ -266,9 +271,15 @@ impl Identity {
     /// Waits for the first bytes of an accepted connection, and performs the TLS handshake if the client begins one. The
     /// caller must set a deadline, and decide whether it accepts a connection without TLS.
     ///
+    /// A client that connects to an IP address names no server, so the `local` address of the connection selects the certificate.
+    ///
     /// # Errors
     /// Fails if the connection breaks or the handshake fails.
-    pub async fn accept(&self, stream: impl Io + 'static) -> io::Result<(Stream, Peer)> {
+    pub async fn accept(
+        &self,
+        stream: impl Io + 'static,
+        local: Option<IpAddr>,
+    ) -> io::Result<(Stream, Peer)> {
         // Later reads are larger than this buffer and bypass it.
         let mut stream = BufReader::with_capacity(1, stream);
         if stream.fill_buf().await?.first() != Some(&HANDSHAKE_RECORD) {
@@ -276,11 +287,14 @@ impl Identity {
         }
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let configs = self.0.configs.load_full();
-        let config =
-            match start.client_hello().server_name().is_some_and(|name| name.ends_with(".mesarch.invalid")) {
-                true => configs.for_machines.clone(),
-                false => self.0.https.load_full().unwrap_or_else(|| configs.for_others.clone()),
-            };
+        let for_name = |name: Option<ServerName<'_>>| {
+            name.and_then(|name| self.https_for(&name)).unwrap_or_else(|| configs.for_others.clone())
+        };
+        let config = match start.client_hello().server_name() {
+            Some(name) if name.ends_with(".mesarch.invalid") => configs.for_machines.clone(),
+            Some(name) => for_name(name.try_into().ok()),
+            None => for_name(local.map(ServerName::from)),
+        };
         let stream = start.into_stream(config).await?;
         let peer = Peer::with_chain(stream.get_ref().1.peer_certificates().unwrap_or_default());
         Ok((Box::new(stream), peer))

@@ -43,8 +43,11 @@ impl Trust {
     /// # Errors
     /// Fails if the text contains no certificate, or an invalid one.
     pub fn from_pem(text: &str) -> Result<Self, CertificateError> {
+        Self::of_roots(&certificates(text)?)
+    }
+
+    fn of_roots(roots: &[CertificateDer<'_>]) -> Result<Self, CertificateError> {
         let anchor = |root| anchor_from_trusted_cert(root).map(|anchor| anchor.to_owned());
-        let roots = certificates(text)?;
         let anchors: Result<_, _> = roots.iter().map(anchor).collect();
         Ok(Self(Anchors::Roots(anchors.map_err(|_| CertificateError::of("a certificate is damaged"))?)))
     }
@@ -54,8 +57,7 @@ impl Trust {
     /// # Errors
     /// See [`Trust::from_pem`].
     pub fn from_file(path: &Path) -> Result<Self, FileError> {
-        let text = std::fs::read_to_string(path).map_err(FileError::at(path))?;
-        Self::from_pem(&text).map_err(FileError::at(path))
+        Self::of_roots(&crate::https_certificate::read_certificates(path)?).map_err(FileError::at(path))
     }
 
     /// Trusts the CA with this key. The peer sends the CA's certificate.
@@ -270,7 +272,7 @@ mod tests {
                     .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
                 let (near, far) = tokio::io::duplex(1 << 16);
                 let connect = TlsConnector::from(Arc::new(client)).connect(server_name(Master), near);
-                let (_connected, accepted) = tokio::join!(connect, master.accept(far));
+                let (_connected, accepted) = tokio::join!(connect, master.accept(far, None));
                 let is_master = accepted.is_ok_and(|(_, peer)| master.has_certified(&peer, Master));
                 assert_eq!(is_master, is_accepted, "{version:?}");
             }
@@ -298,7 +300,7 @@ mod tests {
         let (near, far) = tokio::io::duplex(1 << 16);
         let connect =
             TlsConnector::from(master.client_config(None).unwrap()).connect(server_name(Master), near);
-        let (connected, _accepted) = tokio::try_join!(connect, master.accept(far)).unwrap();
+        let (connected, _accepted) = tokio::try_join!(connect, master.accept(far, None)).unwrap();
         let (_, connection) = connected.get_ref();
         assert_eq!(
             connection.handshake_kind(),

@@ -58,7 +58,7 @@ impl Ca {
 async fn connect(client: &Connector, server: &Identity) -> io::Result<Peer> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
-    let accept = async { server.accept(listener.accept().await?.0).await };
+    let accept = async { server.accept(listener.accept().await?.0, None).await };
     let connect = async {
         let (mut stream, _) = client.connect(&address).await?;
         stream.write_all(b"GET").await?;

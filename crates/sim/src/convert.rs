@@ -77,6 +77,7 @@ pub(crate) fn agent_spec(number: usize) -> AgentSpec {
         attributes: [].into(),
         capabilities: AgentCapabilities::all(),
         version: Arc::from("1"),
+        ip: None,
     }
 }
 
@@ -163,7 +164,10 @@ pub(crate) fn message(state: &State, message: ToAgent) -> Option<MasterMessage> 
         ToAgent::Attached { agent, .. } => MasterMessage::Attached(agent),
         ToAgent::InventoryRequest => MasterMessage::InventoryRequest,
         ToAgent::Effect(effect) => message_of_effect(state, effect)?,
-        ToAgent::Shutdown { reason } => MasterMessage::Shutdown(reason.to_string().into()),
+        ToAgent::Shutdown { reason } => MasterMessage::Shutdown(mesarch_agent_core::Shutdown {
+            reason: reason.to_string().into(),
+            is_gone: matches!(reason, mesarch_leader_core::CloseReason::Gone),
+        }),
         ToAgent::ExecutorExitNoted { framework, executor, newest } => {
             let executor = agent::ExecutorKey { framework, executor };
             MasterMessage::ExecutorExitNoted { executor, newest }

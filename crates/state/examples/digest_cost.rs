@@ -47,6 +47,7 @@ impl Builder {
             attributes: Arc::from([]),
             capabilities: AgentCapabilities::all(),
             version: "1".into(),
+            ip: None,
         };
         let link = Link { term: 1, serial: number as u64 };
         match self.apply(Command::RegisterAgent(RegisterAgent { nonce, spec, link })) {

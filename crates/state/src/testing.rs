@@ -46,6 +46,7 @@ pub(crate) fn agent_spec() -> AgentSpec {
         attributes: Arc::from([]),
         capabilities: AgentCapabilities::all(),
         version: "1".into(),
+        ip: None,
     }
 }
 
@@ -304,7 +305,7 @@ impl World {
 
     pub(crate) fn detach(&mut self, agent: &AgentId) -> Applied {
         let link = self.state.agent(agent).expect("known").link;
-        self.apply(Command::DetachAgent(DetachAgent { agent: agent.clone(), link }))
+        self.apply(Command::DetachAgent(DetachAgent { agent: agent.clone(), link, has_left: false }))
     }
 
     pub(crate) fn give_up(&mut self, agent: &AgentId) -> Applied {

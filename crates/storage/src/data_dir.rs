@@ -205,6 +205,16 @@ impl DataDir {
         read_removal(&self.path)
     }
 
+    /// Stores the operator's list of new addresses, after the cluster has committed them. Blocks.
+    pub fn record_committed_moves(&self, list: &str) -> Result<(), DiskError> {
+        replace(&self.path.join("moved"), list.as_bytes())
+    }
+
+    /// Reads the list of [`DataDir::record_committed_moves`], which is empty at first. Blocks.
+    pub fn committed_moves(&self) -> Result<String, DiskError> {
+        Ok(String::from_utf8_lossy(&read(&self.path.join("moved"))?.unwrap_or_default()).into_owned())
+    }
+
     /// Changes the identity on disk first, then in memory.
     fn change(&self, identity: &mut Identity, change: impl FnOnce(&mut Identity)) -> Result<(), DiskError> {
         let mut changed = identity.clone();

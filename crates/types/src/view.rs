@@ -94,13 +94,18 @@ pub fn can_handle(capabilities: FrameworkCapabilities, resource: &Resource) -> b
 
 /// Returns true if `offered` is large enough for an offer: it contains at least one of the `alternatives`, or there are
 /// none.
-pub fn is_allocatable(offered: &Quantities, alternatives: &[Quantities]) -> bool {
-    alternatives.is_empty() || alternatives.iter().any(|least| offered.contains(least))
+pub fn is_allocatable(offered: &Resources, alternatives: &[Quantities]) -> bool {
+    alternatives.is_empty()
+        || alternatives.iter().any(|least| least.iter().all(|(name, amount)| offered.size_of(name) >= amount))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn r(text: &str) -> Resources {
+        crate::parse_resources(text, &Role::any()).unwrap()
+    }
 
     #[test]
     fn an_offer_needs_at_least_one_of_the_minimum_amounts() {
@@ -109,9 +114,18 @@ mod tests {
         for (offered, expect) in
             [("cpus:0.01", true), ("mem:32", true), ("cpus:0.009;mem:31", false), ("disk:9999", false)]
         {
-            assert_eq!(is_allocatable(&q(offered), &default), expect, "{offered}");
+            assert_eq!(is_allocatable(&r(offered), &default), expect, "{offered}");
         }
-        assert!(is_allocatable(&q(""), &[]));
+        assert!(is_allocatable(&r(""), &[]));
+        for (least, expect) in
+            [("cpus:1;ports:3", true), ("ports:4", false), ("tags:2", true), ("tags:2.5", false)]
+        {
+            assert_eq!(
+                is_allocatable(&r("cpus:1;ports:[1-2];ports(a):[7-7];tags:{a,b}"), &[q(least)]),
+                expect,
+                "{least}"
+            );
+        }
     }
 
     #[test]

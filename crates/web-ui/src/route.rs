@@ -100,7 +100,12 @@ impl Section {
 
     /// Returns the path of an object of this section.
     pub(crate) fn object_path(self, name: &str) -> String {
-        format!("{}/{}", self.path(), encode(name))
+        // Proxies decode `%2F`. Only roles contain slashes, and no role contains a space.
+        format!(
+            "{}/{}",
+            self.path(),
+            encode(&if self == Self::Roles { name.replace('/', " ") } else { name.to_owned() })
+        )
     }
 
     /// Returns the URL of this section with these parameters.
@@ -117,6 +122,30 @@ pub fn is_ui_path(path: &str) -> bool {
 /// Returns true if this path of the web UI needs no credential.
 pub fn is_public_path(path: &str) -> bool {
     is_ui_path(path) && matches!(Route::parse(path), Route::SignIn | Route::Asset(_))
+}
+
+/// Returns the URL of `target`, a path of this server, relative to the page at the path `page`. Such a URL also works if a proxy
+/// serves the web UI below a prefix.
+pub fn relative_url(page: &str, target: &str) -> String {
+    let root = match page.matches('/').count() {
+        0 | 1 => "./".to_owned(),
+        slashes => "../".repeat(slashes - 1),
+    };
+    root + target.trim_start_matches('/')
+}
+
+/// Makes all links to this server in the HTML of the page at the path `page` relative. Texts cannot look like a link, because their
+/// quotes are escaped.
+pub fn with_relative_links(page: &str, html: &str) -> String {
+    let root = relative_url(page, "/");
+    let mut parts = html.split("=\"/");
+    let mut relative = String::with_capacity(html.len() + html.len() / 16);
+    relative.extend(parts.next());
+    for rest in parts {
+        let is_link = [" href", " src", " action", " data-log"].iter().any(|name| relative.ends_with(name));
+        relative.extend(["=\"", if is_link && !rest.starts_with('/') { &root } else { "/" }, rest]);
+    }
+    relative
 }
 
 /// Returns the path of [`Route::Explanation`].
@@ -160,7 +189,8 @@ fn section(name: &str) -> Option<Section> {
 
 fn action(section_name: &str, object: &str, verb: &str) -> Option<Action> {
     let place = (section(section_name)?, verb);
-    ActionKind::ALL.into_iter().find(|kind| kind.section_and_verb() == place).map(|kind| kind.on(object))
+    let object = if place.0 == Section::Roles { object.replace(' ', "/") } else { object.to_owned() };
+    ActionKind::ALL.into_iter().find(|kind| kind.section_and_verb() == place).map(|kind| kind.on(&object))
 }
 
 pub(crate) fn encode(text: &str) -> String {
@@ -198,5 +228,16 @@ mod tests {
         for unknown in ["/ui/nothing", "/ui/agents/1/nothing", "/ui/tasks/a", "/ui/a/b/c/d/e/f"] {
             assert_eq!(Route::parse(unknown), Route::Unknown, "{unknown}");
         }
+    }
+
+    #[test]
+    fn links_to_this_server_become_relative() {
+        let html = r#"<a href="/">x</a><a href="//m2/ui"></a><input value="/ui"><form action="/ui/a?b=/c">"#;
+        let expect = r#"<a href="../../">x</a><a href="//m2/ui"></a><input value="/ui"><form action="../../ui/a?b=/c">"#;
+        assert_eq!(with_relative_links("/ui/agents/S1", html), expect);
+        assert_eq!(
+            ["/", "/ui", "/ui/", "/ui/tasks"].map(|page| relative_url(page, "/ui/x")),
+            ["./ui/x", "./ui/x", "../ui/x", "../ui/x"]
+        );
     }
 }

@@ -1,8 +1,11 @@
 //! The files of tasks. The master reads them from the agent, because a browser often cannot reach agents.
 
+use std::sync::Arc;
+
 use mesarch_cluster_view::framework_in_path;
 use mesarch_state::{
     State, Viewer,
+    command::AgentSpec,
     model::{Framework, Task},
 };
 use mesarch_types::{
@@ -22,8 +25,8 @@ pub const PART_BYTES: u64 = 64 * 1024;
 #[derive(Clone, Debug)]
 pub struct TaskSandbox {
     pub(crate) task: Task,
-    /// Host name and port of the agent; `None` if the agent was removed.
-    agent: Option<(String, u16)>,
+    /// `None` if the agent was removed.
+    agent: Option<Arc<AgentSpec>>,
     /// The Unix user of the task's executor, which is the object of the ACL `access_sandboxes`.
     pub user: String,
 }
@@ -81,22 +84,22 @@ impl TaskSandbox {
         let agent = state.agent(&task.agent).or_else(|| Some(&state.unreachable_agent(&task.agent)?.agent));
         Ok(Self {
             task: task.clone(),
-            agent: agent.map(|agent| (agent.spec.hostname.to_string(), agent.spec.port)),
+            agent: agent.map(|agent| agent.spec.clone()),
             user: effective_user(reports::executor_user(task).unwrap_or(&framework.spec.user)).to_owned(),
         })
     }
 
-    /// Returns host name and port of the agent.
+    /// Returns the description of the agent.
     ///
     /// # Errors
     /// Fails if the user may not read the sandbox, or if the agent was removed.
-    pub fn agent(&self, permissions: &Permissions) -> Result<(&str, u16), Problem> {
+    pub fn agent(&self, permissions: &Permissions) -> Result<&AgentSpec, Problem> {
         let allowed =
             permissions.check_in(Action::AccessSandbox, Some(&self.user), [self.task.role.as_str()]);
         allowed.map_err(|denied| Problem::new(ProblemKind::NotAllowed, denied))?;
         let removed =
             || Problem::new(ProblemKind::NotFound, "The agent of this task was removed from the cluster");
-        self.agent.as_ref().map(|(host, port)| (&**host, *port)).ok_or_else(removed)
+        self.agent.as_deref().ok_or_else(removed)
     }
 
     /// Returns the agent's path for a path in the sandbox.

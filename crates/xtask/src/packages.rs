@@ -9,7 +9,10 @@ use anyhow::Result;
 use crate::steps::say;
 
 /// Debian packages, each with a shell command that succeeds if the package is installed.
-const PACKAGES: [(&str, &str); 7] = [
+const PACKAGES: [(&str, &str); 10] = [
+    ("command -v haproxy || test -x /usr/sbin/haproxy", "haproxy"),
+    ("command -v nginx || test -x /usr/sbin/nginx", "nginx-light"),
+    ("command -v openssl", "openssl"),
     ("command -v nft", "nftables"),
     ("command -v ip", "iproute2"),
     ("command -v curl", "curl"),

@@ -29,6 +29,8 @@ pub(crate) fn mesarch(masters: &str, arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary()?);
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     command.env_remove("MESARCH_MASTER").env_remove("RUST_LOG").env("XDG_CONFIG_HOME", "/nonexistent");
+    // No directory can be created there, so the command learns no masters.
+    command.env("XDG_CACHE_HOME", "/dev/null");
     if !masters.is_empty() {
         command.env("MESARCH_MASTER", masters);
     }

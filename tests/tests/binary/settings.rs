@@ -74,6 +74,16 @@ async fn wrong_settings() -> Result<()> {
             "a and b both have --node-id=1",
         ),
         (check, "[hosts.other.agent]\nlisten = '10.0.0.4'", "other: [hosts.other.agent]: invalid value"),
+        (
+            check,
+            "[master]\nbootstrap = true\n[hosts]\na.master.node-id = 1\nb.master.node-id = 2",
+            "a and b would each create a cluster",
+        ),
+        (
+            check,
+            "[hosts.a.master]\nnode-id = 1\ninitial-masters = '1=a:1/2'\n[hosts.b.master]\nnode-id = 2\ninitial-masters = '2=b:1/2'",
+            "a and b would each create a cluster",
+        ),
         (check, "[hosts.other.master]\ncluster = 'a'", "other has no node-id"),
         (
             check,

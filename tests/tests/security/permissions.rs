@@ -362,7 +362,7 @@ fn valid_request(method: &str) -> Vec<u8> {
     let member = admin::Member { node: 9, raft: "h:1".to_owned(), client: "h:2".to_owned(), voter: false };
     let roles = vec![admin::RolePriority { role: "r".to_owned(), ..Default::default() }];
     match method {
-        "AddMember" => admin::AddMemberRequest { member: Some(member) }.encode_to_vec(),
+        "AddMember" | "UpdateMember" => admin::AddMemberRequest { member: Some(member) }.encode_to_vec(),
         "PromoteMember" | "RemoveMember" => admin::RemoveMemberRequest { node: 1 }.encode_to_vec(),
         "SetPriorities" => admin::SetPrioritiesRequest { roles, ..Default::default() }.encode_to_vec(),
         "SetMember" => {

@@ -129,7 +129,7 @@ async fn check_sessions(cluster: &Cluster, follower: &str) -> Result<()> {
             .request("POST", "/ui/sign-in", &[], form.as_bytes())
             .await?;
         let cookie = head.header("set-cookie").context("a cookie")?;
-        ensure!(head.header("location") == Some("/ui/tasks") && !cookie.contains(&token), "{head:?}");
+        ensure!(head.header("location") == Some("../ui/tasks") && !cookie.contains(&token), "{head:?}");
         ensure!(cookie.ends_with("; Max-Age=43200; Path=/; HttpOnly; SameSite=Lax; Secure"), "{cookie}");
         Ok(format!("Cookie: other=1; {}", cookie.split(';').next().unwrap_or_default()))
     };

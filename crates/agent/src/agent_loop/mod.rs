@@ -11,7 +11,7 @@ mod wiping;
 
 use std::{collections::BTreeSet, fs, sync::Arc, time::Instant};
 
-use mesarch_agent_core::{self as core, Input, Output, Record, Run, RunPhase, ToMaster};
+use mesarch_agent_core::{self as core, Input, Output, Record, Run, RunPhase, Shutdown, ToMaster};
 use mesarch_containers::files::runs_meta;
 use mesarch_http_server::ByteBudget;
 use mesarch_proto::link::{FromAgent, from_agent};
@@ -39,6 +39,8 @@ use crate::{
 };
 use waiting_launches::WaitingLaunches;
 
+/// Maximum time for which a retired agent waits until the leader has removed it.
+const UNREGISTER_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
 /// Maximum number of requests whose records share one sync.
 const BATCH_MAX: usize = 256;
 
@@ -71,6 +73,8 @@ pub(crate) struct AgentLoop {
     pub(crate) origin: WorkDirOrigin,
     /// The disk can have free space again.
     pub(crate) has_cleaned: bool,
+    /// True after [`Request::Retire`].
+    pub(crate) is_retiring: bool,
     /// Executor runs whose tasks have changed, so that they need other limits.
     pub(crate) limits_due: BTreeSet<Run>,
     pub(crate) gpus: Gpus,
@@ -111,8 +115,10 @@ pub(crate) struct LeaderConnection {
 pub(crate) enum LoopEnd {
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    #[error("the masters shut this agent down: {0}")]
-    ShutDown(Arc<str>),
+    #[error("the masters shut this agent down: {}", .0.reason)]
+    ShutDown(Shutdown),
+    #[error("the operator has retired this agent")]
+    Retired,
     #[error("a background task of the agent ended unexpectedly")]
     Broken,
 }
@@ -149,8 +155,16 @@ impl AgentLoop {
             self.progress.begin();
             batch.drain(..).for_each(|request| self.take(request));
             self.flush().await?;
-            if let Some(reason) = self.core.ended() {
-                return Err(LoopEnd::ShutDown(reason.clone()));
+            match (self.core.ended(), &self.link) {
+                (None, _) => {}
+                (Some(shutdown), _) if !self.is_retiring => return Err(LoopEnd::ShutDown(shutdown.clone())),
+                (Some(_), link) => {
+                    // The leader closes the link when it has removed this agent.
+                    if let Some(link) = link {
+                        let _ = tokio::time::timeout(UNREGISTER_WITHIN, link.sender.closed()).await;
+                    }
+                    return Err(LoopEnd::Retired);
+                }
             }
         }
     }
@@ -192,6 +206,9 @@ impl AgentLoop {
         // Failed replies are ignored, because the caller has gone away.
         match request {
             Request::Input(input) => self.step(input),
+            Request::Retire => self.retire(),
+            // A new link would register the agent again.
+            Request::LinkOpened { .. } if self.is_retiring => {}
             Request::LinkOpened { link, master, sender, open } => {
                 let messages = ByteBudget::new(LINK_MESSAGES_BYTES_MAX);
                 self.link = Some(LeaderConnection { number: link, master, sender, messages, _open: open });
@@ -250,6 +267,18 @@ impl AgentLoop {
         }
         self.measure();
         Ok(())
+    }
+
+    fn retire(&mut self) {
+        if self.core.attached() {
+            self.send(vec![from_agent::Kind::Unregister(mesarch_proto::link::Unregister {})]);
+        } else {
+            tracing::warn!(
+                "cannot unregister without a leader; the masters will report this agent as unreachable"
+            );
+        }
+        self.is_retiring = true;
+        self.step(Input::Shutdown(Shutdown { reason: "retired".into(), is_gone: false }));
     }
 
     /// Counts the end of a task. Logs a container that could not be started, because the cause may be this machine and affect

@@ -92,18 +92,17 @@ pub(crate) async fn carry_out(
                 .map_err(ApiError::Invalid)
         }
         Type::ListFiles => {
-            let (facts, path) = (context.facts.clone(), call.list_files.unwrap_or_default().path);
-            let file_infos = context.blocking(move || Ok(files::list(&facts, &path)?)).await?;
+            let file = files::SandboxFile::find(context, call.list_files.unwrap_or_default().path).await?;
+            let file_infos = context.blocking(move || Ok(file.list()?)).await?;
             Ok(reply(Answer {
                 list_files: Some(response::ListFiles { file_infos }),
                 ..of(AnswerType::ListFiles)
             }))
         }
         Type::ReadFile => {
-            let (facts, call) = (context.facts.clone(), call.read_file.unwrap_or_default());
-            let (size, data) = context
-                .blocking(move || Ok(files::read(&facts, &call.path, call.offset, call.length)?))
-                .await?;
+            let call = call.read_file.unwrap_or_default();
+            let file = files::SandboxFile::find(context, call.path).await?;
+            let (size, data) = context.blocking(move || Ok(file.read(call.offset, call.length)?)).await?;
             let read_file = Some(response::ReadFile { size, data: data.into() });
             Ok(reply(Answer { read_file, ..of(AnswerType::ReadFile) }))
         }

@@ -53,7 +53,10 @@ pub(crate) fn master_message(
             executor: executor(it.framework, it.executor),
             newest: decode_launch(it.newest.ok_or(InvalidField("newest"))?),
         },
-        Kind::Shutdown(it) => MasterMessage::Shutdown(it.reason.into()),
+        Kind::Shutdown(it) => MasterMessage::Shutdown(mesarch_agent_core::Shutdown {
+            reason: it.reason.into(),
+            is_gone: it.is_gone,
+        }),
         Kind::Ping(_) => return Ok(None),
     };
     Ok(Some(message))
@@ -87,9 +90,9 @@ impl Process {
         Self { id: rand::random(), link: 0, has_moved }
     }
 
-    fn to_link(self) -> link::Process {
+    fn to_link(self, ip: std::net::IpAddr) -> link::Process {
         let Self { id, link, has_moved } = self;
-        link::Process { id: Bytes::copy_from_slice(&id), link, has_moved }
+        link::Process { id: Bytes::copy_from_slice(&id), link, has_moved, ip: ip.to_string() }
     }
 }
 
@@ -136,7 +139,7 @@ impl LinkEncoder {
         // The version of the Mesos API, because tools compare this field with the version of Mesos agents.
         let (info, version) = (self.identity.bytes.clone(), API_VERSION.to_owned());
         let capabilities = self.identity.capabilities.iter().map(|one| *one as i32).collect();
-        let process = Some(self.process.to_link());
+        let process = Some(self.process.to_link(self.identity.address.ip()));
         let Some(agent) = hello.agent else {
             return from_agent::Kind::Register(link::Register {
                 nonce,

@@ -33,6 +33,8 @@ pub(crate) fn admit_message(budget: &ByteBudget, message: Bytes) -> Option<Bytes
 pub(crate) enum Request {
     /// An input for the core.
     Input(Input),
+    /// The operator wants the agent to unregister, end its tasks and exit.
+    Retire,
     /// A link to a master is open. The agent sends the first message.
     LinkOpened {
         /// Number of the link.

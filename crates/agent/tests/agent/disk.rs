@@ -234,3 +234,45 @@ async fn a_shared_volume_keeps_its_owner_while_a_task_uses_it() {
     }
     assert_eq!(owners, [mesarch_containers::users::find("nobody").unwrap().uid.as_raw(); 2]);
 }
+
+#[tokio::test]
+async fn a_read_only_volume_cannot_be_written_and_its_files_can_be_read() {
+    if !rustix::process::geteuid().is_root() {
+        return skip();
+    }
+    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let agent = Process::start(dir.path(), &[&master]).await;
+    master.attach().await;
+    let volume = dir.path().join("volumes/roles/eng/v");
+    std::fs::create_dir_all(&volume).unwrap();
+    std::fs::write(volume.join("file"), "content").unwrap();
+    std::os::unix::fs::symlink(dir.path(), volume.join("out")).unwrap();
+    let mut task = shell(
+        "t",
+        &format!("ln -s {} other; touch data/new; echo $? >status; exec sleep 1000", volume.display()),
+    );
+    task.resources.push(resource(
+        r#","reservations":[{"type":"DYNAMIC","role":"eng"}],
+        "disk":{"persistence":{"id":"v"},"volume":{"container_path":"data","mode":"RO"}}"#,
+    ));
+    master.run(&task, 1).await;
+    master.goes_through(&[TaskStarting, TaskRunning]).await;
+    let sandboxes = get_json(agent.address, "/files/debug").await;
+    let sandbox = sandboxes.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+    let status =
+        until(|| std::fs::read_to_string(format!("{sandbox}/status")).ok().filter(|text| !text.is_empty()))
+            .await;
+    assert_eq!((&*status, volume.join("new").exists()), ("1\n", false));
+
+    let read = async |path| {
+        crate::operator_api::get(agent.address, &format!("/files/download?path={sandbox}/{path}")).await
+    };
+    assert_eq!(read("data/file").await, (200, "content".to_owned()));
+    assert_eq!((read("other/file").await.0, read("data/out/meta/agent.log").await.0), (404, 404));
+    let listing = get_json(agent.address, &format!("/files/browse?path={sandbox}")).await;
+    let listed = listing.as_array().unwrap().iter().find(|entry| entry["path"] == format!("{sandbox}/data"));
+    assert_eq!(listed.unwrap()["mode"], "drwxr-x---");
+    master.kill("t", 1, Default::default()).await;
+    master.goes_through(&[TaskKilled]).await;
+    assert_eq!(read("data/file").await.0, 404);
+}

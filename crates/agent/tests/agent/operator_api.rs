@@ -46,7 +46,7 @@ async fn ask(agent: SocketAddr, line: &str, headers: &str, body: &[u8]) -> (u16,
     (code, head, answer[end..].to_vec())
 }
 
-async fn get(agent: SocketAddr, path: &str) -> (u16, String) {
+pub(crate) async fn get(agent: SocketAddr, path: &str) -> (u16, String) {
     let (code, _, body) = ask(agent, &format!("GET {path}"), "", b"").await;
     (code, String::from_utf8(body).unwrap())
 }

@@ -210,7 +210,7 @@ impl Run<'_> {
             .filters
             .iter()
             .any(|(pair, filter)| of_pair(pair) && filter.blocks(chunk, self.facts.now));
-        !chunk.is_empty() && is_allocatable(&chunk.quantities(), least) && !refused
+        !chunk.is_empty() && is_allocatable(chunk, least) && !refused
     }
 
     /// Reduces the countable resources to the limit of the client's role and the headroom for unmet guarantees.

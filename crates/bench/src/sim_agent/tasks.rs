@@ -97,7 +97,7 @@ impl Tasks {
         let process = Some(link::Process {
             id: nonce.clone(),
             link: LINKS.fetch_add(1, Ordering::Relaxed),
-            has_moved: false,
+            ..Default::default()
         });
         if self.agent.is_empty() {
             return Say::Register(link::Register {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Result;
-use mesarch_mesos_api::acl::{action, parse_acls};
+use mesarch_mesos_api::acl::{Skipped, action, import_acls, parse_acls};
 use mesarch_proto::security::{self as pb, Acls as AclsText, Empty, User};
 use mesarch_types::acl::Acls;
 use mesarch_types::team::{ReadAccess, Rights, Team};
@@ -44,7 +44,7 @@ pub struct Arguments {
 enum Action {
     /// Prints all ACLs as JSON
     Get,
-    /// Replaces all ACLs and shows what changes. Asks before it makes them permissive
+    /// Replaces all ACLs and shows what changes. Skips what Mesos skips. Asks before it allows more than the file seems to mean
     Set {
         /// JSON file; - for standard input
         file: PathBuf,
@@ -83,12 +83,21 @@ async fn stored(target: &Target) -> Result<Acls> {
     Ok(parse_acls(&ask_security(target, async |mut client| client.get_acls(Empty {}).await).await?.json)?)
 }
 
-fn read(file: &Path) -> Result<Acls> {
-    parse_acls(&read_input(file)?).map_err(|error| usage(format!("{}: {error}", file.display())))
+/// Lists what is skipped. Also returns true if that may allow more than the author meant.
+fn read(file: &Path) -> Result<(Acls, bool)> {
+    let (acls, skipped) =
+        import_acls(&read_input(file)?).map_err(|error| usage(format!("{}: {error}", file.display())))?;
+    for Skipped { text, allows_more } in &skipped {
+        eprint(&format!(
+            "skipped{}: {text}",
+            if *allows_more { ", which may allow more than intended" } else { "" }
+        ));
+    }
+    Ok((acls, skipped.iter().any(|skipped| skipped.allows_more)))
 }
 
 async fn set(target: &Target, file: &Path, confirmation: &Confirmation) -> Result<()> {
-    let (acls, before) = (read(file)?, stored(target).await?);
+    let ((acls, allows_more), before) = (read(file)?, stored(target).await?);
     let (old, new) = (before.lines(), acls.lines());
     for (sign, these, others) in [('-', &old, &new), ('+', &new, &old)] {
         let others: BTreeSet<_> = others.iter().collect();
@@ -98,6 +107,9 @@ async fn set(target: &Target, file: &Path, confirmation: &Confirmation) -> Resul
         let consequence = "lets every user do whatever no rule forbids, such as running tasks as root, because the file lacks \
                            \"permissive\": false";
         confirmation.ask(target, consequence)?;
+    } else if allows_more {
+        confirmation
+            .ask(target, "skips parts of the file that seem meant to forbid something, as Mesos does")?;
     } else {
         target.announce_change()?;
     }
@@ -132,7 +144,7 @@ async fn test(
     }
     let mut rights = Rights::default();
     let acls = match file {
-        Some(file) => read(file)?,
+        Some(file) => read(file)?.0,
         None => {
             let users =
                 ask_security(target, async |mut client| client.list_users(Empty {}).await).await?.users;

@@ -1,6 +1,5 @@
 //! `mesarch ca`: shows and replaces the certificate authority of the cluster.
 
-use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ Examples:
   mesarch ca show >ca.pem; curl --cacert ca.pem https://10.0.0.1:5050/health
   mesarch ca rotate
   mesarch members remove 2; mesarch ca rotate --replace-cluster-key       after the disk of master 2 was read
-  mesarch ca update       on every other client, after a rotation or a change of the masters
+  mesarch ca update       on every other client, after a rotation
 
 Masters, agents and clients continue to work during a rotation, also those that are switched off for up to four rotations.
 Machines keep their private keys. To revoke one, remove its master or mark its agent gone.";
@@ -50,7 +49,7 @@ enum Action {
         #[arg(long)]
         replace_cluster_key: bool,
     },
-    /// Writes the current CA and masters to this client's configuration
+    /// Writes the current CA to this client's configuration, and adds the current masters
     Update,
 }
 
@@ -141,11 +140,9 @@ async fn update(target: &Target) -> Result<()> {
         used => used.ca == stored.ca,
     };
     let Some(ca) = stored.ca.as_ref().filter(|_| is_same_cluster) else { return Ok(()) };
-    // Other names may be those of load balancers.
-    named.retain(|name| {
-        name.parse::<SocketAddr>().is_err() && !masters.split(',').any(|member| member == *name)
-    });
-    named.extend(masters.split(','));
+    // An address that is no member's may be that of a load balancer or a tunnel.
+    let further: Vec<_> = masters.split(',').filter(|member| !named.contains(member)).collect();
+    named.extend(further);
     let ca = if stored.ca_file().is_some() { ca.clone() } else { roots };
     context::save(&Config { master: Some(named.join(",")), ca: Some(ca), ..stored.clone() })?;
     print(&format!("updated {}\n", stored.path.display()))

@@ -3,9 +3,10 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
-use mesarch_client::v1::maintenance::{Schedule, Window};
+use mesarch_client::v1::MachineId;
+use mesarch_client::v1::maintenance::Schedule;
 use mesarch_client::v1::master::{Call, call, call::Type};
-use mesarch_client::v1::{DurationInfo, MachineId, TimeInfo, Unavailability};
+use mesarch_proto::admin::EditScheduleRequest;
 use mesarch_proto::cluster::{Agent, Kind, ListRequest};
 use serde_json::json;
 
@@ -28,7 +29,10 @@ Examples:
   mesarch maintenance cancel node8
 
 A window tells frameworks to leave the machines, but nothing happens by itself at its start. To empty an agent now, use
-`mesarch drain`. Mesos' API replaces the schedule as a whole, so of two changes at the same moment one may be lost.";
+`mesarch drain`.";
+
+/// Age of the start of a window from which it is probably a mistake, in seconds.
+const PAST_SECONDS_MIN: f64 = 60.0;
 
 const NO_CHANGE: &str = "nothing was changed\n";
 
@@ -88,29 +92,24 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 }
 
 async fn execute(target: &Target, action: &Action) -> Result<String> {
-    // This can take seconds. A change by another operator is lost if it falls between the read and the write below.
-    if let Action::Schedule { hosts, .. } = action {
-        check_hosts(&all_agents(target).await?, hosts)?;
-    }
     let response = call_operator(target, empty_call(Type::GetMaintenanceSchedule)).await?;
-    let mut schedule = response.get_maintenance_schedule.unwrap_or_default().schedule;
+    let schedule = response.get_maintenance_schedule.unwrap_or_default().schedule;
     let (hosts, call, result) = match action {
         Action::List { output } => return list(target, &schedule, *output).await,
         Action::Schedule { hosts, start, duration } => {
-            let window = window(&schedule, hosts, *start, *duration)?;
-            remove(&mut schedule, &window.machine_ids);
-            schedule.windows.push(window);
-            target.announce_change()?;
-            (hosts, update(schedule), format!("scheduled for {}", utc_seconds(start.0)))
+            check_hosts(&all_agents(target).await?, hosts)?;
+            edit(target, window(hosts, *start, *duration)?).await?;
+            if start.0 < crate::format::now() - PAST_SECONDS_MIN {
+                eprint("warning: the window starts in the past");
+            }
+            return Ok(format!("{}: scheduled for {}\n", first_few(&hosts.hosts), utc_seconds(start.0)));
         }
         Action::Cancel(hosts) => {
-            let machines = still_scheduled(&schedule, hosts);
-            if machines.is_empty() {
+            if still_scheduled(&schedule, hosts).is_empty() {
                 return Ok(NO_CHANGE.to_owned());
             }
-            remove(&mut schedule, &machines);
-            target.announce_change()?;
-            (hosts, update(schedule), "no longer scheduled".to_owned())
+            edit(target, EditScheduleRequest { hosts: hosts.hosts.clone(), ..Default::default() }).await?;
+            return Ok(format!("{}: no longer scheduled\n", first_few(&hosts.hosts)));
         }
         Action::Down { hosts, confirmation } => {
             let (mut machines, down) = (scheduled(&schedule, hosts)?, down_machines(target).await?);
@@ -140,9 +139,10 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
     Ok(format!("{}: {result}\n", first_few(&hosts.hosts)))
 }
 
-fn update(schedule: Schedule) -> Call {
-    let update_maintenance_schedule = Some(call::UpdateMaintenanceSchedule { schedule });
-    Call { update_maintenance_schedule, ..empty_call(Type::UpdateMaintenanceSchedule) }
+async fn edit(target: &Target, request: EditScheduleRequest) -> Result<()> {
+    crate::admin_request::change(target, async |mut client| client.edit_schedule(request.clone()).await)
+        .await
+        .map(drop)
 }
 
 /// Returns the entries of the schedule for a host. Other tools name machines with an IP address as well.
@@ -173,27 +173,14 @@ async fn down_machines(target: &Target) -> Result<Vec<MachineId>> {
     Ok(status.get_maintenance_status.unwrap_or_default().status.down_machines)
 }
 
-fn window(schedule: &Schedule, hosts: &Hosts, start: FutureTime, duration: Option<Span>) -> Result<Window> {
-    let machines = hosts.hosts.iter().flat_map(|host| match entries(schedule, host).collect::<Vec<_>>() {
-        known if known.is_empty() => vec![MachineId { hostname: Some(host.clone()), ip: None }],
-        known => known,
-    });
+fn window(hosts: &Hosts, start: FutureTime, duration: Option<Span>) -> Result<EditScheduleRequest> {
     let start = ((start.0 * 1e3) as i64).checked_mul(1_000_000);
-    let nanoseconds = start.ok_or_else(|| usage("--start: must be between the years 1678 and 2262"))?;
-    let duration = duration.map(|span| span.0.as_nanos().try_into()).transpose()?;
-    let duration = duration.map(|nanoseconds| DurationInfo { nanoseconds });
-    Ok(Window {
-        machine_ids: machines.collect(),
-        unavailability: Unavailability { start: TimeInfo { nanoseconds }, duration },
-    })
+    let start_ns = Some(start.ok_or_else(|| usage("--start: must be between the years 1678 and 2262"))?);
+    let duration_ns = duration.map(|span| span.0.as_nanos().try_into()).transpose()?;
+    Ok(EditScheduleRequest { hosts: hosts.hosts.clone(), start_ns, duration_ns })
 }
 
-fn remove(schedule: &mut Schedule, machines: &[MachineId]) {
-    schedule.windows.iter_mut().for_each(|window| window.machine_ids.retain(|it| !machines.contains(it)));
-    schedule.windows.retain(|window| !window.machine_ids.is_empty());
-}
-
-async fn all_agents(target: &Target) -> Result<Vec<Agent>> {
+pub(super) async fn all_agents(target: &Target) -> Result<Vec<Agent>> {
     Ok(target
         .operator()?
         .list_all(&ListRequest { kind: Kind::Agent.into(), ..ListRequest::default() })

@@ -23,6 +23,7 @@ Examples:
   mesarch members list                              list the masters with their role, health and lag
   mesarch members add 4=10.0.0.4:5052/5050          add a master that runs with --node-id 4 and a new data directory
   mesarch members promote 4                         make it a voter, after it has caught up
+  mesarch members update 3=10.0.1.3:5052/5050       master 3 runs at a new address, with its old disk
   mesarch members remove 2                          remove it permanently; its number cannot be used again
   mesarch members transfer --to 3                   make master 3 the leader
 
@@ -66,6 +67,12 @@ enum Action {
         #[arg(long, default_value_t = Span::from_ms(600_000), value_name = "TIME")]
         timeout: Span,
     },
+    /// Changes the addresses of a master that has moved with its disk. If a majority has moved, see `mesarch master --moved-masters`
+    Update {
+        /// The master, as number=host:raftport/clientport
+        #[arg(id = "moved", value_name = "MASTER")]
+        master: String,
+    },
     /// Turns a learner that has caught up into a voter
     Promote {
         /// Number of the master
@@ -90,6 +97,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
         match &arguments.action {
             Action::List { output } => list(target, *output).await,
             Action::Add { master, timeout } => add(target, master, *timeout).await,
+            Action::Update { master } => update(target, master).await,
             Action::Promote { node } => promote(target, *node).await,
             Action::Remove { node } => remove(target, *node).await,
             Action::Transfer { to } => transfer(target, *to).await,
@@ -208,6 +216,17 @@ fn progress_in(reply: &MembersReply, node: u64) -> Progress {
         Some(_) => Progress::Unknown("it has not answered the leader yet".to_owned()),
         None => Progress::Unknown("the leader does not list it as a member".to_owned()),
     }
+}
+
+async fn update(target: &Target, text: &str) -> Result<()> {
+    let member = parse(text, "master")?;
+    let result = format!(
+        "master {} has the address {}; agents and clients learn it by themselves\n",
+        member.node, member.client
+    );
+    let request = AddMemberRequest { member: Some(member) };
+    change(target, async |mut client| client.update_member(request.clone()).await).await?;
+    print(&result)
 }
 
 async fn promote(target: &Target, node: u64) -> Result<()> {

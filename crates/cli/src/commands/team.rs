@@ -133,6 +133,7 @@ async fn add(target: &Target, team: Team, limits: Vec<Quantity>, guarantees: Vec
         ask_security(target, async |mut client| client.add_team(team.clone()).await).await?;
     warnings.iter().for_each(|warning| eprint(&format!("warning: {warning}")));
     if !limits.is_empty() || !guarantees.is_empty() {
+        super::quota::warn_of_unknown(target, &limits).await;
         let quota = RoleQuota { role: name.clone(), limits, guarantees, consumed: Vec::new() };
         set_quota(target, quota)
             .await

@@ -58,8 +58,18 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn set(target: &Target, hosts: Option<Vec<String>>) -> Result<()> {
     let text = describe(hosts.as_deref());
-    let request = SetWhitelistRequest { hosts: hosts.map(|names| Hosts { names }) };
+    let request = SetWhitelistRequest { hosts: hosts.clone().map(|names| Hosts { names }) };
     change(target, async |mut client| client.set_whitelist(request.clone()).await).await?;
+    if let (Some(mut unknown), Ok(agents)) = (hosts, super::maintenance::all_agents(target).await) {
+        let known: std::collections::BTreeSet<_> = agents.iter().map(|agent| &agent.hostname).collect();
+        unknown.retain(|host| !known.contains(host));
+        if !unknown.is_empty() {
+            crate::messages::eprint(&format!(
+                "warning: no agent has the host name {}",
+                crate::format::first_few(&unknown)
+            ));
+        }
+    }
     print(&text)
 }
 

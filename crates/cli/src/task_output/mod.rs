@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use mesarch_client::{Access, GrpcChannel};
+use mesarch_client::{Access, AgentChannel};
 use mesarch_proto::cluster::Task;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -55,21 +55,15 @@ impl Stream {
 #[derive(Clone)]
 pub(crate) struct Sandbox {
     agent: String,
-    channel: GrpcChannel,
+    channel: AgentChannel,
     directory: String,
-}
-
-/// Creates a connection to an agent, which several sandboxes can share.
-pub(crate) fn connect(access: &Access, agent: &str) -> Result<GrpcChannel> {
-    let endpoint = mesarch_client::endpoint(agent);
-    Ok(access.agent_channel(&endpoint.with_context(|| format!("invalid address {agent:?}"))?))
 }
 
 impl Sandbox {
     /// Without the executor's `container`, this is the sandbox of the newest executor with the id.
     pub(crate) fn of_executor(
         agent: &str,
-        channel: GrpcChannel,
+        channel: AgentChannel,
         framework: &str,
         executor: &str,
         container: Option<&str>,
@@ -83,7 +77,7 @@ impl Sandbox {
         let agent = model::agent_address(task)?;
         let mut sandbox = Self::of_executor(
             agent,
-            connect(access, agent)?,
+            access.agent_channel(agent),
             &task.framework_id,
             model::executor(task),
             model::executor_container(task),

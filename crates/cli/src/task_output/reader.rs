@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
-use mesarch_client::GrpcChannel;
+use mesarch_client::AgentChannel;
 use mesarch_client::v1::agent::{Call, call};
 use mesarch_mesos_api::output_index::{self, Entry};
 use mesarch_proto::api::agent_operator_client::AgentOperatorClient;
@@ -37,7 +37,7 @@ pub(super) struct Chunk {
 
 /// Reader of one output file and its rotated predecessor.
 pub(super) struct Reader {
-    client: AgentOperatorClient<GrpcChannel>,
+    channel: AgentChannel,
     directory: String,
     pub(super) name: &'static str,
     /// Position of the first byte of the current file.
@@ -45,8 +45,8 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(channel: GrpcChannel, directory: &str, name: &'static str) -> Self {
-        Self { client: AgentOperatorClient::new(channel), directory: directory.to_owned(), name, base: 0 }
+    pub(super) fn new(channel: AgentChannel, directory: &str, name: &'static str) -> Self {
+        Self { channel, directory: directory.to_owned(), name, base: 0 }
     }
 
     /// Reads the next bytes from `position` on. A missing file counts as empty.
@@ -186,7 +186,10 @@ impl Reader {
             call::ReadFile { path: format!("{}/{name}", self.directory), offset, length: Some(length) };
         let call =
             Call { r#type: Some(call::Type::ReadFile as i32), read_file: Some(read_file), ..Call::default() };
-        let answer = timeout(ANSWER_WITHIN, self.client.clone().submit(call)).await;
+        let answer = timeout(ANSWER_WITHIN, async {
+            AgentOperatorClient::new(self.channel.get().await?).submit(call).await
+        })
+        .await;
         match answer
             .map_err(|_| Status::unavailable(format!("no answer within {} s", ANSWER_WITHIN.as_secs())))?
         {

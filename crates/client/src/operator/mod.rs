@@ -21,6 +21,7 @@ use crate::error::OperatorError;
 use crate::http::{
     Connection, REASON_BYTES_MAX, TransportError, not_a_master, read_body, redirect_target, request,
 };
+use crate::learned_masters::LearnedMasters;
 use crate::{Access, GrpcChannel, MachineRole};
 
 pub use leader::Delivery;
@@ -45,6 +46,8 @@ pub struct Reply {
     pub status: u16,
     /// Target of a redirect (307), `host:port`.
     pub redirect: Option<String>,
+    /// The members that a master lists in its response to `/redirect`, as `host:port`.
+    pub masters: Vec<String>,
     /// The response body.
     pub body: Bytes,
 }
@@ -56,6 +59,7 @@ pub struct Operator {
     access: Access,
     leader_timeout: Duration,
     accepts_stale: bool,
+    learned: Option<LearnedMasters>,
     /// The connection on which the leader has answered the last read.
     connection: Arc<Mutex<Option<GrpcChannel>>>,
 }
@@ -69,6 +73,7 @@ impl Operator {
             access: Access::default(),
             leader_timeout: Duration::ZERO,
             accepts_stale: false,
+            learned: None,
             connection: Arc::default(),
         }
     }
@@ -76,6 +81,10 @@ impl Operator {
     /// Sets TLS and the credential. By default, the client has neither.
     pub fn with_access(self, access: Access) -> Self {
         Self { access, connection: Arc::default(), ..self }
+    }
+
+    pub(crate) fn learning(self, learned: Option<LearnedMasters>) -> Self {
+        Self { learned, ..self }
     }
 
     /// TLS and the credential of this client.
@@ -96,7 +105,10 @@ impl Operator {
         let mut backoff = Backoff::new();
         loop {
             let reasons = match self.ask_for_leader().await {
-                Ok(leader) => return Ok(leader),
+                Ok(NamedLeader { leader, members }) => {
+                    self.learned.iter().for_each(|learned| learned.store(&members));
+                    return Ok(leader);
+                }
                 Err(reasons) => reasons,
             };
             if Instant::now() >= give_up {
@@ -109,7 +121,7 @@ impl Operator {
     }
 
     /// Asks each master once. Returns their reasons if none names a leader.
-    async fn ask_for_leader(&self) -> Result<String, Vec<String>> {
+    async fn ask_for_leader(&self) -> Result<NamedLeader, Vec<String>> {
         let mut answers: FuturesUnordered<_> =
             self.masters.iter().map(|master| named_by(&self.access, master)).collect();
         let mut reasons = Vec::new();
@@ -122,7 +134,7 @@ impl Operator {
         };
         let deadline = Instant::now() + OTHERS_WITHIN;
         loop {
-            let votes = |name: &String| names.iter().filter(|other| *other == name).count();
+            let votes = |name: &NamedLeader| names.iter().filter(|other| other.leader == name.leader).count();
             let best = names.iter().rev().max_by_key(|name| votes(name)).expect("never empty").clone();
             if votes(&best) * 2 > self.masters.len() - reasons.len() {
                 return Ok(best);
@@ -193,8 +205,15 @@ impl Operator {
     }
 }
 
+/// The answer of one master to `/redirect`.
+#[derive(Clone)]
+struct NamedLeader {
+    leader: String,
+    members: Vec<String>,
+}
+
 /// Asks one master for the leader's address. Returns the reason if it names none.
-async fn named_by(access: &Access, master: &str) -> Result<String, String> {
+async fn named_by(access: &Access, master: &str) -> Result<NamedLeader, String> {
     match timeout(RESOLVE_WITHIN, mesarch_security::resolve(master)).await {
         Err(_) => Err(format!("{master}: no answer from DNS within {} s", RESOLVE_WITHIN.as_secs())),
         Ok(Ok(addresses)) if addresses.len() > 1 => {
@@ -205,19 +224,20 @@ async fn named_by(access: &Access, master: &str) -> Result<String, String> {
 }
 
 /// One name can stand for several masters, and the one at its first address may be sick.
-async fn named_by_any(access: &Access, addresses: &[String]) -> Result<String, String> {
+async fn named_by_any(access: &Access, addresses: &[String]) -> Result<NamedLeader, String> {
     let asked = addresses.iter().map(|address| Box::pin(named_at(access, address)));
     select_ok(asked).await.map(|(leader, _others)| leader)
 }
 
-async fn named_at(access: &Access, master: &str) -> Result<String, String> {
+async fn named_at(access: &Access, master: &str) -> Result<NamedLeader, String> {
     let reply = match timeout(LEADER_NAMED_WITHIN, access.get(MachineRole::Master, master, "/redirect")).await
     {
         Ok(Ok(reply)) => reply,
         Ok(Err(error)) => return Err(describe(&error)),
         Err(_) => return Err(format!("{master}: no answer within {} s", LEADER_NAMED_WITHIN.as_secs())),
     };
-    reply.redirect.ok_or_else(|| match reply.status {
+    let named = reply.redirect.map(|leader| NamedLeader { leader, members: reply.masters });
+    named.ok_or_else(|| match reply.status {
         404 => not_a_master(master),
         status => format!("{master} knows no leader (status {status})"),
     })
@@ -281,11 +301,14 @@ async fn exchange(
     let response = connection.send(request(method, address, path, &headers, body)?, ANSWER_WITHIN).await?;
     let status = response.status();
     let redirect = redirect_target(&response);
+    let masters = response.headers().get("mesarch-masters").and_then(|list| list.to_str().ok());
+    let masters =
+        masters.and_then(|list| crate::master_discovery::parse(list, "header").ok()).unwrap_or_default();
     let body = match status {
         StatusCode::NO_CONTENT => Bytes::new(),
         _ => read_body(response, ANSWER_BYTES_MAX, ANSWER_WITHIN).await?,
     };
-    Ok(Reply { status: status.as_u16(), redirect, body })
+    Ok(Reply { status: status.as_u16(), redirect, masters, body })
 }
 
 #[cfg(test)]
@@ -345,7 +368,7 @@ mod tests {
         let isolated = node("HTTP/1.1 503 No leader\r\nContent-Length: 0\r\n\r\n").await;
         let follower = node("HTTP/1.1 307 Moved\r\nLocation: //new:5050\r\nContent-Length: 0\r\n\r\n").await;
         let addresses = [node("").await, isolated, follower];
-        assert_eq!(named_by_any(&Access::default(), &addresses).await.unwrap(), "new:5050");
+        assert_eq!(named_by_any(&Access::default(), &addresses).await.unwrap().leader, "new:5050");
     }
 
     #[tokio::test]

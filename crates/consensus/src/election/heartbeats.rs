@@ -66,7 +66,7 @@ impl Heartbeats {
             let Err(error) = self.exchange(node, info).await;
             let answered = self.election.borrow().peers.answer(node.0).map_or(began, |answer| answer.at);
             if answered.elapsed() > WARN_AFTER && warned_for.replace(answered) != Some(answered) {
-                tracing::warn!(%node, address = info.raft, %error, "cannot reach a master");
+                tracing::warn!(%node, address = self.dialer.dialed(node, info), %error, "cannot reach a master");
             }
             sleep(RETRY_PAUSE).await;
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
@@ -41,6 +41,7 @@ use super::voter_log_ends::VoterLogEnds;
 use super::{APPEND_DEADLINE, MESSAGE_BYTES_MAX, SNAPSHOT_DEADLINE, SNAPSHOT_RATE};
 use crate::backpressure::ApplyLagThrottle;
 use crate::election::state::Heartbeat;
+use crate::moves::Moves;
 use crate::removal_watcher::MembershipStatus;
 use crate::start::Route;
 use crate::state_machine::Snapshot;
@@ -84,14 +85,19 @@ impl From<CallError> for RPCError<Types> {
     }
 }
 
+type FormerAddress = (NodeId, Weak<Mutex<String>>);
+
 /// Creates connections to the other masters. Clones share all state.
 #[derive(Clone)]
 pub(crate) struct Dialer {
-    verifier: PeerVerifier,
+    pub(crate) verifier: PeerVerifier,
     route: Route,
     pub(crate) transport: Transport,
     /// The links by node id and dialed address.
     links: Arc<Mutex<BTreeMap<(NodeId, String), Link>>>,
+    /// The addresses of links to an earlier address of a member, while openraft still uses them.
+    former: Arc<Mutex<Vec<FormerAddress>>>,
+    pub(crate) moves: Moves,
     /// Runs the tasks of all connections, whichever thread uses a link first.
     runtime: tokio::runtime::Handle,
     pub(crate) lease: QuorumLease,
@@ -113,6 +119,8 @@ impl Dialer {
             route,
             transport,
             links: Arc::default(),
+            former: Arc::default(),
+            moves: Moves::default(),
             runtime: tokio::runtime::Handle::current(),
             lease,
             voters,
@@ -123,7 +131,7 @@ impl Dialer {
 
     /// Returns the link to a member.
     pub(crate) fn link(&self, node: NodeId, info: &NodeInfo) -> Link {
-        let (address, _runtime) = ((self.route)(info), self.runtime.enter());
+        let (address, _runtime) = (self.dialed(node, info), self.runtime.enter());
         let mut links = self.links.lock();
         let link = links
             .entry((node, address.clone()))
@@ -131,12 +139,26 @@ impl Dialer {
         link.clone()
     }
 
-    /// Closes the links to all other nodes than `members`, as soon as no call uses them.
+    /// Returns the address to dial for a member that the log knows under `info`.
+    pub(crate) fn dialed(&self, node: NodeId, info: &NodeInfo) -> String {
+        (self.route)(&self.moves.route(node, info))
+    }
+
+    /// Closes the links to other nodes and addresses than those of `members`, as soon as no call uses them. Until then, they connect to
+    /// the present address of their member.
     pub(crate) fn retain_links(&self, members: &Members) {
-        let is_used = |node: &NodeId, address: &str| {
-            members.all().any(|(id, info)| id == node && (self.route)(info) == address)
-        };
-        self.links.lock().retain(|(node, address), _| is_used(node, address));
+        let present: BTreeMap<_, _> =
+            members.all().map(|(node, info)| (*node, self.dialed(*node, info))).collect();
+        let (mut links, mut former) = (self.links.lock(), self.former.lock());
+        let unused = links.extract_if(.., |(node, address), _| present.get(node) != Some(address));
+        former.extend(unused.map(|((node, _), link)| (node, Arc::downgrade(&link.address))));
+        former.retain(|(node, address)| {
+            address
+                .upgrade()
+                .zip(present.get(node))
+                .map(|(address, present)| address.lock().clone_from(present))
+                .is_some()
+        });
     }
 
     /// Returns a client for small messages to a member.
@@ -330,14 +352,19 @@ impl Peer {
 
     /// Asks the peer to which cluster it belongs, and at which address it serves clients. Works without a cluster.
     pub(crate) async fn cluster(&self) -> Result<(Option<ClusterId>, String), CallError> {
+        let reply = self.describe().await?;
+        Ok((ClusterId::try_from(&reply.cluster[..]).ok(), reply.client))
+    }
+
+    /// Returns the answer of the process at the peer's address, if it has the peer's node id.
+    pub(crate) async fn describe(&self) -> Result<pb::ClusterReply, CallError> {
         let mut client = self.client();
         let reply = timeout(ASK_DEADLINE, client.cluster(pb::ClusterRequest {})).await;
-        let pb::ClusterReply { node, cluster, client } =
-            reply.map_err(|_| CallError::Deadline)?.map_err(CallError::Call)?.into_inner();
-        if node != self.id {
-            return Err(Refusal::OtherNode { meant: self.id, this: node }.into());
+        let reply = reply.map_err(|_| CallError::Deadline)?.map_err(CallError::Call)?.into_inner();
+        if reply.node != self.id {
+            return Err(Refusal::OtherNode { meant: self.id, this: reply.node }.into());
         }
-        Ok((ClusterId::try_from(&cluster[..]).ok(), client))
+        Ok(reply)
     }
 
     /// Exchanges the known disk ids of all masters with the peer.

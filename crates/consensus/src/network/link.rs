@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
@@ -15,11 +16,15 @@ use super::{KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, WINDOW_BYTES};
 /// Timeout for a TCP connection. The kernel repeats a lost request after one second.
 pub(super) const CONNECT_DEADLINE: Duration = Duration::from_millis(1500);
 
+/// The `host:port` that new connections dial.
+pub(super) type Address = Arc<Mutex<String>>;
+
 /// Two connections to a member, so that large log entries delay no heartbeat and no vote. Each opens when it is first
 /// used, and again after it broke. Clones share the connections.
 #[derive(Clone)]
 pub(crate) struct Link {
-    address: Arc<str>,
+    /// Changes when the member moves, because openraft keeps its clients.
+    pub(super) address: Address,
     transport: Transport,
     /// For all small messages.
     pub(super) control: Channel,
@@ -30,7 +35,7 @@ pub(crate) struct Link {
 impl Link {
     /// Creates the link to `address`, which is `host:port`. Its tasks run on the current runtime.
     pub(super) fn new(address: &str, transport: Transport) -> Self {
-        let address = Arc::from(address);
+        let address = Arc::new(Mutex::new(address.to_owned()));
         let [control, replication] = [(); 2].map(|()| channel(&address, &transport));
         Self { address, transport, control, replication }
     }
@@ -44,7 +49,8 @@ impl Link {
     pub(crate) async fn connect_tcp(&self) -> io::Result<TcpStream> {
         let connect =
             |address: String| async { timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await? };
-        connect_to_any(addresses_of(&self.address).await?, connect).await
+        let address = self.address.lock().clone();
+        connect_to_any(addresses_of(&address).await?, connect).await
     }
 }
 
@@ -76,10 +82,10 @@ where
     Err(failure)
 }
 
-fn channel(name: &Arc<str>, transport: &Transport) -> Channel {
+fn channel(name: &Address, transport: &Transport) -> Channel {
     let (name, transport) = (name.clone(), transport.clone());
     let connect = move |_| {
-        let (name, transport) = (name.clone(), transport.clone());
+        let (name, transport) = (name.lock().clone(), transport.clone());
         async move { transport.connect(&name).await.map(TokioIo::new) }
     };
     Endpoint::from_static("http://master")

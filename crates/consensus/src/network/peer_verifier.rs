@@ -116,11 +116,18 @@ pub(crate) struct PeerVerifier {
     noted: Arc<Mutex<HashMap<String, Instant>>>,
     /// Reason why this node cannot join its cluster.
     obstacle: Arc<Mutex<Option<String>>>,
+    /// Random id of this process.
+    pub(crate) process: [u8; 16],
 }
 
 impl PeerVerifier {
     pub(crate) fn new(dir: Arc<DataDir>) -> Self {
-        Self { dir, noted: Arc::default(), obstacle: Arc::default() }
+        Self {
+            dir,
+            noted: Arc::default(),
+            obstacle: Arc::default(),
+            process: mesarch_storage::unique_bytes(),
+        }
     }
 
     /// Creates a request to the node `to`.
@@ -211,7 +218,7 @@ impl PeerVerifier {
     pub(crate) fn cluster(&self, client: String) -> pb::ClusterReply {
         let identity = self.dir.identity();
         let cluster = identity.cluster.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default();
-        pb::ClusterReply { node: identity.node.0, cluster, client }
+        pb::ClusterReply { node: identity.node.0, cluster, client, process: self.process.to_vec().into() }
     }
 
     /// Returns the known disk id of each other master.

@@ -76,7 +76,7 @@ impl Transport {
         let Some((identity, mode, _)) = self.0.clone() else {
             return Ok(Accepted::without_key(Box::new(stream)));
         };
-        let (stream, peer) = timeout(HANDSHAKE_DEADLINE, identity.accept(stream)).await??;
+        let (stream, peer) = timeout(HANDSHAKE_DEADLINE, identity.accept(stream, None)).await??;
         if identity.has_certified(&peer, MachineRole::Master) {
             let key = peer.fingerprint();
             let distrusted = async move { identity.distrusts(&peer, MachineRole::Master).await }.boxed();

@@ -98,6 +98,7 @@ impl Runtime for DockerRuntime {
             name: name(run),
             sandbox: container.directory(),
             volumes: unless_killed(&mut signals, container.blocking(Container::resolve_volumes)).await?,
+            read_only: unless_killed(&mut signals, container.blocking(Container::read_only_volumes)).await?,
             credentials: run.settings.docker_config.clone(),
             group: run.group.clone(),
             unused: run.meta().join(UNUSED),
@@ -148,6 +149,8 @@ struct ContainerOptions {
     sandbox: PathBuf,
     /// Directories of persistent volumes. The sandbox contains links to them, so they have the same path in the container.
     volumes: Vec<PathBuf>,
+    /// Those of `volumes` that the task must not change.
+    read_only: Vec<PathBuf>,
     /// File with the agent's credentials for registries.
     credentials: Option<PathBuf>,
     /// Control group of the run. It contains the one of the container, so that the run gets its part of the CPU time.

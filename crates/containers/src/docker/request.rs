@@ -40,8 +40,11 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     }
     // Unlike binds, mounts can have colons in their paths. Ids of tasks are part of the path of a sandbox.
     let mut mounts = vec![mount(sandbox.to_string(), SANDBOX.to_owned())];
-    let volumes = options.volumes.iter().map(|volume| volume.display().to_string());
-    mounts.extend(volumes.map(|volume| mount(volume.clone(), volume)));
+    mounts.extend(options.volumes.iter().map(|volume| {
+        let (path, read_only) =
+            (volume.display().to_string(), options.read_only.contains(volume).then_some(true));
+        Mount { read_only, ..mount(path.clone(), path) }
+    }));
     let mut binds = Vec::new();
     for volume in &container.volumes {
         let (source, target) = paths(volume, &sandbox.to_string(), docker.volume_driver.is_some())?;

@@ -150,13 +150,13 @@ fn groups_of(owner: &User) -> Vec<u32> {
     getgrouplist(&name, owner.gid).unwrap_or_default().into_iter().map(|group| group.as_raw()).collect()
 }
 
-/// The settings of a task's container. `persistent` are directories that have the same path in the container, and `volumes` the
-/// mounts of the other volumes.
+/// The settings of a task's container. `persistent` are directories that have the same path in the container, each with true if it
+/// is read-only. `volumes` are the mounts of the other volumes.
 pub(super) fn settings(
     image: &ImageConfig,
     task: &TaskInfo,
     sandbox: &Sandbox<'_>,
-    persistent: &[PathBuf],
+    persistent: &[(PathBuf, bool)],
     volumes: Vec<Value>,
     open_files: Option<(u64, u64)>,
 ) -> Result<Value, String> {
@@ -183,7 +183,9 @@ pub(super) fn settings(
     let files = NETWORK_FILES.iter().filter(|file| Path::new(file).exists());
     mounts.extend(files.map(|file| bind(Path::new(file), file, true)));
     mounts.push(bind(sandbox.directory, SANDBOX, false));
-    mounts.extend(persistent.iter().map(|volume| bind(volume, &volume.to_string_lossy(), false)));
+    mounts.extend(
+        persistent.iter().map(|(volume, read_only)| bind(volume, &volume.to_string_lossy(), *read_only)),
+    );
     mounts.extend(volumes);
     let container = task.container.clone().unwrap_or_default();
     let terminal = container.tty_info.as_ref();

@@ -103,6 +103,9 @@ impl RuncContainer {
             volumes.push(bundle::volume(volume, &source));
         }
         let open_files = self.settings.open_files.map(inherited::open_files_range);
+        let read_only = container.read_only_volumes()?;
+        let persistent: Vec<_> =
+            persistent.iter().map(|volume| (volume.clone(), read_only.contains(volume))).collect();
         let settings = bundle::settings(&image.config, task, &sandbox, &persistent, volumes, open_files);
         let settings = serde_json::to_vec(&settings.map_err(io::Error::other)?)?;
         users::create_private(&self.directory.join(CONFIG))?.write_all(&settings)?;

@@ -253,6 +253,7 @@ pub(crate) fn agent_spec(hostname: &str, total: &str) -> AgentSpec {
         attributes: [].into(),
         capabilities: AgentCapabilities::all(),
         version: "1".into(),
+        ip: None,
     }
 }
 

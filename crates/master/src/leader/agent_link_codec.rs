@@ -3,9 +3,11 @@
 //! Agents forward content that frameworks and executors have written. If such content is invalid, only its essential
 //! fields are used, or the single item is skipped. A link ends only if the agent itself breaks the protocol.
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
 use mesarch_consensus::COMMAND_BYTES_MAX;
-use mesarch_leader_core::{Attach, FromAgent, LinkHandshake, Process, ToAgent};
+use mesarch_leader_core::{Attach, CloseReason, FromAgent, LinkHandshake, Process, ToAgent};
 use mesarch_mesos_api::{
     ApiMessage,
     convert::resources_from_v1,
@@ -17,7 +19,9 @@ use mesarch_mesos_api::{
 use mesarch_proto::{link, mesos::v1, wire};
 use mesarch_state::{
     Effect, State,
-    command::{ExecutorKey, Inventory, InventoryExecutor, InventoryTask, StatusUpdate, StoredResources},
+    command::{
+        AgentSpec, ExecutorKey, Inventory, InventoryExecutor, InventoryTask, StatusUpdate, StoredResources,
+    },
     model::{Agent, Task},
 };
 use mesarch_types::{
@@ -89,7 +93,10 @@ pub(crate) fn to_agent(
                 newest: Some(encode_launch(*newest)),
             })
         }
-        ToAgent::Shutdown { reason } => Kind::Shutdown(link::Shutdown { reason: reason.to_string() }),
+        ToAgent::Shutdown { reason } => Kind::Shutdown(link::Shutdown {
+            reason: reason.to_string(),
+            is_gone: *reason == CloseReason::Gone,
+        }),
         ToAgent::Ping { number } => Kind::Ping(link::Ping { number: *number }),
     };
     Some(fenced(state, term, kind))
@@ -199,19 +206,28 @@ fn is_drained(state: &State, framework: &FrameworkId, task: &TaskId, launch: Lau
     agent.is_some_and(|agent| agent.administration.drain.is_some())
 }
 
-/// Decodes the first message of a link.
-pub(crate) fn hello(kind: link::from_agent::Kind) -> Result<LinkHandshake, InvalidMessage> {
+/// Decodes the first message of a link that comes from the address `source`.
+pub(crate) fn hello(kind: link::from_agent::Kind, source: IpAddr) -> Result<LinkHandshake, InvalidMessage> {
     match kind {
         link::from_agent::Kind::Register(register) => {
             let nonce = nonce(&register.nonce)?;
             within("agent info", register.info.len(), AGENT_BYTES_MAX)?;
             let spec =
                 spec_conversion::agent_spec(&register.info, &register.version, &register.capabilities)?;
+            let spec = with_ip(spec, register.process.as_ref(), source);
             Ok(LinkHandshake::Register { nonce, spec, process: process(register.process)? })
         }
-        link::from_agent::Kind::Attach(attach) => Ok(LinkHandshake::Attach(attach_of(attach)?)),
+        link::from_agent::Kind::Attach(attach) => Ok(LinkHandshake::Attach(attach_of(attach, source)?)),
         _ => Err(InvalidMessage::Missing("register or attach")),
     }
+}
+
+/// Adds the IP address of an agent. Many machines resolve their own name to a loopback address, which no other machine can use.
+fn with_ip(spec: AgentSpec, process: Option<&link::Process>, source: IpAddr) -> AgentSpec {
+    let advertised = process.and_then(|process| process.ip.parse::<IpAddr>().ok());
+    let ip =
+        advertised.map(|ip| if ip.is_loopback() && !source.is_loopback() { source } else { ip }.to_string());
+    AgentSpec { ip: ip.filter(|ip| **ip != *spec.hostname).map(Into::into), ..spec }
 }
 
 fn process(process: Option<link::Process>) -> Result<Process, InvalidMessage> {
@@ -229,7 +245,7 @@ fn nonce(bytes: &[u8]) -> Result<[u8; 16], InvalidMessage> {
     bytes.try_into().map_err(|_| InvalidMessage::Length { field: "nonce", expect: 16 })
 }
 
-fn attach_of(attach: link::Attach) -> Result<Attach, InvalidMessage> {
+fn attach_of(attach: link::Attach, source: IpAddr) -> Result<Attach, InvalidMessage> {
     let nonce = nonce(&attach.nonce)?;
     within("agent info", attach.info.len(), AGENT_BYTES_MAX)?;
     if attach.listed.len() > LISTED_MAX {
@@ -240,7 +256,11 @@ fn attach_of(attach: link::Attach) -> Result<Attach, InvalidMessage> {
     Ok(Attach {
         agent: decode_id("agent", &attach.agent)?,
         nonce,
-        spec: spec_conversion::agent_spec(&attach.info, &attach.version, &attach.capabilities)?,
+        spec: with_ip(
+            spec_conversion::agent_spec(&attach.info, &attach.version, &attach.capabilities)?,
+            attach.process.as_ref(),
+            source,
+        ),
         digest_form: attach.digest_form,
         digest: SetHash(u128::from_le_bytes(digest)),
         listed: attach.listed.into_iter().map(|key| decode_key(Some(key))).collect::<Result<_, _>>()?,

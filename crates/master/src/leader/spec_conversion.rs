@@ -79,6 +79,7 @@ pub(crate) fn agent_spec(info: &[u8], version: &str, capabilities: &[i32]) -> Re
         attributes: attributes_from_v1(&info.attributes).into_iter().map(Attribute::rounded).collect(),
         capabilities: base_capabilities().iter().chain(listed.iter()).collect(),
         version: version.into(),
+        ip: None,
         info: info.encode_to_vec().into(),
     })
 }

@@ -79,8 +79,12 @@ impl Operator<'_> {
             return Err(invalid("uses: must be at least 1").into());
         }
         let members = self.server.consensus.membership();
-        let token =
-            JoinToken::generate(role, ca, members.all().map(|(_, member)| member.client.clone()).collect());
+        let mut masters: Vec<_> = members.all().map(|(_, member)| member.client.clone()).collect();
+        // This master may have moved.
+        if !masters.iter().any(|master| master == self.server.identity.address()) {
+            masters.push(self.server.identity.address().to_owned());
+        }
+        let token = JoinToken::generate(role, ca, masters);
         let (id, hash) = (token.id.clone(), sha256(token.secret.expose().as_bytes()));
         let is_for_masters = role == MachineRole::Master;
         self.secure(SecurityChange::CreateJoinToken { id, is_for_masters, hash, lifetime, uses })

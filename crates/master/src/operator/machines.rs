@@ -90,8 +90,14 @@ impl Operator<'_> {
 
     /// Keeps the names that lead to the caller. With any other name, an agent could collect the credentials of browsers and
     /// `curl`, which check only the name.
-    async fn own_names(&self, names: Vec<String>) -> Vec<String> {
+    async fn own_names(&self, mut names: Vec<String>) -> Vec<String> {
         let caller = self.context.client.address.to_canonical();
+        // The masters use this address for an agent that advertises a loopback address.
+        if !names.contains(&caller.to_string())
+            && names.iter().any(|name| name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback()))
+        {
+            names.push(caller.to_string());
+        }
         let is_own = async |name: String| {
             let found = timeout(LOOKUP_WITHIN, lookup_host((name.trim_matches(['[', ']']), 0))).await;
             let mut found = found.into_iter().flatten().flatten().map(|found| found.ip());

@@ -34,6 +34,8 @@ pub(crate) enum MemberChange {
     Add(NodeId, NodeInfo),
     /// Adds and promotes the caller, which was admitted with a join token.
     Join(NodeId, NodeInfo),
+    /// Changes the addresses of a member.
+    Update(NodeId, NodeInfo),
     Promote(NodeId),
     Remove(NodeId),
 }
@@ -59,6 +61,11 @@ impl MemberChange {
                 operator.check_admitted(node)?;
                 operator.add_member(node, info).await?;
                 operator.promote_member(node).await
+            }
+            Self::Update(node, info) => {
+                operator
+                    .change_member("update_member", node, || server.consensus.update(node, info.clone()))
+                    .await
             }
             Self::Promote(node) => operator.promote_member(node).await,
             Self::Remove(node) => operator.remove_member(node).await,

@@ -16,6 +16,7 @@ mod machines;
 mod maintenance;
 mod members;
 pub(crate) mod reads;
+pub(crate) mod relay;
 mod resources;
 mod roles;
 mod snapshots;

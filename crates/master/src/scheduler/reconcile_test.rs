@@ -96,6 +96,7 @@ impl World {
             attributes: [].into(),
             capabilities: AgentCapabilities::all(),
             version: "1".into(),
+            ip: None,
         };
         let link = Link { term: 1, serial };
         match self.apply(Command::RegisterAgent(RegisterAgent { nonce: [serial as u8; 16], spec, link })) {

@@ -216,7 +216,7 @@ pub(crate) fn credential(token: &UserToken, expires: Option<WallMillis>) -> Cred
 }
 
 /// Returns the host of `host:port`.
-fn host_of(address: &str) -> &str {
+pub(crate) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 

@@ -70,7 +70,7 @@ fn next_link() -> Process {
 }
 
 fn process(number: u8) -> Process {
-    Process { id: vec![number; 16].into(), link: 1, has_moved: false }
+    Process { id: vec![number; 16].into(), link: 1, ..Default::default() }
 }
 
 impl FakeAgent {

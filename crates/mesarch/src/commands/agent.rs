@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use mesarch_agent::{Agent, Options};
 use mesarch_client::{master_discovery, orphans};
 use mesarch_node_api::mesos_flags;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::arguments::named_as_flags;
@@ -25,6 +26,7 @@ Examples:
   mesarch agent --insecure --resources 'cpus:4;mem:8192;ports:[31000-32000]' --attributes 'rack:b2;ssd:1'
 
 `mesarch token create agent` prints a token. Tasks continue to run while the agent restarts. Restart it with the same --work-dir.
+After SIGUSR1, the agent unregisters, ends its tasks and exits. After SIGHUP, it reads --tls-cert again.
 ops/docs/moving-from-mesos.md translates the flags of Mesos.";
 
 /// Runs an agent, which offers this machine's resources and runs tasks
@@ -72,14 +74,27 @@ async fn serve(options: Options) -> Result<ExitCode> {
     mesarch_telemetry::names::record_start("agent", env!("CARGO_PKG_VERSION"));
     let upkeep = exporter.run_upkeep();
     let mut signals = StopSignals::new()?;
+    let mut retire = signal(SignalKind::user_defined1()).context("cannot listen for SIGUSR1")?;
+    let _hangups = super::survive_hangups()?;
     let agent = Agent::new(options).context("cannot start the agent")?;
     let agent = agent.with_metrics(Arc::new(move || exporter.render()));
     systemd::report_ready();
     let (stop, stopped) = oneshot::channel::<()>();
+    let retirement = agent.retirement();
     let stopping = tokio::spawn(async move {
-        let signal = signals.next().await;
-        tracing::info!(?signal, "received a signal; stopping, tasks continue to run");
-        drop(stop);
+        tokio::select! {
+            biased;
+            _ = retire.recv() => {
+                tracing::info!("received SIGUSR1; unregistering and ending all tasks");
+                retirement.cancel();
+                // Scripts stop the service next, and the tasks must still end.
+                signals.next().await;
+            }
+            signal = signals.next() => {
+                tracing::info!(?signal, "received a signal; stopping, tasks continue to run");
+                drop(stop);
+            }
+        }
         unless_repeated(&mut signals, std::future::pending::<()>()).await;
     });
     let ended = agent.run(async { drop(stopped.await) }).await;

@@ -95,7 +95,7 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
 /// Checks the tables of all hosts, and that no two of them have the same number or address.
 fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     file.settings(service, "")?;
-    let mut owners = BTreeMap::new();
+    let (mut owners, mut founder) = (BTreeMap::new(), None);
     for (host, _) in file.hosts(service.get_name()) {
         let mut settings = file.settings(service, host)?;
         // Files and directories may exist only on that host.
@@ -105,6 +105,21 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
         check_together(&settings, service).map_err(|error| usage(format!("{host}: {error}")))?;
         if service.get_name() == "master" {
             file.check_identity("master", host, |flag| settings.contains_key(flag))?;
+        }
+        let words = |flag| {
+            settings
+                .get(flag)
+                .map(|setting| setting.words.concat())
+                .filter(|words| !words.is_empty() && !words.ends_with('='))
+        };
+        if let Some(cluster) = words("initial-masters").or_else(|| words("bootstrap"))
+            && let Some((other, its)) = founder.replace((host, cluster.clone()))
+            && (its != cluster || cluster == "--bootstrap")
+        {
+            return Err(usage(format!(
+                "the masters on {other} and {host} would each create a cluster; set `bootstrap` for only one host and let the others \
+                 join, or give all the same `initial-masters`"
+            )));
         }
         for flag in ["node-id", "listen", "raft-listen"] {
             let Some(word) = settings.remove(flag).map(|setting| setting.words.concat()) else { continue };

@@ -66,6 +66,9 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
     mesarch_telemetry::names::record_start("master", env!("CARGO_PKG_VERSION"));
     let upkeep = exporter.run_upkeep();
     let mut signals = StopSignals::new()?;
+    let _hangups = super::survive_hangups()?;
+    // A script that retires agents by the name of the program must not kill a master.
+    let _retire = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::user_defined1())?;
     let needs_certificate = options.security == SecurityMode::Required;
     let keys = needs_certificate.then(|| options.data_dir.join(mesarch_storage::SECURITY_FOLDER));
     let mut master = tokio::select! {

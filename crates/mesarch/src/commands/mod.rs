@@ -75,3 +75,15 @@ fn exit_with_parent(parent: Option<i32>) -> anyhow::Result<()> {
 fn is_parent(parent: i32) -> bool {
     getppid().map(Pid::as_raw_nonzero).map(std::num::NonZeroI32::get) == Some(parent)
 }
+
+/// Keeps SIGHUP from ending this process. The server of the client port listens for it too, and reads its certificate again.
+pub(crate) fn survive_hangups() -> anyhow::Result<tokio::task::JoinHandle<()>> {
+    let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup())?;
+    Ok(tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            tracing::info!(
+                "received SIGHUP; only the files of --tls-cert and --tls-key are read again, other settings need a restart"
+            );
+        }
+    }))
+}

@@ -188,7 +188,8 @@ struct AgentInfoRef {
 }
 
 pub(super) fn slave(agent: &Agent, full: bool) -> SlaveView<'_> {
-    let AgentSpec { hostname, port, total: _, attributes: _, capabilities, version, info } = &*agent.spec;
+    let AgentSpec { hostname, port, total: _, attributes: _, capabilities, version, info, ip: _ } =
+        &*agent.spec;
     let total = &agent.total();
     // The master has encoded this message, so it is valid.
     let info = AgentInfoRef::decode(info.clone()).unwrap_or_default();
@@ -199,7 +200,7 @@ pub(super) fn slave(agent: &Agent, full: bool) -> SlaveView<'_> {
         port: *port,
         attributes: Attributes(attributes_from_v1(&info.attributes)),
         domain: domain.as_ref().and_then(raw),
-        pid: format!("slave(1)@{}", authority(hostname, port)),
+        pid: format!("slave(1)@{}", authority(agent.spec.host(), port)),
         registered_time: seconds(agent.registered),
         reregistered_time: agent.reregistered.map(seconds),
         resources: Amounts::of([total]),

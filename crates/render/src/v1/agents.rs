@@ -38,7 +38,7 @@ pub(super) fn shown(agent: &Agent) -> Shown {
         drain_info: agent.administration.drain.map(|drain| drain_info(&drain)),
         estimated_drain_start_time: agent.administration.drain.map(|drain| time(drain.since)),
         version: spec.version.to_string(),
-        pid: Some(format!("slave(1)@{}", authority(&spec.hostname, spec.port))),
+        pid: Some(format!("slave(1)@{}", authority(spec.host(), spec.port))),
         registered_time: Some(time(agent.registered)),
         reregistered_time: agent.reregistered.map(time),
         total_resources: resources_to_v1(&agent.total(), ResourceForm::Both),

@@ -245,6 +245,7 @@ impl ApplyContext<'_> {
             let message = format!("More than {LAUNCHES_PER_COMMAND_MAX} tasks in one ACCEPT");
             return Err(Rejection::new(LaunchRefusal::Invalid, message));
         };
+        let spec = with_volumes_of(spec, &offered.left);
         let runner = self.runner(offered, spec.executor.as_ref())?;
         offered.left = rest(offered, [&spec], &runner)?;
         let launch = self.at.launch(position);
@@ -349,13 +350,13 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns the id of a wanted volume that is offered only with another `DiskInfo`. Both would look equal in a message.
-fn changed_volume<'a>(wanted: &'a Resources, offered: &Resources) -> Option<&'a str> {
-    let offered: BTreeSet<_> = offered.iter().filter_map(|resource| resource.disk.as_ref()).collect();
-    let ids: BTreeSet<_> = offered.iter().filter_map(|disk| disk.persistence_id.as_deref()).collect();
-    let missing =
-        wanted.iter().filter_map(|resource| resource.disk.as_ref()).filter(|disk| !offered.contains(disk));
-    missing.filter_map(|disk| disk.persistence_id.as_deref()).find(|id| ids.contains(id))
+/// Charges a task for the `known` volumes, however it describes them. The agent gets the task's own description.
+pub(super) fn with_volumes_of(mut task: TaskSpec, known: &Resources) -> TaskSpec {
+    task.resources = task.resources.with_volumes_of(known);
+    if let Some(executor) = &mut task.executor {
+        executor.resources = executor.resources.with_volumes_of(known);
+    }
+    task
 }
 
 /// Returns the resources that remain after the tasks and their new executor, or a rejection if there are too few.
@@ -373,12 +374,6 @@ pub(super) fn rest<'a>(
     let rest = parts.try_fold(offered.left.clone(), |left, part| left.checked_take(part));
     rest.ok_or_else(|| {
         let wanted = tasks.iter().fold(executor.clone(), |sum, task| sum.saturating_add(task));
-        if let Some(id) = changed_volume(&wanted, &offered.left) {
-            let message = format!(
-                "Persistent volume '{id}' differs from the offered one; use it with the container_path, mode and principal of the offer"
-            );
-            return Rejection::new(LaunchRefusal::Resources, message);
-        }
         Rejection::new(
             LaunchRefusal::Resources,
             format!(

@@ -30,6 +30,13 @@ impl ApplyContext<'_> {
         if known.link != c.link {
             return Err(CommandRejection::StaleLink);
         }
+        if c.has_left {
+            self.remove_agent(&c.agent, "Agent unregistered");
+            if let Some(away) = self.state.unreachable.get_mut(&c.agent) {
+                std::sync::Arc::make_mut(away).has_left = true;
+            }
+            return Ok(Outcome::Done);
+        }
         if !known.is_present() {
             return Ok(Outcome::Done);
         }

@@ -229,11 +229,11 @@ impl ApplyContext<'_> {
         self.bound_gone();
     }
 
-    /// Removes an agent whose machine goes down for maintenance. Its tasks end as TASK_LOST. The agent then counts as
-    /// unreachable until the machine is up again, which keeps its reservations and volumes.
-    pub(crate) fn remove_agent(&mut self, id: &AgentId) {
+    /// Removes an agent that unregisters, or whose machine goes down for maintenance. Its tasks end as TASK_LOST. The agent then counts as
+    /// unreachable until it returns, which keeps its reservations and volumes.
+    pub(crate) fn remove_agent(&mut self, id: &AgentId, message: &str) {
         for key in self.task_ids_on(id) {
-            let lost = GeneratedStatus::new(TaskState::Lost, Reason::AgentRemoved, "Agent's machine is down");
+            let lost = GeneratedStatus::new(TaskState::Lost, Reason::AgentRemoved, message);
             self.end_with_agent(&key, lost);
         }
         self.give_up(id);

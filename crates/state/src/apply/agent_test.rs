@@ -41,7 +41,7 @@ fn a_detached_agent_offers_nothing_and_keeps_checkpointed_tasks() {
 fn a_late_detach_does_not_affect_a_newer_link() {
     let (mut world, agent, _) = world_with(true);
     world.attach(&agent, None);
-    let late = DetachAgent { agent: agent.clone(), link: link(1) };
+    let late = DetachAgent { agent: agent.clone(), link: link(1), has_left: false };
     assert_eq!(
         world.apply(Command::DetachAgent(late)).outcome,
         Outcome::Refused(CommandRejection::StaleLink)
@@ -49,7 +49,7 @@ fn a_late_detach_does_not_affect_a_newer_link() {
     let late = MarkUnreachable { agents: vec![(agent.clone(), link(1)), (AgentId::from("x"), link(1))] };
     assert_eq!(world.apply(Command::MarkUnreachable(late)).changes, []);
     assert!(world.state.is_attached(world.state.agent(&agent).expect("known")));
-    let unknown = DetachAgent { agent: AgentId::from("x"), link: link(1) };
+    let unknown = DetachAgent { agent: AgentId::from("x"), link: link(1), has_left: false };
     assert_eq!(
         world.apply(Command::DetachAgent(unknown)).outcome,
         Outcome::Refused(CommandRejection::UnknownAgent)

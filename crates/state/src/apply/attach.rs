@@ -64,6 +64,7 @@ impl ApplyContext<'_> {
         let reported = c.inventory.as_ref().and_then(|inventory| inventory.resources.as_ref());
         self.settle_resources(&c.agent, c.stored, reported.filter(|_| is_believed));
         if let Some(mut inventory) = c.inventory {
+            self.use_stored_volumes(&c.agent, &mut inventory);
             if !may_know_more {
                 self.reject_tasks_of_others(&c.agent, &mut inventory);
             }

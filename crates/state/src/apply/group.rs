@@ -65,6 +65,8 @@ impl ApplyContext<'_> {
         launches: &[Launch],
     ) -> Result<Vec<LaunchId>, Rejection> {
         let specs: Vec<TaskSpec> = launches.iter().map(described).collect::<Result<_, _>>()?;
+        let specs: Vec<_> =
+            specs.into_iter().map(|spec| super::accept::with_volumes_of(spec, &offered.left)).collect();
         let first = places(first, specs.len())?;
         self.check_ids(offered, &specs)?;
         let executor = specs.first().and_then(|spec| spec.executor.as_ref());

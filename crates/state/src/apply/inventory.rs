@@ -54,6 +54,20 @@ impl ApplyContext<'_> {
         }
     }
 
+    /// Describes the volumes in an inventory as the masters did when they launched the tasks.
+    pub(crate) fn use_stored_volumes(&self, agent: &AgentId, inventory: &mut Inventory) {
+        let Some(agent) = self.state.agents.get(agent).filter(|agent| agent.stores_resources()) else {
+            return;
+        };
+        let total = agent.total();
+        for item in &mut inventory.tasks {
+            item.spec = super::accept::with_volumes_of(item.spec.clone(), &total);
+        }
+        for item in &mut inventory.executors {
+            item.spec.resources = item.spec.resources.with_volumes_of(&total);
+        }
+    }
+
     /// Removes the tasks from an inventory that claim to replace a task on another agent, and kills them. Only after a restore
     /// can an agent know a newer launch than the masters. At other times, it could take over any task with this claim.
     pub(crate) fn reject_tasks_of_others(&mut self, agent: &AgentId, inventory: &mut Inventory) {

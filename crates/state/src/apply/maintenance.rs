@@ -48,7 +48,7 @@ impl ApplyContext<'_> {
         let is_down = |agent: &&crate::model::Agent| self.state.is_down(&agent.spec.hostname);
         let down: Vec<AgentId> = self.state.agents().filter(is_down).map(|agent| agent.id.clone()).collect();
         for agent in &down {
-            self.remove_agent(agent);
+            self.remove_agent(agent, "Agent's machine is down");
         }
         Ok(Outcome::Done)
     }

@@ -438,16 +438,33 @@ fn restored_masters_change_no_resources_before_they_know_those_of_the_agent() {
 }
 
 #[test]
-fn the_error_for_a_volume_with_another_container_path_names_the_cause() {
+fn a_task_with_another_container_path_is_charged_for_the_offered_volume() {
     let (mut world, agent, framework) = world();
     let offer = world.offer(&framework, &agent, "cpus:2;disk:50");
     let created = volume("v", "disk(eng,op):30");
     let disk = Disk { persistence_id: Some("v".into()), info: "another path".into(), ..Disk::default() };
     let changed = Resource { disk: Some(Arc::new(disk)), ..created.iter().next().expect("one").clone() };
     let resources = Resources::new([changed]).expect("one").allocated_to(&role());
-    let operations =
-        vec![operation(0, "", reserve("disk(eng,op):30")), operation(0, "", Ok(Conversion::Create(created)))];
-    accept(&mut world, &framework, vec![offer], operations, &[TaskSpec { resources, ..task("t", "cpus:1") }]);
-    let outbox = format!("{:?}", world.state.framework(&framework).expect("known").outbox);
-    assert!(outbox.contains("Persistent volume 'v' differs from the offered one"), "{outbox}");
+    let operations = vec![
+        operation(0, "", reserve("disk(eng,op):30")),
+        operation(0, "", Ok(Conversion::Create(created.clone()))),
+    ];
+    accept(
+        &mut world,
+        &framework,
+        vec![offer],
+        operations,
+        &[TaskSpec { resources: resources.clone(), ..task("t", "cpus:1") }],
+    );
+    let charged = |world: &World| {
+        world.state.task(&framework, &"t".into()).unwrap().spec.resources.without_allocation()
+    };
+    assert_eq!(charged(&world), created);
+
+    let mut inventory = world.inventory(&agent);
+    inventory.tasks[0].spec.resources = resources;
+    world.attach(&agent, Some(inventory.clone()));
+    world.attach(&agent, Some(Default::default()));
+    world.attach(&agent, Some(inventory));
+    assert_eq!(charged(&world), created, "also if only the agent knows the task");
 }

@@ -62,7 +62,7 @@ impl ApplyContext<'_> {
         record.owes_inventory = false;
         record.unavailability = None;
         let (epoch, since, wall) = (self.epoch(), self.at.now, self.at.wall);
-        let away = UnreachableAgent { agent, epoch, since, wall, tasks };
+        let away = UnreachableAgent { agent, epoch, since, wall, tasks, has_left: false };
         self.state.unreachable.insert(id.clone(), Arc::new(away));
         self.state.unreachable_by_age.insert((epoch, id.clone()));
         self.change(Change::AgentRemoved(id.clone()));

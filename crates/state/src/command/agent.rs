@@ -39,6 +39,17 @@ pub struct AgentSpec {
     /// Version of the agent software, for display.
     #[cbor(n(6), with = "cbor")]
     pub version: Arc<str>,
+    /// IP address of the agent's own HTTP API. `None` if the agent has named none, or if its host name is this address.
+    #[cbor(n(7), with = "cbor", skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ip: Option<Arc<str>>,
+}
+
+impl AgentSpec {
+    /// The host of the agent's API for programs: the IP address if it is known, because the host name need not resolve.
+    pub fn host(&self) -> &str {
+        self.ip.as_deref().unwrap_or(&self.hostname)
+    }
 }
 
 /// One connection of an agent to a leader. Links are ordered: a link of a later term, or a later one of the same term,
@@ -164,6 +175,10 @@ pub struct DetachAgent {
     /// The link that ended. The command is rejected if the agent has a newer one.
     #[n(1)]
     pub link: Link,
+    /// True if the agent has unregistered. It is then removed like the agent of a machine that is down.
+    #[cbor(n(2), default, skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_left: bool,
 }
 
 /// See [`Command::MarkUnreachable`](super::Command::MarkUnreachable).

@@ -311,4 +311,7 @@ pub struct UnreachableAgent {
     /// The agent's tasks at that time, in state TASK_UNREACHABLE. Frameworks without `PARTITION_AWARE` see TASK_LOST.
     #[cbor(n(4), with = "cbor")]
     pub tasks: OrdMap<TaskKey, Arc<Task>>,
+    /// True if the agent has unregistered, so that nobody expects it back.
+    #[cbor(n(5), default, skip_if = "cbor::is_default")]
+    pub has_left: bool,
 }

@@ -27,6 +27,7 @@ impl Driver {
             attributes: [].into(),
             capabilities: AgentCapabilities::all(),
             version: "1".into(),
+            ip: None,
         }
     }
 
@@ -134,11 +135,11 @@ impl Driver {
         let agent = self.agent(a);
         let known = self.state.agent(&agent).map(|agent| agent.link);
         let link = known.filter(|_| b >= 32).unwrap_or_default();
-        DetachAgent { agent, link }
+        DetachAgent { agent, link, has_left: a % 16 == 15 }
     }
 
     pub(super) fn mark_unreachable(&self, a: u8, b: u8) -> Command {
-        let DetachAgent { agent, link } = self.detach(a, b);
+        let DetachAgent { agent, link, .. } = self.detach(a, b);
         Command::MarkUnreachable(MarkUnreachable { agents: vec![(agent, link)] })
     }
 }

@@ -152,6 +152,48 @@ impl Resources {
         }
     }
 
+    /// The amount of `name` that counts for the minimum size of an offer. As in Mesos, each number of a range and each item of a
+    /// set counts as one. A shared resource counts once.
+    pub fn size_of(&self, name: &str) -> super::Scalar {
+        let of_items = |count: u64| {
+            i64::try_from(count).unwrap_or(i64::MAX).saturating_mul(super::Scalar::from_units(1).0)
+        };
+        let sizes = self.0.iter().filter(|entry| &*entry.resource.name == name).map(|entry| {
+            match &entry.resource.value {
+                Value::Scalar(amount) if entry.resource.shared => amount.0,
+                Value::Scalar(amount) => amount.0.saturating_mul(i64::from(entry.copies)),
+                Value::Ranges(ranges) => of_items(ranges.count()),
+                Value::Set(set) => of_items(set.count() as u64),
+            }
+        });
+        super::Scalar(sizes.fold(0, i64::saturating_add))
+    }
+
+    /// Replaces each persistent volume by the same volume in `known`. As in Mesos, a task may describe a volume with another path
+    /// in the container, mode or principal.
+    pub fn with_volumes_of(&self, known: &Self) -> Self {
+        fn id(resource: &Resource) -> Option<(&str, Option<&Role>)> {
+            Some((resource.disk.as_ref()?.persistence_id.as_deref()?, resource.reserved_role()))
+        }
+        if !self.iter().any(Resource::is_persistent) {
+            return self.clone();
+        }
+        let disks: std::collections::BTreeMap<_, _> = known
+            .0
+            .iter()
+            .filter_map(|entry| id(&entry.resource).zip(entry.resource.disk.as_ref()))
+            .collect();
+        let replace = |entry: &Entry| {
+            let source = || entry.resource.disk.as_ref().and_then(|disk| disk.without_volume());
+            let disk = id(&entry.resource)
+                .and_then(|id| disks.get(&id))
+                .filter(|disk| disk.without_volume() == source());
+            let disk = disk.copied().or(entry.resource.disk.as_ref()).cloned();
+            Entry { resource: Resource { disk, ..entry.resource.clone() }, copies: entry.copies }
+        };
+        Self::normalize(self.0.iter().map(replace).collect())
+    }
+
     /// Totals of the scalars by name, including reserved and revocable ones. A shared resource counts once.
     pub fn quantities(&self) -> Quantities {
         let scalars = self.0.iter().filter_map(|entry| {

@@ -178,15 +178,18 @@ fn invalid_resources_are_rejected() {
     );
 }
 
-/// This takes minutes if the ranges are added one by one.
 #[test]
-fn many_ranges_of_one_resource_are_merged_quickly() {
+fn merging_many_ranges_does_not_copy_them_again_and_again() {
+    use super::resources::{Entry, merge};
     let port =
         |number: u64| Resource::new("ports", Value::Ranges(Ranges::new([(2 * number, 2 * number)]).unwrap()));
-    let allocated =
-        |number| Resource { allocated_to: Some(format!("r{number}").as_str().into()), ..port(number) };
-    let started = std::time::Instant::now();
-    let all = Resources::new((0..100_000).map(port)).unwrap();
-    assert_eq!(Resources::new((0..100_000).map(allocated)).unwrap().without_allocation(), all);
-    assert!(started.elapsed().as_secs() < 60);
+    let entries = (0..1024).map(|number| Entry { resource: port(number), copies: 1 }).collect();
+    let copied = std::cell::Cell::new(0);
+    let add = |left: &Entry, right: &Entry| {
+        let sum = left.checked_add(right).ok_or(())?;
+        let Value::Ranges(ranges) = &sum.resource.value else { return Err(()) };
+        copied.set(copied.get() + ranges.count());
+        Ok(sum)
+    };
+    assert_eq!((merge(entries, &add).map(|merged| merged.len()), copied.get()), (Ok(1), 1024 * 10));
 }

@@ -145,7 +145,9 @@ impl PageContext {
                 "",
                 "A newer agent has registered with this address. Mark this one gone to remove it.".to_owned(),
             ),
-            AgentState::Down => ("", "The machine of this agent is down for maintenance.".to_owned()),
+            AgentState::Down => {
+                ("", "This agent has unregistered, or its machine is down for maintenance.".to_owned())
+            }
         };
         html! { p class={ "note " (class) } { (text) } }
     }

@@ -70,6 +70,7 @@ impl Cluster {
             attributes: parse_attributes(&format!("rack:{zone}")).expect("well-formed").into(),
             capabilities: AgentCapabilities::all(),
             version: zone.into(),
+            ip: None,
         };
         let (nonce, link) =
             (u128::from(self.at.index).to_le_bytes(), Link { term: 1, serial: self.at.index });

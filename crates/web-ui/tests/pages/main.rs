@@ -237,7 +237,7 @@ fn a_sandbox_needs_the_permission_for_its_user_and_has_no_way_out() {
             .expect("launched")
     };
     let of_ann = allowing(&[("access_sandboxes", "ann")]);
-    assert_eq!(find("own").agent(&of_ann), Ok(("host", 5051)));
+    assert_eq!(find("own").agent(&of_ann).map(|agent| agent.port), Ok(5051));
     assert_eq!(find("of-root").agent(&of_ann).map_err(|problem| problem.kind), Err(ProblemKind::NotAllowed));
     assert_eq!(find("own").path("a/b"), Ok(format!("/frameworks/{framework}/executors/own/runs/c1/a/b")));
     for (task, path) in [("own", ".."), ("own", "a/../../b"), ("own", "/etc/passwd"), ("forged", "stdout")] {

@@ -26,6 +26,11 @@ pub(crate) struct SandboxPath {
 }
 
 impl SandboxPath {
+    /// The path relative to the sandbox.
+    pub(super) fn rest(&self) -> &Path {
+        &self.rest
+    }
+
     /// Returns true if this is the sandbox of the run, or the latest one of its executor.
     pub(crate) fn may_be_of(&self, agent: Option<&AgentId>, run: &Run) -> bool {
         let (agent, framework, executor) =
@@ -83,6 +88,12 @@ pub(super) fn open(work_dir: &Path, location: &SandboxPath) -> io::Result<File> 
         return Ok(sandbox.into());
     }
     beneath(&sandbox, &location.rest, OFlags::empty(), ResolveFlags::empty()).map(File::from)
+}
+
+/// Like [`open`], for a path in the directory of a persistent volume.
+pub(super) fn open_in_volume(volume: &Path, path: &Path) -> io::Result<File> {
+    beneath(File::open(volume)?, &Path::new(".").join(path), OFlags::empty(), ResolveFlags::empty())
+        .map(File::from)
 }
 
 fn beneath(folder: impl AsFd, path: &Path, kind: OFlags, further: ResolveFlags) -> io::Result<OwnedFd> {

@@ -18,9 +18,8 @@ use crate::api::{
     context::HandlerContext,
     error::ApiError,
     files::{
-        FileError, list,
+        FileError, SandboxFile,
         listing::{self, Entry},
-        open_file, read,
     },
 };
 
@@ -43,9 +42,9 @@ fn number(query: &Query, name: &'static str) -> Result<Option<u64>, FileError> {
 
 /// Handles `/files/browse`.
 pub(super) async fn browse(context: &HandlerContext, query: Query) -> Handled {
-    let facts = context.facts.clone();
+    let file = SandboxFile::find(context, path_of(&query)?).await?;
     let work = move || {
-        let entries = list(&facts, &path_of(&query)?)?;
+        let entries = file.list()?;
         let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
         Ok(answer(&json!(entries), &query))
     };
@@ -54,13 +53,13 @@ pub(super) async fn browse(context: &HandlerContext, query: Query) -> Handled {
 
 /// Handles `/files/read`. Without an offset, the response contains the size of the file.
 pub(super) async fn read_part(context: &HandlerContext, query: Query) -> Handled {
-    let facts = context.facts.clone();
+    let file = SandboxFile::find(context, path_of(&query)?).await?;
     let work = move || {
-        let (path, length) = (path_of(&query)?, number(&query, "length")?);
+        let length = number(&query, "length")?;
         let part = match number(&query, "offset")? {
-            None => json!({ "offset": open_file(&facts, &path)?.1, "data": "" }),
+            None => json!({ "offset": file.open_file()?.1, "data": "" }),
             Some(offset) => {
-                let (size, data) = read(&facts, &path, offset, length)?;
+                let (size, data) = file.read(offset, length)?;
                 let more_follows = offset + (data.len() as u64) < size;
                 json!({ "offset": offset, "data": listing::text(data, more_follows) })
             }
@@ -72,13 +71,13 @@ pub(super) async fn read_part(context: &HandlerContext, query: Query) -> Handled
 
 /// Handles `/files/download`. Sends the file in chunks, up to its size at the start of the download.
 pub(super) async fn download(context: &HandlerContext, query: Query) -> Handled {
-    let (facts, tasks) = (context.facts.clone(), context.tasks.clone());
+    let (path, tasks) = (path_of(&query)?, context.tasks.clone());
+    let file = SandboxFile::find(context, path.clone()).await?;
     let Ok(permit) = context.downloads.clone().try_acquire_owned() else {
         return Err(ApiError::Unavailable("too many downloads; try again later\n".to_owned()));
     };
     let work = move || {
-        let path = path_of(&query)?;
-        let (file, bytes) = open_file(&facts, &path)?;
+        let (file, bytes) = file.open_file()?;
         let (pieces, body) = mpsc::channel(CHUNKS_MAX);
         tasks.spawn("download", async move {
             send(file, bytes, &pieces).await;

@@ -49,7 +49,8 @@ fn of_master(master: &Master, status: Option<&StatusReply>, now: f64) -> Vec<Str
     let clock = (ahead.abs() >= CLOCK_DIFFERENCE_MAX).then(|| {
         format!("the clock of {address} is {:.0} s {direction} the one of this machine", ahead.abs())
     });
-    obstacle.into_iter().chain(successor).chain(clock).collect()
+    let moved = Some(status.address_mismatch.clone()).filter(|text| !text.is_empty());
+    obstacle.into_iter().chain(moved).chain(successor).chain(clock).collect()
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use mesarch_client::builders::{TaskBuilder, is_terminal};
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
-use mesarch_client::{CallError, Ended, GrpcChannel};
+use mesarch_client::{AgentChannel, CallError, Ended};
 use mesarch_mesos_api::url::authority;
 use mesarch_proto::cluster::{self, Kind, ListRequest};
 use rustix::process::Signal;
@@ -23,7 +23,7 @@ use crate::exit_status::status_of_signal;
 use crate::messages::eprint;
 use crate::model::has_ended;
 use crate::process::print;
-use crate::task_output::{self, Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
+use crate::task_output::{Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
 
 /// Filter duration for declined offers, which are too small or no longer needed.
 const REFUSE: Duration = Duration::from_secs(1);
@@ -98,7 +98,7 @@ pub(super) struct Run<'a> {
     /// The tasks of the run by id, as the masters listed them during this subscription. `None` until needed.
     history: Option<HashMap<String, cluster::Task>>,
     /// By address of the agent.
-    channels: HashMap<String, GrpcChannel>,
+    channels: HashMap<String, AgentChannel>,
 }
 
 impl<'a> Run<'a> {
@@ -478,13 +478,8 @@ impl<'a> Run<'a> {
         let Some(framework) = self.options.framework.id.as_ref().filter(|_| !self.arguments.detach) else {
             return;
         };
-        let known = self.channels.get(&launch.address).cloned();
-        let channel =
-            match known.map_or_else(|| task_output::connect(&self.options.access, &launch.address), Ok) {
-                Ok(channel) => channel,
-                Err(error) => return eprint(&format!("cannot read the output: {error:#}")),
-            };
-        self.channels.insert(launch.address.clone(), channel.clone());
+        let connect = || self.options.access.agent_channel(&launch.address);
+        let channel = self.channels.entry(launch.address.clone()).or_insert_with(connect).clone();
         let sandbox = Sandbox::of_executor(&launch.address, channel, &framework.value, &id.value, None);
         let prefix = (self.arguments.tasks > 1).then(|| format!("[{index}] "));
         let (end, has_ended) = watch::channel(false);

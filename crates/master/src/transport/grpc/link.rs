@@ -152,6 +152,7 @@ impl Service {
             leader,
             link,
             key,
+            source: client.address,
             agent: None,
             _keyless: keyless,
             _permit: permit,
@@ -280,6 +281,8 @@ struct Reader {
     server: Arc<ServerContext>,
     leader: Arc<LeaderHandle>,
     link: Link,
+    /// The address from which the link comes.
+    source: std::net::IpAddr,
     /// The key that the agent has proved; `None` if it needs none.
     key: Option<Fingerprint>,
     _keyless: Option<KeylessLink>,
@@ -325,7 +328,7 @@ impl Reader {
         {
             self.server.links.identify(self.link, &attach.agent);
         }
-        let hello = agent_link_codec::hello(hello)?;
+        let hello = agent_link_codec::hello(hello, self.source)?;
         self.check_key(&hello)?;
         if let LinkHandshake::Attach(attach) = &hello {
             self.agent = Some(attach.agent.clone());
@@ -342,11 +345,25 @@ impl Reader {
             if matches!(kind, Kind::Inventory(_)) && self.key.is_some_and(is_revoked) {
                 return Err(End::WrongKey);
             }
+            if matches!(kind, Kind::Unregister(_)) {
+                self.unregister().await;
+                return Err(End::Closed("the agent has unregistered".to_owned()));
+            }
             if let Some(input) = self.take(kind)?
                 && !self.send(input).await
             {
                 return Err(End::not_leading());
             }
+        }
+    }
+
+    /// Removes the agent of this link. After a failure, the agent counts as disconnected, and later as unreachable.
+    async fn unregister(&mut self) {
+        let Some(agent) = self.agent_id() else { return };
+        tracing::info!(%agent, "an agent unregisters");
+        let detach = mesarch_state::command::DetachAgent { agent, link: self.link, has_left: true };
+        if let Ok(proposed) = self.leader.propose_own(&mesarch_state::Command::DetachAgent(detach)).await {
+            let _ = proposed.resolved().await;
         }
     }
 
@@ -381,6 +398,7 @@ impl Reader {
                 self.forward(message);
                 return Ok(None);
             }
+            Kind::Unregister(_) => return Ok(None),
             Kind::Updates(updates) => agent_link_codec::updates(updates),
             Kind::Forgot(forgot) => agent_link_codec::forgot(forgot)?,
             Kind::ResourcesStored(stored) => agent_link_codec::resources_stored(stored)?,

@@ -5,6 +5,7 @@ mod cluster;
 mod error_response;
 mod operator;
 mod prometheus;
+mod relay;
 mod request_parsing;
 mod routes;
 mod scheduler;
@@ -21,7 +22,7 @@ use mesarch_http_server::{ConnectionTimeouts, RequestContext, refusal};
 use super::web_ui;
 use crate::{context::ServerContext, operator::ApiError};
 
-pub(crate) use server::serve;
+pub(crate) use server::{relays_max, serve};
 
 use error_response::Target;
 use routes::{Endpoint, Route};
@@ -43,6 +44,7 @@ pub(crate) async fn handle(
         Endpoint::Scheduler => Box::pin(scheduler::call(server, request, target, connection, context)).await,
         Endpoint::Operator => Box::pin(operator::call(server, request, target, connection, context)).await,
         Endpoint::WebUi => Box::pin(web_ui::answer(&server, ui, request, &context)).await,
+        Endpoint::Relay => Box::pin(relay::answer(&server, request, &context)).await,
         Endpoint::Cluster(path) => {
             let method = request.method().clone();
             Box::pin(cluster::answer(&server, path, &method, &target, &context)).await

@@ -25,6 +25,9 @@ struct Labels<'a> {
     mesarch_component: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     agent: Option<&'a str>,
+    /// The name of an agent, whose target is its IP address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    instance: Option<String>,
 }
 
 /// Serves `/metrics`.
@@ -49,11 +52,15 @@ pub(super) async fn targets(server: &ServerContext) -> Response<Body> {
     let write = move || {
         let masters = members.into_iter().map(|member| TargetGroup {
             targets: [member.client],
-            labels: Labels { mesarch_component: "master", agent: None },
+            labels: Labels { mesarch_component: "master", agent: None, instance: None },
         });
         let agents = published.state.agents().map(|agent| TargetGroup {
-            targets: [authority(&agent.spec.hostname, agent.spec.port)],
-            labels: Labels { mesarch_component: "agent", agent: Some(agent.id.as_str()) },
+            targets: [authority(agent.spec.host(), agent.spec.port)],
+            labels: Labels {
+                mesarch_component: "agent",
+                agent: Some(agent.id.as_str()),
+                instance: agent.spec.ip.is_some().then(|| authority(&agent.spec.hostname, agent.spec.port)),
+            },
         });
         node::json(&masters.chain(agents).collect::<Vec<_>>(), &Query::parse(None))
     };

@@ -26,6 +26,8 @@ pub(super) enum Endpoint {
     Cluster(ClusterPath),
     /// A page of the web UI. Every master serves it.
     WebUi,
+    /// A connection to another master or to an agent. Every master serves it.
+    Relay,
     /// Information about the master that receives the request.
     Local(Local),
     /// An endpoint of Mesos that is not implemented. Followers redirect the request to the leader.
@@ -38,14 +40,20 @@ impl Endpoint {
     /// Returns the authentication that the endpoint needs, with the realms of Mesos.
     pub(super) fn access(self) -> EndpointAccess {
         match self {
-            Self::Local(Local::Health | Local::Version | Local::Redirect | Local::Help | Local::System) => {
-                EndpointAccess::Open
-            }
+            Self::Local(
+                Local::Health
+                | Local::Leader
+                | Local::Version
+                | Local::Redirect
+                | Local::Help
+                | Local::System,
+            ) => EndpointAccess::Open,
             Self::Scheduler => EndpointAccess::Realm(SCHEDULER_REALM),
             // These paths accept changes too.
             Self::Read(Read::Quota | Read::Weights | Read::MaintenanceSchedule)
             | Self::Operator
             | Self::WebUi
+            | Self::Relay
             | Self::Cluster(ClusterPath::Kill)
             | Self::Change(_) => EndpointAccess::Realm(READ_WRITE_REALM),
             Self::Read(_)
@@ -93,6 +101,8 @@ pub(super) enum Local {
     Redirect,
     /// Responds with 200 while the master runs.
     Health,
+    /// Responds with 200 on the leader, and with 503 on other masters.
+    Leader,
     /// Version of the master.
     Version,
     /// Metrics as JSON, in the format of Mesos.
@@ -153,6 +163,8 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
     ("/master/machine/up", Endpoint::Change(Change::MachineUp), "POST machines whose maintenance ends"),
     ("/master/redirect", Endpoint::Local(Local::Redirect), "redirects to the leader"),
     ("/master/health", Endpoint::Local(Local::Health), "200 while this master runs"),
+    ("/master/v1/leader", Endpoint::Local(Local::Leader), "200 on the leader, 503 on other masters"),
+    ("/master/v1/relay", Endpoint::Relay, "POST; a connection to a master or agent, for the command line"),
     (
         "/master/v1/members",
         Endpoint::Local(Local::Members),

@@ -30,6 +30,11 @@ use crate::{
 /// between masters, the listeners, and administrators of the machine.
 const FILES_RESERVE: u64 = 128;
 
+/// Returns the maximum number of relayed connections. Each needs a further file descriptor.
+pub(crate) fn relays_max() -> usize {
+    (connection_capacity(FILES_RESERVE) / 16).clamp(4, 1024)
+}
+
 /// Serves requests until `stop` is cancelled. Then event streams end, and open connections get a short time to finish.
 pub(crate) async fn serve(
     listener: TcpListener,
@@ -38,7 +43,7 @@ pub(crate) async fn serve(
     admission: Admission,
     stop: CancellationToken,
 ) {
-    let limits = server.options.port.limits(connection_capacity(FILES_RESERVE));
+    let limits = server.options.port.limits(connection_capacity(FILES_RESERVE + relays_max() as u64));
     let ending = async {
         stop.cancelled().await;
         server.subscribers.close_all();
@@ -131,7 +136,7 @@ impl ConnectionService for ClientPort {
     }
 
     fn sign_in_page(&self, uri: &Uri) -> Option<Response<Body>> {
-        Some(self.web_ui.sign_in_page(&self.server, uri.path_and_query()?.as_str(), None))
+        Some(self.web_ui.sign_in_page(&self.server, uri.path(), uri.path_and_query()?.as_str(), None))
     }
 
     fn bodies(&self) -> &BodyReader {

@@ -36,6 +36,7 @@ use super::{
 };
 use crate::{
     context::ServerContext,
+    leader::leadership::Leadership,
     operator::{
         ApiError, Invalid, Operator,
         reads::{self, ReadSource},
@@ -63,6 +64,10 @@ pub(super) async fn answer_locally(
     match local {
         Local::Redirect => redirect_to_leader(server).await,
         Local::Health => empty(StatusCode::OK),
+        Local::Leader => match *server.leadership.borrow() {
+            Leadership::Leading(_) => empty(StatusCode::OK),
+            _ => mesarch_http_server::refusal(StatusCode::SERVICE_UNAVAILABLE, "this master does not lead"),
+        },
         Local::Version => node::version(query),
         Local::Metrics => prometheus::metrics(server),
         Local::PrometheusTargets => prometheus::targets(server).await,
@@ -100,6 +105,7 @@ fn authorize(local: Local, permissions: &Permissions) -> Result<(), Denied> {
         Local::FileNames => "/files/debug",
         Local::Redirect
         | Local::Health
+        | Local::Leader
         | Local::Version
         | Local::Members
         | Local::Help
@@ -111,11 +117,17 @@ fn authorize(local: Local, permissions: &Permissions) -> Result<(), Denied> {
 
 /// Serves `/redirect`: redirects to the address of the leader, without a path. The leader redirects to itself.
 async fn redirect_to_leader(server: &ServerContext) -> Response<Body> {
-    match crate::operator::leader(server).await {
+    let mut response = match crate::operator::leader(server).await {
         Ok(_) => error_response::redirect(&format!("//{}", server.identity.address())),
         Err(ApiError::Elsewhere(leader)) => error_response::redirect(&format!("//{leader}")),
-        Err(error) => error_response::of(&error),
+        Err(error) => return error_response::of(&error),
+    };
+    let members: Vec<_> =
+        server.consensus.membership().all().map(|(_, member)| member.client.clone()).collect();
+    if let Ok(members) = members.join(",").try_into() {
+        response.headers_mut().insert("mesarch-masters", members);
     }
+    response
 }
 
 /// Handles requests for the leader.
@@ -138,6 +150,7 @@ pub(super) async fn answer_at_leader(
         Endpoint::Scheduler
         | Endpoint::Operator
         | Endpoint::WebUi
+        | Endpoint::Relay
         | Endpoint::Cluster(_)
         | Endpoint::Local(_)
         | Endpoint::UnimplementedHere(_) => Ok(refusal(StatusCode::NOT_FOUND, "Not Found")),

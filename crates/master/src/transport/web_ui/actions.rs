@@ -100,11 +100,7 @@ impl UiRequest<'_> {
             tracing::debug!(index, "this master has not applied a change of the web UI in time");
         }
         self.ui.require(index);
-        let mut response = empty(StatusCode::SEE_OTHER);
-        response
-            .headers_mut()
-            .extend(HeaderValue::try_from(action.result_path()).map(|path| (header::LOCATION, path)));
-        response
+        self.redirect(&action.result_path())
     }
 
     /// Executes the action here or at the leader. Returns a log index at which the state has the change.

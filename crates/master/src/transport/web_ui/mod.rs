@@ -22,7 +22,7 @@ use mesarch_http_server::{RequestContext, refusal};
 use mesarch_node_api::{endpoints::empty, request_parsing::method_not_allowed};
 use mesarch_web_ui::{
     Assets, CONTENT_SECURITY_POLICY, Content, OverviewCache, PageContext, Parameters, Problem, ProblemKind,
-    Route, Section, TaskAddress, TaskSandbox, View, Visitor,
+    Route, Section, TaskAddress, TaskSandbox, View, Visitor, relative_url, with_relative_links,
 };
 
 use crate::{
@@ -64,6 +64,8 @@ struct UiRequest<'a> {
     server: &'a ServerContext,
     ui: &'a WebUi,
     context: &'a RequestContext,
+    /// The path of the request, to which links are relative.
+    path: &'a str,
     headers: HeaderMap,
     parameters: Parameters,
 }
@@ -80,7 +82,7 @@ pub(crate) async fn answer(
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let parameters = Parameters::parse(head.uri.query().unwrap_or_default().as_bytes());
-    let request = UiRequest { server, ui, context, headers: head.headers, parameters };
+    let request = UiRequest { server, ui, context, path: head.uri.path(), headers: head.headers, parameters };
     let answered = match (Route::parse(head.uri.path()), head.method) {
         (Route::SignIn, Method::POST) => Ok(request.sign_in(Some(body)).await),
         (Route::SignOut, Method::POST) => Ok(request.sign_out().await),
@@ -161,6 +163,16 @@ impl UiRequest<'_> {
         self.page(content).await
     }
 
+    /// Sends the browser to another path of this server.
+    fn redirect(&self, target: &str) -> Response<Body> {
+        let mut response = empty(StatusCode::SEE_OTHER);
+        let location = |target| HeaderValue::try_from(relative_url(self.path, target));
+        response
+            .headers_mut()
+            .extend(location(target).or_else(|_| location("/")).map(|url| (header::LOCATION, url)));
+        response
+    }
+
     fn asset(&self, name: &str) -> Response<Body> {
         let assets = &self.ui.assets;
         let Some(asset) = assets.get(name) else { return refusal(StatusCode::NOT_FOUND, "Not Found") };
@@ -224,10 +236,14 @@ impl UiRequest<'_> {
         let mut response = match tag.as_deref() == Some(self.header(header::IF_NONE_MATCH)) {
             true => empty(StatusCode::NOT_MODIFIED),
             false => {
-                let page =
-                    self.server.view_pool.run(move || context.render(&content)).await.map_err(|_| Busy)?;
-                let mut response = with_type("text/html; charset=utf-8", page.html);
-                *response.status_mut() = page.problem.map_or(StatusCode::OK, status_of);
+                let path = self.path.to_owned();
+                let render = move || {
+                    let page = context.render(&content);
+                    (with_relative_links(&path, &page.html), page.problem)
+                };
+                let (html, problem) = self.server.view_pool.run(render).await.map_err(|_| Busy)?;
+                let mut response = with_type("text/html; charset=utf-8", html);
+                *response.status_mut() = problem.map_or(StatusCode::OK, status_of);
                 response
             }
         };

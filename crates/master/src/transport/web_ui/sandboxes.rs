@@ -4,19 +4,13 @@
 //! first, and limits the request to the Unix user that it has checked. The agent then refuses the sandboxes of other
 //! users, for example that of a later task with the same id.
 
-use std::{
-    collections::HashMap,
-    io,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::stream;
+use futures::{future::select_ok, stream};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::BodyExt;
-use mesarch_mesos_api::url::authority;
 use mesarch_proto::mesos::v1::{
     FileInfo,
     agent::{self, Call, call},
@@ -27,19 +21,16 @@ use mesarch_web_ui::{
     Content, FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, Problem, ProblemKind, SandboxContent,
     TaskAddress, TaskSandbox,
 };
-use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use prost::Message;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::timeout,
-};
+use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
 use super::{
     Busy, UiRequest,
     connection::{self, Connection, reason},
     json, with_type,
 };
+use crate::{operator::relay, shared_limit::SharedLimit};
 
 /// Maximum time for all requests to an agent that one page needs.
 const AGENT_WAIT: Duration = Duration::from_secs(5);
@@ -63,29 +54,6 @@ pub(super) struct AgentRequestLimits {
 impl Default for AgentRequestLimits {
     fn default() -> Self {
         Self { reads: SharedLimit::new(READS_MAX), downloads: SharedLimit::new(DOWNLOADS_MAX) }
-    }
-}
-
-/// A limit of which one agent or user gets at most a quarter.
-#[derive(Debug)]
-struct SharedLimit {
-    all: Arc<Semaphore>,
-    share: usize,
-    by_holder: Mutex<HashMap<String, Weak<Semaphore>>>,
-}
-
-impl SharedLimit {
-    fn new(permits: usize) -> Self {
-        Self { all: Arc::new(Semaphore::new(permits)), share: permits / 4, by_holder: Mutex::default() }
-    }
-
-    fn try_acquire(&self, holder: &str) -> Option<[OwnedSemaphorePermit; 2]> {
-        let mut by_holder = self.by_holder.lock();
-        by_holder.retain(|_, share| share.strong_count() > 0);
-        let share = by_holder.get(holder).and_then(Weak::upgrade);
-        let share = share.unwrap_or_else(|| Arc::new(Semaphore::new(self.share)));
-        by_holder.insert(holder.to_owned(), Arc::downgrade(&share));
-        Some([share.try_acquire_owned().ok()?, self.all.clone().try_acquire_owned().ok()?])
     }
 }
 
@@ -224,17 +192,19 @@ impl UiRequest<'_> {
         purpose: Purpose,
     ) -> Result<SandboxReader<'a>, Problem> {
         let permissions = &self.context.caller.permissions;
-        let (host, port) = sandbox.agent(permissions)?;
-        let (limits, address) = (&self.ui.agent_requests, authority(host, port));
+        let (limits, agent) = (&self.ui.agent_requests, sandbox.agent(permissions)?);
         let permit = match purpose {
-            Purpose::Read => limits.reads.try_acquire(&address),
+            Purpose::Read => limits.reads.try_acquire(&format!("{}:{}", agent.hostname, agent.port)),
             Purpose::Download => limits.downloads.try_acquire(self.context.caller.name()),
         };
         let permit = permit.ok_or_else(|| {
             Problem::new(ProblemKind::Unavailable, "This master reads too many files at once; try again")
         })?;
-        let connection =
-            Connection::open(&self.server.keys, MachineRole::Agent, &address).await.map_err(silent)?;
+        let open = |address: String| {
+            Box::pin(async move { Connection::open(&self.server.keys, MachineRole::Agent, &address).await })
+        };
+        let (connection, _) =
+            select_ok(relay::addresses_of(agent).into_iter().map(open)).await.map_err(silent)?;
         let restriction = (!permissions.allows_all(Action::AccessSandbox))
             .then(|| SandboxUser(sandbox.user.clone()).header());
         let headers = restriction.map(|value| (header::AUTHORIZATION, value)).into_iter().collect();

@@ -6,7 +6,6 @@ use axum::body::Body;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use hyper::body::Incoming;
 use mesarch_http_server::{AuthenticationError, refusal};
-use mesarch_node_api::endpoints::empty;
 use mesarch_proto::security::Name;
 use mesarch_security::{Authorization, Credential, SecurityMode, Session};
 use mesarch_state::model::Security;
@@ -49,15 +48,17 @@ pub(crate) fn session(server: &ServerContext, headers: &HeaderMap) -> Option<Hea
 }
 
 impl WebUi {
-    /// Responds with the form. After signing in, the browser opens the address `next`.
+    /// Responds to a request for `path` with the form. After signing in, the browser opens the address `next`.
     pub(crate) fn sign_in_page(
         &self,
         server: &ServerContext,
+        path: &str,
         next: &str,
         message: Option<&str>,
     ) -> Response<Body> {
         let page = SignIn { cluster: &server.options.cluster, assets: &self.assets, next, message };
-        let mut response = with_type("text/html; charset=utf-8", page.render());
+        let mut response =
+            with_type("text/html; charset=utf-8", mesarch_web_ui::with_relative_links(path, &page.render()));
         *response.status_mut() = StatusCode::UNAUTHORIZED;
         // For the scheme Basic, browsers would show their own dialog.
         response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -70,7 +71,7 @@ impl UiRequest<'_> {
     pub(super) async fn sign_in(&self, body: Option<Incoming>) -> Response<Body> {
         let server = self.server;
         if server.keys.mode == SecurityMode::Off {
-            return redirect("/");
+            return self.redirect("/");
         }
         if !self.context.client.peer.is_encrypted && !server.options.port.plain_http {
             return refusal(StatusCode::FORBIDDEN, "this server requires TLS: use https://");
@@ -82,7 +83,7 @@ impl UiRequest<'_> {
         };
         let next = SignIn::target(form.get("next"));
         let error = match self.start_session(form.get("user").trim(), form.get("secret")).await {
-            Ok(cookie) => return self.with_cookie(redirect(next), &cookie, SESSION_LIFETIME),
+            Ok(cookie) => return self.with_cookie(self.redirect(next), &cookie, SESSION_LIFETIME),
             Err(error) => server.unless_cut_off(error),
         };
         let (message, status) = match error {
@@ -115,7 +116,7 @@ impl UiRequest<'_> {
 
     /// Ends all sessions of the caller, so that a copy of the cookie ends too.
     pub(super) async fn sign_out(&self) -> Response<Body> {
-        let Some(user) = self.context.caller.principal() else { return redirect("/") };
+        let Some(user) = self.context.caller.principal() else { return self.redirect("/") };
         let mut security = self.server.handles.security.clone();
         let before = sign_outs(&security.borrow(), user);
         let end = async {
@@ -123,7 +124,7 @@ impl UiRequest<'_> {
             security.wait_for(|security| sign_outs(security, user) != before).await.ok().map(drop)
         };
         let response = match timeout(SIGN_OUT_WITHIN, end).await {
-            Ok(Some(())) => redirect(SignIn::PATH),
+            Ok(Some(())) => self.redirect(SignIn::PATH),
             _ => {
                 let message = "This browser is signed out. Your other sessions continue, because no leader has answered.";
                 self.form("/", Some(message), StatusCode::SERVICE_UNAVAILABLE)
@@ -133,7 +134,7 @@ impl UiRequest<'_> {
     }
 
     fn form(&self, next: &str, message: Option<&str>, status: StatusCode) -> Response<Body> {
-        let mut response = self.ui.sign_in_page(self.server, next, message);
+        let mut response = self.ui.sign_in_page(self.server, self.path, next, message);
         *response.status_mut() = status;
         response
     }
@@ -150,11 +151,4 @@ impl UiRequest<'_> {
             .extend(HeaderValue::try_from(cookie).map(|cookie| (header::SET_COOKIE, cookie)));
         response
     }
-}
-
-fn redirect(target: &str) -> Response<Body> {
-    let mut response = empty(StatusCode::SEE_OTHER);
-    let target = HeaderValue::try_from(target).unwrap_or(HeaderValue::from_static("/"));
-    response.headers_mut().insert(header::LOCATION, target);
-    response
 }

@@ -6,20 +6,21 @@ mod snapshot_download;
 
 use std::sync::Arc;
 
+use mesarch_consensus::{NodeInfo, address_mismatch};
 use mesarch_http_server::RequestContext;
 use mesarch_mesos_api::convert::requested_resources_from_v1;
 use mesarch_proto::admin::{
-    AddMemberReply, AddMemberRequest, ConvertReply, ConvertRequest, ExplainReply, ExplainRequest,
-    GetPolicyReply, GetPolicyRequest, GetPrioritiesReply, GetPrioritiesRequest, GetQuotaReply,
-    GetQuotaRequest, GetWeightsReply, GetWeightsRequest, GetWhitelistReply, GetWhitelistRequest, Member,
-    MembersReply, MembersRequest, PromoteMemberReply, PromoteMemberRequest, RemoveMemberReply,
-    RemoveMemberRequest, SaveSnapshotRequest, SetPolicyReply, SetPolicyRequest, SetPrioritiesReply,
-    SetPrioritiesRequest, SetQuotaReply, SetQuotaRequest, SetWeightsReply, SetWeightsRequest,
-    SetWhitelistReply, SetWhitelistRequest, StatusReply, StatusRequest, TransferLeaderReply,
-    TransferLeaderRequest, admin_server::Admin,
+    AddMemberReply, AddMemberRequest, ConvertReply, ConvertRequest, EditScheduleReply, EditScheduleRequest,
+    ExplainReply, ExplainRequest, GetPolicyReply, GetPolicyRequest, GetPrioritiesReply, GetPrioritiesRequest,
+    GetQuotaReply, GetQuotaRequest, GetWeightsReply, GetWeightsRequest, GetWhitelistReply,
+    GetWhitelistRequest, Member, MembersReply, MembersRequest, PromoteMemberReply, PromoteMemberRequest,
+    RemoveMemberReply, RemoveMemberRequest, SaveSnapshotRequest, SetPolicyReply, SetPolicyRequest,
+    SetPrioritiesReply, SetPrioritiesRequest, SetQuotaReply, SetQuotaRequest, SetWeightsReply,
+    SetWeightsRequest, SetWhitelistReply, SetWhitelistRequest, StatusReply, StatusRequest,
+    TransferLeaderReply, TransferLeaderRequest, admin_server::Admin,
 };
 use mesarch_state::{Published, State, Viewer};
-use mesarch_types::{AgentId, Conversion, FrameworkId, NodeId, Resources};
+use mesarch_types::{AgentId, Conversion, FrameworkId, NodeId, Resources, Unavailability};
 use tonic::{Request, Response, Status};
 
 use super::{context, status};
@@ -66,7 +67,11 @@ impl Admin for Service {
             .collect();
         let leader = known.leader.map_or(0, |node| node.0);
         let leader_client = members.iter().find(|member| member.node == leader);
+        let (raft, client) = (self.server.raft_address.clone(), self.server.identity.address().to_owned());
+        let own = known.members.all().find(|(node, _)| **node == known.node);
+        let mismatch = own.and_then(|(node, own)| address_mismatch(*node, own, &NodeInfo { raft, client }));
         Ok(Response::new(StatusReply {
+            address_mismatch: mismatch.unwrap_or_default(),
             node: known.node.0,
             term: known.term,
             leader,
@@ -110,6 +115,28 @@ impl Admin for Service {
         let (node, info) = valid(request::member(request.get_ref().member.clone()))?;
         self.change_members(&context(&request)?, MemberChange::Add(node, info)).await?;
         Ok(Response::new(AddMemberReply {}))
+    }
+
+    async fn update_member(
+        &self,
+        request: Request<AddMemberRequest>,
+    ) -> Result<Response<AddMemberReply>, Status> {
+        let (node, info) = valid(request::member(request.get_ref().member.clone()))?;
+        self.change_members(&context(&request)?, MemberChange::Update(node, info)).await?;
+        Ok(Response::new(AddMemberReply {}))
+    }
+
+    async fn edit_schedule(
+        &self,
+        request: Request<EditScheduleRequest>,
+    ) -> Result<Response<EditScheduleReply>, Status> {
+        self.operate(&context(&request)?, request.into_inner(), async |operator, edit| {
+            let window =
+                edit.start_ns.map(|start_ns| Unavailability { start_ns, duration_ns: edit.duration_ns });
+            operator.reschedule(&edit.hosts, window).await
+        })
+        .await?;
+        Ok(Response::new(EditScheduleReply {}))
     }
 
     async fn promote_member(

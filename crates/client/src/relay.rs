@@ -1,0 +1,131 @@
+//! Connections through a master, to servers that this machine cannot reach.
+//!
+//! The master only copies bytes. TLS runs from this client to the server inside them, so the server sees the caller's own
+//! credential, and all protocols work unchanged.
+
+use std::{io, sync::Arc, time::Duration};
+
+use futures::{FutureExt, StreamExt, TryStreamExt, stream::FuturesUnordered};
+use http::{Method, StatusCode, header};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::{body::Frame, client::conn::http1};
+use hyper_util::rt::TokioIo;
+use mesarch_security::{Connector, MachineRole, Peer, Stream};
+use parking_lot::Mutex;
+use tokio::{io::AsyncWriteExt, time::timeout};
+use tokio_util::{
+    io::{ReaderStream, StreamReader},
+    task::AbortOnDropHandle,
+};
+
+use crate::{Access, http::read_reason};
+
+/// Time without a connection after which the next relay is tried too.
+const NEXT_AFTER: Duration = Duration::from_millis(250);
+/// Timeout for a master to connect to the server.
+const RELAYED_WITHIN: Duration = Duration::from_secs(8);
+/// Size of the buffer in each direction, in bytes.
+const BUFFER_BYTES: usize = 64 * 1024;
+/// Maximum number of addresses that are remembered. The one with the oldest connection is forgotten first.
+const REACHED_MAX: usize = 16;
+
+/// The masters that this client has reached directly, the latest first. Clones share the list.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Relays(Arc<Mutex<Vec<String>>>);
+
+impl Relays {
+    /// Returns the first connection to `address`: the direct one, or one through a master.
+    pub(crate) async fn connect(
+        &self,
+        access: &Access,
+        connector: &Connector,
+        address: &str,
+    ) -> io::Result<(Stream, Peer)> {
+        let direct = async {
+            let connection = connector.connect(address).await?;
+            if connector.role() == MachineRole::Master {
+                self.reached(address);
+            }
+            Ok(connection)
+        };
+        let (mut attempts, mut tried) = (FuturesUnordered::new(), Vec::new());
+        attempts.push(direct.map(|result| (None, result)).boxed());
+        let (mut direct_error, mut relay_error) = (None, None);
+        loop {
+            match timeout(NEXT_AFTER, attempts.next()).await {
+                Ok(Some((_, Ok(connection)))) => return Ok(connection),
+                Ok(Some((None, Err(error)))) => direct_error = Some(error),
+                Ok(Some((Some(master), Err(error)))) => {
+                    relay_error = Some(format!("through {master}: {error}"))
+                }
+                Ok(None) => return Err(combined(direct_error, relay_error)),
+                Err(_) => {}
+            }
+            if let Some(master) = self.next(address, &tried) {
+                tried.push(master.clone());
+                let relayed = async move {
+                    let connect =
+                        async { connector.connect_over(relay(access, &master, address).await?).await };
+                    let result = timeout(RELAYED_WITHIN, connect).await.map_err(io::Error::from).flatten();
+                    (Some(master), result)
+                };
+                attempts.push(relayed.boxed());
+            }
+        }
+    }
+
+    fn reached(&self, master: &str) {
+        let mut reached = self.0.lock();
+        reached.retain(|known| known != master);
+        reached.insert(0, master.to_owned());
+        reached.truncate(REACHED_MAX);
+    }
+
+    /// Returns the next master to ask. A master that was reached before is down now, and its failure must be known at once.
+    fn next(&self, address: &str, tried: &[String]) -> Option<String> {
+        let reached = self.0.lock();
+        let is_direct = reached.iter().any(|master| master == address);
+        reached.iter().find(|master| !is_direct && !tried.contains(master)).cloned()
+    }
+}
+
+/// Keeps the direct error as it is if callers must recognize it.
+fn combined(direct: Option<io::Error>, relayed: Option<String>) -> io::Error {
+    let direct = direct.unwrap_or_else(|| io::ErrorKind::NotConnected.into());
+    match relayed {
+        Some(relayed) if !mesarch_security::is_untrusted(&direct) => {
+            io::Error::new(direct.kind(), format!("{direct}; {relayed}"))
+        }
+        _ => direct,
+    }
+}
+
+/// Asks `master` for a stream to `address`. The bodies of the request and of the response are its two directions.
+async fn relay(access: &Access, master: &str, address: &str) -> io::Result<Stream> {
+    let (stream, _) = access.connector(MachineRole::Master).connect(master).await?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    let connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let (near, far) = tokio::io::duplex(BUFFER_BYTES);
+    let (outgoing, mut incoming) = tokio::io::split(far);
+    let body = StreamBody::new(ReaderStream::with_capacity(outgoing, BUFFER_BYTES).map_ok(Frame::data));
+    let mut request = http::Request::builder().method(Method::POST).uri("/v1/relay");
+    request = request.header(header::HOST, master).header("mesarch-relay-to", address);
+    if let Some(credential) = access.authorization(None) {
+        request = request.header(header::AUTHORIZATION, credential);
+    }
+    let request = request.body(body).map_err(io::Error::other)?;
+    let response = sender.send_request(request).await.map_err(io::Error::other)?;
+    if response.status() != StatusCode::OK {
+        return Err(io::Error::other(read_reason(response).await));
+    }
+    // The master ends the response when the request ends, which happens when the caller drops the stream.
+    tokio::spawn(async move {
+        let mut received =
+            StreamReader::new(response.into_body().into_data_stream().map_err(io::Error::other));
+        // The caller learns of a failure by the end of the stream.
+        let _ = tokio::io::copy_buf(&mut received, &mut incoming).await;
+        let _ = incoming.shutdown().await;
+        drop(connection);
+    });
+    Ok(Box::new(near))
+}

@@ -1,0 +1,99 @@
+//! New addresses of members that the log does not contain yet.
+//!
+//! If a majority has moved, no leader can commit their addresses. The operator then gives each node the new ones, which replace
+//! those of the log until a leader has committed them. The list has no effect afterwards, so that one that stays in a
+//! configuration file cannot undo a later move.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesarch_storage::{DataDir, DiskError, NodeInfo};
+use mesarch_types::NodeId;
+use parking_lot::Mutex;
+
+use crate::blocking::run_blocking;
+use crate::control::{MembershipError, RaftControl};
+
+/// Pause between two attempts to commit the addresses.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// The moves that are not committed. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Moves(Arc<Mutex<BTreeMap<NodeId, Move>>>);
+
+struct Move {
+    /// The addresses in the log at the start of this process; `None` until the member is first dialed.
+    from: Option<NodeInfo>,
+    to: NodeInfo,
+}
+
+fn text(moved: &BTreeMap<NodeId, NodeInfo>) -> String {
+    moved.iter().map(|(node, info)| format!("{node} {} {}\n", info.raft, info.client)).collect()
+}
+
+impl Moves {
+    /// Returns the moves of the operator's list, or none if an earlier process has seen them committed. Blocks.
+    pub(crate) fn open(dir: &DataDir, moved: &BTreeMap<NodeId, NodeInfo>) -> Result<Self, DiskError> {
+        let committed = dir.committed_moves()?;
+        if committed != text(moved) && !committed.is_empty() {
+            dir.record_committed_moves("")?;
+        }
+        if committed == text(moved) && !moved.is_empty() {
+            tracing::warn!(
+                "--moved-masters has no effect any more, because the cluster has these addresses or later ones; remove it"
+            );
+            return Ok(Self::default());
+        }
+        let moves = moved.iter().map(|(node, to)| (*node, Move { from: None, to: to.clone() }));
+        Ok(Self(Arc::new(Mutex::new(moves.collect()))))
+    }
+
+    /// Returns the addresses of a member that the log knows under `info`.
+    pub(crate) fn route(&self, node: NodeId, info: &NodeInfo) -> NodeInfo {
+        let mut moves = self.0.lock();
+        let Some(Move { from, to }) = moves.get_mut(&node) else { return info.clone() };
+        if from.get_or_insert_with(|| info.clone()) == info { to.clone() } else { info.clone() }
+    }
+
+    /// Forgets the moves that are committed or overtaken. Returns the others.
+    fn pending(&self, control: &RaftControl) -> Vec<(NodeId, NodeInfo)> {
+        let (newest, committed) = (control.members(), control.committed_members());
+        let mut moves = self.0.lock();
+        if !committed.is_empty() && newest.all().all(|(node, info)| committed.get(node) == Some(info)) {
+            moves.retain(|node, Move { from, to }| {
+                committed
+                    .get(node)
+                    .is_some_and(|info| info != to && info == from.get_or_insert_with(|| info.clone()))
+            });
+        }
+        moves.iter().map(|(node, pending)| (*node, pending.to.clone())).collect()
+    }
+}
+
+/// Commits the operator's list while this node leads. Returns when no move is left.
+pub(crate) async fn commit(control: Arc<RaftControl>, dir: Arc<DataDir>, moved: BTreeMap<NodeId, NodeInfo>) {
+    let moves = &control.dialer.moves;
+    if moves.0.lock().is_empty() {
+        return;
+    }
+    let mut warnings = BTreeMap::new();
+    while let pending @ [_, ..] = &moves.pending(&control)[..] {
+        for (node, info) in pending {
+            match control.update(*node, info.clone()).await {
+                Ok(()) | Err(MembershipError::NotLeader { .. }) => {}
+                Err(error) if warnings.insert(*node, error.clone()).as_ref() == Some(&error) => {}
+                Err(error) => tracing::warn!(%error, "cannot commit an address of --moved-masters yet"),
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    match run_blocking(move || dir.record_committed_moves(&text(&moved))).await {
+        Ok(Ok(())) => tracing::info!(
+            "the cluster has committed the addresses of --moved-masters; the flag is no longer needed"
+        ),
+        _ => tracing::warn!(
+            "the cluster has committed the addresses of --moved-masters; remove the flag before the next move"
+        ),
+    }
+}
