@@ -66,7 +66,7 @@ ip -n desk route add default via 192.0.2.1
 
 declare -A pids
 start_master() {
-  ip netns exec "m$1" mesarch master --node-id="$1" --listen="$2:5050" --data-dir="m$1" --election-min=2s --election-max=3s \
+  ip netns exec "m$1" mesarch master --node-id="$1" --listen="$2:5050" --data-dir="m$1" --election-min=2s --election-max=3s --allowed-host=10.0.0.254 \
     --tls-cert=site.pem --tls-key=site.key "${@:3}" 2>>"m$1.log" &
   pids[m$1]=$!
 }
@@ -117,7 +117,7 @@ for node in 2 3; do start_master $node 10.0.0.$node --join="$(mesarch token crea
 eventually prints '"failures_tolerated": 1' mesarch members list -o json
 mesarch ca show >mesarch-ca.pem
 start_proxies 10.0.0
-start_agent --join="$(mesarch token create agent)"
+start_agent --join="$(mesarch token create agent)" --allowed-host=10.0.0.254
 sed 's/^master = .*/master = "192.0.2.1:5050"/' admin.toml >desk.toml
 token=$(sed -n 's/^secret = "\(.*\)"/\1/p' admin.toml)
 get() { curl --silent --show-error --fail --cacert mesarch-ca.pem --header "Authorization: Bearer $token" "$@"; }
@@ -166,6 +166,9 @@ daily_work ann
 
 : Prometheus reaches an agent whose name does not resolve, and events pass the buffer of nginx.
 prints '"10.0.0.7:5051".*"instance":"node1:5051"' get https://10.0.0.2:5050/v1/service-discovery/prometheus
+get https://10.0.0.7:5051/metrics >/dev/null
+[[ $(openssl x509 -text -in a1/security/certificate.pem) != *10.0.0.254* ]]
+prints '@192.0.2.1:5050,10.0.0.1' desk token create agent
 mesarch members transfer --to 1
 subscribe() {
   get --insecure --no-buffer --max-time 1 --header 'Content-Type: application/json' --data '{"type": "SUBSCRIBE"}' https://127.0.0.1/mesos/api/v1
@@ -174,12 +177,11 @@ eventually prints HEARTBEAT subscribe
 
 : A master relays only for users, and only to the cluster.
 relay() { curl --silent --cacert mesarch-ca.pem --data '' --header "Mesarch-Relay-To: $1" "${@:2}" https://10.0.0.1:5050/v1/relay; }
-prints 401 relay node1:5051 --write-out '%{http_code}'
+prints 401 relay 10.0.0.7:5051 --write-out '%{http_code}'
 prints 'no master or agent' relay 10.0.0.2:5052 --header "Authorization: Bearer $token"
 stop a1
 ip netns exec a1 openssl s_server -quiet -accept 5051 -cert site.pem -key site.key >/dev/null 2>&1 &
 pids[impostor]=$!
-eventually prints 'cannot reach it either' relay node1:5051 --header "Authorization: Bearer $token"
 eventually prints 'not from the CA' relay 10.0.0.7:5051 --header "Authorization: Bearer $token"
 stop impostor
 start_agent
@@ -245,6 +247,8 @@ eventually are_healthy
 
 : SIGUSR1 retires an agent, which can return. One that is gone is not restarted.
 mesarch run --detach --name last sleep 987
+grep --files-with-matches mesarch-exec /proc/[0-9]*/comm | cut -d/ -f3 | xargs kill -HUP || true
+mesarch exec last true
 kill -USR1 "${pids[a1]}"
 wait "${pids[a1]}"
 prints 'last .*lost' mesarch get tasks --all

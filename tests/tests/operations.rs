@@ -193,7 +193,13 @@ async fn keep_a_volume() -> Result<()> {
     cluster.wait_until_joined(dead).await?;
     let offer = owner.offer(has_volume).await?;
     ensure!(offer.agent_id == agent, "another agent: {offer:?}");
-    let reads = task("reads", "grep -q kept data/marker-of-this-test", &offer.agent_id);
+    // As in Mesos, a task chooses the path and the mode. Only root can make the volume read-only.
+    let command = "grep -q kept other/marker-of-this-test && { test $(id -u) != 0 || ! touch other/new; }";
+    let mut reads = task("reads", command, &offer.agent_id);
+    for disk in reads.resources.iter_mut().filter_map(|resource| resource.disk.as_mut()) {
+        disk.volume =
+            Some(Volume { container_path: "other".to_owned(), mode: Mode::Ro as i32, ..Volume::default() });
+    }
     owner.scheduler.calls().accept([offer.id], [launch(reads)], None).await?;
     owner.ended("reads").await?;
 

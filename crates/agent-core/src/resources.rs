@@ -66,7 +66,7 @@ impl Agent {
     /// version accepts all, because its cluster does not send them.
     pub(crate) fn has_converted(&self, wanted: &Resources) -> bool {
         let known = &self.durable.resources;
-        known.version == Default::default() || known.made.contains(wanted)
+        known.version == Default::default() || known.made.contains(&wanted.with_volumes_of(&known.made))
     }
 }
 

@@ -285,8 +285,11 @@ impl Agent {
         let (retire, requests_of_signal) = (self.retire.clone(), sender.clone());
         tasks.spawn("retirement", async move {
             retire.cancelled().await;
-            // Fails only if the main loop has ended.
-            let _ = requests_of_signal.send(crate::model::requests::Request::Retire).await;
+            // The second request ends the wait for a leader. Sending fails only if the main loop has ended.
+            for pause in [Duration::ZERO, crate::agent_loop::UNREGISTER_WITHIN] {
+                tokio::time::sleep(pause).await;
+                let _ = requests_of_signal.send(crate::model::requests::Request::Retire).await;
+            }
         });
         let clock = Clock::start();
         let (work_dir, flags) = (self.options.work_dir.clone(), self.options.flags());
@@ -390,7 +393,7 @@ impl Agent {
             detached: Some(Instant::now()),
             origin,
             has_cleaned: false,
-            is_retiring: false,
+            retirement: Default::default(),
             limits_due: Default::default(),
             gpus,
             launch_failures: 0,
@@ -524,7 +527,7 @@ fn enrollment(
     names.retain(|name| seen.insert(name.clone()));
     let identity = Identity::open(&dir, MachineRole::Agent)?;
     let (work_dir, token) = (options.work_dir.clone(), options.join.clone());
-    Ok(Some(Enrollment { identity, mode, work_dir, token, nonce, names }))
+    Ok(Some(Enrollment { identity, mode, work_dir, token, nonce, names, port: agent.address.port() }))
 }
 
 /// Returns the control groups for runs, or `None` if this process cannot create groups.

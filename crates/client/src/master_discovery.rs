@@ -89,13 +89,25 @@ impl Masters {
     }
 
     /// The addresses that the source names.
-    pub fn configured(&self) -> &[String] {
+    fn configured(&self) -> &[String] {
         &self.addresses[..self.configured.min(self.addresses.len())]
+    }
+
+    /// Adds the configured addresses that other machines can use too, such as that of a load balancer, before `members`.
+    pub fn before_members(&self, members: Vec<String>) -> Vec<String> {
+        // A tunnel ends on this machine.
+        let is_local =
+            |address: &str| ["127.", "localhost:", "[::1]:"].iter().any(|local| address.starts_with(local));
+        let further =
+            self.configured().iter().filter(|address| !is_local(address) && !members.contains(address));
+        [further.cloned().collect(), members].concat()
     }
 
     /// Returns a client for these masters.
     pub fn operator(&self) -> Operator {
-        Operator::new(self.addresses.clone()).with_access(self.access.clone()).learning(self.learned.clone())
+        Operator::new(self.addresses.clone())
+            .with_access(self.access.clone())
+            .learning(self.learned.clone(), self.configured)
     }
 }
 
@@ -256,7 +268,8 @@ pub struct MasterAddress {
     pub client: String,
 }
 
-/// Parses `1=host:raftport/clientport,…` into addresses by node id. An empty text means no masters.
+/// Parses `1=host:raftport/clientport,…` into addresses by node id. An empty text means no masters. If clients use
+/// another host than the masters, the form is `1=host:raftport/host:clientport`.
 pub fn parse_members(text: &str) -> Result<BTreeMap<u64, MasterAddress>, String> {
     let mut masters = BTreeMap::new();
     for piece in text.split(',').map(str::trim).filter(|piece| !piece.is_empty()) {
@@ -265,12 +278,13 @@ pub fn parse_members(text: &str) -> Result<BTreeMap<u64, MasterAddress>, String>
         let (raft, client_port) = rest.rsplit_once('/').ok_or_else(wrong)?;
         let (host, raft_port) = raft.rsplit_once(':').ok_or_else(wrong)?;
         let node: u64 = node.trim().parse().map_err(|_| wrong())?;
+        let (client_host, client_port) = client_port.rsplit_once(':').unwrap_or((host, client_port));
         let ports_are_good =
             [raft_port, client_port].iter().all(|port| port.parse::<u16>().is_ok_and(|port| port > 0));
-        if host.is_empty() || !ports_are_good {
+        if host.is_empty() || client_host.is_empty() || !ports_are_good {
             return Err(wrong());
         }
-        let address = MasterAddress { raft: raft.to_owned(), client: format!("{host}:{client_port}") };
+        let address = MasterAddress { raft: raft.to_owned(), client: format!("{client_host}:{client_port}") };
         if masters.insert(node, address).is_some() {
             return Err(format!("number {node} is given twice"));
         }

@@ -69,7 +69,9 @@ impl View {
         }
         let has_port = name.contains(':');
         let is_named = |row: &&AgentRow| {
-            row.agent.spec.hostname.eq_ignore_ascii_case(name) || has_port && row.address() == name
+            let spec = &row.agent.spec;
+            spec.hostname.eq_ignore_ascii_case(name)
+                || has_port && (row.address() == name || format!("{}:{}", spec.hostname, spec.port) == name)
         };
         self.agents.iter().filter(is_named).collect()
     }

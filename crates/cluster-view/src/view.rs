@@ -153,9 +153,9 @@ impl AgentRow {
         matches!(self.absence, Some((AgentState::Unreachable, _)))
     }
 
-    /// `host:port`
+    /// The address at which the agent answers, as `host:port`.
     pub fn address(&self) -> String {
-        authority(&self.agent.spec.hostname, self.agent.spec.port)
+        authority(self.agent.spec.host(), self.agent.spec.port)
     }
 
     /// Returns the unused resources that cannot be offered because of the agent's state.

@@ -30,21 +30,44 @@ pub(crate) async fn check_address(
 /// Says what to do if a master was started with other ports or IP addresses than those that the cluster knows. Host names are not
 /// compared, because a machine can have several.
 pub fn address_mismatch(node: NodeId, known: &NodeInfo, advertised: &NodeInfo) -> Option<String> {
-    let differs = |known: &str, ours: &str| match (known.parse::<SocketAddr>(), ours.parse::<SocketAddr>()) {
-        (Ok(known), Ok(ours)) => known != ours,
-        _ => port_of(known) != port_of(ours),
-    };
     let ports = [("Raft", &known.raft, &advertised.raft), ("client", &known.client, &advertised.client)];
     let (port, known, ours) = ports.into_iter().find(|(_, known, ours)| differs(known, ours))?;
     Some(format!(
         "master {node} was started with the {port} address {ours}, but the cluster reaches it at {known}; restart it with its old \
          address (--listen, --raft-listen, --advertise), or if it has moved, run `mesarch members update {node}={}/{}`",
         advertised.raft,
-        port_of(&advertised.client).unwrap_or_default()
+        advertised
+            .raft
+            .rsplit_once(':')
+            .and_then(|(host, _)| advertised.client.strip_prefix(host)?.strip_prefix(':'))
+            .unwrap_or(&advertised.client)
     ))
+}
+
+/// Returns true if two addresses have different ports or IP addresses.
+pub(crate) fn differs(one: &str, other: &str) -> bool {
+    match (one.parse::<SocketAddr>(), other.parse::<SocketAddr>()) {
+        (Ok(one), Ok(other)) => one != other,
+        _ => port_of(one) != port_of(other),
+    }
 }
 
 /// Returns the port of `host:port`.
 pub(crate) fn port_of(address: &str) -> Option<&str> {
     address.rsplit_once(':').map(|(_, port)| port)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_names_the_host_for_clients_if_it_is_another_one() {
+        let at = |raft: &str, client: &str| NodeInfo { raft: raft.to_owned(), client: client.to_owned() };
+        let advice =
+            |raft, client| address_mismatch(NodeId(1), &at("10.0.0.1:1", "10.0.0.1:2"), &at(raft, client));
+        assert_eq!(advice("m1:1", "m1:2"), None);
+        assert!(advice("10.0.0.9:1", "10.0.0.9:2").unwrap().ends_with("1=10.0.0.9:1/2`"));
+        assert!(advice("10.0.5.1:1", "10.0.0.1:2").unwrap().ends_with("1=10.0.5.1:1/10.0.0.1:2`"));
+    }
 }

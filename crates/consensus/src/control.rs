@@ -14,7 +14,7 @@ use openraft::{ChangeMembers, RaftMetrics, ReadPolicy};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::address_check::port_of;
+use crate::address_check::differs;
 use crate::election::Election;
 use crate::leadership::RaftLeadership;
 use crate::membership_health::{
@@ -268,7 +268,7 @@ impl RaftControl {
         let refusal = |why: String| MembershipRefusal::DoesNotAnswer { node, address: new.raft.clone(), why };
         let (at_old, at_new) = (self.dialer.peer(node, old), self.dialer.peer(node, new));
         let reply = at_new.describe().await.map_err(|error| refusal(error.to_string()))?;
-        if port_of(&reply.client) != port_of(&new.client) {
+        if differs(&reply.client, &new.client) {
             return Err(refusal(format!("it serves clients at {}, not at {}", reply.client, new.client)));
         }
         let is_copy = if node.0 == self.metrics().id {

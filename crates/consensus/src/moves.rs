@@ -28,25 +28,36 @@ struct Move {
     to: NodeInfo,
 }
 
+fn line((node, info): (&NodeId, &NodeInfo)) -> String {
+    format!("{node} {} {}\n", info.raft, info.client)
+}
+
 fn text(moved: &BTreeMap<NodeId, NodeInfo>) -> String {
-    moved.iter().map(|(node, info)| format!("{node} {} {}\n", info.raft, info.client)).collect()
+    moved.iter().map(line).collect()
 }
 
 impl Moves {
-    /// Returns the moves of the operator's list, or none if an earlier process has seen them committed. Blocks.
+    /// Returns the moves of the operator's list, except those that an earlier process has seen committed. Blocks.
     pub(crate) fn open(dir: &DataDir, moved: &BTreeMap<NodeId, NodeInfo>) -> Result<Self, DiskError> {
-        let committed = dir.committed_moves()?;
-        if committed != text(moved) && !committed.is_empty() {
-            dir.record_committed_moves("")?;
+        let stored = dir.committed_moves()?;
+        // A node that joins later gets the present addresses from its leader.
+        let is_new = dir.identity().cluster.is_none();
+        let is_committed = |entry: &(&NodeId, &NodeInfo)| {
+            is_new || stored.split_inclusive('\n').any(|known| known == line(*entry))
+        };
+        let committed: String = moved.iter().filter(is_committed).map(line).collect();
+        if committed != stored {
+            dir.record_committed_moves(&committed)?;
         }
         if committed == text(moved) && !moved.is_empty() {
             tracing::warn!(
                 "--moved-masters has no effect any more, because the cluster has these addresses or later ones; remove it"
             );
-            return Ok(Self::default());
         }
-        let moves = moved.iter().map(|(node, to)| (*node, Move { from: None, to: to.clone() }));
-        Ok(Self(Arc::new(Mutex::new(moves.collect()))))
+        let pending = moved.iter().filter(|entry| !is_committed(entry));
+        Ok(Self(Arc::new(Mutex::new(
+            pending.map(|(node, to)| (*node, Move { from: None, to: to.clone() })).collect(),
+        ))))
     }
 
     /// Returns the addresses of a member that the log knows under `info`.
@@ -95,5 +106,28 @@ pub(crate) async fn commit(control: Arc<RaftControl>, dir: Arc<DataDir>, moved: 
         _ => tracing::warn!(
             "the cluster has committed the addresses of --moved-masters; remove the flag before the next move"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_routes_neither_on_a_new_node_nor_after_its_commit() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = DataDir::open(folder.path(), NodeId(1)).unwrap();
+        let at = |host: &str| NodeInfo { raft: format!("{host}:1"), client: format!("{host}:2") };
+        let routes = |list: &[(u64, &str)]| {
+            let list = list.iter().map(|(node, host)| (NodeId(*node), at(host))).collect();
+            let moves = Moves::open(&dir, &list).unwrap();
+            [2, 3].map(|node| moves.route(NodeId(node), &at("logged")) != at("logged"))
+        };
+        assert_eq!(routes(&[(2, "b"), (3, "c")]), [false, false]);
+        dir.begin_bootstrap(&BTreeMap::from([(1, NodeInfo::default())])).unwrap();
+        assert_eq!(routes(&[(2, "b"), (3, "c")]), [false, false]);
+        assert_eq!(routes(&[(2, "b"), (3, "d")]), [false, true]);
+        assert_eq!(routes(&[]), [false, false]);
+        assert_eq!(routes(&[(2, "b")]), [true, false]);
     }
 }

@@ -149,21 +149,7 @@ impl Container {
             link_targets: None,
         };
         let program = self.program(command).with_cache(&self.run.settings, command, owner.as_ref());
-        let mut info = self.task.container.clone();
-        // The sandbox has only a link to a persistent volume, so a mount over its directory protects it.
-        for path in self.read_only_volumes()?.iter().map(|volume| volume.display().to_string()) {
-            if !rustix::process::geteuid().is_root() {
-                tracing::warn!(path, "the volume stays writable, because the agent does not run as root");
-                continue;
-            }
-            let (host_path, mode) = (Some(path.clone()), volume::Mode::Ro as i32);
-            info.get_or_insert_default().volumes.push(Volume {
-                container_path: path,
-                host_path,
-                mode,
-                ..Volume::default()
-            });
-        }
+        let info = self.info_with_read_only_volumes()?;
         program.in_container(info.as_ref(), &sandbox)
     }
 
@@ -252,11 +238,36 @@ impl Container {
         self.persistent_volumes.iter().map(fs::canonicalize).collect()
     }
 
-    /// Like [`Container::resolve_volumes`], but returns only the volumes that the task uses with the mode RO.
+    /// The task's container, with a mount over the directory of each read-only persistent volume. The sandbox has only a link to it.
+    pub(crate) fn info_with_read_only_volumes(
+        &self,
+    ) -> io::Result<Option<mesarch_proto::mesos::v1::ContainerInfo>> {
+        let mut info = self.task.container.clone();
+        for path in self.read_only_volumes()?.iter().map(|volume| volume.display().to_string()) {
+            if !rustix::process::geteuid().is_root() {
+                tracing::warn!(path, "the volume stays writable, because the agent does not run as root");
+                continue;
+            }
+            let (host_path, mode) = (Some(path.clone()), volume::Mode::Ro as i32);
+            info.get_or_insert_default().volumes.push(Volume {
+                container_path: path,
+                host_path,
+                mode,
+                ..Volume::default()
+            });
+        }
+        Ok(info)
+    }
+
+    /// Like [`Container::resolve_volumes`], but returns only the volumes that the task or its executor uses with the mode RO.
     pub(crate) fn read_only_volumes(&self) -> io::Result<Vec<PathBuf>> {
         let mode = |resource: &Resource| Some(resource.disk.as_ref()?.volume.as_ref()?.mode());
-        let read_only =
-            self.task.resources.iter().filter(|resource| mode(resource) == Some(volume::Mode::Ro));
+        let read_only = self
+            .task
+            .resources
+            .iter()
+            .chain(self.task.executor.iter().flat_map(|executor| &executor.resources))
+            .filter(|resource| mode(resource) == Some(volume::Mode::Ro));
         let located = read_only.filter_map(|resource| {
             crate::volume_paths::locate(&self.run.settings.work_dir, resource).transpose()
         });

@@ -47,7 +47,7 @@ pub fn root(work_dir: &Path, source: DiskSource, info: &[u8]) -> Option<PathBuf>
 pub fn container_path(resource: &v1::Resource) -> Option<&str> {
     let disk = resource.disk.as_ref()?;
     disk.persistence.as_ref()?;
-    Some(disk.volume.as_ref()?.container_path.as_str())
+    Some(disk.volume.as_ref()?.container_path.trim_start_matches("./"))
 }
 
 /// Returns true if a relative path stays below its directory.

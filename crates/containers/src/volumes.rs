@@ -320,6 +320,14 @@ fn create(
 /// # Errors
 /// Returns an error if a volume cannot be mounted, or if it hides the directory.
 pub(crate) fn mount_all(mounts: &[Mount], directory: &Path) -> io::Result<()> {
+    // A directory that becomes read-only in its own place must also be so in the volumes that are made of it.
+    let (in_place, others): (Vec<_>, Vec<_>) =
+        mounts.iter().partition(|mount| mount.read_only && mount.source == mount.target);
+    mount_together(&in_place, directory)?;
+    mount_together(&others, directory)
+}
+
+fn mount_together(mounts: &[&Mount], directory: &Path) -> io::Result<()> {
     let failed = |volume: &Mount, error: &dyn std::fmt::Display| {
         let (VolumePath::Machine(path) | VolumePath::New(path) | VolumePath::Sandbox { path, .. }) =
             &volume.target;

@@ -146,6 +146,8 @@ pub fn run_if_requested() -> Option<ExitCode> {
         mesarch_telemetry::logs::init(None)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let _runtime = runtime.enter();
+        // Scripts that reload or retire an agent by the name of its program also reach the executors.
+        let _ignored = (signal(SignalKind::hangup())?, signal(SignalKind::user_defined1())?);
         let subscription = match launcher::take_socket()? {
             Some(first) => {
                 let later = Some(config.run.settings.work_dir.join(SECURITY_FOLDER).join(EXECUTOR_SOCKET));

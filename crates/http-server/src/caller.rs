@@ -50,7 +50,8 @@ pub enum CallerKind {
 impl Caller {
     /// Creates a caller that the ACLs restrict.
     pub fn new(kind: CallerKind, permissions: Arc<Permissions>) -> Self {
-        let (revoked, outdated) = Default::default();
+        let revoked = CancellationToken::new();
+        let outdated = revoked.child_token();
         Self { kind, is_admin: false, permissions, revoked, outdated }
     }
 

@@ -634,7 +634,7 @@ fn held(body: Body, busy: RequestGuard, stream: Option<OpenStream>, sender: Send
     match body.size_hint().exact() {
         Some(bytes) if bytes <= SHORT_BYTES => body,
         _ => {
-            let user = sender.caller.as_ref().filter(|caller| caller.principal().is_some());
+            let user = sender.caller.as_ref().filter(|caller| caller.kind != crate::CallerKind::Anonymous);
             let revoked = user.map(|user| Box::pin(user.revoked.clone().cancelled_owned()));
             Body::new(TrackedBody { body, _busy: busy, _stream: stream, _sender: sender, revoked })
         }

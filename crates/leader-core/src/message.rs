@@ -293,7 +293,7 @@ pub enum AttachMethod {
 pub enum CloseReason {
     #[error("the agent opened a newer link")]
     Replaced,
-    #[error("the agent was marked unreachable; it must attach again with its inventory")]
+    #[error("the agent has unregistered or was marked unreachable; it can attach again with its inventory")]
     Unreachable,
     #[error("the agent's attachment on this link has ended; it must attach again")]
     Detached,

@@ -329,15 +329,16 @@ async fn refuse_second_cluster(options: &Options, raft: ReservedPort) -> Result<
     }
 }
 
-/// A member keeps the addresses with which it was added, whatever its options say later.
+/// The addresses of a member never follow its options by themselves. Consensus reports other ports and IP addresses, but not names.
 fn warn_of_other_address(options: &Options, consensus: &Handle<CommandResult>, advertise: &NodeInfo) {
     let members = consensus.membership();
     let stored = members.all().find(|(node, _)| node.0 == options.node_id).map(|(_, stored)| stored);
     // The list of the first masters can name other addresses on purpose, such as those of a proxy.
-    if let Some(stored) = stored.filter(|stored| *stored != advertise && options.initial_masters.is_empty()) {
+    let is_expected =
+        !options.initial_masters.is_empty() || options.moved_masters.contains_key(&options.node_id);
+    if let Some(stored) = stored.filter(|stored| *stored != advertise && !is_expected) {
         tracing::warn!(
-            "the cluster knows this master as {stored}, and not as {advertise}; to change the addresses, replace this master \
-             by one with a new node id, or create the cluster again"
+            "the cluster knows this master as {stored}, and not as {advertise}; if it has moved, run `mesarch members update`"
         );
     }
 }

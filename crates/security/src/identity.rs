@@ -64,6 +64,12 @@ impl Peer {
         }
     }
 
+    /// Returns true if the peer's certificate is for this host name or IP address. Does not verify the certificate.
+    pub fn has_name(&self, host: &str) -> bool {
+        let name = ServerName::try_from(host.trim_matches(['[', ']']));
+        self.chain.first().zip(name.ok()).is_some_and(|(leaf, name)| has_name(leaf, &name))
+    }
+
     /// The peer's key. The peer has the private key, but no CA may have certified it; see [`Identity::has_certified`].
     pub fn fingerprint(&self) -> Option<Fingerprint> {
         self.key.as_ref().map(PublicKey::fingerprint)

@@ -95,6 +95,7 @@ impl State {
 
     fn index_tasks(&mut self) {
         self.pending_deliveries = PendingDeliveries::default();
+        self.task_sizes = Default::default();
         for (key, task) in &self.tasks {
             if let Some(framework) = self.frameworks.get_mut(&key.0) {
                 Arc::make_mut(framework).tasks.insert(key.1.clone());
@@ -105,6 +106,7 @@ impl State {
                 task.set_hash().into_iter().for_each(|hash| agent.set_hash.insert(hash));
             }
             self.pending_deliveries.added(task);
+            self.task_sizes.added(task);
             if let Some(executor) = task.executor_key().and_then(|key| self.executors.get_mut(&key)) {
                 Arc::make_mut(executor).tasks.insert(key.1.clone());
             }

@@ -61,7 +61,7 @@ fn check_indexes(state: &State) -> Result<(), Violation> {
     same(&state.groups, &rebuilt.groups, "the unreported tasks of a group match the task table")?;
     same(&state.nonces, &rebuilt.nonces, "the nonces match the agents")?;
     require(
-        state.pending_deliveries == rebuilt.pending_deliveries,
+        state.pending_deliveries == rebuilt.pending_deliveries && state.task_sizes == rebuilt.task_sizes,
         "the pending deliveries match the tasks",
         "dues",
     )?;

@@ -32,6 +32,7 @@ mod pending_deliveries;
 mod pending_effects;
 mod published;
 mod queries;
+mod task_sizes;
 mod visibility;
 
 pub mod change;

@@ -23,7 +23,8 @@ pub use audit::{
 };
 pub use framework::{
     COMPLETED_TASKS_MAX, Connection, FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, Framework,
-    OUTBOX_ACTIVE_MAX, OUTBOX_MAX, OperationNotification, OutboxItem, RemovedFramework, TaskNotification,
+    OUTBOX_ACTIVE_MAX, OUTBOX_MAX, OUTBOX_PER_USER_MAX, OperationNotification, OutboxItem, RemovedFramework,
+    TASK_BYTES_PER_TEAM_MAX, TaskNotification,
 };
 pub use ledger::{Holder, Ledger};
 pub use maintenance::{InverseAnswer, InverseOffer, Machine, MachineId, MachineMode};

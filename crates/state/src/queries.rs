@@ -126,6 +126,19 @@ impl State {
         matches!(self.attachment(agent), Attachment::Attached { .. })
     }
 
+    /// Returns true if a framework does not read its events, and its user has reached the limit of unread ones.
+    pub fn has_too_many_unread(&self, id: &mesarch_types::FrameworkId) -> bool {
+        /// A framework with fewer items is not checked, because the sum takes time.
+        const FEW: usize = 100;
+        let Some(framework) = self.framework(id).filter(|framework| framework.outbox.len() > FEW) else {
+            return false;
+        };
+        let principal = &framework.spec.principal;
+        let own = self.frameworks().filter(|other| other.spec.principal == *principal);
+        principal.as_ref().is_some_and(|principal| self.security.is_limited(principal))
+            && own.map(|other| other.outbox.len()).sum::<usize>() >= crate::model::OUTBOX_PER_USER_MAX
+    }
+
     /// Returns true if the agent has not attached since the cluster was restored. The masters then do not know what it
     /// runs: its tasks in the state are those of the backup.
     pub fn is_unheard(&self, agent: &Agent) -> bool {

@@ -270,6 +270,14 @@ async fn removed_master() -> Result<()> {
     let refusal = raft_request_as(&cluster, follower, leader, thief()?).await;
     ensure!(refusal.as_ref().is_err_and(|text| text.contains("does not have the key")), "{refusal:?}");
 
+    let address = cluster.masters[leader].address.to_string();
+    let channel = mesarch_client::dial(&thief()?, &address).await?;
+    let subscribe = mesarch_client::v1::master::Call {
+        r#type: Some(mesarch_client::v1::master::call::Type::Subscribe as i32),
+        ..Default::default()
+    };
+    let mut operator = mesarch_proto::api::operator_client::OperatorClient::new(channel);
+    let mut events = operator.subscribe(subscribe).await?.into_inner();
     let (heartbeats, stream) = futures::channel::mpsc::unbounded();
     let (mut client, request) = raft_call_as(&cluster, (removed, leader), thief()?, stream).await?;
     let mut answers = client.heartbeats(request).await?.into_inner();
@@ -288,6 +296,8 @@ async fn removed_master() -> Result<()> {
     }
     let refusal = raft_request_as(&cluster, removed, leader, thief()?).await;
     ensure!(refusal.as_ref().is_err_and(|text| text.contains("not a member")), "{refusal:?}");
+    let read_all = async { while let Ok(Some(_)) = events.message().await {} };
+    tokio::time::timeout(Duration::from_secs(10), read_all).await.context("the event stream continues")?;
     heartbeats.unbounded_send(Default::default())?;
     let answer = answers.message().await;
     ensure!(answer.as_ref().is_err_and(|status| status.message().contains("not a member")), "{answer:?}");

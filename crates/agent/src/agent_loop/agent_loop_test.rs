@@ -121,7 +121,7 @@ impl Driven {
             detached: None,
             origin: WorkDirOrigin::new(dir.path(), Default::default()),
             has_cleaned: false,
-            is_retiring: false,
+            retirement: Default::default(),
             limits_due: Default::default(),
             gpus: Gpus::load(dir.path(), &[]),
             launch_failures: 0,

@@ -39,8 +39,21 @@ use crate::{
 };
 use waiting_launches::WaitingLaunches;
 
-/// Maximum time for which a retired agent waits until the leader has removed it.
-const UNREGISTER_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
+/// Maximum time for which a retired agent waits for a leader, and again until the leader has removed it.
+pub(crate) const UNREGISTER_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// Progress of [`Request::Retire`].
+#[derive(Default)]
+pub(crate) enum Retirement {
+    #[default]
+    NotRequested,
+    WaitsForLeader,
+    /// The tasks are ending. The agent keeps a new link open without using it, because it would register again.
+    Started {
+        _unused_link: Option<(mpsc::Sender<FromAgent>, tokio::sync::oneshot::Sender<()>)>,
+    },
+}
+
 /// Maximum number of requests whose records share one sync.
 const BATCH_MAX: usize = 256;
 
@@ -73,8 +86,7 @@ pub(crate) struct AgentLoop {
     pub(crate) origin: WorkDirOrigin,
     /// The disk can have free space again.
     pub(crate) has_cleaned: bool,
-    /// True after [`Request::Retire`].
-    pub(crate) is_retiring: bool,
+    pub(crate) retirement: Retirement,
     /// Executor runs whose tasks have changed, so that they need other limits.
     pub(crate) limits_due: BTreeSet<Run>,
     pub(crate) gpus: Gpus,
@@ -155,9 +167,15 @@ impl AgentLoop {
             self.progress.begin();
             batch.drain(..).for_each(|request| self.take(request));
             self.flush().await?;
+            if matches!(self.retirement, Retirement::WaitsForLeader) && self.core.attached() {
+                self.retire();
+                self.flush().await?;
+            }
             match (self.core.ended(), &self.link) {
                 (None, _) => {}
-                (Some(shutdown), _) if !self.is_retiring => return Err(LoopEnd::ShutDown(shutdown.clone())),
+                (Some(shutdown), _) if !self.has_retired() => {
+                    return Err(LoopEnd::ShutDown(shutdown.clone()));
+                }
                 (Some(_), link) => {
                     // The leader closes the link when it has removed this agent.
                     if let Some(link) = link {
@@ -206,9 +224,15 @@ impl AgentLoop {
         // Failed replies are ignored, because the caller has gone away.
         match request {
             Request::Input(input) => self.step(input),
-            Request::Retire => self.retire(),
-            // A new link would register the agent again.
-            Request::LinkOpened { .. } if self.is_retiring => {}
+            Request::Retire => match self.retirement {
+                Retirement::NotRequested => self.retirement = Retirement::WaitsForLeader,
+                Retirement::WaitsForLeader => self.retire(),
+                Retirement::Started { .. } => {}
+            },
+            Request::LinkOpened { sender, open, .. } if self.has_retired() => {
+                (self.link, self.retirement) =
+                    (None, Retirement::Started { _unused_link: Some((sender, open)) });
+            }
             Request::LinkOpened { link, master, sender, open } => {
                 let messages = ByteBudget::new(LINK_MESSAGES_BYTES_MAX);
                 self.link = Some(LeaderConnection { number: link, master, sender, messages, _open: open });
@@ -269,6 +293,10 @@ impl AgentLoop {
         Ok(())
     }
 
+    fn has_retired(&self) -> bool {
+        matches!(self.retirement, Retirement::Started { .. })
+    }
+
     fn retire(&mut self) {
         if self.core.attached() {
             self.send(vec![from_agent::Kind::Unregister(mesarch_proto::link::Unregister {})]);
@@ -277,7 +305,7 @@ impl AgentLoop {
                 "cannot unregister without a leader; the masters will report this agent as unreachable"
             );
         }
-        self.is_retiring = true;
+        self.retirement = Retirement::Started { _unused_link: None };
         self.step(Input::Shutdown(Shutdown { reason: "retired".into(), is_gone: false }));
     }
 
@@ -347,7 +375,7 @@ impl AgentLoop {
     /// one.
     fn send(&mut self, messages: Vec<from_agent::Kind>) {
         for kind in messages {
-            let Some(link) = &self.link else { return };
+            let Some(link) = self.link.as_ref().filter(|_| !self.has_retired()) else { return };
             if link.sender.try_send(FromAgent { kind: Some(kind) }).is_err() {
                 tracing::warn!(link = link.number, "closing the link to the leader: its queue is full");
                 self.link = None;

@@ -43,6 +43,8 @@ pub(crate) struct Enrollment {
     pub(crate) nonce: [u8; 16],
     /// Host names and addresses for the certificate.
     pub(crate) names: Vec<String>,
+    /// The port of the agent's API.
+    pub(crate) port: u16,
 }
 
 impl Enrollment {
@@ -50,14 +52,20 @@ impl Enrollment {
         Connector::of_machine(&self.identity, self.mode)
     }
 
-    /// Waits until the agent has its first certificate. Returns false at once if it has one, or has no token.
+    /// Waits until the agent has its first certificate. Returns false at once if it has one, or has no token. Also returns
+    /// false if the certificate lacks a name, which the leader can check only at an agent with a certificate.
     pub(crate) async fn join(&self, masters: &[String]) -> Result<bool, JoinRefused> {
         let Some(token) = self.token.as_ref().filter(|_| self.identity.generation() == 0) else {
             return Ok(false);
         };
         self.install(join::join(&self.identity, token, masters, self.request()).await?).await;
         tracing::info!("this agent has joined its cluster");
-        Ok(true)
+        Ok(self.missing_names().is_empty())
+    }
+
+    fn missing_names(&self) -> Vec<&str> {
+        let own = self.identity.as_peer();
+        self.names.iter().map(String::as_str).filter(|name| !own.has_name(name)).collect()
     }
 
     /// Asks the leader for a new certificate. The token counts only if the leader does not know this agent's key.
@@ -65,6 +73,18 @@ impl Enrollment {
         let request = join::with_token(self.request(), self.token.as_ref());
         let reply = tokio::time::timeout(RENEW_WITHIN, MachinesClient::new(leader).join(request)).await;
         self.install(reply.map_err(|_| Status::unavailable("no answer in time"))??.into_inner()).await;
+        if let missing @ [_, ..] = &self.missing_names()[..] {
+            let names = missing.join(", ");
+            tracing::info!(
+                names,
+                "the certificate lacks these names, because they do not lead from the leader to this agent"
+            );
+            if missing.len() == self.names.len() {
+                tracing::warn!(
+                    "the certificate has no name, so Prometheus and curl cannot verify this agent; check --advertise and --hostname"
+                );
+            }
+        }
         Ok(())
     }
 
@@ -78,7 +98,7 @@ impl Enrollment {
 
     fn request(&self) -> JoinRequest {
         let machine = Some(Machine::AgentNonce(self.nonce.to_vec().into()));
-        JoinRequest { names: self.names.clone(), machine, ..JoinRequest::default() }
+        JoinRequest { names: self.names.clone(), machine, port: self.port.into(), ..JoinRequest::default() }
     }
 
     async fn install(&self, reply: JoinReply) {

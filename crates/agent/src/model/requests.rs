@@ -33,7 +33,7 @@ pub(crate) fn admit_message(budget: &ByteBudget, message: Bytes) -> Option<Bytes
 pub(crate) enum Request {
     /// An input for the core.
     Input(Input),
-    /// The operator wants the agent to unregister, end its tasks and exit.
+    /// The operator wants the agent to unregister, end its tasks and exit. A second request ends the wait for a leader.
     Retire,
     /// A link to a master is open. The agent sends the first message.
     LinkOpened {

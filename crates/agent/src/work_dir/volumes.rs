@@ -167,20 +167,20 @@ pub(crate) fn link(
     work_dir: &Path,
     sandbox: &Path,
     resources: &[v1::Resource],
-    owner: Option<&User>,
+    (owner, is_of_team): (Option<&User>, bool),
     in_use: &[PathBuf],
 ) -> io::Result<()> {
     if resources.iter().all(|resource| container_path(resource).is_none()) {
         return Ok(());
     }
-    without_files(|| link_all(work_dir, sandbox, resources, owner, in_use))
+    without_files(|| link_all(work_dir, sandbox, resources, (owner, is_of_team), in_use))
 }
 
 fn link_all(
     work_dir: &Path,
     sandbox: &Path,
     resources: &[v1::Resource],
-    owner: Option<&User>,
+    (owner, is_of_team): (Option<&User>, bool),
     in_use: &[PathBuf],
 ) -> io::Result<()> {
     for resource in resources {
@@ -190,8 +190,9 @@ fn link_all(
         let owner = owner.filter(|_| !keeps_owner);
         // The link target must be absolute, because a relative work directory refers to the agent's current directory.
         let volume = fs::canonicalize(volume)?;
-        // Other users could otherwise read it. Once it has content, its tasks decide on the permissions.
-        if resource.shared.is_none() && fs::read_dir(&volume)?.next().is_none() {
+        // Other users could otherwise read it. Once it has content, its tasks decide on the permissions. Tasks outside of teams
+        // may share a volume as different users.
+        if (is_of_team || resource.shared.is_none()) && fs::read_dir(&volume)?.next().is_none() {
             fs::set_permissions(
                 &volume,
                 std::os::unix::fs::PermissionsExt::from_mode(volume.metadata()?.mode() & !0o007),
@@ -399,7 +400,7 @@ mod tests {
         };
         for inside in ["data", "data", "deep/er"] {
             assert_eq!(refusal(&asked(inside)), None);
-            link(dir.path(), &sandbox, &asked(inside), None, &[]).unwrap();
+            link(dir.path(), &sandbox, &asked(inside), (None, false), &[]).unwrap();
             fs::write(sandbox.join(inside).join("file"), inside).unwrap();
         }
         let volume = dir.path().join("volumes/roles/eng/v1/file");
@@ -409,15 +410,29 @@ mod tests {
         }
         let mut newer = asked("data");
         newer[0].disk.as_mut().unwrap().persistence.as_mut().unwrap().id = "v2".into();
-        link(dir.path(), &sandbox, &newer, None, &[]).unwrap();
+        link(dir.path(), &sandbox, &newer, (None, false), &[]).unwrap();
         assert!(!sandbox.join("data/file").exists(), "the newer task's volume is there");
         fs::write(sandbox.join("taken"), "").unwrap();
-        assert!(link(dir.path(), &sandbox, &asked("taken"), None, &[]).is_err());
+        assert!(link(dir.path(), &sandbox, &asked("taken"), (None, false), &[]).is_err());
         std::os::unix::fs::symlink(dir.path(), sandbox.join("away")).unwrap();
         assert!(
-            link(dir.path(), &sandbox, &asked("away/data"), None, &[]).is_err(),
+            link(dir.path(), &sandbox, &asked("away/data"), (None, false), &[]).is_err(),
             "a task has made this link"
         );
         assert!(!dir.path().join("data").exists());
+    }
+
+    #[test]
+    fn a_shared_volume_of_a_team_is_closed_to_other_users() {
+        let text = r#"{"name":"disk","type":"SCALAR","scalar":{"value":9},"shared":{},"reservations":[{"type":"DYNAMIC","role":"eng"}],
+            "disk":{"persistence":{"id":"v"},"volume":{"container_path":"./data","mode":"RW"}}}"#;
+        let (shared, dir) = ([json::decode(text.as_bytes()).unwrap()], tempfile::tempdir().unwrap());
+        let volume = dir.path().join("volumes/roles/eng/v");
+        fs::create_dir_all(&volume).unwrap();
+        fs::set_permissions(&volume, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        for (is_of_team, mode) in [(false, 0o755), (true, 0o750)] {
+            link(dir.path(), dir.path(), &shared, (None, is_of_team), &[]).unwrap();
+            assert_eq!(dir.path().join("data").metadata().unwrap().mode() & 0o777, mode);
+        }
     }
 }

@@ -88,7 +88,9 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             eprint(&format!(
                 "{machines} can join within {lifetime} with `MESARCH_JOIN=TOKEN mesarch {role}`"
             ));
-            print(&format!("{}\n", token.text))
+            let token: mesarch_security::JoinToken = token.text.parse()?;
+            let masters = target.masters()?.before_members(token.masters.clone());
+            print(&format!("{}\n", mesarch_security::JoinToken { masters, ..token }))
         }
         Action::List { output } => {
             let reply = ask_security(target, async |mut client| client.list_tokens(Empty {}).await).await?;

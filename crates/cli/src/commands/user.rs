@@ -250,14 +250,8 @@ async fn config_head(target: &Target, is_wanted: bool) -> Result<Option<String>>
         return Ok(None);
     }
     let roots = ask_security(target, async |mut client| client.get_authority(Empty {}).await).await?.roots;
-    let (members, masters) = (super::ca::member_addresses(target).await?, target.masters()?);
-    // The user probably needs the same load balancer. A tunnel ends on this machine.
-    let is_local =
-        |address: &str| ["127.", "localhost:", "[::1]:"].iter().any(|local| address.starts_with(local));
-    let further = masters.configured().iter().map(String::as_str);
-    let further =
-        further.filter(|address| !is_local(address) && !members.split(',').any(|member| member == *address));
-    let addresses = further.chain([&*members]).collect::<Vec<_>>().join(",");
+    let members = super::ca::member_addresses(target).await?.split(',').map(str::to_owned).collect();
+    let addresses = target.masters()?.before_members(members).join(",");
     Ok(Some(format!("master = {addresses:?}\nca = '''\n{roots}'''\n")))
 }
 

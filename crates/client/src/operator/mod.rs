@@ -60,6 +60,8 @@ pub struct Operator {
     leader_timeout: Duration,
     accepts_stale: bool,
     learned: Option<LearnedMasters>,
+    /// Number of `masters` that the user has named. The others were learned.
+    configured: usize,
     /// The connection on which the leader has answered the last read.
     connection: Arc<Mutex<Option<GrpcChannel>>>,
 }
@@ -69,6 +71,7 @@ impl Operator {
     /// [`Operator::with_leader_timeout`].
     pub fn new(masters: Vec<String>) -> Self {
         Self {
+            configured: masters.len(),
             masters,
             access: Access::default(),
             leader_timeout: Duration::ZERO,
@@ -83,8 +86,8 @@ impl Operator {
         Self { access, connection: Arc::default(), ..self }
     }
 
-    pub(crate) fn learning(self, learned: Option<LearnedMasters>) -> Self {
-        Self { learned, ..self }
+    pub(crate) fn learning(self, learned: Option<LearnedMasters>, configured: usize) -> Self {
+        Self { learned, configured, ..self }
     }
 
     /// TLS and the credential of this client.
@@ -120,10 +123,20 @@ impl Operator {
         }
     }
 
-    /// Asks each master once. Returns their reasons if none names a leader.
+    /// Asks the learned masters only if the configured ones name no leader. The configured address may lead to a restored cluster
+    /// by now, while the old masters still run.
     async fn ask_for_leader(&self) -> Result<NamedLeader, Vec<String>> {
+        let (configured, learned) = self.masters.split_at(self.configured.min(self.masters.len()));
+        match self.ask_among(configured).await {
+            Err(reasons) => self.ask_among(learned).await.map_err(|further| [reasons, further].concat()),
+            named => named,
+        }
+    }
+
+    /// Asks each master once. Returns their reasons if none names a leader.
+    async fn ask_among(&self, masters: &[String]) -> Result<NamedLeader, Vec<String>> {
         let mut answers: FuturesUnordered<_> =
-            self.masters.iter().map(|master| named_by(&self.access, master)).collect();
+            masters.iter().map(|master| named_by(&self.access, master)).collect();
         let mut reasons = Vec::new();
         let mut names = loop {
             match answers.next().await {
@@ -136,7 +149,7 @@ impl Operator {
         loop {
             let votes = |name: &NamedLeader| names.iter().filter(|other| other.leader == name.leader).count();
             let best = names.iter().rev().max_by_key(|name| votes(name)).expect("never empty").clone();
-            if votes(&best) * 2 > self.masters.len() - reasons.len() {
+            if votes(&best) * 2 > masters.len() - reasons.len() {
                 return Ok(best);
             }
             match timeout_at(deadline, answers.next()).await {
@@ -376,5 +389,17 @@ mod tests {
         let agent = node("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await;
         let error = Operator::new(vec![agent.clone()]).leader().await.unwrap_err().to_string();
         assert!(error.contains(&format!("{agent} is not a master")), "{error}");
+    }
+
+    #[tokio::test]
+    async fn learned_masters_do_not_outvote_a_configured_one() {
+        let names_old = "HTTP/1.1 307 Moved\r\nLocation: //old:5050\r\nContent-Length: 0\r\n\r\n";
+        for (answer, leader) in [
+            ("HTTP/1.1 307 Moved\r\nLocation: //new:5050\r\nContent-Length: 0\r\n\r\n", "new:5050"),
+            ("HTTP/1.1 503 No leader\r\nContent-Length: 0\r\n\r\n", "old:5050"),
+        ] {
+            let masters = vec![node(answer).await, node(names_old).await, node(names_old).await];
+            assert_eq!(Operator::new(masters).learning(None, 1).leader().await.unwrap(), leader);
+        }
     }
 }

@@ -74,8 +74,8 @@ impl Runtime for CommandRuntime {
             let recorded = || ProcessId::noted(&container.run.meta().join(PROGRAM));
             let process =
                 || container.process.clone().or_else(recorded).ok_or_else(|| gone_error("the task"));
-            let (info, user) = (container.task.container.as_ref(), container.user(None));
-            container.program(command).beside(info, user.as_deref(), process)
+            let (info, user) = (container.info_with_read_only_volumes()?, container.user(None));
+            container.program(command).beside(info.as_ref(), user.as_deref(), process)
         });
         exec.await
     }
@@ -83,7 +83,8 @@ impl Runtime for CommandRuntime {
 
 /// Records the process whose volumes further commands must see. Tasks of a group name it in their status updates instead.
 fn record_process(container: &Container, pid: i32) {
-    let has_volumes = container.task.container.as_ref().is_some_and(|info| !info.volumes.is_empty());
+    let has_volumes =
+        container.info_with_read_only_volumes().ok().flatten().is_some_and(|info| !info.volumes.is_empty());
     if has_volumes
         && container.kind == ContainerKind::Task
         && let Ok(process) = ProcessId::of(pid)

@@ -4,9 +4,11 @@
 //! fields are used, or the single item is skipped. A link ends only if the agent itself breaks the protocol.
 
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use mesarch_consensus::COMMAND_BYTES_MAX;
+use mesarch_http_server::Client;
 use mesarch_leader_core::{Attach, CloseReason, FromAgent, LinkHandshake, Process, ToAgent};
 use mesarch_mesos_api::{
     ApiMessage,
@@ -43,6 +45,10 @@ const AGENT_BYTES_MAX: usize = 1024 * 1024;
 /// An inventory is committed in a single command, so that it takes effect as a whole. The limit leaves room for the
 /// agent's description in the same command.
 const INVENTORY_BYTES_MAX: usize = COMMAND_BYTES_MAX - 4 * AGENT_BYTES_MAX;
+
+/// Maximum size of a status, in bytes: that of an executor's status, and room for what its agent adds. A larger one is reduced to its
+/// essential fields, because it could break the stream of its framework.
+const STATUS_BYTES_MAX: usize = mesarch_mesos_api::executor::PAYLOAD_BYTES_MAX + (64 << 10);
 
 /// Fields of `mesos.v1.TaskStatus` with ids and numbers.
 const STATUS_ESSENTIALS: [u32; 10] = [1, 2, 5, 6, 7, 8, 9, 10, 11, 14];
@@ -206,8 +212,8 @@ fn is_drained(state: &State, framework: &FrameworkId, task: &TaskId, launch: Lau
     agent.is_some_and(|agent| agent.administration.drain.is_some())
 }
 
-/// Decodes the first message of a link that comes from the address `source`.
-pub(crate) fn hello(kind: link::from_agent::Kind, source: IpAddr) -> Result<LinkHandshake, InvalidMessage> {
+/// Decodes the first message of a link that comes from `source`.
+pub(crate) fn hello(kind: link::from_agent::Kind, source: &Client) -> Result<LinkHandshake, InvalidMessage> {
     match kind {
         link::from_agent::Kind::Register(register) => {
             let nonce = nonce(&register.nonce)?;
@@ -222,11 +228,17 @@ pub(crate) fn hello(kind: link::from_agent::Kind, source: IpAddr) -> Result<Link
     }
 }
 
-/// Adds the IP address of an agent. Many machines resolve their own name to a loopback address, which no other machine can use.
-fn with_ip(spec: AgentSpec, process: Option<&link::Process>, source: IpAddr) -> AgentSpec {
+/// Adds the IP address of an agent, unless its certificate shows that its host name leads to it. Many machines resolve their own name to a loopback address, which no other machine can use.
+fn with_ip(spec: AgentSpec, process: Option<&link::Process>, source: &Client) -> AgentSpec {
+    if source.peer.has_name(&spec.hostname) {
+        return spec;
+    }
     let advertised = process.and_then(|process| process.ip.parse::<IpAddr>().ok());
-    let ip =
-        advertised.map(|ip| if ip.is_loopback() && !source.is_loopback() { source } else { ip }.to_string());
+    let ip = advertised.map(|ip| {
+        if ip.is_loopback() && !source.address.is_loopback() { source.address } else { ip }.to_string()
+    });
+    // Without a certificate, nothing says that the address of an agent behind NAT is better than its name.
+    let ip = ip.filter(|ip| source.peer.fingerprint().is_some() || *ip == source.address.to_string());
     AgentSpec { ip: ip.filter(|ip| **ip != *spec.hostname).map(Into::into), ..spec }
 }
 
@@ -245,7 +257,7 @@ fn nonce(bytes: &[u8]) -> Result<[u8; 16], InvalidMessage> {
     bytes.try_into().map_err(|_| InvalidMessage::Length { field: "nonce", expect: 16 })
 }
 
-fn attach_of(attach: link::Attach, source: IpAddr) -> Result<Attach, InvalidMessage> {
+fn attach_of(attach: link::Attach, source: &Client) -> Result<Attach, InvalidMessage> {
     let nonce = nonce(&attach.nonce)?;
     within("agent info", attach.info.len(), AGENT_BYTES_MAX)?;
     if attach.listed.len() > LISTED_MAX {
@@ -297,10 +309,19 @@ pub(crate) fn updates(updates: link::Updates) -> FromAgent {
     FromAgent::Updates(valid(updates.updates.into_iter().map(status_update)))
 }
 
+/// Returns true at most once per second, because one message can have any number of invalid items.
+fn may_warn() -> bool {
+    static LAST_SECOND: AtomicU64 = AtomicU64::new(0);
+    let second = wall_now().0 / 1000;
+    LAST_SECOND.swap(second, Ordering::Relaxed) != second
+}
+
 /// Returns the valid items. The others are logged and skipped; the agent repeats them.
 fn valid<T>(items: impl Iterator<Item = Result<T, InvalidMessage>>) -> Vec<T> {
     let logged = items.inspect(|item| {
-        if let Err(error) = item {
+        if let Err(error) = item
+            && may_warn()
+        {
             tracing::warn!(%error, "skipped an invalid update from an agent");
         }
     });
@@ -314,14 +335,21 @@ fn decode_essentials<M: ApiMessage>(
     essential: &[u32],
 ) -> Result<M, InvalidSpec> {
     spec_conversion::decode(bytes, what).or_else(|error| {
-        tracing::warn!(%error, "ignored parts of an invalid message from an agent");
+        if may_warn() {
+            tracing::warn!(%error, "ignored parts of an invalid message from an agent");
+        }
         spec_conversion::decode(&wire::only(bytes, essential), what)
     })
 }
 
 fn status_update(update: link::Update) -> Result<StatusUpdate, InvalidMessage> {
     let key = decode_key(update.key)?;
-    let mut status = decode_essentials::<v1::TaskStatus>(&update.status, "status", &STATUS_ESSENTIALS)?;
+    let status = match update.status.len() {
+        0..=STATUS_BYTES_MAX => update.status,
+        _ => wire::only(&update.status, &STATUS_ESSENTIALS).into(),
+    };
+    within("status", status.len(), STATUS_BYTES_MAX)?;
+    let mut status = decode_essentials::<v1::TaskStatus>(&status, "status", &STATUS_ESSENTIALS)?;
     // The masters check only the key, and the framework reads only the status.
     status.task_id.value = key.task.to_string();
     Ok(StatusUpdate {

@@ -39,9 +39,12 @@ fn ids_and_host_names_of_agents_cannot_contain_paths_or_lines() {
         let (agent, version) = (agent.into(), version.into());
         let process = Some(link::Process { id: vec![2; 16].into(), ..Default::default() });
         let attach = link::Attach { agent, version, info, nonce, digest, process, ..Default::default() };
-        hello(link::from_agent::Kind::Attach(attach), [127, 0, 0, 1].into())
-            .map(drop)
-            .map_err(|error| error.to_string())
+        hello(
+            link::from_agent::Kind::Attach(attach),
+            &Client { address: [127, 0, 0, 1].into(), peer: Default::default() },
+        )
+        .map(drop)
+        .map_err(|error| error.to_string())
     };
     assert_eq!(attach("S1", "node7.example.org", "1.0"), Ok(()));
     for bad in ["", "../../etc", "a\nERROR forged", &"a".repeat(256)] {
@@ -69,10 +72,28 @@ fn a_loopback_address_of_a_remote_agent_is_replaced_by_the_source_of_its_link() 
         let info = v1::AgentInfo { hostname: hostname.into(), ..Default::default() };
         let spec = spec_conversion::agent_spec(&info.encode_to_vec(), "1", &[]).unwrap();
         let process = link::Process { ip: ip.into(), ..Default::default() };
-        with_ip(spec, Some(&process), source.parse().unwrap()).host().to_owned()
+        with_ip(spec, Some(&process), &Client { address: source.parse().unwrap(), peer: Default::default() })
+            .host()
+            .to_owned()
     };
-    assert_eq!(host("a1", "10.0.0.7", "192.0.2.1"), "10.0.0.7");
+    assert_eq!(host("a1", "10.0.0.7", "10.0.0.7"), "10.0.0.7");
+    assert_eq!(host("a1", "10.0.0.7", "192.0.2.1"), "a1");
     assert_eq!(host("a1", "127.0.1.1", "10.0.0.7"), "10.0.0.7");
-    assert_eq!(host("a1", "127.0.1.1", "127.0.0.1"), "127.0.1.1");
     assert_eq!(host("a1", "", "10.0.0.7"), "a1");
+}
+
+#[test]
+fn a_status_that_no_executor_can_send_loses_its_data() {
+    let data_bytes = |bytes: usize| {
+        let status = v1::TaskStatus {
+            uuid: Some(vec![1; 16].into()),
+            data: Some(vec![0; bytes].into()),
+            ..Default::default()
+        };
+        let key = Some(key(&"f".into(), &"t".into(), LaunchId::default()));
+        let update =
+            status_update(link::Update { key, status: status.encode_to_vec().into(), ..Default::default() });
+        v1::TaskStatus::decode(update.unwrap().status).unwrap().data.map(|data| data.len())
+    };
+    assert_eq!([data_bytes(8 << 20), data_bytes(9 << 20)], [Some(8 << 20), None]);
 }

@@ -34,11 +34,14 @@ use crate::{
 
 /// Maximum number of subscribers. At this limit a new subscriber replaces the oldest one, as in Mesos.
 pub(crate) const SUBSCRIBERS_MAX: usize = 1000;
+/// Maximum number of streams of a principal that does not see everything. The events are written for each of them.
+const PRIVATE_STREAMS_MAX: usize = 64;
 /// Maximum number of queued records per subscriber. The limit is high because removing a large framework creates many
 /// records at once.
 const RECORDS_MAX: usize = 1 << 17;
 /// Maximum size of the queued records per subscriber, in bytes. The initial records, which contain the whole state, do
-/// not count. All subscribers share the other records.
+/// not count. Subscribers that see everything share the other records. The others have their own copies, so the streams of one
+/// principal divide this limit.
 const BYTES_MAX: usize = 64 << 20;
 /// Maximum memory of the initial records that all subscribers together have not read yet, in bytes. Each subscriber has
 /// its own copy of the state. At this limit the slowest one is disconnected.
@@ -88,6 +91,7 @@ pub(crate) struct Subscribers {
 struct Open {
     /// Number, principal and sender of each subscriber.
     permits: VecDeque<(u64, String, oneshot::Sender<CloseReason>)>,
+    principals: HashMap<String, std::sync::Weak<str>>,
     next: u64,
 }
 
@@ -96,6 +100,8 @@ struct Open {
 pub(crate) struct SubscriberSlot {
     open: Arc<Mutex<Open>>,
     number: u64,
+    /// All slots of the principal share this, so its number of owners is their number.
+    principal: Arc<str>,
     /// Receives the reason if the subscriber must leave.
     taken: oneshot::Receiver<CloseReason>,
 }
@@ -109,6 +115,13 @@ impl Subscribers {
     /// Adds a subscriber. At the limit, the principal with the most subscribers loses its oldest one.
     pub(crate) fn enter(&self, principal: &str) -> SubscriberSlot {
         let mut open = self.open.lock();
+        open.principals.retain(|_, slots| slots.strong_count() > 0);
+        let shared = open
+            .principals
+            .get(principal)
+            .and_then(std::sync::Weak::upgrade)
+            .unwrap_or_else(|| principal.into());
+        open.principals.insert(principal.to_owned(), Arc::downgrade(&shared));
         if open.permits.len() >= SUBSCRIBERS_MAX {
             let mut counts = HashMap::<&str, usize>::new();
             open.permits.iter().for_each(|(_, owner, _)| *counts.entry(owner).or_default() += 1);
@@ -123,7 +136,18 @@ impl Subscribers {
         open.permits.push_back((number, principal.to_owned(), permit));
         metrics::subscribers_open(open.permits.len());
         drop(open);
-        SubscriberSlot { open: self.open.clone(), number, taken }
+        SubscriberSlot { open: self.open.clone(), number, principal: shared, taken }
+    }
+
+    /// Ends the oldest stream of a principal that does not see everything, if it has no room for another one.
+    pub(crate) fn make_room_for_private(&self, principal: &str) {
+        let mut open = self.open.lock();
+        let own: Vec<_> =
+            (0..open.permits.len()).filter(|index| open.permits[*index].1 == principal).collect();
+        if own.len() >= PRIVATE_STREAMS_MAX {
+            // The stream may already have ended.
+            let _ = open.permits.remove(own[0]).map(|(.., permit)| permit.send(CloseReason::Replaced));
+        }
     }
 
     /// Ends all streams. The clients then connect to another master.
@@ -186,6 +210,12 @@ pub(crate) fn queue(first: impl IntoIterator<Item = Bytes>, state_copies: &Queue
 }
 
 impl Queue {
+    /// Fails if more records wait than one of this many `streams` may have.
+    fn check_share(&self, streams: usize) -> Result<(), CloseReason> {
+        let share = self.bytes_max - BYTES_MAX + BYTES_MAX / streams;
+        if self.waiting_bytes.load(Ordering::Relaxed) > share { Err(CloseReason::TooSlow) } else { Ok(()) }
+    }
+
     fn push(&self, record: &Bytes) -> Result<(), CloseReason> {
         let waiting = self.waiting_bytes.fetch_add(record.len(), Ordering::Relaxed);
         if waiting.saturating_add(record.len()) > self.bytes_max {
@@ -280,6 +310,7 @@ impl Subscription {
                 let records = if viewer.sees_all_details() {
                     step.written[permit].get_or_init(write)
                 } else {
+                    self.queue.check_share(Arc::strong_count(&self.permit.principal))?;
                     &write()
                 };
                 records.iter().try_for_each(|record| self.queue.push(record))
@@ -444,5 +475,26 @@ mod tests {
         let (_sender, following) = tokio::sync::watch::channel(Leadership::Electing { term: 4 });
         subscription.leader = Some((3, following));
         assert_eq!(subscription.run().await, CloseReason::NotLeader);
+    }
+
+    #[tokio::test]
+    async fn the_streams_of_a_user_who_does_not_see_everything_share_one_limit() {
+        let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
+        let (mut stream, _unread) = subscription(&subscribers, &events, 0);
+        stream.caller = Caller::unknown();
+        stream.write = |_, _, _| vec![vec![0; BYTES_MAX / 16].into()];
+        let take = |stream: &mut Subscription, index| {
+            step(&events, index);
+            let event = stream.events.try_recv().unwrap();
+            stream.take(Ok(event))
+        };
+        assert_eq!([take(&mut stream, 1), take(&mut stream, 2)], [Ok(()); 2]);
+        let _others: Vec<_> = (1..PRIVATE_STREAMS_MAX).map(|_| subscribers.enter("")).collect();
+        assert_eq!(take(&mut stream, 3), Err(CloseReason::TooSlow));
+
+        subscribers.make_room_for_private("other");
+        assert!(stream.permit.taken.try_recv().is_err());
+        subscribers.make_room_for_private("");
+        assert_eq!(stream.permit.taken.try_recv(), Ok(CloseReason::Replaced));
     }
 }

@@ -1,9 +1,10 @@
 //! Admits masters and agents, and issues their certificates.
 
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::join_all;
-use mesarch_security::{Certificates, MachineRole, Secret, SecurityMode};
+use mesarch_security::{Certificates, Connector, MachineRole, Secret, SecurityMode};
 use mesarch_state::{
     Command,
     command::{AuditSubject, SecurityChange},
@@ -20,6 +21,10 @@ use crate::security::machines::{Applicant, Machine, check_join, has_joined};
 const NAMES_MAX: usize = 16;
 /// Maximum time to look up a name of an agent.
 const LOOKUP_WITHIN: Duration = Duration::from_secs(7);
+/// Maximum time for an agent to prove its key at one of its names.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum number of addresses of one name at which that is tried.
+const ADDRESSES_MAX: usize = 4;
 
 /// A machine that asks for certificates. TLS has proved its key.
 pub(crate) struct JoinRequest {
@@ -28,12 +33,14 @@ pub(crate) struct JoinRequest {
     pub(crate) token: Option<(String, Secret)>,
     /// Its host names and IP addresses.
     pub(crate) names: Vec<String>,
+    /// The port of an agent's API.
+    pub(crate) port: u32,
 }
 
 impl Operator<'_> {
     /// Returns the certificates of a machine. Admits it first, unless it is an agent that has joined before.
     pub(crate) async fn join(&self, request: JoinRequest) -> Result<Certificates, ApiError> {
-        let JoinRequest { machine, token, mut names } = request;
+        let JoinRequest { machine, token, mut names, port } = request;
         let peer = &self.context.client.peer;
         let key = peer.fingerprint().ok_or_else(|| invalid("a machine must prove its key with TLS"))?;
         if !(1..=NAMES_MAX).contains(&names.len()) || !names.iter().all(|name| valid_host_name(name)) {
@@ -50,7 +57,7 @@ impl Operator<'_> {
         let role = match machine {
             Machine::Master(_) => MachineRole::Master,
             Machine::Agent { .. } => {
-                names = self.own_names(names).await;
+                names = self.own_names(names, port).await;
                 MachineRole::Agent
             }
         };
@@ -90,21 +97,54 @@ impl Operator<'_> {
 
     /// Keeps the names that lead to the caller. With any other name, an agent could collect the credentials of browsers and
     /// `curl`, which check only the name.
-    async fn own_names(&self, mut names: Vec<String>) -> Vec<String> {
+    async fn own_names(&self, mut names: Vec<String>, port: u32) -> Vec<String> {
         let caller = self.context.client.address.to_canonical();
         // The masters use this address for an agent that advertises a loopback address.
         if !names.contains(&caller.to_string())
-            && names.iter().any(|name| name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback()))
+            && names.iter().any(|name| name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()))
         {
             names.push(caller.to_string());
         }
+        // Relays and load balancers lend the address of the masters to any caller.
+        let members = self.server.consensus.membership();
+        let hosts = members.all().map(|(_, member)| crate::security::host_of(&member.client));
+        let hosts: Vec<_> =
+            hosts.chain(self.server.options.port.allowed_hosts.iter().map(String::as_str)).collect();
+        let is_lent = !caller.is_loopback()
+            && join_all(hosts.into_iter().map(addresses_of)).await.concat().contains(&caller);
         let is_own = async |name: String| {
-            let found = timeout(LOOKUP_WITHIN, lookup_host((name.trim_matches(['[', ']']), 0))).await;
-            let mut found = found.into_iter().flatten().flatten().map(|found| found.ip());
-            found
-                .any(|found| found == caller || (found.is_loopback() && caller.is_loopback()))
-                .then(|| name.clone())
+            let found = addresses_of(&name).await;
+            let is_source =
+                found.iter().any(|found| *found == caller || (found.is_loopback() && caller.is_loopback()));
+            (is_source && !is_lent || self.answers_at(&found, port).await).then_some(name)
         };
         join_all(names.into_iter().map(is_own).collect::<Vec<_>>()).await.into_iter().flatten().collect()
     }
+
+    /// Returns true if the caller, an agent with a certificate, answers at one of these addresses.
+    async fn answers_at(&self, addresses: &[IpAddr], port: u32) -> bool {
+        let (keys, peer) = (&self.server.keys, &self.context.client.peer);
+        let (Some(identity), Some(key), Ok(port @ 1..)) =
+            (&keys.identity, peer.fingerprint(), u16::try_from(port))
+        else {
+            return false;
+        };
+        let connector =
+            Connector::of_machine(identity, SecurityMode::Required).to(MachineRole::Agent).to_key(key);
+        let answers = async |ip: &IpAddr| {
+            matches!(
+                timeout(ANSWER_WITHIN, connector.connect(&SocketAddr::new(*ip, port).to_string())).await,
+                Ok(Ok(_))
+            )
+        };
+        keys.has_certified(peer, MachineRole::Agent)
+            && join_all(addresses.iter().take(ADDRESSES_MAX).map(answers).collect::<Vec<_>>())
+                .await
+                .contains(&true)
+    }
+}
+
+async fn addresses_of(name: &str) -> Vec<IpAddr> {
+    let found = timeout(LOOKUP_WITHIN, lookup_host((name.trim_matches(['[', ']']), 0))).await;
+    found.into_iter().flatten().flatten().map(|found| found.ip()).collect()
 }

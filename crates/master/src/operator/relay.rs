@@ -6,9 +6,7 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use futures::future::select_ok;
 use mesarch_http_server::RequestContext;
-use mesarch_mesos_api::url::authority;
 use mesarch_security::{Connector, MachineRole, SecurityMode, resolve};
-use mesarch_state::command::AgentSpec;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::ApiError;
@@ -23,34 +21,27 @@ pub(crate) async fn connect(
     context: &RequestContext,
     address: &str,
 ) -> Result<TcpStream, ApiError> {
-    let (role, candidates) = find(server, address).await?;
-    let connect = async {
-        let attempts = candidates.iter().map(|candidate| Box::pin(connect_to_role(server, role, candidate)));
-        Ok(select_ok(attempts).await?.0)
-    };
-    let connected: io::Result<_> = timeout(CONNECT_WITHIN, connect).await.map_err(io::Error::from).flatten();
+    let (role, destination) = find(server, address).await?;
+    let connected = timeout(CONNECT_WITHIN, connect_to_role(server, role, &destination))
+        .await
+        .map_err(io::Error::from)
+        .flatten();
     let stream = connected
         .map_err(|error| ApiError::Unavailable(format!("this master cannot reach it either: {error}")))?;
     tracing::debug!(principal = context.caller.name(), from = %context.client.address, to = address, "relaying a connection");
     Ok(stream)
 }
 
-/// Returns the addresses at which an agent may answer. Its host name need not resolve.
-pub(crate) fn addresses_of(agent: &AgentSpec) -> Vec<String> {
-    let mut addresses = vec![authority(&agent.hostname, agent.port), authority(agent.host(), agent.port)];
-    addresses.dedup();
-    addresses
-}
-
-async fn find(server: &ServerContext, address: &str) -> Result<(MachineRole, Vec<String>), ApiError> {
+/// Returns the role of the server at `address`, and the address to dial. That is never one that an agent has chosen instead.
+async fn find(server: &ServerContext, address: &str) -> Result<(MachineRole, String), ApiError> {
     let members = server.consensus.membership();
     let member = members.all().find(|(_, member)| member.client == address).map(|(node, _)| node.0);
     // Behind NAT, a master may not reach itself under its advertised address.
     if member == Some(server.options.node_id) || address == server.identity.address() {
-        return Ok((MachineRole::Master, vec![server.local_address.to_string()]));
+        return Ok((MachineRole::Master, server.local_address.to_string()));
     }
     if member.is_some() {
-        return Ok((MachineRole::Master, vec![address.to_owned()]));
+        return Ok((MachineRole::Master, address.to_owned()));
     }
     let unknown = || ApiError::NotFound("no master or agent of this cluster has this address".to_owned());
     let (host, port) = address.rsplit_once(':').ok_or_else(unknown)?;
@@ -58,15 +49,11 @@ async fn find(server: &ServerContext, address: &str) -> Result<(MachineRole, Vec
         (host.trim_matches(['[', ']']).to_owned(), port.parse::<u16>().map_err(|_| unknown())?);
     let published = server.newest();
     let search = move || {
-        let agents = published.state.agents().filter(|agent| agent.spec.port == port);
-        let agents = agents.filter(|agent| {
-            agent.spec.hostname.trim_matches(['[', ']']) == host || agent.spec.host() == host
-        });
-        agents
-            .max_by_key(|agent| (agent.is_present(), agent.registered))
-            .map(|agent| addresses_of(&agent.spec))
+        let mut agents =
+            published.state.agents().chain(published.state.unreachable_agents().map(|away| &*away.agent));
+        agents.any(|agent| agent.spec.port == port && agent.spec.host().trim_matches(['[', ']']) == host)
     };
-    Ok((MachineRole::Agent, server.view_pool.run(search).await?.ok_or_else(unknown)?))
+    server.view_pool.run(search).await?.then(|| (MachineRole::Agent, address.to_owned())).ok_or_else(unknown)
 }
 
 /// Connects to an address only after it has proved its role. An agent can register with any address, and must not open a way to

@@ -51,6 +51,9 @@ pub(crate) async fn subscribe(
     let heartbeat = recordio::encode_message(content_type, &v1::heartbeat());
     let (queue, records) = queue([first, heartbeat.clone()], &server.state_copies);
     let leader = source.leader().map(|leader| (leader.term, server.leadership.clone()));
+    if !Viewer(&caller.permissions).sees_all_details() {
+        server.subscribers.make_room_for_private(caller.name());
+    }
     let (permit, from) = (server.subscribers.enter(caller.name()), version.index);
     let subscription =
         Subscription { permit, events, from, content_type, caller, leader, queue, heartbeat, write: encode };
@@ -58,7 +61,7 @@ pub(crate) async fn subscribe(
     tokio::spawn(async move {
         let end = subscription.run().await;
         metrics::subscriber_ended(end.why());
-        if end != CloseReason::Gone {
+        if !matches!(end, CloseReason::Gone | CloseReason::Replaced) {
             tracing::info!(why = end.why(), "closed an operator's event stream");
         }
         // The receiver may be gone.

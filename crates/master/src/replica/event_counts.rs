@@ -39,7 +39,8 @@ impl EventCounts {
                 }
                 Change::AgentRemoved(id) => {
                     let away = state.unreachable_agent(id);
-                    let unreachable = away.is_some_and(|away| !state.is_down(&away.agent.spec.hostname));
+                    let unreachable =
+                        away.is_some_and(|away| !away.has_left && !state.is_down(&away.agent.spec.hostname));
                     let mut counts = self.0.lock();
                     counts.agents_removed += 1;
                     counts.agents_unreachable += u64::from(unreachable);

@@ -31,6 +31,9 @@ const OPERATIONS_MAX: usize = 1000;
 impl CallContext<'_> {
     pub(super) async fn accept(&self, accept: call::Accept) -> Result<(), CallError> {
         check_operations(&accept.operations)?;
+        if self.server.newest().state.has_too_many_unread(&self.framework()) {
+            return Err(CallError::Unread);
+        }
         let offers = offer_ids(accept.offer_ids);
         let context = self.context(&offers, &accept.operations);
         let mut requester = self.requester(&context);

@@ -148,6 +148,11 @@ pub(crate) enum CallError {
     /// The caller may not do this.
     #[error(transparent)]
     Forbidden(#[from] Forbidden),
+    /// The user's share of the outboxes is full.
+    #[error(
+        "the frameworks of this user have too many unread events; nothing was done, read their streams or remove them"
+    )]
+    Unread,
     /// The call could not be queued in time.
     #[error("the leader is overloaded; nothing was done, try again")]
     Busy,
@@ -190,7 +195,7 @@ impl CallError {
                 ErrorCode::TooLarge
             }
             Self::UnknownType | Self::NotImplemented(_) => ErrorCode::NotImplemented,
-            Self::Busy | Self::Full(_) => ErrorCode::Busy,
+            Self::Busy | Self::Unread | Self::Full(_) => ErrorCode::Busy,
             Self::NotLeader => ErrorCode::NotLeader,
             Self::Unknown => ErrorCode::OutcomeUnknown,
         }

@@ -245,6 +245,7 @@ impl ApplyContext<'_> {
             let message = format!("More than {LAUNCHES_PER_COMMAND_MAX} tasks in one ACCEPT");
             return Err(Rejection::new(LaunchRefusal::Invalid, message));
         };
+        self.check_team_share(offered)?;
         let spec = with_volumes_of(spec, &offered.left);
         let runner = self.runner(offered, spec.executor.as_ref())?;
         offered.left = rest(offered, [&spec], &runner)?;
@@ -258,6 +259,18 @@ impl ApplyContext<'_> {
             self.effect(Effect::RunTask { agent, framework, task, launch });
         }
         Ok(launch)
+    }
+
+    /// Rejects further tasks of a team whose tasks take too much memory on the masters. Quota does not limit that.
+    pub(super) fn check_team_share(&self, offered: &OfferedResources) -> Result<(), Rejection> {
+        let (team, max) = (offered.role.top_level(), crate::model::TASK_BYTES_PER_TEAM_MAX);
+        if self.state.task_sizes.of(team) < max || !self.state.security.teams.contains_key(team) {
+            return Ok(());
+        }
+        let message = format!(
+            "The descriptions of the tasks of the team {team} have reached the limit of {max} bytes; end tasks, or acknowledge their updates"
+        );
+        Err(Rejection::new(LaunchRefusal::Resources, message))
     }
 
     /// Assigns a launch to its executor: updates the newest launch of an existing executor, or adds a new one.

@@ -90,12 +90,19 @@ impl ApplyContext<'_> {
         Ok(Outcome::AgentAttached { agent: c.agent })
     }
 
-    /// Stores the nonce of an agent that registered after the backup from which the state was restored. Does nothing if an
-    /// agent already has this nonce.
+    /// Stores the nonce of an agent that registered after the backup from which the state was restored. If the machine is in the
+    /// backup under an earlier id, the nonce moves. One key can therefore act as only one agent, and `gone` revokes it.
     fn store_nonce(&mut self, id: &AgentId, nonce: [u8; 16]) {
-        if !self.state.nonces.contains_key(&nonce)
-            && let Some(agent) = self.agent_mut(id)
-        {
+        let earlier = self.state.nonces.get(&nonce).cloned();
+        if earlier.as_ref() == Some(id) {
+            return;
+        }
+        if let Some(away) = earlier.as_ref().and_then(|earlier| self.state.unreachable.get_mut(earlier)) {
+            Arc::make_mut(&mut Arc::make_mut(away).agent).nonce = None;
+        } else if let Some(agent) = earlier.and_then(|earlier| self.agent_mut(&earlier)) {
+            agent.nonce = None;
+        }
+        if let Some(agent) = self.agent_mut(id) {
             agent.nonce = Some(nonce);
             self.state.nonces.insert(nonce, id.clone());
         }

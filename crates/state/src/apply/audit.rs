@@ -72,9 +72,10 @@ fn replaced_by(trail: &imbl::Vector<Arc<AuditRecord>>, new: &AuditRecord) -> Opt
     let of_agent = || {
         let [of_user, of_agent, of_all] = EXEC_RECORDS_MAX;
         // The id of the agent is followed by its host name, which the agent can change.
-        let agent = new.object.split(' ').next();
-        let is_here =
-            |record: &AuditRecord| record.action == EXEC_ACTION && record.object.split(' ').next() == agent;
+        let agent = new.object.rsplit_once(' ').map(|(id, _)| id);
+        let is_here = |record: &AuditRecord| {
+            record.action == EXEC_ACTION && record.object.rsplit_once(' ').map(|(id, _)| id) == agent
+        };
         oldest_at_limit(of_user, &|record| is_here(record) && record.origin.principal == new.origin.principal)
             .or_else(|| oldest_at_limit(of_agent, &is_here))
             .or_else(|| oldest_at_limit(of_all, &|record| record.action == EXEC_ACTION))

@@ -68,6 +68,7 @@ impl ApplyContext<'_> {
         let specs: Vec<_> =
             specs.into_iter().map(|spec| super::accept::with_volumes_of(spec, &offered.left)).collect();
         let first = places(first, specs.len())?;
+        self.check_team_share(offered)?;
         self.check_ids(offered, &specs)?;
         let executor = specs.first().and_then(|spec| spec.executor.as_ref());
         if executor.is_none() || specs.iter().any(|spec| spec.executor.as_ref() != executor) {

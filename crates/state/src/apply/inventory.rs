@@ -83,7 +83,8 @@ impl ApplyContext<'_> {
     }
 
     /// Removes the tasks and executors from an inventory that the masters have not started on this agent, and ends them. They would
-    /// count against the quota of any role that the agent names. A task that returns keeps the description that the masters sent.
+    /// count against the quota of any role that the agent names. A task that returns keeps the description that the masters sent,
+    /// and an executor its resources: an agent may shorten a large inventory.
     pub(crate) fn reject_invented_work(
         &mut self,
         agent: &AgentId,
@@ -122,8 +123,7 @@ impl ApplyContext<'_> {
                 return false;
             }
             let sent = tasks.get(&(key_of(item), item.launch));
-            let Some(sent) = sent.filter(|sent| may_run(sent) && sent.spec.resources == item.spec.resources)
-            else {
+            let Some(sent) = sent.filter(|sent| may_run(sent) && !sent.spec.resources.is_empty()) else {
                 return true;
             };
             item.spec = sent.spec.clone();
@@ -131,9 +131,18 @@ impl ApplyContext<'_> {
         });
         let invented_tasks: Vec<_> = invented_tasks.collect();
         let invented_executors = inventory.executors.extract_if(.., |item| {
-            !state.removed.contains_key(&item.framework)
-                && !state.executors.contains_key(&executor_key(item))
-                && executors.get(&(&item.framework, &item.spec.id)) != Some(&&item.spec.resources)
+            if state.removed.contains_key(&item.framework)
+                || state.executors.contains_key(&executor_key(item))
+            {
+                return false;
+            }
+            let Some(sent) =
+                executors.get(&(&item.framework, &item.spec.id)).map(|sent| Resources::clone(sent))
+            else {
+                return true;
+            };
+            item.spec.resources = sent;
+            false
         });
         let invented_executors: Vec<_> = invented_executors.map(|item| executor_key(&item)).collect();
         invented_tasks.iter().for_each(|item| self.end_old_life(agent, &key_of(item), item));

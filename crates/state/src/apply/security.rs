@@ -19,6 +19,9 @@ use crate::{
     outcome::{Outcome, SecurityError},
 };
 
+/// Time after a restore in which an agent joins with its certificate alone. Whoever has the key of the CA can issue one.
+const CERTIFIED_JOIN_WITHIN: Millis = Millis::from_secs(3600);
+
 impl ApplyContext<'_> {
     /// Applies all of the change or nothing.
     pub(crate) fn secure(&mut self, change: SecurityChange) -> Outcome {
@@ -135,7 +138,12 @@ impl ApplyContext<'_> {
         let is_new = known.is_none() && nonce.is_some_and(|nonce| !security.has_key_for(&nonce));
         match token {
             Some(id) => security.use_join_token(&id, key, nonce.is_none(), self.at.now)?,
-            None if is_new && self.state.meta.restored_at.is_some() => {}
+            None if is_new
+                && self
+                    .state
+                    .meta
+                    .restored_at
+                    .is_some_and(|at| self.at.now < at.saturating_add(CERTIFIED_JOIN_WITHIN)) => {}
             None => return Err(SecurityError::TokenNeeded),
         }
         let Some(nonce) = nonce else { return Ok(()) };

@@ -348,7 +348,7 @@ fn the_reports_of_an_agent_replace_only_its_own() {
         for _ in 0..count {
             let subject = AuditSubject::Note {
                 action: action.into(),
-                object: format!("S{agent} (host-of-{principal})"),
+                object: format!("S1{} (host-of-{principal})", " (h)".repeat(agent)),
                 values: Default::default(),
             };
             let origin = Origin { principal: principal.into(), ..Origin::default() };
@@ -421,15 +421,20 @@ fn with_security_an_agent_reports_only_work_that_was_sent_to_it() {
     let names = ["real", "grown", "finished", "ghost"];
     assert_eq!(
         names.map(|name| world.state.task(&framework, &name.into()).is_some()),
-        [true, false, false, false]
+        [true, true, false, false]
     );
     let executors: Vec<_> =
         world.state.executors_on(&agent).map(|executor| executor.key.executor.as_str()).collect();
-    assert_eq!(executors, ["finished", "real"]);
+    assert_eq!(executors, ["finished", "grown", "real"]);
+    let cpus = |resources: &mesarch_types::Resources| {
+        resources.size_of("cpus") < mesarch_types::Scalar::from_units(9)
+    };
+    assert!(cpus(&world.state.task(&framework, &"grown".into()).unwrap().spec.resources));
+    assert!(world.state.executors_on(&agent).all(|executor| cpus(&executor.spec.resources)));
     let count =
         |is_meant: fn(&Effect) -> bool| applied.effects.iter().filter(|effect| is_meant(effect)).count();
-    assert_eq!(count(|effect| matches!(effect, Effect::KillTask { .. })), 3);
-    assert_eq!(count(|effect| matches!(effect, Effect::ShutdownExecutor(_))), 2);
+    assert_eq!(count(|effect| matches!(effect, Effect::KillTask { .. })), 2);
+    assert_eq!(count(|effect| matches!(effect, Effect::ShutdownExecutor(_))), 1);
     assert_eq!(world.state.agent(&agent).unwrap().converted, None);
 }
 
@@ -509,4 +514,85 @@ fn a_user_cannot_push_out_the_removed_frameworks_of_others() {
     assert_eq!(run("eve", 2 * REMOVED_RECORDS_PER_PRINCIPAL_MAX), (REMOVED_RECORDS_PER_PRINCIPAL_MAX + 3, 3));
     let counts = (0..6).map(|number| run(&format!("u{number}"), REMOVED_RECORDS_PER_PRINCIPAL_MAX));
     assert_eq!(counts.last(), Some((REMOVED_RECORDS_MAX, 3)));
+}
+
+#[test]
+fn the_tasks_of_a_team_have_a_share_of_the_masters_memory() {
+    let mut world = secured();
+    let (agent, framework) = (world.agent(1), world.framework());
+    world.launch(&framework, &agent, &task("first", "cpus:0.1"));
+    let offers = vec![world.offer(&framework, &agent, "cpus:1")];
+    let launches = |world: &World, free_bytes: usize| {
+        let mut state = world.state.clone();
+        let mut large = crate::model::Task::clone(state.task(&framework, &"first".into()).unwrap());
+        large.spec.info = vec![0; crate::model::TASK_BYTES_PER_TEAM_MAX - free_bytes].into();
+        state.task_sizes.added(&large);
+        let (launches, operations) = (vec![launch_on_nothing(task("t", "cpus:0.1"))], Vec::new());
+        let accept = crate::command::AcceptOffers {
+            framework: framework.clone(),
+            offers: offers.clone(),
+            launches,
+            operations,
+            refuse: refuse(0),
+        };
+        // `State::apply` would notice that the index is wrong.
+        crate::apply_context::ApplyContext::new(&mut state, world.at())
+            .dispatch(Command::AcceptOffers(accept))
+            .unwrap();
+        state.task(&framework, &"t".into()).is_some()
+    };
+    assert!(launches(&world, 0), "the role is no team");
+    add_team(&mut world, role().top_level(), None).unwrap();
+    assert_eq!([launches(&world, 8192), launches(&world, 0)], [true, false]);
+}
+
+#[test]
+fn a_user_has_a_share_of_the_outboxes() {
+    let mut world = secured();
+    let [small, first, second] = [(); 3].map(|()| world.framework());
+    for (id, items) in [(&small, 100), (&first, crate::model::OUTBOX_PER_USER_MAX - 201), (&second, 101)] {
+        let item = crate::model::OutboxItem::Failure { agent: "S".into(), executor: None, status: None };
+        let framework = Arc::make_mut(world.state.frameworks.get_mut(id).unwrap());
+        framework.outbox.extend(
+            (0..items as u64).map(|position| (crate::command::OutboxPosition(position), item.clone())),
+        );
+    }
+    assert!(!world.state.has_too_many_unread(&second));
+    Arc::make_mut(&mut world.state.security).users.insert("principal".into(), user(false).into());
+    assert_eq!([&small, &second].map(|id| world.state.has_too_many_unread(id)), [false, true]);
+}
+
+#[test]
+fn after_a_restore_a_certificate_admits_for_an_hour_and_a_key_acts_as_one_agent() {
+    let mut world = secured();
+    let old = world.agent(1);
+    let nonce = world.state.agent(&old).unwrap().nonce;
+    world.state.meta.incarnation += 1;
+    world.state.meta.restored_at = Some(world.at().now);
+    let mut attach = |id: &str| {
+        let (spec, inventory, stored) =
+            (Some(agent_spec()), Some(Default::default()), ResourceVersion::default());
+        let attach = AttachAgent { agent: id.into(), link: link(50), spec, inventory, stored, nonce };
+        world.state.apply(world.at(), Command::AttachAgent(attach)).outcome
+    };
+    assert!(matches!(attach("x1"), Outcome::AgentAttached { .. }));
+    assert_eq!(
+        [attach("x2"), attach(old.as_str())],
+        [(); 2].map(|()| Outcome::Refused(CommandRejection::WrongNonce))
+    );
+
+    let mut join = |key: u8, seconds| {
+        let change = SecurityChange::Join {
+            token: None,
+            key: [key; 32],
+            nonce: Some([key; 16]),
+            name: "h".into(),
+            node: None,
+        };
+        let now =
+            world.state.meta.restored_at.unwrap().saturating_add(mesarch_types::Millis::from_secs(seconds));
+        world.state.apply(mesarch_types::CommandStamp { now, ..world.at() }, Command::Secure(change));
+        world.state.security().agent_keys.contains_key(&[key; 32])
+    };
+    assert_eq!([join(7, 3599), join(8, 3600)], [true, false]);
 }

@@ -57,6 +57,7 @@ impl ApplyContext<'_> {
         let held = held_by(&task);
         self.index_task(&key, &task);
         self.state.pending_deliveries.added(&task);
+        self.state.task_sizes.added(&task);
         self.state.tasks.insert(key.clone(), Arc::new(task));
         self.change(Change::TaskAdded(key.0, key.1));
         match held {
@@ -84,6 +85,7 @@ impl ApplyContext<'_> {
     pub(crate) fn remove_task(&mut self, key: &TaskKey) -> Option<Arc<Task>> {
         let task = self.state.tasks.remove(key)?;
         self.state.pending_deliveries.removed(&task);
+        self.state.task_sizes.removed(&task);
         if let Some(framework) = self.framework_mut(&key.0) {
             framework.tasks.remove(&key.1);
         }
@@ -153,7 +155,11 @@ impl ApplyContext<'_> {
     pub(crate) fn drop_delivered_data(&mut self, key: &TaskKey) {
         let task = self.state.tasks.get(key);
         if let Some(task) = task.and_then(|task| task.without_data(self.state.undelivered(task))) {
-            self.state.tasks.insert(key.clone(), task);
+            self.state.task_sizes.added(&task);
+            self.state
+                .tasks
+                .insert(key.clone(), task)
+                .inspect(|larger| self.state.task_sizes.removed(larger));
         }
     }
 

@@ -161,7 +161,8 @@ impl Containerizer {
         // This user was looked up when the executor started, so a directory service has it in its cache.
         let executor = task.executor.as_ref().and_then(|executor| executor.command.as_ref());
         let owner = self.0.user(&[task.command.as_ref(), executor], framework)?;
-        volumes::link(&self.0.work_dir, sandbox, &task.resources, owner.as_ref(), in_use)
+        let is_of_team = task.command.iter().chain(executor).any(mesarch_mesos_api::team::is_marked);
+        volumes::link(&self.0.work_dir, sandbox, &task.resources, (owner.as_ref(), is_of_team), in_use)
     }
 
     pub(crate) fn settings(&self) -> &Arc<Settings> {

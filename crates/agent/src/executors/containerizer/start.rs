@@ -154,7 +154,10 @@ impl Inner {
         let paths = SandboxPaths::new(&self.work_dir, agent, &start.run);
         paths.create().map_err(StartError::Sandbox)?;
         let (stdout, stderr) = paths.outputs(owner.as_ref()).map_err(StartError::Sandbox)?;
-        volumes::link(&self.work_dir, &paths.sandbox, &info.resources, owner.as_ref(), &[])
+        // The executors that the agent provides have no command of their team, but its user.
+        let is_of_team = info.command.as_ref().is_some_and(mesarch_mesos_api::team::is_marked)
+            || user.as_deref().and_then(mesarch_types::team::team_user_id).is_some();
+        volumes::link(&self.work_dir, &paths.sandbox, &info.resources, (owner.as_ref(), is_of_team), &[])
             .map_err(StartError::Volumes)?;
         let given = match kind {
             // Each task gets its own directory below this one.

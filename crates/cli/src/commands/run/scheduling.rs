@@ -345,7 +345,10 @@ impl<'a> Run<'a> {
             self.tasks[index].launch = Some(Launch {
                 agent: offer.agent_id.clone(),
                 host: offer.hostname.clone(),
-                address: authority(&offer.hostname, port),
+                address: authority(
+                    offer.url.as_ref().and_then(|url| url.address.ip.as_ref()).unwrap_or(&offer.hostname),
+                    port,
+                ),
                 ports: ports.map(|range| range.begin).collect(),
                 is_uncertain,
                 has_started: false,

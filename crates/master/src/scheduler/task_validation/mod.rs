@@ -34,6 +34,8 @@ use crate::{
 
 /// Maximum size of a TaskInfo, in bytes of protobuf.
 pub(crate) const TASK_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum length of the reason for rejecting a task, in bytes. It can quote any part of the task.
+const REASON_BYTES_MAX: usize = 4096;
 
 /// Data that a task is validated against.
 #[derive(Clone, Debug)]
@@ -149,17 +151,25 @@ fn adopt_shortened(executor: &mut ExecutorSpec, known: &BTreeMap<ExecutorId, Byt
 
 /// Returns a task that must not be launched, with the reason.
 pub(crate) fn invalid(info: &v1::TaskInfo, message: String) -> Launch {
-    let task = TaskId::from(info.task_id.value.as_str());
+    let task = TaskId::from(shortened_id(&info.task_id.value));
     Launch {
         agent: named_agent(info),
         group: None,
-        task: ValidatedTask::Invalid { task, message: Arc::from(message) },
+        task: ValidatedTask::Invalid {
+            task,
+            message: message[..message.floor_char_boundary(REASON_BYTES_MAX)].into(),
+        },
     }
+}
+
+/// Shortens an id that is far too long to be valid, because the masters store it until the framework has read the error.
+fn shortened_id(id: &str) -> &str {
+    &id[..id.floor_char_boundary(2 * mesarch_types::id::TEXT_ID_BYTES_MAX)]
 }
 
 /// Returns the agent that the task names. Status updates that reject the task contain this agent.
 fn named_agent(info: &v1::TaskInfo) -> Option<AgentId> {
-    let id = info.agent_id.value.as_str();
+    let id = shortened_id(&info.agent_id.value);
     (!id.is_empty()).then(|| AgentId::from(id))
 }
 

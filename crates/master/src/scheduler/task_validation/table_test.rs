@@ -207,3 +207,10 @@ fn executors() {
     check_executor(|e| e.resources = vec![ports(6, 9)], Ok(()));
     check_executor(|e| e.resources.clear(), Ok(()));
 }
+
+#[test]
+fn a_rejected_task_keeps_only_the_beginning_of_its_ids() {
+    let mut info = v1::TaskInfo::default();
+    (info.task_id.value, info.agent_id.value) = ("t".repeat(1 << 20), "a".repeat(1 << 20));
+    assert!(format!("{:?}", validate_launch(info, &Context::of("f", "r"))).len() < 8000);
+}

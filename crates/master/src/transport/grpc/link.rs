@@ -152,7 +152,7 @@ impl Service {
             leader,
             link,
             key,
-            source: client.address,
+            client,
             agent: None,
             _keyless: keyless,
             _permit: permit,
@@ -281,8 +281,7 @@ struct Reader {
     server: Arc<ServerContext>,
     leader: Arc<LeaderHandle>,
     link: Link,
-    /// The address from which the link comes.
-    source: std::net::IpAddr,
+    client: Arc<mesarch_http_server::Client>,
     /// The key that the agent has proved; `None` if it needs none.
     key: Option<Fingerprint>,
     _keyless: Option<KeylessLink>,
@@ -328,7 +327,7 @@ impl Reader {
         {
             self.server.links.identify(self.link, &attach.agent);
         }
-        let hello = agent_link_codec::hello(hello, self.source)?;
+        let hello = agent_link_codec::hello(hello, &self.client)?;
         self.check_key(&hello)?;
         if let LinkHandshake::Attach(attach) = &hello {
             self.agent = Some(attach.agent.clone());
@@ -416,7 +415,9 @@ impl Reader {
     /// Forwards a message from an executor to its scheduler. The message may be lost, because it is never stored in the
     /// log. An agent can send messages only to frameworks that run something on it.
     fn forward(&mut self, message: ExecutorMessage) {
-        let Some(agent) = self.agent_id() else { return };
+        let is_possible = message.data.len() <= mesarch_mesos_api::executor::PAYLOAD_BYTES_MAX
+            && valid_text_id(&message.executor);
+        let Some(agent) = self.agent_id().filter(|_| is_possible) else { return };
         let key =
             ExecutorKey { framework: message.framework.into(), agent, executor: message.executor.into() };
         let state = &self.server.newest().state;

@@ -315,7 +315,7 @@ impl Security for Service {
 impl Machines for Service {
     async fn join(&self, request: Request<JoinRequest>) -> Reply<JoinReply> {
         self.operate(request, async |operator, request| {
-            let JoinRequest { token_id, token_secret, names, machine } = request;
+            let JoinRequest { token_id, token_secret, names, machine, port } = request;
             let machine = match machine {
                 Some(join_request::Machine::MasterNode(node)) if node > 0 => {
                     Some(Machine::Master(NodeId(node)))
@@ -328,12 +328,12 @@ impl Machines for Service {
             let machine = machine
                 .ok_or_else(|| invalid("machine: must be a nonce of 16 bytes, or a node id above zero"))?;
             let token = (!token_id.is_empty()).then(|| (token_id, token_secret.into()));
-            let certificates =
-                operator.join(operator::JoinRequest { machine, token, names }).await.map_err(|error| {
-                    match error {
-                        ApiError::Denied(OperatorError::Security(error)) => ApiError::NotAdmitted(error),
-                        other => other,
-                    }
+            let certificates = operator
+                .join(operator::JoinRequest { machine, token, names, port })
+                .await
+                .map_err(|error| match error {
+                    ApiError::Denied(OperatorError::Security(error)) => ApiError::NotAdmitted(error),
+                    other => other,
                 })?;
             let ring = || operator.server.keys.ring(operator.server.newest().state.security());
             let cluster_keys = matches!(machine, Machine::Master(_)).then(|| ring().to_message());

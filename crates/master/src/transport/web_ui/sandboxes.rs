@@ -8,7 +8,7 @@ use std::{io, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::{future::select_ok, stream};
+use futures::stream;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use mesarch_proto::mesos::v1::{
@@ -30,7 +30,7 @@ use super::{
     connection::{self, Connection, reason},
     json, with_type,
 };
-use crate::{operator::relay, shared_limit::SharedLimit};
+use crate::shared_limit::SharedLimit;
 
 /// Maximum time for all requests to an agent that one page needs.
 const AGENT_WAIT: Duration = Duration::from_secs(5);
@@ -193,18 +193,16 @@ impl UiRequest<'_> {
     ) -> Result<SandboxReader<'a>, Problem> {
         let permissions = &self.context.caller.permissions;
         let (limits, agent) = (&self.ui.agent_requests, sandbox.agent(permissions)?);
+        let address = mesarch_mesos_api::url::authority(agent.host(), agent.port);
         let permit = match purpose {
-            Purpose::Read => limits.reads.try_acquire(&format!("{}:{}", agent.hostname, agent.port)),
+            Purpose::Read => limits.reads.try_acquire(&address),
             Purpose::Download => limits.downloads.try_acquire(self.context.caller.name()),
         };
         let permit = permit.ok_or_else(|| {
             Problem::new(ProblemKind::Unavailable, "This master reads too many files at once; try again")
         })?;
-        let open = |address: String| {
-            Box::pin(async move { Connection::open(&self.server.keys, MachineRole::Agent, &address).await })
-        };
-        let (connection, _) =
-            select_ok(relay::addresses_of(agent).into_iter().map(open)).await.map_err(silent)?;
+        let connection =
+            Connection::open(&self.server.keys, MachineRole::Agent, &address).await.map_err(silent)?;
         let restriction = (!permissions.allows_all(Action::AccessSandbox))
             .then(|| SandboxUser(sandbox.user.clone()).header());
         let headers = restriction.map(|value| (header::AUTHORIZATION, value)).into_iter().collect();

@@ -68,7 +68,11 @@ impl Admin for Service {
         let leader = known.leader.map_or(0, |node| node.0);
         let leader_client = members.iter().find(|member| member.node == leader);
         let (raft, client) = (self.server.raft_address.clone(), self.server.identity.address().to_owned());
-        let own = known.members.all().find(|(node, _)| **node == known.node);
+        // The list of the first masters can name other addresses on purpose, such as those of a proxy.
+        let is_listed = |info: &NodeInfo| {
+            self.server.options.initial_masters.values().any(|first| first.raft == info.raft)
+        };
+        let own = known.members.all().find(|(node, info)| **node == known.node && !is_listed(info));
         let mismatch = own.and_then(|(node, own)| address_mismatch(*node, own, &NodeInfo { raft, client }));
         Ok(Response::new(StatusReply {
             address_mismatch: mismatch.unwrap_or_default(),
