@@ -6,7 +6,7 @@ use imbl::OrdMap;
 
 use crate::model::Task;
 
-/// Size of a task without its descriptions, in bytes.
+/// Size of a task without its descriptions and statuses, in bytes.
 const OVERHEAD_BYTES: usize = 1024;
 
 /// Total size of the tasks in the task table by top-level role, in bytes. Contains no zeros, and is not part of snapshots.
@@ -25,6 +25,16 @@ impl TaskSizes {
         }
     }
 
+    /// Accounts for an edit of a task whose [`Task::bytes`] were `before`.
+    pub(crate) fn changed(&mut self, task: &Task, before: usize) {
+        let after = task.bytes();
+        if after != before
+            && let Some(bytes) = self.0.get_mut(task.role.top_level())
+        {
+            *bytes = *bytes + after - before;
+        }
+    }
+
     pub(crate) fn removed(&mut self, task: &Task) {
         let Some(bytes) = self.0.get_mut(task.role.top_level()) else { return };
         *bytes -= size(task);
@@ -35,7 +45,5 @@ impl TaskSizes {
 }
 
 fn size(task: &Task) -> usize {
-    OVERHEAD_BYTES
-        + task.spec.info.len()
-        + task.spec.executor.as_ref().map_or(0, |executor| executor.info.len())
+    OVERHEAD_BYTES + task.bytes()
 }

@@ -268,7 +268,7 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         let message = format!(
-            "The descriptions of the tasks of the team {team} have reached the limit of {max} bytes; end tasks, or acknowledge their updates"
+            "The descriptions and statuses of the tasks of the team {team} have reached the limit of {max} bytes; end tasks, or acknowledge their updates"
         );
         Err(Rejection::new(LaunchRefusal::Resources, message))
     }

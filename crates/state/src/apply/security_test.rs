@@ -547,6 +547,31 @@ fn the_tasks_of_a_team_have_a_share_of_the_masters_memory() {
 }
 
 #[test]
+fn large_statuses_wait_while_those_of_their_team_take_too_much_memory() {
+    let mut world = secured();
+    let (agent, framework) = (world.agent(1), world.framework());
+    world.launch(&framework, &agent, &task("t", "cpus:0.1"));
+    let mut command = world.status(&framework, "t", mesarch_types::TaskState::Running, 1);
+    world.apply(Command::RecordUpdates(command.clone()));
+    world.acknowledge(&framework, &agent, "t", 1);
+    command.updates[0].status = vec![0; 100_000].into();
+    let waits = |world: &World, held_bytes: usize| {
+        let mut state = world.state.clone();
+        crate::apply_context::ApplyContext::new(&mut state, world.at()).edit_task(
+            &(framework.clone(), "t".into()),
+            |task| {
+                std::sync::Arc::make_mut(&mut task.statuses[0]).status = vec![0; held_bytes].into();
+            },
+        );
+        state.must_wait(&command.updates[0])
+    };
+    let share = crate::model::TASK_BYTES_PER_TEAM_MAX;
+    assert!(!waits(&world, 2 * share), "the role is no team");
+    add_team(&mut world, role().top_level(), None).unwrap();
+    assert_eq!([waits(&world, share), waits(&world, 2 * share)], [false, true]);
+}
+
+#[test]
 fn a_user_has_a_share_of_the_outboxes() {
     let mut world = secured();
     let [small, first, second] = [(); 3].map(|()| world.framework());

@@ -24,14 +24,20 @@ pub(super) const UNACKNOWLEDGED_BYTES_MAX: usize = 64 << 20;
 pub(super) const SMALL_STATUS_BYTES: usize = 16 * 1024;
 
 impl State {
-    /// Returns true if a status is large and its framework has too many unacknowledged ones.
+    /// Returns true if a status is large and its framework has too many unacknowledged ones, or its team holds twice its share.
+    /// Launches stop at the share itself, so descriptions alone never keep a task from ending.
     pub fn must_wait(&self, update: &StatusUpdate) -> bool {
         let bytes = update.status.len();
         if bytes <= SMALL_STATUS_BYTES {
             return false;
         }
         let pending = self.pending_deliveries.unacknowledged_bytes(&update.framework);
-        pending > 0 && pending + bytes > UNACKNOWLEDGED_BYTES_MAX
+        let team = self.task(&update.framework, &update.task).map(|task| task.role.top_level());
+        let is_full = |team: &str| {
+            self.task_sizes.of(team) >= 2 * crate::model::TASK_BYTES_PER_TEAM_MAX
+                && self.security.teams.contains_key(team)
+        };
+        (pending > 0 && pending + bytes > UNACKNOWLEDGED_BYTES_MAX) || team.is_some_and(is_full)
     }
 }
 

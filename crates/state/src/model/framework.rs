@@ -25,7 +25,7 @@ pub const FRAMEWORKS_PER_USER_MAX: usize = 1000;
 pub const FRAMEWORK_BYTES_PER_USER_MAX: usize = 4 << 20;
 /// Maximum number of items in the outboxes of these frameworks. At the limit, those with more than a few cannot launch tasks.
 pub const OUTBOX_PER_USER_MAX: usize = 100_000;
-/// Maximum size of the tasks of a team that run or wait for an acknowledgement, in bytes. Each counts as its descriptions and 1 KiB.
+/// Maximum size of the tasks of a team that run or wait for an acknowledgement, in bytes. Each counts as its descriptions, its statuses and 1 KiB.
 pub const TASK_BYTES_PER_TEAM_MAX: usize = 256 << 20;
 /// Maximum number of ended tasks that are kept per framework, as in Mesos. The oldest one is dropped first.
 pub const COMPLETED_TASKS_MAX: usize = 1000;
