@@ -169,7 +169,7 @@ prints '"10.0.0.7:5051".*"instance":"node1:5051"' get https://10.0.0.2:5050/v1/s
 get https://10.0.0.7:5051/metrics >/dev/null
 [[ $(openssl x509 -text -in a1/security/certificate.pem) != *10.0.0.254* ]]
 prints '@192.0.2.1:5050,10.0.0.1' desk token create agent
-mesarch members transfer --to 1
+for _ in 1 2 3 4; do prints '"leader"' get --insecure https://127.0.0.1/mesos/state; done
 subscribe() {
   get --insecure --no-buffer --max-time 1 --header 'Content-Type: application/json' --data '{"type": "SUBSCRIBE"}' https://127.0.0.1/mesos/api/v1
 }
@@ -184,7 +184,25 @@ ip netns exec a1 openssl s_server -quiet -accept 5051 -cert site.pem -key site.k
 pids[impostor]=$!
 eventually prints 'not from the CA' relay 10.0.0.7:5051 --header "Authorization: Bearer $token"
 stop impostor
+
+: An agent that reaches only the load balancer follows the leader.
+ip netns exec a1 nft 'add table t; add chain t out { type filter hook output priority 0; }; add rule t out ip daddr != 10.0.0.254 tcp dport 5050 drop'
 start_agent
+prints '^hello' desk run --quiet echo hello
+mesarch members transfer --to 3
+prints '^hello' timeout 40 mesarch run --quiet echo hello
+ip netns exec a1 nft delete table t
+
+: The output of a task outlives a master that freezes while it relays.
+desk run --quiet sh -c 'echo one; until [ -e '"$work"'/thawed ]; do sleep 0.1; done; echo two' >relayed.out &
+pids[run]=$!
+eventually grep --quiet one relayed.out
+kill -STOP "${pids[m3]}"
+touch thawed
+wait "${pids[run]}"
+grep --quiet two relayed.out
+kill -CONT "${pids[m3]}"
+eventually are_healthy
 
 : Concurrent changes of the schedule are all kept.
 editors=()
@@ -196,6 +214,7 @@ wait "${editors[@]}"
 [[ $(mesarch maintenance list | grep --count '^h[1-8]') == 8 ]]
 prints 'ends in the past' mesarch maintenance schedule node1 --start 2020-01-01T00:00:00Z --duration 1h
 prints 'no agent has a number of "cpu"' mesarch quota set shop --limit cpu:1
+prints 'the host name of 10.0.0.7 is node1' mesarch maintenance schedule 10.0.0.7 --start 1h
 prints 'no agent has the host name h1' mesarch whitelist set h1 node1
 prints 'seem meant to forbid' mesarch acl set - <<<'{"permissive": false, "reserve_resources": [{"principals": {}, "resources": {"type": "NONE"}}]}'
 

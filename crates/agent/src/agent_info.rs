@@ -49,13 +49,12 @@ impl AgentIdentity {
         let (name, address) = found_at(options, listening)?;
         let resources = resources(options)?;
         let attributes = options.parse_attributes()?;
-        let domain = options.parse_domain()?;
         let info = v1::AgentInfo {
             hostname: options.hostname.clone().unwrap_or(name),
             port: Some(i32::from(address.port())),
             resources: resources_to_v1(&resources, ResourceForm::New),
             attributes: attributes_to_v1(&attributes),
-            domain: domain.as_ref().map(domain_to_v1),
+            domain: options.domain.as_ref().map(domain_to_v1),
             ..Default::default()
         };
         let bytes = info.encode_to_vec().into();
@@ -206,7 +205,7 @@ mod tests {
     fn the_agent_info_contains_the_fault_domain() {
         let identity = |domain: Option<&str>| {
             let options = Options {
-                domain: domain.map(str::to_owned),
+                domain: domain.map(|text| text.parse().unwrap()),
                 work_dir: std::env::temp_dir(),
                 ..Options::default()
             };

@@ -66,7 +66,7 @@ pub struct Options {
     /// Region and zone of this machine; agents outside the leader's region are offered only to region-aware frameworks
     /// [default: the leader's region and zone]
     #[arg(long, value_parser = mesos_flags::domain, value_name = "REGION/ZONE")]
-    pub domain: Option<String>,
+    pub domain: Option<FaultDomain>,
     /// Absolute path of `mesarch-executor` of the same version, with which tasks start faster and need less memory
     /// [default: the one beside this program or in ../libexec; without one, this program]
     #[arg(long, value_name = "FILE")]
@@ -239,9 +239,6 @@ pub enum InvalidOptions {
     /// The text is not a valid role.
     #[error("default-role: {0}")]
     DefaultRole(String),
-    /// The text is not a region and a zone.
-    #[error("domain: {0}")]
-    Domain(String),
 }
 
 impl Options {
@@ -288,7 +285,6 @@ impl Options {
         }
         self.parse_resources()?;
         self.parse_attributes()?;
-        self.parse_domain()?;
         if !(0.0..=1.0).contains(&self.gc_disk_headroom) {
             return Err(InvalidOptions::Headroom(self.gc_disk_headroom));
         }
@@ -323,12 +319,6 @@ impl Options {
         parse_attributes(text).map_err(|error| InvalidOptions::Attributes(with_causes(&error)))
     }
 
-    /// The configured fault domain.
-    pub(crate) fn parse_domain(&self) -> Result<Option<FaultDomain>, InvalidOptions> {
-        let parsed = self.domain.as_deref().map(str::parse).transpose();
-        parsed.map_err(|error| InvalidOptions::Domain(with_causes(&error)))
-    }
-
     /// The options under the names of Mesos' flags, for tools that read them.
     pub(crate) fn flags(&self) -> Map<String, Value> {
         let text = |text: &str| Some(text.to_owned());
@@ -341,7 +331,7 @@ impl Options {
             ("resources", self.resources.clone()),
             ("attributes", self.attributes.clone()),
             ("default_role", text(&self.default_role)),
-            ("domain", self.domain.clone()),
+            ("domain", self.domain.as_ref().map(ToString::to_string)),
             ("authenticate_http_executors", Some((self.executor_auth == ExecutorAuth::Required).to_string())),
             ("switch_user", Some((!self.no_switch_user).to_string())),
             ("limits", Some((!self.no_limits).to_string())),
@@ -458,7 +448,6 @@ mod tests {
         check(|it| it.attributes = Some("rack".into()), "attributes: ");
         check(|it| it.executor_program = Some("/etc/passwd".into()), "executor-program: ");
         check(|it| it.default_role = "*/a".into(), "default-role: ");
-        check(|it| it.domain = Some("eu".into()), "domain: \"eu\" is not REGION/ZONE");
         check(|it| it.executor_reregistration_timeout_ms = 15_001, "executor-reregistration-timeout");
     }
 

@@ -23,6 +23,10 @@ use crate::relay::Relays;
 /// Maximum time for which [`resolve_ahead`] waits.
 pub(crate) const RESOLVE_WITHIN: Duration = Duration::from_secs(7);
 
+/// Time without data after which a connection to an agent is probed, and timeout for the answer. A master that relays the
+/// connection may have frozen, and another one can replace it.
+const AGENT_KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(6));
+
 /// Resolves the names in `addresses` (`host:port`), all at once, so that later connections do not wait for DNS. Call this before
 /// a short timeout starts. The connections report errors.
 pub async fn resolve_ahead(addresses: &[&str]) {
@@ -67,6 +71,14 @@ impl Access {
     /// or an SSH tunnel. One reachable master is then enough.
     pub fn with_relays(self) -> Self {
         Self { relays: Some(Relays::default()), ..self }
+    }
+
+    /// Records the members that the master at `address` has listed.
+    pub(crate) fn listed(&self, address: &str, members: &[String]) {
+        let is_tunnel = !members.is_empty() && !members.iter().any(|member| member == address);
+        if let Some(relays) = self.relays.as_ref().filter(|_| is_tunnel && !self.uses_tls()) {
+            relays.distrust_loopback();
+        }
     }
 
     /// Returns true if connections use TLS.
@@ -166,8 +178,10 @@ impl AgentChannel {
             if let Some(key) = peer.fingerprint() {
                 connector = connector.to_key(key);
             }
-            let channel =
-                endpoint.connect_with_connector_lazy(self.access.for_tonic(connector, Some(stream)));
+            let channel = endpoint
+                .http2_keep_alive_interval(AGENT_KEEP_ALIVE.0)
+                .keep_alive_timeout(AGENT_KEEP_ALIVE.1)
+                .connect_with_connector_lazy(self.access.for_tonic(connector, Some(stream)));
             Ok(InterceptedService::new(channel, AddCredential(self.access.authorization(peer.fingerprint()))))
         };
         self.channel.get_or_try_init(connect).await.cloned()

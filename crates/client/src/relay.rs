@@ -3,7 +3,7 @@
 //! The master only copies bytes. TLS runs from this client to the server inside them, so the server sees the caller's own
 //! credential, and all protocols work unchanged.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, TryStreamExt, stream::FuturesUnordered};
 use http::{Method, StatusCode, header};
@@ -31,7 +31,14 @@ const REACHED_MAX: usize = 16;
 
 /// The masters that this client has reached directly, the latest first. Clones share the list.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Relays(Arc<Mutex<Vec<String>>>);
+pub(crate) struct Relays(Arc<Mutex<Reached>>);
+
+#[derive(Debug, Default)]
+struct Reached {
+    masters: Vec<String>,
+    /// True if a loopback address of the cluster may belong to another server on this machine.
+    is_loopback_remote: bool,
+}
 
 impl Relays {
     /// Returns the first connection to `address`: the direct one, or one through a master.
@@ -42,6 +49,9 @@ impl Relays {
         address: &str,
     ) -> io::Result<(Stream, Peer)> {
         let direct = async {
+            if self.is_remote(address) {
+                return Err(io::Error::other("the address is local to another machine"));
+            }
             let connection = connector.connect(address).await?;
             if connector.role() == MachineRole::Master {
                 self.reached(address);
@@ -74,8 +84,21 @@ impl Relays {
         }
     }
 
+    /// Sends connections to loopback addresses only through relays. Without TLS, a client at the end of a tunnel would otherwise
+    /// change a local cluster that has the same addresses.
+    pub(crate) fn distrust_loopback(&self) {
+        self.0.lock().is_loopback_remote = true;
+    }
+
+    fn is_remote(&self, address: &str) -> bool {
+        let reached = self.0.lock();
+        reached.is_loopback_remote
+            && address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+            && !reached.masters.iter().any(|master| master == address)
+    }
+
     fn reached(&self, master: &str) {
-        let mut reached = self.0.lock();
+        let reached = &mut self.0.lock().masters;
         reached.retain(|known| known != master);
         reached.insert(0, master.to_owned());
         reached.truncate(REACHED_MAX);
@@ -83,7 +106,7 @@ impl Relays {
 
     /// Returns the next master to ask. A master that was reached before is down now, and its failure must be known at once.
     fn next(&self, address: &str, tried: &[String]) -> Option<String> {
-        let reached = self.0.lock();
+        let reached = &self.0.lock().masters;
         let is_direct = reached.iter().any(|master| master == address);
         reached.iter().find(|master| !is_direct && !tried.contains(master)).cloned()
     }
@@ -128,4 +151,23 @@ async fn relay(access: &Access, master: &str, address: &str) -> io::Result<Strea
         drop(connection);
     });
     Ok(Box::new(near))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn behind_a_tunnel_without_tls_a_local_server_with_the_leaders_address_is_not_used() {
+        let local = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let members = [local.local_addr().unwrap().to_string()];
+        let access = Access::default().with_relays();
+        let connects = async |access: &Access| {
+            access.open(&access.connector(MachineRole::Agent), &members[0]).await.is_ok()
+        };
+        access.listed(&members[0], &members);
+        assert!(connects(&access).await);
+        access.listed("127.0.0.1:6000", &members);
+        assert!(!connects(&access).await);
+    }
 }

@@ -248,7 +248,7 @@ impl RaftControl {
                 return Ok(());
             }
             let is_remote = |member: &NodeInfo| is_loopback(member) == Some(false);
-            if is_loopback(&info) == Some(true)
+            if crate::first_start::resolves_to_loopback(&info).await
                 && members.all().any(|(id, other)| *id != node && is_remote(other))
             {
                 return Err(MembershipRefusal::Loopback { address: info.raft, node }.into());

@@ -99,7 +99,7 @@ impl FirstStart {
             |info: &NodeInfo| [&info.raft, &info.client].map(|address| port_of(address).map(str::to_owned));
         ports(info) == ports(&self.advertise)
             && info.raft.parse::<SocketAddr>().is_err()
-            && lookup_host(&info.raft).await.is_ok_and(|mut found| found.all(|one| one.ip().is_loopback()))
+            && resolves_to_loopback(info).await
     }
 
     async fn create(&self, members: &BTreeMap<NodeId, NodeInfo>) -> Result<(), StartError> {
@@ -170,6 +170,11 @@ pub(crate) async fn finish(raft: &Raft, dir: &Arc<DataDir>) -> Result<(), StartE
     let dir = dir.clone();
     let finished = run_blocking(move || dir.finish_bootstrap()).await;
     Ok(finished.map_err(|error| StartError::Raft(error.to_string()))??)
+}
+
+/// Returns true if only the member's own machine can reach its Raft address.
+pub(crate) async fn resolves_to_loopback(info: &NodeInfo) -> bool {
+    lookup_host(&info.raft).await.is_ok_and(|mut found| found.all(|one| one.ip().is_loopback()))
 }
 
 #[cfg(test)]

@@ -99,6 +99,10 @@ pub(crate) async fn commit(control: Arc<RaftControl>, dir: Arc<DataDir>, moved: 
         }
         tokio::time::sleep(PAUSE).await;
     }
+    let members = control.committed_members();
+    for node in moved.keys().filter(|node| !members.contains_key(node)) {
+        tracing::warn!(%node, "--moved-masters names a node that is no member, so its address has no effect");
+    }
     match run_blocking(move || dir.record_committed_moves(&text(&moved))).await {
         Ok(Ok(())) => tracing::info!(
             "the cluster has committed the addresses of --moved-masters; the flag is no longer needed"

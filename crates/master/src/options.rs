@@ -119,7 +119,7 @@ pub struct Options {
     #[arg(long = "offer-timeout", default_value = "10secs", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub offer_timeout_ms: u64,
     /// Allocation policy of a new cluster: drf, priority or random; `mesarch policy set` changes it later
-    #[arg(long, default_value = POLICY_DEFAULT, value_name = "NAME", help_heading = "Allocation")]
+    #[arg(long, default_value = POLICY_DEFAULT, value_parser = mesos_flags::allocator, value_name = "NAME", help_heading = "Allocation")]
     pub allocator: String,
     /// Minimum resources of an offer, as alternatives of which one must be met; frameworks can override it; empty for
     /// no minimum
@@ -132,7 +132,7 @@ pub struct Options {
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL", help_heading = "Allocation")]
     pub filter_gpu_resources: bool,
     /// Region and zone of this master; agents in other regions are offered only to region-aware frameworks
-    #[arg(long, value_parser = domain, value_name = "REGION/ZONE", help_heading = "Allocation")]
+    #[arg(long, value_parser = mesos_flags::domain, value_name = "REGION/ZONE", help_heading = "Allocation")]
     pub domain: Option<FaultDomain>,
     /// Number of log entries between two snapshots, 10 to 1000000; a fifth of them is kept in the log for masters that
     /// lag slightly
@@ -163,10 +163,6 @@ impl Default for Options {
     fn default() -> Self {
         Self::parse_from([""])
     }
-}
-
-fn domain(value: &str) -> Result<FaultDomain, String> {
-    mesos_flags::domain(value)?.parse::<FaultDomain>().map_err(|error| error.to_string())
 }
 
 /// Reason why the settings are invalid. The message contains the name of the setting.

@@ -72,10 +72,10 @@ pub fn import_acls(text: &str) -> Result<(Acls, Vec<Skipped>), InvalidFile> {
                 let successor = RENAMED_LISTS.iter().find(|(old, _)| *old == name);
                 let text = successor
                     .map_or(unknown, |(_, new)| format!("{name:?} is a list of older versions; use {new}"));
-                // A value that is no list may be a misspelled `permissive`.
+                // Teams allow what no rule forbids, also in a closed cluster. A value that is no list may be a misspelled `permissive`.
                 skipped.push(Skipped {
                     text,
-                    allows_more: permissive && (forbids(&value) || !value.is_array()),
+                    allows_more: forbids(&value) || (permissive && !value.is_array()),
                 });
             }
         }
@@ -177,7 +177,7 @@ fn entity(value: &Value, skip: &mut impl FnMut(String, bool)) -> Result<Entity, 
     let values: Option<BTreeSet<String>> =
         items(&value["values"]).iter().map(|item| item.as_str().map(str::to_owned)).collect();
     let values = values.ok_or("values: must be a list of strings")?;
-    let entity = match fields.get("type").map_or(Some("SOME"), Value::as_str) {
+    let entity = match fields.get("type").filter(|kind| !kind.is_null()).map_or(Some("SOME"), Value::as_str) {
         Some("SOME") => return Ok(Entity::Some(values)),
         Some("ANY") => Entity::Any,
         Some("NONE") => Entity::None,
@@ -269,7 +269,7 @@ mod tests {
         for (text, rules, allows_more) in [
             (file("", "shutdown_frameworks", &format!(r#""framework_principals":{any}"#)), 0, false),
             (file("", "remove_quotas", &format!(r#""quota_principals":{none}"#)), 0, true),
-            (file(closed, "remove_quotas", &format!(r#""quota_principals":{none}"#)), 0, false),
+            (file(closed, "remove_quotas", &format!(r#""quota_principals":{none}"#)), 0, true),
             (file(r#""permisive":false,"#, "run_tasks", &format!(r#""users":{any}"#)), 1, true),
             (file(closed, "create_volumes", &format!(r#""roles":{any},"volume_types":{any}"#)), 1, false),
             (file(closed, "create_volumes", &format!(r#""roles":{any},"volume_types":{none}"#)), 1, true),
@@ -299,5 +299,13 @@ mod tests {
         fn no_text_causes_a_panic(text in r#"(\{|\}|\[|\]|:|,|"credentials"|"principals?"|"run_tasks"|"users"|"values"|"type"|"ANY"|1|\PC| |\n){0,30}"#) {
             let _ = (parse_acls(&text), parse_credentials(&text));
         }
+    }
+
+    #[test]
+    fn a_type_that_is_null_counts_as_missing() {
+        let file = |head| {
+            format!(r#"{{"run_tasks":[{{"principals":{{{head}"values":["a"]}},"users":{{"type":"ANY"}}}}]}}"#)
+        };
+        assert_eq!(parse_acls(&file(r#""type":null,"#)).unwrap(), parse_acls(&file("")).unwrap());
     }
 }

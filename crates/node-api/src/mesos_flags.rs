@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::path::PathBuf;
 
+use mesarch_types::FaultDomain;
 use serde_json::Value;
 
 /// Parses a text. `file:///PATH` stands for the content of the file.
@@ -21,32 +22,38 @@ pub fn path(value: &str) -> Result<PathBuf, Infallible> {
     Ok(path_of(value).unwrap_or(value).into())
 }
 
-/// Parses the URL of a registry, or a path, which may have the form `file:///PATH`.
+/// Parses the URL of a registry, or a path, which may have the form `file:///PATH`. `HOST:PORT` and domain names get `https://`.
 pub fn url_or_path(value: &str) -> Result<String, Infallible> {
-    Ok(path_of(value).unwrap_or(value).to_owned())
+    let is_host = !value.contains('/') && value.contains(['.', ':']);
+    Ok(if is_host { format!("https://{value}") } else { path_of(value).unwrap_or(value).to_owned() })
 }
 
-/// Parses a fault domain, `REGION/ZONE` or the JSON of a `DomainInfo`, and returns it in the first form.
-pub fn domain(value: &str) -> Result<String, String> {
+/// Parses a fault domain: `REGION/ZONE`, or the JSON of a `DomainInfo`, whose names may contain slashes.
+pub fn domain(value: &str) -> Result<FaultDomain, String> {
     let text = text(value)?;
     if !text.starts_with('{') {
-        return Ok(text);
+        return text.parse::<FaultDomain>().map_err(|error| error.to_string());
     }
     let json: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
     let name = |part: &str| {
-        let name = json["fault_domain"][part]["name"].as_str();
-        name.ok_or_else(|| format!("fault_domain.{part}.name is missing"))
+        let name = json["fault_domain"][part]["name"].as_str().filter(|name| !name.is_empty());
+        name.map(Into::into).ok_or_else(|| format!("fault_domain.{part}.name is missing"))
     };
-    Ok(format!("{}/{}", name("region")?, name("zone")?))
+    Ok(FaultDomain { region: name("region")?, zone: name("zone")? })
 }
 
-/// Parses a size, such as `512MB` or `2GB`, and returns it in MB. A number without a unit is in MB.
+/// Parses the name of an allocation policy. The names of Mesos' allocator stand for `drf`.
+pub fn allocator(value: &str) -> Result<String, Infallible> {
+    Ok(if ["hierarchical", "HierarchicalDRF"].contains(&value) { "drf" } else { value }.to_owned())
+}
+
+/// Parses a size, such as `512MB` or `2GB`, and returns it in MB. A number without a unit is in MB. Rounds down, but not to 0.
 pub fn megabytes(value: &str) -> Result<u64, String> {
     let value = value.trim();
     let (number, unit) = value.split_at(value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len()));
-    let invalid = || "expected a whole number of megabytes, such as 512MB or 2GB".to_owned();
+    let invalid = || "expected 0 or a size of at least 1MB, such as 512MB or 2GB".to_owned();
     let number: u64 = number.parse().map_err(|_| invalid())?;
-    let bytes = match unit {
+    let bytes = match unit.to_ascii_uppercase().as_str() {
         "" | "MB" => 1 << 20,
         "B" => 1,
         "KB" => 1 << 10,
@@ -55,7 +62,7 @@ pub fn megabytes(value: &str) -> Result<u64, String> {
         _ => return Err(invalid()),
     };
     let bytes =
-        number.checked_mul(bytes).filter(|bytes| bytes.is_multiple_of(1 << 20)).ok_or_else(invalid)?;
+        number.checked_mul(bytes).filter(|bytes| *bytes == 0 || *bytes >= 1 << 20).ok_or_else(invalid)?;
     Ok(bytes >> 20)
 }
 
@@ -84,9 +91,10 @@ mod tests {
 
     #[test]
     fn domains_can_be_json() {
-        let json = r#"{ "fault_domain": { "region": { "name": "eu" }, "zone": { "name": "a" } } }"#;
-        assert_eq!(domain(json).unwrap(), "eu/a");
-        assert_eq!(domain("eu/a").unwrap(), "eu/a");
+        let json = r#"{ "fault_domain": { "region": { "name": "aws/eu" }, "zone": { "name": "a" } } }"#;
+        assert_eq!(domain(json).unwrap(), FaultDomain { region: "aws/eu".into(), zone: "a".into() });
+        assert_eq!(domain("eu/a").unwrap().to_string(), "eu/a");
+        assert!(domain("eu").unwrap_err().contains("is not REGION/ZONE"));
         assert!(domain("{}").unwrap_err().contains("fault_domain.region.name"));
     }
 
@@ -96,11 +104,21 @@ mod tests {
             ("512", Some(512)),
             ("512MB", Some(512)),
             ("2GB", Some(2048)),
+            ("2gb", Some(2048)),
+            ("1000000000B", Some(953)),
             ("1KB", None),
             ("1XB", None),
             ("", None),
         ] {
             assert_eq!(megabytes(value).ok(), expected, "{value}");
         }
+    }
+
+    #[test]
+    fn registries_and_allocators_have_the_forms_of_mesos() {
+        let registries = ["r.example.org:5000", "http://r", "file:///images.d", "images"]
+            .map(|value| url_or_path(value).unwrap());
+        assert_eq!(registries, ["https://r.example.org:5000", "http://r", "/images.d", "images"]);
+        assert_eq!(["hierarchical", "priority"].map(|value| allocator(value).unwrap()), ["drf", "priority"]);
     }
 }

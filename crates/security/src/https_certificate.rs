@@ -48,10 +48,10 @@ impl HttpsCertificate {
             }
         }
         let signer = provider().key_provider.load_private_key(key).map_err(|_| {
-            FileError::at(&self.key)(format!(
-                "the key must be RSA with 2,048 to 4,096 bits, ECDSA with P-256 or P-384, or Ed25519; create one with `openssl genpkey \
-                 -algorithm RSA -out {key_file}`, and get a certificate for it"
-            ))
+            FileError::at(&self.key)(
+                "the key must be RSA with 2,048 to 4,096 bits, ECDSA with the named curve P-256 or P-384, or Ed25519; create one with \
+                 `openssl genpkey -algorithm RSA -out NEW`, and get a certificate for it"
+            )
         })?;
         let matches = |certificate: &CertificateDer<'static>| {
             let result = CertifiedKey::new(vec![certificate.clone()], signer.clone()).keys_match();

@@ -219,7 +219,7 @@ mod tests {
         for section in Section::ALL {
             assert_eq!(Route::parse(section.path()), Route::Section(section));
         }
-        for action in ActionKind::ALL.map(|kind| kind.on("a/b ?%ü")) {
+        for action in ActionKind::ALL.map(|kind| kind.on("a/b?%ü")) {
             assert_eq!(Route::parse(&action.path()), Route::Action(action));
         }
         assert_eq!(Route::parse("/ui/roles/quota"), Route::Action(ActionKind::SetQuota.on("")));

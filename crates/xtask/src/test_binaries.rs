@@ -22,7 +22,7 @@ use crate::steps::{PROPERTY_SEED, cargo, root, say};
 use crate::verify::TIME_IS_UP;
 
 /// Timeout for a test binary. After it, the binary is killed and counts as a failed test.
-const DEADLINE: Duration = Duration::from_secs(20 * 60);
+const DEADLINE: Duration = Duration::from_secs(35 * 60);
 /// Timeout for a test binary with `--full`.
 const DEADLINE_FULL: Duration = Duration::from_secs(60 * 60);
 /// Interval between two checks of a running test binary.

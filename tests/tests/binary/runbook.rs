@@ -17,7 +17,8 @@ const MASTER: &str = include_str!("../../../ops/systemd/mesarch-master.service")
 const AGENT: &str = include_str!("../../../ops/systemd/mesarch-agent.service");
 
 /// Sections whose commands are all run by other tests.
-const FOLLOWED: [&str; 6] = [
+const FOLLOWED: [&str; 7] = [
+    "When masters get new addresses",
     "Before work on the leader's machine",
     "When a master's machine is lost",
     "Look back at an incident",
@@ -29,8 +30,8 @@ const FOLLOWED: [&str; 6] = [
 /// Commands that this test runs.
 const HERE: [&str; 2] = ["get masters", "get agents"];
 
-/// Commands that are only mentioned in the text. The sections above run them with arguments.
-const NAMED: [&str; 1] = ["members add"];
+/// Commands that are only mentioned in the text. Other tests run them with arguments.
+const NAMED: [&str; 2] = ["members add", "gone"];
 
 /// Commands of the binary in a text: complete lines, and commands in backquotes.
 fn commands(text: &str) -> Vec<&str> {

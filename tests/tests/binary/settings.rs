@@ -19,8 +19,8 @@ async fn each_source_overrides_the_next() -> Result<()> {
     let file = folder.path().join("mesarch.toml").display().to_string();
     let (data, listen, raft) = (folder.path().join("data"), addresses[0], addresses[1]);
     let text = format!(
-        "[master]\ndata_dir = {data:?}\nraft-listen = '{raft}'\ninsecure = true\nbootstrap = true\ncluster = 'common'\n\
-         [hosts.'{}'.master]\nnode-id = 7\nlisten = '{listen}'\ncluster = 'host'\n\
+        "[master]\ndata_dir = {data:?}\nraft-listen = '{raft}'\ninsecure = true\ncluster = 'common'\n\
+         [hosts.'{}'.master]\nnode-id = 7\nbootstrap = true\nlisten = '{listen}'\ncluster = 'host'\n\
          [hosts.other.master]\nnode-id = 8\ncluster = 'other'\n",
         host()
     );
@@ -83,6 +83,16 @@ async fn wrong_settings() -> Result<()> {
             check,
             "[hosts.a.master]\nnode-id = 1\ninitial-masters = '1=a:1/2'\n[hosts.b.master]\nnode-id = 2\ninitial-masters = '2=b:1/2'",
             "a and b would each create a cluster",
+        ),
+        (
+            check,
+            "[hosts]\na.master = { node-id = 1, insecure = true }\nb.master.node-id = 2",
+            "a and b must have the same `insecure`",
+        ),
+        (
+            check,
+            "[agent]\nhostname = 'node'\n[hosts]\na.agent.listen = '10.0.0.4:1'\nb.agent.listen = '10.0.0.5:1'",
+            "a and b both have --hostname=node",
         ),
         (check, "[hosts.other.master]\ncluster = 'a'", "other has no node-id"),
         (

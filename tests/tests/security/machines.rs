@@ -54,9 +54,13 @@ async fn raft_answers(cluster: &Cluster, index: usize, connector: Connector) -> 
 
 /// Waits until a process has failed, and checks the end of its log.
 async fn fails_with(node: &mut Node, reason: &str) -> Result<()> {
+    exits_with(node, 1, reason).await
+}
+
+async fn exits_with(node: &mut Node, code: i32, reason: &str) -> Result<()> {
     let status =
         wait_for("the process to end", async || node.newly_ended()).await.with_context(|| node.log_tail())?;
-    ensure!(status.code() == Some(1) && node.log_tail().contains(reason), "{status}: {}", node.log_tail());
+    ensure!(status.code() == Some(code) && node.log_tail().contains(reason), "{status}: {}", node.log_tail());
     Ok(())
 }
 
@@ -102,7 +106,7 @@ async fn strangers() -> Result<()> {
         .await?;
     wait_for("the agent to end", async || cluster.agents[0].newly_ended()).await?;
     cluster.agents[0].start()?;
-    fails_with(&mut cluster.agents[0], "gone").await?;
+    exits_with(&mut cluster.agents[0], 3, "gone").await?;
     start_anew(&mut cluster, 0, &used)?;
     fails_with(&mut cluster.agents[0], "token").await?;
     start_anew(&mut cluster, 0, &token)?;

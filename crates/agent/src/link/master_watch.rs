@@ -110,7 +110,7 @@ impl MasterStatus {
     /// Probes the connection, or reconnects at once if the master is unreachable.
     ///
     /// If a connection that worked before does not answer the probe in time, it is closed. A connection that has never
-    /// delivered an answer is closed only when keep-alive fails.
+    /// delivered an answer is closed only when keep-alive fails. One to a follower behind a load balancer is closed at once.
     pub fn probe(&self) {
         self.probe_requested.notify_one();
     }
@@ -123,6 +123,16 @@ impl MasterStatus {
         if !self.answers() && self.handled_term.fetch_max(term, Relaxed) < term {
             self.probe();
         }
+    }
+
+    /// Returns true if the address is none of a member, and leads to a follower. Behind a load balancer, only a new connection
+    /// reaches the next leader.
+    fn may_lead_elsewhere(&self) -> bool {
+        self.answers() && self.leads.is_none() && !self.membership.1.is_empty() && !self.is_member()
+    }
+
+    fn is_member(&self) -> bool {
+        self.membership.1.iter().any(|member| *member == *self.master)
     }
 
     /// Creates the status of a master that has not been contacted yet.
@@ -194,11 +204,19 @@ fn newest_report(all: &[MasterStatus]) -> (u64, Arc<str>) {
 ///
 /// If a master leads in the newest `term`, none is missing. Otherwise, these are all unreachable masters, and `leader`
 /// if it has not reported that term itself. A leader knows its own term, so its report must be delayed on the way.
+/// If the agent does not reach the leader directly, the addresses of load balancers are missing too.
 fn missed(mut all: Vec<MasterStatus>, term: u64, leader: &Arc<str>) -> Vec<MasterStatus> {
     if all.iter().any(|status| status.leads.as_ref().is_some_and(|(leads, _)| *leads >= term)) {
         return Vec::new();
     }
-    all.retain(|status| !status.answers() || (status.master == *leader && status.membership.0 < term));
+    let may_be_leader =
+        |status: &MasterStatus| if leader.is_empty() { status.is_member() } else { status.master == *leader };
+    let is_direct = all.iter().any(|status| status.answers() && may_be_leader(status));
+    all.retain(|status| {
+        !status.answers()
+            || (status.master == *leader && status.membership.0 < term)
+            || (!is_direct && status.may_lead_elsewhere())
+    });
     all
 }
 
@@ -277,6 +295,9 @@ async fn watch_once(
         });
         let again = async {
             blank.probe_requested.notified().await;
+            if status.borrow().may_lead_elsewhere() {
+                return Err("does not lead".into());
+            }
             timeout(PROBE_TIMEOUT, ask(&mut client)).await.map_err(|_| "no response")?
         };
         // Any message that arrives meanwhile also answers the probe.
@@ -393,5 +414,20 @@ mod tests {
             away.probe_requested.notified().now_or_never().is_some()
         };
         assert_eq!([4, 5, 5, 6].map(tried), [false, true, false, true]);
+    }
+
+    #[test]
+    fn a_load_balancer_is_dialed_again_only_if_the_leader_is_not_reached_directly() {
+        let follower = |master: &str| MasterStatus {
+            membership: (2, ["m1".to_owned(), "m2".to_owned()].into()),
+            error: None,
+            ..MasterStatus::unknown(master)
+        };
+        let is_dialed = |direct: &[&str], leader: &str| {
+            let all = direct.iter().chain(&["balancer"]).map(|master| follower(master)).collect();
+            missed(all, 2, &leader.into()).iter().any(|status| &*status.master == "balancer")
+        };
+        assert!(is_dialed(&[], "m1") && is_dialed(&[], "") && is_dialed(&["m2"], "m1"));
+        assert!(!is_dialed(&["m1"], "m1") && !is_dialed(&["m2"], ""));
     }
 }

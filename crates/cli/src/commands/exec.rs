@@ -106,7 +106,7 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
     let mut signals = StopSignals::new()?;
     loop {
         let output = tokio::select! {
-            output = session.next() => output.context("the session has ended; its agent may have restarted, or your rights have ended")?,
+            output = session.next() => output.context("the session has ended; its agent or a master that relayed it may have restarted, or your rights have ended")?,
             Ok(reason) = &mut refusal, if !refusal.is_terminated() => {
                 if !arguments.no_stdin {
                     bail!("the agent refuses the input of the command: {reason}");

@@ -188,13 +188,16 @@ pub(super) async fn all_agents(target: &Target) -> Result<Vec<Agent>> {
         .agents)
 }
 
-/// Rejects ids of agents. An unknown host is only reported, because its agent may be stopped.
+/// Rejects ids and addresses of agents. An unknown host is only reported, because its agent may be stopped.
 fn check_hosts(all: &[Agent], hosts: &Hosts) -> Result<()> {
     for host in &hosts.hosts {
         if !all.iter().any(|agent| agent.hostname.eq_ignore_ascii_case(host)) {
-            if let Some(agent) =
-                all.iter().find(|agent| [&agent.id, &agent.short_id, &agent.address].contains(&host))
-            {
+            let has_address =
+                |agent: &Agent| agent.address.rsplit_once(':').is_some_and(|(own, _)| own == host);
+            let is_named = |agent: &&Agent| {
+                [&agent.id, &agent.short_id, &agent.address].contains(&host) || has_address(agent)
+            };
+            if let Some(agent) = all.iter().find(is_named) {
                 return Err(usage(format!(
                     "maintenance is for whole machines; the host name of {host} is {}",
                     agent.hostname

@@ -81,7 +81,7 @@ async fn act(arguments: &Arguments) -> Result<()> {
                 consumed: Vec::new(),
             };
             let offers = set(target, quota.clone(), *force).await?;
-            warn_of_unknown(target, &quota.limits).await;
+            warn_of_unknown(target, &[quota.guarantees, quota.limits].concat()).await;
             print(&format!("quota of {role} is set{}\n", rescinded(offers)))
         }
         Action::Remove { role } => {
@@ -92,14 +92,14 @@ async fn act(arguments: &Arguments) -> Result<()> {
     }
 }
 
-/// Warns about limits of resources that no agent has as a number, such as `cpu` or `ports`. They have no effect.
+/// Warns about amounts of resources that no agent has as a number, such as `cpu` or `ports`. They have no effect.
 pub(super) async fn warn_of_unknown(target: &Target, limits: &[mesarch_proto::admin::Quantity]) {
     let agents = super::maintenance::all_agents(target).await.unwrap_or_default();
     let is_known =
         |name: &String| agents.is_empty() || agents.iter().any(|agent| agent.resources.contains_key(name));
     for limit in limits.iter().filter(|limit| !is_known(&limit.name)) {
         crate::messages::eprint(&format!(
-            "warning: no agent has a number of {:?}, so this limit has no effect",
+            "warning: no agent has a number of {:?}, so this amount has no effect",
             limit.name
         ));
     }

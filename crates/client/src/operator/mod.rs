@@ -249,6 +249,7 @@ async fn named_at(access: &Access, master: &str) -> Result<NamedLeader, String> 
         Ok(Err(error)) => return Err(describe(&error)),
         Err(_) => return Err(format!("{master}: no answer within {} s", LEADER_NAMED_WITHIN.as_secs())),
     };
+    access.listed(master, &reply.masters);
     let named = reply.redirect.map(|leader| NamedLeader { leader, members: reply.masters });
     named.ok_or_else(|| match reply.status {
         404 => not_a_master(master),

@@ -95,7 +95,7 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
 /// Checks the tables of all hosts, and that no two of them have the same number or address.
 fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     file.settings(service, "")?;
-    let (mut owners, mut founder) = (BTreeMap::new(), None);
+    let (mut owners, mut founder, mut common) = (BTreeMap::new(), None, BTreeMap::new());
     for (host, _) in file.hosts(service.get_name()) {
         let mut settings = file.settings(service, host)?;
         // Files and directories may exist only on that host.
@@ -121,7 +121,16 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
                  join, or give all the same `initial-masters`"
             )));
         }
-        for flag in ["node-id", "listen", "raft-listen"] {
+        for flag in
+            ["insecure", "state-digest-interval"].into_iter().filter(|_| service.get_name() == "master")
+        {
+            if let Some((other, its)) = common.insert(flag, (host, words(flag)))
+                && its != words(flag)
+            {
+                return Err(usage(format!("the masters on {other} and {host} must have the same `{flag}`")));
+            }
+        }
+        for flag in ["node-id", "listen", "raft-listen", "advertise", "hostname"] {
             let Some(word) = settings.remove(flag).map(|setting| setting.words.concat()) else { continue };
             let address = word.split_once('=').and_then(|(_, value)| value.parse::<SocketAddr>().ok());
             let is_shared = address.is_some_and(|it| it.ip().is_unspecified() || it.ip().is_loopback());

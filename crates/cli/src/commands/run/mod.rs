@@ -106,6 +106,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 
 async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
     let run = Run::subscribe(arguments).await?;
+    // This stores the addresses of the other masters for later commands. It ends with the runtime.
+    let operator = arguments.target.operator()?;
+    tokio::spawn(async move { drop(operator.leader().await) });
     let mut signals = StopSignals::new()?;
     let (interrupt, interrupted) = oneshot::channel();
     let signalled_twice = async {
