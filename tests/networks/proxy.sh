@@ -140,7 +140,7 @@ daily_work() {
   head -c 3000000 /dev/urandom >input
   desk exec web cat <input | cmp - input
   prints 'Sandbox .*/slaves/' desk describe task web
-  prints 'No problems' desk status
+  eventually prints 'No problems' desk status
   prints 'reachability *4 machines answered' desk doctor
   desk describe framework run/web
   desk events >/dev/null
@@ -272,7 +272,7 @@ kill -USR1 "${pids[a1]}"
 wait "${pids[a1]}"
 prints 'last .*lost' mesarch get tasks --all
 prints 'node1 .*down' mesarch get agents
-prints 'No problems' mesarch status
+eventually prints 'No problems' mesarch status
 [[ $(cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\0' ' ') != *'sleep 987'* ]]
 start_agent
 eventually prints 'node1 .*active' mesarch get agents

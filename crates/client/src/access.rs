@@ -46,12 +46,14 @@ pub struct Access {
     connector: Connector,
     credential: Option<Credential>,
     relays: Option<Relays>,
+    /// The key that every agent must prove.
+    agent_key: Option<Fingerprint>,
 }
 
 impl Access {
     /// Uses TLS with the servers of a cluster's CA. The credential is never sent to another server.
     pub fn new(trust: &Trust, credential: Option<Credential>) -> Self {
-        Self { connector: Connector::trusting(trust), credential, relays: None }
+        Self { connector: Connector::trusting(trust), credential, ..Self::default() }
     }
 
     /// Uses the key of a master, which is in the folder `security` of its data directory. Such a client may do
@@ -73,6 +75,13 @@ impl Access {
         Self { relays: Some(Relays::default()), ..self }
     }
 
+    /// Accepts only the agent of this task. Another agent may answer at the address that it has reported, and commands for the task
+    /// would then run in a container there.
+    pub fn to_agent_of(&self, task: &mesarch_proto::cluster::Task) -> Self {
+        let agent_key = Fingerprint::from_hex(&task.agent_key);
+        Self { agent_key, ..self.clone() }
+    }
+
     /// Records the members that the master at `address` has listed.
     pub(crate) fn listed(&self, address: &str, members: &[String]) {
         let is_tunnel = !members.is_empty() && !members.iter().any(|member| member == address);
@@ -88,7 +97,12 @@ impl Access {
 
     /// The connector for direct connections to servers of this role.
     pub fn connector(&self, role: MachineRole) -> Connector {
-        self.connector.clone().to(role).connect_timeout(CONNECT_MAX).handshake_timeout(HANDSHAKE_MAX)
+        let connector =
+            self.connector.clone().to(role).connect_timeout(CONNECT_MAX).handshake_timeout(HANDSHAKE_MAX);
+        match self.agent_key.filter(|_| role == MachineRole::Agent) {
+            Some(key) => connector.to_key(key),
+            None => connector,
+        }
     }
 
     /// The credential, if there is one.
@@ -224,15 +238,34 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn a_call_to_an_agent_has_a_proof_instead_of_the_token() {
+    /// Returns an agent, and the access of a user of its cluster.
+    fn agent_and_user() -> (Identity, Access) {
         let (authority, agent) =
             (Authority::generate().unwrap(), Identity::in_memory(MachineRole::Agent).unwrap());
         let roots = authority.certify(&authority).unwrap();
         let chain = authority.issue(MachineRole::Agent, &agent.as_peer(), &[]).unwrap();
         agent.install(&Certificates { generation: 1, chain, roots: roots.clone() }).unwrap();
         let credential = Credential::Token(UserToken::generate("ann"));
-        let access = Access::new(&Trust::from_pem(&roots).unwrap(), Some(credential.clone()));
+        (agent, Access::new(&Trust::from_pem(&roots).unwrap(), Some(credential)))
+    }
+
+    #[tokio::test]
+    async fn another_agent_at_the_address_of_a_task_is_refused() {
+        let (agent, access) = agent_and_user();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        for (key, is_accepted) in [(agent.fingerprint(), true), (Fingerprint([7; 32]), false)] {
+            let task = mesarch_proto::cluster::Task { agent_key: key.to_string(), ..Default::default() };
+            let channel = access.to_agent_of(&task).agent_channel(&address);
+            let serve = async { agent.accept(listener.accept().await.unwrap().0, None).await };
+            assert_eq!(tokio::join!(channel.get(), serve).0.is_ok(), is_accepted);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_call_to_an_agent_has_a_proof_instead_of_the_token() {
+        let (agent, access) = agent_and_user();
+        let credential = access.credential().unwrap();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let channel = access.agent_channel(&listener.local_addr().unwrap().to_string());
 

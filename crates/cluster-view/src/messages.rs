@@ -128,6 +128,7 @@ impl View {
         });
         let (container, nested) = reports::containers(task).unwrap_or_default();
         let agent = row.agent.map(|position| &self.agents[position]);
+        let key = agent.and_then(|row| self.state.security().key_of(&row.agent));
         cluster::Task {
             id: row.id().to_owned(),
             short_id: short_id.to_owned(),
@@ -139,6 +140,7 @@ impl View {
             framework_name: self.frameworks[row.framework].name.clone(),
             agent_id: task.agent.to_string(),
             host: self.host_of(row).to_owned(),
+            agent_key: key.into_iter().flatten().map(|byte| format!("{byte:02x}")).collect(),
             agent_address: agent.filter(|agent| !agent.is_removed()).map(AgentRow::address),
             executor_id: task
                 .spec

@@ -53,6 +53,13 @@ impl Fingerprint {
         Self(sha256(key.der_bytes()))
     }
 
+    /// Parses the form in which a fingerprint is displayed.
+    pub fn from_hex(text: &str) -> Option<Self> {
+        let byte = |start: usize| u8::from_str_radix(text.get(start..start + 2)?, 16).ok();
+        let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
+        bytes?.try_into().ok().map(Self)
+    }
+
     /// Returns the fingerprint of the first certificate in a PEM text.
     ///
     /// # Errors

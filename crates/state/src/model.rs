@@ -29,7 +29,7 @@ pub use framework::{
 pub use ledger::{Holder, Ledger};
 pub use maintenance::{InverseAnswer, InverseOffer, Machine, MachineId, MachineMode};
 pub(crate) use maintenance::{InverseOfferKey, Maintenance};
-pub use operation::{OPERATIONS_MAX, Operation};
+pub use operation::{OPERATION_BYTES_PER_USER_MAX, OPERATIONS_MAX, Operation};
 pub use security::{
     AGENT_KEYS_MAX, AgentKey, CREDENTIALS_MAX, Credential, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX,
     NodeIdStatus, Revocation, SECRETS_MAX, Security, StoredAuthority, StoredJoinToken, StoredSecret,

@@ -80,7 +80,8 @@ impl Viewer<'_> {
 
     /// Returns a copy of the state without the hidden objects. The copy is only for reading.
     pub fn restrict(self, state: &State) -> State {
-        let mut copy = State { security: Arc::default(), audit: imbl::Vector::new(), ..state.clone() };
+        let security = Arc::new(state.security.only_public());
+        let mut copy = State { security, audit: imbl::Vector::new(), ..state.clone() };
         let visible = |id| state.framework(id).filter(|framework| self.sees_framework(framework));
         let sees_task =
             |task: &Task| state.framework(&task.framework).is_some_and(|it| self.sees_task(it, task));

@@ -111,6 +111,8 @@ async fn daily_work() -> Result<()> {
         .find(|task| task["name"] == "till")
         .and_then(|task| task["id"].as_str());
     let id = id.context("the task")?;
+    let seen: Value = serde_json::from_str(&teams.allowed(alice, &["get", "tasks", "-o", "json"]).await?)?;
+    ensure!(seen[0]["agent_key"].as_str().is_some_and(|key| key.len() == 64), "{seen}");
     for arguments in [
         &["get", "tasks"][..],
         &["get", "frameworks"],

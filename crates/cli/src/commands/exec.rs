@@ -84,7 +84,7 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
     let operator = arguments.target.viewer()?;
     let task = &model::task(&operator, &arguments.task, arguments.framework.as_deref()).await?;
     let (access, container, agent) =
-        (operator.access().clone(), container(task)?, model::agent_address(task)?);
+        (operator.access().to_agent_of(task), container(task)?, model::agent_address(task)?);
     let has_terminal =
         !arguments.no_tty && !arguments.no_stdin && io::stdin().is_terminal() && io::stdout().is_terminal();
     let size = has_terminal.then(terminal_size).transpose()?;

@@ -77,7 +77,7 @@ impl Sandbox {
         let agent = model::agent_address(task)?;
         let mut sandbox = Self::of_executor(
             agent,
-            access.agent_channel(agent),
+            access.to_agent_of(task).agent_channel(agent),
             &task.framework_id,
             model::executor(task),
             model::executor_container(task),

@@ -25,6 +25,9 @@ use crate::{
 
 /// Wait status of an executor whose exit nobody observed.
 const UNKNOWN_STATUS: i32 = -1;
+/// Size of the descriptions of an agent's executors up to which a returning executor keeps the one that the agent reports, in bytes.
+/// Further ones get that of the history, which lacks `data`.
+pub(super) const REPORTED_EXECUTOR_BYTES_MAX: usize = 4 << 20;
 
 /// Newest launch in the history by task id.
 type LastLaunches = BTreeMap<TaskKey, LaunchId>;
@@ -108,9 +111,7 @@ impl ApplyContext<'_> {
         // A launch that came back once is in the history twice. Its newer entry counts.
         let tasks: BTreeMap<_, _> = earlier.iter().map(|task| ((task.key(), task.launch), *task)).collect();
         let executors: BTreeMap<_, _> = (earlier.iter())
-            .filter_map(|task| {
-                task.spec.executor.as_ref().map(|spec| ((&task.framework, &spec.id), &spec.resources))
-            })
+            .filter_map(|task| task.spec.executor.as_ref().map(|spec| ((&task.framework, &spec.id), spec)))
             .collect();
         let executor_key = |item: &InventoryExecutor| ExecutorKey {
             framework: item.framework.clone(),
@@ -130,18 +131,19 @@ impl ApplyContext<'_> {
             false
         });
         let invented_tasks: Vec<_> = invented_tasks.collect();
+        let mut held_bytes: usize = state.executors_on(agent).map(|executor| executor.spec.info.len()).sum();
         let invented_executors = inventory.executors.extract_if(.., |item| {
             if state.removed.contains_key(&item.framework)
                 || state.executors.contains_key(&executor_key(item))
             {
                 return false;
             }
-            let Some(sent) =
-                executors.get(&(&item.framework, &item.spec.id)).map(|sent| Resources::clone(sent))
-            else {
-                return true;
-            };
-            item.spec.resources = sent;
+            let Some(sent) = executors.get(&(&item.framework, &item.spec.id)) else { return true };
+            item.spec.resources = sent.resources.clone();
+            if held_bytes + item.spec.info.len() > REPORTED_EXECUTOR_BYTES_MAX {
+                item.spec.info = sent.info.clone();
+            }
+            held_bytes += item.spec.info.len();
             false
         });
         let invented_executors: Vec<_> = invented_executors.map(|item| executor_key(&item)).collect();

@@ -23,7 +23,10 @@ use crate::{
     change::{Change, Holding},
     command::{self, AcknowledgeOperation, ResourcesStored, StoredResources},
     effect::Effect,
-    model::{Agent, Converted, OPERATIONS_MAX, Operation, OperationKey, OperationNotification, OutboxItem},
+    model::{
+        Agent, Converted, OPERATION_BYTES_PER_USER_MAX, OPERATIONS_MAX, Operation, OperationKey,
+        OperationNotification, OutboxItem,
+    },
     outcome::{CommandRejection, Outcome},
     pending_effects::finished,
 };
@@ -39,6 +42,11 @@ impl ApplyContext<'_> {
             validated = Err("Operation has duplicate ID".into());
         } else if id.as_ref().is_some_and(|id| self.send_known_operation(&offered.framework, id)) {
             return;
+        }
+        if id.is_some() && !self.fits_share(&offered.framework, &info) {
+            let max = OPERATION_BYTES_PER_USER_MAX;
+            validated =
+                Err(format!("The unacknowledged operations of this user would exceed {max} bytes").into());
         }
         let done = validated.and_then(|conversion| self.convert_offered(offered, id.as_ref(), &conversion));
         let Some(id) = id else { return };
@@ -57,6 +65,22 @@ impl ApplyContext<'_> {
                 OperationNotification { operation: id, agent: None, state: OperationState::Error, message },
             ),
         }
+    }
+
+    /// Returns true if the user of a framework may store another operation with this description.
+    fn fits_share(&self, framework: &FrameworkId, info: &[u8]) -> bool {
+        const OVERHEAD_BYTES: usize = 1024;
+        let state = &*self.state;
+        let principal = state.framework(framework).and_then(|framework| framework.spec.principal.as_ref());
+        let Some(principal) = principal.filter(|principal| state.security.is_limited(principal)) else {
+            return true;
+        };
+        let own = state.frameworks().filter(|other| other.spec.principal.as_ref() == Some(principal));
+        let stored = own
+            .flat_map(|framework| state.operations_of(&framework.id))
+            .map(|operation| operation.info.len());
+        stored.chain([info.len()]).map(|bytes| bytes + OVERHEAD_BYTES).sum::<usize>()
+            <= OPERATION_BYTES_PER_USER_MAX
     }
 
     /// Rejects an operation on invalid offers and notifies its framework.

@@ -217,6 +217,24 @@ fn operation_results_are_resent_until_acknowledged() {
 }
 
 #[test]
+fn the_operations_of_all_frameworks_of_a_user_have_a_share() {
+    let (mut world, agent, first) = world();
+    let second = world.framework();
+    let is_stored = |world: &mut World, framework: &FrameworkId, id: &str, bytes: usize| {
+        let offers = vec![world.offer(framework, &agent, "cpus:0.5")];
+        let operation =
+            Operation { info: vec![0; bytes].into(), ..operation(0, id, reserve("cpus(eng,op):0.5")) };
+        accept(world, framework, offers, vec![operation], &[]);
+        world.state.operation(framework, &id.into()).is_some()
+    };
+    assert!(is_stored(&mut world, &first, "large", crate::model::OPERATION_BYTES_PER_USER_MAX - 4096));
+    let user = crate::apply::security_test::user(false);
+    Arc::make_mut(&mut world.state.security).users.insert("principal".into(), user.into());
+    assert!(!is_stored(&mut world, &second, "a", 2049));
+    assert!(is_stored(&mut world, &second, "a", 2048));
+}
+
+#[test]
 fn a_pending_operation_cannot_be_acknowledged() {
     let (mut world, _, framework) = reserved();
     let acknowledge = AcknowledgeOperation { framework, operation: "o".into(), uuid: uuid(7) };

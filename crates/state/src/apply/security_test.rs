@@ -32,7 +32,7 @@ fn authority(generation: u64, previous: Option<&str>) -> Arc<StoredAuthority> {
     })
 }
 
-fn user(is_admin: bool) -> User {
+pub(super) fn user(is_admin: bool) -> User {
     User::new(
         is_admin,
         Credential {
@@ -463,6 +463,28 @@ fn only_a_task_that_the_masters_gave_up_returns_and_only_as_it_was_sent() {
     world.acknowledge(&framework, &agent, "t", 2);
     world.forgot(&agent, &framework, "t", inventory.tasks[0].launch, 2);
     assert_eq!(returned(&mut world, &inventory), None);
+}
+
+#[test]
+fn executors_that_return_keep_their_reported_descriptions_only_within_a_limit() {
+    let mut world = secured();
+    let (agent, framework) = (world.agent(1), world.framework());
+    for id in ["a", "b"] {
+        world.launch(&framework, &agent, &task_with_executor(id, id));
+    }
+    world.record(&framework, "a", TaskState::Running, 1);
+    world.record(&framework, "b", TaskState::Running, 2);
+    let mut inventory = world.inventory(&agent);
+    let sent = inventory.executors[1].spec.info.len();
+    let large = super::inventory::REPORTED_EXECUTOR_BYTES_MAX / 2 + 1;
+    for item in &mut inventory.executors {
+        item.spec.info = vec![0; large].into();
+    }
+    world.detach(&agent);
+    world.give_up(&agent);
+    world.attach(&agent, Some(inventory));
+    let sizes = world.state.executors_on(&agent).map(|executor| executor.spec.info.len());
+    assert_eq!(Vec::from_iter(sizes), [large, sent]);
 }
 
 #[test]

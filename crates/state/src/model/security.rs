@@ -317,6 +317,16 @@ impl Security {
         self.keys_by_nonce.contains_key(nonce)
     }
 
+    /// The newest key of an agent.
+    pub fn key_of(&self, agent: &super::Agent) -> Option<&KeyFingerprint> {
+        self.keys_by_nonce.get(agent.nonce.as_ref()?)
+    }
+
+    /// Returns a copy with only what [`Self::key_of`] needs. Every user may know that.
+    pub(crate) fn only_public(&self) -> Self {
+        Self { keys_by_nonce: self.keys_by_nonce.clone(), ..Self::default() }
+    }
+
     /// Stores a key. A valid key becomes the newest one of its nonce.
     pub(crate) fn put_agent_key(&mut self, fingerprint: KeyFingerprint, key: AgentKey) {
         if let Some(earlier) = self.agent_keys.get(&fingerprint).filter(|key| key.revocation.is_none()) {
