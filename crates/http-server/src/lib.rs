@@ -44,6 +44,7 @@ mod server;
 mod server_test;
 mod strangers;
 mod subscriptions;
+mod unread_responses;
 
 pub use admission::{Admission, EndpointAccess};
 pub use body::{BodyError, BodyLimits, BodyReader, BufferedBody};
@@ -60,3 +61,4 @@ pub use request_context::{Consistency, RequestContext};
 pub use request_stream::RequestStream;
 pub use server::{ClientKind, ConnectionService, OutlastsCredential, refusal, serve};
 pub use subscriptions::SubscriptionId;
+pub use unread_responses::BufferedBytes;

@@ -41,6 +41,7 @@ use crate::{
     request_id::{REQUEST_ID, RequestId},
     strangers::{CountedSocket, Stranger, Strangers},
     subscriptions::{OpenStream, SubscriptionId, Subscriptions},
+    unread_responses::UnreadResponses,
 };
 
 /// Maximum number of concurrent streams on an HTTP/2 connection. Many agents may share one connection.
@@ -184,7 +185,13 @@ pub async fn serve<S: ConnectionService>(
     stop: CancellationToken,
 ) {
     metrics::begin();
-    let port = Arc::new(Port { limits, cross_origin, admission, subscriptions: Arc::default() });
+    let port = Arc::new(Port {
+        limits,
+        cross_origin,
+        admission,
+        subscriptions: Arc::default(),
+        unread: Arc::default(),
+    });
     let mut reloading = std::pin::pin!(port.admission.reload_certificate());
     let permits = ConnectionLimiter::new(&limits);
     let strangers =
@@ -288,6 +295,7 @@ struct Port {
     cross_origin: CrossOriginPolicy,
     admission: Admission,
     subscriptions: Arc<Subscriptions>,
+    unread: Arc<UnreadResponses>,
 }
 
 /// The client address of an accepted connection, and the limits that it counts against. See [`ConnectionHandler`].
@@ -566,6 +574,10 @@ impl<S: ConnectionService> ConnectionHandler<S> {
             Ok(context) if is_call => Box::pin(grpc::answer(self.service.services(), request, context)).await,
             Ok(context) => self.service.answer(request, connection, context).await,
             Err(status) => status.into_http(),
+        };
+        let response = match &caller.kind {
+            crate::CallerKind::User(name) if !caller.is_admin => self.port.unread.count(name, response),
+            _ => response,
         };
         (response, Sender::new(Some(caller), permit))
     }

@@ -176,6 +176,16 @@ impl Reader {
         None
     }
 
+    /// Waits for the end of the response. Returns the size of the chunks that this reader has still to read.
+    pub(crate) async fn remaining_bytes(&mut self) -> Result<usize, Aborted> {
+        let (start, mut bytes) = (self.at.clone(), 0);
+        while let Some(piece) = self.next().await {
+            bytes += piece?.len();
+        }
+        self.at = start;
+        Ok(bytes)
+    }
+
     /// Returns true if the previous chunk was the last one.
     pub(crate) fn is_at_end(&self) -> bool {
         self.at.is_last
@@ -259,5 +269,15 @@ mod tests {
         assert!(kept.is_unique(), "the first piece is gone");
         drop(writer);
         drop(reader);
+    }
+
+    #[tokio::test]
+    async fn measuring_a_response_does_not_consume_it() {
+        let (mut writer, head) = chunk_stream();
+        let mut reader = head.reader().unwrap();
+        writer.push(Bytes::from_static(b"ab")).unwrap();
+        writer.end(Bytes::from_static(b"c"));
+        assert_eq!(reader.remaining_bytes().await, Ok(3));
+        assert_eq!(all(reader).await.unwrap(), b"abc");
     }
 }

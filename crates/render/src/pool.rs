@@ -124,9 +124,23 @@ pub struct Rendered {
     pub is_compressed: bool,
     /// The version of the state in the response.
     pub version: StateVersion,
+    /// Size of the response in bytes, after [`Rendered::complete`].
+    pub bytes: Option<usize>,
 }
 
 impl Rendered {
+    /// Waits until all chunks are written.
+    ///
+    /// # Errors
+    /// Returns an error if writing fails.
+    pub async fn complete(mut self) -> Result<Self, RenderError> {
+        let rest = match &mut self.rest {
+            Some(rest) => rest.remaining_bytes().await.map_err(|Aborted| RenderError::Failed)?,
+            None => 0,
+        };
+        Ok(Self { bytes: Some(self.first.len() + rest), ..self })
+    }
+
     /// Returns the chunks after the first one, or `None` if the response has only one chunk.
     ///
     /// The stream ends with an error if writing fails. The connection must then break, so that the client cannot mistake
@@ -247,7 +261,7 @@ impl RenderPool {
         let version = *rendering.version.get().ok_or(RenderError::Failed)?;
         let is_compressed = rendering.is_compressed.get().copied().unwrap_or(false);
         let rest = if reader.is_at_end() { None } else { Some(reader) };
-        Ok(Rendered { first, rest, is_compressed, version })
+        Ok(Rendered { first, rest, is_compressed, version, bytes: None })
     }
 
     async fn reader(

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use mesarch_http_server::{Caller, Consistency, RequestContext};
 use mesarch_render::{CacheKey, LeaderInfo, RenderError, Rendered, ResponseKind, StateVersion, v0, v1};
-use mesarch_state::Published;
+use mesarch_state::{Published, Viewer};
 use mesarch_types::acl::Action;
 
 use super::{ApiError, leader, validation::invalid};
@@ -84,7 +84,12 @@ pub(crate) async fn render(
         None => (None, server.last_leader()),
     };
     let key = CacheKey { kind, gzip, term, permissions: caller.permissions.clone() };
-    server.renderer.rendered(key, leader).await.map_err(|error| match error {
+    let rendered = async {
+        let rendered = server.renderer.rendered(key, leader).await?;
+        // The size counts for the user's unread responses. Readers of everything share theirs, and get the first chunk at once.
+        if Viewer(&caller.permissions).sees_all_details() { Ok(rendered) } else { rendered.complete().await }
+    };
+    rendered.await.map_err(|error| match error {
         RenderError::Busy => ApiError::TooManyReads,
         RenderError::Failed => ApiError::Internal(error.to_string()),
     })

@@ -128,6 +128,7 @@ pub(super) fn state_response(
     media_type: &'static str,
 ) -> Response<Body> {
     let (is_compressed, version, first) = (rendered.is_compressed, rendered.version, rendered.first.clone());
+    let buffered = rendered.bytes.map(mesarch_http_server::BufferedBytes);
     let body = match rendered.rest() {
         None => Body::from(first),
         Some(rest) => {
@@ -136,6 +137,9 @@ pub(super) fn state_response(
         }
     };
     let mut response = with(media_type, body);
+    if let Some(buffered) = buffered {
+        response.extensions_mut().insert(buffered);
+    }
     let headers = response.headers_mut();
     if is_compressed {
         headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
