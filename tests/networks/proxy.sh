@@ -131,6 +131,13 @@ kill -HUP "${pids[m1]}" "${pids[a1]}"
 began=$SECONDS
 eventually by_name
 ((SECONDS < began + 5))
+mv site.pem browsers.pem && mv site.key browsers.key
+certificate site -addext subjectAltName=IP:10.0.0.1
+kill -HUP "${pids[m1]}"
+eventually grep --quiet 'is for the advertised address' m1.log
+mv browsers.pem site.pem && mv browsers.key site.key
+kill -HUP "${pids[m1]}"
+eventually by_name
 
 daily_work() {
   eventually prints 'node1 .*active' desk get agents
@@ -212,13 +219,25 @@ for host in h{1..8}; do
 done
 wait "${editors[@]}"
 [[ $(mesarch maintenance list | grep --count '^h[1-8]') == 8 ]]
+for host in h{1..4}; do mesarch maintenance down "$host" --yes; done
+editors=()
+for number in {1..4}; do
+  mesarch maintenance up "h$number" &
+  editors+=($!)
+  mesarch maintenance schedule "k$number" --start 1h &
+  editors+=($!)
+done
+wait "${editors[@]}"
+[[ $(mesarch maintenance list | grep --count '^[hk][1-8]') == 8 ]]
 prints 'ends in the past' mesarch maintenance schedule node1 --start 2020-01-01T00:00:00Z --duration 1h
 prints 'no agent has a number of "cpu"' mesarch quota set shop --limit cpu:1
 prints 'the host name of 10.0.0.7 is node1' mesarch maintenance schedule 10.0.0.7 --start 1h
 prints 'no agent has the host name h1' mesarch whitelist set h1 node1
 prints 'seem meant to forbid' mesarch acl set - <<<'{"permissive": false, "reserve_resources": [{"principals": {}, "resources": {"type": "NONE"}}]}'
 
-: A configuration with only the first master outlives that master.
+: A configuration with only the first master outlives that master, also if it is only used for tasks.
+rm -r .cache/mesarch
+mesarch run true
 stop m1
 mesarch get masters
 start_master 1 10.0.0.1

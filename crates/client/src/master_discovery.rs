@@ -103,6 +103,20 @@ impl Masters {
         [further.cloned().collect(), members].concat()
     }
 
+    /// Replaces the learned addresses by the members that the configured masters list now, and stores these. Call this before
+    /// [`Masters::addresses`] are used for a change: the learned ones may belong to a cluster that a restored one has replaced.
+    pub async fn refreshed(mut self) -> Self {
+        if let Some(learned) = &self.learned
+            && let Some(mut members) = self.operator().members_of_configured().await
+        {
+            learned.store(&members);
+            self.addresses.truncate(self.configured);
+            members.retain(|member| !self.addresses.contains(member));
+            self.addresses.extend(members);
+        }
+        self
+    }
+
     /// Returns a client for these masters.
     pub fn operator(&self) -> Operator {
         Operator::new(self.addresses.clone())
@@ -184,22 +198,26 @@ fn parse_one(piece: &str, origin: &'static str) -> Result<String, ResolveError> 
         .or(piece.strip_prefix("https://"))
         .unwrap_or(piece)
         .trim_end_matches('/');
-    let odd = |c: char| c.is_whitespace() || c == '/' || c == '@';
-    if address.is_empty() || address.contains(odd) {
-        return Err(wrong());
-    }
     let bracketed = address.starts_with('[');
     let port = match address.rsplit_once(':') {
         Some((_, port)) if !bracketed || !port.contains(']') => Some(port),
         _ => None,
     };
     match port {
-        None => Ok(format!("{address}:{PORT_DEFAULT}")),
-        Some(port) if port.parse::<u16>().is_ok_and(|port| port != 0) && !address.starts_with(':') => {
+        None if is_host(address) => Ok(format!("{address}:{PORT_DEFAULT}")),
+        Some(port)
+            if port.parse::<u16>().is_ok_and(|port| port != 0)
+                && is_host(&address[..address.len() - port.len() - 1]) =>
+        {
             Ok(address.to_owned())
         }
-        Some(_) => Err(wrong()),
+        _ => Err(wrong()),
     }
+}
+
+/// Returns true for a host as a URL has it: a name, an IPv4 address, or an IPv6 address in brackets.
+fn is_host(text: &str) -> bool {
+    !text.contains('@') && text.parse::<http::uri::Authority>().is_ok_and(|parsed| parsed.host() == text)
 }
 
 /// Directory in which running development clusters are registered: `$XDG_RUNTIME_DIR/mesarch`, or a directory of this
@@ -284,6 +302,11 @@ pub fn parse_members(text: &str) -> Result<BTreeMap<u64, MasterAddress>, String>
         if host.is_empty() || client_host.is_empty() || !ports_are_good {
             return Err(wrong());
         }
+        if let Some(host) = [host, client_host].into_iter().find(|host| !is_host(host)) {
+            return Err(format!(
+                "{host:?} is no host name or IP address; write an IPv6 address as [fd00::1]"
+            ));
+        }
         let address = MasterAddress { raft: raft.to_owned(), client: format!("{client_host}:{client_port}") };
         if masters.insert(node, address).is_some() {
             return Err(format!("number {node} is given twice"));
@@ -306,6 +329,8 @@ mod tests {
             ("[::1]", Ok(vec!["[::1]:5050"])),
             ("", Err("\"\"")),
             ("a:1,,b:2", Err("\"\"")),
+            ("fd00::2", Err("\"fd00::2\"")),
+            ("a b", Err("\"a b\"")),
             ("a:x", Err("\"a:x\"")),
             ("a:0", Err("\"a:0\"")),
             (":5050", Err("\":5050\"")),
@@ -378,5 +403,13 @@ mod tests {
             assert!(error.contains(wrong), "{error}");
         }
         assert!(parse_members("1=h:1/2,1=h:3/4").unwrap_err().contains("twice"));
+    }
+
+    #[test]
+    fn the_ipv6_address_of_a_member_needs_brackets() {
+        assert_eq!(parse_members("3=[fd00::3]:1/2").unwrap()[&3].client, "[fd00::3]:2");
+        for wrong in ["3=fd00::3:1/2", "3=a:1/fd00::3:2"] {
+            assert!(parse_members(wrong).unwrap_err().contains("[fd00::1]"));
+        }
     }
 }

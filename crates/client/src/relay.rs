@@ -93,7 +93,8 @@ impl Relays {
     fn is_remote(&self, address: &str) -> bool {
         let reached = self.0.lock();
         reached.is_loopback_remote
-            && address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+            && (address.starts_with("localhost:")
+                || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback()))
             && !reached.masters.iter().any(|master| master == address)
     }
 
@@ -169,5 +170,7 @@ mod tests {
         assert!(connects(&access).await);
         access.listed("127.0.0.1:6000", &members);
         assert!(!connects(&access).await);
+        let by_name = members[0].replace("127.0.0.1", "localhost");
+        assert!(access.open(&access.connector(MachineRole::Agent), &by_name).await.is_err());
     }
 }

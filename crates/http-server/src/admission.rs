@@ -44,6 +44,8 @@ pub struct Admission {
     pub(crate) identity: Option<Identity>,
     options: PortOptions,
     usage: Mutex<HashMap<Arc<str>, Usage>>,
+    /// The host under which other programs reach this port.
+    advertised: Option<String>,
     started: Instant,
 }
 
@@ -84,7 +86,14 @@ pub(crate) enum Rejection {
 impl Default for Admission {
     fn default() -> Self {
         let (options, usage) = Default::default();
-        Self { mode: SecurityMode::Off, identity: None, options, usage, started: Instant::now() }
+        Self {
+            mode: SecurityMode::Off,
+            identity: None,
+            options,
+            usage,
+            advertised: None,
+            started: Instant::now(),
+        }
     }
 }
 
@@ -104,19 +113,42 @@ impl Admission {
         Ok(Self { mode, identity, options: options.clone(), ..Self::default() })
     }
 
+    /// Warns whenever the operator's certificate begins to cover this host.
+    pub fn advertised_as(self, host: &str) -> Self {
+        Self { advertised: Some(host.to_owned()), ..self }
+    }
+
     /// Reads the operator's certificate periodically and after SIGHUP, so that it can be renewed without a restart. Never returns.
     pub(crate) async fn reload_certificate(&self) {
         let (Some(identity), Some(files)) = (&self.identity, &self.options.https_certificate) else {
             return std::future::pending().await;
         };
         let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok();
+        let mut was_covered = false;
         loop {
+            let covered = self.advertised.as_ref().filter(|host| identity.serves_https_for(host));
+            if let Some(host) = covered.filter(|_| !was_covered) {
+                tracing::warn!(
+                    "the certificate of --tls-cert is for the advertised address {host}, so Prometheus and frameworks must trust its issuer too"
+                );
+            }
+            was_covered = covered.is_some();
             match &mut hangups {
                 Some(hangups) => drop(tokio::time::timeout(RELOAD_INTERVAL, hangups.recv()).await),
                 None => tokio::time::sleep(RELOAD_INTERVAL).await,
             }
             let (identity, files): (_, HttpsCertificate) = (identity.clone(), files.clone());
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || identity.serve_https(&files)).await {
+            let mut reading = tokio::task::spawn_blocking(move || identity.serve_https(&files));
+            // A second read would only block another thread.
+            let read = loop {
+                match tokio::time::timeout(RELOAD_INTERVAL, &mut reading).await {
+                    Ok(read) => break read,
+                    Err(_) => tracing::warn!(
+                        "reading the files of --tls-cert and --tls-key hangs; check their file system"
+                    ),
+                }
+            };
+            if let Ok(Err(error)) = read {
                 tracing::warn!(%error, "cannot read the certificate for HTTPS; the earlier one stays in use");
             }
         }

@@ -203,16 +203,7 @@ impl Master {
         }
         let admission =
             Admission::new(keys.mode, keys.identity.clone(), &options.port).map_err(SecurityError::from)?;
-        if keys
-            .identity
-            .as_ref()
-            .is_some_and(|own| own.serves_https_for(crate::security::host_of(&advertise.client)))
-        {
-            tracing::warn!(
-                "the certificate of --tls-cert is for the advertised address {}, so Prometheus and frameworks must trust its issuer too",
-                advertise.client
-            );
-        }
+        let admission = admission.advertised_as(crate::security::host_of(&advertise.client));
         let raft = raft.open()?;
         let clock = Arc::new(Clock::new());
         let (replica, handles) = MasterStateMachine::new(Millis(options.state_digest_interval_ms));

@@ -178,8 +178,12 @@ impl AgentLoop {
                 }
                 (Some(_), link) => {
                     // The leader closes the link when it has removed this agent.
-                    if let Some(link) = link {
-                        let _ = tokio::time::timeout(UNREGISTER_WITHIN, link.sender.closed()).await;
+                    if let Some(link) = link
+                        && tokio::time::timeout(UNREGISTER_WITHIN, link.sender.closed()).await.is_err()
+                    {
+                        tracing::warn!(
+                            "the leader has not confirmed the unregistration; frameworks may see this agent as unreachable instead"
+                        );
                     }
                     return Err(LoopEnd::Retired);
                 }

@@ -192,8 +192,9 @@ pub(super) async fn all_agents(target: &Target) -> Result<Vec<Agent>> {
 fn check_hosts(all: &[Agent], hosts: &Hosts) -> Result<()> {
     for host in &hosts.hosts {
         if !all.iter().any(|agent| agent.hostname.eq_ignore_ascii_case(host)) {
-            let has_address =
-                |agent: &Agent| agent.address.rsplit_once(':').is_some_and(|(own, _)| own == host);
+            let has_address = |agent: &Agent| {
+                agent.address.rsplit_once(':').is_some_and(|(own, _)| own.trim_matches(['[', ']']) == host)
+            };
             let is_named = |agent: &&Agent| {
                 [&agent.id, &agent.short_id, &agent.address].contains(&host) || has_address(agent)
             };

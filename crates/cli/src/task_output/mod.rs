@@ -107,7 +107,9 @@ impl Sandbox {
 pub(crate) struct Forbidden(String);
 
 fn failure(agent: &str, status: &Status) -> anyhow::Error {
-    let text = format!("cannot read the output from the agent {agent}: {}", status.message());
+    let reason = std::error::Error::source(status)
+        .map_or_else(|| status.message().to_owned(), |cause| mesarch_client::with_causes(cause));
+    let text = format!("cannot read the output from the agent {agent}: {reason}");
     if status.code() == Code::PermissionDenied { Forbidden(text).into() } else { anyhow!(text) }
 }
 

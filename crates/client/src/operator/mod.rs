@@ -133,6 +133,12 @@ impl Operator {
         }
     }
 
+    /// Returns the members according to the configured masters, if they name a leader.
+    pub(crate) async fn members_of_configured(&self) -> Option<Vec<String>> {
+        let configured = &self.masters[..self.configured.min(self.masters.len())];
+        Some(self.ask_among(configured).await.ok()?.members)
+    }
+
     /// Asks each master once. Returns their reasons if none names a leader.
     async fn ask_among(&self, masters: &[String]) -> Result<NamedLeader, Vec<String>> {
         let mut answers: FuturesUnordered<_> =

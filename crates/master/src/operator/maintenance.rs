@@ -19,6 +19,11 @@ use crate::replica::clock::wall_now;
 impl Operator<'_> {
     /// Replaces the maintenance schedule.
     pub(crate) async fn set_schedule(&self, schedule: SetSchedule) -> Result<(), ApiError> {
+        let _editing = self.server.schedule_edit.lock().await;
+        self.store_schedule(schedule).await
+    }
+
+    async fn store_schedule(&self, schedule: SetSchedule) -> Result<(), ApiError> {
         let known = self.server.newest();
         let known: BTreeSet<_> =
             known.state.schedule().iter().filter_map(|window| window.machines.first()).collect();
@@ -82,8 +87,7 @@ impl Operator<'_> {
         .await
     }
 
-    /// Replaces the schedule by a changed copy. Edits do not overwrite each other, but a concurrent
-    /// [`set_schedule`](Self::set_schedule) can be lost.
+    /// Replaces the schedule by a changed copy. All changes of the schedule take the lock, so none is overwritten.
     async fn edit_schedule(
         &self,
         edit: impl FnOnce(&mut Vec<Window>) -> Result<(), ApiError>,
@@ -93,7 +97,7 @@ impl Operator<'_> {
         let _editing = self.server.schedule_edit.lock().await;
         let mut windows = self.server.newest().state.schedule().to_vec();
         edit(&mut windows)?;
-        self.set_schedule(SetSchedule { windows }).await
+        self.store_schedule(SetSchedule { windows }).await
     }
 
     /// Starts the maintenance of scheduled machines.
@@ -103,6 +107,7 @@ impl Operator<'_> {
 
     /// Ends the maintenance of machines.
     pub(crate) async fn stop_maintenance(&self, machines: Machines) -> Result<(), ApiError> {
+        let _editing = self.server.schedule_edit.lock().await;
         self.commit(Command::StopMaintenance(machines)).await.map(drop)
     }
 }

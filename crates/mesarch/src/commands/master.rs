@@ -58,7 +58,11 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> anyhow::Result<Exi
     if let Some(warning) = mesarch_security::security_warning(options.security.name()) {
         tracing::warn!("{warning}");
     }
-    service_runtime()?.block_on(serve(options))
+    let runtime = service_runtime()?;
+    let ended = runtime.block_on(serve(options));
+    // A read from a file system that hangs must not prevent the exit.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(5));
+    ended
 }
 
 async fn serve(options: Options) -> anyhow::Result<ExitCode> {

@@ -106,9 +106,6 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 
 async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
     let run = Run::subscribe(arguments).await?;
-    // This stores the addresses of the other masters for later commands. It ends with the runtime.
-    let operator = arguments.target.operator()?;
-    tokio::spawn(async move { drop(operator.leader().await) });
     let mut signals = StopSignals::new()?;
     let (interrupt, interrupted) = oneshot::channel();
     let signalled_twice = async {
@@ -145,8 +142,8 @@ impl Arguments {
         }
     }
 
-    fn options(&self, placement: &Placement) -> Result<Options> {
-        let masters = self.target.masters()?;
+    async fn options(&self, placement: &Placement) -> Result<Options> {
+        let masters = self.target.masters()?.refreshed().await;
         self.report(&format!("running on the cluster at {masters}"));
         let group = Group { attribute_constraints: self.constraint.iter().map(|it| it.0.clone()).collect() };
         let role_constraints = [(placement.role.clone(), RoleConstraints { groups: vec![group] })].into();

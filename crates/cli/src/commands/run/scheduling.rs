@@ -112,7 +112,7 @@ impl<'a> Run<'a> {
         };
         let tasks = (0..arguments.tasks).map(task).collect::<Result<_>>()?;
         let placement = Placement::find(arguments).await?;
-        let options = arguments.options(&placement)?;
+        let options = arguments.options(&placement).await?;
         Ok(Self {
             arguments,
             scheduler: connect(arguments, options.clone()).await?,
