@@ -192,10 +192,21 @@ pids[impostor]=$!
 eventually prints 'not from the CA' relay 10.0.0.7:5051 --header "Authorization: Bearer $token"
 stop impostor
 
+: The name of an agent stays in its certificate while DNS is down, and does not replace its IP address.
+is_certified() { [[ $(openssl x509 -text -in a1/security/certificate.pem) == *DNS:node1* ]]; }
+echo 10.0.0.7 node1 >>hosts
+start_agent
+eventually is_certified
+stop a1
+echo 127.0.0.1 localhost >hosts
+cp a1/security/certificate.pem before.pem
+
 : An agent that reaches only the load balancer follows the leader.
 ip netns exec a1 nft 'add table t; add chain t out { type filter hook output priority 0; }; add rule t out ip daddr != 10.0.0.254 tcp dport 5050 drop'
 start_agent
 prints '^hello' desk run --quiet echo hello
+eventually prints differ cmp before.pem a1/security/certificate.pem
+is_certified
 mesarch members transfer --to 3
 prints '^hello' timeout 40 mesarch run --quiet echo hello
 ip netns exec a1 nft delete table t

@@ -158,7 +158,11 @@ impl<'a> TaskStatus<'a> {
     pub fn containers(self) -> Option<(&'a str, Option<&'a str>)> {
         let id = field(self.0, &[13, 4])?;
         let own = text(id, &[1])?;
-        Some(text(id, &[2, 1]).map_or((own, None), |parent| (parent, Some(own))))
+        // An executor chooses all levels but the root, which its agent has checked.
+        match std::iter::successors(field(id, &[2]), |level| field(level, &[2])).last() {
+            Some(root) => Some((text(root, &[1])?, Some(own))),
+            None => Some((own, None)),
+        }
     }
 
     /// Returns the message without `data`; `None` if it has none.
@@ -215,7 +219,7 @@ mod tests {
             assert_eq!(Vec::from_iter(task.labels()), [("a", ""), ("k", "v")]);
         }
 
-        let container = json!({ "container_id": { "value": "inner", "parent": { "value": "outer" } } });
+        let container = json!({ "container_id": { "value": "inner", "parent": { "value": "other", "parent": { "value": "outer" } } } });
         let status = encoded::<v1::TaskStatus>(json!({
             "task_id": id, "state": "TASK_RUNNING", "message": "m", "healthy": false, "container_status": container,
         }));

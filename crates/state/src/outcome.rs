@@ -103,6 +103,8 @@ pub enum SecurityError {
     LastAdmin,
     #[error("at most {max} {what} can exist; remove others first")]
     Full { what: &'static str, max: usize },
+    #[error("the key belongs to another agent; to join as a new one, empty the work directory")]
+    KeyInUse,
     #[error("the join token is wrong, was removed or has expired; `mesarch token create` prints a new one")]
     InvalidToken,
     #[error("the join token has expired; `mesarch token create` prints a new one")]

@@ -75,8 +75,12 @@ const TARGETS: &[Target] = &[
     Target {
         name: "http-server",
         programs: &["--lib"],
-        tests: &["admission", "cross_origin"],
-        functions: &[("admission.rs", "admit"), ("cross_origin.rs", "check check_host is_same_name")],
+        tests: &["admission", "cross_origin", "unread_responses"],
+        functions: &[
+            ("admission.rs", "admit"),
+            ("cross_origin.rs", "check check_host is_same_name"),
+            ("unread_responses.rs", "count charge"),
+        ],
         accepted: &[("replace == with != in Admission::admit", "only a metric changes")],
     },
     Target {

@@ -116,7 +116,8 @@ async function lists() {
   assert.equal(await page.inputValue(".filter [name=q]"), "");
   for (const key of ["j", "j", "Enter"]) await page.keyboard.press(key);
   await page.waitForURL("**/sleeping");
-  await shows(page, /The agent (does not answer|has answered)/);
+  // The host name of its agent does not resolve.
+  await shows(page, /Whole file/);
   await page.keyboard.press("/");
   await page.keyboard.type("spare-2");
   await page.click(".found a[href^='/ui/agents/']:text-is('spare-2')");

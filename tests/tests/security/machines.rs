@@ -108,7 +108,7 @@ async fn strangers() -> Result<()> {
     cluster.agents[0].start()?;
     exits_with(&mut cluster.agents[0], 3, "gone").await?;
     start_anew(&mut cluster, 0, &used)?;
-    fails_with(&mut cluster.agents[0], "token").await?;
+    exits_with(&mut cluster.agents[0], 3, "token").await?;
     start_anew(&mut cluster, 0, &token)?;
     cluster.wait_until_ready().await
 }

@@ -15,8 +15,8 @@ use tonic::{Code, Status};
 const PART_BYTES: u64 = 64 * 1024;
 /// Number of parts that are requested at once while the reader is behind.
 const PARTS_AT_ONCE: usize = 8;
-/// Timeout for one response.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for one response. It allows links of 10 KB/s; keep-alive detects a dead connection earlier.
+const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 /// A part of a file.
 #[derive(Default)]

@@ -228,17 +228,17 @@ pub(crate) fn hello(kind: link::from_agent::Kind, source: &Client) -> Result<Lin
     }
 }
 
-/// Adds the IP address of an agent, unless its certificate shows that its host name leads to it. Many machines resolve their own name to a loopback address, which no other machine can use.
+/// Adds the IP address of an agent, unless its certificate shows that only its host name leads to it, as behind NAT. A name may
+/// stop resolving, or stand for several machines. Many machines resolve their own name to a loopback address, which no other
+/// machine can use.
 fn with_ip(spec: AgentSpec, process: Option<&link::Process>, source: &Client) -> AgentSpec {
-    if source.peer.has_name(&spec.hostname) {
-        return spec;
-    }
     let advertised = process.and_then(|process| process.ip.parse::<IpAddr>().ok());
     let ip = advertised.map(|ip| {
         if ip.is_loopback() && !source.address.is_loopback() { source.address } else { ip }.to_string()
     });
     // Without a certificate, nothing says that the address of an agent behind NAT is better than its name.
     let ip = ip.filter(|ip| source.peer.fingerprint().is_some() || *ip == source.address.to_string());
+    let ip = ip.filter(|ip| source.peer.has_name(ip) || !source.peer.has_name(&spec.hostname));
     AgentSpec { ip: ip.filter(|ip| **ip != *spec.hostname).map(Into::into), ..spec }
 }
 

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::join_all;
+use mesarch_proto::security::machines_client::MachinesClient;
 use mesarch_security::{Certificates, Connector, MachineRole, Secret, SecurityMode};
 use mesarch_state::{
     Command,
@@ -13,8 +14,10 @@ use mesarch_state::{
 };
 use mesarch_types::{NodeId, id::valid_host_name};
 use tokio::{net::lookup_host, time::timeout};
+use tonic::{Status, transport::Channel};
 
 use super::{ApiError, Operator, validation::invalid};
+use crate::context::ServerContext;
 use crate::security::machines::{Applicant, Machine, check_join, has_joined};
 
 /// Maximum number of names in a certificate.
@@ -114,6 +117,13 @@ impl Operator<'_> {
             && join_all(hosts.into_iter().map(addresses_of)).await.concat().contains(&caller);
         let is_own = async |name: String| {
             let found = addresses_of(&name).await;
+            // DNS may be down, so a name without addresses stays as it was.
+            if found.is_empty() {
+                let peer = &self.context.client.peer;
+                let had_name =
+                    self.server.keys.has_certified(peer, MachineRole::Agent) && peer.has_name(&name);
+                return had_name.then_some(name);
+            }
             let is_source =
                 found.iter().any(|found| *found == caller || (found.is_loopback() && caller.is_loopback()));
             (is_source && !is_lent || self.answers_at(&found, port).await).then_some(name)
@@ -142,6 +152,19 @@ impl Operator<'_> {
                 .await
                 .contains(&true)
     }
+}
+
+/// Connects to the leader, which may be this master. Callers limit the time.
+pub(crate) async fn dial_leader(server: &ServerContext) -> Result<MachinesClient<Channel>, Status> {
+    let leader = match super::leader(server).await {
+        Ok(_) => server.identity.address().into(),
+        Err(ApiError::Elsewhere(leader)) => leader,
+        Err(error) => return Err(Status::unavailable(error.to_string())),
+    };
+    let connector =
+        server.keys.identity.as_ref().map(|identity| Connector::of_machine(identity, server.keys.mode));
+    let channel = mesarch_client::dial(&connector.unwrap_or_default(), &leader).await;
+    channel.map(MachinesClient::new).map_err(|error| Status::unavailable(mesarch_client::with_causes(&error)))
 }
 
 async fn addresses_of(name: &str) -> Vec<IpAddr> {

@@ -33,7 +33,7 @@ use mesarch_types::ConversionError;
 
 pub(crate) use authority::agent_key_id;
 pub(crate) use error::{ApiError, Invalid};
-pub(crate) use machines::JoinRequest;
+pub(crate) use machines::{JoinRequest, dial_leader};
 pub(crate) use members::{MemberChange, transfer_leader};
 pub(crate) use mesarch_proto::cluster::ErrorCode;
 pub(crate) use snapshots::{BACKUP_ACTION, backup};

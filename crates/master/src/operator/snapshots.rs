@@ -5,10 +5,7 @@ use mesarch_http_server::RequestContext;
 use mesarch_proto::security::RecordRequest;
 
 use super::{ApiError, Operator, audit::NOTE_WITHIN};
-use crate::{
-    context::ServerContext,
-    security::{authorization::require_admin, connection::dial_leader},
-};
+use crate::{context::ServerContext, operator::dial_leader, security::authorization::require_admin};
 
 /// The action of a backup in the audit log.
 pub(crate) const BACKUP_ACTION: &str = "save_snapshot";

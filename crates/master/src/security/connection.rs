@@ -7,16 +7,10 @@ use http::{HeaderMap, Method, Request, Response, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
-use mesarch_proto::security::machines_client::MachinesClient;
 use mesarch_security::{Connector, MachineRole};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Status, transport::Channel};
 
 use super::MasterKeys;
-use crate::{
-    context::ServerContext,
-    operator::{self, ApiError},
-};
 
 /// Maximum size of a response that is read into memory, in bytes.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
@@ -66,19 +60,6 @@ impl Connection {
     ) -> io::Result<Response<Bytes>> {
         read(self.send(path, headers, body).await?).await
     }
-}
-
-/// Connects to the leader, which may be this master. Callers limit the time.
-pub(crate) async fn dial_leader(server: &ServerContext) -> Result<MachinesClient<Channel>, Status> {
-    let leader = match operator::leader(server).await {
-        Ok(_) => server.identity.address().into(),
-        Err(ApiError::Elsewhere(leader)) => leader,
-        Err(error) => return Err(Status::unavailable(error.to_string())),
-    };
-    let connector =
-        server.keys.identity.as_ref().map(|identity| Connector::of_machine(identity, server.keys.mode));
-    let channel = mesarch_client::dial(&connector.unwrap_or_default(), &leader).await;
-    channel.map(MachinesClient::new).map_err(|error| Status::unavailable(mesarch_client::with_causes(&error)))
 }
 
 pub(crate) async fn read(response: Response<Incoming>) -> io::Result<Response<Bytes>> {

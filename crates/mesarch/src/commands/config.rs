@@ -95,7 +95,7 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
 /// Checks the tables of all hosts, and that no two of them have the same number or address.
 fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     file.settings(service, "")?;
-    let (mut owners, mut founder, mut common) = (BTreeMap::new(), None, BTreeMap::new());
+    let (mut owners, mut founder, mut security) = (BTreeMap::new(), None, None);
     for (host, _) in file.hosts(service.get_name()) {
         let mut settings = file.settings(service, host)?;
         // Files and directories may exist only on that host.
@@ -121,14 +121,11 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
                  join, or give all the same `initial-masters`"
             )));
         }
-        for flag in
-            ["insecure", "state-digest-interval"].into_iter().filter(|_| service.get_name() == "master")
+        if service.get_name() == "master"
+            && let Some((other, its)) = security.replace((host, words("insecure")))
+            && its != words("insecure")
         {
-            if let Some((other, its)) = common.insert(flag, (host, words(flag)))
-                && its != words(flag)
-            {
-                return Err(usage(format!("the masters on {other} and {host} must have the same `{flag}`")));
-            }
+            return Err(usage(format!("the masters on {other} and {host} must have the same `insecure`")));
         }
         for flag in ["node-id", "listen", "raft-listen", "advertise", "hostname"] {
             let Some(word) = settings.remove(flag).map(|setting| setting.words.concat()) else { continue };

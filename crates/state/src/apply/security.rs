@@ -130,10 +130,9 @@ impl ApplyContext<'_> {
         host: String,
     ) -> Result<(), SecurityError> {
         let known = security.agent_keys.get(&key);
-        if nonce.is_some()
-            && known.is_some_and(|known| Some(known.nonce) == nonce && known.revocation.is_none())
-        {
-            return Ok(());
+        if let (Some(nonce), Some(valid)) = (nonce, known.filter(|known| known.revocation.is_none())) {
+            // With another nonce, the key would escape the revocation of its agent.
+            return if valid.nonce == nonce { Ok(()) } else { Err(SecurityError::KeyInUse) };
         }
         let is_new = known.is_none() && nonce.is_some_and(|nonce| !security.has_key_for(&nonce));
         match token {

@@ -106,6 +106,14 @@ fn a_gone_agent_cannot_use_its_key_or_its_token_again() {
 }
 
 #[test]
+fn a_valid_key_stays_with_its_agent() {
+    let mut world = secured();
+    secure(&mut world, join(Some("t"), 1, Some(1))).unwrap();
+    secure(&mut world, token("u", false, Millis::FOREVER)).unwrap();
+    assert_eq!(secure(&mut world, join(Some("u"), 1, Some(2))), Err(SecurityError::KeyInUse));
+}
+
+#[test]
 fn only_after_a_restore_can_an_unknown_agent_join_without_a_token() {
     let mut world = secured();
     secure(&mut world, join(Some("t"), 1, Some(1))).unwrap();

@@ -39,7 +39,7 @@ pub struct AgentSpec {
     /// Version of the agent software, for display.
     #[cbor(n(6), with = "cbor")]
     pub version: Arc<str>,
-    /// IP address of the agent's own HTTP API. `None` if the agent has named none, or if its host name is known to lead to it.
+    /// IP address of the agent's own HTTP API. `None` if the agent has named none, or if only its host name is known to lead to it.
     #[cbor(n(7), with = "cbor", skip_if = "cbor::is_default")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip: Option<Arc<str>>,

@@ -13,7 +13,7 @@ use mesarch_web_ui::{Parameters, SignIn, Theme};
 use tokio::time::timeout;
 
 use super::{UiRequest, WebUi, with_page_headers, with_type};
-use crate::{context::ServerContext, replica::clock::wall_now, security::connection::dial_leader};
+use crate::{context::ServerContext, operator::dial_leader, replica::clock::wall_now};
 
 const COOKIE: &str = "mesarch-session";
 /// Lifetime of a session.
