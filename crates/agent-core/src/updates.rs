@@ -10,7 +10,9 @@ use crate::{
 
 /// Maximum size of the unacknowledged updates of one framework on this agent, in bytes.
 const BACKLOG_BYTES_MAX: usize = 128 << 20;
-const BACKLOG_FULL: &str = "The agent dropped the details of this update: the framework has 128 MiB of unacknowledged updates on the agent";
+/// The same for all frameworks together, because a user can start many.
+const ALL_BACKLOGS_BYTES_MAX: usize = 512 << 20;
+const BACKLOG_FULL: &str = "The agent dropped the details of this update: the framework has 128 MiB of unacknowledged updates on the agent, or all have 512 MiB";
 /// The limit does not apply to a task with fewer unacknowledged updates than this, unless an update exceeds [`USUAL_BYTES`].
 const USUAL_UPDATES: usize = 8;
 /// Maximum size of a usual update, in bytes. Each update counts as at least this size, so the limit also bounds their number.
@@ -41,12 +43,19 @@ impl Agent {
         out.executor(run, ExecutorEvent::Acknowledged(task, uuid));
     }
 
-    /// Applies [`BACKLOG_BYTES_MAX`]. Above it, only a state that is not queued yet is stored, without the executor's fields.
+    /// Applies [`BACKLOG_BYTES_MAX`] and [`ALL_BACKLOGS_BYTES_MAX`]. Above them, only a state that is not queued yet is stored, without the executor's fields.
     fn body_within_limit(&self, key: &TaskKey, update: ExecutorUpdate) -> Option<Body> {
         let queued = &self.durable.tasks.get(key)?.updates;
         let is_usual = queued.len() < USUAL_UPDATES && update.status.len() <= USUAL_BYTES;
-        let all = self.durable.tasks_of_framework(&key.framework).flat_map(|(_, task)| &task.updates);
-        if is_usual || all.map(cost).sum::<usize>() + update.status.len() <= BACKLOG_BYTES_MAX {
+        let backlog = |task: &TaskFacts| task.updates.iter().map(cost).sum::<usize>();
+        let fits = || {
+            let own: usize =
+                self.durable.tasks_of_framework(&key.framework).map(|(_, task)| backlog(task)).sum();
+            let all: usize = self.durable.tasks.values().map(backlog).sum();
+            own + update.status.len() <= BACKLOG_BYTES_MAX
+                && all + update.status.len() <= ALL_BACKLOGS_BYTES_MAX
+        };
+        if is_usual || fits() {
             return Some(Body::Executor(update.status));
         }
         let is_new = queued.iter().all(|known| known.state != update.state);

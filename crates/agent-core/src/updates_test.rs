@@ -141,3 +141,23 @@ fn above_the_limit_of_a_framework_only_new_states_are_stored() {
     let last = driver.agent.durable().tasks[&key("t", 10)].updates.back().unwrap();
     assert!(matches!((last.state, &last.body), (TaskState::Finished, Body::Agent { .. })));
 }
+
+#[test]
+fn the_updates_of_all_frameworks_have_a_common_limit() {
+    for (held_bytes, expected) in [(500 << 20, 1), (512 << 20, 0)] {
+        let mut driver = Driver::attached();
+        let run = driver.running("t", 10);
+        let mut other = driver.agent.durable.tasks[&key("t", 10)].clone();
+        other.updates[0].body = Body::Executor(vec![0; held_bytes].into());
+        driver
+            .agent
+            .durable
+            .tasks
+            .insert(mesarch_types::TaskKey { framework: "other".into(), ..key("t", 10) }, other);
+        let update = ExecutorUpdate { status: vec![0; 1 << 20].into(), ..update("t", 2, TaskState::Running) };
+        assert_eq!(
+            records(&driver.agent.step(at(driver.now), Input::ExecutorUpdate { run, update })),
+            expected
+        );
+    }
+}

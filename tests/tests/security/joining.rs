@@ -54,7 +54,11 @@ async fn removed_while_joining() -> Result<()> {
     let (file, hidden) = (cluster.data_dir(new).join("security/joining"), cluster.dir().join("joining"));
     std::fs::rename(&file, &hidden)?;
     cluster.masters[new].start()?;
-    administer(&cluster, &["members", "add", &cluster.member(new)]).await?;
+    // The leader refuses a master that does not answer yet.
+    wait_for("the master to be added", async || {
+        administer(&cluster, &["members", "add", &cluster.member(new)]).await.ok()
+    })
+    .await?;
     cluster.masters[new].kill()?;
     std::fs::rename(&hidden, &file)?;
 

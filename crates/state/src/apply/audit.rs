@@ -2,7 +2,11 @@
 //!
 //! The texts are part of the replicated state, so a change of their wording needs a new feature level.
 
-use std::{collections::BTreeSet, fmt::Display, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    sync::Arc,
+};
 
 use mesarch_types::{AgentId, Conversion, Quantities, Role, team::ReadAccess};
 
@@ -78,11 +82,26 @@ fn replaced_by(trail: &imbl::Vector<Arc<AuditRecord>>, new: &AuditRecord) -> Opt
         };
         oldest_at_limit(of_user, &|record| is_here(record) && record.origin.principal == new.origin.principal)
             .or_else(|| oldest_at_limit(of_agent, &is_here))
-            .or_else(|| oldest_at_limit(of_all, &|record| record.action == EXEC_ACTION))
+            .or_else(|| {
+                oldest_at_limit(of_all, &|record| record.action == EXEC_ACTION)
+                    .and_then(|_| oldest_of_busiest(trail))
+            })
     };
     let replaced =
         if new.action == EXEC_ACTION { of_agent() } else { new.is_of_user.then(of_share).flatten() };
     replaced.or((trail.len() >= AUDIT_RECORDS_MAX).then_some(0))
+}
+
+/// Returns the position of the oldest record of `mesarch exec` among those of the users who have the most.
+fn oldest_of_busiest(trail: &imbl::Vector<Arc<AuditRecord>>) -> Option<usize> {
+    let mut users = BTreeMap::new();
+    for (position, record) in trail.iter().enumerate().filter(|(_, record)| record.action == EXEC_ACTION) {
+        users.entry(&record.origin.principal).or_insert((0, position)).0 += 1;
+    }
+    users
+        .into_values()
+        .max_by_key(|(count, oldest)| (*count, std::cmp::Reverse(*oldest)))
+        .map(|(_, oldest)| oldest)
 }
 
 fn is_recorded(state: &State, origin: &Origin, command: &Command) -> bool {

@@ -374,6 +374,11 @@ fn the_reports_of_an_agent_replace_only_its_own() {
         |agent| (0..2 * of_agent).map(|number| write(EXEC_ACTION, agent, &format!("u{number}"), 1)).last();
     assert_eq!(flood(1), Some(501 + of_agent));
     assert_eq!((2..7).map(flood).last(), Some(Some(500 + of_all)));
+
+    // A user with records on many agents displaces only the own ones.
+    write(EXEC_ACTION, 7, "admin", 1);
+    (8..8 + 2 * of_all / of_user).for_each(|agent| _ = write(EXEC_ACTION, agent, "eve", of_user));
+    assert!(world.state.audit().any(|record| &*record.origin.principal == "admin"));
 }
 
 #[test]

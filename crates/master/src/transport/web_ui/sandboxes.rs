@@ -47,13 +47,20 @@ const FOLLOW_LAG_BYTES_MAX: u64 = 4 * PART_BYTES;
 
 #[derive(Debug)]
 pub(super) struct AgentRequestLimits {
+    /// By agent, because one may hang.
     reads: SharedLimit,
+    /// By user, because an agent can change its address.
+    reads_of_users: SharedLimit,
     downloads: SharedLimit,
 }
 
 impl Default for AgentRequestLimits {
     fn default() -> Self {
-        Self { reads: SharedLimit::new(READS_MAX), downloads: SharedLimit::new(DOWNLOADS_MAX) }
+        Self {
+            reads: SharedLimit::new(READS_MAX),
+            reads_of_users: SharedLimit::new(READS_MAX),
+            downloads: SharedLimit::new(DOWNLOADS_MAX),
+        }
     }
 }
 
@@ -71,7 +78,7 @@ struct SandboxReader<'a> {
     sandbox: &'a TaskSandbox,
     connection: Connection,
     headers: HeaderMap,
-    permit: [OwnedSemaphorePermit; 2],
+    permit: Vec<[OwnedSemaphorePermit; 2]>,
 }
 
 fn silent(error: impl std::fmt::Display) -> Problem {
@@ -194,11 +201,17 @@ impl UiRequest<'_> {
         let permissions = &self.context.caller.permissions;
         let (limits, agent) = (&self.ui.agent_requests, sandbox.agent(permissions)?);
         let address = mesarch_mesos_api::url::authority(agent.host(), agent.port);
-        let permit = match purpose {
-            Purpose::Read => limits.reads.try_acquire(&address),
-            Purpose::Download => limits.downloads.try_acquire(self.context.caller.name()),
+        let user = self.context.caller.name();
+        let permits = match purpose {
+            Purpose::Read if permissions.allows_all(Action::AccessSandbox) => {
+                vec![limits.reads.try_acquire(&address)]
+            }
+            Purpose::Read => {
+                vec![limits.reads_of_users.try_acquire(user), limits.reads.try_acquire(&address)]
+            }
+            Purpose::Download => vec![limits.downloads.try_acquire(user)],
         };
-        let permit = permit.ok_or_else(|| {
+        let permit = permits.into_iter().collect::<Option<_>>().ok_or_else(|| {
             Problem::new(ProblemKind::Unavailable, "This master reads too many files at once; try again")
         })?;
         let connection =
