@@ -41,7 +41,8 @@ async fn kill_the_leader_again_and_again() -> Result<()> {
     let (mut offers, bystander) = bystander(cluster.addresses()).await?;
     for round in 0..KILLS {
         // The kill comes at a different point between launches in each round.
-        load.wait_for_more(1 + round % 5).await?;
+        load.resume_launching();
+        load.wait_for_more(1 + 3 * (round % 5)).await?;
         let dead = cluster.kill_leader().await?;
         let state =
             wait_for("a state from the next leader", async || cluster.operator().state().await.ok()).await?;
@@ -51,6 +52,8 @@ async fn kill_the_leader_again_and_again() -> Result<()> {
         cluster.masters[dead].start()?;
         wait_for("an offer to everyone", async || offers.has_changed().ok()?.then_some(())).await?;
         load.wait_for_offers(1).await?;
+        // The master replays its log. Launches in that time would make each restart longer than the one before.
+        load.stop_launching();
         cluster.wait_until_joined(dead).await?;
         check_allocation(&cluster.operator().state().await?)?;
     }

@@ -5,6 +5,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::DEADLINE;
+use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::Mutex;
@@ -35,21 +36,35 @@ pub(crate) async fn installed(client: &str, version: &str) -> Result<PathBuf> {
 pub(crate) struct Script {
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
+    /// The scenario's standard error, which errors repeat because the report of a failed test does not have it.
+    stderr: NamedTempFile,
 }
 
 impl Script {
     /// Starts a command that prints its phases to standard output.
     pub(crate) fn start(command: &mut Command) -> Result<Self> {
+        let stderr = NamedTempFile::new()?;
+        command.stderr(stderr.reopen()?);
         let mut process = command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
         let output = process.stdout.take().context("standard output is piped")?;
-        Ok(Self { process, lines: BufReader::new(output).lines() })
+        Ok(Self { process, lines: BufReader::new(output).lines(), stderr })
+    }
+
+    /// The last lines of the scenario's standard error.
+    fn last_errors(&self) -> String {
+        const LINES_MAX: usize = 40;
+        let bytes = std::fs::read(self.stderr.path()).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        let lines: Vec<_> = text.lines().collect();
+        lines[lines.len().saturating_sub(LINES_MAX)..].join("\n")
     }
 
     /// Waits for the next phase, which must begin with this text.
     pub(crate) async fn expect(&mut self, phase: &str) -> Result<()> {
-        let line = timeout(5 * DEADLINE, self.lines.next_line()).await.context("the client hangs")??;
+        let line = timeout(5 * DEADLINE, self.lines.next_line()).await;
+        let line = line.with_context(|| format!("the client hangs:\n{}", self.last_errors()))??;
         let said = line.as_deref().is_some_and(|line| line.starts_with(phase));
-        ensure!(said, "the client said {line:?} instead of {phase}");
+        ensure!(said, "the client said {line:?} instead of {phase}:\n{}", self.last_errors());
         Ok(())
     }
 
@@ -60,7 +75,7 @@ impl Script {
         }
         self.expect("DONE").await?;
         let status = timeout(DEADLINE, self.process.wait()).await.context("the client does not end")??;
-        ensure!(status.success(), "the client ended with {status}");
+        ensure!(status.success(), "the client ended with {status}:\n{}", self.last_errors());
         Ok(())
     }
 }

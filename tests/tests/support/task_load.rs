@@ -108,6 +108,11 @@ impl TaskLoad {
         self.seen.lock().launching = false;
     }
 
+    /// Launches tasks again, after [`stop_launching`](Self::stop_launching).
+    pub(crate) fn resume_launching(&self) {
+        self.seen.lock().launching = true;
+    }
+
     pub(crate) fn accepted(&self) -> usize {
         self.seen.lock().accepted.len()
     }
