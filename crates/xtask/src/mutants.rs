@@ -88,16 +88,19 @@ const TARGETS: &[Target] = &[
         programs: &["--lib"],
         tests: &["security_test", "visibility_test", "framework_test"],
         functions: &[
+            ("apply/accept.rs", "check_team_share"),
             ("apply/attach.rs", "reserves_more_for_teams"),
-            ("apply/audit.rs", "replaced_by"),
+            ("apply/audit.rs", "replaced_by oldest_of_busiest"),
             ("apply/framework.rs", "check_principal"),
             ("apply/framework_removal.rs", "surplus_record"),
             ("apply/inventory.rs", "reject_invented_work may_run"),
+            ("apply/operation.rs", "fits_share"),
             (
                 "apply/security.rs",
                 "join revoke_key revoke_unused_key admit_master use_join_token check_teams add_team",
             ),
             ("model/security.rs", "is_retired admitting_token"),
+            ("queries.rs", "has_too_many_unread"),
             ("visibility.rs", "sees_all sees_all_details sees_role sees_framework sees_task sees framework"),
         ],
         accepted: &[
@@ -156,7 +159,7 @@ const TARGETS: &[Target] = &[
     Target {
         name: "master",
         programs: &["--lib"],
-        tests: &["security::", "stream_id"],
+        tests: &["security::", "stream_id", "operator_streams", "agent_resource_limits"],
         functions: &[
             (
                 "security/authenticator.rs",
@@ -174,6 +177,8 @@ const TARGETS: &[Target] = &[
                 "valid_agent_key has_joined check_join check_admitted_master may_open_link",
             ),
             ("security/mod.rs", "has_certified"),
+            ("leader/operator_streams.rs", "check_share"),
+            ("scheduler/agent_resource_limits.rs", "for_caller"),
             ("scheduler/mod.rs", "check_stream_id"),
         ],
         accepted: &[],
