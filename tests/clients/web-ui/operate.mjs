@@ -148,13 +148,17 @@ async function output() {
 async function live() {
   // More tabs than a browser has connections to one host. They wait for their own timers.
   const tabs = [];
-  for (let count = 0; count < 7; count++) await (tabs[count] = await profile.newPage()).goto("/ui/agents");
-  const row = await tabs[0].waitForSelector("tr:has-text('spare-2')");
+  for (let count = 0; count < 7; count++) tabs[count] = await profile.newPage();
+  // The row must outlive the first refresh too, so it is taken before any timer runs.
+  await tabs[0].addInitScript(() => addEventListener("DOMContentLoaded", () => {
+    window.firstRow = [...document.querySelectorAll("tr")].find(row => row.textContent.includes("spare-2"));
+  }));
+  for (const tab of tabs) await tab.goto("/ui/agents");
   await tabs[1].evaluate(() => getSelection().selectAllChildren(document.querySelector("tbody")));
   assert.match(await act("/ui/agents/spare-2", "Deactivate"), /^mesarch deactivate 1-S\d$/);
   assert.match(await textOf(page, "h1"), /Deactivated/);
   for (const tab of [tabs[0], ...tabs.slice(2)]) await tab.waitForSelector("tr:has-text('Deactivated')");
-  assert.match(await row.evaluate(it => it.isConnected && it.innerText), /Deactivated/);
+  assert.match(await tabs[0].evaluate(() => firstRow.isConnected ? firstRow.innerText : "replaced"), /Deactivated/);
   assert.doesNotMatch(await tabs[1].evaluate(() => getSelection().toString()), /^$|Deactivated/);
   for (const tab of tabs) await tab.close();
   await eventually(async () => {
