@@ -6,24 +6,33 @@ use mesarch_storage::NodeInfo;
 use mesarch_types::NodeId;
 use tokio::sync::watch;
 
+use crate::election::Election;
 use crate::moves::Moves;
 use crate::status::Members;
 
-/// Waits until this node is a member, and logs an error if the members know it under other addresses. `advertised` contains
-/// the addresses of this process.
+/// Logs an error, and lets other nodes win elections, while the members know this node under other addresses. `advertised`
+/// contains the addresses of this process.
 pub(crate) async fn check_address(
     node: NodeId,
     advertised: NodeInfo,
     moves: Moves,
     mut members: watch::Receiver<Members>,
+    election: Election,
 ) {
-    let Ok(known) = members.wait_for(|members| members.contains(node)).await.map(|members| members.clone())
-    else {
-        return;
-    };
-    let Some((_, known)) = known.all().find(|(member, _)| **member == node) else { return };
-    if let Some(text) = address_mismatch(node, &moves.route(node, known), &advertised) {
-        tracing::error!("{text}");
+    loop {
+        let known = members.borrow_and_update().clone();
+        let known = known.all().find(|(member, _)| **member == node).map(|(_, info)| moves.route(node, info));
+        let mismatch = known.and_then(|known| address_mismatch(node, &known, &advertised));
+        let is_misplaced = mismatch.is_some();
+        let has_changed = election.send_if_modified(|state| {
+            std::mem::replace(&mut state.is_misplaced, is_misplaced) != is_misplaced
+        });
+        if let Some(text) = mismatch.filter(|_| has_changed) {
+            tracing::error!("{text}");
+        }
+        if members.changed().await.is_err() {
+            return;
+        }
     }
 }
 

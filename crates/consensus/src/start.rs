@@ -346,8 +346,14 @@ impl Node {
         running.spawn("members", watching);
         let committing = moves::commit(control.clone(), stored.dir.clone(), options.moved);
         running.spawn("moves", stop.clone().run_until_cancelled_owned(committing).map(drop));
-        let checking = check_address(options.node_id, options.advertise, stored.moves, members.clone());
-        running.spawn("address", checking);
+        let checking = check_address(
+            options.node_id,
+            options.advertise,
+            stored.moves,
+            members.clone(),
+            self.election.clone(),
+        );
+        running.spawn("address", stop.clone().run_until_cancelled_owned(checking).map(drop));
         let watcher = self.removal_watcher(control.clone(), stored.dir.clone());
         running.spawn("removal watcher", watcher.run(stop.clone()));
         running.spawn("disk ids", complete_disk_ids(control.clone(), stored.dir.clone(), stop.clone()));

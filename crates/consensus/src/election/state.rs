@@ -26,6 +26,9 @@ const RANK_WAIT: Duration = Duration::from_millis(80);
 /// Additional wait of a node that would not keep the leadership. It still runs for election, because it may be the only
 /// one with all entries.
 const UNFIT_WAIT: Duration = Duration::from_secs(1);
+/// Time between the two pre-votes that a [misplaced](ElectionState::is_misplaced) node must win. Another node wins meanwhile
+/// if it can.
+const MISPLACED_WAIT: Duration = Duration::from_secs(3);
 /// Pause after a lost pre-vote.
 const RETRY_PAUSE: Duration = Duration::from_millis(80);
 /// Time for an election on a fast network with fast disks.
@@ -106,6 +109,11 @@ pub(crate) struct ElectionState {
     detects_crashes: bool,
     pub(crate) peers: Peers,
     pub(crate) vitals: Vitals,
+    /// True if this process runs at other addresses than those in the membership, so that agents and clients would not find it.
+    /// It still runs for election as the last resort, because only a leader can change the addresses.
+    pub(crate) is_misplaced: bool,
+    /// True if this node has won its last pre-vote, and no leader has appeared since.
+    has_won_pre_vote: bool,
     raft: RaftView,
     /// Time of the last change of the term or its leader, or of becoming a voter.
     changed_at: Instant,
@@ -146,6 +154,8 @@ impl ElectionState {
             detects_crashes,
             peers: Peers::default(),
             vitals: Vitals::default(),
+            is_misplaced: false,
+            has_won_pre_vote: false,
             raft: RaftView::default(),
             changed_at: now,
             leader: leader.map(|(term, node)| Leader { term, node, lease_ends, successor: None }),
@@ -223,7 +233,7 @@ impl ElectionState {
 
     fn end_election(&mut self) {
         (self.candidacy, self.election_began, self.failed_elections) = (Candidacy::None, None, 0);
-        (self.has_deferred, self.is_outrun) = (false, false);
+        (self.has_deferred, self.is_outrun, self.has_won_pre_vote) = (false, false, false);
     }
 
     /// Returns the newest term in which another node has claimed to lead, and this node. Raft learns it later, or not at all
@@ -396,10 +406,14 @@ impl ElectionState {
 
     /// Ends a pre-vote. Returns true if this node starts an election.
     pub(crate) fn end_pre_vote(&mut self, is_won: bool, now: Instant) -> bool {
-        let stands =
-            is_won && self.candidacy == Candidacy::PreVote && self.admit_vote(self.raft.term + 1, now);
+        let yields = self.is_misplaced && !is_quorum(&self.raft.voters, |node| node == self.me);
+        let is_confirmed = std::mem::replace(&mut self.has_won_pre_vote, is_won) || !yields;
+        let stands = is_won
+            && is_confirmed
+            && self.candidacy == Candidacy::PreVote
+            && self.admit_vote(self.raft.term + 1, now);
         self.candidacy = if stands { Candidacy::Vote } else { Candidacy::None };
-        self.retry_at = now + RETRY_PAUSE + self.jitter(RETRY_PAUSE);
+        self.retry_at = now + if yields { MISPLACED_WAIT } else { RETRY_PAUSE } + self.jitter(RETRY_PAUSE);
         stands
     }
 

@@ -203,3 +203,19 @@ fn a_resignation_ends_the_lease_for_the_whole_term() {
     leader.state.set_handover(1, None);
     assert!(leader.state.accepts_entries(leader.at(0)) && !leader.state.trusts_lease(1));
 }
+
+#[test]
+fn a_misplaced_node_runs_only_if_no_other_one_has_won_for_seconds() {
+    let mut node = Node::after_crash(2);
+    node.state.is_misplaced = true;
+    let stands = |node: &mut Node, time, is_won| {
+        node.answer(3, time, Duration::ZERO);
+        assert!(node.state.begin_pre_vote(node.at(time)).is_some());
+        node.state.end_pre_vote(is_won, node.at(time))
+    };
+    assert!(!stands(&mut node, 10, true));
+    assert!(node.campaigns_at(10) >= 3010);
+    assert!(!stands(&mut node, 3100, false));
+    assert!(!stands(&mut node, 6200, true));
+    assert!(stands(&mut node, 9300, true));
+}
