@@ -257,11 +257,15 @@ eventually are_healthy
 : One master moves, but not while the original of a copy runs.
 mesarch members transfer --to 2
 kill -STOP "${pids[m3]}" && cp -a m3 clone && kill -CONT "${pids[m3]}"
-ip netns exec clone nft 'add table t; add chain t out { type filter hook output priority 0; }; add rule t out tcp dport 5052 drop'
 ip netns exec clone mesarch master --node-id=3 --listen=10.0.0.9:5050 --data-dir=clone 2>clone.log &
 pids[clone]=$!
 eventually prints 'one process' mesarch members update 3=10.0.0.9:5052/5050
+stop m2
+mesarch weights set copied=2
+if grep 'starting an election' clone.log; then false; fi
+start_master 2 10.0.0.2
 stop clone
+eventually are_healthy
 stop m3
 readdress m3 10.0.1.3
 start_master 3 10.0.1.3
@@ -310,3 +314,20 @@ mesarch gone node1 --yes
 status=0
 wait "${pids[a1]}" || status=$?
 ((status == 3))
+
+: An agent that knows only its token keeps the load balancer for later starts.
+unset MESARCH_MASTER
+for round in 1 2; do
+  flags=()
+  ((round == 2)) || flags=(--join="$(desk token create agent)")
+  ip netns exec desk mesarch agent --listen=192.0.2.2:5051 --work-dir=far --no-limits "${flags[@]}" 2>"far$round.log" &
+  pids[far]=$!
+  eventually grep --quiet 'attached to the leader' "far$round.log"
+  stop far
+done
+
+: An agent behind NAT is listed by name as soon as its certificate shows that only the name leads to it.
+echo 10.0.0.7 node2 >>hosts
+ip netns exec a1 mesarch agent --listen=0.0.0.0:5051 --advertise=172.17.0.2 --hostname=node2 --work-dir=nat --master=10.0.0.254 --no-limits \
+  --join="$(desk token create agent)" 2>nat.log &
+eventually prints node2:5051 desk get agents -o json

@@ -1,7 +1,7 @@
 //! The agent's state and the dispatch of each input to its handler.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
 };
 
@@ -61,6 +61,9 @@ pub struct Agent {
     /// The next link must send the full inventory, because the masters may have missed the end of an executor. Set
     /// after a restart and when `exited` overflows.
     pub(crate) owes_inventory: bool,
+    /// Frameworks that were already ending when the link opened, and whose removal the leader has not ordered since. An interrupted
+    /// shutdown of the agent ends frameworks that the masters still have.
+    pub(crate) unordered_endings: BTreeSet<FrameworkId>,
     /// Set once this agent is shut down.
     pub(crate) ended: Option<crate::Shutdown>,
 }
@@ -168,6 +171,7 @@ impl Agent {
             forgotten: VecDeque::new(),
             exited: BTreeMap::new(),
             owes_inventory: false,
+            unordered_endings: BTreeSet::new(),
             ended: None,
         }
     }
@@ -276,7 +280,10 @@ impl Agent {
             MasterMessage::KillTask { key, policy } => self.kill_task(out, &key, policy),
             MasterMessage::Acknowledged { key, uuid } => self.acknowledged(out, &key, uuid),
             MasterMessage::ShutdownExecutor(executor) => self.shutdown_executor(out, &executor),
-            MasterMessage::ShutdownFramework(framework) => self.shutdown_framework(out, &framework),
+            MasterMessage::ShutdownFramework(framework) => {
+                self.unordered_endings.remove(&framework);
+                self.shutdown_framework(out, &framework);
+            }
             MasterMessage::Shutdown(reason) => self.shut_down(out, reason),
             MasterMessage::Message { executor, data } => self.message_to_executor(out, &executor, data),
             MasterMessage::ExecutorExitNoted { executor, newest } => self.exit_noted(&executor, newest),

@@ -71,6 +71,8 @@ impl Agent {
             return;
         }
         self.link = Some(LinkState { number, attached: false });
+        self.unordered_endings =
+            self.durable.frameworks.keys().filter(|id| self.ending(id)).cloned().collect();
         out.master(ToMaster::Hello(Box::new(self.hello())));
     }
 

@@ -157,9 +157,22 @@ fn framework_removal_continues_after_a_restart() {
     driver.master(MasterMessage::ShutdownFramework(framework()));
     expect(&driver.restart(), &[]);
     driver.attach(1);
+    driver.master(MasterMessage::ShutdownFramework(framework()));
     expect(&driver.advance(GRACE), &["kill -9 t"]);
     let run = driver.run_of("t");
     expect(&driver.input(Input::ExecutorExited { run, status: -1 }), &["forgot F"]);
+}
+
+#[test]
+fn the_masters_get_a_new_inventory_after_an_interrupted_shutdown() {
+    let mut driver = Driver::attached();
+    let run = driver.running("t", 10);
+    driver.input(Input::Shutdown(crate::Shutdown { reason: "why".into(), is_gone: false }));
+    driver.restart();
+    driver.attach(1);
+    let close = format!("close link: {}", crate::LinkRefusal::OutdatedInventory);
+    expect(&driver.input(Input::ExecutorExited { run, status: 0 }), &["forgot F", &close]);
+    assert!(driver.agent.owes_inventory && driver.agent.inventory().tasks.is_empty());
 }
 
 #[test]

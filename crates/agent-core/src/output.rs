@@ -133,4 +133,7 @@ pub enum LinkRefusal {
     /// The leader uses another id for the agent than the stored one.
     #[error("the leader assigned an agent id that differs from the stored one")]
     OtherAgent,
+    /// Tasks of the link's inventory have ended without updates.
+    #[error("tasks of an interrupted shutdown have ended, which the next link reports")]
+    OutdatedInventory,
 }

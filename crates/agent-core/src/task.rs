@@ -7,7 +7,8 @@ use mesarch_fault_injection::{Fault, on};
 use mesarch_types::{ContainerId, FrameworkId, LaunchId, Reason, TaskKey, TaskState, UpdateUuid};
 
 use crate::{
-    Agent, ExecutorEvent, ExecutorKey, ExecutorSpec, Record, Run, RunPhase, RunTask, TaskRecord, ToMaster,
+    Agent, ExecutorEvent, ExecutorKey, ExecutorSpec, LinkRefusal, Output, Record, Run, RunPhase, RunTask,
+    TaskRecord, ToMaster,
     agent::{DeliveryStage, DeliveryState, StepOutput},
     executor::UNKNOWN_STATUS,
 };
@@ -332,6 +333,13 @@ impl Agent {
         self.commit(out, Record::FrameworkEnded(framework.clone()));
         self.deliveries.retain(|key, _| key.framework != *framework);
         out.master(ToMaster::ForgotFramework(framework.clone()));
+        // Its tasks have ended without updates, so only a new inventory tells the masters.
+        if self.unordered_endings.remove(framework)
+            && let Some(link) = self.link
+        {
+            self.owes_inventory = true;
+            out.outputs.push(Output::CloseLink { link: link.number, why: LinkRefusal::OutdatedInventory });
+        }
     }
 }
 

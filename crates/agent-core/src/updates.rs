@@ -17,6 +17,8 @@ const BACKLOG_FULL: &str = "The agent dropped the details of this update: the fr
 const USUAL_UPDATES: usize = 8;
 /// Maximum size of a usual update, in bytes. Each update counts as at least this size, so the limit also bounds their number.
 const USUAL_BYTES: usize = 16 << 10;
+/// Maximum number of tasks on the agent up to which usual updates are exempt. Ended tasks count until their updates are acknowledged.
+const USUAL_TASKS: usize = ALL_BACKLOGS_BYTES_MAX / (USUAL_UPDATES * USUAL_BYTES);
 
 fn cost(update: &Update) -> usize {
     match &update.body {
@@ -46,7 +48,9 @@ impl Agent {
     /// Applies [`BACKLOG_BYTES_MAX`] and [`ALL_BACKLOGS_BYTES_MAX`]. Above them, only a state that is not queued yet is stored, without the executor's fields.
     fn body_within_limit(&self, key: &TaskKey, update: ExecutorUpdate) -> Option<Body> {
         let queued = &self.durable.tasks.get(key)?.updates;
-        let is_usual = queued.len() < USUAL_UPDATES && update.status.len() <= USUAL_BYTES;
+        let is_usual = queued.len() < USUAL_UPDATES
+            && update.status.len() <= USUAL_BYTES
+            && self.durable.tasks.len() <= USUAL_TASKS;
         let backlog = |task: &TaskFacts| task.updates.iter().map(cost).sum::<usize>();
         let fits = || {
             let own: usize =

@@ -161,3 +161,20 @@ fn the_updates_of_all_frameworks_have_a_common_limit() {
         );
     }
 }
+
+#[test]
+fn usual_updates_of_very_many_tasks_are_limited_too() {
+    for (others, expected) in [(4095, 1), (4096, 0)] {
+        let mut driver = Driver::attached();
+        let run = driver.running("t", 10);
+        let mut other = driver.agent.durable.tasks[&key("t", 10)].clone();
+        other.updates[0].body = Body::Executor(vec![0; 128 << 10].into());
+        driver
+            .agent
+            .durable
+            .tasks
+            .extend((0..others).map(|number| (key(&format!("o{number}"), 10), other.clone())));
+        let input = Input::ExecutorUpdate { run, update: update("t", 2, TaskState::Running) };
+        assert_eq!(records(&driver.agent.step(at(driver.now), input)), expected);
+    }
+}

@@ -300,7 +300,7 @@ impl Agent {
         let own_keys = self.enrollment.as_ref().map(|enrollment| enrollment.identity.clone());
         let connector = LeaderConnector::new(
             &self.options.masters,
-            self.enrollment,
+            self.enrollment.clone(),
             sender.clone(),
             rules,
             &tasks,
@@ -372,7 +372,8 @@ impl Agent {
         let process = Process::new(origin.has_moved());
         let mut identity = self.identity;
         identity.capabilities.extend(has_limits.then_some(AgentCapability::TaskResourceLimits));
-        let encoder = LinkEncoder { identity, nonce: self.checkpoint.nonce(), process, renderer };
+        let (nonce, enrollment) = (self.checkpoint.nonce(), self.enrollment.clone());
+        let encoder = LinkEncoder { identity, enrollment, nonce, process, renderer };
         let runner = AgentLoop {
             core,
             waiting_launches: WaitingLaunches::default(),
@@ -527,7 +528,7 @@ fn enrollment(
     names.retain(|name| seen.insert(name.clone()));
     let identity = Identity::open(&dir, MachineRole::Agent)?;
     let (work_dir, token) = (options.work_dir.clone(), options.join.clone());
-    Ok(Some(Enrollment { identity, mode, work_dir, token, nonce, names, port: agent.address.port() }))
+    Ok(Some(Enrollment { identity, mode, work_dir, token, nonce, names, address: agent.address }))
 }
 
 /// Returns the control groups for runs, or `None` if this process cannot create groups.

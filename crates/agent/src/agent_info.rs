@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    net::{SocketAddr, ToSocketAddrs},
+    net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket},
     path::Path,
 };
 
@@ -39,6 +39,8 @@ pub(crate) struct AgentIdentity {
     pub(crate) bytes: Bytes,
     /// Address of the agent's API.
     pub(crate) address: SocketAddr,
+    /// True if this machine had the IP address of `address` at the start. It does not behind NAT.
+    pub(crate) was_local: bool,
     /// Capabilities of this agent, in addition to running tasks.
     pub(crate) capabilities: Vec<AgentCapability>,
 }
@@ -67,13 +69,23 @@ impl AgentIdentity {
             AgentCapability::AgentOperationFeedback,
             AgentCapability::AgentDraining,
         ];
-        Ok(Self { info, bytes, address, capabilities })
+        Ok(Self { info, bytes, address, was_local: is_local(address.ip()), capabilities })
+    }
+
+    /// The advertised IP address, unless the machine has lost it since the start. Only the host name leads to the agent then.
+    pub(crate) fn present_ip(&self) -> Option<IpAddr> {
+        Some(self.address.ip()).filter(|ip| !self.was_local || is_local(*ip))
     }
 
     /// The agent's libprocess id, which Mesos tools expect: `slave(1)@ip:port`.
     pub(crate) fn pid(&self) -> String {
         format!("slave(1)@{}", self.address)
     }
+}
+
+/// Returns true if this machine has the address.
+pub(crate) fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// The advertised host name and address of the API.
@@ -222,5 +234,14 @@ mod tests {
             let options = Options { resources: Some(text.to_owned()), ..Options::default() };
             assert!(resources(&options).unwrap_err().to_string().starts_with("resources: "), "{text}");
         }
+    }
+
+    #[test]
+    fn an_address_that_the_machine_has_lost_is_not_reported() {
+        let options = Options { work_dir: std::env::temp_dir(), ..Options::default() };
+        let [own, other] = ["127.0.0.1:5051", "192.0.2.1:5051"]
+            .map(|address| AgentIdentity::new(&options, address.parse().unwrap()).unwrap());
+        assert!(own.was_local && own.present_ip().is_some() && other.present_ip().is_some());
+        assert_eq!(AgentIdentity { was_local: true, ..other }.present_ip(), None);
     }
 }

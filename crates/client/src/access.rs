@@ -82,12 +82,18 @@ impl Access {
         Self { agent_key, ..self.clone() }
     }
 
-    /// Records the members that the master at `address` has listed.
-    pub(crate) fn listed(&self, address: &str, members: &[String]) {
+    /// Records the members and the cluster that the master at `address` has named.
+    pub(crate) fn listed(&self, address: &str, members: &[String], cluster: Option<&str>) {
         let is_tunnel = !members.is_empty() && !members.iter().any(|member| member == address);
-        if let Some(relays) = self.relays.as_ref().filter(|_| is_tunnel && !self.uses_tls()) {
-            relays.distrust_loopback();
+        if let Some(relays) = self.relays.as_ref().filter(|_| is_tunnel) {
+            relays.found_tunnel(cluster, self.uses_tls());
         }
+    }
+
+    /// Returns the cluster of the master to which a direct connection to `address` leads, if the master names it.
+    pub(crate) async fn cluster_at(&self, address: &str) -> Option<String> {
+        let direct = Self { relays: None, ..self.clone() };
+        direct.get(MachineRole::Master, address, "/redirect").await.ok()?.cluster
     }
 
     /// Returns true if connections use TLS.

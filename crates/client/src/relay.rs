@@ -38,6 +38,16 @@ struct Reached {
     masters: Vec<String>,
     /// True if a loopback address of the cluster may belong to another server on this machine.
     is_loopback_remote: bool,
+    /// The cluster behind a tunnel or load balancer. It can be a restored copy with the addresses and the CA of the original.
+    tunneled_cluster: Option<String>,
+    /// True if an address of that cluster has led directly to another cluster. No other address is then used directly.
+    is_network_remote: bool,
+}
+
+impl Reached {
+    fn contains(&self, address: &str) -> bool {
+        self.masters.iter().any(|master| master == address)
+    }
 }
 
 impl Relays {
@@ -54,6 +64,7 @@ impl Relays {
             }
             let connection = connector.connect(address).await?;
             if connector.role() == MachineRole::Master {
+                self.check_cluster(access, address).await?;
                 self.reached(address);
             }
             Ok(connection)
@@ -84,18 +95,35 @@ impl Relays {
         }
     }
 
-    /// Sends connections to loopback addresses only through relays. Without TLS, a client at the end of a tunnel would otherwise
-    /// change a local cluster that has the same addresses.
-    pub(crate) fn distrust_loopback(&self) {
-        self.0.lock().is_loopback_remote = true;
+    /// Records that a master of `cluster` has answered at an address that no member has.
+    ///
+    /// Without TLS, connections to loopback addresses then use only relays. A client at the end of a tunnel would otherwise change a
+    /// local cluster that has the same addresses.
+    pub(crate) fn found_tunnel(&self, cluster: Option<&str>, uses_tls: bool) {
+        let mut reached = self.0.lock();
+        reached.is_loopback_remote |= !uses_tls;
+        reached.tunneled_cluster = cluster.map(str::to_owned);
+    }
+
+    /// Fails if a new address leads to a master of another cluster than the tunnel does.
+    async fn check_cluster(&self, access: &Access, address: &str) -> io::Result<()> {
+        let expected = {
+            let reached = self.0.lock();
+            reached.tunneled_cluster.clone().filter(|_| !reached.contains(address))
+        };
+        let Some(expected) = expected else { return Ok(()) };
+        if access.cluster_at(address).await.is_none_or(|found| found == expected) {
+            return Ok(());
+        }
+        self.0.lock().is_network_remote = true;
+        Err(io::Error::other("from this machine, the address leads to another cluster"))
     }
 
     fn is_remote(&self, address: &str) -> bool {
+        let is_loopback = address.starts_with("localhost:")
+            || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
         let reached = self.0.lock();
-        reached.is_loopback_remote
-            && (address.starts_with("localhost:")
-                || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback()))
-            && !reached.masters.iter().any(|master| master == address)
+        (reached.is_network_remote || reached.is_loopback_remote && is_loopback) && !reached.contains(address)
     }
 
     fn reached(&self, master: &str) {
@@ -107,9 +135,9 @@ impl Relays {
 
     /// Returns the next master to ask. A master that was reached before is down now, and its failure must be known at once.
     fn next(&self, address: &str, tried: &[String]) -> Option<String> {
-        let reached = &self.0.lock().masters;
-        let is_direct = reached.iter().any(|master| master == address);
-        reached.iter().find(|master| !is_direct && !tried.contains(master)).cloned()
+        let reached = self.0.lock();
+        let is_direct = reached.contains(address);
+        reached.masters.iter().find(|master| !is_direct && !tried.contains(master)).cloned()
     }
 }
 
@@ -166,11 +194,34 @@ mod tests {
         let connects = async |access: &Access| {
             access.open(&access.connector(MachineRole::Agent), &members[0]).await.is_ok()
         };
-        access.listed(&members[0], &members);
+        access.listed(&members[0], &members, None);
         assert!(connects(&access).await);
-        access.listed("127.0.0.1:6000", &members);
+        access.listed("127.0.0.1:6000", &members, None);
         assert!(!connects(&access).await);
         let by_name = members[0].replace("127.0.0.1", "localhost");
         assert!(access.open(&access.connector(MachineRole::Agent), &by_name).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn the_original_is_not_used_if_the_tunnel_leads_to_a_restored_copy() {
+        let original = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = original.local_addr().unwrap().to_string();
+        let _server = AbortOnDropHandle::new(tokio::spawn(async move {
+            while let Ok((stream, _)) = original.accept().await {
+                let answer =
+                    async |_| http::Response::builder().header("mesarch-cluster", "c/1").body(String::new());
+                let connection = hyper::server::conn::http1::Builder::new();
+                tokio::spawn(
+                    connection.serve_connection(TokioIo::new(stream), hyper::service::service_fn(answer)),
+                );
+            }
+        }));
+        for (tunneled, is_used) in [("c/1", true), ("c/2", false)] {
+            let (access, relays) = (Access::default(), Relays::default());
+            relays.found_tunnel(Some(tunneled), true);
+            for role in [MachineRole::Master, MachineRole::Agent] {
+                assert_eq!(relays.connect(&access, &access.connector(role), &address).await.is_ok(), is_used);
+            }
+        }
     }
 }

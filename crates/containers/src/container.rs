@@ -146,7 +146,7 @@ impl Container {
             directory: &directory,
             parent: self.parent_sandbox(),
             owner: owner.as_ref(),
-            link_targets: None,
+            link_targets: &self.resolve_volumes()?,
         };
         let program = self.program(command).with_cache(&self.run.settings, command, owner.as_ref());
         let info = self.info_with_read_only_volumes()?;
@@ -229,8 +229,13 @@ impl Container {
         add_variables(&mut variables, Some(command));
         let mut program =
             Program::new(&self.run.settings, command, variables, self.directory(), self.user(Some(command)));
-        program.is_of_team |= self.task.command.as_ref().is_some_and(mesarch_mesos_api::team::is_marked);
+        program.is_of_team |= self.is_of_team();
         program
+    }
+
+    /// Returns true if the container belongs to a team. All programs in it are then confined, whoever starts them.
+    pub(crate) fn is_of_team(&self) -> bool {
+        self.task.command.as_ref().is_some_and(mesarch_mesos_api::team::is_marked)
     }
 
     /// The canonical paths of the persistent volumes, at which the links in the sandbox point. Blocking.

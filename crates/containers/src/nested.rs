@@ -101,8 +101,9 @@ fn prepare(parent: &Container, id: &ContainerId, command: &CommandInfo) -> io::R
     let directory = parent.directory().join(SANDBOXES).join(&id.value);
     variables.insert("MESOS_SANDBOX".to_owned(), directory.clone().into());
     add_variables(&mut variables, Some(command));
-    let program =
+    let mut program =
         Program::new(&parent.run.settings, command, variables, directory, parent.user(Some(command)));
+    program.is_of_team |= parent.is_of_team();
     Ok((monitor, program, meta, group, id.clone()))
 }
 

@@ -85,7 +85,8 @@ pub(crate) enum VolumePath {
         path: PathBuf,
         /// User and group of what is created.
         owner: Option<(u32, u32)>,
-        /// See [`Sandbox::link_targets`].
+        /// See [`Sandbox::link_targets`]. `None` for the sandbox of the parent, whose links count only in directories that no task
+        /// can change.
         link_targets: Option<Vec<PathBuf>>,
     },
 }
@@ -97,15 +98,15 @@ pub(crate) struct Sandbox<'container> {
     /// The sandbox of the executor, if the container is nested in the one of the executor.
     pub(crate) parent: Option<&'container Path>,
     pub(crate) owner: Option<&'container User>,
-    /// The only directories outside of this sandbox to which its links may lead. A container with an image needs this list, because
-    /// the links in an archive that root has fetched look like those of the agent.
-    pub(crate) link_targets: Option<&'container [PathBuf]>,
+    /// The only directories outside of this sandbox to which its links may lead. The owner of a link proves nothing: root in a
+    /// container, or in an archive, makes links that look like those of the agent, and tasks can move them to other sandboxes.
+    pub(crate) link_targets: &'container [PathBuf],
 }
 
 impl Sandbox<'_> {
     fn volume_path(&self, directory: &Path, path: &str) -> VolumePath {
         let owner = self.owner.map(|owner| (owner.uid.as_raw(), owner.gid.as_raw()));
-        let link_targets = self.link_targets.filter(|_| directory == self.directory).map(<[_]>::to_vec);
+        let link_targets = (directory == self.directory).then(|| self.link_targets.to_vec());
         VolumePath::Sandbox { sandbox: directory.to_owned(), path: path.into(), owner, link_targets }
     }
 
@@ -182,7 +183,7 @@ impl Sandbox<'_> {
 pub(crate) fn refusal(container: &ContainerInfo, in_group: bool) -> Option<String> {
     let nowhere = Path::new("");
     let sandbox =
-        Sandbox { directory: nowhere, parent: in_group.then_some(nowhere), owner: None, link_targets: None };
+        Sandbox { directory: nowhere, parent: in_group.then_some(nowhere), owner: None, link_targets: &[] };
     if let Some(why) = container.volumes.iter().find_map(|volume| sandbox.source(volume).err()) {
         return Some(why);
     }
@@ -208,10 +209,13 @@ impl VolumePath {
                 let mut opened = open(sandbox, flags | OFlags::DIRECTORY, Mode::empty())?;
                 let mut parts =
                     path.components().filter(|part| matches!(part, Component::Normal(_))).peekable();
+                let mut link_targets = link_targets.as_deref();
                 while let Some(part) = parts.next() {
+                    if fstat(&opened)?.st_uid != geteuid().as_raw() {
+                        link_targets.get_or_insert_default();
+                    }
                     let kind = if parts.peek().is_some() { FileType::Directory } else { kind };
-                    opened =
-                        open_or_create(&opened, part.as_os_str(), *owner, kind, link_targets.as_deref())?;
+                    opened = open_or_create(&opened, part.as_os_str(), *owner, kind, link_targets)?;
                 }
                 return Ok(opened);
             }
@@ -257,7 +261,7 @@ fn open_or_create(
         return Ok(inside);
     }
     let target = PathBuf::from(OsString::from_vec(readlinkat(&found, "", Vec::new())?.into_bytes()));
-    // The agent links persistent volumes into sandboxes. Tasks can move these links, but not create others.
+    // The agent links persistent volumes into sandboxes.
     if facts.st_uid != agent
         || facts.st_nlink != 1
         || !target.is_absolute()
@@ -477,19 +481,25 @@ mod tests {
     fn links_of_tasks_are_not_followed() {
         let (sandbox, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let link = |name: &str| std::os::unix::fs::symlink(other.path(), sandbox.path().join(name)).unwrap();
-        let open = |path: &str| {
+        let open_with = |path: &str, link_targets| {
             let place = VolumePath::Sandbox {
                 sandbox: sandbox.path().into(),
                 path: path.into(),
                 owner: Some((1, 1)),
-                link_targets: None,
+                link_targets,
             };
             place.open(FileType::Directory).and_then(|place| Ok(fstat(place)?))
         };
+        let open = |path: &str| open_with(path, Some(vec![other.path().to_owned()]));
         link("volume");
-        assert_eq!(open("volume").unwrap().st_ino, other.path().metadata().unwrap().ino(), "of the agent");
+        assert_eq!(
+            open_with("volume", None).unwrap().st_ino,
+            other.path().metadata().unwrap().ino(),
+            "of the agent"
+        );
         std::os::unix::fs::chown(sandbox.path(), Some(1), Some(1)).unwrap();
-        assert!(open("volume").is_ok(), "the agent has made this link");
+        assert!(open_with("volume", None).is_err(), "a task may have moved it here from a container");
+        assert!(open("volume").is_ok(), "it leads to a volume of this task");
         link("link");
         std::os::unix::fs::lchown(sandbox.path().join("link"), Some(1), Some(1)).unwrap();
         assert!(open("link").is_err());
@@ -506,12 +516,8 @@ mod tests {
         std::os::unix::fs::symlink("new", sandbox.path().join("current")).unwrap();
         assert_eq!(open("current").unwrap().st_ino, open("new").unwrap().st_ino);
         for (targets, is_followed) in [(vec![other.path().to_owned()], true), (Vec::new(), false)] {
-            let of_image = Sandbox {
-                directory: sandbox.path(),
-                parent: None,
-                owner: None,
-                link_targets: Some(&targets),
-            };
+            let of_image =
+                Sandbox { directory: sandbox.path(), parent: None, owner: None, link_targets: &targets };
             assert_eq!(of_image.create_directory("volume").is_ok(), is_followed);
         }
     }

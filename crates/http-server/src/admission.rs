@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    fmt::Display,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -9,7 +10,7 @@ use std::{
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use mesarch_security::{FileError, HttpsCertificate, Identity, SecurityMode};
-use mesarch_types::{ContainerId, Millis, TokenBucket};
+use mesarch_types::{Millis, TokenBucket};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
@@ -22,8 +23,8 @@ use crate::{
 
 /// Interval at which the files of an [`HttpsCertificate`] are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum number of principals whose usage is known. It is above the number of users, but removed users count too.
-const PRINCIPALS_MAX: usize = 20_000;
+/// Maximum number of principals whose usage is known. It is above the number of users and agents, but removed ones count too.
+const PRINCIPALS_MAX: usize = 100_000;
 
 /// The authentication that an endpoint needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +65,7 @@ pub(crate) struct Admitted {
     pub(crate) permit: Option<OwnedSemaphorePermit>,
     /// True if the sender has proved no identity.
     pub(crate) is_stranger: bool,
-    /// The user or executor for whom the connection counts. `None` for administrators and machines.
+    /// The user, executor or agent for whom the connection counts. `None` for administrators and masters.
     pub(crate) owner: Option<Arc<str>>,
 }
 
@@ -172,8 +173,9 @@ impl Admission {
         let realm = match access {
             _ if self.mode == SecurityMode::Off => return Ok(unlimited(Caller::unrestricted())),
             EndpointAccess::Open if service.is_member(client, authorization) => {
-                return match service.executor(authorization) {
-                    Some(container) => self.count(Caller::unknown(), name_of(&container), service.bodies()),
+                let machine = || client.peer.fingerprint().map(name_of);
+                return match service.executor(authorization).map(name_of).or_else(machine) {
+                    Some(principal) => self.count(Caller::unknown(), principal, service.bodies()),
                     None => Ok(unlimited(Caller::unknown())),
                 };
             }
@@ -197,7 +199,9 @@ impl Admission {
         }
         let principal = match &caller.kind {
             CallerKind::User(name) => name.clone(),
-            CallerKind::Executor(container) => name_of(container),
+            CallerKind::Executor(container) => {
+                name_of(service.executor(authorization).as_ref().unwrap_or(container))
+            }
             CallerKind::Anonymous | CallerKind::Master => return Ok(unlimited(caller)),
         };
         let mut admitted = self.count(caller, principal, service.bodies())?;
@@ -237,9 +241,9 @@ impl Admission {
     }
 }
 
-/// The name under which an executor is counted. No user has a name with parentheses.
-fn name_of(container: &ContainerId) -> Arc<str> {
-    format!("({container})").into()
+/// The name under which an executor or an agent is counted. No user has a name with parentheses.
+fn name_of(id: impl Display) -> Arc<str> {
+    format!("({id})").into()
 }
 
 impl Rejection {

@@ -9,13 +9,18 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const ITEM_OVERHEAD: usize = 128;
 
 /// Limits the memory of queued data.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ByteBudget(Arc<Semaphore>);
 
 impl ByteBudget {
     /// Creates a budget of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         Self(Arc::new(Semaphore::new(bytes_max)))
+    }
+
+    /// Returns true if another clone of this budget exists, or data counts against it.
+    pub fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
     }
 
     /// Counts `data` against the limit until its last copy is dropped. Returns `None` if the limit is reached.

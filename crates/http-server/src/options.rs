@@ -30,10 +30,10 @@ pub struct PortOptions {
     /// Maximum memory for the bodies of all concurrent requests, 8388608 to 68719476736
     #[arg(long, default_value_t = 256 << 20, value_name = "BYTES")]
     pub bodies_bytes_max: u64,
-    /// Maximum number of requests per second of one user, 1 to 10000000
+    /// Maximum number of requests per second of one user or agent, 1 to 10000000
     #[arg(long, default_value_t = 50_000, value_name = "N")]
     pub requests_per_second_max: u64,
-    /// Maximum number of requests of one user that wait for their responses, 1 to 1000000
+    /// Maximum number of requests of one user or agent that wait for their responses, 1 to 1000000
     #[arg(long, default_value_t = 4096, value_name = "N")]
     pub concurrent_requests_max: u64,
     /// Further DNS names that clients use for this machine, such as that of a load balancer, separated by commas. They are added

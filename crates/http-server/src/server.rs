@@ -338,12 +338,14 @@ async fn connection<S: ConnectionService>(
     match accepted {
         Ok((stream, peer)) => {
             let client = Arc::new(Client { address, peer });
+            let revoked = member_revoked(service.clone(), &client);
             let handler =
                 ConnectionHandler { service, port: port.clone(), reserved, client: client.clone(), stranger };
             tokio::select! {
                 () = serve_requests(stream, handler, timeouts.clone(), must_close, &stop) => {}
                 () = evicted.cancelled() => {}
                 () = master_distrusted(&port.admission, &client.peer) => {}
+                () = revoked => {}
             }
         }
         Err(error) => tracing::debug!(%error, %address, "a connection ended before its first request"),
@@ -357,6 +359,20 @@ async fn master_distrusted(admission: &Admission, peer: &Peer) {
     let identity = admission.identity.as_ref().filter(|own| own.has_certified(peer, MachineRole::Master));
     let Some(identity) = identity else { return std::future::pending().await };
     identity.distrusts(peer, MachineRole::Master).await;
+    tokio::time::sleep(SHUTDOWN_WAIT).await;
+}
+
+/// Completes if the key of the peer was that of an agent and has been revoked, so that its open requests end.
+async fn member_revoked(service: impl ConnectionService, client: &Client) {
+    /// Interval between two checks.
+    const INTERVAL: Duration = Duration::from_secs(10);
+    if client.peer.fingerprint().is_none() || !service.is_member(client, None) {
+        return std::future::pending().await;
+    }
+    while service.is_member(client, None) {
+        tokio::time::sleep(INTERVAL).await;
+    }
+    // The agent still gets the order to shut down.
     tokio::time::sleep(SHUTDOWN_WAIT).await;
 }
 

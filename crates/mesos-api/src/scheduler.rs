@@ -3,6 +3,7 @@
 use mesarch_proto::mesos::v1::FrameworkId;
 use mesarch_proto::mesos::v1::scheduler::Call;
 use mesarch_proto::mesos::v1::scheduler::call::{Acknowledge, Subscribe, Type, UpdateFramework};
+use mesarch_types::id::TEXT_ID_BYTES_MAX;
 
 use crate::executor::{PAYLOAD_BYTES_MAX, UUID_BYTES};
 
@@ -34,6 +35,9 @@ pub enum InvalidCall {
     /// The message is too large to be delivered to the executor.
     #[error("'message.data' has {0} bytes; at most {PAYLOAD_BYTES_MAX} are allowed")]
     MessageTooLarge(usize),
+    /// The message names an executor that cannot exist.
+    #[error("'message.executor_id' has {0} bytes; at most {TEXT_ID_BYTES_MAX} are allowed")]
+    ExecutorIdTooLong(usize),
 }
 
 /// Checks that a call has a type and valid fields for this type. Returns the type. `principal` is the authenticated
@@ -87,10 +91,14 @@ fn validate_message(
         }
         Type::Reconcile => present(&call.reconcile, "reconcile").map(drop),
         Type::ReconcileOperations => present(&call.reconcile_operations, "reconcile_operations").map(drop),
-        Type::Message => match present(&call.message, "message")?.data.len() {
-            bytes if bytes > PAYLOAD_BYTES_MAX => Err(InvalidCall::MessageTooLarge(bytes)),
-            _ => Ok(()),
-        },
+        Type::Message => {
+            let message = present(&call.message, "message")?;
+            match (message.data.len(), message.executor_id.value.len()) {
+                (bytes, _) if bytes > PAYLOAD_BYTES_MAX => Err(InvalidCall::MessageTooLarge(bytes)),
+                (_, bytes) if bytes > TEXT_ID_BYTES_MAX => Err(InvalidCall::ExecutorIdTooLong(bytes)),
+                _ => Ok(()),
+            }
+        }
         Type::Request => present(&call.request, "request").map(drop),
         Type::UpdateFramework => {
             validate_update(present(&call.update_framework, "update_framework")?, framework_id, principal)

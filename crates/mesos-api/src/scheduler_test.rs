@@ -113,3 +113,13 @@ fn any_principal_is_allowed_without_authentication() {
 fn a_framework_may_name_its_own_principal() {
     assert!(validate_principal(Some("p"), Some("p")).is_ok());
 }
+
+#[test]
+fn the_executor_id_of_a_message_has_a_limit() {
+    for (bytes, expected) in [(255, Ok(Type::Message)), (256, Err(InvalidCall::ExecutorIdTooLong(256)))] {
+        let mut call = Call { r#type: Some(Type::Message as i32), ..Call::default() };
+        call.framework_id = Some(FrameworkId { value: "f".to_owned() });
+        call.message.get_or_insert_default().executor_id.value = "e".repeat(bytes);
+        assert_eq!(validate(&call, None), expected);
+    }
+}

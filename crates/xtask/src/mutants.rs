@@ -169,7 +169,7 @@ const TARGETS: &[Target] = &[
                 "security/authorization.rs",
                 "check_not_revoked require_admin forwarded_credential client_address check_may_explain check_may_stop check_command check_roles \
                  check_framework check_subscription check_conversion changed_reservations creator \
-                 check_owner check_secret roles_in_use check_first_principal check_new_principals check_task images is_privileged",
+                 check_owner check_secret roles_in_use check_work_of_teams check_first_principal check_new_principals check_task images is_privileged",
             ),
             ("security/cluster_keys.rs", "ring from_message"),
             (

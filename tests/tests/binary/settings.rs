@@ -91,6 +91,11 @@ async fn wrong_settings() -> Result<()> {
         ),
         (
             check,
+            "[hosts]\na.master = { node-id = 1, state-digest-interval = '10s' }\nb.master.node-id = 2",
+            "a and b must have the same `state-digest-interval`",
+        ),
+        (
+            check,
             "[agent]\nhostname = 'node'\n[hosts]\na.agent.listen = '10.0.0.4:1'\nb.agent.listen = '10.0.0.5:1'",
             "a and b both have --hostname=node",
         ),

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine};
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use memchr::memmem;
 use mesarch_client::config::Config;
 use mesarch_client::v1::TaskState;
 use mesarch_client::{Access, MachineRole, join};
 use mesarch_proto::admin::Member;
-use mesarch_proto::link::{CheckInRequest, agent_link_client::AgentLinkClient};
+use mesarch_proto::link::{CheckInRequest, WatchLeaderRequest, agent_link_client::AgentLinkClient};
 use mesarch_proto::raft::{ClusterRequest, raft_client::RaftClient};
 use mesarch_proto::security::{ClusterKeys, Name, RecordRequest, machines_client::MachinesClient};
 use mesarch_proto::security::{JoinRequest, join_request::Machine};
@@ -20,6 +20,8 @@ use mesarch_testkit::secure::{admin_config, create_token};
 use mesarch_testkit::{Cluster, Node, RawHttp, Settings, wait_for};
 use rustix::process::Signal;
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
 use super::{administer, agent_id, operate, run_as, secure};
@@ -425,6 +427,44 @@ async fn false_agent() -> Result<()> {
     wait_for("the task to fail", async || (task.newest() == Some(TaskState::TaskFailed)).then_some(())).await
 }
 
+async fn greedy_agent() -> Result<()> {
+    let settings = Settings { master_flags: vec!["--concurrent-requests-max=8".to_owned()], ..secure() };
+    let cluster = Cluster::start(1, 1, settings).await?;
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.masters[0].address))?;
+    let channel =
+        endpoint.connect_with_connector(connector_of(&cluster.work_dir(0), MachineRole::Agent)?).await?;
+    let mut client = AgentLinkClient::new(channel);
+    let mut streams = Vec::new();
+    let refusal = loop {
+        ensure!(streams.len() <= 8, "an agent's requests have no limit");
+        match client.watch_leader(WatchLeaderRequest {}).await {
+            Ok(stream) => streams.push(stream.into_inner()),
+            Err(status) => break status,
+        }
+    };
+    ensure!(refusal.code() == tonic::Code::ResourceExhausted, "{refusal}");
+    administer(&cluster, &["gone", &agent_id(&cluster, 0).await?, "--yes"]).await?;
+    let ended = async { while let Ok(Some(_)) = streams[0].message().await {} };
+    tokio::time::timeout(mesarch_testkit::DEADLINE, ended).await.context("a revoked key keeps its connection")
+}
+
+async fn ended_executors() -> Result<()> {
+    let settings = Settings { agent_flags: vec!["--requests-per-second-max=1".to_owned()], ..secure() };
+    let cluster = Cluster::start(1, 1, settings).await?;
+    let key = std::fs::read_to_string(cluster.work_dir(0).join("security/executors.key"))?;
+    for run in (0..20).map(|number| format!("run-{number}")) {
+        let tag = BASE64_URL_SAFE_NO_PAD.encode(mesarch_security::mac(key.as_bytes(), &[run.as_bytes()]));
+        let request = format!("GET /state HTTP/1.0\r\nAuthorization: Bearer {run}.{tag}\r\n\r\n");
+        let (mut stream, mut status) = (TcpStream::connect(cluster.agents[0].address).await?, [0; 12]);
+        stream.write_all(request.as_bytes()).await?;
+        stream.read_exact(&mut status).await?;
+        if status.ends_with(b"429") {
+            return Ok(());
+        }
+    }
+    anyhow::bail!("each token has its own limit")
+}
+
 async fn restore() -> Result<()> {
     let mut cluster = Cluster::start(1, 1, secure()).await?;
     let task = LongRunningTask::start_in(&cluster, "restored", 600.0).await?;
@@ -566,4 +606,14 @@ async fn a_new_cluster_key_keeps_old_secrets_and_locks_later_backups() {
 #[ignore = "long"]
 async fn a_master_without_a_quorum_stops_trusting_its_users() {
     cut_off_master().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_agent_has_a_share_of_the_requests_until_its_key_is_revoked() {
+    greedy_agent().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_tokens_of_ended_executors_have_one_limit_together() {
+    ended_executors().await.unwrap();
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use mesarch_client::MachineRole;
 use mesarch_client::builders::framework;
 use mesarch_client::scheduler::{Event, Options, Scheduler};
-use mesarch_client::v1::FrameworkInfo;
+use mesarch_client::v1::{FrameworkId, FrameworkInfo};
 use mesarch_testkit::{Cluster, DEADLINE, wait_for};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -71,6 +71,11 @@ impl Teams {
     }
 }
 
+/// The Unix user of the team `shop`.
+fn shop_user() -> String {
+    mesarch_types::team::unix_users_for("shop").take(1).collect()
+}
+
 async fn daily_work() -> Result<()> {
     let teams = Teams::start().await?;
     let (alice, bob) = (&teams.alice, &teams.bob);
@@ -85,7 +90,7 @@ async fn daily_work() -> Result<()> {
         .allowed(alice, &["exec", "till", "sh", "-c", "id -u; grep NoNewPrivs /proc/self/status"])
         .await?;
     if rustix::process::geteuid().is_root() {
-        ensure!(inside.contains("2000000001\nNoNewPrivs:\t1"), "{inside}");
+        ensure!(inside.contains(&format!("{}\nNoNewPrivs:\t1", shop_user())), "{inside}");
     } else {
         mesarch_testkit::skip("the Unix user of a team needs root");
     }
@@ -143,7 +148,7 @@ async fn daily_work() -> Result<()> {
         teams.refused(bob, arguments, "no task").await?;
     }
     teams.refused(bob, &["run", "--secret=A=shop/db", "true"], "use_secrets").await?;
-    teams.refused(bob, &["run", "--user=2000000001", "true"], "run_tasks").await?;
+    teams.refused(bob, &["run", "--user", &shop_user(), "true"], "run_tasks").await?;
     teams.refused(bob, &["run", "--role=shop", "true"], "register_frameworks").await?;
     teams.refused(bob, &["secret", "remove", "shop/db"], "one of your teams").await?;
     ensure!(administer(&teams.cluster, &["audit", "refused"]).await?.contains("bob"));
@@ -211,7 +216,7 @@ async fn revocation() -> Result<()> {
             .get(&teams.alice, MachineRole::Master, "/frameworks")
             .await?
             .1
-            .contains(r#""user":"2000000001""#)
+            .contains(&format!(r#""user":"{}""#, shop_user()))
     );
 
     administer(cluster, &["team", "leave", "shop", "alice"]).await?;
@@ -236,6 +241,63 @@ async fn revocation() -> Result<()> {
         run_as(cluster, None, &["token", "revoke-key", keys[0]["id"].as_str().context("a key")?]).await?;
     ensure!(refused.err.contains("mesarch gone"), "{refused:?}");
     Ok(())
+}
+
+async fn change_of_team() -> Result<()> {
+    let teams = Teams::start().await?;
+    let (cluster, alice) = (&teams.cluster, &teams.alice);
+    teams.start_till().await?;
+    let tasks: Value = serde_json::from_str(&administer(cluster, &["get", "tasks", "-o", "json"]).await?)?;
+    let id = tasks[0]["framework_id"].as_str().context("the framework")?;
+    let subscribe = async || {
+        let info = FrameworkInfo {
+            id: Some(FrameworkId { value: id.to_owned() }),
+            roles: vec!["blog".to_owned()],
+            user: shop_user(),
+            checkpoint: Some(true),
+            failover_timeout: Some(600.0),
+            ..framework("f")
+        };
+        let access = access_with(cluster, Some(alice))?;
+        anyhow::Ok(Scheduler::connect(Options { access, ..Options::new(cluster.addresses(), info) }).await?)
+    };
+    administer(cluster, &["team", "join", "blog", "alice"]).await?;
+    let mut scheduler = subscribe().await?;
+    administer(cluster, &["team", "leave", "shop", "alice"]).await?;
+    let ended = async { while !matches!(scheduler.next().await, Ok(Event::Disconnected { .. }) | Err(_)) {} };
+    timeout(DEADLINE, ended).await.context("the stream goes on")?;
+    drop(scheduler);
+    let refusal = format!("{:#}", subscribe().await.err().context("she has taken the task along")?);
+    ensure!(refusal.contains("'shop'"), "{refusal}");
+    teams.refused(alice, &["teardown", id, "--yes"], "teardown_frameworks").await
+}
+
+async fn forgotten_sandbox() -> Result<()> {
+    let teams = Teams::start().await?;
+    let sandbox = "slaves/earlier/frameworks/f/executors/e/runs/c";
+    let sandbox = teams.cluster.dir().join("agent-1").join(sandbox);
+    std::fs::create_dir_all(&sandbox)?;
+    std::fs::write(sandbox.join("stdout"), "hello")?;
+    std::os::unix::fs::chown(&sandbox, Some(shop_user().parse()?), None)?;
+    let path = format!("/files/download?path={}/stdout", sandbox.display());
+    for (token, expected) in [(&teams.alice, 200), (&teams.bob, 403)] {
+        let (status, text) = teams.get(token, MachineRole::Agent, &path).await?;
+        ensure!(status == expected, "{status} {text}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_who_leaves_a_team_takes_none_of_its_tasks_along() {
+    change_of_team().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_team_reads_its_sandboxes_after_the_agent_has_forgotten_their_runs() {
+    if !rustix::process::geteuid().is_root() {
+        return mesarch_testkit::skip("the Unix user of a team needs root");
+    }
+    forgotten_sandbox().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -104,6 +104,7 @@ impl Driven {
             tasks: tasks.clone(),
             encoder: LinkEncoder {
                 identity,
+                enrollment: None,
                 nonce: checkpoint.nonce(),
                 process: Process::new(false),
                 renderer,

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use mesarch_agent_core::{FrameworkSpec, Run};
+use mesarch_containers::users;
 use mesarch_http_server::CallerKind;
 use mesarch_proto::mesos::v1::{
     self, CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo,
@@ -11,6 +12,7 @@ use mesarch_proto::security::RecordRequest;
 use mesarch_types::{
     Resource,
     acl::{Action, Permissions, effective_user},
+    team::Team,
 };
 use prost::Message;
 
@@ -57,29 +59,37 @@ impl HandlerContext {
         if permissions::is_own_container(&self.caller, action, root).map_err(forbidden)? {
             return Ok(());
         }
-        self.check_runs(action, |run| run.container.as_str() == root).await
+        if self.caller.permissions.allows_all(action) {
+            return Ok(());
+        }
+        let owners = self.owners(|run| run.container.as_str() == root).await?;
+        permissions::check_owners(&self.caller, action, &owners).map_err(forbidden)
     }
 
     /// Checks the access to a file in a sandbox.
     pub(crate) async fn check_sandbox(&self, path: &str) -> Authorized {
-        let sandbox = files::sandbox_of(&self.facts, path);
-        let is_meant = |run: &Run| {
-            sandbox.as_ref().is_some_and(|sandbox| sandbox.may_be_of(self.facts.id().as_ref(), run))
-        };
-        self.check_runs(Action::AccessSandbox, is_meant).await
-    }
-
-    /// Checks an action for the users of the runs that a request means. If the agent does not remember such a run, the caller
-    /// needs the permission for all users.
-    async fn check_runs(&self, action: Action, is_meant: impl Fn(&Run) -> bool) -> Authorized {
-        if self.caller.permissions.allows_all(action) {
+        if self.caller.permissions.allows_all(Action::AccessSandbox) {
             return Ok(());
         }
+        let mut owners = Vec::new();
+        if let Some(sandbox) = files::sandbox_of(&self.facts, path) {
+            owners = self.owners(|run| sandbox.may_be_of(self.facts.id().as_ref(), run)).await?;
+            // Sandboxes last much longer than the agent remembers their runs.
+            if owners.is_empty() {
+                let (facts, teams) = (self.facts.clone(), self.caller.permissions.rights().teams.clone());
+                let find =
+                    move || Ok(sandbox.owner(&facts.work_dir).ok().and_then(|id| team_with_id(teams, id)));
+                owners.extend(self.blocking(find).await?);
+            }
+        }
+        permissions::check_owners(&self.caller, Action::AccessSandbox, &owners).map_err(forbidden)
+    }
+
+    /// Returns the owners of the runs that a request means, as far as the agent remembers them.
+    async fn owners(&self, is_meant: impl Fn(&Run) -> bool) -> Result<Vec<Owner>, ApiError> {
         let snapshot = self.snapshot().await?;
         let runs = snapshot.history.all_runs().filter(|known| is_meant(&known.run));
-        let owners: Vec<Owner> =
-            runs.map(|known| executor_owner(&known.framework, &known.spec.info)).collect();
-        permissions::check_owners(&self.caller, action, &owners).map_err(forbidden)
+        Ok(runs.map(|known| executor_owner(&known.framework, &known.spec.info)).collect())
     }
 
     /// Checks the start of a command in `parent`. `actions` are the lists for the parent's user and for the command's user.
@@ -109,6 +119,12 @@ impl HandlerContext {
         }
         Ok(())
     }
+}
+
+/// Returns the team whose Unix user has this id. Blocking.
+fn team_with_id(teams: Vec<Team>, id: u32) -> Option<Owner> {
+    let has_id = |team: &Team| users::find(&team.unix_user).is_ok_and(|user| user.uid.as_raw() == id);
+    teams.into_iter().find(has_id).map(|team| Owner { user: team.unix_user, roles: vec![team.name] })
 }
 
 /// Returns the beginning of a command with its arguments.

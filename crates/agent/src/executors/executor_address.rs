@@ -1,10 +1,6 @@
 //! Detects running executors that know this agent only at an earlier address.
 
-use std::{
-    fs,
-    net::{SocketAddr, UdpSocket},
-    path::Path,
-};
+use std::{fs, net::SocketAddr, path::Path};
 
 use mesarch_containers::{
     files::{PROCESS, runs_meta},
@@ -32,9 +28,9 @@ fn known_address(work_dir: &Path, note: &Path) -> Option<SocketAddr> {
 /// Returns true if connections to `known` reach a socket that listens at `listening`.
 fn is_served(known: SocketAddr, listening: SocketAddr) -> bool {
     // Only addresses of this machine can be bound.
-    let is_local = || UdpSocket::bind((known.ip(), 0)).is_ok();
     known.port() == listening.port()
-        && (known.ip() == listening.ip() || listening.ip().is_unspecified() && is_local())
+        && (known.ip() == listening.ip()
+            || listening.ip().is_unspecified() && crate::agent_info::is_local(known.ip()))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use mesarch_agent_core::{ExecutorKey, Run};
 use mesarch_http_server::ByteBudget;
 use mesarch_mesos_api::{ContentType, recordio};
 use mesarch_proto::mesos::v1::executor::Event;
+use mesarch_types::ContainerId;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
     model::requests::{EventStream, Request, admit_message},
 };
 
-/// Maximum memory of unread events per stream, in bytes. At the limit, the agent closes the stream, and the client must
+/// Maximum memory of unread events per run, in bytes. At the limit, the agent closes the stream, and the client must
 /// subscribe again. The limit is high enough for all tasks that wait for an executor.
 const STREAM_BYTES_MAX: usize = 256 << 20;
 /// The part of [`STREAM_BYTES_MAX`] that scheduler messages may use. At this limit further messages are dropped.
@@ -27,6 +28,8 @@ const HEARTBEAT: Duration = Duration::from_secs(30 * 60);
 pub(crate) struct Streams {
     open: BTreeMap<ExecutorKey, Stream>,
     opened: u64,
+    /// The limits of each run. A closed stream keeps its events until its client reads them, so all streams of a run share the limits.
+    budgets: BTreeMap<ContainerId, Budgets>,
     requests: mpsc::Sender<Request>,
     tasks: Tasks,
 }
@@ -36,43 +39,35 @@ struct Stream {
     run: Run,
     number: u64,
     content_type: ContentType,
-    frames: FrameSender,
+    frames: mpsc::UnboundedSender<Bytes>,
+    budgets: Budgets,
+}
+
+#[derive(Clone, Debug)]
+struct Budgets {
+    /// Memory of the unread events.
+    events: ByteBudget,
     /// Memory of the unread scheduler messages.
     messages: ByteBudget,
 }
 
-/// Sender of an encoded event stream.
-#[derive(Debug)]
-pub(crate) struct FrameSender {
-    frames: mpsc::UnboundedSender<Bytes>,
-    /// Memory of the unread events.
-    unread: ByteBudget,
-}
-
-impl FrameSender {
-    pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<Bytes>) {
-        let (frames, receiver) = mpsc::unbounded_channel();
-        (Self { frames, unread: ByteBudget::new(STREAM_BYTES_MAX) }, receiver)
-    }
-
-    /// Queues a frame. Returns false if the client has disconnected or reads too slowly. The stream must then be closed.
-    pub(crate) fn send(&self, frame: Bytes) -> bool {
-        self.unread.charge(frame).is_some_and(|frame| self.frames.send(frame).is_ok())
-    }
-}
-
 impl Streams {
     pub(crate) fn new(requests: mpsc::Sender<Request>, tasks: Tasks) -> Self {
-        Self { open: BTreeMap::new(), opened: 0, requests, tasks }
+        Self { open: BTreeMap::new(), opened: 0, budgets: BTreeMap::new(), requests, tasks }
     }
 
     /// Opens a stream and closes an older one of the same executor.
     pub(crate) fn open(&mut self, run: &Run, content_type: ContentType) -> EventStream {
         self.opened += 1;
-        let (frames, receiver) = FrameSender::new();
+        let (frames, receiver) = mpsc::unbounded_channel();
         let (open, closed) = oneshot::channel();
-        let messages = ByteBudget::new(STREAM_MESSAGES_BYTES_MAX);
-        let stream = Stream { run: run.clone(), number: self.opened, content_type, frames, messages };
+        self.budgets.retain(|_, budgets| budgets.events.is_in_use());
+        let create = || Budgets {
+            events: ByteBudget::new(STREAM_BYTES_MAX),
+            messages: ByteBudget::new(STREAM_MESSAGES_BYTES_MAX),
+        };
+        let budgets = self.budgets.entry(run.container.clone()).or_insert_with(create).clone();
+        let stream = Stream { run: run.clone(), number: self.opened, content_type, frames, budgets };
         self.open.insert(run.key(), stream);
         let watch = watch(closed, run.clone(), self.opened, self.requests.clone());
         self.tasks.spawn("event stream", watch);
@@ -87,10 +82,10 @@ impl Streams {
         };
         let mut frame = recordio::encode_message(stream.content_type, event);
         if event.message.is_some() {
-            let Some(admitted) = admit_message(&stream.messages, frame) else { return };
+            let Some(admitted) = admit_message(&stream.budgets.messages, frame) else { return };
             frame = admitted;
         }
-        if !stream.frames.send(frame) {
+        if stream.budgets.events.charge(frame).is_none_or(|frame| stream.frames.send(frame).is_err()) {
             tracing::warn!(executor = %run.executor, "closing the event stream of an executor that does not read it");
             self.open.remove(&key);
         }
@@ -137,4 +132,29 @@ async fn watch(mut closed: oneshot::Receiver<()>, run: Run, stream: u64, request
         }
     }
     let _ = requests.send(Request::StreamClosed { run, stream }).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::mesos::v1::executor::event::Message;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn unread_events_of_earlier_streams_count_against_the_limit() {
+        let mut streams = Streams::new(mpsc::channel(1).0, Tasks::default());
+        let run = ExecutorKey::new(&"f".into(), &"e".into()).run(&"c".into());
+        let data = vec![0; STREAM_MESSAGES_BYTES_MAX / 2].into();
+        let event = Event { message: Some(Message { data }), ..Event::default() };
+        let mut subscribe = || {
+            let stream = streams.open(&run, ContentType::Protobuf);
+            streams.send(&run, &event);
+            streams.close(&run);
+            stream
+        };
+        let unread = subscribe();
+        assert_eq!((unread.frames.len(), subscribe().frames.len()), (1, 0));
+        drop(unread);
+        assert_eq!(subscribe().frames.len(), 1);
+    }
 }

@@ -1,6 +1,8 @@
 //! Gets and renews the certificate of this agent, and remembers the masters of its cluster.
 
 use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -24,13 +26,17 @@ use super::master_watch::MasterStatus;
 const RENEW_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// Timeout for a renewal.
 const RENEW_WITHIN: Duration = Duration::from_secs(30);
-/// File in [`SECURITY_FOLDER`] with one address per line.
+/// File in [`SECURITY_FOLDER`] with the address of one member per line.
 const MASTERS_FILE: &str = "masters";
+/// The same for the addresses in the token. One of them may be a load balancer, which is no member.
+const TOKEN_MASTERS_FILE: &str = "token-masters";
 
-/// Returns the last masters that the agent of this work directory has known. Empty if it has not joined a cluster.
+/// Returns the last masters that the agent of this work directory has known, and those of its token. Empty if it has not joined a
+/// cluster.
 pub fn stored_masters(work_dir: &Path) -> Vec<String> {
-    let text = std::fs::read_to_string(work_dir.join(SECURITY_FOLDER).join(MASTERS_FILE)).unwrap_or_default();
-    text.lines().map(str::to_owned).collect()
+    let read = |name| std::fs::read_to_string(work_dir.join(SECURITY_FOLDER).join(name)).unwrap_or_default();
+    let (files, mut seen) = ([MASTERS_FILE, TOKEN_MASTERS_FILE].map(read), BTreeSet::new());
+    files.iter().flat_map(|text| text.lines()).filter(|line| seen.insert(*line)).map(str::to_owned).collect()
 }
 
 /// The identity of an agent with security, and what it needs to get certificates.
@@ -41,10 +47,10 @@ pub(crate) struct Enrollment {
     pub(crate) work_dir: PathBuf,
     pub(crate) token: Option<JoinToken>,
     pub(crate) nonce: [u8; 16],
-    /// Host names and addresses for the certificate.
+    /// Host names and addresses for the certificate, beginning with the agent's host name.
     pub(crate) names: Vec<String>,
-    /// The port of the agent's API.
-    pub(crate) port: u16,
+    /// The advertised address of the agent's API.
+    pub(crate) address: SocketAddr,
 }
 
 impl Enrollment {
@@ -58,9 +64,18 @@ impl Enrollment {
         let Some(token) = self.token.as_ref().filter(|_| self.identity.generation() == 0) else {
             return Ok(false);
         };
-        self.install(join::join(&self.identity, token, masters, self.request()).await?).await;
+        let reply = join::join(&self.identity, token, masters, self.request()).await?;
+        self.store_masters(TOKEN_MASTERS_FILE, &token.masters).await;
+        self.install(reply).await;
         tracing::info!("this agent has joined its cluster");
         Ok(self.missing_names().is_empty())
+    }
+
+    /// Returns true if the certificate shows that the host name leads to this agent, but not its IP address, as behind NAT.
+    pub(crate) fn is_only_known_by_name(&self) -> bool {
+        let own = self.identity.as_peer();
+        let (name, ip) = (self.names.first(), self.address.ip().to_string());
+        name.is_some_and(|name| own.has_name(name)) && !own.has_name(&ip)
     }
 
     fn missing_names(&self) -> Vec<&str> {
@@ -88,9 +103,9 @@ impl Enrollment {
         Ok(())
     }
 
-    /// Stores the masters for the next start. Those in the token may be gone by then.
-    pub(crate) async fn store_masters(&self, masters: &[String]) {
-        let (path, text) = (self.work_dir.join(SECURITY_FOLDER).join(MASTERS_FILE), masters.join("\n"));
+    /// Stores addresses of masters for the next start.
+    async fn store_masters(&self, file: &str, masters: &[String]) {
+        let (path, text) = (self.work_dir.join(SECURITY_FOLDER).join(file), masters.join("\n"));
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write_private(&path, &text)).await {
             tracing::warn!(%error, "cannot store the addresses of the masters");
         }
@@ -98,7 +113,12 @@ impl Enrollment {
 
     fn request(&self) -> JoinRequest {
         let machine = Some(Machine::AgentNonce(self.nonce.to_vec().into()));
-        JoinRequest { names: self.names.clone(), machine, port: self.port.into(), ..JoinRequest::default() }
+        JoinRequest {
+            names: self.names.clone(),
+            machine,
+            port: self.address.port().into(),
+            ..JoinRequest::default()
+        }
     }
 
     async fn install(&self, reply: JoinReply) {
@@ -115,17 +135,18 @@ impl Enrollment {
 pub(super) async fn keep_masters(enrollment: Enrollment, mut members: watch::Receiver<Arc<[String]>>) {
     while members.changed().await.is_ok() {
         let newest = members.borrow_and_update().clone();
-        enrollment.store_masters(&newest).await;
+        enrollment.store_masters(MASTERS_FILE, &newest).await;
     }
 }
 
-/// Renews the certificate unless it `is_fresh`, and whenever the leader reports a newer CA.
+/// Renews the certificate unless it `is_fresh`, and whenever the leader reports a newer CA. Returns if the agent needs a new link
+/// to report that only its name leads to it.
 pub(super) async fn keep_certificate(
     enrollment: Option<&Enrollment>,
     leader: &Channel,
     mut status: watch::Receiver<MasterStatus>,
     is_fresh: &mut bool,
-) -> std::convert::Infallible {
+) {
     if let Some(enrollment) = enrollment {
         let mut backoff = Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1);
         let is_due = |now: &MasterStatus, is_fresh: bool| {
@@ -133,9 +154,13 @@ pub(super) async fn keep_certificate(
         };
         while status.wait_for(|now| is_due(now, *is_fresh)).await.is_ok() {
             sleep(backoff.next()).await;
+            let was_known_by_name = enrollment.is_only_known_by_name();
             match enrollment.renew(leader.clone()).await {
                 Ok(()) => (*is_fresh, backoff) = (true, Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1)),
                 Err(status) => tracing::debug!(%status, "cannot renew the certificate; trying again"),
+            }
+            if !was_known_by_name && enrollment.is_only_known_by_name() {
+                return;
             }
         }
     }

@@ -114,7 +114,7 @@ impl LeaderConnector {
             let end = tokio::select! {
                 end = session.run(leader) => Some(end),
                 _ = self.finder.leader_above(Some(term)) => None,
-                never = keep_certificate(enrollment.as_ref(), &channel, status, &mut is_fresh) => match never {},
+                () = keep_certificate(enrollment.as_ref(), &channel, status, &mut is_fresh) => Some(LinkEnd::GivenUp),
             };
             self.submit(Request::Input(Input::LinkClosed { link })).await;
             self.first_message_timeout = first_message_timeout(self.first_message_timeout, end.as_ref());

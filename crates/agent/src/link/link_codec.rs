@@ -14,6 +14,7 @@ use mesarch_mesos_api::{
 use mesarch_proto::link::{self, from_agent, to_agent};
 use mesarch_types::ResourceVersion;
 
+use super::enrollment::Enrollment;
 use crate::{
     agent_info::AgentIdentity,
     link::{
@@ -70,6 +71,8 @@ fn executor(framework: String, executor: String) -> ExecutorKey {
 #[derive(Clone, Debug)]
 pub(crate) struct LinkEncoder {
     pub(crate) identity: AgentIdentity,
+    /// `None` if security is off.
+    pub(crate) enrollment: Option<Enrollment>,
     pub(crate) nonce: [u8; 16],
     pub(crate) process: Process,
     pub(crate) renderer: StatusBuilder,
@@ -90,9 +93,14 @@ impl Process {
         Self { id: rand::random(), link: 0, has_moved }
     }
 
-    fn to_link(self, ip: std::net::IpAddr) -> link::Process {
+    fn to_link(self, ip: Option<std::net::IpAddr>) -> link::Process {
         let Self { id, link, has_moved } = self;
-        link::Process { id: Bytes::copy_from_slice(&id), link, has_moved, ip: ip.to_string() }
+        link::Process {
+            id: Bytes::copy_from_slice(&id),
+            link,
+            has_moved,
+            ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
+        }
     }
 }
 
@@ -139,7 +147,8 @@ impl LinkEncoder {
         // The version of the Mesos API, because tools compare this field with the version of Mesos agents.
         let (info, version) = (self.identity.bytes.clone(), API_VERSION.to_owned());
         let capabilities = self.identity.capabilities.iter().map(|one| *one as i32).collect();
-        let process = Some(self.process.to_link(self.identity.address.ip()));
+        let has_ip = !self.enrollment.as_ref().is_some_and(Enrollment::is_only_known_by_name);
+        let process = Some(self.process.to_link(self.identity.present_ip().filter(|_| has_ip)));
         let Some(agent) = hello.agent else {
             return from_agent::Kind::Register(link::Register {
                 nonce,

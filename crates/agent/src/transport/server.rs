@@ -90,7 +90,9 @@ impl ConnectionService for AgentPort {
     }
 
     fn executor(&self, authorization: Option<&[u8]>) -> Option<ContainerId> {
-        self.context.tokens.verify(authorization?)
+        // Tokens stay valid, so a user could collect a share for each run that has ended. All such runs have one share.
+        let container = self.context.tokens.verify(authorization?)?;
+        Some(if self.context.sessions.is_running(&container) { container } else { "ended".into() })
     }
 
     fn is_own_name(&self, name: &str) -> bool {

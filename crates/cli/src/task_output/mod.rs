@@ -108,7 +108,7 @@ pub(crate) struct Forbidden(String);
 
 fn failure(agent: &str, status: &Status) -> anyhow::Error {
     let reason = std::error::Error::source(status)
-        .map_or_else(|| status.message().to_owned(), |cause| mesarch_client::with_causes(cause));
+        .map_or_else(|| status.message().to_owned(), mesarch_client::with_causes);
     let text = format!("cannot read the output from the agent {agent}: {reason}");
     if status.code() == Code::PermissionDenied { Forbidden(text).into() } else { anyhow!(text) }
 }

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 const PART_BYTES: u64 = 64 * 1024;
 /// Number of parts that are requested at once while the reader is behind.
 const PARTS_AT_ONCE: usize = 8;
-/// Timeout for one response. It allows links of 10 KB/s; keep-alive detects a dead connection earlier.
+/// Timeout for one response. Keep-alive detects a dead connection earlier, and gives up on links below about 25 KB/s.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 /// A part of a file.

@@ -48,6 +48,8 @@ pub struct Reply {
     pub redirect: Option<String>,
     /// The members that a master lists in its response to `/redirect`, as `host:port`.
     pub masters: Vec<String>,
+    /// The cluster and its incarnation, according to a master's response to `/redirect`. A restore changes this text.
+    pub cluster: Option<String>,
     /// The response body.
     pub body: Bytes,
 }
@@ -255,7 +257,7 @@ async fn named_at(access: &Access, master: &str) -> Result<NamedLeader, String> 
         Ok(Err(error)) => return Err(describe(&error)),
         Err(_) => return Err(format!("{master}: no answer within {} s", LEADER_NAMED_WITHIN.as_secs())),
     };
-    access.listed(master, &reply.masters);
+    access.listed(master, &reply.masters, reply.cluster.as_deref());
     let named = reply.redirect.map(|leader| NamedLeader { leader, members: reply.masters });
     named.ok_or_else(|| match reply.status {
         404 => not_a_master(master),
@@ -324,11 +326,13 @@ async fn exchange(
     let masters = response.headers().get("mesarch-masters").and_then(|list| list.to_str().ok());
     let masters =
         masters.and_then(|list| crate::master_discovery::parse(list, "header").ok()).unwrap_or_default();
+    let cluster =
+        response.headers().get("mesarch-cluster").and_then(|text| Some(text.to_str().ok()?.to_owned()));
     let body = match status {
         StatusCode::NO_CONTENT => Bytes::new(),
         _ => read_body(response, ANSWER_BYTES_MAX, ANSWER_WITHIN).await?,
     };
-    Ok(Reply { status: status.as_u16(), redirect, masters, body })
+    Ok(Reply { status: status.as_u16(), redirect, masters, cluster, body })
 }
 
 #[cfg(test)]

@@ -182,12 +182,8 @@ fn create_sandbox_volumes(container: &Container) -> io::Result<()> {
     }
     let (directory, owner) = (container.directory(), container.owner(None)?);
     let persistent = container.resolve_volumes()?;
-    let sandbox = Sandbox {
-        directory: &directory,
-        parent: None,
-        owner: owner.as_ref(),
-        link_targets: Some(&persistent),
-    };
+    let sandbox =
+        Sandbox { directory: &directory, parent: None, owner: owner.as_ref(), link_targets: &persistent };
     let paths = info.volumes.iter().filter_map(|volume| volume.host_path.as_deref());
     paths.filter(|path| !path.starts_with('/')).try_for_each(|path| {
         let failed = |error| io::Error::other(format!("cannot mount the volume {path:?}: {error}"));

@@ -46,14 +46,28 @@ pub(crate) struct Links {
     refusals: Mutex<HashSet<(String, String)>>,
 }
 
+/// Memory limits for the queues of one agent. A closed link keeps its queue until the agent reads it, so all links of the agent
+/// share the limits.
+#[derive(Clone, Debug)]
+pub(crate) struct QueueBudgets {
+    scheduler_messages: ByteBudget,
+    resources: ByteBudget,
+}
+
+impl Default for QueueBudgets {
+    fn default() -> Self {
+        Self {
+            scheduler_messages: ByteBudget::new(SCHEDULER_MESSAGES_BYTES_MAX),
+            resources: ByteBudget::new(RESOURCES_BYTES_MAX),
+        }
+    }
+}
+
 /// Sender of a link's queue.
 #[derive(Debug)]
 struct OpenLink {
     queue: mpsc::Sender<Outgoing>,
-    /// Memory of the queued scheduler messages.
-    scheduler_messages: ByteBudget,
-    /// Memory of the queued resource lists.
-    resources: ByteBudget,
+    budgets: QueueBudgets,
     /// Id of the agent; `new` for one that registers.
     agent: String,
     /// Framework of the newest launch, with its FrameworkInfo.
@@ -71,7 +85,7 @@ impl OpenLink {
             }
             Some(Kind::Resources(resources)) => {
                 for resource in resources.taken.iter_mut().chain(&mut resources.made) {
-                    *resource = self.resources.charge(std::mem::take(resource))?;
+                    *resource = self.budgets.resources.charge(std::mem::take(resource))?;
                 }
             }
             _ => {}
@@ -114,13 +128,11 @@ impl Links {
     }
 
     /// Creates the queue of a new link. One additional slot is reserved for the final status.
-    pub(crate) fn open(&self, link: Link) -> mpsc::Receiver<Outgoing> {
+    pub(crate) fn open(&self, link: Link, budgets: QueueBudgets) -> mpsc::Receiver<Outgoing> {
         let (sender, queue) = mpsc::channel(LINK_MESSAGES_MAX + 1);
-        let scheduler_messages = ByteBudget::new(SCHEDULER_MESSAGES_BYTES_MAX);
         let mut open = self.open.lock();
-        let resources = ByteBudget::new(RESOURCES_BYTES_MAX);
         let agent = "new".to_owned();
-        open.insert(link, OpenLink { queue: sender, scheduler_messages, resources, agent, launching: None });
+        open.insert(link, OpenLink { queue: sender, budgets, agent, launching: None });
         metrics::links_open(open.len());
         queue
     }
@@ -146,9 +158,10 @@ impl Links {
     /// close a link.
     pub(crate) fn admit_scheduler_message(&self, link: Link, data: Bytes) -> Option<Bytes> {
         let open = self.open.lock();
-        let OpenLink { queue, scheduler_messages, .. } = open.get(&link)?;
+        let OpenLink { queue, budgets, .. } = open.get(&link)?;
         let is_half_full = queue.capacity() <= LINK_MESSAGES_MAX / 2;
-        let charged = scheduler_messages.charge(data).and_then(|data| self.scheduler_messages.charge(data));
+        let charged =
+            budgets.scheduler_messages.charge(data).and_then(|data| self.scheduler_messages.charge(data));
         let admitted = charged.filter(|_| !is_half_full);
         if admitted.is_none() {
             metrics::message_dropped();
@@ -247,7 +260,7 @@ mod tests {
     #[tokio::test]
     async fn a_link_that_overflows_ends_with_a_reason() {
         let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
-        let mut queue = links.open(link);
+        let mut queue = links.open(link, QueueBudgets::default());
         for _ in 0..=LINK_MESSAGES_MAX {
             links.send(link, ToAgent::default());
         }
@@ -262,7 +275,7 @@ mod tests {
     #[tokio::test]
     async fn consecutive_launches_contain_the_framework_info_once() {
         let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
-        let mut queue = links.open(link);
+        let mut queue = links.open(link, QueueBudgets::default());
         let (old, new) = (Bytes::from(vec![1; 10]), Bytes::from(vec![2; 10]));
         let run = |framework: &str, info: &Bytes| RunTask {
             key: Some(TaskKey { framework: framework.into(), ..Default::default() }),
@@ -296,7 +309,7 @@ mod tests {
     async fn resource_lists_that_are_not_read_close_the_link() {
         const LIST_BYTES: usize = 8 << 20;
         let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
-        let _queue = links.open(link);
+        let _queue = links.open(link, QueueBudgets::default());
         let list = Resources { made: vec![vec![0; LIST_BYTES].into()], ..Default::default() };
         let is_open = || {
             links.send(link, ToAgent { kind: Some(Kind::Resources(list.clone())), ..ToAgent::default() });
@@ -310,7 +323,7 @@ mod tests {
     async fn scheduler_messages_that_are_not_read_are_dropped_without_closing_the_link() {
         const MESSAGE_BYTES: usize = 8 << 20;
         let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
-        let mut queue = links.open(link);
+        let mut queue = links.open(link, QueueBudgets::default());
         let send = |data: Bytes| {
             let message =
                 SchedulerMessage { data: links.admit_scheduler_message(link, data)?, ..Default::default() };
@@ -331,10 +344,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_links_of_one_agent_have_a_common_limit() {
+        let (links, large) = (Links::default(), Bytes::from(vec![0; SCHEDULER_MESSAGES_BYTES_MAX / 2]));
+        let (budgets, ids) = (QueueBudgets::default(), [links.name(1), links.name(1)]);
+        let _queues = ids.map(|link| links.open(link, budgets.clone()));
+        assert!(matches!(
+            ids.map(|link| links.admit_scheduler_message(link, large.clone())),
+            [Some(_), None]
+        ));
+    }
+
+    #[tokio::test]
     async fn scheduler_messages_of_all_links_have_a_common_limit() {
         let (links, large) = (Links::default(), Bytes::from(vec![0; SCHEDULER_MESSAGES_BYTES_MAX / 2]));
         let agents = (1..=20).map(|serial| Link { term: 1, serial });
-        let _queues: Vec<_> = agents.clone().map(|link| links.open(link)).collect();
+        let _queues: Vec<_> = agents.clone().map(|link| links.open(link, QueueBudgets::default())).collect();
         let admitted: Vec<_> =
             agents.filter_map(|link| links.admit_scheduler_message(link, large.clone())).collect();
         assert_eq!(admitted.len(), 15, "the sixteenth is too much, because every message has an overhead");
@@ -349,7 +373,7 @@ mod tests {
             (CloseReason::TooLarge, tonic::Code::InvalidArgument),
             (CloseReason::Replaced, tonic::Code::Unavailable),
         ] {
-            let mut queue = links.open(link);
+            let mut queue = links.open(link, QueueBudgets::default());
             let text = reason.to_string();
             links.dismiss(link, reason);
             let status = queue.recv().await.expect("a reason").expect_err("a status");
@@ -366,7 +390,7 @@ mod tests {
         tracing::subscriber::with_default(subscriber, || {
             for (agent, reason) in [("a", "x"), ("a", "x"), ("a", "y"), ("b", "x")] {
                 let link = links.name(1);
-                let _queue = links.open(link);
+                let _queue = links.open(link, QueueBudgets::default());
                 links.identify(link, agent);
                 links.refuse(link, reason);
             }
@@ -381,7 +405,7 @@ mod tests {
     #[tokio::test]
     async fn a_link_closes_after_its_queued_messages() {
         let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
-        let mut queue = links.open(link);
+        let mut queue = links.open(link, QueueBudgets::default());
         links.send(link, ToAgent::default());
         links.close(link, "why");
         links.send(link, ToAgent::default());

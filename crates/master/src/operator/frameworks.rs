@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use super::{ApiError, Invalid, Operator, validation::invalid};
 use crate::{
     leader::LeaderInput,
-    security::authorization::{check_may_explain, check_may_stop, roles_in_use},
+    security::authorization::{check_may_explain, check_may_stop},
 };
 
 /// Maximum time that a request waits for the leader's explanation.
@@ -128,12 +128,7 @@ impl Operator<'_> {
         let visible = published.state.framework(id).filter(|framework| viewer.sees_framework(framework));
         let stopped = match visible {
             Some(framework) => {
-                self.report_refusal(check_may_stop(
-                    caller,
-                    &framework.spec,
-                    &roles_in_use(&published.state, framework),
-                ))
-                .await?;
+                self.report_refusal(check_may_stop(caller, &published.state, framework)).await?;
                 let record = |command| self.record(AuditSubject::Command(Box::new(command)));
                 try_join_all(commands(&published.state, framework)?.into_iter().map(record)).await.map(drop)
             }

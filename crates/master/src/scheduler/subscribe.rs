@@ -22,7 +22,7 @@ use crate::{
     },
     metrics,
     scheduler::framework_validation::validate,
-    security::authorization::{Forbidden, check_first_principal, check_subscription},
+    security::authorization::{Forbidden, check_first_principal, check_subscription, check_work_of_teams},
 };
 
 /// Result of a well-formed SUBSCRIBE. The client gets a stream in both cases.
@@ -109,7 +109,8 @@ pub(crate) async fn subscribe(
     let framework = info.id.as_ref().filter(|id| !id.value.is_empty());
     let framework: Option<FrameworkId> = framework.map(|id| id.value.as_str().into());
     let newest = server.newest();
-    let stored = framework.as_ref().and_then(|id| newest.state.framework(id)).map(|known| &*known.spec);
+    let known = framework.as_ref().and_then(|id| newest.state.framework(id));
+    let stored = known.map(|known| &*known.spec);
     fill_defaults(&mut info, &reader.caller);
     let options = match validate(&info, &subscribe.suppressed_roles, constraints) {
         Ok(options) => options,
@@ -118,8 +119,10 @@ pub(crate) async fn subscribe(
         }
     };
     let spec = spec_conversion::framework_spec(info, options.rules);
-    let allowed = check_subscription(&reader.caller.permissions, stored, &spec).map_err(Forbidden::from);
-    let allowed = allowed
+    let permissions = &reader.caller.permissions;
+    let allowed = check_subscription(permissions, stored, &spec)
+        .and_then(|()| known.map_or(Ok(()), |known| check_work_of_teams(permissions, &newest.state, known)))
+        .map_err(Forbidden::from)
         .and_then(|()| stored.map_or(Ok(()), |stored| check_first_principal(&reader.caller, stored, &spec)));
     if let Err(denied) = allowed {
         if server.authenticator.may_report_refusal(&reader.caller) {

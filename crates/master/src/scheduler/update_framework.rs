@@ -7,7 +7,7 @@ use super::{CallContext, CallError, fill_defaults};
 use crate::{
     leader::spec_conversion,
     scheduler::framework_validation::validate,
-    security::authorization::{Forbidden, check_first_principal, check_framework},
+    security::authorization::{Forbidden, check_first_principal, check_framework, check_work_of_teams},
 };
 
 impl CallContext<'_> {
@@ -24,10 +24,13 @@ impl CallContext<'_> {
             suppressed: options.suppressed,
         };
         check_framework(&self.caller.permissions, &command.spec).map_err(Forbidden::from)?;
-        if let Some(stored) = self.server.newest().state.framework(&command.framework) {
+        let newest = self.server.newest();
+        if let Some(stored) = newest.state.framework(&command.framework) {
+            check_work_of_teams(&self.caller.permissions, &newest.state, stored).map_err(Forbidden::from)?;
             check_first_principal(self.caller, &stored.spec, &command.spec)
                 .map_err(|error| CallError::Framework(error.to_string()))?;
         }
+        drop(newest);
         match self.commit(Command::UpdateFramework(command)).await? {
             Outcome::Refused(refusal) => {
                 Err(CallError::Framework(format!("Supplied FrameworkInfo is not valid: {refusal}")))

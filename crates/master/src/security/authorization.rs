@@ -89,23 +89,52 @@ pub(crate) fn check_may_explain(caller: &Caller, framework: Option<&Framework>) 
 }
 
 /// Returns the roles of a framework and of its tasks, which may have a role that the framework has left.
-pub(crate) fn roles_in_use<'a>(state: &'a State, framework: &'a Framework) -> BTreeSet<&'a str> {
-    let tasks = framework.tasks.iter().filter_map(|task| state.task(&framework.id, task));
-    framework.spec.roles.iter().chain(tasks.map(|task| &task.role)).map(Role::as_str).collect()
+fn roles_in_use<'a>(state: &'a State, framework: &'a Framework) -> BTreeSet<&'a str> {
+    framework.spec.roles.iter().map(Role::as_str).chain(roles_of_work(state, framework)).collect()
 }
 
-/// Checks that the caller may end the tasks of a framework: as its principal, or as somebody who may tear it down. `roles` are
-/// the [`roles_in_use`].
-pub(crate) fn check_may_stop(
-    caller: &Caller,
-    spec: &FrameworkSpec,
-    roles: &BTreeSet<&str>,
-) -> Result<(), Forbidden> {
-    check_not_revoked(caller)?;
-    if caller.principal().is_some_and(|own| spec.principal.as_ref() == Some(own)) {
+/// Returns the role of each task and executor of a framework.
+fn roles_of_work<'a>(state: &'a State, framework: &'a Framework) -> impl Iterator<Item = &'a str> {
+    let tasks = framework.tasks.iter().filter_map(|task| state.task(&framework.id, task));
+    let unreachable = framework
+        .unreachable
+        .keys()
+        .filter_map(|task| state.unreachable_task(&(framework.id.clone(), task.clone())));
+    let executors = state.executors_of(&framework.id).map(|executor| &executor.role);
+    tasks.chain(unreachable).map(|task| &task.role).chain(executors).map(Role::as_str)
+}
+
+/// Checks that the owner of a framework may still use the roles of teams in which it has work. A user who has left a team would
+/// otherwise take that work along. As in Mesos, other roles need no permission once the framework has given them up.
+pub(crate) fn check_work_of_teams(
+    permissions: &Permissions,
+    state: &State,
+    framework: &Framework,
+) -> Result<(), Denied> {
+    let teams = &state.security().teams;
+    if teams.is_empty() {
         return Ok(());
     }
-    Ok(caller.permissions.check_in(Action::TeardownFramework, spec.principal.as_deref(), roles)?)
+    let roles: BTreeSet<_> = roles_of_work(state, framework).collect();
+    let is_of_team = |role: &&str| role.split('/').next().is_some_and(|team| teams.contains_key(team));
+    roles
+        .into_iter()
+        .filter(is_of_team)
+        .try_for_each(|role| permissions.check(Action::RegisterFramework, Some(role)))
+}
+
+/// Checks that the caller may end the tasks of a framework: as its principal, or as somebody who may tear it down.
+pub(crate) fn check_may_stop(caller: &Caller, state: &State, framework: &Framework) -> Result<(), Forbidden> {
+    check_not_revoked(caller)?;
+    let (permissions, owner) = (&caller.permissions, framework.spec.principal.as_ref());
+    if owner.is_some()
+        && caller.principal() == owner
+        && check_work_of_teams(permissions, state, framework).is_ok()
+    {
+        return Ok(());
+    }
+    let owner = framework.spec.principal.as_deref();
+    Ok(permissions.check_in(Action::TeardownFramework, owner, roles_in_use(state, framework))?)
 }
 
 /// Checks that the caller may set, list and remove a secret. Members may if the tasks of their team may use it.

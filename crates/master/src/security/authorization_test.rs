@@ -26,6 +26,7 @@ use prost::Message;
 use serde_json::{Value, json};
 
 use super::authorization::*;
+use crate::scheduler::reconcile_test::World;
 
 /// An action with its object. `None` stands for all objects.
 type Grant = (Action, Option<&'static str>);
@@ -150,7 +151,7 @@ fn each_command_needs_its_own_acl() {
 
 #[test]
 fn a_teardown_needs_the_acl_for_the_principal_of_the_framework() {
-    let mut world = crate::scheduler::reconcile_test::World::new();
+    let mut world = World::new();
     let framework = world.subscribe(framework(Some("bob"), &["a"]));
     let teardown = Command::Teardown(Teardown { framework });
     needs(&[(TeardownFramework, Some("bob"))], |permissions| {
@@ -218,19 +219,16 @@ fn no_user_sends_calls_for_the_framework_of_another_principal() {
 #[test]
 fn tasks_are_stopped_by_their_owner_or_with_the_right_to_tear_down() {
     let stop = |owner| {
-        move |permissions: &Permissions| {
-            check_may_stop(&ann(permissions), &framework(owner, &["a"]), &["a"].into())
-        }
+        let mut world = World::new();
+        let id = world.subscribe(framework(owner, &["a"]));
+        move |caller: &Caller| check_may_stop(caller, &world.state, world.state.framework(&id).unwrap())
     };
-    needs(&[], stop(Some("ann")));
-    needs(&[(TeardownFramework, Some("bob"))], stop(Some("bob")));
-    needs(&[(TeardownFramework, None)], stop(None));
+    needs(&[], |permissions| stop(Some("ann"))(&ann(permissions)));
+    needs(&[(TeardownFramework, Some("bob"))], |permissions| stop(Some("bob"))(&ann(permissions)));
+    needs(&[(TeardownFramework, None)], |permissions| stop(None)(&ann(permissions)));
     let revoked = ann(&Permissions::all());
     revoked.revoked.cancel();
-    assert_eq!(
-        check_may_stop(&revoked, &framework(Some("ann"), &["a"]), &["a"].into()),
-        Err(Forbidden::Revoked)
-    );
+    assert_eq!(stop(Some("ann"))(&revoked), Err(Forbidden::Revoked));
 }
 
 #[test]
@@ -426,12 +424,12 @@ fn a_member_manages_only_the_secrets_of_the_team_even_with_permissive_acls() {
 
 #[test]
 fn a_member_stops_and_explains_only_frameworks_of_the_team() {
-    let mut world = crate::scheduler::reconcile_test::World::new();
+    let mut world = World::new();
     for (roles, is_allowed) in [(&["shop/web"][..], true), (&["blog"], false), (&["shop", "blog"], false)] {
         let id = world.subscribe(framework(Some("bob"), roles));
         let (caller, known) = (member(false), world.state.framework(&id).unwrap());
         let results = [
-            check_may_stop(&caller, &known.spec, &roles_in_use(&world.state, known)),
+            check_may_stop(&caller, &world.state, known),
             check_may_explain(&caller, Some(known)),
             check_command(&caller, &world.state, &Command::Teardown(Teardown { framework: id.clone() })),
         ];

@@ -95,14 +95,15 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
 /// Checks the tables of all hosts, and that no two of them have the same number or address.
 fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     file.settings(service, "")?;
-    let (mut owners, mut founder, mut security) = (BTreeMap::new(), None, None);
+    let (mut owners, mut founder, mut common) = (BTreeMap::new(), None, BTreeMap::new());
     for (host, _) in file.hosts(service.get_name()) {
         let mut settings = file.settings(service, host)?;
         // Files and directories may exist only on that host.
         settings.retain(|_, setting| {
             !["=/", "=file://"].iter().any(|path| setting.words.concat().contains(path))
         });
-        check_together(&settings, service).map_err(|error| usage(format!("{host}: {error}")))?;
+        let matches =
+            check_together(&settings, service).map_err(|error| usage(format!("{host}: {error}")))?;
         if service.get_name() == "master" {
             file.check_identity("master", host, |flag| settings.contains_key(flag))?;
         }
@@ -121,11 +122,19 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
                  join, or give all the same `initial-masters`"
             )));
         }
-        if service.get_name() == "master"
-            && let Some((other, its)) = security.replace((host, words("insecure")))
-            && its != words("insecure")
-        {
-            return Err(usage(format!("the masters on {other} and {host} must have the same `insecure`")));
+        if service.get_name() == "master" {
+            let options = master::checked_options(FromArgMatches::from_arg_matches(&matches)?)?;
+            for (flag, value) in [
+                ("insecure", u64::from(words("insecure").is_some())),
+                ("state-digest-interval", options.state_digest_interval_ms),
+            ] {
+                if let Some((other, _)) = common.insert(flag, (host, value)).filter(|(_, its)| *its != value)
+                {
+                    return Err(usage(format!(
+                        "the masters on {other} and {host} must have the same `{flag}`"
+                    )));
+                }
+            }
         }
         for flag in ["node-id", "listen", "raft-listen", "advertise", "hostname"] {
             let Some(word) = settings.remove(flag).map(|setting| setting.words.concat()) else { continue };
@@ -142,7 +151,7 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     Ok(())
 }
 
-fn check_together(settings: &Settings, service: &Command) -> Result<()> {
+fn check_together(settings: &Settings, service: &Command) -> Result<clap::ArgMatches> {
     check_values(settings, service)?;
     let words = settings.values().flat_map(|setting| &setting.words);
     let invalid =
@@ -151,5 +160,6 @@ fn check_together(settings: &Settings, service: &Command) -> Result<()> {
     match service.get_name() {
         "master" => master::checked_options(FromArgMatches::from_arg_matches(&matches)?).map(drop),
         _ => agent::checked_options(FromArgMatches::from_arg_matches(&matches)?).map(drop),
-    }
+    }?;
+    Ok(matches)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mesarch_types::{
     AgentId, Millis, Resource,
     acl::Acls,
-    team::{TEAM_USER_IDS, Team},
+    team::{Team, unix_users_for},
 };
 
 use crate::{
@@ -247,11 +247,8 @@ impl Security {
             let is_same = unix_user.is_none_or(|user| user == known.unix_user);
             return if is_same { Ok(()) } else { Err(SecurityError::TeamExists(name)) };
         }
-        let unix_user = unix_user.unwrap_or_else(|| {
-            let id = TEAM_USER_IDS.start().saturating_add(self.team_user_ids);
-            self.team_user_ids = self.team_user_ids.saturating_add(1);
-            id.to_string()
-        });
+        let is_free = |user: &String| self.teams.values().all(|other| other.unix_user != *user);
+        let unix_user = unix_user.or_else(|| unix_users_for(&name).find(is_free)).unwrap_or_default();
         if let Some(other) = self.teams.values().find(|other| other.unix_user == unix_user) {
             return Err(SecurityError::UnixUserTaken(other.name.clone()));
         }

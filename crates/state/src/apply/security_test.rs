@@ -242,14 +242,17 @@ fn add_member(world: &mut World, team: &str, user: &str) -> Result<(), SecurityE
 }
 
 #[test]
-fn no_two_teams_ever_get_the_same_unix_user() {
-    let mut world = secured();
+fn the_unix_user_of_a_team_depends_on_its_name_and_is_its_own() {
     let unix_user = |world: &World| world.state.security().teams["shop"].unix_user.clone();
-    for expected in ["2000000001", "2000000002"] {
+    let ids: Vec<_> = mesarch_types::team::unix_users_for("shop").take(2).collect();
+    // After a restore, teams may be added in another order.
+    for (other, expected) in [(None, &ids[0]), (Some(&*ids[0]), &ids[1])] {
+        let mut world = secured();
+        add_team(&mut world, "bank", other).unwrap();
         assert_eq!([(); 2].map(|()| add_team(&mut world, "shop", None)), [Ok(()), Ok(())]);
-        assert_eq!(unix_user(&world), expected);
-        secure(&mut world, SecurityChange::RemoveTeam("shop".into())).unwrap();
+        assert_eq!(unix_user(&world), *expected);
     }
+    let mut world = secured();
     add_team(&mut world, "shop", Some("www")).unwrap();
     assert_eq!(add_team(&mut world, "shop", Some("other")), Err(SecurityError::TeamExists("shop".into())));
     assert_eq!(add_team(&mut world, "blog", Some("www")), Err(SecurityError::UnixUserTaken("shop".into())));

@@ -64,11 +64,8 @@ pub struct Security {
     /// Teams by name.
     #[cbor(n(6), with = "cbor")]
     pub teams: OrdMap<String, Arc<Team>>,
-    /// Number of ids that teams have got as their Unix user. None is used twice, because files outlast a team.
-    #[n(7)]
-    pub team_user_ids: u32,
     /// The key of each master, by node id. A key has the rights of a master only while its node is a member.
-    #[cbor(n(8), with = "cbor", skip_if = "cbor::is_default")]
+    #[cbor(n(7), with = "cbor", skip_if = "cbor::is_default")]
     pub master_keys: OrdMap<u64, KeyFingerprint>,
     /// Keys of the agents that have joined. Each is a separate record of a snapshot.
     #[cbor(skip)]

@@ -3,7 +3,10 @@
 use std::{
     fs::File,
     io,
-    os::fd::{AsFd, OwnedFd},
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::fs::MetadataExt,
+    },
     path::{Path, PathBuf},
 };
 
@@ -29,6 +32,11 @@ impl SandboxPath {
     /// The path relative to the sandbox.
     pub(super) fn rest(&self) -> &Path {
         &self.rest
+    }
+
+    /// Returns the id of the user who owns the sandbox. Blocking.
+    pub(crate) fn owner(self, work_dir: &Path) -> io::Result<u32> {
+        Ok(open(work_dir, &Self { rest: PathBuf::new(), ..self })?.metadata()?.uid())
     }
 
     /// Returns true if this is the sandbox of the run, or the latest one of its executor.

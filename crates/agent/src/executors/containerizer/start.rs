@@ -176,12 +176,14 @@ impl Inner {
         command.current_dir(&paths.sandbox).stdout(stdout).stderr(stderr);
         let variables = environment::variables(&self.common, agent, start, &info, &paths.sandbox);
         if kind.is_none() {
+            let volume =
+                |resource| Some(mesarch_containers::volume_paths::locate(&self.work_dir, resource).ok()??.1);
             let container = Container {
                 run: self.containers(&start.run.container),
                 kind: ContainerKind::Executor,
                 task: TaskInfo { container: info.container, ..Default::default() },
                 sandbox: paths.sandbox,
-                persistent_volumes: Vec::new(),
+                persistent_volumes: info.resources.iter().filter_map(volume).collect(),
                 default_user: user,
                 executor_variables: variables,
                 process: None,

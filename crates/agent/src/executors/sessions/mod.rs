@@ -121,6 +121,11 @@ fn running_shares(known: &VecDeque<Session>) -> impl Iterator<Item = Option<&str
 type Readers = Arc<Mutex<Vec<mpsc::Sender<Chunk>>>>;
 
 impl Sessions {
+    /// Returns true from the request to start a run until nothing of it is left.
+    pub(crate) fn is_running(&self, run: &mesarch_types::ContainerId) -> bool {
+        self.0.containerizer.is_running(run)
+    }
+
     /// Finds the nested containers that earlier agent processes have started. Blocking.
     pub(crate) fn new(containerizer: Containerizer, tasks: Tasks) -> Self {
         let recovered = nested::recover(containerizer.work_dir(), containerizer.groups().is_some());

@@ -37,7 +37,8 @@ use crate::{
     leader::{
         LeaderHandle, LeaderInput,
         agent_link_codec::{self, InvalidMessage},
-        agent_links, events,
+        agent_links::{self, QueueBudgets},
+        events,
         leadership::Leadership,
     },
     metrics::KeylessLink,
@@ -72,6 +73,7 @@ pub(super) struct Service {
 #[derive(Clone, Debug)]
 struct Share {
     bodies: BodyReader,
+    queues: QueueBudgets,
     links: Arc<Semaphore>,
 }
 
@@ -105,13 +107,13 @@ impl Service {
         Self { server, bodies, shares: Arc::default() }
     }
 
-    /// Returns the reader for a new link with this key, and the permit that counts the link.
+    /// Returns the reader and the queue limits for a new link with this key, and the permit that counts the link.
     fn take_share(
         &self,
         key: Option<Fingerprint>,
-    ) -> Result<(BodyReader, Option<OwnedSemaphorePermit>), Status> {
+    ) -> Result<(BodyReader, QueueBudgets, Option<OwnedSemaphorePermit>), Status> {
         let Some(key) = key.and_then(|key| stored_key(&self.server, key)) else {
-            return Ok((self.bodies.clone(), None));
+            return Ok((self.bodies.clone(), QueueBudgets::default(), None));
         };
         let mut shares = self.shares.lock();
         if shares.len() >= 2 * mesarch_state::model::AGENT_KEYS_MAX {
@@ -119,12 +121,13 @@ impl Service {
         }
         let create = || Share {
             bodies: self.bodies.with_share(),
+            queues: QueueBudgets::default(),
             links: Arc::new(Semaphore::new(LINKS_PER_AGENT_MAX)),
         };
-        let Share { bodies, links } = shares.entry(key.nonce).or_insert_with(create).clone();
+        let Share { bodies, queues, links } = shares.entry(key.nonce).or_insert_with(create).clone();
         let too_many =
             |_| Status::resource_exhausted(format!("this agent has {LINKS_PER_AGENT_MAX} open links"));
-        Ok((bodies, Some(links.try_acquire_owned().map_err(too_many)?)))
+        Ok((bodies, queues, Some(links.try_acquire_owned().map_err(too_many)?)))
     }
 
     /// Opens a link. Masters that do not lead reject agents at once, because agents learn from `watch_leader` when to
@@ -143,10 +146,10 @@ impl Service {
             }
             _ => None,
         };
-        let (bodies, permit) = self.take_share(key)?;
+        let (bodies, queues, permit) = self.take_share(key)?;
         let stream = request.into_inner();
         let link = self.server.links.name(leader.term);
-        let queue = self.server.links.open(link);
+        let queue = self.server.links.open(link, queues);
         let reader = Reader {
             server: self.server.clone(),
             leader,

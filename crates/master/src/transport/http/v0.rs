@@ -127,6 +127,11 @@ async fn redirect_to_leader(server: &ServerContext) -> Response<Body> {
     if let Ok(members) = members.join(",").try_into() {
         response.headers_mut().insert("mesarch-masters", members);
     }
+    if let (Some(cluster), incarnation) = server.consensus.identity()
+        && let Ok(cluster) = format!("{cluster}/{incarnation}").try_into()
+    {
+        response.headers_mut().insert("mesarch-cluster", cluster);
+    }
     response
 }
 
