@@ -317,6 +317,9 @@ wait "${pids[a1]}" || status=$?
 
 : An agent that knows only its token keeps the load balancer for later starts.
 unset MESARCH_MASTER
+stop haproxy
+sed --in-place s/10.0.2.3/10.0.3.3/ haproxy.cfg
+haproxy -db -f haproxy.cfg 2>>haproxy.log &
 for round in 1 2; do
   flags=()
   ((round == 2)) || flags=(--join="$(desk token create agent)")

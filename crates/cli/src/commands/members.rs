@@ -246,6 +246,9 @@ async fn transfer(target: &Target, to: Option<u64>) -> Result<()> {
     let request = TransferLeaderRequest { to: to.unwrap_or(0) };
     change(target, async |mut client| client.transfer_leader(request).await).await?;
     let leader = members(target).await?.leader;
+    if let Some(to) = to.filter(|to| *to != leader) {
+        bail!("master {leader} won the election, not master {to}; try again when master {to} is healthy");
+    }
     print(&format!("master {leader} is the leader\n"))
 }
 
