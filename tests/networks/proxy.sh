@@ -266,6 +266,20 @@ if grep 'starting an election' clone.log; then false; fi
 start_master 2 10.0.0.2
 stop clone
 eventually are_healthy
+
+: A copy that has become the leader while too few masters ran hands over when they are back.
+for node in 1 2 3; do stop m$node; done
+rm -r clone && cp -a m3 clone
+ip netns exec clone mesarch master --node-id=3 --listen=10.0.0.9:5050 --data-dir=clone 2>clone.log &
+pids[clone]=$!
+start_master 1 10.0.0.1
+eventually grep --quiet 'this master leads' clone.log
+start_master 2 10.0.0.2
+eventually grep --quiet 'transferred the leadership' clone.log
+stop clone
+rm -r m3 && mv clone m3
+start_master 3 10.0.0.3
+eventually are_healthy
 stop m3
 readdress m3 10.0.1.3
 start_master 3 10.0.1.3
@@ -315,14 +329,14 @@ status=0
 wait "${pids[a1]}" || status=$?
 ((status == 3))
 
-: An agent that knows only its token keeps the load balancer for later starts.
+: An agent that reaches only the load balancer of its token uses it, also in later starts.
 unset MESARCH_MASTER
 stop haproxy
 sed --in-place s/10.0.2.3/10.0.3.3/ haproxy.cfg
 haproxy -db -f haproxy.cfg 2>>haproxy.log &
 for round in 1 2; do
   flags=()
-  ((round == 2)) || flags=(--join="$(desk token create agent)")
+  ((round == 2)) || flags=(--master=10.0.2.1 --join="$(desk token create agent)")
   ip netns exec desk mesarch agent --listen=192.0.2.2:5051 --work-dir=far --no-limits "${flags[@]}" 2>"far$round.log" &
   pids[far]=$!
   eventually grep --quiet 'attached to the leader' "far$round.log"
@@ -333,4 +347,12 @@ done
 echo 10.0.0.7 node2 >>hosts
 ip netns exec a1 mesarch agent --listen=0.0.0.0:5051 --advertise=172.17.0.2 --hostname=node2 --work-dir=nat --master=10.0.0.254 --no-limits \
   --join="$(desk token create agent)" 2>nat.log &
+pids[nat]=$!
 eventually prints node2:5051 desk get agents -o json
+
+: An agent with a new IP address is listed by it, although its certificate has a name that no longer resolves.
+stop nat
+echo 127.0.0.1 localhost >hosts
+readdress a1 10.0.0.17
+ip netns exec a1 mesarch agent --listen=10.0.0.17:5051 --hostname=node2 --work-dir=nat --no-limits 2>moved.log &
+eventually prints 10.0.0.17:5051 desk get agents -o json

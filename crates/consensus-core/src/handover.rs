@@ -120,6 +120,9 @@ pub enum Trouble {
     /// See [`Vitals::lacks_resources`].
     #[error("this node lacks resources")]
     LacksResources,
+    /// See [`LeaderView::is_misplaced`].
+    #[error("this node runs at another address than the one in the membership")]
+    Misplaced,
 }
 
 impl Trouble {
@@ -130,6 +133,7 @@ impl Trouble {
             Self::Stalled => "stalled",
             Self::CutOff => "cut_off",
             Self::LacksResources => "lacks_resources",
+            Self::Misplaced => "misplaced",
         }
     }
 
@@ -151,6 +155,9 @@ pub struct LeaderView<'a> {
     pub others: &'a [(NodeId, Vitals)],
     /// Expected time to replicate an entry to a quorum: one round trip and one sync.
     pub round: Duration,
+    /// True if agents and clients look for the leader at another address. Such a master is always on probation, so it is no
+    /// successor for another one.
+    pub is_misplaced: bool,
 }
 
 /// Decision of the [`HandoverRule`].
@@ -235,6 +242,7 @@ impl LeaderView<'_> {
             (Trouble::Stalled, self.own.stall > STALL_MAX + STALL_ROUNDS * round),
             (Trouble::CutOff, misses_agents && self.term_age > AGENTS_GRACE),
             (Trouble::LacksResources, self.own.lacks_resources),
+            (Trouble::Misplaced, self.is_misplaced),
         ];
         all.into_iter().filter_map(|(trouble, is_present)| is_present.then_some(trouble)).collect()
     }
@@ -246,7 +254,7 @@ impl LeaderView<'_> {
         let works = |other: &Vitals| other.longest_delay().max(other.stall) <= delay_max;
         let is_better = |other: &Vitals| match trouble {
             Trouble::Slow => true,
-            Trouble::Stalled => !other.is_on_probation,
+            Trouble::Stalled | Trouble::Misplaced => !other.is_on_probation,
             Trouble::CutOff => !other.is_on_probation && self.own.misses_agents_of(other),
             // A leader without resources still serves its clients from the reserve.
             Trouble::LacksResources => !other.lacks_resources && !other.misses_agents_of(&self.own),

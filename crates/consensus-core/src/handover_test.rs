@@ -28,7 +28,7 @@ fn stalled(stall_ms: u64) -> Vitals {
 }
 
 fn view(own: Vitals, others: &[(NodeId, Vitals)]) -> LeaderView<'_> {
-    LeaderView { term_age: ms(60_000), own, others, round: Duration::ZERO }
+    LeaderView { term_age: ms(60_000), own, others, round: Duration::ZERO, is_misplaced: false }
 }
 
 /// Returns the decision after the view has stayed the same for a second.
@@ -106,6 +106,17 @@ fn a_leader_that_most_agents_miss_hands_over_to_a_master_that_they_reach() {
     assert_eq!(decision(reached_by(0), &[arriving, arriving]), Lead, "the agents have just started");
     let others = [(NodeId(2), well())];
     assert_eq!(confirmed(&LeaderView { term_age: ms(2000), ..view(reached_by(0), &others) }), Lead);
+}
+
+#[test]
+fn a_misplaced_leader_hands_over_to_a_master_that_has_a_quorum_without_it() {
+    let decide = |other| confirmed(&LeaderView { is_misplaced: true, ..view(well(), &[(NodeId(2), other)]) });
+    assert_eq!(decide(well()), HandOver(Trouble::Misplaced, NodeId(2)));
+    for other in
+        [Vitals { quorum_delay: Duration::MAX, ..well() }, Vitals { is_on_probation: true, ..well() }]
+    {
+        assert_eq!(decide(other), NoSuccessor(Trouble::Misplaced));
+    }
 }
 
 #[test]

@@ -11,10 +11,11 @@ use crate::moves::Moves;
 use crate::status::Members;
 
 /// Logs an error, and lets other nodes win elections, while the members know this node under other addresses. `advertised`
-/// contains the addresses of this process.
+/// contains the addresses of this process. `initial` has those in the list of the first members, which can be a proxy's on purpose.
 pub(crate) async fn check_address(
     node: NodeId,
     advertised: NodeInfo,
+    initial: Option<NodeInfo>,
     moves: Moves,
     mut members: watch::Receiver<Members>,
     election: Election,
@@ -22,7 +23,9 @@ pub(crate) async fn check_address(
     loop {
         let known = members.borrow_and_update().clone();
         let known = known.all().find(|(member, _)| **member == node).map(|(_, info)| moves.route(node, info));
-        let mismatch = known.and_then(|known| address_mismatch(node, &known, &advertised));
+        let mismatch = known
+            .filter(|known| Some(known) != initial.as_ref())
+            .and_then(|known| address_mismatch(node, &known, &advertised));
         let is_misplaced = mismatch.is_some();
         let has_changed = election.send_if_modified(|state| {
             std::mem::replace(&mut state.is_misplaced, is_misplaced) != is_misplaced
@@ -43,7 +46,8 @@ pub fn address_mismatch(node: NodeId, known: &NodeInfo, advertised: &NodeInfo) -
     let (port, known, ours) = ports.into_iter().find(|(_, known, ours)| differs(known, ours))?;
     Some(format!(
         "master {node} was started with the {port} address {ours}, but the cluster reaches it at {known}; restart it with its old \
-         address (--listen, --raft-listen, --advertise), or if it has moved, run `mesarch members update {node}={}/{}`",
+         address (--listen, --raft-listen, --advertise), or if it has moved, run `mesarch members update {node}={}/{}`. \
+         While no master leads, also start all of them with --moved-masters",
         advertised.raft,
         advertised
             .raft
@@ -76,7 +80,7 @@ mod tests {
         let advice =
             |raft, client| address_mismatch(NodeId(1), &at("10.0.0.1:1", "10.0.0.1:2"), &at(raft, client));
         assert_eq!(advice("m1:1", "m1:2"), None);
-        assert!(advice("10.0.0.9:1", "10.0.0.9:2").unwrap().ends_with("1=10.0.0.9:1/2`"));
-        assert!(advice("10.0.5.1:1", "10.0.0.1:2").unwrap().ends_with("1=10.0.5.1:1/10.0.0.1:2`"));
+        assert!(advice("10.0.0.9:1", "10.0.0.9:2").unwrap().contains("1=10.0.0.9:1/2`"));
+        assert!(advice("10.0.5.1:1", "10.0.0.1:2").unwrap().contains("1=10.0.5.1:1/10.0.0.1:2`"));
     }
 }

@@ -271,16 +271,16 @@ impl RaftControl {
         if differs(&reply.client, &new.client) {
             return Err(refusal(format!("it serves clients at {}, not at {}", reply.client, new.client)));
         }
-        let is_copy = if node.0 == self.metrics().id {
-            reply.process[..] != self.dialer.verifier.process
-        } else {
+        let is_own = node.0 == self.metrics().id;
+        if !is_own {
             // This request checks the cluster and the disk.
             at_new.known_level().await.map_err(|error| refusal(error.to_string()))?;
-            at_old
+        }
+        let is_copy = is_own && reply.process[..] != self.dialer.verifier.process
+            || at_old
                 .describe()
                 .await
-                .is_ok_and(|other| other.cluster == reply.cluster && other.process != reply.process)
-        };
+                .is_ok_and(|other| other.cluster == reply.cluster && other.process != reply.process);
         if is_copy { Err(MembershipRefusal::StillRuns { node, address: old.raft.clone() }) } else { Ok(()) }
     }
 

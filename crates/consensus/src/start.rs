@@ -349,6 +349,7 @@ impl Node {
         let checking = check_address(
             options.node_id,
             options.advertise,
+            options.bootstrap.and_then(|mut initial| initial.remove(&options.node_id)),
             stored.moves,
             members.clone(),
             self.election.clone(),

@@ -106,7 +106,7 @@ pub const METRICS: &[Metric] = &[
         "mesarch_raft_handovers_total",
         Kind::Counter,
         Unit::Count,
-        "Handovers of the leadership because this master could not work, by trouble: slow, stalled, cut_off or lacks_resources.",
+        "Handovers of the leadership because this master could not work, by trouble: slow, stalled, cut_off, lacks_resources or misplaced.",
     ),
     metric(
         "mesarch_raft_crash_elections_total",

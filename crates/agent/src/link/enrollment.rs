@@ -34,9 +34,15 @@ const TOKEN_MASTERS_FILE: &str = "token-masters";
 /// Returns the last masters that the agent of this work directory has known, and those of its token. Empty if it has not joined a
 /// cluster.
 pub fn stored_masters(work_dir: &Path) -> Vec<String> {
-    let read = |name| std::fs::read_to_string(work_dir.join(SECURITY_FOLDER).join(name)).unwrap_or_default();
-    let (files, mut seen) = ([MASTERS_FILE, TOKEN_MASTERS_FILE].map(read), BTreeSet::new());
-    files.iter().flat_map(|text| text.lines()).filter(|line| seen.insert(*line)).map(str::to_owned).collect()
+    let (mut masters, mut seen) = (read_masters(work_dir, MASTERS_FILE), BTreeSet::new());
+    masters.extend(read_masters(work_dir, TOKEN_MASTERS_FILE));
+    masters.retain(|master| seen.insert(master.clone()));
+    masters
+}
+
+fn read_masters(work_dir: &Path, file: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(work_dir.join(SECURITY_FOLDER).join(file)).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
 }
 
 /// The identity of an agent with security, and what it needs to get certificates.
@@ -71,11 +77,18 @@ impl Enrollment {
         Ok(self.missing_names().is_empty())
     }
 
+    /// Returns the addresses in the token with which this agent has joined, and in its present one.
+    pub(crate) fn token_masters(&self) -> Vec<String> {
+        let present = self.token.iter().flat_map(|token| token.masters.clone());
+        read_masters(&self.work_dir, TOKEN_MASTERS_FILE).into_iter().chain(present).collect()
+    }
+
     /// Returns true if the certificate shows that the host name leads to this agent, but not its IP address, as behind NAT.
     pub(crate) fn is_only_known_by_name(&self) -> bool {
         let own = self.identity.as_peer();
         let (name, ip) = (self.names.first(), self.address.ip().to_string());
-        name.is_some_and(|name| own.has_name(name)) && !own.has_name(&ip)
+        // For a loopback address, the masters use the one from which the agent connects.
+        name.is_some_and(|name| own.has_name(name)) && !own.has_name(&ip) && !self.address.ip().is_loopback()
     }
 
     fn missing_names(&self) -> Vec<&str> {
@@ -140,7 +153,7 @@ pub(super) async fn keep_masters(enrollment: Enrollment, mut members: watch::Rec
 }
 
 /// Renews the certificate unless it `is_fresh`, and whenever the leader reports a newer CA. Returns if the agent needs a new link
-/// to report that only its name leads to it.
+/// to report whether only its name leads to it.
 pub(super) async fn keep_certificate(
     enrollment: Option<&Enrollment>,
     leader: &Channel,
@@ -159,7 +172,7 @@ pub(super) async fn keep_certificate(
                 Ok(()) => (*is_fresh, backoff) = (true, Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1)),
                 Err(status) => tracing::debug!(%status, "cannot renew the certificate; trying again"),
             }
-            if !was_known_by_name && enrollment.is_only_known_by_name() {
+            if was_known_by_name != enrollment.is_only_known_by_name() {
                 return;
             }
         }

@@ -97,6 +97,8 @@ impl LeaderConnector {
         self.finder.watch_also(&self.finder.given.clone());
         if let Some(enrollment) = enrollment.clone() {
             self.finder.watch_also(&stored_masters(&enrollment.work_dir));
+            self.finder.from_tokens = enrollment.token_masters();
+            self.finder.watch_also(&self.finder.from_tokens.clone());
             self.finder
                 .tasks
                 .spawn("storing the masters", keep_masters(enrollment, self.finder.members.subscribe()));

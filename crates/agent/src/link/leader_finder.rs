@@ -76,6 +76,8 @@ pub(super) struct LeaderFinder {
     pub(super) enrollment: Option<Enrollment>,
     /// Masters from the configuration.
     pub(super) given: Arc<[String]>,
+    /// Addresses from tokens. They stay watched, because one of them may be a load balancer.
+    pub(super) from_tokens: Vec<String>,
     /// The newest members that a master has reported.
     pub(super) members: watch::Sender<Arc<[String]>>,
     pub(super) tasks: Tasks,
@@ -123,7 +125,7 @@ impl LeaderFinder {
         let given = self.given.clone();
         self.statuses.retain(|status| {
             let master = status.borrow().master().clone();
-            given.iter().chain(members.iter()).any(|wanted| **wanted == *master)
+            given.iter().chain(&self.from_tokens).chain(members.iter()).any(|wanted| **wanted == *master)
         });
         self.watched.send_replace(self.statuses.clone());
     }

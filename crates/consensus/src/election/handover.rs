@@ -234,13 +234,14 @@ impl Supervisor {
             let now = Instant::now();
             let raft_delay = asked_at.lock().map_or(Duration::ZERO, |at| now.duration_since(at));
             let quorum_delay = self.control.election.borrow().quorum_delay(now);
+            let is_misplaced = self.control.election.borrow().is_misplaced;
             let vitals = Vitals {
                 delay: self.control.log.write_latency().max(raft_delay),
                 quorum_delay,
                 stall: self.stall(&mut timers, now).max(raft_delay),
                 lacks_resources: self.full.borrow().is_some(),
                 agents: (self.count_agents)(),
-                is_on_probation: rule.is_on_probation(now - began),
+                is_on_probation: is_misplaced || rule.is_on_probation(now - began),
             };
             self.control.election.send_modify(|state| state.vitals = vitals);
             if vitals.delay != last_write.0 {
@@ -284,17 +285,20 @@ impl Supervisor {
     }
 
     fn decide(&self, rule: &mut HandoverRule, uptime: Duration, own: Vitals) -> HandoverDecision {
-        let (term_age, round) = {
+        let (term_age, round, is_misplaced) = {
             let (state, now) = (self.control.election.borrow(), Instant::now());
-            (state.term_age(now), state.round(now))
+            (state.term_age(now), state.round(now), state.is_misplaced)
         };
         let Some(term_age) = term_age else { return rule.decide(uptime, None) };
         let others = self.control.other_voters();
-        rule.decide(uptime, Some(&LeaderView { term_age, own, others: &others, round }))
+        rule.decide(uptime, Some(&LeaderView { term_age, own, others: &others, round, is_misplaced }))
     }
 
     async fn hand_over(&self, trouble: Trouble, to: NodeId) {
-        match self.control.transfer(Some(to)).await {
+        let transferred = self.control.transfer(Some(to)).await;
+        // The new leader does not reach a misplaced node, which learns only that its own term has ended.
+        let has_ended = trouble == Trouble::Misplaced && !self.control.leadership.borrow().is_self;
+        match if has_ended { Ok(()) } else { transferred } {
             Ok(()) => {
                 metrics::counter!(HANDOVERS, "trouble" => trouble.label()).increment(1);
                 tracing::warn!(node = %to, "transferred the leadership, because {trouble}");

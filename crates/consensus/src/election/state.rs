@@ -6,6 +6,7 @@
 //! - Every election begins with a pre-vote, which changes no term. One node alone can therefore not depose a leader.
 //! - An election that is under way gets the time that the network and the disks need. Each failed one doubles the time.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesarch_consensus_core::handover::Vitals;
@@ -114,6 +115,8 @@ pub(crate) struct ElectionState {
     pub(crate) is_misplaced: bool,
     /// True if this node has won its last pre-vote, and no leader has appeared since.
     has_won_pre_vote: bool,
+    /// For each node, the last term for which it has asked for a vote, and the process that has asked first.
+    candidates: BTreeMap<u64, (u64, u128)>,
     raft: RaftView,
     /// Time of the last change of the term or its leader, or of becoming a voter.
     changed_at: Instant,
@@ -156,6 +159,7 @@ impl ElectionState {
             vitals: Vitals::default(),
             is_misplaced: false,
             has_won_pre_vote: false,
+            candidates: BTreeMap::new(),
             raft: RaftView::default(),
             changed_at: now,
             leader: leader.map(|(term, node)| Leader { term, node, lease_ends, successor: None }),
@@ -369,6 +373,16 @@ impl ElectionState {
             self.election_began = Some(now);
         }
         true
+    }
+
+    /// Returns false if another process has asked for a vote as this node in this term or a later one. Raft would repeat its
+    /// vote, so a node and a copy of its disk would both lead in one term.
+    pub(crate) fn admit_process(&mut self, node: u64, term: u64, process: u128) -> bool {
+        let first = self.candidates.entry(node).or_insert((term, process));
+        if first.0 < term {
+            *first = (term, process);
+        }
+        *first == (term, process)
     }
 
     // The candidate.

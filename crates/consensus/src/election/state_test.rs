@@ -205,6 +205,14 @@ fn a_resignation_ends_the_lease_for_the_whole_term() {
 }
 
 #[test]
+fn only_one_process_of_a_node_gets_a_vote_in_a_term() {
+    let mut state = Node::after_crash(2).state;
+    let requests = [(3, 5, 70), (3, 5, 70), (3, 5, 71), (1, 5, 71), (3, 6, 71), (3, 5, 70), (3, 6, 70)];
+    let admitted = requests.map(|(node, term, process)| state.admit_process(node, term, process));
+    assert_eq!(admitted, [true, true, false, true, true, false, false]);
+}
+
+#[test]
 fn a_misplaced_node_runs_only_if_no_other_one_has_won_for_seconds() {
     let mut node = Node::after_crash(2);
     node.state.is_misplaced = true;

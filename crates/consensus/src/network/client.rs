@@ -249,7 +249,9 @@ impl Peer {
         request: &VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, CallError> {
-        let message = self.verifier.request(self.id, to_vote_request(request))?;
+        let process = self.verifier.process.to_vec().into();
+        let message =
+            self.verifier.request(self.id, pb::VoteRequest { process, ..to_vote_request(request) })?;
         let mut client = RaftClient::new(self.control.clone());
         Ok(vote_reply_of(self.answer(option.hard_ttl(), client.vote(message)).await?)?)
     }

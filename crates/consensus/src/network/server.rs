@@ -197,8 +197,13 @@ impl RaftService for Service {
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
+        let node = sender(&request)?.node;
+        let process = request.get_ref().process[..].try_into().map_or(0, u128::from_le_bytes);
         let mut vote = self.candidate_request(request).await?;
-        if !update(&self.election, |state| state.admit_vote(vote.vote.leader_id.term, Instant::now())) {
+        let term = vote.vote.leader_id.term;
+        if !update(&self.election, |state| {
+            state.admit_process(node, term, process) && state.admit_vote(term, Instant::now())
+        }) {
             return Ok(self.vote_reply(false));
         }
         // The lease is checked above. The flag keeps openraft from applying its own, which is much longer.

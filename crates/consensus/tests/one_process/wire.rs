@@ -56,7 +56,7 @@ async fn a_pre_vote_request_does_not_change_the_leader() {
     let (leader, term) = cluster.leader().await;
     let mut client = client(&cluster, leader).await;
     let vote = pb::BallotVote { term: term + 5, node: 99, committed: false };
-    let ask = pb::VoteRequest { vote: Some(vote), last: None };
+    let ask = pb::VoteRequest { vote: Some(vote), last: None, process: Default::default() };
     let reply = client.pre_vote(request(&headers[&leader], ask)).await.unwrap().into_inner();
     assert!(!reply.granted);
     cluster.commit(2).await;
@@ -98,7 +98,7 @@ async fn strangers_cannot_vote_under_any_node_id() {
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     for (to, from) in (1..=3).flat_map(|to| [1, 2, 3, 99].map(|from| (to, from))) {
         let vote = pb::BallotVote { term: leader.1 + 1000, node: from, committed: false };
-        let ask = pb::VoteRequest { vote: Some(vote), last: None };
+        let ask = pb::VoteRequest { vote: Some(vote), last: None, process: Default::default() };
         let header = pb::Header { from, to_disk: vec![8; 16].into(), ..stranger(&cluster, to) };
         let refused = client(&cluster, to).await.vote(request(&header, ask)).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition, "{from} to {to}: {refused}");
@@ -132,12 +132,12 @@ async fn no_message_can_use_up_the_terms() {
     let leader = cluster.leader().await;
     let (header, mut client) = (headers[&1].clone(), client(&cluster, 1).await);
     let vote = Some(pb::BallotVote { term: u64::MAX, node: 99, committed: true });
-    let ask = pb::VoteRequest { vote, last: None };
+    let ask = pb::VoteRequest { vote, last: None, process: Default::default() };
     let append = pb::AppendRequest { vote, ..Default::default() };
     let begin =
         pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Begin(pb::SnapshotBegin { vote, bytes: 1 })) };
     for refused in [
-        client.vote(request(&header, ask)).await.unwrap_err(),
+        client.vote(request(&header, ask.clone())).await.unwrap_err(),
         client.pre_vote(request(&header, ask)).await.unwrap_err(),
         client.append(request(&header, append.clone())).await.unwrap_err(),
         client.install_snapshot(request(&header, stream::iter([begin]))).await.unwrap_err(),

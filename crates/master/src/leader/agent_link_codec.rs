@@ -237,8 +237,12 @@ fn with_ip(spec: AgentSpec, process: Option<&link::Process>, source: &Client) ->
         if ip.is_loopback() && !source.address.is_loopback() { source.address } else { ip }.to_string()
     });
     // Without a certificate, nothing says that the address of an agent behind NAT is better than its name.
-    let ip = ip.filter(|ip| source.peer.fingerprint().is_some() || *ip == source.address.to_string());
-    let ip = ip.filter(|ip| source.peer.has_name(ip) || !source.peer.has_name(&spec.hostname));
+    let is_certified = |ip: &str| {
+        source.peer.fingerprint().is_some()
+            && (source.peer.has_name(ip) || !source.peer.has_name(&spec.hostname))
+    };
+    // After a move, the connection still has the certificate with the old address.
+    let ip = ip.filter(|ip| *ip == source.address.to_string() || is_certified(ip));
     AgentSpec { ip: ip.filter(|ip| **ip != *spec.hostname).map(Into::into), ..spec }
 }
 
