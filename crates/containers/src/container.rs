@@ -284,6 +284,10 @@ impl Container {
         if self.parent_sandbox().is_none() {
             return Ok(());
         }
+        if let Some(owner) = owner.filter(|_| self.is_of_team()) {
+            // The tasks of a group share files in the sandbox of their executor.
+            users::reserve_for_group(&self.sandbox, owner)?;
+        }
         // The directories above it belong to the agent's user, so no task can replace them by links.
         fs::create_dir_all(self.directory())?;
         users::give(&self.directory(), owner)

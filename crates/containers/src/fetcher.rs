@@ -49,21 +49,22 @@ pub fn refusal(uris: &[Uri]) -> Option<String> {
         if !known {
             return Some(format!(
                 "not implemented: fetching {:?} (only http, https, ftp, ftps and absolute local paths)",
-                without_user(&uri.value)
+                without_secrets(&uri.value)
             ));
         }
         let named = output_name(uri).is_some();
         (!named).then(|| {
-            format!("the output file of {:?} is not a path below the sandbox", without_user(&uri.value))
+            format!("the output file of {:?} is not a path below the sandbox", without_secrets(&uri.value))
         })
     })
 }
 
-/// Removes the user and the password from a URI. Messages become part of a task's status, which read-only users see.
-fn without_user(uri: &str) -> String {
-    let Some((scheme, rest)) = uri.split_once("://") else { return uri.to_owned() };
-    let host = rest.split('/').next().and_then(|authority| authority.rfind('@')).map_or(0, |at| at + 1);
-    format!("{scheme}://{}", &rest[host..])
+/// Removes the user, the password and the query from a URI. Messages become part of a task's status, which read-only users see.
+fn without_secrets(uri: &str) -> String {
+    let (scheme, rest) = uri.split_at(uri.find("://").map_or(0, |end| end + "://".len()));
+    // Passwords often contain '/' or '?' that nobody has escaped.
+    let rest = rest.rsplit('@').next().unwrap_or_default();
+    format!("{scheme}{}", rest.split('?').next().unwrap_or_default())
 }
 
 /// Fetches the files of one command.
@@ -77,7 +78,7 @@ impl Fetcher<'_> {
     /// Fetches all files into the sandbox. Blocking.
     pub(crate) fn fetch(&self, uris: &[Uri], sandbox: &Path) -> Result<(), FetchError> {
         let Some(first) = uris.first() else { return Ok(()) };
-        let failed = |uri: &Uri, source| FetchError { uri: without_user(&uri.value), source };
+        let failed = |uri: &Uri, source| FetchError { uri: without_secrets(&uri.value), source };
         let before = getrlimit(Resource::Fsize);
         let limited = Rlimit {
             current: Some(before.maximum.map_or(FILE_BYTES_MAX, |max| max.min(FILE_BYTES_MAX))),
@@ -257,9 +258,11 @@ mod tests {
     fn messages_have_no_passwords() {
         let sandbox = tempfile::tempdir().unwrap();
         let failed =
-            fetch(&[uri("http://ann:swordfish@127.0.0.1:1/a@b")], sandbox.path()).unwrap_err().to_string();
-        assert!(failed.contains("http://127.0.0.1:1/a@b") && !failed.contains("swordfish"), "{failed}");
-        assert!(!refusal(&[uri("s3://ann:swordfish@host/a")]).unwrap().contains("swordfish"));
+            fetch(&[uri("http://ann:swordfish@127.0.0.1:1/a")], sandbox.path()).unwrap_err().to_string();
+        assert!(failed.contains("http://127.0.0.1:1/a") && !failed.contains("swordfish"), "{failed}");
+        for value in ["s3://ann:sword/fish@host/a", "s3://host/a?signature=sword", "ann:sword@host/a"] {
+            assert!(!refusal(&[uri(value)]).unwrap().contains("sword"), "{value}");
+        }
     }
 
     #[test]

@@ -316,7 +316,7 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     }
     mount_all(&program.mounts, &program.directory)?;
     if let Some(process) = &program.beside {
-        join_mounts(process)?;
+        join_mounts(process, user.as_ref())?;
         enter()?;
     }
     program.open_files.into_iter().for_each(inherited::limit_open_files);
@@ -398,12 +398,29 @@ fn own_mounts() -> io::Result<()> {
     Ok(mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_SLAVE, nothing)?)
 }
 
-/// Lets this process see the files that another one sees.
-fn join_mounts(process: &str) -> io::Result<()> {
+/// Lets this process see the files that a process of `user` sees.
+fn join_mounts(process: &str, user: Option<&UserIds>) -> io::Result<()> {
     let gone = || io::Error::new(io::ErrorKind::NotFound, "the task has ended");
     let process: ProcessId = process.parse().map_err(|_| gone())?;
     let namespace = fs::File::open(format!("/proc/{}/ns/mnt", process.pid)).map_err(|_| gone())?;
-    // The file was opened by process id. Only this check ensures that it belongs to the right process.
+    // In a user namespace of its own, the task decides where paths lead, which this process would follow as root. It cannot
+    // return from there, so it has not been there when the file was opened.
+    if fs::read_link(format!("/proc/{}/ns/user", process.pid)).ok()
+        != fs::read_link("/proc/self/ns/user").ok()
+    {
+        return Err(io::Error::other(
+            "no command can run next to a task with volumes that has entered a user namespace",
+        ));
+    }
+    // The process id may come from a status update, which the task's owner can forge. Only root can change its user.
+    if let Some(uid) = user.map(|user| user.user.uid).filter(|uid| !uid.is_root()) {
+        let status = fs::read(format!("/proc/{}/status", process.pid)).map_err(|_| gone())?;
+        let expected = format!("Uid:\t{uid}\t");
+        if !status.split(|byte| *byte == b'\n').any(|line| line.starts_with(expected.as_bytes())) {
+            return Err(gone());
+        }
+    }
+    // The files were opened by process id. Only this check ensures that they belong to the right process.
     if process.read_state()? != ProcessState::Runs {
         return Err(gone());
     }
@@ -472,6 +489,23 @@ fn about(what: &dyn std::fmt::Display, error: &io::Error) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_mounts_of_another_user_or_of_a_user_namespace_are_not_joined() {
+        for (wrapper, user, reason) in
+            [("env", "nobody", "has ended"), ("unshare --user", "root", "user namespace")]
+        {
+            let line = format!("exec {wrapper} sh -c 'echo; read line'");
+            let mut command = Command::new("sh");
+            let mut child =
+                command.args(["-c", &line]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+            let process = ProcessId::of(child.id().cast_signed()).unwrap().to_string();
+            let error = join_mounts(&process, Some(&UserIds::find(user).unwrap())).unwrap_err();
+            assert!(error.to_string().contains(reason), "{error}");
+            child.wait().unwrap();
+        }
+    }
 
     #[test]
     fn commands_become_programs() {

@@ -215,7 +215,7 @@ impl VolumePath {
                         link_targets.get_or_insert_default();
                     }
                     let kind = if parts.peek().is_some() { FileType::Directory } else { kind };
-                    opened = open_or_create(&opened, part.as_os_str(), *owner, kind, link_targets)?;
+                    opened = open_or_create(&opened, part.as_os_str(), *owner, kind, &mut link_targets)?;
                 }
                 return Ok(opened);
             }
@@ -232,7 +232,7 @@ fn open_or_create(
     name: &OsStr,
     owner: Option<(u32, u32)>,
     kind: FileType,
-    link_targets: Option<&[PathBuf]>,
+    link_targets: &mut Option<&[PathBuf]>,
 ) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let agent = geteuid().as_raw();
@@ -269,6 +269,8 @@ fn open_or_create(
     {
         return Err(io::Error::other(format!("{} is a link", name.display())));
     }
+    // Tasks can change a volume, whoever owns it.
+    link_targets.get_or_insert_default();
     // A task can also make `runc` create the links of `/dev` in its sandbox. None of them is the real path of a directory.
     Ok(openat2(directory, target, flags | OFlags::DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
@@ -497,6 +499,11 @@ mod tests {
             other.path().metadata().unwrap().ino(),
             "of the agent"
         );
+        std::fs::set_permissions(other.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        std::fs::set_permissions(sandbox.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .unwrap();
+        std::os::unix::fs::symlink("/usr", other.path().join("planted")).unwrap();
+        assert!(open_with("volume/planted", None).is_err(), "root in a container may have made it");
         std::os::unix::fs::chown(sandbox.path(), Some(1), Some(1)).unwrap();
         assert!(open_with("volume", None).is_err(), "a task may have moved it here from a container");
         assert!(open("volume").is_ok(), "it leads to a volume of this task");

@@ -82,7 +82,7 @@ impl Strangers {
     pub(crate) fn new(connections_max: usize) -> Arc<Self> {
         Arc::new(Self {
             connections_max: (connections_max / 2).clamp(1, CONNECTIONS_MAX),
-            per_owner_max: (connections_max / 4).max(1),
+            per_owner_max: (connections_max / 8).max(1),
             open: Mutex::default(),
         })
     }
@@ -116,7 +116,7 @@ impl Stranger {
         }
     }
 
-    /// Same as [`leave`](Self::leave), unless a quarter of all connections is already protected for `owner`.
+    /// Same as [`leave`](Self::leave), unless an eighth of all connections is already protected for `owner`.
     pub(crate) fn leave_for(&self, owner: &Arc<str>) {
         if self.owner.get().is_some() {
             return;
@@ -239,15 +239,15 @@ mod tests {
 
     #[test]
     fn one_owner_cannot_keep_all_connections() {
-        let (all, owner) = (Strangers::new(8), Arc::from("eve"));
+        let (all, owner) = (Strangers::new(16), Arc::from("eve"));
         let enter = || {
             let connection = all.enter();
             connection.leave_for(&owner);
             connection
         };
-        let connections: Vec<_> = (0..8).map(|_| enter()).collect();
+        let connections: Vec<_> = (0..12).map(|_| enter()).collect();
         let evicted: Vec<_> = connections.iter().map(|it| it.evicted.is_cancelled()).collect();
-        assert_eq!(evicted, [false, false, true, true, false, false, false, false]);
+        assert_eq!(evicted, [&[false, false, true, true][..], &[false; 8]].concat());
         drop(connections);
         assert!(all.open.lock().by_owner.is_empty());
     }

@@ -12,8 +12,8 @@ use mesarch_proto::mesos::v1::{
 /// The variable with the name of the team.
 const TEAM_VARIABLE: &str = "MESARCH_TEAM";
 
-/// The parameters of Docker that have an effect only inside the container.
-const BASELINE_PARAMETERS: [&str; 17] = [
+/// The parameters of Docker that have an effect only inside the container. `user` is none, because the user is the team's.
+const BASELINE_PARAMETERS: [&str; 16] = [
     "add-host",
     "cap-drop",
     "dns",
@@ -29,7 +29,6 @@ const BASELINE_PARAMETERS: [&str; 17] = [
     "label",
     "read-only",
     "stop-signal",
-    "user",
     "workdir",
 ];
 

@@ -213,7 +213,10 @@ fn remove_variables<const N: usize>(
     commands: [Option<&mut CommandInfo>; N],
     container: Option<&mut ContainerInfo>,
 ) {
-    commands.into_iter().flatten().for_each(|command| command.environment = None);
+    for command in commands.into_iter().flatten() {
+        // URIs can contain passwords.
+        (command.environment, command.uris) = (None, Vec::new());
+    }
     if let Some(docker) = container.and_then(|container| container.docker.as_mut()) {
         docker.parameters.retain(|parameter| parameter.key != "env");
     }

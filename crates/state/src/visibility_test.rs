@@ -138,12 +138,13 @@ fn a_team_sees_its_role_whatever_the_unix_user() {
 
 #[test]
 fn a_read_only_user_sees_no_variables() {
-    use mesarch_proto::mesos::v1::{Environment, environment::Variable};
+    use mesarch_proto::mesos::v1::{Environment, command_info::Uri, environment::Variable};
     let mut world = World::new();
     let (agent, framework) = (world.agent(1), world.framework());
     let variables = vec![Variable { name: "HIDDEN".to_owned(), ..Variable::default() }];
+    let uris = vec![Uri { value: "https://ann:HIDDEN@host/a".to_owned(), ..Uri::default() }];
     let command =
-        Some(CommandInfo { environment: Some(Environment { variables }), ..CommandInfo::default() });
+        Some(CommandInfo { environment: Some(Environment { variables }), uris, ..CommandInfo::default() });
     let (executor, mut spec) =
         (ExecutorInfo { command: command.clone(), ..ExecutorInfo::default() }, task_with_executor("t", "e"));
     spec.executor.as_mut().unwrap().info = executor.encode_to_vec().into();

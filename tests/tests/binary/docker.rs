@@ -224,7 +224,7 @@ impl Test {
     }
 }
 
-/// A member of a team runs a container without further flags. Its root leaves nothing that works outside of it.
+/// A member of a team runs a container without further flags. It has no more rights than the team has outside of it.
 async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     let agent_flags = vec![format!("--docker-socket={}", engine.path("docker.sock").display())];
     let cluster = Cluster::start(1, 1, Settings { agent_flags, ..secure() }).await?;
@@ -234,14 +234,23 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     engine.docker(&["create", "--name=template", "box"])?;
     engine.docker(&["commit", r#"--change=ENTRYPOINT ["/bin/sh", "-c"]"#, "template", "shell"])?;
     engine.docker(&["rm", "template"])?;
-    let line = "cd $MESOS_SANDBOX; busybox id -u; busybox mknod disk b 7 0 || echo refused; busybox touch left; busybox chmod 777 .";
+    let line = "busybox touch $MESOS_SANDBOX/file; busybox id -u; busybox id -g; busybox grep -e CapBnd -e NoNewPrivs /proc/self/status";
+    let user: String = mesarch_types::team::unix_users_for("shop").take(1).collect();
+    let expected = format!("{user}\n{user}\nCapBnd:\t0000000000000000\nNoNewPrivs:\t1\n");
     let ended = run_as(&cluster, Some(&alice), &["run", "--docker=shell", line]).await?;
-    ensure!(ended.status == 0 && ended.out == "0\nrefused\n", "{ended:?}");
-    let left = super::command::files_below(cluster.dir()).into_iter().find(|path| path.ends_with("left"));
-    let mut look = Command::new("setpriv");
-    look.args(["--reuid=65534", "--regid=65534", "--clear-groups", "test", "-e"])
-        .arg(left.context("the file of the container")?);
-    ensure!(!look.status()?.success(), "another account reaches the sandbox");
+    ensure!(ended.status == 0 && ended.out == expected && !ended.err.contains("denied"), "{ended:?}");
+    run_as(&cluster, Some(&alice), &["run", "--detach", "--name=idle", "--docker=shell", "sleep 600"])
+        .await?;
+    let ended = run_as(&cluster, Some(&alice), &["exec", "idle", "sh", "-c", line]).await?;
+    ensure!(ended.out == expected, "{ended:?}");
+    administer(&cluster, &["stop", "idle", "--yes"]).await?;
+    engine.docker(&["run", "--name=template", "--network=none", "shell", "mknod /disk b 7 0"])?;
+    engine.docker(&["commit", "template", "device"])?;
+    engine.docker(&["rm", "template"])?;
+    for _ in 0..2 {
+        let ended = run_as(&cluster, Some(&alice), &["run", "--docker=device", "true"]).await?;
+        ensure!(ended.status != 0 && ended.err.contains("has the device"), "{ended:?}");
+    }
     let ended = run_as(&cluster, Some(&alice), &["run", "--docker=box", "--volume=/:/host", "true"]).await?;
     ensure!(ended.status == 125 && ended.err.contains("may have no volumes"), "{ended:?}");
     Ok(())

@@ -4,9 +4,9 @@ use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
 use mesarch_client::MachineRole;
-use mesarch_client::builders::framework;
+use mesarch_client::builders::{TaskBuilder, carve, framework, scalar};
 use mesarch_client::scheduler::{Event, Options, Scheduler};
-use mesarch_client::v1::{FrameworkId, FrameworkInfo};
+use mesarch_client::v1::{ExecutorId, ExecutorInfo, FrameworkId, FrameworkInfo, TaskState, executor_info};
 use mesarch_testkit::{Cluster, DEADLINE, wait_for};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -263,28 +263,93 @@ async fn change_of_team() -> Result<()> {
     };
     administer(cluster, &["team", "join", "blog", "alice"]).await?;
     let mut scheduler = subscribe().await?;
+    let (_, stream) = scheduler.subscription().context("the stream")?;
     administer(cluster, &["team", "leave", "shop", "alice"]).await?;
     let ended = async { while !matches!(scheduler.next().await, Ok(Event::Disconnected { .. }) | Err(_)) {} };
     timeout(DEADLINE, ended).await.context("the stream goes on")?;
     drop(scheduler);
     let refusal = format!("{:#}", subscribe().await.err().context("she has taken the task along")?);
     ensure!(refusal.contains("'shop'"), "{refusal}");
+    let info = json!({"name": "f", "user": shop_user(), "role": "blog"});
+    let call = json!({"type": "SUBSCRIBE", "subscribe": {"framework_info": info}});
+    let mut curl = tokio::process::Command::new("curl");
+    curl.args(["--silent", "--insecure", "--noproxy", "*", "--max-time", "20", "--data", &call.to_string()]);
+    curl.args(["--header", "Content-Type: application/json", "--oauth2-bearer", alice.trim()]);
+    curl.arg("--header").arg(format!("Mesarch-Stream-Id: {stream}"));
+    let output =
+        curl.arg(format!("https://{}/api/v1/scheduler", cluster.masters[0].address)).output().await?;
+    let events = String::from_utf8_lossy(&output.stdout);
+    ensure!(events.contains("'shop'"), "her old stream id finds the framework: {events}");
     teams.refused(alice, &["teardown", id, "--yes"], "teardown_frameworks").await
 }
 
 async fn forgotten_sandbox() -> Result<()> {
     let teams = Teams::start().await?;
-    let sandbox = "slaves/earlier/frameworks/f/executors/e/runs/c";
-    let sandbox = teams.cluster.dir().join("agent-1").join(sandbox);
-    std::fs::create_dir_all(&sandbox)?;
-    std::fs::write(sandbox.join("stdout"), "hello")?;
-    std::os::unix::fs::chown(&sandbox, Some(shop_user().parse()?), None)?;
-    let path = format!("/files/download?path={}/stdout", sandbox.display());
-    for (token, expected) in [(&teams.alice, 200), (&teams.bob, 403)] {
-        let (status, text) = teams.get(token, MachineRole::Agent, &path).await?;
-        ensure!(status == expected, "{status} {text}");
+    let id = shop_user().parse()?;
+    for (executor, user, group) in [("command", id, id), ("group", 0, id)] {
+        let sandbox = format!("slaves/earlier/frameworks/f/executors/{executor}/runs/c");
+        let sandbox = teams.cluster.dir().join("agent-1").join(sandbox);
+        std::fs::create_dir_all(&sandbox)?;
+        std::fs::write(sandbox.join("stdout"), "hello")?;
+        std::os::unix::fs::chown(&sandbox, Some(user), Some(group))?;
+        let path = format!("/files/download?path={}/stdout", sandbox.display());
+        for (token, expected) in [(&teams.alice, 200), (&teams.bob, 403)] {
+            let (status, text) = teams.get(token, MachineRole::Agent, &path).await?;
+            ensure!(status == expected, "{executor}: {status} {text}");
+        }
     }
     Ok(())
+}
+
+async fn task_group() -> Result<()> {
+    let teams = Teams::start().await?;
+    let (cluster, access) = (&teams.cluster, access_with(&teams.cluster, Some(&teams.alice))?);
+    let info = FrameworkInfo { roles: vec!["shop".to_owned()], user: shop_user(), ..framework("f") };
+    let options = Options { access: access.clone(), ..Options::new(cluster.addresses(), info) };
+    let mut scheduler = Scheduler::connect(options).await?;
+    let mut executor = Some(ExecutorInfo {
+        r#type: Some(executor_info::Type::Default as i32),
+        executor_id: ExecutorId { value: "pod".to_owned() },
+        framework_id: scheduler.subscription().map(|(id, _)| id),
+        ..ExecutorInfo::default()
+    });
+    let running = loop {
+        match timeout(DEADLINE, scheduler.next()).await?? {
+            Event::Offers(offers) => {
+                let (Some(mut executor), offer) = (executor.take(), &offers[0]) else { continue };
+                let resources = carve(&offer.resources, 0.1, 64.0).context("a small offer")?;
+                executor.resources = [resources.clone(), vec![scalar("disk", 8.0)]].concat();
+                let task = TaskBuilder::command("t", "sleep 600").resources(resources).on(&offer.agent_id);
+                scheduler.calls().launch_group([offer.id.clone()], executor, [task]).await?;
+            }
+            Event::Update(status) if status.state() != TaskState::TaskStarting => break status,
+            _ => {}
+        }
+    };
+    ensure!(running.state() == TaskState::TaskRunning, "{running:?}");
+    let parent =
+        running.container_status.and_then(|status| status.container_id?.parent).context("no parent")?;
+    let command = json!({"value": "env >tasks/t/variables"});
+    let session =
+        json!({"container_id": {"value": "s", "parent": {"value": parent.value}}, "command": command});
+    let call = json!({"type": "LAUNCH_NESTED_CONTAINER_SESSION", "launch_nested_container_session": session});
+    let reply = access.call(MachineRole::Agent, &cluster.agents[0].address.to_string(), &call).await?;
+    ensure!(reply.status == 200, "{reply:?}");
+    let sandbox = "slaves/*/frameworks/*/executors/pod/runs/latest";
+    let sandbox = cluster.dir().join("agent-1").join(sandbox).display().to_string();
+    let variables = teams
+        .allowed(&teams.alice, &["run", "sh", "-c", &format!("cat {sandbox}/tasks/t/variables")])
+        .await?;
+    ensure!(variables.contains("MESOS_EXECUTOR_ID") && !variables.contains("_TOKEN"), "{variables}");
+    teams.refused(&teams.bob, &["run", "sh", "-c", &format!("ls {sandbox}/")], "Permission denied").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_task_group_hides_its_sandbox_from_other_teams_and_the_token_of_its_executor_from_all() {
+    if !rustix::process::geteuid().is_root() {
+        return mesarch_testkit::skip("the Unix user of a team needs root");
+    }
+    task_group().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,7 +12,7 @@ use mesarch_proto::security::RecordRequest;
 use mesarch_types::{
     Resource,
     acl::{Action, Permissions, effective_user},
-    team::Team,
+    team::{Team, team_user_id},
 };
 use prost::Message;
 
@@ -124,7 +124,11 @@ impl HandlerContext {
 /// Returns the team whose Unix user has this id. Blocking.
 fn team_with_id(teams: Vec<Team>, id: u32) -> Option<Owner> {
     let has_id = |team: &Team| users::find(&team.unix_user).is_ok_and(|user| user.uid.as_raw() == id);
-    teams.into_iter().find(has_id).map(|team| Owner { user: team.unix_user, roles: vec![team.name] })
+    let of_caller =
+        teams.into_iter().find(has_id).map(|team| Owner { user: team.unix_user, roles: vec![team.name] });
+    // A master that reads for the web UI has no teams, but the permission for one user.
+    of_caller
+        .or_else(|| team_user_id(&id.to_string()).map(|_| Owner { user: id.to_string(), roles: Vec::new() }))
 }
 
 /// Returns the beginning of a command with its arguments.

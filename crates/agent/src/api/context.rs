@@ -31,8 +31,26 @@ const SNAPSHOT_WITHIN: Duration = Duration::from_secs(15);
 /// Maximum number of files and directories that are read at the same time. They have their own limit, because a disk that does
 /// not answer blocks its readers for good.
 const FILE_READS_MAX: usize = 8;
-/// Maximum number of concurrent downloads.
-const DOWNLOADS_MAX: usize = 16;
+/// Maximum number of concurrent downloads, in total and of one user.
+const DOWNLOADS_MAX: usize = 64;
+const DOWNLOADS_PER_USER_MAX: usize = 16;
+
+/// The name of the user of each download. It ends when its `Arc` is dropped.
+#[derive(Default)]
+pub(crate) struct Downloads(parking_lot::Mutex<Vec<std::sync::Weak<str>>>);
+
+impl Downloads {
+    /// Counts a download until the result is dropped. Returns `None` if a limit is reached.
+    pub(crate) fn begin(&self, user: &str) -> Option<Arc<str>> {
+        let mut all = self.0.lock();
+        all.retain(|download| download.strong_count() > 0);
+        let own = all.iter().filter(|download| download.upgrade().is_some_and(|name| *name == *user)).count();
+        let download =
+            (all.len() < DOWNLOADS_MAX && own < DOWNLOADS_PER_USER_MAX).then(|| Arc::from(user))?;
+        all.push(Arc::downgrade(&download));
+        Some(download)
+    }
+}
 
 /// Context of a request handler. All fields except `caller`, `origin` and `bodies` are the same for all requests.
 #[derive(Clone)]
@@ -48,7 +66,7 @@ pub(crate) struct HandlerContext {
     pub(crate) facts: Arc<StartupInfo>,
     pub(crate) tasks: Tasks,
     pub(crate) sessions: Sessions,
-    pub(crate) downloads: Arc<Semaphore>,
+    pub(crate) downloads: Arc<Downloads>,
     pub(crate) progress: LoopProgress,
     reads: Arc<Semaphore>,
     file_reads: Arc<Semaphore>,
@@ -83,7 +101,7 @@ impl HandlerContext {
             facts,
             tasks,
             sessions,
-            downloads: permits(DOWNLOADS_MAX),
+            downloads: Arc::default(),
             progress,
             reads: permits(READS_MAX),
             file_reads: permits(FILE_READS_MAX),
@@ -162,4 +180,19 @@ async fn run_blocking<T: Send + 'static>(
 
 fn shutting_down() -> ApiError {
     ApiError::Unavailable("Agent is shutting down\n".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_has_a_share_of_the_downloads() {
+        let downloads = Downloads::default();
+        let take_all = |user| std::iter::from_fn(|| downloads.begin(user)).take(99).collect::<Vec<_>>();
+        let held = ["a", "b", "c", "d", "e"].map(take_all);
+        assert_eq!(held.each_ref().map(Vec::len), [16, 16, 16, 16, 0]);
+        drop(held);
+        assert!(downloads.begin("a").is_some());
+    }
 }

@@ -140,8 +140,19 @@ fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
     Ok(Some(target))
 }
 
-/// Deletes the content of a directory. The root of a file system itself cannot be removed.
+/// Deletes the content of a directory. The root of a file system itself cannot be removed, so its last user loses its
+/// access to it.
 fn empty(root: &Path) -> io::Result<()> {
+    if mesarch_containers::users::can_switch() {
+        chown(root, Some(0), Some(0))?;
+        for name in ["system.posix_acl_access", "system.posix_acl_default"] {
+            match rustix::fs::removexattr(root, name) {
+                Ok(()) | Err(Errno::NODATA | Errno::NOTSUP) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        mesarch_containers::users::share(root)?;
+    }
     for entry in fs::read_dir(root)? {
         let entry = entry?;
         match entry.file_type()?.is_dir() {
@@ -254,6 +265,26 @@ mod tests {
     fn create(work_dir: &Path, volumes: &Resources) {
         let paths = volumes.iter().map(|volume| path(work_dir, volume).unwrap());
         paths.for_each(|path| fs::create_dir_all(path).unwrap());
+    }
+
+    #[test]
+    fn the_last_user_of_a_whole_disk_keeps_no_access() {
+        let dir = tempfile::tempdir().unwrap();
+        // Version 2, then the entries for the owner, the user 7, the group, the mask and all others.
+        let entry = |tag: u32, user: u32| [tag | 7 << 16, user].map(u32::to_le_bytes).concat();
+        let entries = [1, 2, 4, 16, 32].map(|tag| entry(tag, if tag == 2 { 7 } else { u32::MAX }));
+        let list = [2_u32.to_le_bytes().to_vec(), entries.concat()].concat();
+        let names = ["system.posix_acl_access", "system.posix_acl_default"];
+        for name in names {
+            rustix::fs::setxattr(dir.path(), name, &list, rustix::fs::XattrFlags::empty()).unwrap();
+        }
+        chown(dir.path(), Some(7), Some(7)).unwrap();
+        empty(dir.path()).unwrap();
+        let found = dir.path().metadata().unwrap();
+        assert_eq!((found.uid(), found.gid(), found.mode() & 0o7777), (0, 0, 0o755));
+        for name in names {
+            assert_eq!(rustix::fs::getxattr(dir.path(), name, &mut [0; 64]), Err(Errno::NODATA));
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! The daemon can restart at any time. Containers either survive that, or they end. Therefore, each step is repeated until
 //! the daemon answers, and the state of the container decides what happens next.
 
+mod confinement;
 mod container;
 mod credentials;
 mod exec;
@@ -92,10 +93,11 @@ impl Runtime for DockerRuntime {
         let outputs = unless_killed(&mut signals, opened).await?;
         unless_killed(&mut signals, container.fetch()).await?;
         unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
-        unless_killed(&mut signals, container.blocking(close_sandbox_to_others)).await?;
+        let team_user = container.blocking(|container| confinement::user(container, None));
         let run = &container.run;
         let options = ContainerOptions {
             name: name(run),
+            team_user: unless_killed(&mut signals, team_user).await?,
             sandbox: container.directory(),
             volumes: unless_killed(&mut signals, container.blocking(Container::resolve_volumes)).await?,
             read_only: unless_killed(&mut signals, container.blocking(Container::read_only_volumes)).await?,
@@ -104,7 +106,7 @@ impl Runtime for DockerRuntime {
             unused: run.meta().join(UNUSED),
             first_process: run.meta().join(FIRST_PROCESS),
         };
-        let started = start(&run.settings.docker_socket, &container.task, options, outputs, signals).await?;
+        let started = start(&run.settings, &container.task, options, outputs, signals).await?;
         if let Some(Err(error)) =
             started.running.pid.map(|pid| fs::write(run.meta().join(PID), pid.to_string()))
         {
@@ -116,9 +118,14 @@ impl Runtime for DockerRuntime {
     async fn exec(
         &self,
         container: Arc<Container>,
-        command: CommandInfo,
+        mut command: CommandInfo,
         mode: ExecMode,
     ) -> Result<Box<dyn Exec>, ExecError> {
+        let command = container.blocking(move |container| {
+            command.user = confinement::user(container, Some(&command))?.or(command.user);
+            Ok(command)
+        });
+        let command = command.await?;
         exec::create(&container.run, command, mode).await
     }
 
@@ -146,6 +153,8 @@ impl Runtime for DockerRuntime {
 struct ContainerOptions {
     /// Name of the container.
     name: String,
+    /// The result of [`confinement::user`].
+    team_user: Option<String>,
     sandbox: PathBuf,
     /// Directories of persistent volumes. The sandbox contains links to them, so they have the same path in the container.
     volumes: Vec<PathBuf>,
@@ -191,17 +200,6 @@ fn create_sandbox_volumes(container: &Container) -> io::Result<()> {
     })
 }
 
-/// Closes the directory above the sandbox of a team. Root in the container can leave setuid programs in the sandbox, and open
-/// it to all users. Only the team's own processes then reach these programs, and they cannot gain privileges. Blocking.
-fn close_sandbox_to_others(container: &Container) -> io::Result<()> {
-    match (container.owner(None)?, container.sandbox.parent()) {
-        (Some(owner), Some(runs)) if request::is_confined(&container.task) => {
-            crate::users::reserve_for_group(runs, &owner)
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Name of the container for a run.
 fn name(run: &RunContainers) -> String {
     format!("mesos-{}", run.id)
@@ -215,7 +213,7 @@ fn connect(socket: &Path) -> Result<Docker, Error> {
 
 /// Starts a task in a new container. If the daemon does not answer after the end of the container, the agent removes it later.
 async fn start(
-    socket: &Path,
+    settings: &Settings,
     task: &TaskInfo,
     options: ContainerOptions,
     outputs: [OutputFile; 2],
@@ -226,7 +224,8 @@ async fn start(
     let pull = task.container.as_ref().and_then(|container| container.docker.as_ref());
     let pull = pull.is_some_and(|docker| docker.force_pull_image());
     let image = request.image.clone().unwrap_or_default();
-    let docker = unless_killed(&mut signals, with_image(socket, &image, pull, &options)).await?;
+    let docker =
+        unless_killed(&mut signals, with_image(&settings.docker_socket, &image, pull, &options)).await?;
     let container = DockerContainer { docker, name: options.name.clone() };
     // The daemon continues to create the container if this request is cancelled, and even if this process ends.
     options.record_unused()?;
@@ -235,7 +234,13 @@ async fn start(
         discard(&container, &options, &mut signals).await;
     }
     let attached = created.map_err(failed)?;
-    let started = unless_killed(&mut signals, async { container.start().await.map_err(failed) }).await;
+    let started = unless_killed(&mut signals, async {
+        if options.team_user.is_some() {
+            confinement::check_image(&container, &settings.work_dir).await?;
+        }
+        container.start().await.map_err(failed)
+    });
+    let started = started.await;
     let found = match started {
         Ok(found) => found,
         Err(error) => {

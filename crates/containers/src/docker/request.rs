@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use bollard::models::{
     ContainerCreateBody, DeviceRequest, HostConfig, Mount, MountBindOptions, MountType, PortBinding,
 };
-use mesarch_mesos_api::team;
 use mesarch_proto::mesos::v1::{
     CommandInfo, ContainerInfo, TaskInfo, Volume, container_info::docker_info::Network, volume,
 };
@@ -64,8 +63,8 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     }
     let host = HostConfig {
         privileged: Some(docker.privileged()),
-        // A device node in the sandbox would work outside of the container, and raw sockets could spoof other containers.
-        cap_drop: is_confined(task).then(|| vec!["MKNOD".to_owned(), "NET_RAW".to_owned()]),
+        cap_drop: options.team_user.as_ref().map(|_| vec!["ALL".to_owned()]),
+        security_opt: options.team_user.as_ref().map(|_| vec!["no-new-privileges".to_owned()]),
         cgroup_parent: options.group.as_ref().and_then(Cgroup::docker_path),
         cpu_shares: limits.cpu_shares(),
         cpu_period: limits.cpu_quota_us().map(|(_, period)| period),
@@ -83,6 +82,7 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     let (entrypoint, arguments) = arguments(&command)?;
     let mut request = ContainerCreateBody {
         image: Some(docker.image.clone()),
+        user: options.team_user.clone(),
         hostname: container.hostname.clone(),
         env: Some(environment(task, &command, &options.name)),
         exposed_ports: Some(exposed),
@@ -99,12 +99,6 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
         parameters::apply(&mut request, &parameter.key, &parameter.value)?;
     }
     Ok(request)
-}
-
-/// Returns true for the container of a team, unless it asks for privileges, which the masters have then allowed.
-pub(super) fn is_confined(task: &TaskInfo) -> bool {
-    task.command.as_ref().is_some_and(team::is_marked)
-        && task.container.as_ref().is_some_and(team::is_baseline_docker)
 }
 
 fn mount(source: String, target: String) -> Mount {

@@ -109,7 +109,10 @@ pub(crate) async fn subscribe(
     let framework = info.id.as_ref().filter(|id| !id.value.is_empty());
     let framework: Option<FrameworkId> = framework.map(|id| id.value.as_str().into());
     let newest = server.newest();
-    let known = framework.as_ref().and_then(|id| newest.state.framework(id));
+    let known = match &framework {
+        Some(framework) => newest.state.framework(framework),
+        None => newest.state.framework_of_stream(&id),
+    };
     let stored = known.map(|known| &*known.spec);
     fill_defaults(&mut info, &reader.caller);
     let options = match validate(&info, &subscribe.suppressed_roles, constraints) {

@@ -40,8 +40,8 @@ pub(crate) enum Forbidden {
     )]
     SecretOfOthers,
     #[error(
-        "{0}. Without it, a team's Docker container needs the network BRIDGE or NONE, and may have no volumes, no privileges, and no \
-         parameters that concern the host"
+        "{0}. Without it, a team's Docker container needs the network BRIDGE or NONE, and may have no volumes, no privileges, no `user`, \
+         and no parameters that concern the host"
     )]
     BeyondBaseline(Denied),
     #[error(

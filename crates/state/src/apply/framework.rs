@@ -17,12 +17,20 @@ use crate::{
     pending_effects::open_work_of_framework,
 };
 
+impl State {
+    /// Finds the framework of a scheduler that requests the same stream again, because it did not receive the answer to
+    /// its first subscription.
+    pub fn framework_of_stream(&self, stream: &StreamId) -> Option<&Framework> {
+        self.frameworks.values().map(|known| &**known).find(|known| known.last_stream() == Some(stream))
+    }
+}
+
 impl ApplyContext<'_> {
     pub(crate) fn subscribe(&mut self, c: Subscribe) -> Result<Outcome, CommandRejection> {
         if c.framework.as_ref().is_some_and(|id| self.state.removed.contains_key(id)) {
             return Err(CommandRejection::FrameworkRemoved);
         }
-        let id = c.framework.clone().or_else(|| self.asked_before(&c.stream));
+        let id = c.framework.clone().or_else(|| Some(self.state.framework_of_stream(&c.stream)?.id.clone()));
         self.check_share(id.as_ref(), &c.spec)?;
         let id = id.unwrap_or_else(|| self.next_framework_id());
         let (stream, resumed) = match self.state.frameworks.get(&id).cloned() {
@@ -61,13 +69,6 @@ impl ApplyContext<'_> {
             return Err(CommandRejection::UserHasTooManyFrameworks);
         }
         Ok(())
-    }
-
-    /// Finds the framework of a scheduler that requests the same stream again, because it did not receive the answer to
-    /// its first subscription.
-    fn asked_before(&self, stream: &StreamId) -> Option<FrameworkId> {
-        let known = self.state.frameworks().find(|known| known.last_stream() == Some(stream))?;
-        Some(known.id.clone())
     }
 
     pub(crate) fn add_framework(

@@ -12,6 +12,7 @@ use std::{
 
 use mesarch_agent_core::Run;
 use mesarch_types::AgentId;
+use mesarch_types::team::team_user_id;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
 /// Number of retries if the kernel cannot resolve a path because of a concurrent rename.
@@ -34,9 +35,12 @@ impl SandboxPath {
         &self.rest
     }
 
-    /// Returns the id of the user who owns the sandbox. Blocking.
+    /// Returns the id of the user who owns the sandbox. For the task group of a team, root owns it, and the result is the id of
+    /// its group, which equals that of the user unless the team has an account. Blocking.
     pub(crate) fn owner(self, work_dir: &Path) -> io::Result<u32> {
-        Ok(open(work_dir, &Self { rest: PathBuf::new(), ..self })?.metadata()?.uid())
+        let found = open(work_dir, &Self { rest: PathBuf::new(), ..self })?.metadata()?;
+        let is_of_group = found.uid() == 0 && team_user_id(&found.gid().to_string()).is_some();
+        Ok(if is_of_group { found.gid() } else { found.uid() })
     }
 
     /// Returns true if this is the sandbox of the run, or the latest one of its executor.

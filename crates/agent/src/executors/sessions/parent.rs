@@ -171,6 +171,11 @@ impl Parent {
     fn describe(self, containerizer: &Containerizer) -> io::Result<Container> {
         let ExecutorInfo { command, container, .. } = self.executor;
         let variables = environment_of(self.pid).ok_or_else(|| gone_error("the executor of the task"))?;
+        let mut executor_variables = environment::collect(variables);
+        if self.kind.is_some() {
+            // The agent believes its own executors which tasks run, and in which processes.
+            executor_variables.remove(mesarch_containers::environment::EXECUTOR_TOKEN);
+        }
         let (kind, process) = match (self.nested, self.kind) {
             (Some(id), _) => (ContainerKind::GroupTask(id), self.program),
             (None, Some(ExecutorKind::Command)) => (ContainerKind::Task, None),
@@ -183,7 +188,7 @@ impl Parent {
             default_user: containerizer.user(&[command.as_ref()], &self.framework)?.map(|user| user.name),
             task: self.task.unwrap_or_else(|| TaskInfo { command, container, ..Default::default() }),
             sandbox: self.sandbox,
-            executor_variables: environment::collect(variables),
+            executor_variables,
             process: process.and_then(|pid| ProcessId::of(pid).ok()),
         })
     }

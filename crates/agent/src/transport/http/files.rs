@@ -73,7 +73,7 @@ pub(super) async fn read_part(context: &HandlerContext, query: Query) -> Handled
 pub(super) async fn download(context: &HandlerContext, query: Query) -> Handled {
     let (path, tasks) = (path_of(&query)?, context.tasks.clone());
     let file = SandboxFile::find(context, path.clone()).await?;
-    let Ok(permit) = context.downloads.clone().try_acquire_owned() else {
+    let Some(permit) = context.downloads.begin(context.caller.name()) else {
         return Err(ApiError::Unavailable("too many downloads; try again later\n".to_owned()));
     };
     let work = move || {

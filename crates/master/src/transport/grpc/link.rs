@@ -147,6 +147,8 @@ impl Service {
             _ => None,
         };
         let (bodies, queues, permit) = self.take_share(key)?;
+        // The queue outlasts the reader if the agent ends its half of the link and reads nothing.
+        let permit = permit.map(Arc::new);
         let stream = request.into_inner();
         let link = self.server.links.name(leader.term);
         let queue = self.server.links.open(link, queues);
@@ -158,10 +160,13 @@ impl Service {
             client,
             agent: None,
             _keyless: keyless,
-            _permit: permit,
+            _permit: permit.clone(),
         };
         tokio::spawn(reader.run(Messages { stream, bodies, last: None }));
-        Ok(encoded(outgoing(self.server.clone(), queue)))
+        let messages = outgoing(self.server.clone(), queue).inspect(move |_| {
+            let _held = &permit;
+        });
+        Ok(encoded(messages))
     }
 
     fn check_in(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
@@ -288,7 +293,7 @@ struct Reader {
     /// The key that the agent has proved; `None` if it needs none.
     key: Option<Fingerprint>,
     _keyless: Option<KeylessLink>,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: Option<Arc<OwnedSemaphorePermit>>,
     /// The id that the agent claims. If the agent registered on this link, the id is looked up when it is first needed.
     agent: Option<AgentId>,
 }
