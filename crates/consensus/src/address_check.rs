@@ -11,7 +11,8 @@ use crate::moves::Moves;
 use crate::status::Members;
 
 /// Logs an error, and lets other nodes win elections, while the members know this node under other addresses. `advertised`
-/// contains the addresses of this process. `initial` has those in the list of the first members, which can be a proxy's on purpose.
+/// contains the addresses of this process. `initial` has those in the list of the first members, whose Raft address can be a
+/// proxy's on purpose.
 pub(crate) async fn check_address(
     node: NodeId,
     advertised: NodeInfo,
@@ -23,9 +24,12 @@ pub(crate) async fn check_address(
     loop {
         let known = members.borrow_and_update().clone();
         let known = known.all().find(|(member, _)| **member == node).map(|(_, info)| moves.route(node, info));
-        let mismatch = known
-            .filter(|known| Some(known) != initial.as_ref())
-            .and_then(|known| address_mismatch(node, &known, &advertised));
+        let mismatch = known.and_then(|mut known| {
+            if initial.as_ref().is_some_and(|initial| initial.raft == known.raft) {
+                known.raft.clone_from(&advertised.raft);
+            }
+            address_mismatch(node, &known, &advertised)
+        });
         let is_misplaced = mismatch.is_some();
         let has_changed = election.send_if_modified(|state| {
             std::mem::replace(&mut state.is_misplaced, is_misplaced) != is_misplaced

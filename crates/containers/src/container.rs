@@ -146,7 +146,7 @@ impl Container {
             directory: &directory,
             parent: self.parent_sandbox(),
             owner: owner.as_ref(),
-            link_targets: &self.resolve_volumes()?,
+            link_targets: &self.link_targets()?,
         };
         let program = self.program(command).with_cache(&self.run.settings, command, owner.as_ref());
         let info = self.info_with_read_only_volumes()?;
@@ -243,6 +243,20 @@ impl Container {
         self.persistent_volumes.iter().map(fs::canonicalize).collect()
     }
 
+    /// Returns the value of [`Sandbox::link_targets`]: the persistent volumes of the task and of its executor. Blocking.
+    pub(crate) fn link_targets(&self) -> io::Result<Vec<PathBuf>> {
+        let of_executor = self.task.executor.iter().flat_map(|executor| &executor.resources);
+        Ok([self.resolve_volumes()?, self.locate(of_executor)?].concat())
+    }
+
+    /// Returns the canonical paths of the persistent volumes among these resources. Blocking.
+    fn locate<'a>(&self, resources: impl Iterator<Item = &'a Resource>) -> io::Result<Vec<PathBuf>> {
+        let located = resources.filter_map(|resource| {
+            crate::volume_paths::locate(&self.run.settings.work_dir, resource).transpose()
+        });
+        located.map(|volume| fs::canonicalize(volume?.1)).collect()
+    }
+
     /// The task's container, with a mount over the directory of each read-only persistent volume. The sandbox has only a link to it.
     pub(crate) fn info_with_read_only_volumes(
         &self,
@@ -273,10 +287,7 @@ impl Container {
             .iter()
             .chain(self.task.executor.iter().flat_map(|executor| &executor.resources))
             .filter(|resource| mode(resource) == Some(volume::Mode::Ro));
-        let located = read_only.filter_map(|resource| {
-            crate::volume_paths::locate(&self.run.settings.work_dir, resource).transpose()
-        });
-        located.map(|volume| fs::canonicalize(volume?.1)).collect()
+        self.locate(read_only)
     }
 
     /// Creates the directory of a task in a group, for its user. Blocking.
@@ -301,16 +312,18 @@ impl Container {
         Ok([open("stdout")?, open("stderr")?])
     }
 
-    /// Fetches the files of the task into its directory, as its user.
-    pub(crate) async fn fetch(self: &Arc<Self>) -> io::Result<()> {
+    /// Fetches the files of the task into its directory, as its user. `group` replaces the groups of that user.
+    pub(crate) async fn fetch(self: &Arc<Self>, group: Option<u32>) -> io::Result<()> {
         let uris = self.task.command.as_ref().map(|command| command.uris.clone()).unwrap_or_default();
         if uris.is_empty() {
             return Ok(());
         }
         let nothing = CommandInfo { value: Some(":".to_owned()), uris, ..Default::default() };
-        let exec = LauncherExec::prepare(self, nothing, ExecMode::Check, |container, command, owner| {
+        let exec = LauncherExec::prepare(self, nothing, ExecMode::Check, move |container, command, owner| {
             container.create_directory(owner)?;
-            Ok(container.program(command).with_cache(&container.run.settings, command, owner))
+            let mut program = container.program(command).with_cache(&container.run.settings, command, owner);
+            program.group = group;
+            Ok(program)
         });
         match run_to_end(exec.await?, Duration::MAX).await? {
             0 => Ok(()),

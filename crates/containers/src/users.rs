@@ -9,6 +9,7 @@ use std::{
 
 use mesarch_types::team::team_user_id;
 use nix::unistd::{Uid, User};
+use rustix::io::Errno;
 
 /// Permissions of sandboxes: full access for the user of the task, and read access for its group.
 const SANDBOX: u32 = 0o750;
@@ -85,4 +86,16 @@ pub fn give(directory: &Path, owner: Option<&User>) -> io::Result<()> {
 pub(crate) fn reserve_for_group(directory: &Path, member: &User) -> io::Result<()> {
     chown(directory, None, Some(member.gid.as_raw()))?;
     fs::set_permissions(directory, fs::Permissions::from_mode(SANDBOX))
+}
+
+/// Gives a directory to root and a group, and removes the ACLs by which its last owner could keep access.
+pub fn take_back(directory: &Path, group: u32, mode: u32) -> io::Result<()> {
+    chown(directory, Some(0), Some(group))?;
+    for name in ["system.posix_acl_access", "system.posix_acl_default"] {
+        match rustix::fs::removexattr(directory, name) {
+            Ok(()) | Err(Errno::NODATA | Errno::NOTSUP) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    fs::set_permissions(directory, fs::Permissions::from_mode(mode))
 }

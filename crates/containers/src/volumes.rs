@@ -85,9 +85,8 @@ pub(crate) enum VolumePath {
         path: PathBuf,
         /// User and group of what is created.
         owner: Option<(u32, u32)>,
-        /// See [`Sandbox::link_targets`]. `None` for the sandbox of the parent, whose links count only in directories that no task
-        /// can change.
-        link_targets: Option<Vec<PathBuf>>,
+        /// See [`Sandbox::link_targets`].
+        link_targets: Vec<PathBuf>,
     },
 }
 
@@ -98,7 +97,7 @@ pub(crate) struct Sandbox<'container> {
     /// The sandbox of the executor, if the container is nested in the one of the executor.
     pub(crate) parent: Option<&'container Path>,
     pub(crate) owner: Option<&'container User>,
-    /// The only directories outside of this sandbox to which its links may lead. The owner of a link proves nothing: root in a
+    /// The only directories to which links may lead out of a sandbox. The owner of a link proves nothing: root in a
     /// container, or in an archive, makes links that look like those of the agent, and tasks can move them to other sandboxes.
     pub(crate) link_targets: &'container [PathBuf],
 }
@@ -106,7 +105,7 @@ pub(crate) struct Sandbox<'container> {
 impl Sandbox<'_> {
     fn volume_path(&self, directory: &Path, path: &str) -> VolumePath {
         let owner = self.owner.map(|owner| (owner.uid.as_raw(), owner.gid.as_raw()));
-        let link_targets = (directory == self.directory).then(|| self.link_targets.to_vec());
+        let link_targets = self.link_targets.to_vec();
         VolumePath::Sandbox { sandbox: directory.to_owned(), path: path.into(), owner, link_targets }
     }
 
@@ -209,13 +208,9 @@ impl VolumePath {
                 let mut opened = open(sandbox, flags | OFlags::DIRECTORY, Mode::empty())?;
                 let mut parts =
                     path.components().filter(|part| matches!(part, Component::Normal(_))).peekable();
-                let mut link_targets = link_targets.as_deref();
                 while let Some(part) = parts.next() {
-                    if fstat(&opened)?.st_uid != geteuid().as_raw() {
-                        link_targets.get_or_insert_default();
-                    }
                     let kind = if parts.peek().is_some() { FileType::Directory } else { kind };
-                    opened = open_or_create(&opened, part.as_os_str(), *owner, kind, &mut link_targets)?;
+                    opened = open_or_create(&opened, part.as_os_str(), *owner, kind, link_targets)?;
                 }
                 return Ok(opened);
             }
@@ -232,7 +227,7 @@ fn open_or_create(
     name: &OsStr,
     owner: Option<(u32, u32)>,
     kind: FileType,
-    link_targets: &mut Option<&[PathBuf]>,
+    link_targets: &[PathBuf],
 ) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let agent = geteuid().as_raw();
@@ -262,16 +257,9 @@ fn open_or_create(
     }
     let target = PathBuf::from(OsString::from_vec(readlinkat(&found, "", Vec::new())?.into_bytes()));
     // The agent links persistent volumes into sandboxes.
-    if facts.st_uid != agent
-        || facts.st_nlink != 1
-        || !target.is_absolute()
-        || link_targets.is_some_and(|known| !known.contains(&target))
-    {
+    if !link_targets.contains(&target) {
         return Err(io::Error::other(format!("{} is a link", name.display())));
     }
-    // Tasks can change a volume, whoever owns it.
-    link_targets.get_or_insert_default();
-    // A task can also make `runc` create the links of `/dev` in its sandbox. None of them is the real path of a directory.
     Ok(openat2(directory, target, flags | OFlags::DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
 
@@ -492,22 +480,18 @@ mod tests {
             };
             place.open(FileType::Directory).and_then(|place| Ok(fstat(place)?))
         };
-        let open = |path: &str| open_with(path, Some(vec![other.path().to_owned()]));
+        let open = |path: &str| open_with(path, vec![other.path().to_owned()]);
         link("volume");
-        assert_eq!(
-            open_with("volume", None).unwrap().st_ino,
-            other.path().metadata().unwrap().ino(),
-            "of the agent"
-        );
+        assert_eq!(open("volume").unwrap().st_ino, other.path().metadata().unwrap().ino());
+        assert!(open_with("volume", Vec::new()).is_err(), "an earlier task has had this volume");
         std::fs::set_permissions(other.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         std::fs::set_permissions(sandbox.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
             .unwrap();
         std::os::unix::fs::symlink("/usr", other.path().join("planted")).unwrap();
-        assert!(open_with("volume/planted", None).is_err(), "root in a container may have made it");
+        assert!(open("volume/planted").is_err(), "root in a container may have made it");
         std::os::unix::fs::chown(sandbox.path(), Some(1), Some(1)).unwrap();
-        assert!(open_with("volume", None).is_err(), "a task may have moved it here from a container");
         assert!(open("volume").is_ok(), "it leads to a volume of this task");
-        link("link");
+        std::os::unix::fs::symlink("/usr", sandbox.path().join("link")).unwrap();
         std::os::unix::fs::lchown(sandbox.path().join("link"), Some(1), Some(1)).unwrap();
         assert!(open("link").is_err());
         assert!(open("link/new").is_err());
@@ -515,7 +499,6 @@ mod tests {
             std::os::unix::fs::symlink(target, sandbox.path().join(name)).unwrap();
             assert!(open(name).is_err(), "the agent makes no link to {target}");
         }
-        assert_eq!(fs::read_dir(other.path()).unwrap().count(), 0);
         crate::users::give(other.path(), None).unwrap();
         assert!(open("volume/data").unwrap_err().to_string().contains("may not enter"));
         assert_eq!(open("new/directory").unwrap().st_uid, 1);

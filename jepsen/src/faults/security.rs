@@ -69,10 +69,10 @@ impl FaultContext<'_> {
             .await
             .map_err(RunError::Cluster)?;
         let killed = self.kill_leader(leading(self.cluster, &[]).await?).await?;
-        is_refused(&mut agent, 3, "gone").await?;
+        is_refused(&mut agent, "gone").await?;
         fs::remove_dir_all(self.cluster.dir().join(&name))
             .map_err(|error| RunError::Harness(error.into()))?;
-        is_refused(&mut agent, 1, "token").await?;
+        is_refused(&mut agent, "token").await?;
         Ok(format!("revoked an agent and {killed}; its key and its token were refused"))
     }
 
@@ -88,16 +88,14 @@ impl FaultContext<'_> {
     }
 }
 
-/// Starts an agent, which must exit with `code` and an error that contains `reason`.
-async fn is_refused(agent: &mut Node, code: i32, reason: &str) -> Result<(), RunError> {
+/// Starts an agent, which must exit for good with an error that contains `reason`.
+async fn is_refused(agent: &mut Node, reason: &str) -> Result<(), RunError> {
     agent.start().map_err(RunError::Harness)?;
     let status =
         wait_for("a refused agent to end", async || agent.newly_ended()).await.map_err(RunError::Cluster)?;
     let log = agent.log();
     match status.code() {
-        Some(found) if found == code && log.lines().last().is_some_and(|line| line.contains(reason)) => {
-            Ok(())
-        }
+        Some(3) if log.lines().last().is_some_and(|line| line.contains(reason)) => Ok(()),
         _ => {
             Err(RunError::Cluster(anyhow!("expected the reason {reason:?}, {status}: {}", agent.log_tail())))
         }

@@ -224,7 +224,7 @@ impl Test {
     }
 }
 
-/// A member of a team runs a container without further flags. It has no more rights than the team has outside of it.
+/// A member of a team runs a container without further flags. It has no privileges, and the team's other tasks cannot reach it.
 async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     let agent_flags = vec![format!("--docker-socket={}", engine.path("docker.sock").display())];
     let cluster = Cluster::start(1, 1, Settings { agent_flags, ..secure() }).await?;
@@ -236,21 +236,24 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     engine.docker(&["rm", "template"])?;
     let line = "busybox touch $MESOS_SANDBOX/file; busybox id -u; busybox id -g; busybox grep -e CapBnd -e NoNewPrivs /proc/self/status";
     let user: String = mesarch_types::team::unix_users_for("shop").take(1).collect();
-    let expected = format!("{user}\n{user}\nCapBnd:\t0000000000000000\nNoNewPrivs:\t1\n");
+    let group = user.parse::<u32>()? - 100_000_000;
+    let expected = format!("{user}\n{group}\nCapBnd:\t0000000000000000\nNoNewPrivs:\t1\n");
     let ended = run_as(&cluster, Some(&alice), &["run", "--docker=shell", line]).await?;
     ensure!(ended.status == 0 && ended.out == expected && !ended.err.contains("denied"), "{ended:?}");
     run_as(&cluster, Some(&alice), &["run", "--detach", "--name=idle", "--docker=shell", "sleep 600"])
         .await?;
     let ended = run_as(&cluster, Some(&alice), &["exec", "idle", "sh", "-c", line]).await?;
     ensure!(ended.out == expected, "{ended:?}");
+    let file = super::command::files_below(cluster.dir()).into_iter().find(|path| path.ends_with("file"));
+    let file = file.context("the file of the container")?.display().to_string();
+    let look =
+        format!("ls {file}; for p in /proc/[0-9]*; do ls $p/root/www/index.html 2>/dev/null; done; true");
+    let ended = run_as(&cluster, Some(&alice), &["run", "sh", "-c", &look]).await?;
+    ensure!(
+        ended.out.is_empty() && ended.err.contains("Permission denied"),
+        "a task outside reaches it: {ended:?}"
+    );
     administer(&cluster, &["stop", "idle", "--yes"]).await?;
-    engine.docker(&["run", "--name=template", "--network=none", "shell", "mknod /disk b 7 0"])?;
-    engine.docker(&["commit", "template", "device"])?;
-    engine.docker(&["rm", "template"])?;
-    for _ in 0..2 {
-        let ended = run_as(&cluster, Some(&alice), &["run", "--docker=device", "true"]).await?;
-        ensure!(ended.status != 0 && ended.err.contains("has the device"), "{ended:?}");
-    }
     let ended = run_as(&cluster, Some(&alice), &["run", "--docker=box", "--volume=/:/host", "true"]).await?;
     ensure!(ended.status == 125 && ended.err.contains("may have no volumes"), "{ended:?}");
     Ok(())

@@ -286,12 +286,13 @@ async fn change_of_team() -> Result<()> {
 async fn forgotten_sandbox() -> Result<()> {
     let teams = Teams::start().await?;
     let id = shop_user().parse()?;
-    for (executor, user, group) in [("command", id, id), ("group", 0, id)] {
+    for (executor, user) in [("command", id), ("group", 0)] {
         let sandbox = format!("slaves/earlier/frameworks/f/executors/{executor}/runs/c");
         let sandbox = teams.cluster.dir().join("agent-1").join(sandbox);
         std::fs::create_dir_all(&sandbox)?;
         std::fs::write(sandbox.join("stdout"), "hello")?;
-        std::os::unix::fs::chown(&sandbox, Some(user), Some(group))?;
+        std::os::unix::fs::chown(&sandbox, Some(user), None)?;
+        std::os::unix::fs::chown(sandbox.join("stdout"), Some(id), None)?;
         let path = format!("/files/download?path={}/stdout", sandbox.display());
         for (token, expected) in [(&teams.alice, 200), (&teams.bob, 403)] {
             let (status, text) = teams.get(token, MachineRole::Agent, &path).await?;

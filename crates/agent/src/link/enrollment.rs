@@ -87,8 +87,7 @@ impl Enrollment {
     pub(crate) fn is_only_known_by_name(&self) -> bool {
         let own = self.identity.as_peer();
         let (name, ip) = (self.names.first(), self.address.ip().to_string());
-        // For a loopback address, the masters use the one from which the agent connects.
-        name.is_some_and(|name| own.has_name(name)) && !own.has_name(&ip) && !self.address.ip().is_loopback()
+        name.is_some_and(|name| own.has_name(name)) && !own.has_name(&ip)
     }
 
     fn missing_names(&self) -> Vec<&str> {

@@ -130,10 +130,15 @@ impl LeaderFinder {
         self.watched.send_replace(self.statuses.clone());
     }
 
-    /// The leader with the highest term. Masters of another cluster are considered only if no other master leads.
+    /// The leader with the highest term. Masters of another cluster are considered only if no other master leads. The
+    /// leader's own address is preferred to that of a load balancer.
     pub(super) fn best(&self) -> Option<Leader> {
         let leading = self.statuses.iter().filter_map(Leader::of);
-        leading.max_by_key(|leader| (!is_foreign(&self.foreign, &leader.status.borrow()), leader.term))
+        let is_member =
+            |leader: &Leader| self.members.borrow().iter().any(|member| **member == *leader.master);
+        leading.max_by_key(|leader| {
+            (!is_foreign(&self.foreign, &leader.status.borrow()), leader.term, is_member(leader))
+        })
     }
 
     /// Returns true if no leader has accepted this agent, all configured masters answer, and for some time only masters

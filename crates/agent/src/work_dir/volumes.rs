@@ -144,14 +144,7 @@ fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
 /// access to it.
 fn empty(root: &Path) -> io::Result<()> {
     if mesarch_containers::users::can_switch() {
-        chown(root, Some(0), Some(0))?;
-        for name in ["system.posix_acl_access", "system.posix_acl_default"] {
-            match rustix::fs::removexattr(root, name) {
-                Ok(()) | Err(Errno::NODATA | Errno::NOTSUP) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        mesarch_containers::users::share(root)?;
+        mesarch_containers::users::take_back(root, 0, 0o755)?;
     }
     for entry in fs::read_dir(root)? {
         let entry = entry?;
@@ -203,7 +196,9 @@ fn link_all(
         let volume = fs::canonicalize(volume)?;
         // Other users could otherwise read it. Once it has content, its tasks decide on the permissions. Tasks outside of teams
         // may share a volume as different users.
-        if (is_of_team || resource.shared.is_none()) && fs::read_dir(&volume)?.next().is_none() {
+        let is_new =
+            fs::read_dir(&volume)?.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"));
+        if (is_of_team || resource.shared.is_none()) && is_new {
             fs::set_permissions(
                 &volume,
                 std::os::unix::fs::PermissionsExt::from_mode(volume.metadata()?.mode() & !0o007),
@@ -461,6 +456,7 @@ mod tests {
         let volume = dir.path().join("volumes/roles/eng/v");
         fs::create_dir_all(&volume).unwrap();
         fs::set_permissions(&volume, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        fs::create_dir(locate(dir.path(), &shared[0]).unwrap().unwrap().1.join("lost+found")).unwrap();
         for (is_of_team, mode) in [(false, 0o755), (true, 0o750)] {
             link(dir.path(), dir.path(), &shared, (None, is_of_team), &[]).unwrap();
             assert_eq!(dir.path().join("data").metadata().unwrap().mode() & 0o777, mode);

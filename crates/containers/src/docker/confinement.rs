@@ -1,69 +1,58 @@
-//! Keeps the container of a team from getting more rights than the team's tasks outside of containers have.
+//! Keeps the Docker container of a team apart from the team's tasks outside of containers.
 //!
-//! The two can pass open directories to each other, through a socket in a sandbox or a volume. Root in the container would then
-//! be root among the files of the machine, and a task outside could open a device of the image without the container's limits.
+//! With a Unix socket or `/proc`, the two could pass open directories to each other. A task outside could then open a device of the
+//! image, and the container could use its user and groups among the files of the machine. The image decides on the supplementary
+//! groups, because `runc` before 1.3 looks up even numbers in its `/etc/group`.
+//!
+//! So the container has the team's user, but another main group, which hides it in `/proc`. Only that group may enter the sandbox.
+//! The masters refuse the other ways: volumes, and the network of the machine.
 
-use std::{fs, io, path::Path};
+use std::{fs, io, path::Path, process::Command};
 
-use futures::TryStreamExt;
 use mesarch_mesos_api::team;
 use mesarch_proto::mesos::v1::CommandInfo;
-use tar::{Archive, EntryType};
-use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use super::{container::DockerContainer, describe};
-use crate::Container;
+use crate::{Container, environment::PATH, users};
 
-/// Directory in the work directory with an empty file for each image that has no devices.
-const CHECKED_IMAGES: &str = "checked-images";
+/// The groups of containers lie directly below the ids of teams, and are as many.
+const FIRST_GROUP: u32 = 1_900_000_000;
+const GROUPS: u32 = 100_000_000;
 
-/// Returns the user and group of a command in a confined container, as numbers, because an image can give any number to a name.
-/// Blocking.
+/// Returns the user and group of a command in a confined container. Blocking.
 ///
 /// Returns `None` outside of teams, on an agent that does not switch users, and for a container that asks for privileges, which
 /// the masters have then allowed.
-pub(super) fn user(container: &Container, command: Option<&CommandInfo>) -> io::Result<Option<String>> {
-    if !container.is_of_team() || !container.task.container.as_ref().is_some_and(team::is_baseline_docker) {
+pub(super) fn ids(container: &Container, command: Option<&CommandInfo>) -> io::Result<Option<(u32, u32)>> {
+    let is_baseline = |info| team::is_baseline_docker(info, &container.task.resources);
+    if !container.is_of_team() || !container.task.container.as_ref().is_some_and(is_baseline) {
         return Ok(None);
     }
-    Ok(container.owner(command)?.map(|user| format!("{}:{}", user.uid, user.gid)))
+    Ok(container.owner(command)?.map(|user| user.uid.as_raw()).map(|uid| (uid, FIRST_GROUP + uid % GROUPS)))
 }
 
-/// Fails if the image of a created container has a device. Reads all of its files, unless this agent has done so before.
-pub(super) async fn check_image(container: &DockerContainer, work_dir: &Path) -> io::Result<()> {
-    let failed = |error| io::Error::other(format!("cannot check the image: {}", describe(&error)));
-    let found = container.docker.inspect_container(&container.name, None).await.map_err(failed)?;
-    let checked = work_dir.join(CHECKED_IMAGES);
-    let record = checked.join(found.image.ok_or_else(|| io::Error::other("the image has no id"))?);
-    if record.exists() {
-        return Ok(());
-    }
-    let files = container.docker.export_container(&container.name).map_err(failed);
-    let files = SyncIoBridge::new(StreamReader::new(Box::pin(files)));
-    tokio::task::spawn_blocking(move || check_archive(files)).await??;
-    // If this fails, the next start reads the image again.
-    let _ = fs::create_dir_all(checked).and_then(|()| fs::write(record, ""));
-    Ok(())
-}
-
-fn check_archive(files: impl io::Read) -> io::Result<()> {
-    // Old images have devices there. Docker covers the directory.
-    let is_covered = |path: &Path| path.starts_with("dev");
-    for entry in Archive::new(files).entries()? {
-        let entry = entry?;
-        let is_device = match entry.header().entry_type() {
-            EntryType::Block | EntryType::Char => true,
-            EntryType::Link => entry.link_name()?.is_some_and(|target| is_covered(&target)),
-            _ => false,
-        };
-        let path = entry.path()?;
-        if is_device && !is_covered(&path) {
-            return Err(io::Error::other(format!(
-                "the image has the device {path:?}; the images of teams may have devices only in /dev"
-            )));
+/// Gives a new sandbox to root and the group of its container. Blocking.
+///
+/// # Errors
+/// Returns an error if another task has put more than files into it. That task could keep a directory open.
+pub(super) fn close_sandbox(sandbox: &Path, group: u32) -> io::Result<()> {
+    users::take_back(sandbox, group, 0o770)?;
+    for entry in fs::read_dir(sandbox)? {
+        if !entry?.file_type()?.is_file() {
+            return Err(io::Error::other("another task has changed the sandbox"));
         }
     }
     Ok(())
+}
+
+/// Fails if the sandbox has a socket. An archive can create a hard link to one of another task. Blocking.
+pub(super) fn check_fetched(sandbox: &Path) -> io::Result<()> {
+    let mut find = Command::new("find");
+    let found =
+        find.arg(sandbox).args(["-type", "s", "-print", "-quit"]).env_clear().env("PATH", PATH).output()?;
+    match found.status.success() && found.stdout.is_empty() {
+        true => Ok(()),
+        false => Err(io::Error::other("the fetched files of a team's container must not contain sockets")),
+    }
 }
 
 #[cfg(test)]
@@ -71,21 +60,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_may_be_only_in_dev() {
-        for (kind, path, is_allowed) in [
-            (EntryType::Regular, "disk", true),
-            (EntryType::Symlink, "disk", true),
-            (EntryType::Block, "dev/disk", true),
-            (EntryType::Block, "device/disk", false),
-            (EntryType::Char, "memory", false),
-            (EntryType::Link, "disk", false),
-        ] {
-            let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
-            header.set_entry_type(kind);
-            header.set_size(0);
-            archive.append_link(&mut header, path, "dev/disk").unwrap();
-            let result = check_archive(archive.into_inner().unwrap().as_slice());
-            assert_eq!(result.is_ok(), is_allowed, "{kind:?} {path}: {result:?}");
-        }
+    fn a_sandbox_may_have_no_directory_at_first_and_never_a_socket() {
+        let sandbox = tempfile::tempdir().unwrap();
+        let sandbox = sandbox.path();
+        fs::write(sandbox.join("stdout"), "").unwrap();
+        close_sandbox(sandbox, 7).unwrap();
+        fs::create_dir(sandbox.join("inner")).unwrap();
+        assert!(close_sandbox(sandbox, 7).is_err());
+        check_fetched(sandbox).unwrap();
+        std::os::unix::net::UnixListener::bind(sandbox.join("inner/socket")).unwrap();
+        assert!(check_fetched(sandbox).is_err());
     }
 }

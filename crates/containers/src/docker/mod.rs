@@ -91,13 +91,22 @@ impl Runtime for DockerRuntime {
         // These are opened before anything of the framework can change the sandbox.
         let opened = container.blocking(|container| container.outputs(container.owner(None)?.as_ref()));
         let outputs = unless_killed(&mut signals, opened).await?;
-        unless_killed(&mut signals, container.fetch()).await?;
+        let confine = container.blocking(|container| {
+            let ids = confinement::ids(container, None)?;
+            ids.map_or(Ok(()), |(_, group)| confinement::close_sandbox(&container.sandbox, group))
+                .map(|()| ids)
+        });
+        let team_ids = unless_killed(&mut signals, confine).await?;
+        unless_killed(&mut signals, container.fetch(team_ids.map(|(_, group)| group))).await?;
+        if team_ids.is_some() {
+            let check = container.blocking(|container| confinement::check_fetched(&container.sandbox));
+            unless_killed(&mut signals, check).await?;
+        }
         unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
-        let team_user = container.blocking(|container| confinement::user(container, None));
         let run = &container.run;
         let options = ContainerOptions {
             name: name(run),
-            team_user: unless_killed(&mut signals, team_user).await?,
+            team_ids,
             sandbox: container.directory(),
             volumes: unless_killed(&mut signals, container.blocking(Container::resolve_volumes)).await?,
             read_only: unless_killed(&mut signals, container.blocking(Container::read_only_volumes)).await?,
@@ -106,7 +115,7 @@ impl Runtime for DockerRuntime {
             unused: run.meta().join(UNUSED),
             first_process: run.meta().join(FIRST_PROCESS),
         };
-        let started = start(&run.settings, &container.task, options, outputs, signals).await?;
+        let started = start(&run.settings.docker_socket, &container.task, options, outputs, signals).await?;
         if let Some(Err(error)) =
             started.running.pid.map(|pid| fs::write(run.meta().join(PID), pid.to_string()))
         {
@@ -122,7 +131,8 @@ impl Runtime for DockerRuntime {
         mode: ExecMode,
     ) -> Result<Box<dyn Exec>, ExecError> {
         let command = container.blocking(move |container| {
-            command.user = confinement::user(container, Some(&command))?.or(command.user);
+            let ids = confinement::ids(container, Some(&command))?;
+            command.user = ids.map(|(user, group)| format!("{user}:{group}")).or(command.user);
             Ok(command)
         });
         let command = command.await?;
@@ -153,8 +163,8 @@ impl Runtime for DockerRuntime {
 struct ContainerOptions {
     /// Name of the container.
     name: String,
-    /// The result of [`confinement::user`].
-    team_user: Option<String>,
+    /// The result of [`confinement::ids`].
+    team_ids: Option<(u32, u32)>,
     sandbox: PathBuf,
     /// Directories of persistent volumes. The sandbox contains links to them, so they have the same path in the container.
     volumes: Vec<PathBuf>,
@@ -213,7 +223,7 @@ fn connect(socket: &Path) -> Result<Docker, Error> {
 
 /// Starts a task in a new container. If the daemon does not answer after the end of the container, the agent removes it later.
 async fn start(
-    settings: &Settings,
+    socket: &Path,
     task: &TaskInfo,
     options: ContainerOptions,
     outputs: [OutputFile; 2],
@@ -224,8 +234,7 @@ async fn start(
     let pull = task.container.as_ref().and_then(|container| container.docker.as_ref());
     let pull = pull.is_some_and(|docker| docker.force_pull_image());
     let image = request.image.clone().unwrap_or_default();
-    let docker =
-        unless_killed(&mut signals, with_image(&settings.docker_socket, &image, pull, &options)).await?;
+    let docker = unless_killed(&mut signals, with_image(socket, &image, pull, &options)).await?;
     let container = DockerContainer { docker, name: options.name.clone() };
     // The daemon continues to create the container if this request is cancelled, and even if this process ends.
     options.record_unused()?;
@@ -234,13 +243,7 @@ async fn start(
         discard(&container, &options, &mut signals).await;
     }
     let attached = created.map_err(failed)?;
-    let started = unless_killed(&mut signals, async {
-        if options.team_user.is_some() {
-            confinement::check_image(&container, &settings.work_dir).await?;
-        }
-        container.start().await.map_err(failed)
-    });
-    let started = started.await;
+    let started = unless_killed(&mut signals, async { container.start().await.map_err(failed) }).await;
     let found = match started {
         Ok(found) => found,
         Err(error) => {

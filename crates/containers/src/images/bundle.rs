@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo, Volume, volume};
-use nix::unistd::{User, getgrouplist};
+use nix::unistd::User;
 use serde_json::{Value, json};
 
 use super::{SANDBOX, name, of, seccomp, store::ImageConfig};
@@ -112,7 +112,7 @@ pub(super) fn other_process(
         all.extend(variables);
     }
     if let Some(owner) = owner {
-        process["user"] = json!({ "uid": owner.uid.as_raw(), "gid": owner.gid.as_raw(), "additionalGids": groups_of(owner) });
+        process["user"] = json!({ "uid": owner.uid.as_raw(), "gid": owner.gid.as_raw() });
     }
     if process["user"]["uid"] != 0 {
         (process["capabilities"], process["noNewPrivileges"]) =
@@ -142,12 +142,6 @@ fn limits(container: &ContainerInfo, open_files: Option<(u64, u64)>) -> Vec<Valu
     let open_files = open_files.filter(|_| !has_own).map(|(soft, hard)| (OPEN_FILES.to_owned(), soft, hard));
     let all = own.into_iter().chain(open_files);
     all.map(|(name, soft, hard)| json!({ "type": name, "soft": soft, "hard": hard })).collect()
-}
-
-/// The supplementary groups of a user.
-fn groups_of(owner: &User) -> Vec<u32> {
-    let name = std::ffi::CString::new(owner.name.as_str()).unwrap_or_default();
-    getgrouplist(&name, owner.gid).unwrap_or_default().into_iter().map(|group| group.as_raw()).collect()
 }
 
 /// The settings of a task's container. `persistent` are directories that have the same path in the container, each with true if it
@@ -197,7 +191,8 @@ pub(super) fn settings(
         "process": {
             "terminal": terminal.is_some(),
             "consoleSize": size.map(|size| json!({ "height": size.rows, "width": size.columns })),
-            "user": { "uid": uid, "gid": gid, "additionalGids": owner.map(groups_of).unwrap_or_default() },
+            // No supplementary groups: `runc` before 1.3 looks up even numbers in the image's `/etc/group`, which can name any group.
+            "user": { "uid": uid, "gid": gid },
             "noNewPrivileges": uid != 0,
             "rlimits": limits,
             "args": words,

@@ -75,7 +75,7 @@ impl RuncContainer {
             directory: &directory,
             parent: container.parent_sandbox(),
             owner,
-            link_targets: &persistent,
+            link_targets: &container.link_targets()?,
         };
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         for name in ["root", "upper", "work", STATE] {

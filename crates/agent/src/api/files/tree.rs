@@ -12,7 +12,6 @@ use std::{
 
 use mesarch_agent_core::Run;
 use mesarch_types::AgentId;
-use mesarch_types::team::team_user_id;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
 /// Number of retries if the kernel cannot resolve a path because of a concurrent rename.
@@ -35,12 +34,14 @@ impl SandboxPath {
         &self.rest
     }
 
-    /// Returns the id of the user who owns the sandbox. For the task group of a team, root owns it, and the result is the id of
-    /// its group, which equals that of the user unless the team has an account. Blocking.
+    /// Returns the id of the user who owns the sandbox. Root owns those of task groups and of teams' Docker containers; then the
+    /// owner of the output counts. Blocking.
     pub(crate) fn owner(self, work_dir: &Path) -> io::Result<u32> {
-        let found = open(work_dir, &Self { rest: PathBuf::new(), ..self })?.metadata()?;
-        let is_of_group = found.uid() == 0 && team_user_id(&found.gid().to_string()).is_some();
-        Ok(if is_of_group { found.gid() } else { found.uid() })
+        let sandbox = open(work_dir, &Self { rest: PathBuf::new(), ..self })?;
+        match sandbox.metadata()?.uid() {
+            0 => Ok(rustix::fs::statat(&sandbox, "stdout", rustix::fs::AtFlags::SYMLINK_NOFOLLOW)?.st_uid),
+            user => Ok(user),
+        }
     }
 
     /// Returns true if this is the sandbox of the run, or the latest one of its executor.
