@@ -312,18 +312,16 @@ impl Container {
         Ok([open("stdout")?, open("stderr")?])
     }
 
-    /// Fetches the files of the task into its directory, as its user. `group` replaces the groups of that user.
-    pub(crate) async fn fetch(self: &Arc<Self>, group: Option<u32>) -> io::Result<()> {
+    /// Fetches the files of the task into its directory, as its user.
+    pub(crate) async fn fetch(self: &Arc<Self>) -> io::Result<()> {
         let uris = self.task.command.as_ref().map(|command| command.uris.clone()).unwrap_or_default();
         if uris.is_empty() {
             return Ok(());
         }
         let nothing = CommandInfo { value: Some(":".to_owned()), uris, ..Default::default() };
-        let exec = LauncherExec::prepare(self, nothing, ExecMode::Check, move |container, command, owner| {
+        let exec = LauncherExec::prepare(self, nothing, ExecMode::Check, |container, command, owner| {
             container.create_directory(owner)?;
-            let mut program = container.program(command).with_cache(&container.run.settings, command, owner);
-            program.group = group;
-            Ok(program)
+            Ok(container.program(command).with_cache(&container.run.settings, command, owner))
         });
         match run_to_end(exec.await?, Duration::MAX).await? {
             0 => Ok(()),

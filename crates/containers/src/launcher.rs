@@ -86,9 +86,6 @@ pub struct Program {
     directory: PathBuf,
     /// The user as which the program runs. `None` means the user of the agent.
     user: Option<String>,
-    /// The only group of the program, instead of those of its user.
-    #[serde(default)]
-    pub(crate) group: Option<u32>,
     /// Encoded [`Uri`]s of the files that the program needs.
     uris: Vec<Vec<u8>>,
     /// Cache for fetched files.
@@ -147,7 +144,6 @@ impl Program {
             variables,
             directory,
             user,
-            group: None,
             uris,
             cache: None,
             input: ProgramInput::default(),
@@ -300,10 +296,7 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     };
     enter()?;
     // A volume could cover the files that are needed for this.
-    let mut user = program.user.as_deref().map(UserIds::find).transpose()?;
-    if let Some((ids, group)) = user.as_mut().zip(program.group) {
-        (ids.user.gid, ids.groups) = (group.into(), Vec::new());
-    }
+    let user = program.user.as_deref().map(UserIds::find).transpose()?;
     let mut command = Command::new(&program.path);
     set_input(&mut command, &program.input)?;
     let has_volumes = !program.mounts.is_empty() || program.beside.is_some();

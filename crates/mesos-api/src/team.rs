@@ -4,7 +4,7 @@
 //! only takes privileges away, so it does no harm if a framework sets it too.
 
 use mesarch_proto::mesos::v1::{
-    CommandInfo, ContainerInfo, Resource,
+    CommandInfo, ContainerInfo, TaskInfo,
     container_info::{Type, docker_info::Network},
     environment::Variable,
 };
@@ -45,15 +45,17 @@ pub fn is_marked(command: &CommandInfo) -> bool {
 }
 
 /// Returns true for a Docker container within Kubernetes' "baseline" Pod Security Standard: it is not privileged, and has no
-/// paths, devices or namespaces of the host and no further capabilities. There is no persistent volume among the `resources` of its
-/// task either, because that would connect it with tasks outside of containers.
-pub fn is_baseline_docker(container: &ContainerInfo, resources: &[Resource]) -> bool {
+/// paths, devices or namespaces of the host and no further capabilities. Its `task` has no persistent volumes and no URIs
+/// either. A volume, or the programs that fetch files, would connect the container with tasks outside of containers.
+pub fn is_baseline_docker(container: &ContainerInfo, task: &TaskInfo) -> bool {
     let Some(docker) = container.docker.as_ref().filter(|_| container.r#type == Type::Docker as i32) else {
         return false;
     };
     // Docker follows links in the paths of volumes, even inside the sandbox, where another task can replace them.
     container.volumes.is_empty()
-        && resources
+        && task.command.iter().all(|command| command.uris.is_empty())
+        && task
+            .resources
             .iter()
             .filter_map(|resource| resource.disk.as_ref())
             .all(|disk| disk.persistence.is_none() && disk.volume.is_none())

@@ -48,7 +48,7 @@ impl Runtime for CommandRuntime {
     }
 
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
-        unless_killed(&mut signals, container.fetch(None)).await?;
+        unless_killed(&mut signals, container.fetch()).await?;
         let command = CommandInfo { uris: Vec::new(), ..container.task.command.clone().unwrap_or_default() };
         let mut process = TaskProcess::start(&container, &mut signals, move |container, _| {
             container.main_program(&command)

@@ -5,14 +5,14 @@
 //! groups, because `runc` before 1.3 looks up even numbers in its `/etc/group`.
 //!
 //! So the container has the team's user, but another main group, which hides it in `/proc`. Only that group may enter the sandbox.
-//! The masters refuse the other ways: volumes, and the network of the machine.
+//! The masters refuse the other ways: volumes, the network of the machine, and URIs, which would be fetched outside with that group.
 
-use std::{fs, io, path::Path, process::Command};
+use std::{fs, io, path::Path};
 
 use mesarch_mesos_api::team;
 use mesarch_proto::mesos::v1::CommandInfo;
 
-use crate::{Container, environment::PATH, users};
+use crate::{Container, users};
 
 /// The groups of containers lie directly below the ids of teams, and are as many.
 const FIRST_GROUP: u32 = 1_900_000_000;
@@ -23,7 +23,7 @@ const GROUPS: u32 = 100_000_000;
 /// Returns `None` outside of teams, on an agent that does not switch users, and for a container that asks for privileges, which
 /// the masters have then allowed.
 pub(super) fn ids(container: &Container, command: Option<&CommandInfo>) -> io::Result<Option<(u32, u32)>> {
-    let is_baseline = |info| team::is_baseline_docker(info, &container.task.resources);
+    let is_baseline = |info| team::is_baseline_docker(info, &container.task);
     if !container.is_of_team() || !container.task.container.as_ref().is_some_and(is_baseline) {
         return Ok(None);
     }
@@ -44,31 +44,17 @@ pub(super) fn close_sandbox(sandbox: &Path, group: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails if the sandbox has a socket. An archive can create a hard link to one of another task. Blocking.
-pub(super) fn check_fetched(sandbox: &Path) -> io::Result<()> {
-    let mut find = Command::new("find");
-    let found =
-        find.arg(sandbox).args(["-type", "s", "-print", "-quit"]).env_clear().env("PATH", PATH).output()?;
-    match found.status.success() && found.stdout.is_empty() {
-        true => Ok(()),
-        false => Err(io::Error::other("the fetched files of a team's container must not contain sockets")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_sandbox_may_have_no_directory_at_first_and_never_a_socket() {
+    fn a_sandbox_may_have_no_directory_at_first() {
         let sandbox = tempfile::tempdir().unwrap();
         let sandbox = sandbox.path();
         fs::write(sandbox.join("stdout"), "").unwrap();
         close_sandbox(sandbox, 7).unwrap();
         fs::create_dir(sandbox.join("inner")).unwrap();
         assert!(close_sandbox(sandbox, 7).is_err());
-        check_fetched(sandbox).unwrap();
-        std::os::unix::net::UnixListener::bind(sandbox.join("inner/socket")).unwrap();
-        assert!(check_fetched(sandbox).is_err());
     }
 }

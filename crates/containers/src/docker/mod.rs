@@ -97,11 +97,7 @@ impl Runtime for DockerRuntime {
                 .map(|()| ids)
         });
         let team_ids = unless_killed(&mut signals, confine).await?;
-        unless_killed(&mut signals, container.fetch(team_ids.map(|(_, group)| group))).await?;
-        if team_ids.is_some() {
-            let check = container.blocking(|container| confinement::check_fetched(&container.sandbox));
-            unless_killed(&mut signals, check).await?;
-        }
+        unless_killed(&mut signals, container.fetch()).await?;
         unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
         let run = &container.run;
         let options = ContainerOptions {

@@ -69,7 +69,7 @@ impl Runtime for ImageRuntime {
     }
 
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
-        unless_killed(&mut signals, container.fetch(None)).await?;
+        unless_killed(&mut signals, container.fetch()).await?;
         let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
         let image = unless_killed(&mut signals, store(&container.run.settings).pull(image)).await?;
         let started = TaskProcess::start(&container, &mut signals, move |container, owner| {

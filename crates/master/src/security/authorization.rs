@@ -41,7 +41,7 @@ pub(crate) enum Forbidden {
     SecretOfOthers,
     #[error(
         "{0}. Without it, a team's Docker container needs the network BRIDGE or NONE, and may have no volumes (not even persistent ones), no privileges, \
-         no `user`, and no parameters that concern the host"
+         no URIs, no `user`, and no parameters that concern the host"
     )]
     BeyondBaseline(Denied),
     #[error(
@@ -355,7 +355,7 @@ pub(crate) fn check_task(
         let allowed = permissions.check(Action::RunPrivileged, None);
         if !is_of_team || container.docker.is_none() {
             allowed?;
-        } else if !is_baseline_docker(container, &task.resources) {
+        } else if !is_baseline_docker(container, task) {
             allowed.map_err(Forbidden::BeyondBaseline)?;
         }
     }

@@ -378,6 +378,7 @@ fn a_member_runs_only_docker_containers_of_the_baseline() {
         ("container.type", json!("MESOS")),
         ("container.volumes", json!([{"mode": "RO", "container_path": "/a", "host_path": "a"}])),
         ("container.rlimit_info", json!({})),
+        ("command.uris", json!([{"value": "/a.tar"}])),
         ("resources", json!([{"name": "disk", "type": "SCALAR", "disk": {"persistence": {"id": "v"}}}])),
         ("container.docker.parameters", parameter("user")),
         ("container.docker.network", Value::Null),
