@@ -243,7 +243,7 @@ impl Container {
         self.persistent_volumes.iter().map(fs::canonicalize).collect()
     }
 
-    /// Returns the value of [`Sandbox::link_targets`]: the persistent volumes of the task and of its executor. Blocking.
+    /// Returns the persistent volumes of the task and of its executor, for [`Sandbox::link_targets`]. Blocking.
     pub(crate) fn link_targets(&self) -> io::Result<Vec<PathBuf>> {
         let of_executor = self.task.executor.iter().flat_map(|executor| &executor.resources);
         Ok([self.resolve_volumes()?, self.locate(of_executor)?].concat())

@@ -12,7 +12,7 @@ use mesarch_proto::mesos::v1::{
 /// The variable with the name of the team.
 const TEAM_VARIABLE: &str = "MESARCH_TEAM";
 
-/// The parameters of Docker that have an effect only inside the container. `user` is none, because the user is the team's.
+/// The parameters of Docker that have an effect only inside the container. `user` is not listed, because the agent sets it.
 const BASELINE_PARAMETERS: [&str; 16] = [
     "add-host",
     "cap-drop",

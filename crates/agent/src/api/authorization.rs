@@ -121,7 +121,7 @@ impl HandlerContext {
     }
 }
 
-/// Returns the team whose Unix user has this id. Blocking.
+/// Returns the owner of a sandbox with this user id, if the id is that of a team. `teams` are the caller's. Blocking.
 fn team_with_id(teams: Vec<Team>, id: u32) -> Option<Owner> {
     let has_id = |team: &Team| users::find(&team.unix_user).is_ok_and(|user| user.uid.as_raw() == id);
     let of_caller =

@@ -35,7 +35,7 @@ const FILE_READS_MAX: usize = 8;
 const DOWNLOADS_MAX: usize = 64;
 const DOWNLOADS_PER_USER_MAX: usize = 16;
 
-/// The name of the user of each download. It ends when its `Arc` is dropped.
+/// The running downloads, each as the name of its user. A download ends when its `Arc` is dropped.
 #[derive(Default)]
 pub(crate) struct Downloads(parking_lot::Mutex<Vec<std::sync::Weak<str>>>);
 

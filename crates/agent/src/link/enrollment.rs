@@ -28,7 +28,7 @@ const RENEW_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::fr
 const RENEW_WITHIN: Duration = Duration::from_secs(30);
 /// File in [`SECURITY_FOLDER`] with the address of one member per line.
 const MASTERS_FILE: &str = "masters";
-/// The same for the addresses in the token. One of them may be a load balancer, which is no member.
+/// File in [`SECURITY_FOLDER`] with the addresses of the join token. One of them may be a load balancer.
 const TOKEN_MASTERS_FILE: &str = "token-masters";
 
 /// Returns the last masters that the agent of this work directory has known, and those of its token. Empty if it has not joined a

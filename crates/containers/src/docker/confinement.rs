@@ -2,7 +2,7 @@
 //!
 //! With a Unix socket or `/proc`, the two could pass open directories to each other. A task outside could then open a device of the
 //! image, and the container could use its user and groups among the files of the machine. The image decides on the supplementary
-//! groups, because `runc` before 1.3 looks up even numbers in its `/etc/group`.
+//! groups, because `runc` (seen with 1.1.5) looks up a numeric group id as a name in its `/etc/group`.
 //!
 //! So the container has the team's user, but another main group, which hides it in `/proc`. Only that group may enter the sandbox.
 //! The masters refuse the other ways: volumes, the network of the machine, and URIs, which would be fetched outside with that group.
@@ -14,8 +14,9 @@ use mesarch_proto::mesos::v1::CommandInfo;
 
 use crate::{Container, users};
 
-/// The groups of containers lie directly below the ids of teams, and are as many.
+/// First group id of confined containers. Their range ends directly below the user ids of teams.
 const FIRST_GROUP: u32 = 1_900_000_000;
+/// Number of these group ids: one for each user id of a team.
 const GROUPS: u32 = 100_000_000;
 
 /// Returns the user and group of a command in a confined container. Blocking.
@@ -33,7 +34,7 @@ pub(super) fn ids(container: &Container, command: Option<&CommandInfo>) -> io::R
 /// Gives a new sandbox to root and the group of its container. Blocking.
 ///
 /// # Errors
-/// Returns an error if another task has put more than files into it. That task could keep a directory open.
+/// Returns an error if another task has put anything but regular files into it. That task could keep a directory open.
 pub(super) fn close_sandbox(sandbox: &Path, group: u32) -> io::Result<()> {
     users::take_back(sandbox, group, 0o770)?;
     for entry in fs::read_dir(sandbox)? {

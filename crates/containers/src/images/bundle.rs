@@ -191,7 +191,7 @@ pub(super) fn settings(
         "process": {
             "terminal": terminal.is_some(),
             "consoleSize": size.map(|size| json!({ "height": size.rows, "width": size.columns })),
-            // No supplementary groups: `runc` before 1.3 looks up even numbers in the image's `/etc/group`, which can name any group.
+            // No supplementary groups: `runc` 1.1.5 looks up their ids as names in the image's `/etc/group`, which can give any group.
             "user": { "uid": uid, "gid": gid },
             "noNewPrivileges": uid != 0,
             "rlimits": limits,
