@@ -70,6 +70,14 @@ pub(crate) enum Promise {
     KeepsServing,
     /// While a fault harms the workload, `mesarch status` names the sick part. After the fault, it names no problem.
     TrueStatus,
+    /// Each change of a stack ends, and starts and stops the same programs as in a run without faults.
+    AsQuietRun,
+    /// A service has at most N + P instances. A slot has at most two, or one with stop-first.
+    FewInstances,
+    /// An update keeps N instances ready, or N − P with stop-first. With start-first, the successor is stable first.
+    StaysReady,
+    /// Each scheduled time of a job starts exactly one run.
+    OneRunPerTime,
 }
 
 /// Returns all anomalies of tasks and resource accounts in a history, in no particular order.
@@ -133,6 +141,7 @@ pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
             | Event::Register { .. }
             | Event::Member { .. }
             | Event::Roster { .. }
+            | Event::Stack { .. }
             | Event::Stuck { .. }
             | Event::StaleRead { .. } => {}
         }

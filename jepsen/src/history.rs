@@ -83,6 +83,8 @@ pub(crate) enum Event {
     Member { node: u64, step: Step },
     /// Request for the list of members. In the answer, `members` maps each node id to true if the member votes.
     Roster { members: Option<BTreeMap<u64, bool>> },
+    /// Change of a stack, from the request to the end of its rollout.
+    Stack { what: String },
     /// An operator's request that did not succeed in time.
     Stuck { what: String },
     /// Read of all weights from one master's local copy; `shown` is `None` without an answer.
@@ -345,6 +347,7 @@ fn describe(event: &Event) -> (&'static str, String) {
                 members.iter().fold(String::new(), |text, (node, votes)| text + &format!("{node} {votes} "));
             ("roster", format!("{{{}}}", members.trim_end()))
         }
+        Event::Stack { what } => ("stack", format!("{what:?}")),
         Event::Stuck { what } => ("stuck", format!("{what:?}")),
         Event::StaleRead { master, shown: None } => ("stale-read", format!("[{master:?} nil]")),
         Event::StaleRead { master, shown: Some(Shown { index, values }) } => {

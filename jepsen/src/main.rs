@@ -45,6 +45,8 @@ mod registers_check;
 mod report;
 mod run;
 mod sickness;
+mod stacks;
+mod stacks_check;
 mod stale_reads;
 mod workload;
 
@@ -78,6 +80,9 @@ struct Arguments {
     /// Duration of the load and the faults, in seconds
     #[arg(long, default_value_t = 30, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     time: u64,
+    /// Minimum number of faults; the run continues after --time until it has injected them
+    #[arg(long, default_value_t = 0, value_name = "N")]
+    min_faults: usize,
     /// Number of masters [default: 3, or 1 for pause-single-master]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     masters: Option<u16>,
@@ -119,6 +124,8 @@ enum Workload {
     StaleReads,
     /// Masters join and leave, and readers ask each master for the list of members.
     Membership,
+    /// A user deploys and scales a stack with services and jobs.
+    Stacks,
 }
 
 impl clap::ValueEnum for Workload {
@@ -132,6 +139,7 @@ impl clap::ValueEnum for Workload {
             Self::Register,
             Self::StaleReads,
             Self::Membership,
+            Self::Stacks,
         ]
     }
 
@@ -159,6 +167,7 @@ impl clap::ValueEnum for Workload {
             Self::StaleReads => {
                 ("stale-reads", "Operators write weights while the local copy of every master is read")
             }
+            Self::Stacks => ("stacks", "A user deploys and scales a stack with services and jobs"),
             Self::Membership => {
                 ("membership", "Masters join and leave while the list of members is read from every master")
             }
@@ -225,6 +234,7 @@ fn main() -> ExitCode {
         choices: arguments.choices,
         is_secure: !arguments.insecure,
         seed: arguments.seed,
+        min_faults: arguments.min_faults,
         time: Duration::from_secs(arguments.time),
         masters: arguments.masters.unwrap_or(arguments.nemesis.masters_usual()).into(),
         agents: arguments.agents.into(),
@@ -265,6 +275,11 @@ fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
         && (masters > 1 || arguments.workload == Workload::Membership)
     {
         format!("--masters {masters}: this fault needs a single master, and no other one may join\n")
+    } else if arguments.workload == Workload::Stacks && !stacks::allows(nemesis) {
+        "--workload: stacks allows only signals, transfers, partitions and power losses of masters\n"
+            .to_owned()
+    } else if nemesis == Nemesis::None && arguments.min_faults > 0 {
+        "--min-faults: this needs a --nemesis\n".to_owned()
     } else if nemesis.takes_back() && !matches!(arguments.workload, Workload::Tasks(_)) {
         "--workload: this fault takes back changes, so it needs a workload with tasks\n".to_owned()
     } else if nemesis.needs_security() && arguments.insecure {

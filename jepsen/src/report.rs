@@ -11,6 +11,7 @@ use crate::{
     leak_check::PeakUsage,
     liveness,
     nemesis::Nemesis,
+    stacks_check::StackCounts,
     workload::TaskVariant,
 };
 
@@ -27,6 +28,8 @@ pub(crate) enum CheckedProperties {
     StaleReads,
     /// Checkers for masters that join and leave.
     Members,
+    /// Checkers for stacks.
+    Stacks(StackCounts),
 }
 
 /// Result of a run.
@@ -172,6 +175,9 @@ impl Counts {
             {
                 Some("no change was completed".to_owned())
             }
+            CheckedProperties::Stacks(counts) => {
+                (counts.starts == 0).then(|| "no instance started".to_owned())
+            }
             CheckedProperties::Tasks(_)
             | CheckedProperties::Registers { .. }
             | CheckedProperties::StaleReads
@@ -195,6 +201,11 @@ impl Counts {
                 format!("registers {registers}"),
                 three("reads", self.reads),
                 three("changes", self.changes),
+            ],
+            CheckedProperties::Stacks(counts) => vec![
+                format!("changes of the stack {}", counts.changes),
+                format!("instances {}", counts.starts),
+                format!("scheduled runs {}", counts.scheduled_runs),
             ],
             CheckedProperties::Members => vec![
                 format!("masters that left {}", self.left),

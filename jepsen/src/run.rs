@@ -40,7 +40,7 @@ use crate::{
     registers_check,
     report::{CheckedProperties, Verdict},
     sickness::Choices,
-    stale_reads, value_name,
+    stacks, stacks_check, stale_reads, value_name,
     workload::{Framework, FrameworkCommand},
 };
 
@@ -69,6 +69,8 @@ pub(crate) struct Plan {
     pub(crate) is_secure: bool,
     pub(crate) seed: u64,
     pub(crate) time: Duration,
+    /// The run continues after `time` until it has injected this many faults.
+    pub(crate) min_faults: usize,
     pub(crate) masters: usize,
     pub(crate) agents: usize,
     /// Binary that the nodes run; `None` for the `mesarch` next to this program.
@@ -86,11 +88,12 @@ impl Plan {
         let (choices, insecure) = (self.choices.flags(), if self.is_secure { "" } else { " --insecure" });
         let faults: String = self.faults.iter().map(|fault| format!(" --fault {fault}")).collect();
         format!(
-            "--workload {} --nemesis {}{choices} --seed {} --time {} --masters {} --agents {}{insecure}{faults}",
+            "--workload {} --nemesis {}{choices} --seed {} --time {} --min-faults {} --masters {} --agents {}{insecure}{faults}",
             value_name(self.workload),
             value_name(self.nemesis),
             self.seed,
             self.time.as_secs(),
+            self.min_faults,
             self.masters,
             self.agents
         )
@@ -159,6 +162,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
             };
             load = Some(Load::registers(&cluster, plan.seed, &recorder, &begun, query));
         }
+        Workload::Stacks => load = Some(stacks::load(&cluster, plan.seed, marks.clone(), &recorder, &begun)),
         Workload::StaleReads => load = Some(Load::stale_reads(&cluster, &recorder, &begun)),
         Workload::Membership => {
             load = Some(membership::load(&cluster, &admin, &spare_hosts, &recorder, &begun)?)
@@ -201,7 +205,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     }
     let settled = settle(&frameworks).await;
     accounts.abort();
-    let (entries, marks) = (recorder.entries(), Marks::read(&marks));
+    let entries = recorder.entries();
     let (mut anomalies, checked) = run_checkers(&plan, &entries, &marks);
     for outcome in [struck, settled, all_run(&mut cluster)] {
         anomalies.extend(outcome.err().map(|error| not_whole(&error)));
@@ -259,13 +263,13 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
 }
 
 /// Runs the checkers of the workload. Returns the anomalies, and which data the checkers had.
-fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Marks) -> (Vec<Anomaly>, CheckedProperties) {
+fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Path) -> (Vec<Anomaly>, CheckedProperties) {
     let mut anomalies: Vec<Anomaly> = entries.iter().filter_map(late).collect();
     anomalies.extend(liveness::check(entries));
     anomalies.extend(diagnosis::check(entries));
     let checked = match plan.workload {
         Workload::Tasks(variant) => {
-            anomalies.extend(checker::check(entries, marks));
+            anomalies.extend(checker::check(entries, &Marks::read(marks)));
             CheckedProperties::Tasks(variant)
         }
         Workload::Register => {
@@ -273,6 +277,12 @@ fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Marks) -> (Vec<Anomaly>,
             let found = registers_check::check(entries, lease);
             anomalies.extend(found.anomalies);
             CheckedProperties::Registers { registers: found.registers, undecided: found.undecided }
+        }
+        Workload::Stacks => {
+            let (found, counts) =
+                stacks_check::check(entries, &std::fs::read_to_string(marks).unwrap_or_default());
+            anomalies.extend(found);
+            CheckedProperties::Stacks(counts)
         }
         Workload::StaleReads => {
             anomalies.extend(stale_reads::check(entries));
@@ -317,12 +327,21 @@ async fn strike_until_over(
     let mut random = StdRng::seed_from_u64(plan.seed);
     context.begin_rest();
     loop {
-        sleep_until(end.min(Instant::now() + Nemesis::rest(&mut random))).await;
-        if Instant::now() >= end {
-            return Ok(());
+        let rest = Nemesis::rest(&mut random);
+        if *faults < plan.min_faults {
+            // Shorter rests keep a run with many faults within minutes.
+            sleep(rest / 3).await;
+        } else {
+            sleep_until(end.min(Instant::now() + rest)).await;
+            if Instant::now() >= end {
+                return Ok(());
+            }
         }
         if plan.nemesis == Nemesis::None {
             continue;
+        }
+        if plan.workload == Workload::Stacks {
+            stacks::aim_at_schedule(begun).await;
         }
         context.recorder.record(Kind::Info, Event::Fault { what: "begins".to_owned() });
         let fault = plan.nemesis.choose(&mut random, plan.is_private);

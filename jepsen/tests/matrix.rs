@@ -35,6 +35,7 @@ runs! {
     #[test] fn register_rolling() { "register", "rolling", 6, 8 }
     #[test] fn register_replace() { "register", "replace", 8, 8 }
     #[test] fn membership_kill_leader() { "membership", "kill-leader", 9, 8 }
+    #[test] fn stacks_kill_leader() { "stacks", "kill-leader --min-faults 3", 90, 4 }
     #[test] fn register_clocks() { "register", "clocks", 10, 8 }
     #[test] fn register_isolate_leader() { "register", "isolate-leader", 12, 8 }
     #[test] fn register_disorder() { "register", "disorder", 16, 8 }
@@ -109,6 +110,13 @@ runs! {
     #[test] #[ignore = "long"] fn register_dead_agent() { "register", "dead-agent", 72, 4 }
     #[test] #[ignore = "long"] fn launch_sick() { "launch", "sick", 80, 90 }
     #[test] #[ignore = "long"] fn membership_insecure() { "membership", "replace --insecure", 81, 15 }
+
+    // The quiet run shows that the checker expects the right starts and stops. The next two lose the leader 100 times together.
+    #[test] #[ignore = "long"] fn stacks_quiet() { "stacks", "none", 91, 30 }
+    #[test] #[ignore = "long"] fn stacks_kill_leader_often() { "stacks", "kill-leader --min-faults 80", 91, 90 }
+    #[test] #[ignore = "long"] fn stacks_pause_leader_often() { "stacks", "pause-leader --min-faults 20", 91, 90 }
+    #[test] #[ignore = "long"] fn stacks_kill_agent_and_leader() { "stacks", "kill-agent-and-leader", 92, 30 }
+    #[test] #[ignore = "long"] fn stacks_cuts() { "stacks", "cuts", 93, 30 }
 }
 
 /// Runs the chaos suite once. Fails unless the run is clean and writes a history with a diagram.

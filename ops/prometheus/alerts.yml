@@ -302,3 +302,43 @@ groups:
         annotations:
           summary: 'The framework {{ $labels.name }} is disconnected'
           runbook: ops/docs/alerts.md#mesarchframeworkmissing
+
+  - name: mesarch-stacks
+    rules:
+      - alert: MesarchInstancesMissing
+        expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="instances_missing"}[1m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A service of the stack {{ $labels.stack }} lacks instances'
+          runbook: ops/docs/alerts.md#mesarchinstancesmissing
+
+      - alert: MesarchRolloutFailed
+        expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="rollout_failed"}[1m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A rollout of the stack {{ $labels.stack }} has failed'
+          runbook: ops/docs/alerts.md#mesarchrolloutfailed
+
+      - alert: MesarchRunFailed
+        expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="run_failed"}[1m]))
+        labels: {severity: warning}
+        annotations:
+          summary: 'A job of the stack {{ $labels.stack }} has failed'
+          runbook: ops/docs/alerts.md#mesarchrunfailed
+
+      - alert: MesarchRunMissed
+        expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="run_missed"}[1m]))
+        labels: {severity: warning}
+        annotations:
+          summary: 'A job of the stack {{ $labels.stack }} did not start at its scheduled time'
+          runbook: ops/docs/alerts.md#mesarchrunmissed
+
+      - alert: MesarchStackPaused
+        expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="stack_paused"}[1m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The stack {{ $labels.stack }} is paused, and replaces no instances'
+          runbook: ops/docs/alerts.md#mesarchstackpaused

@@ -327,3 +327,48 @@ tests:
     alert_rule_test: [{alertname: MesarchAgentRefusesTasks, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchAgentRefusesTasks",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchInstancesMissing
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="s",role="r",code="instances_missing"}', values: _x60 1x120}
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="t",role="r",code="other"}', values: 1x180}
+    alert_rule_test: [{alertname: MesarchInstancesMissing, eval_time: 64m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchInstancesMissing",alertstate="firing"})', eval_time: 65m, exp_samples: [{value: 1}]}
+
+  - name: MesarchRolloutFailed
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="s",role="r",code="rollout_failed"}', values: _x60 1x120}
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="t",role="r",code="other"}', values: 1x180}
+    alert_rule_test: [{alertname: MesarchRolloutFailed, eval_time: 64m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchRolloutFailed",alertstate="firing"})', eval_time: 65m, exp_samples: [{value: 1}]}
+
+  - name: MesarchRunFailed
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="s",role="r",code="run_failed"}', values: _x60 1x120}
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="t",role="r",code="other"}', values: 1x180}
+    alert_rule_test: [{alertname: MesarchRunFailed, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchRunFailed",alertstate="firing"})', eval_time: 60m, exp_samples: [{value: 1}]}
+
+  - name: MesarchRunMissed
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="s",role="r",code="run_missed"}', values: _x60 1x120}
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="t",role="r",code="other"}', values: 1x180}
+    alert_rule_test: [{alertname: MesarchRunMissed, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchRunMissed",alertstate="firing"})', eval_time: 60m, exp_samples: [{value: 1}]}
+
+  - name: MesarchStackPaused
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="s",role="r",code="stack_paused"}', values: _x60 1x120}
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="t",role="r",code="other"}', values: 1x180}
+    alert_rule_test: [{alertname: MesarchStackPaused, eval_time: 64m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchStackPaused",alertstate="firing"})', eval_time: 65m, exp_samples: [{value: 1}]}

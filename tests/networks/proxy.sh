@@ -149,7 +149,7 @@ daily_work() {
   prints 'Sandbox .*/slaves/' desk describe task web
   eventually prints 'No problems' desk status
   prints 'reachability *4 machines answered' desk doctor
-  desk describe framework run/web
+  desk describe framework "$(desk get stacks run-web -o name)"
   desk events >/dev/null
   desk snapshot save - >/dev/null
   prints 'answered' desk doctor --master 192.0.2.1:6000

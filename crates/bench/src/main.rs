@@ -1,7 +1,7 @@
 //! `mesarch-bench`: benchmarks for clusters of real masters and for the allocator. Results are printed as a table or as
 //! one JSON object.
 //!
-//! Start reading at `report.rs`, then at the benchmark of interest, which has its own file. Except in `agent`, the agents are
+//! Start reading at `report.rs`, then at the benchmark of interest, which has its own file. Except in `agent` and a part of `stacks`, the agents are
 //! simulated (`sim_agent.rs`): they use the real protocol over TCP but run no processes. In `failover` and `scale` they follow
 //! the leader as real agents do. `allocate` (without `--masters`) and `delay-scheduling` need no cluster, because they
 //! call the allocator directly.
@@ -34,6 +34,7 @@ mod report;
 mod scale;
 mod security;
 mod sim_agent;
+mod stacks;
 
 use std::process::ExitCode;
 
@@ -95,6 +96,8 @@ enum Bench {
     Calls(calls::Args),
     /// Measures how fast a real agent starts tasks, with and without limits.
     Agent(agent::Args),
+    /// Measures restarts and deploys of services, and the cost of crashing and of idle stacks.
+    Stacks(stacks::Args),
     /// Measures full allocation cycles and single decisions in the allocator alone.
     Allocate(allocate::Args),
     /// Simulates delay scheduling with the real allocator: frameworks wait for agents that store their input data.
@@ -152,6 +155,7 @@ impl Bench {
             Self::Commands(args) => commands::run(args, logs).await,
             Self::Calls(args) => calls::run(args, logs).await,
             Self::Agent(args) => agent::run(args, logs).await,
+            Self::Stacks(args) => stacks::run(args, logs).await,
             Self::Allocate(args) => allocate::run(args, logs).await,
             Self::DelayScheduling(args) => delay_scheduling::run(args),
         }

@@ -204,7 +204,7 @@ pub(crate) async fn admin(master: &str) -> anyhow::Result<AdminClient<GrpcChanne
 }
 
 /// The last log entry that a master has applied.
-async fn applied(master: &str) -> anyhow::Result<u64> {
+pub(crate) async fn applied(master: &str) -> anyhow::Result<u64> {
     Ok(admin(master).await?.status(StatusRequest {}).await?.into_inner().applied)
 }
 

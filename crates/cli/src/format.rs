@@ -70,6 +70,10 @@ pub(super) fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
+pub(super) fn or_dash(text: String) -> String {
+    if text.is_empty() { "-".to_owned() } else { text }
+}
+
 /// Joins the first few items, and says how many more there are.
 pub(super) fn first_few(items: impl IntoIterator<Item = impl ToString>) -> String {
     const ITEMS_MAX: usize = 5;

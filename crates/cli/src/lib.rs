@@ -30,6 +30,9 @@ use commands::reserve::Direction;
 #[expect(missing_docs, reason = "a comment would replace the help of the arguments")]
 pub enum Command {
     Run(Box<commands::run::Arguments>),
+    Stack(commands::stack::Arguments),
+    Service(commands::stack::service::Arguments),
+    Job(commands::stack::job::Arguments),
     Get(commands::get::Arguments),
     Logs(commands::logs::Arguments),
     Exec(commands::exec::Arguments),
@@ -78,6 +81,9 @@ impl Command {
     pub fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::Run(arguments) => commands::run::run(&arguments),
+            Self::Stack(arguments) => commands::stack::run(arguments),
+            Self::Service(arguments) => commands::stack::service::run(arguments),
+            Self::Job(arguments) => commands::stack::job::run(arguments),
             Self::Get(arguments) => commands::get::run(arguments),
             Self::Logs(arguments) => commands::logs::run(arguments),
             Self::Exec(arguments) => commands::exec::run(&arguments),

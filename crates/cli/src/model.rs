@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, anyhow};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{
-    Agent, Framework, Freshness, Kind, NameRequest, Objects, Source, Task, task::State,
+    Agent, Framework, Freshness, Kind, NameRequest, Objects, Source, Stack, Task, task::State,
 };
 use mesarch_types::TaskState;
 
@@ -71,6 +71,10 @@ pub(super) async fn agent(operator: &Operator, name: &str) -> Result<Agent> {
 
 pub(super) async fn framework(operator: &Operator, name: &str) -> Result<Framework> {
     first(find(operator, named(Kind::Framework, name, None)).await?.frameworks)
+}
+
+pub(super) async fn stack(operator: &Operator, name: &str) -> Result<Stack> {
+    first(find(operator, named(Kind::Stack, name, None)).await?.stacks)
 }
 
 pub(super) async fn task(operator: &Operator, name: &str, framework: Option<&str>) -> Result<Task> {

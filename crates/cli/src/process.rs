@@ -49,6 +49,11 @@ pub fn print(text: &str) -> anyhow::Result<()> {
     }
 }
 
+/// Writes one line with untrusted text to standard output.
+pub(crate) fn print_line(text: &str) -> anyhow::Result<()> {
+    print(&(crate::format::printable(text) + "\n"))
+}
+
 /// Returns true if standard output is a pipe whose reader, such as `head`, has ended.
 pub(crate) fn is_stdout_closed() -> bool {
     let stdout = std::io::stdout();

@@ -52,10 +52,12 @@ impl Screen {
     /// Adds the colour of a state to its name.
     pub(super) fn state(self, name: &str) -> String {
         let color = match name {
-            "running" | "active" | "leader" | "follower" | "ok" => 32,
+            "running" | "active" | "leader" | "follower" | "ok" | "ready" | "succeeded" => 32,
             "staging" | "starting" | "killing" | "draining" | "drained" | "deactivated" | "catching up"
-            | "disconnected" | "full" | "scheduled" | "warning" => 33,
-            "failed" | "error" | "lost" | "dropped" | "gone" | "unreachable" | "no leader" | "down" => 31,
+            | "disconnected" | "full" | "scheduled" | "warning" | "waiting" | "stopping" | "updating"
+            | "degraded" | "paused" => 33,
+            "failed" | "error" | "lost" | "dropped" | "gone" | "unreachable" | "no leader" | "down"
+            | "unhealthy" | "missed" => 31,
             _ => return name.to_owned(),
         };
         if self.has_colors { format!("\x1b[{color}m{name}\x1b[0m") } else { name.to_owned() }

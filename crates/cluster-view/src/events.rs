@@ -65,7 +65,7 @@ fn is_kill_of(record: &AuditRecord, row: &TaskRow) -> bool {
 fn check(request: &EventsRequest) -> Result<(), QueryError> {
     let reason = match request.kind() {
         _ if !request.since.is_finite() => "since: must be a number of seconds since 1970",
-        Kind::Master | Kind::Offer => "kind: must be agent, framework, task or role",
+        Kind::Master | Kind::Offer => "kind: must be agent, framework, task, role or stack",
         kind if (kind == Kind::Unspecified) != request.id.is_empty() => "kind and id must be given together",
         kind if (kind == Kind::Task) == request.launch.is_empty() => {
             "launch: is required for a task, and only for a task"
@@ -110,6 +110,19 @@ impl View {
                     events.extend(self.task_events(row, since));
                     events.extend(audit.filter(|record| is_kill_of(record, row)).map(of_audit));
                 }
+            }
+            Kind::Stack => {
+                let row = self.find_stack(id).ok().filter(|row| row.shows_instances);
+                events.extend(row.into_iter().flat_map(|row| &row.stack.events).map(|record| Event {
+                    detail: record.message.clone(),
+                    ..event(
+                        Kind::Stack,
+                        id,
+                        id.to_owned(),
+                        record.at,
+                        &format!("{:?}", record.kind).to_lowercase(),
+                    )
+                }));
             }
             Kind::Role => {
                 // Users and secrets may have the same name.

@@ -23,11 +23,15 @@ mod lookup;
 mod messages;
 mod problems;
 pub mod reports;
+mod stacks;
 mod summary;
 mod view;
 
 pub use health::{AgentHealth, AllocationHealth, Health, Member, MemberVitals};
 pub use lookup::QueryError;
-pub use mesarch_proto::cluster::{agent::State as AgentState, framework::State as FrameworkState};
+pub use mesarch_proto::cluster::{
+    agent::State as AgentState, framework::State as FrameworkState, stack::State as StackState,
+};
+pub use stacks::{ServiceRow, StackRow};
 pub use summary::{Failures, Totals};
 pub use view::{AgentRow, FrameworkRow, TaskRow, View, framework_in_path};

@@ -10,7 +10,8 @@ use mesarch_proto::cluster::{Kind, ListRequest, Objects, task};
 use strum::VariantArray;
 
 use crate::{
-    AgentState, FrameworkState, Health, QueryError, TaskRow, View, format::shortened, messages::task_state,
+    AgentState, FrameworkState, Health, QueryError, StackState, TaskRow, View, format::shortened,
+    messages::task_state,
 };
 
 /// Number of objects on a page, unless the request has another one.
@@ -45,15 +46,17 @@ fn states<S: FromStr + VariantArray + ToString + PartialEq>(
 fn check(request: &ListRequest) -> Result<(), QueryError> {
     let kind = request.kind();
     let reason = if kind == Kind::Unspecified {
-        "kind: must be master, agent, framework, task, offer or role".to_owned()
+        "kind: must be master, agent, framework, task, offer, role or stack".to_owned()
     } else if request.limit as usize > PAGE_MAX {
         format!("limit: {} exceeds the maximum of {PAGE_MAX}", request.limit)
     } else if (request.framework.is_some() || request.agent.is_some())
         && !matches!(kind, Kind::Task | Kind::Offer)
     {
         "framework and agent apply only to tasks and offers".to_owned()
-    } else if !request.states.is_empty() && !matches!(kind, Kind::Agent | Kind::Framework | Kind::Task) {
-        "state applies only to agents, frameworks and tasks".to_owned()
+    } else if !request.states.is_empty()
+        && !matches!(kind, Kind::Agent | Kind::Framework | Kind::Task | Kind::Stack)
+    {
+        "state applies only to agents, frameworks, tasks and stacks".to_owned()
     } else {
         return Ok(());
     };
@@ -125,7 +128,9 @@ impl View {
                 let rows = self.frameworks.iter().filter(|row| {
                     let id = row.framework.id.as_str();
                     let is_listed = if states.is_empty() {
-                        request.all || !row.has_ended()
+                        let is_ended_run =
+                            self.state.stack_of(&row.framework.id).is_some_and(|stack| stack.is_ended_run());
+                        request.all || (row.is_present() && !is_ended_run)
                     } else {
                         states.contains(&row.state)
                     };
@@ -138,6 +143,7 @@ impl View {
             }
             Kind::Task => self.list_tasks(request, &mut objects)?,
             Kind::Offer => self.list_offers(request, &mut objects)?,
+            Kind::Stack => self.list_stacks(request, &mut objects)?,
             Kind::Role => {
                 let roles = self.role_messages();
                 let rows = roles.values().filter(|role| role.name.contains(search));
@@ -179,6 +185,20 @@ impl View {
             key("", row.launch.index, u64::from(row.launch.position) << 32 | u64::from(row.id_hash), "")
         })?;
         objects.tasks = self.task_messages(&rows);
+        Ok(())
+    }
+
+    fn list_stacks(&self, request: &ListRequest, objects: &mut Objects) -> Result<(), QueryError> {
+        let states = states::<StackState>(request)?;
+        let matching = self.stacks().iter().filter(|row| {
+            (states.is_empty() || states.contains(&row.state)) && row.stack.name.contains(&request.search)
+        });
+        let hides_ended = states.is_empty() && !request.all;
+        let (hidden, rows): (Vec<_>, Vec<_>) = matching.partition(|row| hides_ended && row.is_ended_run());
+        objects.hidden = hidden.len() as u64;
+        objects.hidden_failed = hidden.iter().filter(|row| row.state == StackState::Failed).count() as u64;
+        let rows = page(request, objects, rows.into_iter(), |row| key(&row.stack.name, 0, 0, ""))?;
+        objects.stacks = rows.into_iter().map(|row| self.stack_message(row)).collect();
         Ok(())
     }
 

@@ -59,7 +59,7 @@ fn only<'a, T>(
 }
 
 fn unnamed_kind() -> QueryError {
-    QueryError::Invalid("kind: must be agent, framework, task or role".to_owned())
+    QueryError::Invalid("kind: must be agent, framework, task, role or stack".to_owned())
 }
 
 impl View {
@@ -91,7 +91,7 @@ impl View {
         }
         // An empty text is usually a shell variable that is not set.
         let is_named = |row: &FrameworkRow| !name.is_empty() && &*row.framework.spec.name == name;
-        first_matches(&self.frameworks, &[&|row| is_named(row) && !row.has_ended(), &is_named])
+        first_matches(&self.frameworks, &[&|row| is_named(row) && row.is_present(), &is_named])
     }
 
     /// Finds a framework by its id, short id or name. A name means an ended framework only if no other one has it.
@@ -161,6 +161,14 @@ impl View {
             Kind::Agent => objects.agents.push(self.agent_message(self.find_agent(name)?)),
             Kind::Framework => objects.frameworks.push(self.framework_message(self.find_framework(name)?)),
             Kind::Task => objects.tasks = self.task_messages(&[self.find_task(request)?]),
+            Kind::Stack => {
+                let row = self.find_stack(name)?;
+                objects.stacks.push(self.stack_details(row));
+                objects.problems = self.stack_problems(std::slice::from_ref(row));
+                // The slots cannot record that the leader has no disk space.
+                let leader = health.members.iter().find(|member| Some(member.node) == health.leader);
+                objects.problems.extend(leader.and_then(|leader| crate::problems::of_master(health, leader)));
+            }
             Kind::Role => {
                 let role = self.role_messages().remove(name);
                 objects.roles.push(role.ok_or_else(|| QueryError::NotFound(Kind::Role, shortened(name)))?);
@@ -194,6 +202,10 @@ impl View {
             Kind::Task => {
                 objects.tasks = self.task_messages(&newest(self.tasks_named(request)?, &mut objects.total))
             }
+            Kind::Stack => {
+                objects.stacks.extend(self.find_stack(name).map(|row| self.stack_message(row)));
+                objects.total = objects.stacks.len() as u64;
+            }
             Kind::Role => {
                 objects.roles = newest(Vec::from_iter(self.role_messages().remove(name)), &mut objects.total)
             }
@@ -217,6 +229,7 @@ impl View {
                 let live = self.tasks.iter().filter(|row| !row.state.is_terminal());
                 Box::new(self.tasks.iter().map(TaskRow::name).chain(live.map(TaskRow::id)))
             }
+            Kind::Stack => Box::new(self.state.stacks().map(|stack| &*stack.name)),
             Kind::Role => Box::new(roles.keys().map(String::as_str)),
             Kind::Unspecified | Kind::Master | Kind::Offer => return Err(unnamed_kind()),
         };

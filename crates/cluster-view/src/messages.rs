@@ -98,7 +98,9 @@ impl View {
             hostname: shortened(info.hostname().unwrap_or_default()),
             webui_url: reports::web_address(framework).unwrap_or_default().to_owned(),
             failover_timeout: spec.failover_timeout.0 as f64 / 1000.0,
-            is_run: info.label(RUN_LABEL).is_some(),
+            is_run: info.label(RUN_LABEL).is_some()
+                || self.state.stack_of(&framework.id).is_some_and(|stack| stack.is_run),
+            is_stack: framework.is_built_in(),
             used_resources: row.usage.used.by_name(),
             offered_resources: row.usage.offered.by_name(),
             registered_time: seconds(framework.registered),

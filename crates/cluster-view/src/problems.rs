@@ -6,6 +6,7 @@ use std::{
 };
 
 use mesarch_proto::cluster::{Kind, Problem, master, problem::Code};
+use mesarch_state::model::stack::Fingerprint;
 use mesarch_types::{Millis, Reason, TaskState, WallMillis};
 
 use crate::{
@@ -15,12 +16,13 @@ use crate::{
     },
     messages::seconds,
     reports,
+    view::has_stack_principal,
 };
 
 /// Maximum number of ids in a problem.
 const IDS_MAX: usize = 100;
 /// Maximum number of problems with one code.
-const SAME_CODE_MAX: usize = 20;
+pub(crate) const SAME_CODE_MAX: usize = 20;
 /// Elections are frequent if this many terms began within the time, and the last of them is younger than half of it.
 const FREQUENT_ELECTIONS: (usize, u64) = (3, 30_000);
 /// Time for which a drain without live tasks may wait for frameworks, in milliseconds.
@@ -32,7 +34,12 @@ const FAILURES_TOLERATED: usize = 5;
 /// Number of failures in a row from which an agent is suspected.
 const FAILURES_IN_A_ROW: usize = 3;
 
-fn problem(code: Code, cause: String, consequence: impl Into<String>, remedy: impl Into<String>) -> Problem {
+pub(crate) fn problem(
+    code: Code,
+    cause: String,
+    consequence: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Problem {
     let is_critical = matches!(
         code,
         Code::NoLeader
@@ -49,7 +56,7 @@ fn problem(code: Code, cause: String, consequence: impl Into<String>, remedy: im
     Problem { code: code.into(), is_critical, cause, consequence, remedy, ..Problem::default() }
 }
 
-fn about(
+pub(crate) fn about(
     problem: Problem,
     kind: Kind,
     ids: impl IntoIterator<Item = impl ToString>,
@@ -66,7 +73,7 @@ impl View {
         problems.extend(health.members.iter().filter_map(|member| of_master(health, member)));
         problems.extend(self.frequent_elections(health.now_ms));
         problems.extend(held_removals(health));
-        problems.extend(self.problems_of_rows.get_or_init(|| self.of_agents_and_tasks()).iter().cloned());
+        problems.extend(self.problems_of_rows.get_or_init(|| self.of_rows()).iter().cloned());
         for code in [Code::FrameworkDisconnected, Code::FrameworkHoarding, Code::FrameworkStarving] {
             let rows = self.frameworks.iter().filter(|row| row.problem(health) == Some(code));
             problems.extend(rows.take(SAME_CODE_MAX).map(|row| self.of_framework(row, code, health)));
@@ -89,7 +96,7 @@ impl View {
         (recent.len() >= terms_min).then(|| about(found, Kind::Master, [""; 0], Some(*recent[0])))
     }
 
-    fn of_agents_and_tasks(&self) -> Vec<Problem> {
+    fn of_rows(&self) -> Vec<Problem> {
         let states = [
             AgentState::Unreachable,
             AgentState::Disconnected,
@@ -101,6 +108,7 @@ impl View {
         problems.extend(self.failing_agents().take(SAME_CODE_MAX));
         problems.extend(self.agents.iter().filter_map(|row| self.stuck_drain(row)).take(SAME_CODE_MAX));
         problems.extend(self.rising_failures());
+        problems.extend(self.stack_problems(self.stacks()));
         problems
     }
 
@@ -151,22 +159,23 @@ impl View {
     /// Finds the agents whose newest tasks have all failed.
     ///
     /// A program that fails everywhere says nothing about its agent. Different programs must therefore have failed to start, or
-    /// the framework must have success on another agent.
+    /// the framework must have success on another agent. In a stack, only an instance with the same template counts as that success.
     fn failing_agents(&self) -> impl Iterator<Item = Problem> {
         let has_run =
             |row: &TaskRow| row.task.statuses.iter().any(|status| status.state == TaskState::Running);
         let is_good = |row: &TaskRow| matches!(row.state, TaskState::Running | TaskState::Finished);
+        let is_suspect =
+            |agent: &&AgentRow| agent.state == AgentState::Active && agent.failures >= FAILURES_IN_A_ROW;
+        let suspects: Vec<_> = self.agents.iter().filter(is_suspect).collect();
         // Two agents are enough to know that a framework has success on another one.
-        let mut successes = BTreeMap::<usize, BTreeSet<Option<usize>>>::new();
-        for row in self.tasks.iter().filter(|row| is_good(row)) {
-            let agents = successes.entry(row.framework).or_default();
+        let mut successes = BTreeMap::<_, BTreeSet<Option<usize>>>::new();
+        for row in self.tasks.iter().filter(|row| !suspects.is_empty() && is_good(row)) {
+            let agents = successes.entry((row.framework, self.template_of(row))).or_default();
             if agents.len() < 2 {
                 agents.insert(row.agent);
             }
         }
-        let is_suspect =
-            |agent: &&AgentRow| agent.state == AgentState::Active && agent.failures >= FAILURES_IN_A_ROW;
-        self.agents.iter().filter(is_suspect).filter_map(move |agent| {
+        suspects.into_iter().filter_map(move |agent| {
             // Tasks that a crash of the machine has ended say nothing about the next ones.
             let is_recent = |row: &TaskRow| !has_run(row) || row.started() >= agent.agent.reregistered;
             let has_failed = |row: &TaskRow| row.failed_since(self.hour_ago()).is_some() && is_recent(row);
@@ -175,19 +184,24 @@ impl View {
             newest.sort_by_key(|row| Reverse(row.launch));
             let failed: Vec<_> = newest.into_iter().take_while(|row| has_failed(row)).collect();
             let last = failed.first()?;
-            let are_different = failed.iter().any(|row| row.name() != last.name());
-            let blames_agent = |row: &&&TaskRow| {
-                let reason = row.task.statuses.last().and_then(|status| status.reason);
-                let elsewhere = successes.get(&row.framework).into_iter().flatten();
-                let is_built_in = row.task.spec.executor.is_none();
-                let could_not_start = match reason {
+            let could_not_start =
+                |row: &TaskRow| match row.task.statuses.last().and_then(|status| status.reason) {
                     Some(Reason::ContainerLaunchFailed) => true,
                     Some(Reason::ExecutorTerminated | Reason::ExecutorRegistrationTimeout) => {
-                        is_built_in && !has_run(row)
+                        row.task.spec.executor.is_none() && !has_run(row)
                     }
                     _ => false,
                 };
-                are_different && could_not_start || elsewhere.into_iter().any(|other| *other != row.agent)
+            let not_started = failed.iter().filter(|row| could_not_start(row));
+            let programs = not_started.map(|row| match self.template_of(row) {
+                Some((service, _)) => (Some(row.framework), service),
+                None => (None, row.name()),
+            });
+            let are_different = BTreeSet::from_iter(programs).len() > 1;
+            let blames_agent = |row: &&&TaskRow| {
+                let elsewhere = successes.get(&(row.framework, self.template_of(row))).into_iter().flatten();
+                are_different && could_not_start(row)
+                    || elsewhere.into_iter().any(|other| *other != row.agent)
             };
             let found = problem(
                 Code::AgentFailing,
@@ -202,6 +216,13 @@ impl View {
                 about(found, Kind::Agent, [&agent.agent.id], failed.last().and_then(|row| row.ended()))
             })
         })
+    }
+
+    /// The service and the template of a task that is an instance of a stack.
+    fn template_of<'a>(&self, row: &'a TaskRow) -> Option<(&'a str, Fingerprint)> {
+        let (service, _, fingerprint) =
+            self.state.stack_of(&row.task.framework)?.parse_task_id(&row.task.spec.id)?;
+        Some((service, fingerprint))
     }
 
     fn stuck_drain(&self, row: &AgentRow) -> Option<Problem> {
@@ -251,6 +272,14 @@ impl View {
     fn of_framework(&self, row: &FrameworkRow, code: Code, health: &Health) -> Problem {
         let (name, id) = (&row.name, self.short(&row.framework.id));
         let found = match code {
+            Code::FrameworkDisconnected if has_stack_principal(&row.framework) => problem(
+                code,
+                format!("Stack {name} is not in the restored backup"),
+                "Its instances continue, but none is replaced",
+                format!(
+                    "`mesarch stack deploy` with its file adopts them; a detached run just finishes. `mesarch teardown {id}` kills them"
+                ),
+            ),
             Code::FrameworkDisconnected => problem(
                 code,
                 format!("Framework {name} is disconnected"),
@@ -301,6 +330,8 @@ impl FrameworkRow {
                 .is_some_and(|(first, _)| first == id)
         };
         match self.state {
+            // The slots of a stack say what it lacks.
+            _ if self.framework.is_built_in() => None,
             FrameworkState::Disconnected => Some(Code::FrameworkDisconnected),
             FrameworkState::Active if allocation.hoarding.contains(id) => Some(Code::FrameworkHoarding),
             FrameworkState::Active if is_idle && starves() => Some(Code::FrameworkStarving),
@@ -333,7 +364,7 @@ fn leadership(health: &Health) -> Option<Problem> {
 }
 
 /// Returns the most specific problem of a master.
-fn of_master(health: &Health, member: &Member) -> Option<Problem> {
+pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
     let (state, vitals) = (health.state_of(member), member.vitals.unwrap_or_default());
     let name = format!("Master {} ({})", member.node, member.client);
     let consequence = match health.failures_tolerated {

@@ -14,14 +14,17 @@ use mesarch_mesos_api::url::authority;
 use mesarch_proto::{cluster::Problem, fields};
 use mesarch_state::{
     Published, State, Viewer,
-    model::{Agent, Attachment, COMPLETED_TASKS_MAX, Connection, DrainState, Framework, Task},
+    model::{
+        Agent, Attachment, COMPLETED_TASKS_MAX, Connection, DrainState, Framework, Task,
+        stack::PRINCIPAL_PREFIX,
+    },
 };
 use mesarch_types::{
     AgentId, FrameworkId, LaunchId, Millis, Quantities, Role, TaskState, WallMillis, acl::Permissions,
 };
 
 use crate::{
-    AgentHealth, AgentState, FrameworkState, Totals,
+    AgentHealth, AgentState, FrameworkState, StackRow, Totals,
     amounts::{Amounts, Kind, Usage},
     format::{HOUR_MS, shortened},
     lookup::TASK_ID_BYTES,
@@ -39,7 +42,7 @@ pub struct View {
     pub built: WallMillis,
     /// True if the ACLs can hide objects from the user.
     pub is_restricted: bool,
-    permissions: Arc<Permissions>,
+    pub(crate) permissions: Arc<Permissions>,
     prefix: String,
     /// Present agents, then unreachable ones.
     pub agents: Vec<AgentRow>,
@@ -56,6 +59,7 @@ pub struct View {
     /// Numbers of agents by state.
     pub agent_counts: BTreeMap<AgentState, usize>,
     totals: OnceLock<Totals>,
+    pub(crate) stacks: OnceLock<Vec<StackRow>>,
     pub(crate) problems_of_rows: OnceLock<Vec<Problem>>,
     consumption: OnceLock<BTreeMap<Role, Quantities>>,
 }
@@ -96,8 +100,8 @@ pub struct FrameworkRow {
     pub framework: Arc<Framework>,
     /// The name for display, or the id of a framework without a name.
     pub name: String,
-    /// The id after [`WHOLE_ID_MARK`], if it needs one.
-    marked_id: Option<String>,
+    /// The [`short_stack_id`], or the id after [`WHOLE_ID_MARK`] if it needs one.
+    short_id: Option<String>,
     /// The one state that all interfaces show.
     pub state: FrameworkState,
     /// The time of the removal or of the disconnection.
@@ -198,11 +202,6 @@ impl TaskRow {
 }
 
 impl FrameworkRow {
-    /// Returns true for a removed framework, and for a detached run whose tasks have ended.
-    pub fn has_ended(&self) -> bool {
-        matches!(self.state, FrameworkState::Removed | FrameworkState::Ended)
-    }
-
     /// Returns true unless the framework was removed.
     pub fn is_present(&self) -> bool {
         self.state != FrameworkState::Removed
@@ -231,19 +230,47 @@ fn is_short_id(text: &str) -> bool {
         .is_some_and(|(first, second)| is_number(first) && is_number(second.trim_start_matches(['S', 'O'])))
 }
 
-/// Returns the id that a name in a path stands for. The result does not depend on the other objects, so that no framework can
-/// take over the address of another one.
-fn full_id(prefix: &str, name: &str) -> String {
+/// Length of the short id of a stack's framework: `stack-` and eight digits.
+const SHORT_STACK_ID_BYTES: usize = 14;
+
+fn is_short_stack_id(text: &str) -> bool {
+    let is_hex = |digits: &str| digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    text.len() == SHORT_STACK_ID_BYTES && text.strip_prefix("stack-").is_some_and(is_hex)
+}
+
+/// Returns true for the framework of a stack, also if the stack was removed, or is newer than a restored backup.
+pub(crate) fn has_stack_principal(framework: &Framework) -> bool {
+    framework.spec.principal.as_ref().is_some_and(|principal| principal.starts_with(PRINCIPAL_PREFIX))
+}
+
+/// The beginning of the random id of a stack's framework. If two are equal, only the first framework uses it.
+fn short_stack_id(framework: &Framework) -> Option<&str> {
+    framework
+        .id
+        .as_str()
+        .get(..SHORT_STACK_ID_BYTES)
+        .filter(|id| has_stack_principal(framework) && is_short_stack_id(id))
+}
+
+/// Returns the id that a name in a path stands for. The result does not depend on the ids that frameworks choose, so that no
+/// framework can take over the address of another one.
+fn full_id(state: &State, prefix: &str, name: &str) -> String {
     match name.strip_prefix(WHOLE_ID_MARK) {
         Some(whole) => whole.to_owned(),
         None if is_short_id(name) => format!("{prefix}{name}"),
+        None if is_short_stack_id(name) => {
+            let removed = state.removed_frameworks().filter_map(|(_, removed)| removed.record.as_deref());
+            let found =
+                state.frameworks().chain(removed).find(|framework| short_stack_id(framework) == Some(name));
+            found.map(|framework| framework.id.to_string()).unwrap_or_default()
+        }
         None => name.to_owned(),
     }
 }
 
 /// Finds a present or removed framework by its name in a path.
 pub fn framework_in_path<'a>(state: &'a State, name: &str) -> Option<&'a Framework> {
-    let id = full_id(&id_prefix(state), name).into();
+    let id = full_id(state, &id_prefix(state), name).into();
     state.framework(&id).or_else(|| state.removed_framework(&id)?.record.as_deref())
 }
 
@@ -282,6 +309,7 @@ impl View {
             total: Amounts::default(),
             agent_counts: BTreeMap::new(),
             totals: OnceLock::new(),
+            stacks: OnceLock::new(),
             problems_of_rows: OnceLock::new(),
             consumption: OnceLock::new(),
         };
@@ -304,6 +332,7 @@ impl View {
         let present = state.frameworks().map(|framework| (Arc::new(framework.clone()), None));
         let removed =
             state.removed_frameworks().filter_map(|(_, it)| Some((it.record.clone()?, Some(it.wall))));
+        let mut stack_ids = HashSet::new();
         for (framework, removed) in present.chain(removed) {
             self.framework_positions.insert(framework.id.clone(), self.frameworks.len());
             let (has_filters, usage) = (filtering.contains(&framework.id), Usage::default());
@@ -312,15 +341,16 @@ impl View {
             let id = framework.id.as_str();
             let (state, since) = match (removed, &framework.connection) {
                 (Some(at), _) => (FrameworkState::Removed, Some(at)),
-                _ if framework.is_detached_run() => (FrameworkState::Detached, None),
                 (_, Connection::Disconnected { at, .. }) => {
                     (FrameworkState::Disconnected, Some(self.wall_time(*at)))
                 }
                 _ => (FrameworkState::Active, None),
             };
+            let needs_mark = is_short_id(id) || is_short_stack_id(id) || id.starts_with(WHOLE_ID_MARK);
+            let of_stack =
+                short_stack_id(&framework).map(str::to_owned).filter(|id| stack_ids.insert(id.clone()));
             self.frameworks.push(FrameworkRow {
-                marked_id: (is_short_id(id) || id.starts_with(WHOLE_ID_MARK))
-                    .then(|| format!("{WHOLE_ID_MARK}{id}")),
+                short_id: of_stack.or_else(|| needs_mark.then(|| format!("{WHOLE_ID_MARK}{id}"))),
                 name: shortened(name.unwrap_or(id)),
                 framework,
                 state,
@@ -475,15 +505,7 @@ impl View {
             }
             self.tasks.push(row);
         }
-        let row = &mut self.frameworks[position];
-        row.tasks = first..self.tasks.len();
-        // A user who sees none of the tasks cannot know that they have ended.
-        if row.state == FrameworkState::Detached
-            && row.live_tasks == 0
-            && !(self.is_restricted && row.tasks.is_empty())
-        {
-            row.state = FrameworkState::Ended;
-        }
+        self.frameworks[position].tasks = first..self.tasks.len();
     }
 
     /// Returns the framework that a name means, unless it was removed.
@@ -527,13 +549,13 @@ impl View {
     /// Returns the short id of an agent, framework or offer: its id, without the cluster's prefix if possible.
     pub fn short<'a>(&'a self, id: &'a (impl AsRef<str> + ?Sized)) -> &'a str {
         let id = id.as_ref();
-        let marked = || self.framework(id)?.marked_id.as_deref();
-        id.strip_prefix(&self.prefix).filter(|rest| is_short_id(rest)).or_else(marked).unwrap_or(id)
+        let of_framework = || self.framework(id)?.short_id.as_deref();
+        id.strip_prefix(&self.prefix).filter(|rest| is_short_id(rest)).or_else(of_framework).unwrap_or(id)
     }
 
     /// The inverse of [`Self::short`].
     pub fn full_id(&self, name: &str) -> String {
-        full_id(&self.prefix, name)
+        full_id(&self.state, &self.prefix, name)
     }
 
     /// Returns the agent with this full id.
@@ -549,6 +571,12 @@ impl View {
     /// Returns the tasks of a framework.
     pub fn tasks_of(&self, row: &FrameworkRow) -> &[TaskRow] {
         &self.tasks[row.tasks.clone()]
+    }
+
+    /// Returns the live task with this full id, or else the newest one.
+    pub fn task_of(&self, framework: &FrameworkRow, id: &str) -> Option<&TaskRow> {
+        let hash = prefix_hash(id);
+        self.tasks_of(framework).iter().find(|row| row.id_hash == hash && row.id() == id)
     }
 
     /// Returns the tasks of an agent.

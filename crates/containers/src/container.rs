@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use mesarch_mesos_api::command_exit::CommandExit;
+use mesarch_mesos_api::{command_exit::CommandExit, secrets::is_file};
 use mesarch_proto::mesos::v1::{CommandInfo, Resource, TaskInfo, Volume, volume};
 use nix::unistd::User;
 use rustix::process::Signal;
@@ -25,7 +25,7 @@ use crate::{
     output::OutputFile,
     process::{ProcessId, end_run},
     runtime::{Runtime, select},
-    users,
+    secret_files, users,
     volumes::Sandbox,
 };
 
@@ -85,6 +85,8 @@ pub struct Running {
     pub addresses: Vec<IpAddr>,
     /// The runtime's description of the container. Frameworks get it as the data of TASK_RUNNING.
     pub details: Option<Bytes>,
+    /// The digest under which a registry has the image, such as `sha256:…`.
+    pub image_digest: Option<String>,
 }
 
 /// Exit status of a task's program, and its memory use if that exceeded the limit.
@@ -110,8 +112,15 @@ impl Container {
         let started = self.runtime().start(self.clone(), signals).await;
         if started.is_err() {
             self.remove_group().await;
+            secret_files::remove(&self).await;
         }
-        started
+        let Started { running, wait } = started?;
+        let wait = Box::pin(async move {
+            let ending = wait.await;
+            secret_files::remove(&self).await;
+            ending
+        });
+        Ok(Started { running, wait })
     }
 
     /// Prepares another command in the running container, with the same files, variables and limits.
@@ -258,10 +267,12 @@ impl Container {
     }
 
     /// The task's container, with a mount over the directory of each read-only persistent volume. The sandbox has only a link to it.
+    /// Files are left out, because the launcher does not mount them.
     pub(crate) fn info_with_read_only_volumes(
         &self,
     ) -> io::Result<Option<mesarch_proto::mesos::v1::ContainerInfo>> {
         let mut info = self.task.container.clone();
+        info.iter_mut().for_each(|info| info.volumes.retain(|volume| !is_file(volume)));
         for path in self.read_only_volumes()?.iter().map(|volume| volume.display().to_string()) {
             if !rustix::process::geteuid().is_root() {
                 tracing::warn!(path, "the volume stays writable, because the agent does not run as root");

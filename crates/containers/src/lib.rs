@@ -23,6 +23,7 @@ mod images;
 mod init_shell;
 mod output;
 mod runtime;
+mod secret_files;
 mod settings;
 mod terminal;
 mod validation;

@@ -44,6 +44,11 @@ pub fn current() -> io::Result<User> {
     User::from_uid(uid)?.ok_or_else(missing)
 }
 
+/// The ids of a user and of its main group.
+pub(crate) fn ids(user: &User) -> (u32, u32) {
+    (user.uid.as_raw(), user.gid.as_raw())
+}
+
 /// Returns true if this process can start tasks as other users.
 pub fn can_switch() -> bool {
     Uid::effective().is_root()

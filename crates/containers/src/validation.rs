@@ -1,8 +1,9 @@
 //! Rejects containers with unsupported features. A task must not start without a feature that its framework expects.
 
+use mesarch_mesos_api::secrets::is_file;
 use mesarch_proto::mesos::v1::{ContainerInfo, NetworkInfo, Resource, TaskInfo, executor_info, linux_info};
 
-use crate::{runtime::select, volumes};
+use crate::{runtime::select, secret_files, volumes};
 
 /// Name of the resource for GPUs.
 pub const GPUS: &str = "gpus";
@@ -33,7 +34,9 @@ pub fn refusal(task: &TaskInfo) -> Option<String> {
         Some(_) => (ContainerUse::Nothing, ContainerUse::Executor),
     };
     let check = |info: Option<&ContainerInfo>, used| select(info).refusal(task, info?, used);
-    check(task.container.as_ref(), task_use).or_else(|| check(executor?.container.as_ref(), executor_use))
+    check(task.container.as_ref(), task_use)
+        .or_else(|| secret_files::refusal(task))
+        .or_else(|| check(executor?.container.as_ref(), executor_use))
 }
 
 /// Reason why the launcher cannot provide a container, if any.
@@ -61,5 +64,9 @@ pub(crate) fn refusal_of_launcher(info: &ContainerInfo, used: ContainerUse) -> O
     ];
     let missing =
         asked.into_iter().find_map(|(asked, what)| asked.then(|| format!("not implemented: {what}")));
-    missing.or_else(|| volumes::refusal(info, used == ContainerUse::Task { in_group: true }))
+    let mut mounted = info.clone();
+    if matches!(used, ContainerUse::Task { .. }) {
+        mounted.volumes.retain(|volume| !is_file(volume));
+    }
+    missing.or_else(|| volumes::refusal(&mounted, used == ContainerUse::Task { in_group: true }))
 }

@@ -28,13 +28,15 @@ use nix::{
 use rustix::{
     fs::{
         FileType, Gid, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, Uid, fchown, fstat, fstatfs,
-        mkdirat, open, openat, openat2, readlinkat,
+        mkdirat, open, openat, openat2, readlinkat, symlinkat,
     },
     io::Errno,
     mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree},
     process::{Resource, Rlimit, geteuid, setrlimit},
 };
 use serde::{Deserialize, Serialize};
+
+use crate::users;
 
 /// Flags of a file system that a read-only mount of one of its directories keeps.
 const PRESERVED_FLAGS: [(FsFlags, MsFlags); 3] = [
@@ -103,8 +105,8 @@ pub(crate) struct Sandbox<'container> {
 }
 
 impl Sandbox<'_> {
-    fn volume_path(&self, directory: &Path, path: &str) -> VolumePath {
-        let owner = self.owner.map(|owner| (owner.uid.as_raw(), owner.gid.as_raw()));
+    fn volume_path(&self, directory: &Path, path: impl Into<PathBuf>) -> VolumePath {
+        let owner = self.owner.map(users::ids);
         let link_targets = self.link_targets.to_vec();
         VolumePath::Sandbox { sandbox: directory.to_owned(), path: path.into(), owner, link_targets }
     }
@@ -115,6 +117,13 @@ impl Sandbox<'_> {
     /// Returns an error if the path contains a link that leads out of the sandbox, and not to a persistent volume.
     pub(crate) fn create_directory(&self, path: &str) -> io::Result<()> {
         self.volume_path(self.directory, path).open(FileType::Directory).map(drop)
+    }
+
+    /// Creates a link to `original`, and its directory like [`Sandbox::create_directory`]. Fails if `path` exists.
+    pub(crate) fn create_link(&self, path: &Path, original: &Path) -> io::Result<()> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        let parent = self.volume_path(self.directory, parent).open(FileType::Directory)?;
+        Ok(as_user(self.owner.map(users::ids), || symlinkat(original, &parent, name))?)
     }
 
     /// The content of a volume.
@@ -301,12 +310,18 @@ fn create(
         }
         return Ok(());
     }
+    Ok(as_user(owner, create)?)
+}
+
+/// Creates a file with the permissions of a user and group. `None` means those of this process.
+fn as_user<T>(ids: Option<(u32, u32)>, create: impl FnOnce() -> T) -> T {
+    let Some((uid, gid)) = ids else { return create() };
     // These calls affect only this thread.
     let (group, user) = (setfsgid(gid.into()), setfsuid(uid.into()));
     let created = create();
     setfsuid(user);
     setfsgid(group);
-    Ok(created?)
+    created
 }
 
 /// Mounts volumes in the current mount namespace, for a program that runs in `directory`.
@@ -433,7 +448,7 @@ mod tests {
             r#"{ "mode": "RW", "container_path": "", "host_path": "/srv" }"#,
             r#"{ "mode": "RW", "container_path": "/data", "host_path": "../other" }"#,
             r#"{ "mode": "RW", "container_path": "/data", "source": { "type": "HOST_PATH", "host_path": { "path": "srv" } } }"#,
-            r#"{ "mode": "RW", "container_path": "/data", "source": { "type": "SECRET", "secret": {} } }"#,
+            r#"{ "mode": "RW", "container_path": "/data", "source": { "type": "SECRET" } }"#,
             r#"{ "mode": "RW", "container_path": "/", "host_path": "/srv" }"#,
             r#"{ "mode": "RW", "container_path": "/data", "host_path": "/srv" },
                 { "mode": "RW", "container_path": "/data/more", "host_path": "/srv" }"#,

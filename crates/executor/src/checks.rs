@@ -3,6 +3,8 @@
 //! A health check decides whether a task is healthy; a task that is not healthy for too long is killed. A check only
 //! reports its result. Both run inside the network and the container of the task. A check that cannot run, for example
 //! because the Docker Engine restarts, has no result: it says nothing about the task.
+//!
+//! The health checks of stacks have the rules of Compose instead, see [`StackHealth`].
 
 use std::{
     fs::{File, metadata},
@@ -14,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use mesarch_containers::{Container, ExecError, environment::PATH, process::ProcessId};
+use mesarch_containers::{Container, ExecError, Running, environment::PATH, process::ProcessId, users};
 use mesarch_proto::mesos::v1::{
     CheckInfo, CheckStatusInfo, CommandInfo, HealthCheck, TaskInfo, check_info, check_status_info,
     health_check, network_info::Protocol,
@@ -25,6 +27,8 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout},
 };
+
+use crate::stack_health::StackHealth;
 
 /// Timeout of a check without a timeout.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
@@ -66,18 +70,27 @@ impl CommandRunner for Arc<Container> {
 /// Starts the checks of a task. They end when the result is dropped.
 pub(super) fn start(
     task: &TaskInfo,
-    pid: Option<i32>,
+    running: &Running,
     runner: impl CommandRunner,
     reports: &mpsc::Sender<(String, CheckReport)>,
 ) -> JoinSet<()> {
-    let mut checks = JoinSet::new();
+    let (mut checks, pid) = (JoinSet::new(), running.pid);
     let process = pid.and_then(|pid| ProcessId::of(pid).ok());
     // The process may have ended already, or run where this executor cannot see it.
     let held_until = (pid.is_some() && process.is_none()).then(|| Instant::now() + ENDS_WITHIN);
     let reports = Reports { task: task.task_id.value.clone(), process, held_until, sender: reports.clone() };
     let target = CheckTarget { pid, runner };
     if let Some(check) = task.health_check.clone() {
-        checks.spawn(watch_health(check, target.clone(), reports.clone()));
+        let (target, reports) = (target.clone(), reports.clone());
+        match StackHealth::new(task, &check) {
+            None => checks.spawn(watch_health(check, target, reports)),
+            // Clients reach a container at its own address, not at loopback. Only root can enter its network.
+            Some(health) => {
+                let host = running.addresses.first().copied();
+                let target = CheckTarget { pid: pid.filter(|_| users::can_switch()), ..target };
+                checks.spawn(watch_stack_health(check, health, host, target, reports))
+            }
+        };
     }
     if let Some(check) = task.check.clone() {
         checks.spawn(watch(check, target, reports));
@@ -143,22 +156,55 @@ impl<R: CommandRunner> CheckTarget<R> {
             }
         }
     }
-}
 
-async fn watch_health<R: CommandRunner>(check: HealthCheck, target: CheckTarget<R>, reports: Reports) {
-    let Some(probe) = health_probe(&check) else { return };
-    let began = Instant::now();
-    let (mut healthy, mut failures) = (None, 0_u32);
-    sleep(seconds(check.delay_seconds())).await;
-    loop {
-        let result = target.probe(&probe, limit(check.timeout_seconds())).await;
-        let failure = match (&probe, result) {
+    /// Runs the probe of a health check. Returns the reason if it fails, and an error if it cannot run.
+    async fn failure(&self, probe: &Probe, check: &HealthCheck) -> io::Result<Option<String>> {
+        Ok(match (probe, self.probe(probe, limit(check.timeout_seconds())).await) {
             (Probe::Http(_), Ok(code)) if HEALTHY_STATUS.contains(&code) => None,
             (Probe::Http(_), Ok(code)) => Some(format!("HTTP status {code}")),
             (_, Ok(0)) => None,
             (_, Ok(status)) => Some(format!("exit status {status}")),
             (_, Err(ExecError::Failed(error))) => Some(error.to_string()),
-            (_, Err(ExecError::NotRun(error))) => {
+            (_, Err(ExecError::NotRun(error))) => return Err(error),
+        })
+    }
+}
+
+async fn watch_stack_health<R: CommandRunner>(
+    check: HealthCheck,
+    mut health: StackHealth,
+    host: Option<IpAddr>,
+    target: CheckTarget<R>,
+    reports: Reports,
+) {
+    let Some(probe) = health_probe(&check, host) else { return };
+    let began = Instant::now();
+    loop {
+        match target.failure(&probe, &check).await {
+            Ok(failure) => {
+                if health.record(failure.is_none(), began.elapsed()) {
+                    reports.send(CheckReport::Health { failure, kill: false }).await;
+                }
+            }
+            // The warning would be the last output of a program that has crashed.
+            Err(_) if target.pid.is_some() && reports.process.as_ref().is_none_or(ProcessId::is_ending) => {}
+            Err(error) => {
+                tracing::warn!(task = %reports.task, %error, "a health check cannot run; trying again")
+            }
+        }
+        sleep(health.pause()).await;
+    }
+}
+
+async fn watch_health<R: CommandRunner>(check: HealthCheck, target: CheckTarget<R>, reports: Reports) {
+    let Some(probe) = health_probe(&check, None) else { return };
+    let began = Instant::now();
+    let (mut healthy, mut failures) = (None, 0_u32);
+    sleep(seconds(check.delay_seconds())).await;
+    loop {
+        let failure = match target.failure(&probe, &check).await {
+            Ok(failure) => failure,
+            Err(error) => {
                 tracing::warn!(task = %reports.task, %error, "a health check cannot run; trying again");
                 sleep(seconds(check.interval_seconds())).await;
                 continue;
@@ -219,7 +265,12 @@ fn status(kind: check_info::Type, result: Option<Option<u32>>) -> CheckStatusInf
     status
 }
 
-fn health_probe(check: &HealthCheck) -> Option<Probe> {
+/// `host` replaces the loopback address.
+fn health_probe(check: &HealthCheck, host: Option<IpAddr>) -> Option<Probe> {
+    let address = |protocol, port| {
+        let local = address(protocol, port);
+        SocketAddr::new(host.unwrap_or(local.ip()), local.port())
+    };
     match check.r#type() {
         health_check::Type::Command => check.command.clone().map(Probe::Command),
         health_check::Type::Http => {
@@ -297,7 +348,7 @@ fn request(url: &str, longest: Duration) -> Result<u32, ExecError> {
     const UNUSED_ID: u32 = 65_533;
     let mut curl = Command::new("curl");
     // The task's server chooses the responses and the targets of redirects.
-    if mesarch_containers::users::can_switch() {
+    if users::can_switch() {
         curl.uid(UNUSED_ID).gid(UNUSED_ID).current_dir("/");
     }
     curl.args([
@@ -321,7 +372,7 @@ fn request(url: &str, longest: Duration) -> Result<u32, ExecError> {
 }
 
 /// Converts a time of a check. Frameworks use huge numbers for "never".
-fn seconds(seconds: f64) -> Duration {
+pub(super) fn seconds(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds.clamp(0.0, UNLIMITED.as_secs_f64())).unwrap_or_default()
 }
 
@@ -359,7 +410,7 @@ mod tests {
     async fn reports(task: TaskInfo, answers: &[i32], count: usize) -> Vec<CheckReport> {
         let (sender, mut reports) = mpsc::channel(8);
         let answers = Answers(Arc::new(Mutex::new(answers.iter().copied().collect())));
-        let _checks = start(&task, None, answers, &sender);
+        let _checks = start(&task, &Running::default(), answers, &sender);
         let mut received = Vec::new();
         while received.len() < count {
             received.push(timeout(Duration::from_secs(20), reports.recv()).await.unwrap().unwrap().1);
@@ -416,11 +467,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_check_of_a_stack_starts_at_once_reports_changes_and_never_kills() {
+        let mut task = health(0.0);
+        task.health_check.as_mut().unwrap().delay_seconds = Some(1000.0);
+        let key = mesarch_types::START_INTERVAL_LABEL.into();
+        task.labels
+            .get_or_insert_default()
+            .labels
+            .push(mesarch_proto::mesos::v1::Label { key, value: Some("1".into()) });
+        let found = reports(task, &[1, 0, 0, 2, 0, 3, NOT_RUN, 4, 5, 0], 3).await;
+        let expected = [None, Some("exit status 4".to_owned()), None];
+        assert_eq!(found, expected.map(|failure| CheckReport::Health { failure, kill: false }));
+    }
+
+    #[tokio::test]
     async fn a_task_that_has_just_ended_is_not_unhealthy() {
         let mut child = Command::new("true").spawn().unwrap();
         let (pid, (sender, mut reports)) = (child.id().cast_signed(), mpsc::channel(8));
         ProcessId::of(pid).unwrap().ended().await.unwrap();
-        let start = || start(&health(0.0), Some(pid), Answers(Arc::new(Mutex::new([137].into()))), &sender);
+        let running = Running { pid: Some(pid), ..Running::default() };
+        let start = || start(&health(0.0), &running, Answers(Arc::new(Mutex::new([137].into()))), &sender);
         let _of_zombie = start();
         child.wait().unwrap();
         let _of_missing_process = start();
@@ -484,5 +550,27 @@ mod tests {
         let job = move || request(&url, longest).inspect_err(|_| ended.send(()).unwrap());
         let result = timeout(Duration::from_secs(30), in_network(None, longest, job)).await.unwrap();
         assert!(matches!(result, Err(ExecError::Failed(_))) && has_ended.try_recv().is_ok());
+    }
+
+    #[tokio::test]
+    async fn the_check_of_a_stack_connects_to_the_address_of_the_container() {
+        for (listens_on, is_healthy) in [("127.0.0.2:0", true), ("127.0.0.1:0", false)] {
+            let (server, mut task) = (std::net::TcpListener::bind(listens_on).unwrap(), health(0.0));
+            let check = task.health_check.as_mut().unwrap();
+            check.set_type(health_check::Type::Tcp);
+            check.tcp.get_or_insert_default().port = server.local_addr().unwrap().port().into();
+            let label = mesarch_proto::mesos::v1::Label {
+                key: mesarch_types::START_INTERVAL_LABEL.into(),
+                value: Some("1".into()),
+            };
+            task.labels.get_or_insert_default().labels.push(label);
+            let running = Running { addresses: vec![[127, 0, 0, 2].into()], ..Running::default() };
+            let (sender, mut reports) = mpsc::channel(8);
+            let _checks = start(&task, &running, Answers(Arc::default()), &sender);
+            assert_eq!(
+                matches!(reports.recv().await, Some((_, CheckReport::Health { failure: None, .. }))),
+                is_healthy
+            );
+        }
     }
 }

@@ -208,7 +208,7 @@ impl Executor {
         // A program that starts after the kill is reported only when it has ended.
         let Some(task) = self.tasks.get_mut(id).filter(|task| !task.is_killed()) else { return };
         let container = self.config.container(task, running.pid.and_then(|pid| ProcessId::of(pid).ok()));
-        let checks = checks::start(&task.info, running.pid, container, &self.checked_sender);
+        let checks = checks::start(&task.info, &running, container, &self.checked_sender);
         task.started(running, checks);
         let status = task.status(TaskState::TaskRunning, None);
         self.report(status);

@@ -18,6 +18,7 @@
 mod checks;
 mod executor;
 mod limitation;
+mod stack_health;
 mod task;
 pub mod task_info;
 

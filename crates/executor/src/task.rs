@@ -6,10 +6,12 @@ use bytes::Bytes;
 use mesarch_containers::{Ending, Running, properties};
 use mesarch_mesos_api::command_exit::CommandExit;
 use mesarch_proto::mesos::v1::{
-    CheckStatusInfo, ContainerId, ContainerStatus, KillPolicy, NetworkInfo, TaskInfo, TaskState, TaskStatus,
+    CheckStatusInfo, ContainerId, ContainerStatus, KillPolicy, Label, Labels, NetworkInfo, TaskInfo,
+    TaskState, TaskStatus,
     network_info::{IpAddress, Protocol},
     task_status::Reason,
 };
+use mesarch_types::IMAGE_DIGEST_LABEL;
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
@@ -193,7 +195,10 @@ impl Task {
     /// Creates an update.
     pub(super) fn status(&self, state: TaskState, message: Option<String>) -> TaskStatus {
         let is_running = state == TaskState::TaskRunning;
-        let Running { pid, addresses, details } = &self.running;
+        let Running { pid, addresses, details, image_digest } = &self.running;
+        let digest = image_digest
+            .clone()
+            .map(|digest| Label { key: IMAGE_DIGEST_LABEL.to_owned(), value: Some(digest) });
         let address = |ip: &IpAddr| {
             let protocol = if ip.is_ipv6() { Protocol::IPv6 } else { Protocol::IPv4 };
             IpAddress { protocol: Some(protocol as i32), ip_address: Some(ip.to_string()) }
@@ -215,6 +220,7 @@ impl Task {
             message,
             uuid: Some(Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes())),
             container_status: container,
+            labels: digest.map(|digest| Labels { labels: vec![digest] }),
             data: details.clone().filter(|_| is_running),
             // In the last updates, only a failed health check that has ended the task counts.
             healthy: self.healthy.filter(|_| is_running || self.sickness.is_some()),

@@ -120,6 +120,19 @@ mod tests {
     }
 
     #[test]
+    fn only_http_1_needs_a_known_host() {
+        let policy = CrossOriginPolicy { allowed_hosts: Vec::new(), allow_jsonp: false };
+        let request = |version| {
+            Request::builder().version(version).header("host", "other.example.org").body(()).unwrap()
+        };
+        assert_eq!(
+            [Version::HTTP_11, Version::HTTP_2]
+                .map(|version| policy.check(&request(version), false, |_| false).is_ok()),
+            [false, true]
+        );
+    }
+
+    #[test]
     fn only_own_pages_may_send_requests() {
         for (site, origin, expect) in [
             (None, None, Ok(())),

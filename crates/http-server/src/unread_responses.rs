@@ -144,6 +144,15 @@ mod tests {
         Response::new(Body::from_stream(futures::stream::iter([std::io::Result::Ok(vec![0; bytes])])))
     }
 
+    #[test]
+    fn charges_add_up_to_the_limit_and_idle_users_are_forgotten() {
+        let (unread, ann) = (UnreadResponses::default(), "ann".into());
+        let charges = [BYTES_MAX - 2, 2, 1].map(|bytes| unread.charge(&ann, bytes));
+        assert_eq!(charges.map(|charge| charge.is_ok()), [true, true, false]);
+        unread.charge(&"bob".into(), 1).unwrap();
+        assert_eq!(unread.0.lock().len(), 1);
+    }
+
     #[tokio::test]
     async fn the_responses_of_a_user_count_until_their_data_is_sent() {
         let (unread, ann) = (Arc::<UnreadResponses>::default(), "ann".into());

@@ -177,6 +177,7 @@ impl AllocatorIndex {
             Change::OffersAbandoned(framework) => self.allocator.offers_abandoned(framework, now),
             Change::TermBegan
             | Change::Audited(_)
+            | Change::Stack(_)
             | Change::TaskUpdated { .. }
             | Change::TaskOutcome { .. }
             | Change::TaskRemoved(..)

@@ -61,7 +61,7 @@ impl Frameworks {
                     context.timers.at(end, Timer::FailoverEnd(framework.id.clone(), *epoch));
                 }
             }
-            Connection::Expected { .. } => {}
+            Connection::Expected { .. } | Connection::BuiltIn => {}
         }
     }
 

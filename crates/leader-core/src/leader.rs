@@ -339,6 +339,7 @@ impl Components {
             | Change::ExecutorAdded(_)
             | Change::ExecutorRemoved(_)
             | Change::Audited(_)
+            | Change::Stack(_)
             | Change::Policy => {}
         }
     }

@@ -1,16 +1,22 @@
 //! Processes large calls on separate threads, with limited concurrency. This keeps the worker threads available for
 //! other requests.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use mesarch_mesos_api::{ApiMessage, ContentType, DecodeError};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Size above which a call counts as large, in bytes.
 pub(crate) const LARGE_BYTES: usize = 64 * 1024;
 /// Maximum time that a large call waits for a thread.
 const PERMIT_WAIT: Duration = Duration::from_secs(5);
+/// Maximum time that work waits for the earlier work of its user.
+const TURN_WAIT: Duration = Duration::from_secs(30);
 
 /// Reason why work has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +25,60 @@ pub(crate) enum PoolError {
     Busy,
     /// The progress of the work is unknown.
     Panicked,
+}
+
+/// Gives each user `N` permits.
+#[derive(Debug, Default)]
+pub(crate) struct UserPermits<const N: usize>(parking_lot::Mutex<HashMap<String, Weak<Semaphore>>>);
+
+impl<const N: usize> UserPermits<N> {
+    /// Waits for a permit of `user`, for at most 30 seconds.
+    pub(crate) async fn acquire(&self, user: &str) -> Result<OwnedSemaphorePermit, PoolError> {
+        let permit = tokio::time::timeout(TURN_WAIT, self.semaphore_of(user).acquire_owned()).await;
+        permit.ok().and_then(Result::ok).ok_or(PoolError::Busy)
+    }
+
+    fn semaphore_of(&self, user: &str) -> Arc<Semaphore> {
+        let mut users = self.0.lock();
+        users.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore =
+            users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(Semaphore::new(N)));
+        users.insert(user.to_owned(), Arc::downgrade(&semaphore));
+        semaphore
+    }
+}
+
+/// Runs the work of each user one piece at a time, so that nobody waits for the queue of another user.
+#[derive(Debug)]
+pub(crate) struct FairPool {
+    pool: BlockingPool,
+    turns: UserPermits<1>,
+}
+
+impl Default for FairPool {
+    fn default() -> Self {
+        let pool = BlockingPool::new();
+        // One user must not occupy the only thread.
+        pool.permits.add_permits(1);
+        Self { pool, turns: UserPermits::default() }
+    }
+}
+
+impl FairPool {
+    /// Like [`BlockingPool::run`], after the earlier work of `user`.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        user: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, PoolError> {
+        let turn = self.turns.acquire(user).await?;
+        self.pool
+            .run(move || {
+                let _turn = turn;
+                work()
+            })
+            .await
+    }
 }
 
 /// Limits the number of large calls that are processed concurrently to half of the processors.
@@ -73,5 +133,20 @@ impl BlockingPool {
             true => Box::pin(self.run(move || read(&bytes))).await,
             false => Ok(read(&bytes)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_user_waits_only_for_own_permits() {
+        let permits = UserPermits::<2>::default();
+        let held = ["ann", "ann", "ann", "bob"].map(|user| permits.acquire(user).now_or_never());
+        assert_eq!(held.map(|permit| permit.is_some()), [true, true, false, true]);
+        assert!(permits.acquire("ann").await.is_ok());
     }
 }

@@ -22,7 +22,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::{
     Options,
-    blocking_pool::BlockingPool,
+    blocking_pool::{BlockingPool, FairPool, UserPermits},
     leader::{
         agent_links::Links,
         leadership::{Leadership, settled},
@@ -105,6 +105,10 @@ pub(crate) struct ServerContext {
     pub(crate) views: Arc<ViewCache>,
     /// Builds views, and writes answers and pages from them.
     pub(crate) view_pool: BlockingPool,
+    /// Checks the changes of stacks, and runs their plans.
+    pub(crate) stack_pool: FairPool,
+    /// Limits the decoded requests about stacks, which can be thousands of times as large as their bodies.
+    pub(crate) stack_requests: UserPermits<4>,
     /// The leader's last report, with the time of the request. Locked while the leader is asked.
     pub(crate) leader_health: tokio::sync::Mutex<Option<(Instant, ReportKey, Option<Health>)>>,
 }

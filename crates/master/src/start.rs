@@ -255,6 +255,8 @@ impl Master {
         let server = Arc::new(ServerContext {
             views: Arc::default(),
             view_pool: BlockingPool::new(),
+            stack_pool: Default::default(),
+            stack_requests: Default::default(),
             leader_health: Default::default(),
             schedule_edit: Default::default(),
             member_change: Default::default(),

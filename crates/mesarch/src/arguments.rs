@@ -12,6 +12,7 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   mesarch dev                                  start three masters and an agent on this machine
   mesarch run --cpus 0.5 --mem 64 make -j2     run a command on the cluster and print its output
+  mesarch stack deploy shop.yml                keep the services and jobs of a Compose file running
   mesarch status                               is the cluster well, and how full is it?
   mesarch get tasks                            list the running tasks
   mesarch logs -f TASK                         print the output of a task until it ends

@@ -1,6 +1,8 @@
 //! Finds the commands and the secrets in the description of a task.
 
-use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Secret, TaskInfo, environment::Variable};
+use mesarch_proto::mesos::v1::{
+    CommandInfo, ContainerInfo, Secret, TaskInfo, Volume, environment::Variable, volume::source,
+};
 
 /// Returns all commands of a task: its own, its executor's, and those of its checks.
 pub fn commands(task: &TaskInfo) -> impl Iterator<Item = &CommandInfo> {
@@ -10,8 +12,52 @@ pub fn commands(task: &TaskInfo) -> impl Iterator<Item = &CommandInfo> {
     [task.command.as_ref(), executor, health_check, check].into_iter().flatten()
 }
 
-/// Returns the secrets of all variables of a task. Masters send the values to agents in this order.
+/// Returns the secrets of all variables of a task, and then those of its files. Masters send the values to agents in this order.
 pub fn secrets(task: &TaskInfo) -> impl Iterator<Item = &Secret> {
+    variable_secrets(task).chain(files(task).map(|(_, secret)| secret))
+}
+
+/// Like [`secrets`], in the same order.
+pub fn secrets_mut(task: &mut TaskInfo) -> impl Iterator<Item = &mut Secret> {
+    let (variables, container) = variables_and_container(task);
+    variables
+        .filter_map(|variable| variable.secret.as_mut())
+        .chain(container.into_iter().flat_map(file_secrets_mut))
+}
+
+/// Returns true if a volume is a file: its only source is a secret.
+pub fn is_file(volume: &Volume) -> bool {
+    volume.host_path.is_none()
+        && volume.source.as_ref().is_some_and(|source| {
+            source.r#type() == source::Type::Secret
+                && source.secret.is_some()
+                && source.host_path.is_none()
+                && source.docker_volume.is_none()
+        })
+}
+
+/// Returns the path and the content of each file of a task. Executors cannot have files.
+pub fn files(task: &TaskInfo) -> impl Iterator<Item = (&str, &Secret)> {
+    let files =
+        task.container.iter().flat_map(|container| &container.volumes).filter(|volume| is_file(volume));
+    files.filter_map(|file| Some((file.container_path.as_str(), file.source.as_ref()?.secret.as_ref()?)))
+}
+
+/// Empties the values of the files, for responses. They are sealed, but large.
+pub fn without_file_values(mut container: ContainerInfo) -> ContainerInfo {
+    file_secrets_mut(&mut container)
+        .flat_map(|secret| &mut secret.value)
+        .for_each(|value| *value = Default::default());
+    container
+}
+
+fn file_secrets_mut(container: &mut ContainerInfo) -> impl Iterator<Item = &mut Secret> {
+    let files = container.volumes.iter_mut().filter(|volume| is_file(volume));
+    files.filter_map(|file| file.source.as_mut()?.secret.as_mut())
+}
+
+/// Returns the secrets of all variables of a task.
+pub fn variable_secrets(task: &TaskInfo) -> impl Iterator<Item = &Secret> {
     let variables =
         commands(task).filter_map(|command| command.environment.as_ref()).flat_map(|all| &all.variables);
     variables.filter_map(|variable| variable.secret.as_ref())
@@ -19,13 +65,19 @@ pub fn secrets(task: &TaskInfo) -> impl Iterator<Item = &Secret> {
 
 /// Returns the variables that have a secret, in the order of [`secrets`].
 pub fn secret_variables_mut(task: &mut TaskInfo) -> impl Iterator<Item = &mut Variable> {
+    variables_and_container(task).0.filter(|variable| variable.secret.is_some())
+}
+
+fn variables_and_container(
+    task: &mut TaskInfo,
+) -> (impl Iterator<Item = &mut Variable>, Option<&mut ContainerInfo>) {
     let executor = task.executor.as_mut().and_then(|executor| executor.command.as_mut());
     let health_check = task.health_check.as_mut().and_then(|check| check.command.as_mut());
     let check = task.check.as_mut().and_then(|check| check.command.as_mut()).map(|check| &mut check.command);
     let commands = [task.command.as_mut(), executor, health_check, check].into_iter().flatten();
     let variables =
         commands.filter_map(|command| command.environment.as_mut()).flat_map(|all| &mut all.variables);
-    variables.filter(|variable| variable.secret.is_some())
+    (variables, task.container.as_mut())
 }
 
 /// Returns the containers of a task and of its executor.

@@ -52,7 +52,8 @@ pub fn is_baseline_docker(container: &ContainerInfo, task: &TaskInfo) -> bool {
         return false;
     };
     // Docker follows links in the paths of volumes, even inside the sandbox, where another task can replace them.
-    container.volumes.is_empty()
+    // Files come from a directory of the agent, and no other task can change a path in the container.
+    container.volumes.iter().all(crate::secrets::is_file)
         && task.command.iter().all(|command| command.uris.is_empty())
         && task
             .resources

@@ -117,10 +117,13 @@ impl<'a> TaskInfo<'a> {
         KillPolicy::decode(field(self.0, &[12])?).ok()
     }
 
-    /// Returns the message without `data` and `executor.data`; `None` if it has neither.
+    /// Returns the message without `data`, `executor.data` and the contents of files (`container.volumes.source.secret.value`);
+    /// `None` if it has none of them.
     pub fn without_data(self) -> Option<Vec<u8>> {
-        let without_own = wire::without(self.0, &[6]);
-        wire::without(without_own.as_deref().unwrap_or(self.0), &[5, 4]).or(without_own)
+        let paths: [&[u32]; 3] = [&[6], &[5, 4], &[9, 2, 5, 4, 3]];
+        paths
+            .into_iter()
+            .fold(None, |short, path| wire::without(short.as_deref().unwrap_or(self.0), path).or(short))
     }
 
     /// Returns the message with only `name`, `task_id`, `agent_id` and `resources`.
@@ -152,6 +155,11 @@ impl<'a> TaskStatus<'a> {
             Value::Varint(healthy) => Some(healthy != 0),
             _ => None,
         }
+    }
+
+    /// The value of the first label with this key.
+    pub fn label(self, key: &str) -> Option<&'a str> {
+        labels(self.0, 12).find(|(found, _)| *found == key).map(|(_, value)| value)
     }
 
     /// `container_status.container_id`: the container of the executor, and the nested one of the task if it has one.

@@ -30,3 +30,8 @@ pub use pool::{
     CacheKey, LeaderInfo, MasterView, RenderError, RenderPool, Rendered, ResponseKind, StateSource,
     StateVersion,
 };
+
+/// Returns true if Mesos' endpoints show a framework as active and connected. A stack has its scheduler in the leader.
+pub fn has_scheduler(framework: &mesarch_state::model::Framework) -> bool {
+    framework.is_connected() || framework.is_built_in()
+}

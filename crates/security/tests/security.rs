@@ -7,7 +7,8 @@ use std::{
 };
 
 use mesarch_security::{
-    Authority, Authorization, Certificates, Connector, Credential, Fingerprint, Identity, JoinToken,
+    Authority, Authorization, Certificates, Connector, Credential, FailedLogins, Fingerprint, Identity,
+    JoinToken,
     MachineRole::{self, Agent, Master},
     Peer, SandboxUser, SecurityMode, Trust, UserToken, is_untrusted, password,
 };
@@ -294,4 +295,15 @@ proptest! {
             prop_assert_eq!(parsed.to_string(), changed.trim());
         }
     }
+}
+
+#[test]
+fn only_the_same_wrong_password_is_no_new_guess() {
+    let (failures, address) = (FailedLogins::default(), [10, 0, 0, 1].into());
+    failures.remember_wrong(address, "ann", [1; 32], std::time::Instant::now());
+    let attempts = [("ann", 1), ("ann", 2), ("bob", 1)];
+    assert_eq!(
+        attempts.map(|(user, byte)| failures.is_repeated(address, user, &[byte; 32])),
+        [true, false, false]
+    );
 }

@@ -11,6 +11,9 @@ use mesarch_state::{
     command::{DeactivateAgent, DrainAgent, FrameworkRoles, ReactivateAgent, RequestKill, Teardown},
 };
 
+/// Time for which a drain waits for the instances of stacks.
+const DRAIN_DEADLINE: Millis = Millis::from_secs(20);
+
 impl World {
     /// Injects one fault and schedules the next one.
     pub(crate) fn fault(&mut self) {
@@ -52,7 +55,12 @@ impl World {
         };
         if !self.calm {
             let command = match self.rng.between(0, 100) {
-                0..40 => Command::DrainAgent(DrainAgent { agent, max_grace_ns: None, mark_gone: false }),
+                0..40 => Command::DrainAgent(DrainAgent {
+                    agent,
+                    max_grace_ns: None,
+                    mark_gone: false,
+                    deadline: Some(DRAIN_DEADLINE),
+                }),
                 40..60 => Command::DeactivateAgent(DeactivateAgent { agent }),
                 _ => Command::ReactivateAgent(ReactivateAgent { agent }),
             };
@@ -60,7 +68,7 @@ impl World {
         }
     }
 
-    fn order(&mut self, command: Command) {
+    pub(crate) fn order(&mut self, command: Command) {
         if self.master.leader.is_some() {
             self.propose(Proposer::Caller, command);
         }

@@ -1,11 +1,13 @@
 //! Converts the messages between the cores, as the real masters and agents do with protobuf. Opaque messages are plain
-//! text here.
+//! text here, except those of stacks.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use mesarch_agent_core::{self as agent, MasterMessage};
 use mesarch_leader_core::{Attach, FromAgent, LinkHandshake, ToAgent};
+use mesarch_mesos_api::convert::resources_from_v1;
+use mesarch_proto::mesos::v1::{TaskInfo, TaskStatus};
 use mesarch_state::{
     Effect, State,
     command::{
@@ -18,6 +20,7 @@ use mesarch_types::{
     AgentCapabilities, Disk, ExecutorId, FrameworkId, Millis, Resource, Resources, Role, Source, TaskId,
     TaskKey, parse_resources,
 };
+use prost::Message;
 
 /// Parses resources from a valid text.
 pub(crate) fn resources(text: &str) -> Resources {
@@ -45,7 +48,29 @@ pub(crate) fn volume(id: &str, disk: &str) -> Resources {
     Resources::new(resources(disk).iter().map(made)).expect("texts are made here")
 }
 
+/// The behaviour of an instance of a stack.
+pub(crate) struct Program {
+    pub(crate) command: String,
+    pub(crate) has_check: bool,
+}
+
+impl Program {
+    /// Returns `None` for the task of a simulated scheduler.
+    pub(crate) fn of(info: &Bytes) -> Option<Self> {
+        let task = instance_task(info)?;
+        Some(Self { command: task.command?.value?, has_check: task.health_check.is_some() })
+    }
+}
+
+fn instance_task(info: &Bytes) -> Option<TaskInfo> {
+    TaskInfo::decode(info.clone()).ok().filter(|task| task.command.is_some())
+}
+
 fn read_task(info: &Bytes) -> TaskSpec {
+    if let Some(task) = instance_task(info) {
+        let resources = resources_from_v1(&task.resources).expect("the scheduler has encoded them");
+        return TaskSpec { id: task.task_id.value.into(), info: info.clone(), resources, executor: None };
+    }
     let text = std::str::from_utf8(info).unwrap_or_default();
     let mut parts = text.split('|');
     let (id, used, own) =
@@ -135,7 +160,10 @@ pub(crate) fn report(message: agent::ToMaster) -> Option<FromAgent> {
             framework: key.framework,
             task: key.task,
             launch: key.launch,
-            status: update.uuid.0.to_vec().into(),
+            status: match update.body {
+                agent::Body::Executor(status) => status,
+                _ => TaskStatus::default().encode_to_vec().into(),
+            },
             state: update.state,
             latest,
             uuid: update.uuid,
@@ -243,7 +271,8 @@ fn run_task(
     };
     let key = TaskKey { framework, task, launch };
     // Some tasks request resources that no agent has.
-    let refused = launch.index.is_multiple_of(9).then(|| Arc::from("the agent does not have that"));
+    let refused = (launch.index.is_multiple_of(9) && !owner.is_built_in())
+        .then(|| Arc::from("the agent does not have that"));
     let own = |resource: &Resource| resource.reservations.last().is_some();
     let converted = known.spec.resources.without_allocation().filter(own);
     let info = known.spec.info.clone();

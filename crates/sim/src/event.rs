@@ -59,6 +59,10 @@ pub(crate) enum Event {
     Fault,
     /// An operator administers an agent.
     Operate,
+    /// A user changes a stack.
+    UseStacks,
+    /// The scheduler of a stack decides.
+    Decide { stack: &'static str },
 }
 
 /// The component that waits for the result of a proposal.
@@ -70,6 +74,8 @@ pub(crate) enum Proposer {
     Subscriber(usize),
     /// A scheduler's call, which gets no result.
     Caller,
+    /// The scheduler of a stack.
+    Stack(&'static str),
 }
 
 /// Action of an executor.
@@ -79,6 +85,8 @@ pub(crate) enum Act {
     Subscribe,
     /// Changes the state of a task.
     Advance(TaskId, TaskState),
+    /// Reports a new result of a health check.
+    Check(TaskId, bool),
     /// The process ends.
     Exit,
     /// The agent notices the end of the process.

@@ -6,6 +6,7 @@ mod liveness;
 mod replicas_agree;
 mod resources_stored;
 mod runs_once;
+mod stack_rules;
 mod state_sound;
 mod terminal_final;
 mod updates_in_order;
@@ -55,6 +56,7 @@ impl Violation {
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     pub(crate) accepted: accepted_known::Accepted,
+    pub(crate) stacks: stack_rules::StackRules,
     runs: runs_once::Runs,
     ends: terminal_final::Ends,
     updates: updates_in_order::Updates,

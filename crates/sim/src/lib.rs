@@ -1,11 +1,11 @@
-//! Deterministic simulator for a whole cluster: it runs the unchanged cores (`state`, `leader-core`, `agent-core`) in
+//! Deterministic simulator for a whole cluster: it runs the unchanged cores (`state`, `leader-core`, `agent-core`, `services-core`) in
 //! virtual time, with faults that are generated from a seed.
 //!
 //! One thread simulates masters as a replicated log with leaders that die, agents with disks, executors that survive
 //! their agents, and schedulers that disconnect and repeat their calls. A run starts with a phase of faults and ends
 //! with a phase without faults. Safety invariants are checked all the time, liveness invariants at the end.
 //!
-//! Start reading at `world.rs` for the event loop, then `master.rs`, `host.rs` and `scheduler.rs` for the simulated
+//! Start reading at `world.rs` for the event loop, then `master.rs`, `host.rs`, `scheduler.rs` and `stacks.rs` for the simulated
 //! I/O, and `invariants.rs` for the checks.
 //!
 //! Invariants:
@@ -32,6 +32,7 @@ mod master;
 mod process;
 mod rng;
 mod scheduler;
+mod stacks;
 mod world;
 
 pub use invariants::Violation;

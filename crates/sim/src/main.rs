@@ -53,6 +53,9 @@ struct Arguments {
     /// Also simulate operators that drain, deactivate and reactivate agents.
     #[arg(long)]
     operators: bool,
+    /// Also simulate stacks, and a user who deploys and scales them.
+    #[arg(long)]
+    stacks: bool,
     /// Check the whole state only after some commands, and compare replicas only for some seeds, to run more seeds in
     /// the same time.
     #[arg(long)]
@@ -83,6 +86,7 @@ impl Arguments {
             agents: self.agents,
             schedulers: self.schedulers,
             operators: self.operators,
+            stacks: self.stacks,
             quick: self.quick,
             trace: self.trace,
         }

@@ -15,12 +15,13 @@ use mesarch_state::{
     outcome::CommandRejection,
     snapshot,
 };
-use mesarch_types::{ClusterId, CommandStamp, Epoch, FencingToken, FrameworkId, Millis, WallMillis};
+use mesarch_types::{ClusterId, CommandStamp, Epoch, FencingToken, FrameworkId, Millis};
 
 use crate::{
     convert,
     event::{ConnId, Event, News, Proposer},
     invariants::{Violation, launched},
+    stacks::StackLoop,
     world::{QUICK_CHECK_EVERY, World},
 };
 
@@ -39,6 +40,7 @@ pub(crate) struct Master {
     /// Broken connections that may still deliver messages.
     pub(crate) torn: BTreeMap<ConnId, TruncatedConnection>,
     pub(crate) streams: BTreeMap<FrameworkId, Stream>,
+    pub(crate) stack_loop: StackLoop,
     /// Inputs for entries that were applied but not yet passed to the leader.
     held: VecDeque<Input>,
     last_commit: Millis,
@@ -113,6 +115,7 @@ impl World {
             match proposer {
                 Proposer::Subscriber(scheduler) => self.subscribed(scheduler, &outcome),
                 Proposer::Mind(id) => answers.push(Input::Answered { id, outcome, index }),
+                Proposer::Stack(stack) => self.step_resolved(stack),
                 Proposer::Caller => {}
             }
         }
@@ -129,6 +132,9 @@ impl World {
             let Some(input) = self.master.held.pop_front() else {
                 return;
             };
+            if let Input::Applied { changes, .. } = &input {
+                self.wake_changed_stacks(changes);
+            }
             self.mind(input);
         }
     }
@@ -152,7 +158,7 @@ impl World {
         let index = self.master.index;
         let (mut outcomes, mut changes, mut effects) = (Vec::new(), Vec::new(), Vec::new());
         for (position, command) in (0..).zip(commands) {
-            let (term, wall) = (self.master.term, WallMillis(self.now.0));
+            let (term, wall) = (self.master.term, self.wall());
             let applied =
                 self.apply_one(CommandStamp { index, position, term, now: self.now, wall }, command);
             outcomes.push(applied.outcome);
@@ -166,6 +172,8 @@ impl World {
         self.master.log.push((at, command.clone()));
         let applied = self.master.state.apply(at, command.clone());
         self.watch.applied(&command, &applied);
+        let rules = self.watch.stacks.applied(&self.master.state, at, &command, &applied.outcome);
+        self.watch.note(rules);
         if !self.options.quick || self.master.log.len().is_multiple_of(QUICK_CHECK_EVERY) {
             self.watch.check_state(&self.master.state, &command);
         }
@@ -204,6 +212,7 @@ impl World {
         let index = self.master.index;
         let (leader, outputs) = Leader::begin(self.config(), &self.master.state, index, self.now);
         self.master.leader = Some(leader);
+        self.start_stack_loop();
         self.carry_out(outputs);
     }
 

@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mesarch_agent_core::{ExecutorEvent, ExecutorUpdate, Input, Resume, Run, StartExecutor};
+use mesarch_proto::mesos::v1::TaskStatus;
 use mesarch_types::{TaskId, TaskState, UpdateUuid};
+use prost::Message;
 
 use crate::{
-    convert,
+    convert::{self, Program},
     event::{Act, Event},
+    stacks::{BROKEN, JOB},
     world::World,
 };
 
@@ -43,7 +46,10 @@ impl World {
     pub(crate) fn executor_acts(&mut self, agent: usize, run: &Run, act: Act) {
         match act {
             Act::Subscribe => self.subscribe_executor(agent, run),
-            Act::Advance(task, state) => self.advance(agent, run, task, state),
+            Act::Advance(task, state) => self.advance(agent, run, task, state, None),
+            Act::Check(task, is_healthy) => {
+                self.advance(agent, run, task, TaskState::Running, Some(is_healthy))
+            }
             Act::Exit => self.exit(agent, run),
             Act::Reaped => self.agent_step(agent, Input::ExecutorExited { run: run.clone(), status: 0 }),
         }
@@ -66,7 +72,7 @@ impl World {
         self.agent_step(agent, Input::ExecutorSubscribed { run: run.clone(), resume });
     }
 
-    fn advance(&mut self, agent: usize, run: &Run, task: TaskId, state: TaskState) {
+    fn advance(&mut self, agent: usize, run: &Run, task: TaskId, state: TaskState, healthy: Option<bool>) {
         let mut uuid = [0xee; 16];
         uuid[..8].copy_from_slice(&self.fresh().to_le_bytes());
         let Some(process) = self.hosts[agent].processes.get_mut(run) else {
@@ -75,13 +81,14 @@ impl World {
         let Some(now) = process.tasks.get_mut(&task) else {
             return;
         };
-        let goes_on = !now.is_terminal() && (state != TaskState::Running || *now == TaskState::Staging);
+        let goes_on = !now.is_terminal()
+            && (state != TaskState::Running || *now == TaskState::Staging || healthy.is_some());
         if !goes_on {
             return;
         }
         *now = state;
-        let update =
-            ExecutorUpdate { task, uuid: UpdateUuid(uuid), state, status: Bytes::copy_from_slice(&uuid) };
+        let status = TaskStatus { healthy, ..TaskStatus::default() }.encode_to_vec().into();
+        let update = ExecutorUpdate { task, uuid: UpdateUuid(uuid), state, status };
         process.unacknowledged.push(update.clone());
         if process.subscribed {
             self.agent_step(agent, Input::ExecutorUpdate { run: run.clone(), update });
@@ -122,7 +129,27 @@ impl World {
         process.tasks.insert(task.clone(), TaskState::Staging);
         process.fresh.insert(task.clone());
         self.act(agent, run, 1, 50, Act::Advance(task.clone(), TaskState::Running));
+        if let Some(program) = Program::of(info) {
+            return self.run_program(agent, run, task, &program);
+        }
         let end = if self.rng.chance(80) { TaskState::Finished } else { TaskState::Failed };
         self.act(agent, run, 60, 40_000, Act::Advance(task, end));
+    }
+
+    /// Plans the life of an instance of a stack. After the faults, only a broken version fails.
+    fn run_program(&mut self, agent: usize, run: &Run, task: TaskId, program: &Program) {
+        let once = self.watch.stacks.started(&task, program);
+        self.watch.note(once);
+        if program.has_check {
+            self.act(agent, run, 50, 500, Act::Check(task.clone(), true));
+        }
+        let (within, act) = match program.command.as_str() {
+            BROKEN => (900, Act::Advance(task, TaskState::Failed)),
+            JOB => (if self.calm { 1000 } else { 90_000 }, Act::Advance(task, TaskState::Finished)),
+            _ if self.calm || self.rng.chance(80) => return,
+            _ if program.has_check && self.rng.chance(50) => (15_000, Act::Check(task, false)),
+            _ => (15_000, Act::Advance(task, TaskState::Failed)),
+        };
+        self.act(agent, run, 60, within, act);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use mesarch_leader_core::{Counters, Input, ProposalFailure};
 use mesarch_state::{Command, command::DeclineOffers, command::Refuse};
-use mesarch_types::Millis;
+use mesarch_types::{Millis, WallMillis};
 
 use crate::{
     comparison,
@@ -43,6 +43,8 @@ pub struct Options {
     pub schedulers: usize,
     /// If true, operators drain, deactivate and reactivate agents during the run.
     pub operators: bool,
+    /// If true, a user deploys and scales stacks during the run.
+    pub stacks: bool,
     /// If true, expensive checks run less often. The simulated events stay the same.
     pub quick: bool,
     /// If true, the whole trace is kept.
@@ -58,6 +60,7 @@ impl Default for Options {
             agents: 4,
             schedulers: 3,
             operators: false,
+            stacks: false,
             quick: false,
             trace: false,
         }
@@ -106,6 +109,8 @@ pub struct Report {
     pub operations_ended: u64,
     /// Number of schedulers that stopped answering offers.
     pub silent: usize,
+    /// Number of ready instances that stacks have replaced.
+    pub replaced: usize,
     /// Hash of the whole trace. Equal runs have equal hashes.
     pub trace_hash: u64,
     /// Counts of returning agents.
@@ -190,9 +195,17 @@ impl World {
             self.soon(10, 500, Event::Subscribe { scheduler });
         }
         self.soon(100, 3000, Event::Fault);
+        if self.options.stacks {
+            self.soon(10, 1000, Event::UseStacks);
+        }
         if self.options.operators {
             self.soon(500, 4000, Event::Operate);
         }
+    }
+
+    /// The masters' time of day. A minute ends 25 s after the start, so that faults hit a scheduled time.
+    pub(crate) fn wall(&self) -> WallMillis {
+        WallMillis(self.now.0 + 35_000)
     }
 
     /// Returns a new unique number.
@@ -294,6 +307,8 @@ impl World {
             Event::StreamGone { framework, epoch } => self.stream_gone(framework, epoch),
             Event::Fault => self.fault(),
             Event::Operate => self.operate(),
+            Event::UseStacks => self.use_stacks(),
+            Event::Decide { stack } => self.decide(stack),
         }
     }
 
@@ -367,6 +382,9 @@ impl World {
             let known = self.watch.accepted.check(&self.master.state);
             self.check_index();
             self.watch.note(replicas.and(known).and(live));
+            if self.options.stacks {
+                self.watch.note(self.watch.stacks.check_converged(&self));
+            }
         }
         Report {
             events: self.events,
@@ -377,6 +395,7 @@ impl World {
             reused: self.reused,
             operations_ended: self.operations_ended,
             silent: self.schedulers.iter().filter(|scheduler| scheduler.is_silent).count(),
+            replaced: self.watch.stacks.replaced,
             trace_hash: self.trace_hash,
             returns: self.returns,
             lines: self.lines.into(),

@@ -1,7 +1,7 @@
 //! Runs a few fixed seeds and seeds that once failed, and tests that a seed determines the whole run. `cargo xtask verify --full` runs
 //! new seeds.
 
-use mesarch_sim::{Options, run};
+use mesarch_sim::{Options, Report, run};
 
 /// Seeds that once revealed a bug:
 ///
@@ -18,18 +18,24 @@ fn play(seed: u64) {
     play_with(Options { seed, operators, ..Options::default() });
 }
 
-fn play_with(options: Options) {
+fn play_with(options: Options) -> Report {
     let report = run(options);
-    if let Some(violation) = report.violation {
-        let (seed, operators) = (options.seed, options.operators);
-        panic!("seed {seed}, operators {operators}: {violation}\n{}", report.lines.join("\n"));
+    if let Some(violation) = &report.violation {
+        panic!("{options:?}: {violation}\n{}", report.lines.join("\n"));
     }
+    report
+}
+
+/// Runs a seed with stacks, and returns the number of replaced instances. Half of the seeds have drains.
+fn play_stacks(seed: u64) -> usize {
+    play_with(Options { seed, stacks: true, operators: seed % 4 < 2, quick: true, ..Options::default() })
+        .replaced
 }
 
 #[test]
 fn equal_seeds_produce_equal_logs() {
     for seed in 0..3 {
-        let options = Options { seed, ..Options::default() };
+        let options = Options { seed, stacks: seed == 2, ..Options::default() };
         let (first, second) = (run(options), run(options));
         assert_eq!(
             (first.trace_hash, first.events, first.lines),
@@ -52,8 +58,21 @@ fn clusters_survive_more_random_faults() {
 }
 
 #[test]
+fn stacks_keep_their_rules_and_converge() {
+    assert!((1..4).map(play_stacks).sum::<usize>() > 10, "hardly an instance was replaced");
+}
+
+#[test]
+#[ignore = "long"]
+fn stacks_keep_their_rules_with_more_seeds() {
+    assert!((4..200).map(play_stacks).sum::<usize>() > 1000, "hardly an instance was replaced");
+}
+
+#[test]
 fn seeds_that_failed_before_pass() {
-    FAILED_ONCE.iter().for_each(|seed| play_with(Options { seed: *seed, ..Options::default() }));
+    for seed in FAILED_ONCE {
+        play_with(Options { seed: *seed, ..Options::default() });
+    }
 }
 
 #[test]

@@ -14,10 +14,10 @@ use mesarch_state::{Command, FEATURE_LEVEL_MAX, State, snapshot};
 use mesarch_types::CommandStamp;
 use support::Driver;
 
-const COMMANDS: usize = 1000;
+const COMMANDS: usize = 2000;
 
 fn main() -> io::Result<()> {
-    let mut driver = Driver::new();
+    let mut driver = Driver::new(false);
     let mut state = State::new();
     let (mut log, mut digests) = (Vec::new(), String::new());
     let cluster = driver.state.cluster().expect("begun");
@@ -26,6 +26,7 @@ fn main() -> io::Result<()> {
     let mut entries = vec![(driver.at, Command::BeginTerm(begin))];
     let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
     while entries.len() < COMMANDS {
+        driver.has_stacks = entries.len() >= COMMANDS / 2;
         let command = driver.next(draw(&mut seed));
         entries.push((driver.at, command.clone()));
         driver.apply(command);

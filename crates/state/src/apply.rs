@@ -19,6 +19,7 @@ mod policy;
 mod quota;
 mod restore;
 mod security;
+mod stack;
 mod task_lifecycle;
 mod term;
 mod termination;

@@ -264,6 +264,9 @@ impl<'a> ApplyContext<'a> {
 
     /// Adds an item to a framework's outbox. The item is sent as soon as the framework has a stream.
     pub(crate) fn post(&mut self, framework: &FrameworkId, item: OutboxItem) {
+        if self.state.stack_of(framework).is_some() {
+            return;
+        }
         let Some(known) = self.framework_mut(framework) else {
             return;
         };

@@ -107,6 +107,8 @@ pub enum Change {
     Policy,
     /// A record was added to the audit trail.
     Audited(Arc<AuditRecord>),
+    /// The stack with this name was changed or removed, or its tasks, offers or agents changed.
+    Stack(Arc<str>),
 }
 
 /// Resources of one agent that a framework holds for one of its roles.

@@ -9,10 +9,11 @@ mod administration;
 mod agent;
 mod allocation;
 mod framework;
-mod json;
+pub(crate) mod json;
 mod offer;
 mod operation;
 mod security;
+mod stack;
 mod status_update;
 mod task;
 
@@ -44,6 +45,7 @@ pub use framework::{
 pub use offer::{AcceptOffers, DeclineOffers, IssueOffers, OfferItem, Refuse, RescindOffers};
 pub use operation::{AcknowledgeOperation, Operation, ResourcesStored, StoredResources};
 pub use security::{AuditSubject, Audited, SecurityChange};
+pub use stack::{ChangeStack, InstanceLaunch, OfferRequest, ServiceAction, StackChange, StepStack};
 pub use status_update::{AcknowledgeUpdates, Acknowledgement, AgentForgot, RecordUpdates, StatusUpdate};
 pub use task::{
     ExecutorExited, ExecutorKey, ExecutorSpec, KillTasks, Launch, RequestKill, TaskSpec, ValidatedTask,
@@ -185,6 +187,12 @@ pub enum Command {
     /// Applies the command of an operator and records it in the audit trail.
     #[n(44)]
     Audited(#[n(0)] Audited),
+    /// Creates, changes or removes a stack.
+    #[n(46)]
+    ChangeStack(#[n(0)] ChangeStack),
+    /// Carries out the decisions of a stack's scheduler, all of them or none.
+    #[n(47)]
+    StepStack(#[n(0)] StepStack),
 }
 
 impl Command {

@@ -35,6 +35,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
     check_allocation_settings(state)?;
     check_administration(state)?;
     check_operations(state)?;
+    check_stacks(state)?;
     state.groups.values().try_for_each(|group| check_group(state, group))?;
     state.unreachable_agents().try_for_each(|away| {
         let id = &away.agent.id;
@@ -224,6 +225,28 @@ fn check_operations(state: &State) -> Result<(), Violation> {
         let known = agent.stored <= agent.converted_at;
         require(known, "an agent has stored only a version that existed", &agent.id)
     })
+}
+
+fn check_stacks(state: &State) -> Result<(), Violation> {
+    let built_in = state.frameworks().filter(|framework| framework.is_built_in()).count();
+    require(built_in == state.stacks.len(), "each built-in framework has a stack", built_in)?;
+    for stack in state.stacks() {
+        let has_framework = state.stack_of(&stack.framework).is_some_and(|found| found.name == stack.name);
+        require(has_framework, "a stack has a built-in framework", &stack.name)?;
+        let pending = state.tasks_of(&stack.framework).find(|task| task.unacknowledged);
+        require(pending.is_none(), "the updates of a stack are acknowledged", pending)?;
+        for (name, service) in &stack.services {
+            let is_kept = service.revisions_in_use().all(|revision| stack.spec(name, revision).is_some());
+            require(is_kept, "revisions in use are kept", name)?;
+            for (id, instance) in &service.instances {
+                let key = (stack.framework.clone(), id.clone());
+                let task =
+                    if instance.is_reachable { state.task(&key.0, id) } else { state.unreachable_task(&key) };
+                require(task.is_some_and(|task| task.agent == instance.agent), "an instance has a task", id)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn require(holds: bool, rule: &'static str, subject: impl Debug) -> Result<(), Violation> {

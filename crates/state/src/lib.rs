@@ -37,7 +37,6 @@ mod visibility;
 
 pub mod change;
 pub mod command;
-mod detached_runs;
 pub mod effect;
 pub mod model;
 pub mod outcome;

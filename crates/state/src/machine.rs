@@ -19,6 +19,7 @@ use crate::{
     model::{
         Agent, AuditRecord, Executor, Framework, GoneAgent, Maintenance, Offer, Operation, OperationKey,
         RemovedFramework, Security, Task, TaskGroup, TaskKey, UnreachableAgent,
+        stack::{Stack, VolumePin},
     },
     outcome::{CommandRejection, Outcome},
     pending_deliveries::PendingDeliveries,
@@ -88,6 +89,9 @@ pub struct State {
     pub(crate) security: Arc<Security>,
     /// The audit trail, oldest first.
     pub(crate) audit: Vector<Arc<AuditRecord>>,
+    pub(crate) stacks: OrdMap<Arc<str>, Arc<Stack>>,
+    /// The agents of local named volumes, by the name of the volume.
+    pub(crate) volume_pins: OrdMap<String, VolumePin>,
 }
 
 /// Number of terms whose start the state remembers, so that operators learn of frequent elections.
@@ -179,6 +183,7 @@ impl State {
         let mut step = ApplyContext::new(self, at);
         let outcome = if begun { step.dispatch(command) } else { Err(CommandRejection::WrongCluster) };
         let outcome = outcome.unwrap_or_else(Outcome::Refused);
+        step.follow_stacks();
         step.settle_drains();
         let ApplyContext { changes, effects, .. } = step;
         if cfg!(test) {
@@ -235,6 +240,8 @@ impl ApplyContext<'_> {
             Command::AcknowledgeOperation(c) => self.acknowledge_operation(c),
             Command::Secure(c) => Ok(self.secure(c)),
             Command::Audited(c) => self.audited(c),
+            Command::ChangeStack(c) => Ok(self.change_stack(c)),
+            Command::StepStack(c) => self.step_stack(c),
         }
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod ledger;
 mod maintenance;
 mod operation;
 mod security;
+pub mod stack;
 mod task;
 mod task_history;
 

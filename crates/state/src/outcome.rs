@@ -6,7 +6,10 @@ use mesarch_types::{
 
 use crate::{
     allocation_policy::ENTRIES_MAX,
-    model::{FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, MachineId},
+    model::{
+        FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, MachineId,
+        stack::{Pause, Receipt},
+    },
 };
 
 /// The answer to one command.
@@ -45,6 +48,8 @@ pub enum Outcome {
         /// Number of offers that were withdrawn for the change.
         rescinded: u32,
     },
+    /// A stack was changed.
+    StackChanged(Receipt),
     /// An operator's change conflicts with the current state. Nothing was changed.
     Denied(OperatorError),
     /// The command was rejected. Nothing was changed.
@@ -85,6 +90,36 @@ pub enum OperatorError {
     NotDown(MachineId),
     #[error(transparent)]
     Security(#[from] SecurityError),
+    #[error(transparent)]
+    Stack(#[from] StackError),
+}
+
+/// Reason why a change of a stack is not possible.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text says it, and the fields are what it names")]
+pub enum StackError {
+    #[error("another request has changed the stack meanwhile; try again")]
+    Outdated,
+    #[error("the stack is being removed; try again when it is gone")]
+    Removing,
+    #[error("the stack is {0}; `mesarch stack resume` continues it")]
+    Paused(Pause),
+    #[error("the stack has no {0} {1:?}")]
+    Unknown(&'static str, String),
+    #[error("agent: {0} is unknown or unreachable")]
+    AgentAbsent(AgentId),
+    #[error(
+        "services.{service}: deploy.mode: cannot change from {from} to {to}; remove the service first, or rename it"
+    )]
+    ModeChanged { service: String, from: &'static str, to: &'static str },
+    #[error("{0} is global, so it has one instance on each matching agent and cannot be scaled")]
+    Global(String),
+    #[error("run {0} has not ended, and the job allows no overlap; wait, or use `mesarch job stop`")]
+    RunActive(u32),
+    #[error("the job {0} has not been rolled out; `mesarch stack status` shows why")]
+    NotRolledOut(String),
+    #[error("{value} {what} exceed the limit of {max}")]
+    Limit { what: &'static str, value: usize, max: usize },
 }
 
 /// Reason why a change of the CA, users, join tokens or secrets is not possible.
@@ -126,6 +161,8 @@ pub enum SecurityError {
     UnixUserTaken(String),
     #[error("the framework {0} has a role of the team; stop its work with `mesarch teardown` first")]
     TeamInUse(FrameworkId),
+    #[error("the stack {0} belongs to the team; remove it with `mesarch stack rm {0}` first")]
+    TeamHasStack(String),
     #[error(
         "the agent {0} has reservations or volumes of the team; destroy the volumes, and run `mesarch unreserve`"
     )]
@@ -280,4 +317,8 @@ pub enum CommandRejection {
          tear one down first"
     )]
     UserHasTooManyFrameworks,
+    #[error("the framework or its principal belongs to a stack; `mesarch stack rm` removes a stack")]
+    BuiltIn,
+    #[error("the step of the stack is out of date: {0}")]
+    StaleStep(&'static str),
 }

@@ -58,11 +58,6 @@ impl PendingDeliveries {
         self.unacknowledged_bytes.get(framework).copied().unwrap_or(0)
     }
 
-    /// Frameworks with an update that they have not acknowledged.
-    pub(crate) fn frameworks_with_updates(&self) -> impl Iterator<Item = &FrameworkId> {
-        self.unacknowledged_bytes.keys()
-    }
-
     fn replace(&mut self, task: &Task, before: DeliveryTargets, now: DeliveryTargets) {
         match (before.framework, now.framework) {
             (None, Some(_)) => drop(self.frameworks.insert(task.key())),

@@ -126,6 +126,15 @@ impl State {
         matches!(self.attachment(agent), Attachment::Attached { .. })
     }
 
+    /// The part of a team's share of memory that further tasks of `role` may use, in bytes. Unlimited outside of teams.
+    pub fn free_task_bytes(&self, role: &Role) -> usize {
+        let team = role.top_level();
+        if !self.security.teams.contains_key(team) {
+            return usize::MAX;
+        }
+        crate::model::TASK_BYTES_PER_TEAM_MAX.saturating_sub(self.task_sizes.of(team))
+    }
+
     /// Returns true if a framework does not read its events, and its user has reached the limit of unread ones.
     pub fn has_too_many_unread(&self, id: &mesarch_types::FrameworkId) -> bool {
         /// A framework with fewer items is not checked, because the sum takes time.
@@ -147,9 +156,14 @@ impl State {
 
     /// Returns true for 15 s after a restore. In this time, agents return that are missing or unreachable in the backup.
     pub fn awaits_unknown_agents(&self) -> bool {
+        self.awaits_unknown_agents_at(self.meta.now)
+    }
+
+    /// Like [`State::awaits_unknown_agents`], at a cluster time after the newest entry.
+    pub fn awaits_unknown_agents_at(&self, now: Millis) -> bool {
         /// After a time without any master, agents try to connect every ten seconds.
         const RETURN_TIME: Millis = Millis::from_secs(15);
-        self.meta.restored_at.is_some_and(|at| self.meta.now < at.saturating_add(RETURN_TIME))
+        self.meta.restored_at.is_some_and(|at| now < at.saturating_add(RETURN_TIME))
     }
 
     /// Like [`State::agents`], with the shared allocations. The state never modifies a record that a reader holds, but
@@ -417,6 +431,11 @@ impl State {
     /// Hosts whose agents may be offered, in order. `None` allows all hosts.
     pub fn whitelist(&self) -> Option<impl Iterator<Item = &Arc<str>>> {
         self.allocation_settings.whitelist.as_ref().map(imbl::OrdSet::iter)
+    }
+
+    /// Returns true unless a whitelist keeps the agent from being offered.
+    pub fn is_whitelisted(&self, agent: &Agent) -> bool {
+        self.allocation_settings.whitelist.as_ref().is_none_or(|hosts| hosts.contains(&agent.spec.hostname))
     }
 
     /// Name of the current allocation policy.

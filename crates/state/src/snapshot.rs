@@ -27,6 +27,7 @@ use crate::{
         Agent, AgentKey, AuditRecord, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer,
         InverseOfferKey, KeyFingerprint, Maintenance, Offer, Operation, RemovedFramework, Security, Task,
         TaskGroup, UnreachableAgent,
+        stack::{Stack, VolumePin},
     },
 };
 
@@ -127,6 +128,10 @@ enum Record {
     AgentKey(#[cbor(n(0), with = "cbor")] KeyFingerprint, #[n(1)] AgentKey),
     #[n(22)]
     Audit(#[cbor(n(0), with = "cbor")] Arc<AuditRecord>),
+    #[n(23)]
+    Stack(#[cbor(n(0), with = "cbor")] Arc<Stack>),
+    #[n(24)]
+    VolumePin(#[n(0)] String, #[n(1)] VolumePin),
 }
 
 /// Writes a state, one record at a time.
@@ -226,6 +231,10 @@ impl State {
             .chain((*self.security != Security::default()).then(|| Record::Security(self.security.clone())))
             .chain(self.security.agent_keys.iter().map(|(key, agent)| Record::AgentKey(*key, agent.clone())))
             .chain(self.audit.iter().cloned().map(Record::Audit))
+            .chain(self.stacks.values().cloned().map(Record::Stack))
+            .chain(
+                self.volume_pins.iter().map(|(volume, pin)| Record::VolumePin(volume.clone(), pin.clone())),
+            )
     }
 
     /// Returns the agent with its current attachment. The stored one may date from an earlier term, and replicas compare
@@ -265,6 +274,8 @@ impl State {
             Record::Security(security) => self.security = security,
             Record::AgentKey(key, agent) => Arc::make_mut(&mut self.security).put_agent_key(key, agent),
             Record::Audit(record) => self.audit.push_back(record),
+            Record::Stack(stack) => drop(self.stacks.insert(stack.name.clone(), stack)),
+            Record::VolumePin(volume, pin) => drop(self.volume_pins.insert(volume, pin)),
         }
     }
 }

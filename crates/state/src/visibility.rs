@@ -96,6 +96,7 @@ impl Viewer<'_> {
             self.sees(Action::ViewExecutor, state.framework(&key.framework)?, &executor.role, user)
                 .then(|| self.executor(executor))
         });
+        copy.stacks = pick(&state.stacks, |_, stack| visible(&stack.framework).map(|_| stack.clone()));
         copy.offers = pick(&state.offers, |_, offer| visible(&offer.framework).map(|_| offer.clone()));
         copy.operations =
             pick(&state.operations, |(id, _), operation| visible(id).map(|_| operation.clone()));

@@ -20,6 +20,11 @@ fn choices(commands_max: usize) -> impl Strategy<Value = Vec<Choice>> {
     proptest::collection::vec(any::<Choice>(), 1..commands_max)
 }
 
+/// A third of the sequences has stacks.
+fn driver_for(choices: &[Choice]) -> Driver {
+    Driver::new(choices[0][3].is_multiple_of(3))
+}
+
 /// Returns true if the effect's documentation allows its loss after this command.
 fn may_be_lost(command: &Command, effect: &Effect) -> bool {
     match effect {
@@ -142,6 +147,7 @@ impl Fold {
             | Change::OffersAbandoned(_)
             | Change::Revived { .. }
             | Change::Audited(_)
+            | Change::Stack(_)
             | Change::Policy => {}
         }
     }
@@ -230,10 +236,12 @@ fn kind(command: &Command) -> &'static str {
         Command::AcknowledgeOperation(_) => "AcknowledgeOperation",
         Command::Secure(_) => "Secure",
         Command::Audited(_) => "Audited",
+        Command::ChangeStack(_) => "ChangeStack",
+        Command::StepStack(_) => "StepStack",
     }
 }
 
-const KINDS: [&str; 44] = [
+const KINDS: [&str; 46] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -243,6 +251,7 @@ const KINDS: [&str; 44] = [
     "AttachAgent with an inventory",
     "Audited",
     "BeginTerm",
+    "ChangeStack",
     "ConvertResources",
     "DeactivateAgent",
     "DeclineOffers",
@@ -273,6 +282,7 @@ const KINDS: [&str; 44] = [
     "SetWeights",
     "SetWhitelist",
     "StartMaintenance",
+    "StepStack",
     "StopMaintenance",
     "Subscribe",
     "Suppress",
@@ -302,6 +312,8 @@ fn turns(before: &State, command: &Command, applied: &Applied) -> Vec<&'static s
                 turns.push("a task becomes unreachable")
             }
             (Command::AcceptOffers(_), Change::TaskAdded(..)) => turns.push("a task is launched"),
+            (Command::StepStack(_), Change::TaskAdded(..)) => turns.push("an instance is launched"),
+            (Command::StepStack(_), Change::FrameworkRemoved(_)) => turns.push("a stack is removed"),
             (Command::AcceptOffers(_), Change::Converted { .. }) => turns.push("an operation succeeds"),
             (Command::UpdateFramework(_), Change::OfferRemoved { .. }) => {
                 turns.push("a framework leaves a role with an offer");
@@ -345,6 +357,12 @@ fn turns(before: &State, command: &Command, applied: &Applied) -> Vec<&'static s
         Outcome::Denied(OperatorError::Quota { .. }) => turns.push("a quota is denied"),
         Outcome::Denied(OperatorError::Conversion(_)) => turns.push("a reservation is denied"),
         Outcome::Denied(OperatorError::Draining(_)) => turns.push("a reactivation is denied"),
+        Outcome::Denied(_) if matches!(command, Command::ChangeStack(_)) => {
+            turns.push("a change of a stack is denied")
+        }
+        Outcome::Refused(CommandRejection::StaleStep(reason)) if STEP_REFUSALS.contains(reason) => {
+            turns.push(reason)
+        }
         Outcome::Issued(results) if results.contains(&Err(OfferRefusal::Quota)) => {
             turns.push("an offer is over the limit");
         }
@@ -353,7 +371,20 @@ fn turns(before: &State, command: &Command, applied: &Applied) -> Vec<&'static s
     turns
 }
 
-const TURNS: [&str; 28] = [
+/// The checks with which `apply` protects a stack from an outdated or wrong step.
+const STEP_REFUSALS: [&str; 8] = [
+    "a task has a wrong id",
+    "a volume is on another agent",
+    "an instance is not retired",
+    "the scheduled time was handled",
+    "the service has too many instances",
+    "the slot has too many instances",
+    "the stack has changed",
+    "too few instances would stay ready",
+];
+
+const TURNS: [&str; 31] = [
+    "a change of a stack is denied",
     "a drain withdraws an offer",
     "a drained agent is gone",
     "a framework is adopted",
@@ -368,12 +399,14 @@ const TURNS: [&str; 28] = [
     "a reactivation is denied",
     "a reservation is denied",
     "a reservation withdraws an offer",
+    "a stack is removed",
     "a task becomes unreachable",
     "a task is adopted",
     "a task is launched",
     "an agent comes back",
     "an agent is sent away",
     "an executor is adopted",
+    "an instance is launched",
     "an inverse offer is withdrawn",
     "an offer is over the limit",
     "an operation ends",
@@ -390,9 +423,9 @@ const TURNS: [&str; 28] = [
 fn random_commands_cover_all_kinds_and_branches() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let (mut kinds, mut seen) = (BTreeSet::new(), BTreeSet::new());
-    for _ in 0..240 {
+    for sequence in 0..320 {
         let choices = choices(300).new_tree(&mut runner).expect("no filters").current();
-        let mut driver = Driver::new();
+        let mut driver = Driver::new(sequence >= 240);
         for choice in choices {
             let command = driver.next(choice);
             let before = driver.state.clone();
@@ -404,7 +437,7 @@ fn random_commands_cover_all_kinds_and_branches() {
         }
     }
     assert_eq!(kinds.into_iter().collect::<Vec<_>>(), KINDS);
-    assert_eq!(seen.into_iter().collect::<Vec<_>>(), TURNS);
+    assert_eq!(seen, TURNS.into_iter().chain(STEP_REFUSALS).collect());
 }
 
 /// Number of test cases: `default`, unless `PROPTEST_CASES` is set.
@@ -418,10 +451,18 @@ proptest! {
 
     #[test]
     fn invariants_hold_and_effects_match_the_pending_effects(choices in choices(300)) {
-        let mut driver = Driver::new();
+        let mut driver = driver_for(&choices);
         for choice in choices {
             let command = driver.next(choice);
-            let Applied { effects, .. } = driver.apply(command.clone());
+            let before = driver.state.clone();
+            let Applied { outcome, changes, effects } = driver.apply(command.clone());
+            if matches!(command, Command::ChangeStack(_) | Command::StepStack(_))
+                && matches!(outcome, Outcome::Refused(_) | Outcome::Denied(_))
+            {
+                let after = &driver.state;
+                let is_equal = before.stacks().eq(after.stacks()) && before.counts() == after.counts();
+                prop_assert!(is_equal && changes.is_empty() && effects.is_empty(), "a part of {:?} applies", command);
+            }
             prop_assert_eq!(check(&driver.state), Ok(()), "after {:?}", command);
             let owed = open_work(&driver.state);
             for effect in &effects {
@@ -436,7 +477,7 @@ proptest! {
 
     #[test]
     fn offers_never_exceed_the_limit_of_a_role(choices in choices(300)) {
-        let mut driver = Driver::new();
+        let mut driver = driver_for(&choices);
         for choice in choices {
             let command = driver.next(choice);
             let Command::IssueOffers(c) = command.clone() else {
@@ -458,7 +499,7 @@ proptest! {
 
     #[test]
     fn indexes_updated_by_changes_match_the_state(choices in choices(300)) {
-        let (mut driver, mut fold) = (Driver::new(), Fold::default());
+        let (mut driver, mut fold) = (driver_for(&choices), Fold::default());
         for choice in choices {
             let command = driver.next(choice);
             driver.apply(command).changes.iter().for_each(|change| fold.follow(change));
@@ -468,7 +509,7 @@ proptest! {
 
     #[test]
     fn snapshot_and_later_entries_equal_a_replay_of_the_log(choices in choices(200), cut in any::<prop::sample::Index>()) {
-        let mut driver = Driver::new();
+        let mut driver = driver_for(&choices);
         let mut log = vec![];
         let mut other = driver.state.clone();
         for choice in &choices {
@@ -494,7 +535,7 @@ proptest! {
         flip in 1u8..,
         cut in any::<bool>(),
     ) {
-        let mut driver = Driver::new();
+        let mut driver = driver_for(&choices);
         for choice in choices {
             let command = driver.next(choice);
             driver.apply(command);
@@ -516,7 +557,7 @@ proptest! {
         position in any::<prop::sample::Index>(),
         flip in 1u8..,
     ) {
-        let mut driver = Driver::new();
+        let mut driver = driver_for(&choices);
         for choice in choices {
             let command = driver.next(choice);
             let mut bytes = command.encode().to_vec();

@@ -304,13 +304,37 @@ pub const METRICS: &[Metric] = &[
         "mesarch_cluster_frameworks",
         Kind::Gauge,
         Unit::Count,
-        "Frameworks by state: active, detached or disconnected.",
+        "Frameworks by state: active or disconnected.",
     ),
     metric(
         "mesarch_cluster_framework_missing",
         Kind::Gauge,
         Unit::Count,
         "1 for each of at most 100 disconnected frameworks.",
+    ),
+    metric(
+        "mesarch_cluster_stacks",
+        Kind::Gauge,
+        Unit::Count,
+        "Stacks by state, without those of `mesarch run`.",
+    ),
+    metric(
+        "mesarch_cluster_stack_problem",
+        Kind::Gauge,
+        Unit::Count,
+        "1 for each stack and code of its problems, as in `mesarch status`.",
+    ),
+    metric(
+        "mesarch_cluster_instances_desired",
+        Kind::Gauge,
+        Unit::Count,
+        "Slots of all services that should have an instance.",
+    ),
+    metric(
+        "mesarch_cluster_instances_ready",
+        Kind::Gauge,
+        Unit::Count,
+        "Slots of all services that have a ready instance.",
     ),
     metric("mesarch_cluster_tasks", Kind::Gauge, Unit::Count, "Tasks that have not ended, by state."),
     metric(

@@ -104,6 +104,7 @@ actions! {
     UseSecret "use_secrets" "secrets",
     UseImage "use_images" "names",
     RunPrivileged "run_privileged_containers" "containers",
+    ManageStack "manage_stacks" "roles",
 }
 
 impl Action {

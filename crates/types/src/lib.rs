@@ -19,6 +19,7 @@ pub mod constraint;
 pub mod digest;
 pub mod domain;
 pub mod duration;
+pub mod file_targets;
 pub mod filter;
 pub mod id;
 pub mod quota;
@@ -57,5 +58,11 @@ fn hex<S: serde::Serializer>(bytes: &bytes::Bytes, serializer: S) -> Result<S::O
 
 /// Key of the label with which `mesarch run` marks its frameworks.
 pub const RUN_LABEL: &str = "mesarch.run";
-/// Value of [`RUN_LABEL`] for a framework that continues without a scheduler.
-pub const DETACHED: &str = "detached";
+/// Key of the task label that selects the health checks of stacks: they report only changes, and never kill the task. Its value
+/// is the interval until the check first passes, in milliseconds.
+pub const START_INTERVAL_LABEL: &str = "mesarch.start_interval_ms";
+/// Beginning of the key of a task label with the owner and mode of a file, which is a volume with the source SECRET. The
+/// `container_path` follows. The value is `UID:GID:MODE` with an octal mode; each part may be empty.
+pub const FILE_LABEL_PREFIX: &str = "mesarch.file:";
+/// Key of the status label with the digest under which a registry has the task's image, such as `sha256:…`.
+pub const IMAGE_DIGEST_LABEL: &str = "mesarch.image_digest";

@@ -87,7 +87,9 @@ impl Team {
         let is_inside = role.is_some_and(|role| self.has_role(role));
         let names_own_role = object.is_some_and(|object| self.has_role(object));
         match action {
-            RegisterFramework | ViewRole | GetQuota | CreateVolume | ResizeVolume => names_own_role,
+            RegisterFramework | ManageStack | ViewRole | GetQuota | CreateVolume | ResizeVolume => {
+                names_own_role
+            }
             // Only offers have a role, and only they are within the quota.
             Reserve => is_inside && names_own_role,
             ViewFramework | ViewTask | ViewExecutor | ViewContainer | AccessSandbox | TeardownFramework

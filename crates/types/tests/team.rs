@@ -59,7 +59,10 @@ fn inside_the_team_programs_run_only_as_its_user_and_with_its_secrets() {
     assert_eq!((more("root"), more("u-blog")), (vec![], vec![]));
     assert_eq!(more("u-shop").len(), 10);
     assert!(more("u-shop").contains(&RunTask));
-    assert_eq!(more("shop"), [RegisterFramework, Reserve, CreateVolume, ResizeVolume, ViewRole, GetQuota]);
+    assert_eq!(
+        more("shop"),
+        [RegisterFramework, Reserve, CreateVolume, ResizeVolume, ViewRole, GetQuota, ManageStack]
+    );
     assert!(more("shop/key").contains(&UseSecret) && !more("blog/key").contains(&UseSecret));
 }
 
@@ -154,4 +157,14 @@ fn rules_that_defeat_a_team_are_named_in_both_directions() {
         ""
     );
     assert_eq!(team.conflicts(&Acls { permissive: true, ..Acls::default() }, &[], |_| true).len(), 1);
+}
+
+#[test]
+fn a_rule_that_changes_nothing_leaves_equal_permissions() {
+    for (permissive, objects, teams) in [(true, Entity::Any, &["shop"][..]), (false, Entity::None, &[])] {
+        let lists = [("run_tasks".to_owned(), vec![Rule { principals: Entity::Any, objects }])].into();
+        let [with, without] = [lists, [].into()]
+            .map(|lists| Acls { permissive, lists }.permissions_with(Some("ann"), rights(teams)));
+        assert_eq!(with, without);
+    }
 }

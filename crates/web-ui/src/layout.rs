@@ -108,7 +108,7 @@ impl PageContext {
                 }
                 form.find action=(Section::Search.path()) role="search" {
                     input type="search" name="q" placeholder="Find by name or ID" autocomplete="off"
-                        aria-label="Find an agent, framework, task or role by name or ID";
+                        aria-label="Find an agent, stack, framework, task or role by name or ID";
                     kbd aria-hidden="true" { "/" }
                 }
                 button.live #live type="button" data-no-leader[!has_leader] hidden {
@@ -129,6 +129,7 @@ impl PageContext {
             Section::Frameworks => {
                 self.view.frameworks.iter().filter(|row| row.problem(&self.masters).is_some()).count()
             }
+            Section::Stacks => self.view.stacks().iter().filter(|row| row.has_problems()).count(),
             Section::Masters => self.masters.unhealthy().count(),
             _ => 0,
         }

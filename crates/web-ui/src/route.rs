@@ -17,6 +17,8 @@ pub enum Route {
     Agent(String),
     /// The page of the framework with this id.
     Framework(String),
+    /// The page of the stack with this name.
+    Stack(String),
     /// The page of a task.
     Task(TaskAddress),
     /// A file in the sandbox of a task.
@@ -43,6 +45,7 @@ pub enum Route {
 pub enum Section {
     Overview,
     Agents,
+    Stacks,
     Frameworks,
     Tasks,
     Roles,
@@ -63,9 +66,10 @@ pub struct TaskAddress {
 
 impl Section {
     /// All sections, in the order of the navigation.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Overview,
         Self::Agents,
+        Self::Stacks,
         Self::Frameworks,
         Self::Tasks,
         Self::Roles,
@@ -88,6 +92,7 @@ impl Section {
         match self {
             Self::Overview => ("/", "Overview"),
             Self::Agents => ("/ui/agents", "Agents"),
+            Self::Stacks => ("/ui/stacks", "Stacks"),
             Self::Frameworks => ("/ui/frameworks", "Frameworks"),
             Self::Tasks => ("/ui/tasks", "Tasks"),
             Self::Roles => ("/ui/roles", "Roles"),
@@ -171,6 +176,7 @@ impl Route {
             ["ui", "leader", "report"] => Self::LeaderReport,
             ["ui", "leader", "explanation", id] => Self::Explanation(id.to_owned()),
             ["ui", "agents", id] => Self::Agent(id.to_owned()),
+            ["ui", "stacks", name] => Self::Stack(name.to_owned()),
             ["ui", "frameworks", id] => Self::Framework(id.to_owned()),
             ["ui", "tasks", framework, task] => Self::Task(address(framework, task)),
             ["ui", "tasks", framework, task, "log"] => Self::File(address(framework, task)),

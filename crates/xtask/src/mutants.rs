@@ -159,7 +159,7 @@ const TARGETS: &[Target] = &[
     Target {
         name: "master",
         programs: &["--lib"],
-        tests: &["security::", "stream_id", "operator_streams", "agent_resource_limits"],
+        tests: &["security::", "stream_id", "operator_streams", "agent_resource_limits", "operator::stacks"],
         functions: &[
             (
                 "security/authenticator.rs",
@@ -177,6 +177,8 @@ const TARGETS: &[Target] = &[
                 "valid_agent_key has_joined check_join check_admitted_master may_open_link",
             ),
             ("security/mod.rs", "has_certified"),
+            ("security/stacks.rs", "check_may_manage check_stack_change check_template check_volume"),
+            ("operator/stacks/request.rs", "owner"),
             ("leader/operator_streams.rs", "check_share"),
             ("scheduler/agent_resource_limits.rs", "for_caller"),
             ("scheduler/mod.rs", "check_stream_id"),

@@ -31,7 +31,8 @@ const POLL: Duration = Duration::from_millis(50);
 /// Packages whose tests only compute. One of their binaries runs on each CPU, with one test at a time, because most
 /// have a single test that takes nearly all the time. The other binaries run one after the other, with one test per
 /// CPU.
-const COMPUTING: [&str; 12] = [
+const COMPUTING: [&str; 13] = [
+    "services-core",
     "agent-core",
     "allocator",
     "leader-core",

@@ -66,6 +66,7 @@ async function objects() {
 async function pages() {
   await checkPages([
     [`${TALKING}/log?file=stdout`, /Bytes/],
+    ["/ui/stacks", /Stacks/],
     ["/ui/roles", /At its limit/],
     ["/ui/maintenance", /spare-2, other\s+Planned/],
     ["/ui/masters", /Master \d leads[^]*Healthy/],

@@ -15,7 +15,7 @@ use crate::security::administer_with;
 use crate::support::long_running_task::LongRunningTask;
 
 /// The command line of one user of a cluster.
-struct Shell {
+pub(super) struct Shell {
     masters: String,
     variables: Vec<(&'static str, String)>,
 }
@@ -28,7 +28,7 @@ impl Shell {
     }
 
     /// Prepares `mesarch` with the words of `line`, and then `sh -c SCRIPT` unless the script is empty.
-    fn command(&self, line: &str, script: &str) -> Result<Command> {
+    pub(super) fn command(&self, line: &str, script: &str) -> Result<Command> {
         let mut words: Vec<&str> = line.split(' ').collect();
         words.extend(["sh", "-c", script].into_iter().filter(|_| !script.is_empty()));
         let mut command = mesarch(&self.masters, &words)?;
@@ -36,18 +36,18 @@ impl Shell {
         Ok(command)
     }
 
-    async fn exits(&self, status: i32, line: &str, script: &str) -> Result<Ended> {
+    pub(super) async fn exits(&self, status: i32, line: &str, script: &str) -> Result<Ended> {
         let ended = finish(self.command(line, script)?).await?;
         ensure!(ended.status == status, "{line} {script}: {ended:?}");
         Ok(ended)
     }
 
     /// The output of a command that must succeed.
-    async fn out(&self, line: &str) -> Result<String> {
+    pub(super) async fn out(&self, line: &str) -> Result<String> {
         Ok(self.exits(0, line, "").await?.out)
     }
 
-    async fn json(&self, line: &str) -> Result<Value> {
+    pub(super) async fn json(&self, line: &str) -> Result<Value> {
         Ok(serde_json::from_str(&self.out(&format!("{line} -o json")).await?)?)
     }
 
@@ -61,7 +61,7 @@ impl Shell {
     }
 }
 
-async fn cluster(masters: usize, agents: usize, agent_flags: &[&str]) -> Result<(Cluster, Shell)> {
+pub(super) async fn cluster(masters: usize, agents: usize, agent_flags: &[&str]) -> Result<(Cluster, Shell)> {
     let agent_flags = agent_flags.iter().map(|flag| (*flag).to_owned()).collect();
     let cluster = Cluster::start(masters, agents, Settings { agent_flags, ..Settings::default() }).await?;
     let shell = Shell::of(&cluster);
@@ -169,7 +169,7 @@ async fn parts_of_the_output() -> Result<()> {
     ensure!(shell.out("logs timed --since 1h").await? == "early\nlate\n");
     ensure!(shell.out("logs timed --since 2200-01-01T00:00:00Z").await?.is_empty());
     ensure!(shell.out("get frameworks -o name").await?.is_empty(), "the ended runs are hidden");
-    shell.shows("get frameworks --all", &["run/timed", "ended"]).await?;
+    shell.shows("get stacks --all", &["run-timed-", "ended"]).await?;
     Ok(())
 }
 
@@ -190,7 +190,7 @@ async fn stopping() -> Result<()> {
     cluster.wait_for_leader().await?;
 
     ensure!(shell.exits(125, "exec web true", "").await?.err.contains("matches 2 tasks"));
-    shell.shows("get frameworks", &["detached", "active"]).await?;
+    shell.shows("get frameworks", &["run-web-", "run/attached"]).await?;
     shell.shows("get agents", &["active"]).await?;
     shell.exits(0, &format!("exec {} true", ids[1]), "").await?;
     ensure!(shell.out(&format!("stop {}", ids[0])).await? == format!("{} killed\n", ids[0]));
@@ -227,7 +227,7 @@ async fn killed_client() -> Result<()> {
     let mut client = shell.command("run --detach --tasks 2 --cpus 1 --name lonely sleep 600", "")?.spawn()?;
     shell.shows("get tasks", &["running"]).await?;
     client.kill().await?;
-    shell.shows("describe framework run/lonely", &["detached", "Failover timeout  3650d", "running"]).await?;
+    shell.shows("get stacks", &["run-lonely-", "1/2"]).await?;
     ensure!(shell.out("stop lonely").await?.ends_with(" killed\n"));
 
     let mut waiting =
@@ -247,6 +247,11 @@ async fn killed_client() -> Result<()> {
         shell.out("get tasks pair --all -o name").await?.lines().count() == 1,
         "the second task must not start"
     );
+
+    let waiting = Running::start(shell.command("run --detach --cpus 2 --name large true", "")?)?;
+    shell.shows("get stacks", &["run-large-"]).await?;
+    ensure!(shell.out("stop large").await?.ends_with(" stopped\n") && waiting.wait().await? == 128 + 15);
+    shell.exits(125, "run --detach --cpus 2 --launch-timeout 300ms true", "").await?;
 
     let ids = shell.out("run --detach --tasks 3 sleep 600").await?;
     let stops: Vec<_> = ids
@@ -279,8 +284,8 @@ async fn maintenance() -> Result<()> {
     admin.exits(2, &format!("drain {id}"), "").await?;
     admin.shows("get tasks", &["running"]).await?;
 
-    // No command acts for the detached run: the leader acknowledges the ends of its tasks.
-    admin.out(&format!("drain {host} --yes")).await?;
+    // A detached run is a job, which may run until the deadline.
+    admin.out(&format!("drain {host} --deadline 1s --yes")).await?;
     admin.shows(&format!("describe agent {id}"), &["drained since", "drain_agent  by admin"]).await?;
     ensure!(admin.out(&format!("drain {host} --wait --yes")).await?.ends_with("is drained\n"));
     admin.shows("get tasks --all", &["job", "killed"]).await?;

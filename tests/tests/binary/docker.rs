@@ -262,6 +262,8 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
 async fn containers_run_and_end() -> Result<()> {
     let mut test = Test::start().await?;
     a_team_stays_inside_its_container(&test.engine).await?;
+    let socket = format!("--docker-socket={}", test.engine.path("docker.sock").display());
+    super::stacks::a_member_follows_the_page_with_docker(socket).await?;
 
     let file = test.engine.path("root/www/index.html").display().to_string();
     let line = "echo $IN_IMAGE $OWN; pwd; ls $MESOS_SANDBOX; exit 3";
@@ -301,6 +303,11 @@ async fn containers_run_and_end() -> Result<()> {
         .await?;
     ensure!(status.reason() == Reason::ContainerLimitationMemory, "{status:?}");
 
+    let parameters = json!({ "parameters": [{ "key": "entrypoint", "value": "" }] });
+    let command = json!({ "shell": false, "arguments": ["echo", "direct"] });
+    let (status, output) = test.run("no-entrypoint", parameters, json!({}), command).await?;
+    ensure!(output == "direct\n" && status.labels.is_none(), "{status:?}: {output}");
+
     let missing = json!({ "shell": false, "value": "x" });
     let parameters = json!({ "parameters": [{ "key": "entrypoint", "value": "/no/such" }] });
     let (status, _) = test.run("missing", parameters, json!({}), missing).await?;
@@ -313,6 +320,7 @@ async fn containers_run_and_end() -> Result<()> {
     let ended = super::command::run(&masters, &["run", "--docker", "box", "--", "--words"]).await?;
     ensure!(ended.status == 0 && ended.out.contains("--words"), "{ended:?}");
 
+    both_runtimes_have_files_and_digests(&mut test).await?;
     a_paused_container_can_be_killed(&mut test).await?;
     programs_below_a_shell_can_end_in_order(&mut test).await?;
     a_published_port_is_reachable(&mut test).await?;
@@ -329,6 +337,29 @@ async fn containers_run_and_end() -> Result<()> {
         test.engine.docker(&["ps", "--all"]).ok().and_then(is_empty)
     })
     .await
+}
+
+/// The first task names a tag, and the second one also the digest that the first has reported.
+async fn both_runtimes_have_files_and_digests(test: &mut Test) -> Result<()> {
+    let tagged = format!("{}/box:latest", test.registry.address);
+    let volumes = json!([{ "mode": "RO", "container_path": "/run/secrets/db",
+        "source": { "type": "SECRET", "secret": { "type": "VALUE", "value": { "data": "d29yZA==" } } } }]);
+    let mut images = vec![tagged.clone()];
+    for (number, kind) in ["DOCKER", "DOCKER", "MESOS", "MESOS"].into_iter().enumerate() {
+        let (image, mut container) = (&images[number % 2], json!({ "type": kind, "volumes": volumes }));
+        if kind == "DOCKER" {
+            container["docker"] = json!({ "image": image, "force_pull_image": true });
+        } else {
+            container["mesos"] =
+                json!({ "image": { "type": "DOCKER", "docker": { "name": image }, "cached": false } });
+        }
+        let command = json!({ "value": "echo changed > /run/secrets/db; cat /run/secrets/db" });
+        let (status, output) = test.run(&format!("files-{number}"), json!({}), container, command).await?;
+        ensure!(output == "word", "{status:?}: {output}");
+        images.push(format!("{tagged}@{}", status.labels.context("no digest")?.labels[0].value()));
+    }
+    ensure!(images[1..].iter().all(|image| *image == images[1]), "{images:?}");
+    Ok(())
 }
 
 /// The shell is the first process of its container, and such a process only gets signals for which it has a handler.

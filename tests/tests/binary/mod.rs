@@ -16,6 +16,8 @@ mod restore;
 mod review;
 mod runbook;
 mod settings;
+mod stack_commands;
+mod stacks;
 mod systemd;
 
 use anyhow::{Result, ensure};

@@ -45,6 +45,12 @@ async fn fill(cluster: &Cluster, prometheus: &Prometheus) -> Result<Running> {
     let disconnect = async { LongRunningTask::start_in(cluster, "steady", 600.0).await.map(drop) };
     prometheus.expect(&[r#"MesarchFrameworkMissing,name="steady""#], disconnect).await?;
 
+    // The dashboard needs a stack with a problem. This one takes no resources.
+    let file = cluster.dir().join("compose.yml");
+    let service = "{ command: 'true', deploy: { placement: { constraints: [node.hostname==none] } } }";
+    fs::write(&file, format!("name: nowhere\nservices:\n  web: {service}\n"))?;
+    succeed(cluster, &format!("stack deploy --detach {}", file.display())).await?;
+
     let broken = format!(r#"MesarchAgentFailsTasks,instance="{}""#, cluster.agents[0].address);
     let fail = finish(command(cluster, "run --tasks 12 --constraint broken /lacking/on/this/agent")?);
     prometheus.expect(&[&broken, "MesarchTasksFailing"], fail).await?;
@@ -70,7 +76,7 @@ async fn check_metrics(cluster: &Cluster, prometheus: &Prometheus) -> Result<()>
         ("mesarch_raft_failures_tolerated >= 0", 1.0),
         (r#"mesarch_cluster_agents{state="active"}"#, 2.0),
         ("sum(mesarch_agent_links) + sum(mesarch_agent_attached)", 4.0),
-        (r#"mesarch_cluster_frameworks{state="detached"}"#, 2.0),
+        (r#"mesarch_cluster_frameworks{state="active"}"#, 4.0),
         (r#"mesarch_cluster_tasks{state="TASK_RUNNING"}"#, 16.0),
         ("sum(mesarch_agent_tasks)", 16.0),
         (r#"mesarch_cluster_capacity{resource="mem"}"#, f64::from(4096) * f64::from(1 << 20)),

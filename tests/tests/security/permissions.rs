@@ -354,8 +354,7 @@ async fn framework_apis() -> Result<()> {
 /// Methods of our own services that every user may call.
 const METHODS_OF_EVERY_USER: &str = "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority GetCaller Summarize List Get Resolve Complete ListEvents";
 /// Methods whose ACLs depend on their arguments. `mesos_api` covers their operations.
-const METHODS_WITH_OBJECTS: &str =
-    "SetWeights SetQuota Reserve Unreserve CreateVolumes DestroyVolumes Explain KillTasks RemoveFramework";
+const METHODS_WITH_OBJECTS: &str = "SetWeights SetQuota Reserve Unreserve CreateVolumes DestroyVolumes Explain KillTasks RemoveFramework Change Plan";
 
 /// Returns a request that passes the validation of a method, which comes before the check of the caller.
 fn valid_request(method: &str) -> Vec<u8> {
@@ -371,7 +370,7 @@ fn valid_request(method: &str) -> Vec<u8> {
         }
         // The first field of these requests is a name.
         "SetPolicy" | "AddUser" | "ResetUser" | "RemoveUser" | "SetSecret" | "RemoveSecret"
-        | "AddUserToken" | "RemoveUserToken" | "RemoveTeam" => {
+        | "AddUserToken" | "RemoveUserToken" | "RemoveTeam" | "DrainAgent" => {
             security::Name { name: "drf".to_owned() }.encode_to_vec()
         }
         _ => Vec::new(),
@@ -386,6 +385,7 @@ async fn own_services() -> Result<()> {
         ("mesarch.admin.Admin", include_str!("../../../proto/mesarch/admin.proto")),
         ("mesarch.cluster.Cluster", include_str!("../../../proto/mesarch/cluster.proto")),
         ("mesarch.security.Security", include_str!("../../../proto/mesarch/security.proto")),
+        ("mesarch.stack.Stacks", include_str!("../../../proto/mesarch/stack.proto")),
     ];
     let (mut wrong, mut count) = (Vec::new(), 0);
     for (service, schema) in services {

@@ -99,7 +99,8 @@ async fn daily_work() -> Result<()> {
         (audit.contains("alice") && audit.contains("sh -c id -u")).then_some(())
     })
     .await?;
-    let page = teams.get(alice, MachineRole::Master, "/ui/frameworks/1-0000").await?;
+    let framework = teams.allowed(alice, &["get", "frameworks", "till", "-o", "name"]).await?;
+    let page = teams.get(alice, MachineRole::Master, &format!("/ui/frameworks/{}", framework.trim())).await?;
     ensure!(page.0 == 200 && !page.1.contains("only for members"), "{page:?}");
     let waiting = ["run", "--cpus=0.95", "--launch-timeout=8secs", "true"];
     teams.refused(alice, &waiting, "quota limit").await?;
@@ -246,8 +247,15 @@ async fn revocation() -> Result<()> {
 async fn change_of_team() -> Result<()> {
     let teams = Teams::start().await?;
     let (cluster, alice) = (&teams.cluster, &teams.alice);
-    teams.start_till().await?;
-    let tasks: Value = serde_json::from_str(&administer(cluster, &["get", "tasks", "-o", "json"]).await?)?;
+    // No scheduler can take over a stack, so this needs the framework of an attached run.
+    let running = wait_for("her task", async || {
+        let text = administer(cluster, &["get", "tasks", "--state=running", "-o", "json"]).await.ok()?;
+        serde_json::from_str::<Vec<Value>>(&text).ok().filter(|tasks| !tasks.is_empty())
+    });
+    let tasks = tokio::select! {
+        ended = teams.allowed(alice, &["run", "sleep", "600"]) => anyhow::bail!("the run has ended: {ended:?}"),
+        tasks = running => tasks?,
+    };
     let id = tasks[0]["framework_id"].as_str().context("the framework")?;
     let subscribe = async || {
         let info = FrameworkInfo {

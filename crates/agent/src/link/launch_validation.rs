@@ -13,6 +13,7 @@ use mesarch_executor::task_info::{KILL_GRACE_MS, kill_grace, millis};
 use mesarch_mesos_api::{
     convert::resources_from_v1,
     link::{InvalidField, decode_key},
+    secrets::without_file_values,
 };
 use mesarch_proto::{
     link,
@@ -138,7 +139,7 @@ impl LaunchValidator {
             labels: task.labels.clone(),
             resources: own_use(task),
             command: Some(command),
-            container: task.container.clone(),
+            container: task.container.clone().map(without_file_values),
             ..Default::default()
         };
         ExecutorSpec {

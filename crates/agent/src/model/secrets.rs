@@ -5,10 +5,10 @@
 //! decoded and written again.
 
 use bytes::Bytes;
-use mesarch_mesos_api::secrets::{secret_variables_mut, secrets};
+use mesarch_mesos_api::secrets::{secret_variables_mut, secrets, secrets_mut};
 use mesarch_proto::{
     link::{SecretValue, secret_value::Value},
-    mesos::v1::{TaskInfo, environment::variable},
+    mesos::v1::{Secret, TaskInfo, environment::variable, secret},
     wire,
 };
 use mesarch_security::SealingKey;
@@ -43,7 +43,7 @@ impl TaskSecrets {
         let seal = |(index, _)| match given.get(index).and_then(|given: &SecretValue| given.value.as_ref()) {
             Some(Value::Text(text)) => Ok(self.0.seal(PURPOSE, text)),
             Some(Value::Error(reason)) => Err(reason.clone()),
-            None => Err("the leader's version does not support variables of type SECRET".to_owned()),
+            None => Err("the leader's version does not support files or variables of type SECRET".to_owned()),
         };
         let values: Vec<_> = secrets(task).enumerate().map(seal).collect::<Result<_, _>>()?;
         Ok(if values.is_empty() {
@@ -53,15 +53,18 @@ impl TaskSecrets {
         })
     }
 
-    /// Decodes a stored task. Its variables of type SECRET become plain variables.
+    /// Decodes a stored task. Its variables of type SECRET become plain variables, and its files get plain values.
     pub(crate) fn reveal(&self, info: &Bytes) -> Result<TaskInfo, prost::DecodeError> {
         let mut task = TaskInfo::decode(info.clone())?;
-        for (variable, sealed) in
-            secret_variables_mut(&mut task).zip(SealedValues::decode(info.clone())?.values)
-        {
-            let text = self.0.open(PURPOSE, &sealed).unwrap_or_default();
+        for (secret, sealed) in secrets_mut(&mut task).zip(SealedValues::decode(info.clone())?.values) {
+            let value =
+                Some(secret::Value { data: self.0.open(PURPOSE, &sealed).unwrap_or_default().into() });
+            *secret = Secret { r#type: Some(secret::Type::Value as i32), reference: None, value };
+        }
+        for variable in secret_variables_mut(&mut task) {
+            let text = variable.secret.take().and_then(|secret| secret.value).unwrap_or_default().data;
             variable.value = Some(String::from_utf8_lossy(&text).into_owned());
-            (variable.r#type, variable.secret) = (Some(variable::Type::Value as i32), None);
+            variable.r#type = Some(variable::Type::Value as i32);
         }
         Ok(task)
     }

@@ -20,4 +20,5 @@ mod privileges;
 mod process;
 mod restarts;
 mod sessions;
+mod stacks;
 mod tasks;

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use mesarch_proto::{
     link::{
         Acknowledged, Attached, CheckInReply, CheckInRequest, FromAgent, KillTask, LaunchId, LeaderChange,
-        ResourceVersion, Resources, RunTask, RunTaskGroup, TaskKey, ToAgent, Update, WatchLeaderRequest,
+        ResourceVersion, Resources, RunTask, RunTaskGroup, SecretValue, TaskKey, ToAgent, Update,
+        WatchLeaderRequest,
         agent_link_server::{AgentLink, AgentLinkServer},
-        from_agent, to_agent,
+        from_agent, secret_value, to_agent,
     },
     mesos::v1::{FrameworkInfo, Resource, TaskInfo, TaskState, TaskStatus},
 };
@@ -187,10 +188,18 @@ impl Master {
     }
 
     pub(crate) async fn run(&self, task: &TaskInfo, launch: u64) {
+        self.run_with_secrets(task, launch, &[]).await;
+    }
+
+    pub(crate) async fn run_with_secrets(&self, task: &TaskInfo, launch: u64, values: &[&'static [u8]]) {
+        let secrets = values
+            .iter()
+            .map(|&value| SecretValue { value: Some(secret_value::Value::Text(value.into())) })
+            .collect();
         let info = task.encode_to_vec().into();
         let framework_info = Some(framework().encode_to_vec().into());
         let key = Some(key(&task.task_id.value, launch));
-        self.send(to_agent::Kind::RunTask(RunTask { secrets: Vec::new(), key, info, framework_info })).await;
+        self.send(to_agent::Kind::RunTask(RunTask { secrets, key, info, framework_info })).await;
     }
 
     /// Launches a task group with one task.

@@ -10,9 +10,11 @@ use anyhow::{Context, Result};
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCandidates, ArgValueCompleter, CompleteEnv, CompletionCandidate};
 use mesarch_client::config::Config;
-use mesarch_proto::cluster::{Freshness, Kind, NameRequest};
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{Freshness, Kind, NameRequest, StackService};
 
 use crate::admin_request::Target;
+use crate::commands::stack::lookup::all_stacks;
 use crate::model::named;
 use crate::process::{command_runtime, print};
 
@@ -22,7 +24,7 @@ Examples:
   source <(mesarch completion zsh)       in ~/.zshrc
   mesarch completion fish | source       in ~/.config/fish/config.fish
 
-The Tab key then also completes the names of tasks, agents and frameworks.";
+The Tab key then also completes the names of tasks, agents, frameworks, stacks and services.";
 
 /// Environment variable with the name of the shell that asks for completions.
 const VARIABLE: &str = "MESARCH_COMPLETE";
@@ -75,20 +77,41 @@ fn candidates(names: impl IntoIterator<Item = String>) -> Vec<CompletionCandidat
         .collect()
 }
 
-/// Completes names from the cluster. After an error there are none.
+/// Asks the cluster for names. After an error there are none.
+fn from_cluster(ask: impl AsyncFnOnce(Operator) -> Option<Vec<String>>) -> Vec<CompletionCandidate> {
+    let fetch = async {
+        let operator = Target::new(typed("--master"), typed("--context")).viewer().ok()?;
+        tokio::time::timeout(ANSWER_WITHIN, ask(operator.with_leader_timeout(Duration::ZERO))).await.ok()?
+    };
+    candidates(command_runtime().ok().and_then(|runtime| runtime.block_on(fetch)).unwrap_or_default())
+}
+
 fn live(kind: Kind) -> ArgValueCompleter {
     ArgValueCompleter::new(move |prefix: &std::ffi::OsStr| {
-        let fetch = async {
-            let operator = Target::new(typed("--master"), typed("--context"))
-                .viewer()
-                .ok()?
-                .with_leader_timeout(Duration::ZERO);
+        from_cluster(async |operator| {
             // Any state that the master has cached is new enough.
             let freshness = Some(Freshness { min_index: Some(0), wait_ms: 0 });
             let request = NameRequest { freshness, ..named(kind, prefix.to_str()?, None) };
-            Some(tokio::time::timeout(ANSWER_WITHIN, operator.complete(&request)).await.ok()?.ok()?.names)
-        };
-        candidates(command_runtime().ok().and_then(|runtime| runtime.block_on(fetch)).unwrap_or_default())
+            Some(operator.complete(&request).await.ok()?.names)
+        })
+    })
+}
+
+pub(super) fn stacks() -> ArgValueCompleter {
+    live(Kind::Stack)
+}
+
+/// Completes `STACK/SERVICE`.
+pub(super) fn services(is_wanted: fn(&StackService) -> bool) -> ArgValueCandidates {
+    ArgValueCandidates::new(move || {
+        from_cluster(async |operator| {
+            let mut names = Vec::new();
+            for stack in all_stacks(&operator).await.ok()?.iter().filter(|stack| !stack.is_run) {
+                let services = stack.services.iter().filter(|service| is_wanted(service));
+                names.extend(services.map(|service| format!("{}/{}", stack.name, service.name)));
+            }
+            Some(names)
+        })
     })
 }
 

@@ -7,12 +7,15 @@ use anyhow::{Result, bail};
 use mesarch_client::operator::Operator;
 use mesarch_client::v1::AgentId;
 use mesarch_client::v1::master::{Call, call, call::Type};
-use mesarch_proto::cluster::{Agent, ErrorCode, Kind, ListRequest, NameRequest, Objects, agent::State};
+use mesarch_proto::cluster::{
+    Agent, DrainAgentRequest, ErrorCode, Kind, ListRequest, NameRequest, Objects, agent::State,
+};
 use mesarch_proto::security::ListAuditRequest;
 use tokio::time::sleep;
 
 use crate::admin_request::{Target, ask_security, call_operator, empty_call};
 use crate::commands::completion;
+use crate::commands::stack::lookup::reasons_to_stay;
 use crate::commands::status::sentence;
 use crate::confirmation::Confirmation;
 use crate::duration::Span;
@@ -24,13 +27,15 @@ use crate::process::{command_runtime, print};
 
 const EXAMPLES: &str = "\
 Examples:
-  mesarch drain node7 --wait             kill its tasks, and wait until it is empty
+  mesarch drain node7 --wait             move or kill its tasks, and wait until it is empty
+  mesarch drain node7 --deadline 1h      more time for services to move, and for jobs to finish
   mesarch drain node7 --max-grace-period 2m --mark-gone --yes
   mesarch deactivate node7               no new tasks; the running ones stay
   mesarch reactivate node7               back to work
   mesarch gone 1-S204                    the machine is lost for good
 
-Frameworks start the tasks of a drained agent again elsewhere. Tasks of `mesarch run` are not started again.
+Services of stacks move first: an instance stops when its replacement is ready. Jobs and `mesarch run --detach` may finish
+until the deadline. All other tasks are killed, and most frameworks start them again elsewhere.
 An agent is drained when the frameworks have acknowledged the end of all its tasks. It stays drained, also after a restart,
 until `mesarch reactivate`. `mesarch describe agent` shows who has drained it.";
 
@@ -48,7 +53,7 @@ pub struct AgentArguments {
     target: Target,
 }
 
-/// Kills the tasks of an agent, so that their frameworks move them, and starts no new ones there
+/// Moves the services off an agent, kills its other tasks, and starts no new ones there
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct DrainArguments {
@@ -60,6 +65,9 @@ pub struct DrainArguments {
     /// Fail if the agent is not drained within this time. The drain continues [default: no limit]
     #[arg(long, value_name = "TIME", requires = "wait")]
     timeout: Option<Span>,
+    /// Time after which services and jobs are killed, even without a replacement [default: 10m]
+    #[arg(long, value_name = "TIME")]
+    deadline: Option<Span>,
     /// Maximum time between SIGTERM and SIGKILL [default: the grace period of each task]
     #[arg(long, value_name = "TIME")]
     max_grace_period: Option<Span>,
@@ -172,26 +180,26 @@ pub(crate) fn drain(arguments: &DrainArguments) -> Result<ExitCode> {
     with_agent(
         &arguments.selection,
         arguments.mark_gone.then_some("drain_agent"),
-        async |target, agent, agent_id| {
-            let has_options = arguments.mark_gone || arguments.max_grace_period.is_some();
+        async |target, agent, _| {
+            let has_options =
+                arguments.mark_gone || arguments.deadline.is_some() || arguments.max_grace_period.is_some();
             // A repeated command only waits.
             if has_options || !agent.has_drain {
                 let when = if !agent.is_connected { " as soon as it returns" } else { "" };
                 let then = if arguments.mark_gone { ", and then removes the agent for good" } else { "" };
                 let consequence = format!(
-                    "kills all tasks on {} (you see {}){when}{then}",
+                    "moves services first, and kills all tasks on {} (you see {}){when}{then}",
                     agent_label(agent),
                     agent.tasks
                 );
                 arguments.confirmation.ask(target, &consequence)?;
-                let max_grace_period =
-                    arguments.max_grace_period.map(|span| span.0.try_into()).transpose()?;
-                let drain_agent = Some(call::DrainAgent {
-                    agent_id,
-                    max_grace_period,
-                    mark_gone: Some(arguments.mark_gone),
-                });
-                call_operator(target, Call { drain_agent, ..empty_call(Type::DrainAgent) }).await?;
+                let request = DrainAgentRequest {
+                    agent: agent.id.clone(),
+                    max_grace_period_ms: arguments.max_grace_period.map(Span::as_ms),
+                    mark_gone: arguments.mark_gone,
+                    deadline_ms: arguments.deadline.map(Span::as_ms),
+                };
+                target.operator()?.drain_agent(&request).await?;
             }
             match (arguments.wait, arguments.timeout) {
                 (false, _) if agent.state() == State::Drained => Ok("is drained".to_owned()),
@@ -253,22 +261,27 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
 
 /// Says what a drain waits for. `found` has the agent.
 async fn progress(operator: &Operator, found: &Objects, agent: &Agent) -> Option<String> {
-    if let Some(problem) = found.problems.first() {
-        return Some(format!("{} {}.", sentence(problem), problem.remedy));
-    }
     let (freshness, agent) = (not_older_than(found.source.as_ref()), Some(agent.id.clone()));
     let live = operator
         .list(&ListRequest { freshness, kind: Kind::Task.into(), agent, ..ListRequest::default() })
         .await
         .ok()?
         .tasks;
+    let reasons: String = reasons_to_stay(operator, &live)
+        .await
+        .iter()
+        .map(|reason| format!("\n  {}", printable(reason)))
+        .collect();
+    if let Some(problem) = found.problems.first() {
+        return Some(format!("{} {}.{reasons}", sentence(problem), problem.remedy));
+    }
     Some(match live.len() {
         0 => {
             "waiting for frameworks to acknowledge the ends of their tasks, or for tasks that you may not see"
                 .to_owned()
         }
         tasks => format!(
-            "waiting for {} to end: {}",
+            "waiting for {} to end: {}{reasons}",
             count(tasks, "task"),
             first_few(live.iter().map(|task| &task.name))
         ),

@@ -43,9 +43,21 @@ pub struct Arguments {
     /// Wait for more output until the task ends
     #[arg(long, short)]
     follow: bool,
+    #[command(flatten)]
+    selection: Selection,
+    /// Framework of the task, if several have a task with this name
+    #[arg(long, value_name = "FRAMEWORK", add = completion::frameworks())]
+    framework: Option<String>,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Flags that select a part of the output.
+#[derive(clap::Args, Default)]
+pub(super) struct Selection {
     /// Print only the last N lines of each stream
     #[arg(long, short = 'n', value_name = "N")]
-    tail: Option<u64>,
+    pub(super) tail: Option<u64>,
     /// Print only output since this time, or of this duration until now. Exact to a second
     #[arg(long, value_name = "TIME")]
     since: Option<PastTime>,
@@ -55,11 +67,31 @@ pub struct Arguments {
     /// Print only the standard error, to the standard output
     #[arg(long)]
     stderr: bool,
-    /// Framework of the task, if several have a task with this name
-    #[arg(long, value_name = "FRAMEWORK", add = completion::frameworks())]
-    framework: Option<String>,
-    #[command(flatten)]
-    target: Target,
+}
+
+impl Selection {
+    /// The streams of the task, each with the stream of this process to which it goes.
+    pub(super) fn streams(&self) -> &'static [(Stream, Stream)] {
+        match (self.stdout, self.stderr) {
+            (true, _) => &[(Stream::Stdout, Stream::Stdout)],
+            (_, true) => &[(Stream::Stderr, Stream::Stdout)],
+            _ => &[(Stream::Stdout, Stream::Stdout), (Stream::Stderr, Stream::Stderr)],
+        }
+    }
+
+    pub(super) fn start(&self, task: &Task) -> Result<Start> {
+        if self.since.is_some() && !task.executor_id.is_empty() && task.nested_container_id.is_empty() {
+            return Err(usage(
+                "--since: the task has a custom executor, whose output has no times; use --tail",
+            ));
+        }
+        let started = task.statuses.iter().find(|status| status.state() != State::Starting);
+        Ok(Start {
+            tail: self.tail,
+            since: self.since.map(|time| time.0 as u64),
+            task_started: started.map_or(u64::MAX, |status| status.time as u64),
+        })
+    }
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
@@ -76,13 +108,8 @@ async fn copy(arguments: &Arguments) -> Result<()> {
         eprint(&format!("task {} on {}: {}", task.short_id, task.host, task.state()));
     }
     let sandbox = Sandbox::of_task(operator.access(), task)?;
-    let streams: &[_] = match (arguments.stdout, arguments.stderr) {
-        (true, _) => &[(Stream::Stdout, Stream::Stdout)],
-        (_, true) => &[(Stream::Stderr, Stream::Stdout)],
-        _ => &[(Stream::Stdout, Stream::Stdout), (Stream::Stderr, Stream::Stderr)],
-    };
-    let (start, mut copiers) = (start(arguments, task)?, Vec::new());
-    for (from, to) in streams {
+    let (start, mut copiers) = (arguments.selection.start(task)?, Vec::new());
+    for (from, to) in arguments.selection.streams() {
         let mut copier = Copier::new(&sandbox, *from, *to, None);
         match copier.seek(start).await? {
             Some(end) => copier.copy_until(end).await?,
@@ -99,18 +126,6 @@ async fn copy(arguments: &Arguments) -> Result<()> {
         follow(&arguments.target.operator()?, task, copiers).await?;
     }
     Ok(())
-}
-
-fn start(arguments: &Arguments, task: &Task) -> Result<Start> {
-    if arguments.since.is_some() && !task.executor_id.is_empty() && task.nested_container_id.is_empty() {
-        return Err(usage("--since: the task has a custom executor, whose output has no times; use --tail"));
-    }
-    let started = task.statuses.iter().find(|status| status.state() != State::Starting);
-    Ok(Start {
-        tail: arguments.tail,
-        since: arguments.since.map(|time| time.0 as u64),
-        task_started: started.map_or(u64::MAX, |status| status.time as u64),
-    })
 }
 
 async fn follow(operator: &Operator, task: &Task, copiers: Vec<Copier>) -> Result<()> {

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::admin_request::{Output, Target, call_operator, empty_call, listing};
 use crate::commands::completion;
+use crate::commands::stack::lookup::live_stacks;
 use crate::confirmation::Confirmation;
 use crate::duration::{FutureTime, Span};
 use crate::exit_status::usage;
@@ -28,8 +29,8 @@ Examples:
   mesarch maintenance up node7                         agents may register there again
   mesarch maintenance cancel node8
 
-A window tells frameworks to leave the machines, but nothing happens by itself at its start. To empty an agent now, use
-`mesarch drain`.";
+A window tells frameworks to leave the machines, and the instances of stacks leave 10 minutes before it. Nothing else
+happens by itself. To empty an agent now, use `mesarch drain`.";
 
 /// Age of the start of a window from which it is probably a mistake, in seconds.
 const PAST_SECONDS_MIN: f64 = 60.0;
@@ -117,7 +118,9 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             if machines.is_empty() {
                 return Ok(format!("{}: already down\n", first_few(&hosts.hosts)));
             }
-            let (agents, tasks) = load(&all_agents(target).await?, &machines);
+            let all = all_agents(target).await?;
+            let (agents, tasks) = load(&all, &machines);
+            warn_about_instances(target, agents_on(&all, &machines)).await?;
             confirmation.ask(
                 target,
                 &format!("removes {} and ends all tasks there (you see {tasks})", count(agents, "agent")),
@@ -210,11 +213,35 @@ fn check_hosts(all: &[Agent], hosts: &Hosts) -> Result<()> {
     Ok(())
 }
 
+fn agents_on<'a>(all: &'a [Agent], machines: &[MachineId]) -> impl Iterator<Item = &'a Agent> {
+    all.iter().filter(|Agent { hostname, .. }| {
+        machines
+            .iter()
+            .any(|machine| machine.hostname().eq_ignore_ascii_case(hostname) || machine.ip() == hostname)
+    })
+}
+
+async fn warn_about_instances(target: &Target, agents: impl Iterator<Item = &Agent>) -> Result<()> {
+    let (operator, stacks) = (target.operator()?, live_stacks(target).await);
+    for agent in agents.filter(|agent| agent.tasks > 0 && !stacks.is_empty()) {
+        let request =
+            ListRequest { kind: Kind::Task.into(), agent: Some(agent.id.clone()), ..ListRequest::default() };
+        let mut tasks = operator.list_all(&request).await?.tasks;
+        tasks.retain(|task| stacks.iter().any(|stack| stack.framework_id == task.framework_id));
+        if !tasks.is_empty() {
+            let names = first_few(tasks.iter().map(|task| &task.name));
+            eprint(&format!(
+                "warning: instances of stacks still run on {}: {names}; `mesarch drain {} --wait` moves them first",
+                agent.hostname, agent.short_id
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Counts the agents on machines, and their live tasks.
 fn load(all: &[Agent], machines: &[MachineId]) -> (usize, usize) {
-    let is_named =
-        |host: &str| machines.iter().any(|it| it.hostname().eq_ignore_ascii_case(host) || it.ip() == host);
-    let agents = all.iter().filter(|agent| is_named(&agent.hostname));
+    let agents = agents_on(all, machines);
     agents.fold((0, 0), |(agents, tasks), agent| (agents + 1, tasks + agent.tasks as usize))
 }
 

@@ -20,6 +20,7 @@ pub(crate) mod quota;
 pub(crate) mod reserve;
 pub(crate) mod run;
 pub(crate) mod secret;
+pub(crate) mod stack;
 pub(crate) mod status;
 pub(crate) mod stop;
 pub(crate) mod team;

@@ -8,7 +8,9 @@ use mesarch_proto::security::{Empty, Name, SetSecretRequest};
 use serde_json::json;
 
 use crate::admin_request::{Output, Target, ask_security, change_security, listing, read_input};
+use crate::commands::stack::lookup::live_stacks;
 use crate::format::utc;
+use crate::messages::eprint;
 use crate::process::{command_runtime, print};
 
 const EXAMPLES: &str = "\
@@ -45,7 +47,7 @@ enum Action {
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
-    /// Removes a secret; running tasks keep the value
+    /// Removes a secret; running tasks and deployed stacks keep the value
     Remove {
         /// Name of the secret
         name: String,
@@ -64,7 +66,9 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             let request =
                 SetSecretRequest { name, value: text.strip_suffix('\n').unwrap_or(&text).to_owned() };
             change_security(target, async |mut client| client.set_secret(request.clone()).await).await?;
-            print(&format!("the secret {} is set: {} bytes\n", request.name, request.value.len()))
+            print(&format!("the secret {} is set: {} bytes\n", request.name, request.value.len()))?;
+            report_stacks(target, &request.name).await;
+            Ok(())
         }
         Action::List { output } => {
             let reply = ask_security(target, async |mut client| client.list_secrets(Empty {}).await).await?;
@@ -79,7 +83,20 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 client.remove_secret(Name { name: name.clone() }).await
             })
             .await?;
+            report_stacks(target, &name).await;
             print(&format!("removed the secret {name}\n"))
         }
+    }
+}
+
+/// Names the stacks that have a copy of a secret.
+async fn report_stacks(target: &Target, secret: &String) {
+    let stacks = live_stacks(target).await;
+    let users = stacks.iter().filter(|stack| !stack.is_run && stack.secrets.contains(secret));
+    let names = Vec::from_iter(users.map(|stack| &*stack.name)).join(", ");
+    if !names.is_empty() {
+        eprint(&format!(
+            "these stacks keep the earlier value until their next deploy, and for rollbacks: {names}"
+        ));
     }
 }

@@ -7,20 +7,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{
-    Framework, KillTasksRequest, Kind, ListRequest, Task, TaskLaunch, framework, task,
+    Framework, KillTasksRequest, Kind, ListRequest, Stack, Task, TaskLaunch, framework,
+    stack_service::Rollout, task,
 };
 use tokio::time::{Instant, sleep};
 
 use crate::admin_request::Target;
 use crate::commands::completion;
-use crate::commands::run::framework_name;
+use crate::commands::run::{detached, framework_name};
+use crate::commands::stack::lookup::{author, live_stacks, service_and_slot, service_of};
 use crate::confirmation::Confirmation;
 use crate::duration::Span;
 use crate::exit_status::usage;
 use crate::format::{count, first_few, printable};
 use crate::messages::eprint;
 use crate::model::{self, framework_label, has_ended, named, newer_than};
-use crate::process::{command_runtime, print};
+use crate::process::{command_runtime, print, print_line};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -30,6 +32,7 @@ Examples:
 
 The command waits until the tasks have ended. You can stop the tasks of your own frameworks, and of those that you may tear
 down. It asks first, unless the tasks are of your own `mesarch run`. Most other frameworks start a stopped task again.
+So do stacks: use `mesarch service scale SERVICE 0`, `mesarch job stop` or `mesarch stack rm`.
 `mesarch describe task` shows who has stopped a task.";
 
 /// Time to wait for the end of the next task, in addition to the grace period.
@@ -65,74 +68,165 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// The objects that the names mean, by the id of their framework.
+#[derive(Default)]
+struct Selection {
+    /// Sorted by id.
+    tasks: BTreeMap<String, BTreeMap<String, Task>>,
+    /// Attached runs without a live task.
+    waiting: BTreeMap<String, Framework>,
+    /// The names of the stacks of detached runs that end as a whole.
+    detached: BTreeMap<String, String>,
+}
+
 async fn stop(arguments: &Arguments) -> Result<()> {
-    let (target, operator) = (&arguments.target, &arguments.target.operator()?);
-    // All names are checked before the first task is killed. The tasks are sorted by framework and id.
-    let (mut tasks, mut waiting) = (BTreeMap::<String, BTreeMap<String, Task>>::new(), BTreeMap::new());
-    for name in &arguments.tasks {
-        let found = operator.resolve(&named(Kind::Task, name, arguments.framework.as_deref())).await?.tasks;
-        if arguments.framework.is_none()
-            && let Some(run) = waiting_run(operator, name, &found).await?
-        {
-            waiting.insert(run.id.clone(), run);
-            continue;
-        }
-        for task in select(operator, name, arguments.framework.as_deref(), found).await? {
-            tasks.entry(task.framework_id.clone()).or_default().insert(task.id.clone(), task);
-        }
-    }
-    let mut foreign = Vec::new();
-    for (id, tasks) in &tasks {
-        let (framework, live) =
-            (model::framework(operator, id).await?, tasks.values().filter(|task| !has_ended(task)).count());
-        if live > 0 && !is_own_run(operator, &framework) {
-            foreign.push(format!("{} of the framework {}", count(live, "task"), framework_label(&framework)));
-        }
-    }
-    if foreign.is_empty() {
-        target.announce_change()?;
-    } else {
-        arguments.confirmation.ask(target, &format!("kills {}", foreign.join(", and ")))?;
-    }
-    for run in waiting.values() {
+    let (operator, stacks) = (&arguments.target.operator()?, live_stacks(&arguments.target).await);
+    // All names are checked before the first task is killed.
+    let selection = resolve(operator, arguments, &stacks).await?;
+    confirm(operator, arguments, &stacks, &selection).await?;
+    for run in selection.waiting.values() {
         operator.remove_framework(&run.id).await.context("cannot remove the run")?;
-        print(&format!("{} removed\n", printable(&framework_label(run))))?;
+        print_line(&format!("{} removed", framework_label(run)))?;
     }
-    let tasks: Vec<Vec<Task>> = tasks.into_values().map(|tasks| tasks.into_values().collect()).collect();
-    for of_framework in &tasks {
-        kill(operator, of_framework, arguments.grace_period).await?;
+    for (framework, tasks) in &selection.tasks {
+        // Stopping a run kills its tasks too, but with their own grace period.
+        if arguments.grace_period.is_some() || !selection.detached.contains_key(framework) {
+            kill(operator, &Vec::from_iter(tasks.values().cloned()), arguments.grace_period).await?;
+        }
     }
-    for of_framework in tasks {
-        wait_for_ends(operator, arguments, of_framework).await?;
+    for (framework, stack) in &selection.detached {
+        detached::stop(operator, stack).await?;
+        if !selection.tasks.contains_key(framework) {
+            print_line(&format!("{stack} stopped"))?;
+        }
+    }
+    for tasks in selection.tasks.into_values() {
+        wait_for_ends(operator, arguments, tasks.into_values().collect()).await?;
     }
     Ok(())
 }
 
-fn is_own_run(operator: &Operator, framework: &Framework) -> bool {
+async fn resolve(operator: &Operator, arguments: &Arguments, stacks: &[Stack]) -> Result<Selection> {
+    let mut selection = Selection::default();
+    for name in &arguments.tasks {
+        let found = operator.resolve(&named(Kind::Task, name, arguments.framework.as_deref())).await?.tasks;
+        let runs: Vec<&Stack> = stacks.iter().filter(|stack| detached::is_active_run(stack, name)).collect();
+        if arguments.framework.is_none()
+            && let Some(run) = waiting_run(operator, name, &found, &runs).await?
+        {
+            if run.is_stack {
+                selection.detached.insert(run.id, run.name);
+            } else {
+                selection.waiting.insert(run.id.clone(), run);
+            }
+            continue;
+        }
+        for task in select(operator, name, arguments.framework.as_deref(), found).await? {
+            if let Some(run) =
+                runs.iter().find(|run| run.framework_id == task.framework_id && !has_ended(&task))
+            {
+                selection.detached.insert(run.framework_id.clone(), run.name.clone());
+            }
+            selection.tasks.entry(task.framework_id.clone()).or_default().insert(task.id.clone(), task);
+        }
+    }
+    Ok(selection)
+}
+
+/// Asks, unless all live tasks are of the caller's own runs.
+async fn confirm(
+    operator: &Operator,
+    arguments: &Arguments,
+    stacks: &[Stack],
+    selection: &Selection,
+) -> Result<()> {
+    let mut foreign = Vec::new();
+    for (id, tasks) in &selection.tasks {
+        let live: Vec<&Task> = tasks.values().filter(|task| !has_ended(task)).collect();
+        let Some(first) = live.first() else { continue };
+        let tasks = count(live.len(), "task");
+        match stacks.iter().find(|stack| stack.framework_id == *id) {
+            Some(stack) if is_own_detached_run(operator, stack) => {}
+            Some(stack) => {
+                restart_hint(stack, first).iter().for_each(|hint| eprint(hint));
+                foreign.push(format!("{tasks} of the stack {}", stack.name));
+            }
+            None => {
+                let framework = model::framework(operator, id).await?;
+                if !is_own_run(operator, &framework) {
+                    foreign.push(format!("{tasks} of the framework {}", framework_label(&framework)));
+                }
+            }
+        }
+    }
+    if foreign.is_empty() {
+        return arguments.target.announce_change();
+    }
+    arguments.confirmation.ask(&arguments.target, &format!("kills {}", foreign.join(", and ")))
+}
+
+fn restart_hint(stack: &Stack, task: &Task) -> Option<String> {
+    let service = service_of(stack, service_and_slot(task)?.0)
+        .ok()
+        .filter(|service| !stack.is_run && service.rollout() != Rollout::Removing)?;
+    let name = format!("{}/{}", stack.name, service.name);
+    Some(if service.is_job {
+        format!(
+            "a killed instance is a failed attempt, which the job may repeat; `mesarch job stop {name}` ends the run"
+        )
+    } else if service.is_global {
+        format!("the stack restarts a killed instance; to stop {name}, deploy the file without it")
+    } else {
+        format!("the stack restarts a killed instance; `mesarch service scale {name} 0` stops the service")
+    })
+}
+
+fn is_caller(operator: &Operator, owner: Option<&str>) -> bool {
     let caller = operator.access().credential().map(|credential| credential.user());
-    framework.is_run
-        && framework.principal.as_deref().zip(caller).is_none_or(|(owner, caller)| owner == caller)
+    owner.zip(caller).is_none_or(|(owner, caller)| owner == caller)
+}
+
+fn is_own_run(operator: &Operator, framework: &Framework) -> bool {
+    framework.is_run && is_caller(operator, framework.principal.as_deref())
+}
+
+fn is_own_detached_run(operator: &Operator, stack: &Stack) -> bool {
+    stack.is_run && is_caller(operator, Some(author(stack)).filter(|author| !author.is_empty()))
 }
 
 /// Returns the caller's unfinished run with this name that has no live task. Such a run waits for offers or for the reader of
-/// its output, or the caller may not see its tasks. `tasks` are those that the name can mean.
-async fn waiting_run(operator: &Operator, name: &str, tasks: &[Task]) -> Result<Option<Framework>> {
+/// its output, or the caller may not see its tasks. `tasks` and `detached` are those that the name can mean.
+async fn waiting_run(
+    operator: &Operator,
+    name: &str,
+    tasks: &[Task],
+    detached: &[&Stack],
+) -> Result<Option<Framework>> {
     let name = framework_name(name);
     let mut runs = operator.resolve(&named(Kind::Framework, &name, None)).await?.frameworks;
-    runs.retain(|run| {
-        is_own_run(operator, run)
-            && matches!(run.state(), framework::State::Active | framework::State::Detached)
-    });
+    runs.retain(|run| is_own_run(operator, run) && run.state() == framework::State::Active);
+    for stack in detached.iter().filter(|stack| is_own_detached_run(operator, stack)) {
+        runs.push(model::framework(operator, &stack.framework_id).await?);
+    }
+    let is_of_run = |task: &Task| {
+        task.framework_name == name || detached.iter().any(|stack| stack.framework_id == task.framework_id)
+    };
     let is_live = |task: &Task| {
-        !has_ended(task)
-            && (task.framework_name != name || runs.iter().any(|run| run.id == task.framework_id))
+        !has_ended(task) && (!is_of_run(task) || runs.iter().any(|run| run.id == task.framework_id))
+    };
+    let removal = |run: &Framework| {
+        if run.is_stack {
+            format!("`mesarch stack rm {}`", run.name)
+        } else {
+            format!("`mesarch teardown {}`", run.short_id)
+        }
     };
     match &runs[..] {
         [_] if !tasks.iter().any(is_live) => Ok(runs.pop()),
         [_, _, ..] if runs.iter().any(|run| run.tasks == 0) => Err(usage(format!(
-            "{} runs have this name; name the id of a task, or choose one for `mesarch teardown`: {}",
+            "{} runs have this name; name the id of a task, or use one of {}",
             runs.len(),
-            first_few(runs.iter().map(|run| &run.short_id))
+            first_few(runs.iter().map(removal))
         ))),
         _ => Ok(None),
     }
@@ -195,6 +289,7 @@ async fn wait_for_ends(operator: &Operator, arguments: &Arguments, mut waiting: 
         // A connected run launches tasks until the first one is killed.
         let is_new = |task: &&Task| {
             framework.is_run
+                && !framework.is_stack
                 && arguments.tasks.contains(&task.name)
                 && !has_ended(task)
                 && waiting.iter().all(|known| known.launch != task.launch)
@@ -232,5 +327,26 @@ async fn wait_for_ends(operator: &Operator, arguments: &Arguments, mut waiting: 
         }
         (waiting, request.freshness) = (live, newer_than(found.source.as_ref()));
         sleep(PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_that_is_being_removed_restarts_nothing() {
+        let task = Task { id: "_web.1.x".into(), ..Default::default() };
+        for (rollout, restarts) in [(Rollout::Done, true), (Rollout::Removing, false)] {
+            let web = mesarch_proto::cluster::StackService {
+                name: "web".into(),
+                rollout: rollout.into(),
+                ..Default::default()
+            };
+            assert_eq!(
+                restart_hint(&Stack { services: vec![web], ..Default::default() }, &task).is_some(),
+                restarts
+            );
+        }
     }
 }

@@ -43,6 +43,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         print(&format!("the framework {label} is already removed\n"))?;
         return Ok(ExitCode::SUCCESS);
     }
+    if framework.is_stack {
+        anyhow::bail!("the framework {label} belongs to a stack; use `mesarch stack rm {}`", framework.name);
+    }
     arguments.confirmation.ask(
         &arguments.target,
         &format!(

@@ -14,6 +14,7 @@ use serde_json::json;
 use crate::admin_request::{
     Output, Target, ask_each_master, ask_security, change_security, listing, read_input,
 };
+use crate::commands::stack::lookup::{author, live_stacks};
 use crate::duration::Span;
 use crate::exit_status::usage;
 use crate::format::utc;
@@ -208,7 +209,17 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
         Action::Remove { name } => {
             change_security(target, async |mut client| client.remove_user(Name { name: name.clone() }).await)
                 .await?;
-            print(&format!("removed the user {name}\n"))
+            print(&format!("removed the user {name}\n"))?;
+            let stacks = live_stacks(target).await;
+            let own: Vec<&str> =
+                stacks.iter().filter(|stack| author(stack) == name).map(|stack| &*stack.name).collect();
+            if !own.is_empty() {
+                eprint(&format!(
+                    "{name} has deployed these stacks last, and they keep running: {}",
+                    own.join(", ")
+                ));
+            }
+            Ok(())
         }
         Action::List { output } => {
             let reply = ask_security(target, async |mut client| client.list_users(Empty {}).await).await?;

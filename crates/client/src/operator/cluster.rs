@@ -4,8 +4,12 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_proto::cluster::{
-    ErrorCode, Events, EventsRequest, Freshness, KillTasksRequest, ListRequest, NameRequest, Names, Objects,
-    RemoveFrameworkRequest, Source, Summary, SummaryRequest, cluster_client::ClusterClient,
+    DrainAgentRequest, ErrorCode, Events, EventsRequest, Freshness, KillTasksRequest, ListRequest,
+    NameRequest, Names, Objects, RemoveFrameworkRequest, Source, StackPlan, Summary, SummaryRequest,
+    cluster_client::ClusterClient,
+};
+use mesarch_proto::stack::{
+    ChangeReply, ChangeRequest, PlanRequest, change_request::Change, stacks_client::StacksClient,
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Response, Status};
@@ -65,6 +69,7 @@ impl Operator {
             all.tasks.extend(page.tasks);
             all.offers.extend(page.offers);
             all.roles.extend(page.roles);
+            all.stacks.extend(page.stacks);
         }
         Ok(all)
     }
@@ -124,6 +129,35 @@ impl Operator {
             Client::new(channel).remove_framework(RemoveFrameworkRequest { framework: id.to_owned() }).await
         };
         self.ask_leader(Delivery::Repeatable, remove).await.map(drop)
+    }
+
+    /// Drains an agent. Returns when the drain is committed.
+    pub async fn drain_agent(&self, request: &DrainAgentRequest) -> Result<(), OperatorError> {
+        let drain = async |channel| Client::new(channel).drain_agent(request.clone()).await;
+        // A repetition would fail if the first request has already removed the agent.
+        let delivery = if request.mark_gone { Delivery::AtMostOnce } else { Delivery::Repeatable };
+        self.ask_leader(delivery, drain).await.map(drop)
+    }
+
+    /// Changes a stack at most once, also if the leader changes. Returns when the change is committed.
+    pub async fn change_stack(&self, stack: &str, change: Change) -> Result<ChangeReply, OperatorError> {
+        let idempotency_key = uuid::Uuid::new_v4().to_string();
+        let request = ChangeRequest { stack: stack.to_owned(), idempotency_key, change: Some(change) };
+        let call = async |channel| StacksClient::new(channel).change(request.clone()).await;
+        self.ask_leader(Delivery::Repeatable, call).await
+    }
+
+    /// Returns the expected effect of a change, and of the loss of the agents with these full ids.
+    pub async fn plan_stack(
+        &self,
+        stack: &str,
+        change: Option<Change>,
+        without_agents: Vec<String>,
+    ) -> Result<StackPlan, OperatorError> {
+        let change = ChangeRequest { stack: stack.to_owned(), idempotency_key: String::new(), change };
+        let request = PlanRequest { request: Some(change), without_agents };
+        let call = async |channel| StacksClient::new(channel).plan(request.clone()).await;
+        self.ask_leader(Delivery::Repeatable, call).await
     }
 
     /// Asks the leader, on the connection of the previous read if that still leads there.

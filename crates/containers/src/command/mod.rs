@@ -15,6 +15,7 @@ use crate::{
     launcher::{exec::LauncherExec, task::TaskProcess},
     process::ProcessId,
     runtime::Runtime,
+    secret_files,
     validation::{ContainerUse, refusal_of_launcher},
 };
 
@@ -50,7 +51,8 @@ impl Runtime for CommandRuntime {
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
         unless_killed(&mut signals, container.fetch()).await?;
         let command = CommandInfo { uris: Vec::new(), ..container.task.command.clone().unwrap_or_default() };
-        let mut process = TaskProcess::start(&container, &mut signals, move |container, _| {
+        let mut process = TaskProcess::start(&container, &mut signals, move |container, owner| {
+            secret_files::write_and_link(container, owner)?;
             container.main_program(&command)
         })
         .await?;

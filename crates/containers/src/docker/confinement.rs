@@ -6,6 +6,7 @@
 //!
 //! So the container has the team's user, but another main group, which hides it in `/proc`. Only that group may enter the sandbox.
 //! The masters refuse the other ways: volumes, the network of the machine, and URIs, which would be fetched outside with that group.
+//! Files are allowed: they are read-only, and only root can enter their directory on the machine.
 
 use std::{fs, io, path::Path};
 
@@ -57,5 +58,20 @@ mod tests {
         close_sandbox(sandbox, 7).unwrap();
         fs::create_dir(sandbox.join("inner")).unwrap();
         assert!(close_sandbox(sandbox, 7).is_err());
+    }
+
+    #[test]
+    fn a_confined_container_may_have_files_without_a_second_source() {
+        let is_baseline = |of_source: &str, of_volume: &str| {
+            let text = format!(
+                r#"{{"type":"DOCKER","docker":{{"image":"box","network":"BRIDGE"}},"volumes":[{{"mode":"RO",
+                    "container_path":"/a","source":{{"type":"SECRET","secret":{{}}{of_source}}}{of_volume}}}]}}"#
+            );
+            team::is_baseline_docker(&serde_json::from_str(&text).unwrap(), &Default::default())
+        };
+        assert!(is_baseline("", ""));
+        assert!(!is_baseline("", r#","host_path":"/""#));
+        assert!(!is_baseline(r#","host_path":{"path":"/"}"#, ""));
+        assert!(!is_baseline(r#","docker_volume":{"name":"v"}"#, ""));
     }
 }

@@ -37,8 +37,17 @@ use mesarch_mesos_api::command_exit::CommandExit;
 
 use crate::{
     Container, Ending, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running,
-    Settings, Signals, Started, cgroup::Cgroup, container::unless_killed, environment::NVIDIA_DEVICES,
-    output::OutputFile, runtime::Runtime, usage::Usage, users::create_private, validation::ContainerUse,
+    Settings, Signals, Started,
+    cgroup::Cgroup,
+    container::unless_killed,
+    environment::NVIDIA_DEVICES,
+    images::repository,
+    output::OutputFile,
+    runtime::Runtime,
+    secret_files::{self, SecretFile},
+    usage::Usage,
+    users::create_private,
+    validation::ContainerUse,
     volumes::Sandbox,
 };
 
@@ -99,6 +108,7 @@ impl Runtime for DockerRuntime {
         let team_ids = unless_killed(&mut signals, confine).await?;
         unless_killed(&mut signals, container.fetch()).await?;
         unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
+        let files = container.blocking(move |container| secret_files::write_for_mounts(container, team_ids));
         let run = &container.run;
         let options = ContainerOptions {
             name: name(run),
@@ -106,6 +116,7 @@ impl Runtime for DockerRuntime {
             sandbox: container.directory(),
             volumes: unless_killed(&mut signals, container.blocking(Container::resolve_volumes)).await?,
             read_only: unless_killed(&mut signals, container.blocking(Container::read_only_volumes)).await?,
+            files: unless_killed(&mut signals, files).await?,
             credentials: run.settings.docker_config.clone(),
             group: run.group.clone(),
             unused: run.meta().join(UNUSED),
@@ -166,6 +177,7 @@ struct ContainerOptions {
     volumes: Vec<PathBuf>,
     /// Those of `volumes` that the task must not change.
     read_only: Vec<PathBuf>,
+    files: Vec<SecretFile>,
     /// File with the agent's credentials for registries.
     credentials: Option<PathBuf>,
     /// Control group of the run. It contains the one of the container, so that the run gets its part of the CPU time.
@@ -231,6 +243,8 @@ async fn start(
     let pull = pull.is_some_and(|docker| docker.force_pull_image());
     let image = request.image.clone().unwrap_or_default();
     let docker = unless_killed(&mut signals, with_image(socket, &image, pull, &options)).await?;
+    let inspected =
+        unless_killed(&mut signals, async { Ok(docker.inspect_image(&image).await.ok()) }).await?;
     let container = DockerContainer { docker, name: options.name.clone() };
     // The daemon continues to create the container if this request is cancelled, and even if this process ends.
     options.record_unused()?;
@@ -253,7 +267,9 @@ async fn start(
         let _ = fs::write(&options.first_process, first.to_string());
     }
     options.forget_unused();
-    let running = facts(&found);
+    // Another pull may have moved the tag meanwhile.
+    let digests = inspected.filter(|image| image.id == found.image).and_then(|image| image.repo_digests);
+    let running = Running { image_digest: digest(&image, &digests.unwrap_or_default()), ..facts(&found) };
     let wait = Box::pin(async move {
         let ending = container.finish(&found, attached, outputs, &mut signals).await;
         if ending.is_none() || timeout(REMOVE_WITHIN, container.remove()).await.is_err() {
@@ -319,6 +335,17 @@ async fn pull_image(docker: &Docker, image: &str, login: Option<DockerCredential
     Ok(())
 }
 
+/// Returns the digest in the name of an image, or else the one for its repository. `known` has items `REPOSITORY@DIGEST`.
+fn digest(image: &str, known: &[String]) -> Option<String> {
+    // The daemon shortens the names of Docker Hub.
+    let short = |name| {
+        let prefixes = ["index.docker.io/", "docker.io/", "library/"];
+        prefixes.iter().fold(repository(name), |name, prefix| name.strip_prefix(prefix).unwrap_or(name))
+    };
+    let names = [image].into_iter().chain(known.iter().map(String::as_str));
+    names.filter(|name| short(name) == short(image)).find_map(|name| Some(name.split_once('@')?.1.to_owned()))
+}
+
 /// Parses the stop signal of an image: a number or a name, with or without `SIG`. Returns `None` for real-time signals.
 fn parse_signal(text: &str) -> Option<Signal> {
     let name = text.to_uppercase();
@@ -356,7 +383,7 @@ fn facts(found: &ContainerInspectResponse) -> Running {
     let mut found = found.clone();
     found.config.iter_mut().for_each(|config| config.env = None);
     let details = serde_json::to_vec(&[found]).ok().map(Into::into);
-    Running { pid, addresses, details }
+    Running { pid, addresses, details, image_digest: None }
 }
 
 /// The exit status of a container. `found` is `None` if it does not exist any more.
@@ -391,5 +418,18 @@ mod tests {
         let details = facts(&serde_json::from_value(found).unwrap()).details.unwrap();
         let details = String::from_utf8_lossy(&details);
         assert!(details.contains("box") && !details.contains("swordfish"), "{details}");
+    }
+
+    #[test]
+    fn only_a_digest_of_the_same_repository_counts() {
+        let known = ["host:5000/app@sha256:1", "app@sha256:2"].map(str::to_owned);
+        for (image, expected) in [
+            ("host:5000/app", Some("sha256:1")),
+            ("docker.io/library/app:7", Some("sha256:2")),
+            ("app:7@sha256:3", Some("sha256:3")),
+            ("host:5000/other", None),
+        ] {
+            assert_eq!(digest(image, &known).as_deref(), expected, "{image}");
+        }
     }
 }

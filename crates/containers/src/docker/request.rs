@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use bollard::models::{
     ContainerCreateBody, DeviceRequest, HostConfig, Mount, MountBindOptions, MountType, PortBinding,
 };
+use mesarch_mesos_api::secrets::is_file;
 use mesarch_proto::mesos::v1::{
     CommandInfo, ContainerInfo, TaskInfo, Volume, container_info::docker_info::Network, volume,
 };
@@ -44,8 +45,12 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
             (volume.display().to_string(), options.read_only.contains(volume).then_some(true));
         Mount { read_only, ..mount(path.clone(), path) }
     }));
+    mounts.extend(options.files.iter().map(|file| Mount {
+        read_only: Some(true),
+        ..mount(file.source.display().to_string(), file.target.clone())
+    }));
     let mut binds = Vec::new();
-    for volume in &container.volumes {
+    for volume in container.volumes.iter().filter(|volume| !is_file(volume)) {
         let (source, target) = paths(volume, &sandbox.to_string(), docker.volume_driver.is_some())?;
         let is_read_only = volume.mode() == volume::Mode::Ro;
         match source.contains(':') || target.contains(':') {

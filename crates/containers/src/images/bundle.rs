@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{SANDBOX, name, of, seccomp, store::ImageConfig};
 use crate::{
     environment::PATH,
+    secret_files::SecretFile,
     volumes::{Sandbox, named_limits},
 };
 
@@ -152,6 +153,7 @@ pub(super) fn settings(
     sandbox: &Sandbox<'_>,
     persistent: &[(PathBuf, bool)],
     volumes: Vec<Value>,
+    files: &[SecretFile],
     open_files: Option<(u64, u64)>,
 ) -> Result<Value, String> {
     let command = task.command.clone().unwrap_or_default();
@@ -174,13 +176,18 @@ pub(super) fn settings(
         json!({ "destination": "/dev/mqueue", "type": "mqueue", "source": "mqueue", "options": ["nosuid", "noexec", "nodev"] }),
         json!({ "destination": "/sys", "type": "sysfs", "source": "sysfs", "options": ["nosuid", "noexec", "nodev", "ro"] }),
     ];
-    let files = NETWORK_FILES.iter().filter(|file| Path::new(file).exists());
-    mounts.extend(files.map(|file| bind(Path::new(file), file, true)));
+    let is_replaced = |path: &str| files.iter().any(|file| file.target == path);
+    let network = NETWORK_FILES.iter().filter(|file| Path::new(file).exists() && !is_replaced(file));
+    mounts.extend(network.map(|file| bind(Path::new(file), file, true)));
     mounts.push(bind(sandbox.directory, SANDBOX, false));
     mounts.extend(
         persistent.iter().map(|(volume, read_only)| bind(volume, &volume.to_string_lossy(), *read_only)),
     );
+    // `runc` creates mount points as root, and a link in the image could lead it into the sandbox, which other tasks can change.
+    // Files therefore come first. A task with other volumes is privileged, and may have files in them.
+    let position = if volumes.is_empty() { 0 } else { mounts.len() + volumes.len() };
     mounts.extend(volumes);
+    mounts.splice(position..position, files.iter().map(|file| bind(&file.source, &file.target, true)));
     let container = task.container.clone().unwrap_or_default();
     let terminal = container.tty_info.as_ref();
     let size = terminal.and_then(|terminal| terminal.window_size.as_ref());
@@ -256,5 +263,16 @@ mod tests {
                 assert_eq!(words(&command, Some(image)), list(expected), "{command:?} with {image:?}");
             }
         }
+    }
+
+    #[test]
+    fn files_are_mounted_while_only_the_image_is_there() {
+        let command = Some(CommandInfo { value: Some("true".into()), ..Default::default() });
+        let task = TaskInfo { command, ..Default::default() };
+        let sandbox = Sandbox { directory: Path::new("/box"), parent: None, owner: None, link_targets: &[] };
+        let files = [SecretFile { source: "/0".into(), target: "/a".into() }];
+        let found =
+            settings(&ImageConfig::default(), &task, &sandbox, &[], Vec::new(), &files, None).unwrap();
+        assert_eq!(found["mounts"][0], bind(Path::new("/0"), "/a", true));
     }
 }

@@ -33,7 +33,7 @@ pub(super) async fn extract(archive: &Path, directory: &Path) -> io::Result<()> 
     // These attributes would have a meaning for the kernel.
     tar.arg("--xattrs-exclude=trusted.overlay.*");
     tar.arg("--file").arg(archive).arg("--directory").arg(directory);
-    finish(tar).await
+    finish(tar).await.map(drop)
 }
 
 /// Translates the files that delete others into the format of the overlay file system. Blocking.

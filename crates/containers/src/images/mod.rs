@@ -25,6 +25,7 @@ use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Image, TaskInfo, imag
 use rustix::process::Signal;
 use tokio::task::{JoinSet, spawn_blocking};
 
+pub(crate) use self::registry::repository;
 use self::{runc::RuncContainer, store::ImageStore};
 use crate::{
     Container, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running, Settings,
@@ -72,6 +73,7 @@ impl Runtime for ImageRuntime {
         unless_killed(&mut signals, container.fetch()).await?;
         let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
         let image = unless_killed(&mut signals, store(&container.run.settings).pull(image)).await?;
+        let image_digest = image.digest.clone();
         let started = TaskProcess::start(&container, &mut signals, move |container, owner| {
             find(container).create(&image, container, owner)
         });
@@ -107,7 +109,9 @@ impl Runtime for ImageRuntime {
             ending
         });
         match pid {
-            Ok(pid) => Ok(Started { running: Running { pid: Some(pid), ..Running::default() }, wait }),
+            Ok(pid) => {
+                Ok(Started { running: Running { pid: Some(pid), image_digest, ..Running::default() }, wait })
+            }
             Err(error) => wait.await.and(Err(error)),
         }
     }

@@ -48,14 +48,16 @@ fn registry(image: &str) -> Option<&str> {
 
 /// Removes the tag from a name that also has a digest, which alone counts. `skopeo` refuses such names.
 fn without_tag(image: &str) -> String {
-    let Some((name, digest)) = image.split_once('@') else { return image.to_owned() };
-    let name = match name.rsplit_once(':') {
-        // The colon belongs to the port of the registry.
-        Some((_, tag)) if tag.contains('/') => name,
-        Some((name, _)) => name,
-        None => name,
-    };
-    format!("{name}@{digest}")
+    image
+        .split_once('@')
+        .map_or_else(|| image.to_owned(), |(name, digest)| format!("{}@{digest}", repository(name)))
+}
+
+/// The name of an image without its tag and its digest.
+pub(crate) fn repository(image: &str) -> &str {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
+    // A colon before a slash belongs to the port of the registry.
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
 }
 
 fn without_port(host: &str) -> &str {
@@ -77,7 +79,7 @@ pub(super) async fn finish_unless_stalled(
     program: Command,
     directory: &Path,
     stall: Duration,
-) -> io::Result<()> {
+) -> io::Result<Vec<u8>> {
     let stalled = async {
         let mut received = size(directory);
         loop {

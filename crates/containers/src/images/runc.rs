@@ -12,6 +12,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
+use mesarch_mesos_api::secrets::is_file;
 use mesarch_proto::mesos::v1::CommandInfo;
 use nix::unistd::User;
 
@@ -22,7 +23,7 @@ use crate::{
     files::delete_tree,
     inherited,
     launcher::Program,
-    users,
+    secret_files, users,
     volumes::{Mount, Sandbox, VolumePath},
 };
 
@@ -89,7 +90,9 @@ impl RuncContainer {
         let mut program = self.program(&["run", "--keep", "--pid-file", PID, "--bundle", ".", &self.name]);
         program.layers = image.layers.len();
         let mut volumes = Vec::new();
-        for volume in task.container.iter().flat_map(|container| &container.volumes) {
+        for volume in
+            task.container.iter().flat_map(|container| &container.volumes).filter(|volume| !is_file(volume))
+        {
             let source = match sandbox.source(volume).map_err(io::Error::other)? {
                 VolumePath::Machine(path) => path,
                 // `runc` would follow the links of the task, so the launcher mounts these volumes first.
@@ -106,7 +109,9 @@ impl RuncContainer {
         let read_only = container.read_only_volumes()?;
         let persistent: Vec<_> =
             persistent.iter().map(|volume| (volume.clone(), read_only.contains(volume))).collect();
-        let settings = bundle::settings(&image.config, task, &sandbox, &persistent, volumes, open_files);
+        let files = secret_files::write_for_mounts(container, owner.map(users::ids))?;
+        let settings =
+            bundle::settings(&image.config, task, &sandbox, &persistent, volumes, &files, open_files);
         let settings = serde_json::to_vec(&settings.map_err(io::Error::other)?)?;
         users::create_private(&self.directory.join(CONFIG))?.write_all(&settings)?;
         Ok(program)

@@ -22,7 +22,7 @@ use tokio::process::Command;
 
 use super::{
     layer, name,
-    registry::{Address, finish_unless_stalled},
+    registry::{Address, finish_unless_stalled, repository},
     text,
 };
 use crate::{downloads::DownloadSettings, environment::PATH, files::delete_tree};
@@ -30,6 +30,8 @@ use crate::{downloads::DownloadSettings, environment::PATH, files::delete_tree};
 /// Suffix of lock files, and pause before the next attempt to get a lock.
 const LOCK: &str = "lock";
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
+/// File of an image with its digest in the registry. The copy has another digest, because `skopeo` converts the manifest.
+const DIGEST: &str = "digest";
 
 /// The images of an agent.
 #[derive(Clone, Debug, Default)]
@@ -50,6 +52,8 @@ pub(crate) struct UnpackedImage {
     pub(super) config: ImageConfig,
     /// Directories of the layers, the uppermost first.
     pub(super) layers: Vec<PathBuf>,
+    /// The content of [`DIGEST`]. An image from an archive has none.
+    pub(super) digest: Option<String>,
     /// Lock that keeps the layers until a container uses them.
     _in_use: Arc<File>,
 }
@@ -112,6 +116,14 @@ impl ImageStore {
     /// programs are killed.
     pub(crate) async fn pull(&self, image: &Image) -> io::Result<UnpackedImage> {
         let name = name(image).ok_or_else(|| io::Error::other("only Docker images are supported"))?;
+        // An image that was pulled by its tag also starts by its digest while the registry is down.
+        if let Some((tagged, digest)) = name.split_once('@').filter(|_| image.cached())
+            && self.digest(tagged).as_deref() == Some(digest)
+            && let Ok(stored) = self.pull_named(tagged, true).await
+            && stored.digest.as_deref() == Some(digest)
+        {
+            return Ok(stored);
+        }
         let pulled = self.pull_named(name, image.cached()).await;
         pulled.map_err(|error| io::Error::other(format!("cannot pull the image {name:?}: {error}")))
     }
@@ -156,7 +168,16 @@ impl ImageStore {
                 layers.push(directory);
             }
         }
-        Ok(UnpackedImage { config: config.config.unwrap_or_default(), layers, _in_use: in_use })
+        Ok(UnpackedImage {
+            config: config.config.unwrap_or_default(),
+            layers,
+            digest: self.digest(name),
+            _in_use: in_use,
+        })
+    }
+
+    fn digest(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.directory.join("images").join(file_name(name)).join(DIGEST)).ok()
     }
 
     fn blob(&self, blob: &Blob) -> io::Result<PathBuf> {
@@ -206,12 +227,36 @@ impl ImageStore {
             if let Some(file) = &self.credentials {
                 skopeo.arg("--src-authfile").arg(file);
             }
-            skopeo.arg(address.url).arg(to).envs(variables);
+            // The tag can move at any time, so the copy names the digest.
+            let digest = self.resolve(&address, &fresh).await?;
+            skopeo.arg(format!("{}@{digest}", repository(&address.url))).arg(to).envs(variables);
             finish_unless_stalled(skopeo, &fresh, *stall_timeout).await?;
+            fs::write(fresh.join(DIGEST), digest)?;
         }
         delete_tree(place)?;
         let place = place.to_owned();
         locks.hold_during(move || publish(&fresh, &place)).await
+    }
+
+    /// Asks the registry for the digest of an image. `fresh` is the directory for its copy.
+    async fn resolve(&self, address: &Address, fresh: &Path) -> io::Result<String> {
+        if let Some((_, digest)) = address.url.split_once('@') {
+            return Ok(digest.to_owned());
+        }
+        // Without `--raw`, `skopeo` would also list all tags.
+        let mut inspect = program("skopeo");
+        inspect.args(["inspect", "--raw"]).args(address.is_insecure.then_some("--tls-verify=false"));
+        if let Some(file) = &self.credentials {
+            inspect.arg("--authfile").arg(file);
+        }
+        inspect.arg(&address.url).envs(&self.downloads.variables);
+        let manifest = finish_unless_stalled(inspect, fresh, self.downloads.stall_timeout).await?;
+        let file = fresh.join("manifest");
+        fs::create_dir(fresh)?;
+        fs::write(&file, manifest)?;
+        let mut hash = program("skopeo");
+        hash.arg("manifest-digest").arg(file);
+        Ok(text(&finish(hash).await?))
     }
 
     /// Unpacks a layer, unless another image has unpacked it. Returns its directory.
@@ -378,15 +423,15 @@ pub(super) fn program(name: &str) -> Command {
     command
 }
 
-/// Runs a program to its end. The error contains what it has printed.
-pub(super) async fn finish(mut command: Command) -> io::Result<()> {
+/// Runs a program to its end, and returns its output. The error contains what it has printed.
+pub(super) async fn finish(mut command: Command) -> io::Result<Vec<u8>> {
     let name = command.as_std().get_program().to_string_lossy().into_owned();
     let output = command.output().await;
     let output = output.map_err(|error| {
         io::Error::new(error.kind(), format!("cannot run {name}: {error}; is it installed?"))
     })?;
     match output.status.success() {
-        true => Ok(()),
+        true => Ok(output.stdout),
         false => Err(io::Error::other(message(&text(&output.stderr)))),
     }
 }

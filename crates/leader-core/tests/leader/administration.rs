@@ -36,7 +36,7 @@ fn drain_state(cluster: &Cluster, players: &Players) -> DrainState {
 #[test]
 fn a_drain_survives_a_failover() {
     let (mut cluster, mut players) = scene(5);
-    let drain = DrainAgent { agent: agent(&players), max_grace_ns: None, mark_gone: false };
+    let drain = DrainAgent { agent: agent(&players), max_grace_ns: None, mark_gone: false, deadline: None };
     cluster.command(Command::DrainAgent(drain));
     // The leader dies before any of this has reached the agent.
     players.fail_over(&mut cluster);

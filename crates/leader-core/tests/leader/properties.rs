@@ -164,7 +164,7 @@ impl World {
         self.cluster.command(match what {
             0 => {
                 let mark_gone = choice.is_multiple_of(3);
-                Command::DrainAgent(DrainAgent { agent, max_grace_ns: None, mark_gone })
+                Command::DrainAgent(DrainAgent { agent, max_grace_ns: None, mark_gone, deadline: None })
             }
             1 => Command::DeactivateAgent(DeactivateAgent { agent }),
             2 => Command::ReactivateAgent(ReactivateAgent { agent }),

@@ -1,4 +1,4 @@
-//! Metrics about the whole cluster: resources, agents, frameworks, tasks and roles.
+//! Metrics about the whole cluster: resources, agents, frameworks, stacks, tasks and roles.
 //!
 //! Only the leader has them, so that sums over all masters are correct. They need a pass over all agents and tasks, so the
 //! leader renders them in the background, and a scrape only copies the text. `mesarch_telemetry::names` describes them.
@@ -10,7 +10,7 @@ use std::{
 };
 
 use mesarch_cluster_view::{
-    AgentState, FrameworkState, Health, View,
+    AgentState, FrameworkState, Health, StackState, View,
     amounts::{Amounts, Kind},
 };
 use mesarch_proto::cluster::problem::Code;
@@ -67,6 +67,7 @@ fn render(view: &View, health: &Health) -> String {
         record_resources(view);
         record_agents(view);
         record_frameworks(view);
+        record_stacks(view);
         record_tasks(view);
         record_quotas(&view.state);
         record_starving(view, health);
@@ -111,13 +112,33 @@ fn record_agents(view: &View) {
 
 fn record_frameworks(view: &View) {
     let in_state = |state| view.frameworks.iter().filter(move |row| row.state == state);
-    for state in [FrameworkState::Active, FrameworkState::Detached, FrameworkState::Disconnected] {
+    for state in [FrameworkState::Active, FrameworkState::Disconnected] {
         gauge!("mesarch_cluster_frameworks", "state" => state.to_string())
             .set(in_state(state).count() as f64);
     }
     for row in in_state(FrameworkState::Disconnected).take(NAMED_MAX) {
         let (id, name) = (label(row.framework.id.as_str()), label(&row.framework.spec.name));
         gauge!("mesarch_cluster_framework_missing", "framework" => id, "name" => name).set(1);
+    }
+}
+
+/// `STACKS_MAX` limits the number of series. With a lower limit, the stacks of one team could hide the alerts of another.
+fn record_stacks(view: &View) {
+    let stacks = || view.stacks().iter().filter(|row| !row.stack.is_run);
+    for state in StackState::VARIANTS {
+        let found = stacks().filter(|row| row.state == *state).count();
+        gauge!("mesarch_cluster_stacks", "state" => state.to_string()).set(found as f64);
+    }
+    let all_ready = gauge!("mesarch_cluster_instances_ready");
+    let all_desired = gauge!("mesarch_cluster_instances_desired");
+    for row in stacks() {
+        let (ready, desired) = row.ready_and_desired();
+        all_ready.increment(ready as f64);
+        all_desired.increment(desired as f64);
+        for code in row.problems().map(<&str>::from) {
+            let (stack, role) = (label(&row.stack.name), label(row.stack.role.as_str()));
+            gauge!("mesarch_cluster_stack_problem", "stack" => stack, "role" => role, "code" => code).set(1);
+        }
     }
 }
 

@@ -7,15 +7,16 @@
 //! - All jobs start with a term and end with it, wherever they wait. A job that panics stops the master.
 //! - The driver records the end and the duration of each job's last pass, so that a stuck job is visible in the metrics.
 //!
-//! Offers and timeouts are not jobs. They need the order of the log, and belong to [`mesarch_leader_core`].
+//! Offers and timeouts are not jobs. They need the order of the log, and belong to [`mesarch_leader_core`]. The
+//! schedulers of [`stacks`] follow changes, and have a driver of their own.
 
 mod certificates;
 mod cluster_metrics;
-mod detached_runs;
 mod feature_level;
 mod joining;
 mod master_keys;
 mod revocation;
+mod stacks;
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
@@ -54,13 +55,10 @@ async fn follow_leadership(server: &ServerContext) -> Infallible {
     }
 }
 
-async fn run_jobs(server: &ServerContext, leader: &LeaderHandle) -> Infallible {
+async fn run_jobs(server: &ServerContext, leader: &Arc<LeaderHandle>) -> Infallible {
     let logged_levels = Default::default();
     let jobs = tokio::join!(
-        drive("acknowledge_detached_runs", Duration::ZERO, || detached_runs::acknowledge(server, leader)),
-        drive("remove_detached_runs", detached_runs::REMOVE_EVERY, || detached_runs::remove_old(
-            server, leader
-        )),
+        stacks::run(server, leader.clone()),
         drive("feature_level", Duration::ZERO, || feature_level::raise(server, leader, &logged_levels)),
         drive("master_keys", Duration::ZERO, || master_keys::bind(server, leader)),
         drive("cluster_metrics", cluster_metrics::PAUSE_MIN, || cluster_metrics::refresh(server, leader)),

@@ -5,6 +5,7 @@
 
 pub(crate) mod agent_link_codec;
 pub(crate) mod agent_links;
+mod changed_stacks;
 pub(crate) mod effect_executor;
 pub(crate) mod event_queue;
 pub(crate) mod events;
@@ -32,6 +33,7 @@ use mesarch_state::Command;
 use mesarch_types::{AgentId, FrameworkId, Millis, WallMillis};
 use tokio::sync::{mpsc, oneshot};
 
+use changed_stacks::ChangedStacks;
 pub(crate) use leadership_loop::{Deps, run};
 use refused_clients::RefusedClients;
 
@@ -75,6 +77,7 @@ pub(crate) struct LeaderHandle {
     pub(crate) allocation: ArcSwap<AllocationHealth>,
     /// The metrics about the whole cluster, in the format of Prometheus. Empty at the start of the term.
     pub(crate) cluster_metrics: ArcSwap<String>,
+    pub(crate) changed_stacks: ChangedStacks,
 }
 
 /// Message to the leader task.
@@ -153,6 +156,7 @@ impl LeaderHandle {
             refused_clients,
             allocation,
             cluster_metrics,
+            changed_stacks: ChangedStacks::default(),
         };
         (Arc::new(leader), messages)
     }

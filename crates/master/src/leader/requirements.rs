@@ -42,6 +42,11 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         Command::Subscribe(subscribe) if subscribe.framework.is_none() => {
             (FEATURE_LEVEL_MIN, ReserveUse::None)
         }
+        Command::ChangeStack(change) if change.change.revision().is_some() => {
+            (FEATURE_LEVEL_MIN, ReserveUse::None)
+        }
+        // Stacks stop instances also on full disks. They launch nothing then, because they get no offers.
+        Command::StepStack(_) => (FEATURE_LEVEL_MIN, ReserveUse::All),
         Command::RegisterAgent(_)
         | Command::IssueOffers(_)
         | Command::IssueInverseOffers(_)
@@ -84,10 +89,11 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::SetSchedule(_)
         | Command::StartMaintenance(_)
         | Command::StopMaintenance(_)
+        | Command::ChangeStack(_)
         | Command::Secure(_) => (FEATURE_LEVEL_MIN, ReserveUse::All),
         Command::Audited(audited) => match &audited.subject {
             AuditSubject::Command(command) | AuditSubject::Once(command) => {
-                (requirements(command).level, ReserveUse::All)
+                return requirements(command);
             }
             AuditSubject::Note { .. } => (FEATURE_LEVEL_MIN, ReserveUse::All),
         },

@@ -218,6 +218,7 @@ impl Term {
                 let newest = self.handles.newest();
                 log_unreachable(&newest.state, &changes);
                 self.handles.counts.applied(&newest.state, &changes);
+                self.leader.changed_stacks.add(&changes);
                 self.step(Input::Applied { index, changes, effects }, Some(index));
             }
             Event::Answered(id, Ok(CommandResult { index, outcome })) => {

@@ -20,10 +20,15 @@ const COMMAND_CHARS_MAX: usize = 500;
 impl Operator<'_> {
     /// Commits a change together with its record. Does not check the caller. Returns the number of rescinded offers.
     pub(super) async fn record(&self, subject: AuditSubject) -> Result<u32, ApiError> {
+        self.propose(&self.audited(subject)).await
+    }
+
+    /// Returns the command that records a change under the name of the caller.
+    pub(super) fn audited(&self, subject: AuditSubject) -> Command {
         let context = self.context;
         let (principal, address) = (context.caller.name().to_owned(), context.client.address.to_string());
         let origin = Origin { principal, address, request: context.id.to_string() };
-        self.propose(&Command::Audited(Audited { origin, subject })).await
+        Command::Audited(Audited { origin, subject })
     }
 
     /// Records something that happens outside of the state. A failure is only logged: these operations repair clusters that

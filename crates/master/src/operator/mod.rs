@@ -20,6 +20,7 @@ pub(crate) mod relay;
 mod resources;
 mod roles;
 mod snapshots;
+mod stacks;
 mod state_subscription;
 mod teams;
 mod users;
@@ -43,6 +44,7 @@ pub(crate) use users::NewUser;
 use crate::{
     context::ServerContext,
     leader::{Encoded, LeaderHandle, leadership::Leadership},
+    replica::state_machine::CommandResult,
     scheduler::{self, CallError},
     security::authorization::check_command,
 };
@@ -78,10 +80,14 @@ impl<'a> Operator<'a> {
         self.record(subject(Box::new(command))).await
     }
 
+    /// Proposes a command, and waits for its outcome.
+    async fn decide(&self, command: &Command) -> Result<CommandResult, CallError> {
+        let proposed = self.leader.propose(Encoded::from(command)).await?;
+        scheduler::decided(proposed.resolved()).await
+    }
+
     async fn propose(&self, command: &Command) -> Result<u32, ApiError> {
-        let proposed = self.leader.propose(Encoded::from(command)).await;
-        let proposed = proposed.map_err(CallError::from)?;
-        match scheduler::decided(proposed.resolved()).await?.outcome {
+        match self.decide(command).await?.outcome {
             Outcome::Changed { rescinded } => Ok(rescinded),
             Outcome::Denied(mut denial) => {
                 if let OperatorError::Conversion(ConversionError::NotThere { available, .. }) = &mut denial {

@@ -6,7 +6,7 @@ use http::HeaderValue;
 use mesarch_http_server::{Caller, CallerKind};
 use mesarch_mesos_api::{
     scheduler::InvalidCall,
-    secrets::{commands, containers, secrets},
+    secrets::{commands, containers, is_file, secrets},
     team::is_baseline_docker,
 };
 use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, container_info, r_limit_info, resource::DiskInfo};
@@ -48,10 +48,23 @@ pub(crate) enum Forbidden {
         "Not authorized: the principal of a framework cannot change; only an authenticated user can give it its first one"
     )]
     PrincipalNotProved,
+    #[error("Not authorized: a stack of another team has this name; choose another one with --name")]
+    StackOfOthers,
+    #[error("Not authorized: the volume {0} belongs to a stack of another team; give yours another name")]
+    VolumeOfOthers(String),
+    #[error("services.{0}: {1}")]
+    InService(String, Box<Self>),
+}
+
+impl Forbidden {
+    /// Names the service of a stack to which the refusal applies.
+    pub(crate) fn in_service(self, name: &str) -> Self {
+        Self::InService(name.escape_default().take(64).collect(), Box::new(self))
+    }
 }
 
 /// The caller is identified before the body is read, and a client can delay its body.
-fn check_not_revoked(caller: &Caller) -> Result<(), Forbidden> {
+pub(crate) fn check_not_revoked(caller: &Caller) -> Result<(), Forbidden> {
     if caller.revoked.is_cancelled() { Err(Forbidden::Revoked) } else { Ok(()) }
 }
 
@@ -126,14 +139,16 @@ pub(crate) fn check_work_of_teams(
 /// Checks that the caller may end the tasks of a framework: as its principal, or as somebody who may tear it down.
 pub(crate) fn check_may_stop(caller: &Caller, state: &State, framework: &Framework) -> Result<(), Forbidden> {
     check_not_revoked(caller)?;
-    let (permissions, owner) = (&caller.permissions, framework.spec.principal.as_ref());
+    let run = state.stack_of(&framework.id).filter(|stack| stack.is_run);
+    let (permissions, owner) =
+        (&caller.permissions, run.map(|run| run.creator.as_str()).or(framework.spec.principal.as_deref()));
     if owner.is_some()
-        && caller.principal() == owner
+        && caller.principal().map(|name| &**name) == owner
         && check_work_of_teams(permissions, state, framework).is_ok()
     {
         return Ok(());
     }
-    let owner = framework.spec.principal.as_deref();
+
     Ok(permissions.check_in(Action::TeardownFramework, owner, roles_in_use(state, framework))?)
 }
 
@@ -389,5 +404,6 @@ fn is_privileged(container: &ContainerInfo) -> bool {
         || container.docker.is_some()
         || container.volumes.iter().any(has_host_path)
         // `runc` creates mount points as root, at paths that another task of the user can change meanwhile.
-        || (images(container).next().is_some() && !container.volumes.is_empty())
+        // Files alone are mounted before these paths exist.
+        || (images(container).next().is_some() && !container.volumes.iter().all(is_file))
 }

@@ -110,7 +110,12 @@ fn framework(principal: Option<&str>, roles: &[&str]) -> FrameworkSpec {
 fn each_command_needs_its_own_acl() {
     let (agent, machines) = (|| "S1".into(), || Machines { machines: Vec::new() });
     let drain = |mark_gone| {
-        Command::DrainAgent(commands::DrainAgent { agent: agent(), max_grace_ns: None, mark_gone })
+        Command::DrainAgent(commands::DrainAgent {
+            agent: agent(),
+            max_grace_ns: None,
+            mark_gone,
+            deadline: None,
+        })
     };
     let weights = ["a", "b"].map(|role| (Role::from(role), Weight::ONE)).to_vec();
     let quota = |role| Quota::stored(Role::from(role), &Quantities::default(), Quantities::default());
@@ -309,6 +314,19 @@ fn a_task_needs_the_acl_for_each_of_its_users_and_secrets() {
     let variables = ["a", "b"].map(|name| json!({"name": name, "secret": {"reference": {"name": name}}}));
     let task = json!({"command": {"environment": {"variables": variables}}});
     task_needs(&[web, (UseSecret, Some("a")), (UseSecret, Some("b"))], "web", task);
+}
+
+#[test]
+fn a_file_needs_the_acl_for_its_secret_and_no_privileges() {
+    let (web, image) = ((RunTask, Some("web")), (UseImage, Some("app")));
+    let task = |kind| {
+        let source = json!({"type": kind, "secret": {"reference": {"name": "a"}}});
+        let mesos = json!({"image": {"type": "DOCKER", "docker": {"name": "app"}}});
+        let volume = json!({"mode": "RO", "container_path": "/a", "source": source});
+        json!({"container": {"type": "MESOS", "mesos": mesos, "volumes": [volume]}})
+    };
+    task_needs(&[web, image, (UseSecret, Some("a"))], "web", task("SECRET"));
+    task_needs(&[web, image, (RunPrivileged, None)], "web", task("SANDBOX_PATH"));
 }
 
 #[test]

@@ -18,6 +18,7 @@ pub(crate) mod connection;
 pub(crate) mod joining;
 pub(crate) mod machines;
 pub(crate) mod secrets;
+pub(crate) mod stacks;
 
 use std::{path::PathBuf, sync::Arc};
 

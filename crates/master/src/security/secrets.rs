@@ -4,7 +4,7 @@
 //! adds the plain values to the message that launches the task.
 
 use bytes::Bytes;
-use mesarch_mesos_api::secrets::{secret_variables_mut, secrets};
+use mesarch_mesos_api::secrets::{files, secret_variables_mut, secrets, variable_secrets};
 use mesarch_proto::{
     link::{RunTask, SecretValue, ToAgent, secret_value::Value, to_agent::Kind},
     mesos::v1::{Secret, TaskInfo},
@@ -15,12 +15,14 @@ use prost::Message;
 
 use super::KeyRing;
 
-/// Maximum size of one secret, in bytes. Linux limits a variable to 128 KiB.
+/// Maximum size of a stored secret or a variable, in bytes. Linux limits a variable to 128 KiB.
 pub(crate) const SECRET_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of variables of type SECRET in a task.
-const TASK_SECRETS_MAX: usize = 64;
-/// Maximum size of the values of all secrets of a task, in bytes.
-const TASK_BYTES_MAX: usize = 128 << 10;
+/// Maximum number of variables of type SECRET and files in a task.
+const TASK_SECRETS_MAX: usize = 256;
+/// Maximum size of the values of a task's variables of type SECRET, and also of its files, in bytes.
+const KIND_BYTES_MAX: usize = 128 << 10;
+/// Maximum size of the values of all secrets of a task, including stored ones, in bytes.
+const TASK_BYTES_MAX: usize = 2 * KIND_BYTES_MAX;
 /// Maximum size of the values of all secrets of a task group, in bytes.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
@@ -34,23 +36,35 @@ fn inline_purpose(framework: &str) -> String {
     format!("variable of {framework}")
 }
 
-/// Checks that the secrets of a task exist and are within the limits.
+/// Checks that the secrets of a task exist and are within the limits. Their values must not be sealed yet.
 pub(crate) fn validate(task: &TaskInfo, security: &Security) -> Result<(), String> {
     if secrets(task).nth(TASK_SECRETS_MAX).is_some() {
-        return Err(format!("Task has more than {TASK_SECRETS_MAX} variables of type SECRET"));
+        return Err(format!("Task has more than {TASK_SECRETS_MAX} files and variables of type SECRET"));
     }
-    secrets(task).try_for_each(|secret| match (&secret.reference, &secret.value) {
-        (Some(reference), _) if reference.key.is_some() => {
-            Err("Secrets have no keys; remove 'reference.key'".to_owned())
+    for reference in secrets(task).filter_map(|secret| secret.reference.as_ref()) {
+        if reference.key.is_some() {
+            return Err("Secrets have no keys; remove 'reference.key'".to_owned());
         }
-        (Some(reference), _) if !security.secrets.contains_key(&reference.name) => {
-            Err(unknown(&reference.name))
+        if !security.secrets.contains_key(&reference.name) {
+            return Err(unknown(&reference.name));
         }
-        (_, Some(value)) if value.data.len() > SECRET_BYTES_MAX || str::from_utf8(&value.data).is_err() => {
-            Err(format!("The secret of a variable must be UTF-8 with at most {SECRET_BYTES_MAX} bytes"))
-        }
-        _ => Ok(()),
-    })
+    }
+    let mut texts = variable_secrets(task).filter_map(|secret| secret.value.as_ref());
+    if texts.any(|text| text.data.len() > SECRET_BYTES_MAX || str::from_utf8(&text.data).is_err()) {
+        return Err(format!("The secret of a variable must be UTF-8 with at most {SECRET_BYTES_MAX} bytes"));
+    }
+    validate_size("variables of type SECRET", variable_secrets(task))?;
+    validate_size("files", files(task).map(|(_, secret)| secret))
+}
+
+fn validate_size<'a>(kind: &str, secrets: impl Iterator<Item = &'a Secret>) -> Result<(), String> {
+    let bytes: usize = secrets.filter_map(|secret| secret.value.as_ref()).map(|value| value.data.len()).sum();
+    if bytes > KIND_BYTES_MAX {
+        return Err(format!(
+            "The {kind} of the task have {bytes} bytes; at most {KIND_BYTES_MAX} are allowed"
+        ));
+    }
+    Ok(())
 }
 
 fn unknown(name: &str) -> String {
@@ -72,7 +86,7 @@ pub(crate) fn seal(task: &mut TaskInfo, framework: &str, ring: &KeyRing, running
         value.data = earlier.unwrap_or_else(|| with(ring.current())).into();
     };
     secret_variables_mut(task).filter_map(|variable| variable.secret.as_mut()).for_each(seal);
-    // Agents do not support these secrets, but the log must not contain them either.
+    // Of these secrets, agents support only the task's files. The log must not contain the others either.
     let of_executor = task.executor.as_mut().and_then(|executor| executor.container.as_mut());
     for container in task.container.iter_mut().chain(of_executor) {
         let image =
@@ -116,7 +130,13 @@ fn values(launch: &RunTask, security: &Security, ring: &KeyRing, free: &mut usiz
     secrets(&task).map(value).map(wrap).collect()
 }
 
-fn open(secret: &Secret, framework: &str, security: &Security, ring: &KeyRing) -> Result<Bytes, String> {
+/// Returns the plain value of a reference, or of a value that is sealed for this framework.
+pub(crate) fn open(
+    secret: &Secret,
+    framework: &str,
+    security: &Security,
+    ring: &KeyRing,
+) -> Result<Bytes, String> {
     let (purpose, sealed) = match (&secret.reference, &secret.value) {
         (Some(reference), _) => {
             let stored = security.secrets.get(&reference.name).ok_or_else(|| unknown(&reference.name))?;
@@ -155,5 +175,46 @@ mod tests {
         assert_eq!(sealed(&second, Some(&running)), running);
         assert_ne!(sealed(&second, None), running);
         assert_eq!(sealed(&second, Some(&Bytes::new())), sealed(&second, None));
+    }
+
+    /// Returns a task with variables and binary files of these sizes.
+    fn task_with(variables: &[usize], files: &[usize]) -> TaskInfo {
+        let secret = json!({"type": "VALUE", "value": {"data": ""}});
+        let variable = json!({"name": "A", "type": "SECRET", "secret": secret});
+        let file =
+            json!({"mode": "RO", "container_path": "a", "source": {"type": "SECRET", "secret": secret}});
+        let task = json!({"name": "t", "task_id": {"value": "t"}, "agent_id": {"value": "a"},
+            "command": {"environment": {"variables": vec![variable; variables.len()]}},
+            "container": {"type": "MESOS", "volumes": vec![file; files.len()]}});
+        let mut task = serde_json::from_value(task).unwrap();
+        let values =
+            variables.iter().map(|size| vec![b'a'; *size]).chain(files.iter().map(|size| vec![255; *size]));
+        for (secret, value) in mesarch_mesos_api::secrets::secrets_mut(&mut task).zip(values) {
+            secret.value.as_mut().unwrap().data = value.into();
+        }
+        task
+    }
+
+    #[test]
+    fn variables_and_files_have_separate_limits() {
+        let is_valid =
+            |variables, files| validate(&task_with(variables, files), &Security::default()).is_ok();
+        assert!(is_valid(&[64 << 10, 64 << 10], &[128 << 10, 0]));
+        assert!(!is_valid(&[64 << 10, 64 << 10, 1], &[]));
+        assert!(!is_valid(&[], &[128 << 10, 1]));
+        assert!(is_valid(&[1; 255], &[1]) && !is_valid(&[1; 255], &[1, 1]));
+    }
+
+    #[test]
+    fn the_largest_valid_task_gets_its_values() {
+        let (plain, ring) = (task_with(&[64 << 10, 64 << 10], &[128 << 10, 0]), KeyRing::generate());
+        let mut task = plain.clone();
+        seal(&mut task, "", &ring, None);
+        let launch = RunTask { info: task.encode_to_vec().into(), ..Default::default() };
+        let mut free = TASK_BYTES_MAX;
+        let sent = values(&launch, &Security::default(), &ring, &mut free).into_iter().map(|sent| sent.value);
+        assert!(
+            sent.eq(secrets(&plain).map(|secret| secret.value.clone().map(|value| Value::Text(value.data))))
+        );
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use mesarch_proto::mesos::v1::scheduler::call::Type;
+use mesarch_render::has_scheduler;
 use mesarch_state::{State, model::Framework};
 use mesarch_telemetry::Host;
 use mesarch_types::{
@@ -72,7 +73,7 @@ fn agents(state: &State, values: &mut Values) {
 
 fn frameworks(state: &State, values: &mut Values) {
     let all = state.counts().frameworks;
-    let connected = state.frameworks().filter(|framework| framework.is_connected()).count();
+    let connected = state.frameworks().filter(|framework| has_scheduler(framework)).count();
     let suppressed = |framework: &&mesarch_state::model::Framework| {
         !framework.spec.roles.is_empty() && framework.suppressed.is_superset(&framework.spec.roles)
     };
@@ -157,7 +158,7 @@ fn of_framework(state: &State, framework: &Framework, values: &mut Values) {
     let name = utf8_percent_encode(&framework.spec.name, ENCODED);
     let prefix = format!("master/frameworks/{name}/{}", framework.id);
     let yes = |yes: bool| if yes { 1.0 } else { 0.0 };
-    values.insert(format!("{prefix}/subscribed"), yes(framework.is_connected()));
+    values.insert(format!("{prefix}/subscribed"), yes(has_scheduler(framework)));
     for role in &framework.spec.roles {
         let suppressed = yes(framework.suppressed.contains(role));
         values.insert(format!("{prefix}/roles/{role}/suppressed"), suppressed);

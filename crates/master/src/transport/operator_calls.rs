@@ -323,7 +323,7 @@ fn drain(request: &call::DrainAgent) -> Result<DrainAgent, Invalid> {
         })?),
     };
     let agent = AgentId::from(request.agent_id.value.as_str());
-    Ok(DrainAgent { agent, max_grace_ns, mark_gone: request.mark_gone() })
+    Ok(DrainAgent { agent, max_grace_ns, mark_gone: request.mark_gone(), deadline: None })
 }
 
 /// Converts a protobuf duration to nanoseconds. Returns `None` if the duration is negative or malformed. Values above

@@ -67,6 +67,12 @@ pub(crate) struct Ready {
     pub(crate) config: Option<PathBuf>,
 }
 
+/// Returns the flag with an agent's part of the default ports for tasks. All agents share the network of this machine.
+fn task_ports(index: usize, agents: usize) -> Option<String> {
+    let [first, next] = [index, index + 1].map(|index| 31_000 + 1000 * index / agents);
+    (agents > 1).then(|| format!("--resources=ports:[{first}-{}]", next - 1))
+}
+
 impl Cluster {
     /// Starts all processes of a new cluster, or of the existing cluster in the directory.
     pub(crate) async fn spawn(plan: &Plan) -> Result<Self> {
@@ -103,8 +109,8 @@ impl Cluster {
             arguments.extend(cluster.config.is_none().then(|| format!("--initial-masters={members}")));
             cluster.masters.push(cluster.node(name, master.client, arguments));
         }
-        for address in &ports.agents {
-            cluster.agents.push(cluster.agent(*address, &[]));
+        for (index, address) in ports.agents.iter().enumerate() {
+            cluster.agents.push(cluster.agent(*address, task_ports(index, ports.agents.len()).as_slice()));
         }
         match &cluster.config {
             Some(config) => {

@@ -189,6 +189,7 @@ mod tests {
     #[test]
     fn dropped_requests_are_listed_as_api_calls() {
         let drain = Drain {
+            deadline: Default::default(),
             max_grace_ns: Some(2_500_000_000),
             mark_gone: true,
             state: DrainState::Drained,

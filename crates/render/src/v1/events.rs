@@ -70,6 +70,7 @@ impl<'a> EventBuilder<'a> {
             | Change::ExecutorAdded(_)
             | Change::ExecutorRemoved(_)
             | Change::Audited(_)
+            | Change::Stack(_)
             | Change::Policy => None,
         };
         self.events.extend(event);
@@ -168,7 +169,7 @@ fn status_of(task: &Task, state: TaskState, now: WallMillis) -> v1::TaskStatus {
 /// framework, because their changes are not reported.
 fn looks_the_same(one: &Framework, other: &Framework) -> bool {
     one.spec == other.spec
-        && one.is_connected() == other.is_connected()
+        && crate::has_scheduler(one) == crate::has_scheduler(other)
         && one.is_active() == other.is_active()
         && one.reregistered == other.reregistered
 }

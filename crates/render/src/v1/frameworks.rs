@@ -25,10 +25,10 @@ pub(super) fn registered(state: &State, framework: &Framework) -> Shown {
     let outstanding: Vec<&Offer> = framework.offers.iter().filter_map(|id| state.offer(id)).collect();
     let offered = outstanding.iter().map(|offer| &offer.resources);
     Shown {
-        active: framework.is_connected(),
-        connected: framework.is_connected(),
+        active: crate::has_scheduler(framework),
+        connected: crate::has_scheduler(framework),
         // The framework was subscribed at the previous leader, but has not subscribed again yet.
-        recovered: framework.is_active() && !framework.is_connected(),
+        recovered: framework.is_active() && !crate::has_scheduler(framework),
         allocated_resources: sum(used(state, framework)),
         offered_resources: sum(offered),
         offers: outstanding.iter().filter_map(|offer| offers::of_state_for_operators(state, offer)).collect(),

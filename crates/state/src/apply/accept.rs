@@ -64,7 +64,7 @@ impl ApplyContext<'_> {
         let results = match self.check_offers(&c.framework, &c.offers) {
             Err(problem) => self.reject_accept(&c, &problem),
             Ok(()) => {
-                let Some(mut offered) = self.use_up(&c) else {
+                let Some(mut offered) = self.use_up(&c.offers) else {
                     return Ok(Outcome::Accepted(Vec::new()));
                 };
                 let results = self.carry_out(&mut offered, c.launches, c.operations);
@@ -173,9 +173,9 @@ impl ApplyContext<'_> {
         true
     }
 
-    fn use_up(&mut self, c: &AcceptOffers) -> Option<OfferedResources> {
+    pub(super) fn use_up(&mut self, offers: &[OfferId]) -> Option<OfferedResources> {
         let mut offered: Option<OfferedResources> = None;
-        for id in &c.offers {
+        for id in offers {
             let offer = self.remove_offer(id)?;
             let resources = offer.resources.without_allocation();
             match &mut offered {
@@ -221,7 +221,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    fn try_launch(
+    pub(super) fn try_launch(
         &mut self,
         offered: &mut OfferedResources,
         position: usize,
@@ -264,7 +264,7 @@ impl ApplyContext<'_> {
     /// Rejects further tasks of a team whose tasks take too much memory on the masters. Quota does not limit that.
     pub(super) fn check_team_share(&self, offered: &OfferedResources) -> Result<(), Rejection> {
         let (team, max) = (offered.role.top_level(), crate::model::TASK_BYTES_PER_TEAM_MAX);
-        if self.state.task_sizes.of(team) < max || !self.state.security.teams.contains_key(team) {
+        if self.state.free_task_bytes(&offered.role) > 0 {
             return Ok(());
         }
         let message = format!(

@@ -4,6 +4,8 @@
 //! grace period that the operator limits. New tasks cannot start, because the agent gets no offers. A new leader
 //! therefore continues a drain like any other pending kill, and an agent that was disconnected receives the kills when
 //! it attaches again.
+//!
+//! The instances of stacks get no kill. Their scheduler moves them, and kills the rest at the deadline.
 
 use std::sync::Arc;
 
@@ -12,7 +14,7 @@ use mesarch_proto::{
     fields,
     mesos::v1::{DurationInfo, KillPolicy},
 };
-use mesarch_types::{AgentId, FrameworkId, OperationState, Reason, TaskState};
+use mesarch_types::{AgentId, FrameworkId, Millis, OperationState, Reason, TaskState};
 use prost::Message;
 
 use super::task_lifecycle::{GeneratedStatus, report};
@@ -30,6 +32,8 @@ use crate::{
 /// id would then be accepted again.
 pub(crate) const GONE_AGENTS_MAX: usize = 100_000;
 
+/// Default time for which the instances of stacks may stay on a draining agent.
+const DRAIN_DEADLINE: Millis = Millis::from_secs(600);
 /// Message of the status updates for everything that ran on a gone agent.
 const GONE: &str = "Agent has been marked gone";
 
@@ -45,6 +49,7 @@ impl ApplyContext<'_> {
             mark_gone: c.mark_gone,
             state: DrainState::Draining,
             since: self.at.wall,
+            deadline: self.at.now.saturating_add(c.deadline.unwrap_or(DRAIN_DEADLINE)),
         };
         let rescinded = self.administer(&c.agent, Administration { deactivated: true, drain: Some(drain) });
         self.kill_all(&c.agent, |_| true);
@@ -66,8 +71,8 @@ impl ApplyContext<'_> {
         if !known.administration.deactivated {
             return Err(OperatorError::NotDeactivated(c.agent.clone()));
         }
-        let is_live = |key| self.state.tasks.get(key).is_some_and(|task| !task.state.is_terminal());
-        if known.administration.is_draining() && known.tasks.iter().any(is_live) {
+        let is_being_killed = |key| self.state.tasks.get(key).is_some_and(|task| task.kill.is_some());
+        if known.administration.is_draining() && known.tasks.iter().any(is_being_killed) {
             return Err(OperatorError::Draining(c.agent.clone()));
         }
         let rescinded = self.administer(&c.agent, Administration::default());
@@ -126,7 +131,8 @@ impl ApplyContext<'_> {
         let is_attached = self.is_attached(id);
         for key in self.task_ids_on(id) {
             let runs = |task: &Task| !task.state.is_terminal() && wanted(task.kill.as_ref());
-            if !self.state.tasks.get(&key).is_some_and(|task| runs(task)) {
+            let may_move = |task: &Task| task.kill.is_none() && self.state.stack_of(&key.0).is_some();
+            if !self.state.tasks.get(&key).is_some_and(|task| runs(task) && !may_move(task)) {
                 continue;
             }
             let launch = self.edit_task(&key, |task| {

@@ -22,7 +22,7 @@ use crate::{
 };
 
 fn drain(agent: &AgentId) -> DrainAgent {
-    DrainAgent { agent: agent.clone(), max_grace_ns: None, mark_gone: false }
+    DrainAgent { agent: agent.clone(), max_grace_ns: None, mark_gone: false, deadline: None }
 }
 
 fn state_of(world: &World, agent: &AgentId) -> Option<DrainState> {

@@ -214,6 +214,11 @@ impl ApplyContext<'_> {
         let Some(known) = self.state.agents.get(&c.agent).cloned() else {
             return;
         };
+        if !known.is_present() {
+            known.tasks.iter().for_each(|key| {
+                self.restart_monitor(key);
+            });
+        }
         let spec = c.spec.clone().filter(|spec| *spec != *known.spec);
         let moved = spec.as_ref().filter(|spec| spec.hostname != known.spec.hostname);
         let moved = moved.map(|spec| self.state.unavailability_of(&spec.hostname));

@@ -13,7 +13,7 @@ use mesarch_types::{AgentId, Conversion, Quantities, Role, team::ReadAccess};
 use crate::{
     apply_context::ApplyContext,
     change::Change,
-    command::{AuditSubject, Audited, Command, SecurityChange},
+    command::{AuditSubject, Audited, ChangeStack, Command, SecurityChange, StackChange},
     machine::State,
     model::{
         AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, AuditRecord, DrainState,
@@ -209,8 +209,42 @@ fn describe(state: &State, command: &Command) -> Description {
             let value = reserved.filter(|it| !it.is_empty()).map_or(NONE.to_owned(), |it| it.to_string());
             Description::new(conversion_name(&c.conversion), agent_name(state, &c.agent), value)
         }
+        Command::ChangeStack(c) => describe_stack(state, c),
         Command::Secure(change) => describe_security(&state.security, change),
         _ => describe_allocation(state, command),
+    }
+}
+
+fn describe_stack(state: &State, c: &ChangeStack) -> Description {
+    let Some(stack) = state.stack(&c.stack) else { return Description::new("deploy_stack", &c.stack, NONE) };
+    let condition = if stack.is_removing { ", removing" } else { stack.pause.map_or("", |_| ", paused") };
+    let whole = format!("revision {}{condition}", stack.revision());
+    let of_part = |action, part: &str, value: Option<String>| {
+        Description::new(action, format!("{}/{part}", c.stack), value.as_deref().unwrap_or(NONE))
+    };
+    let runs = |job| {
+        stack.services.get(job).map(|job| list(job.active_runs().map(|run| format!("run {}", run.number))))
+    };
+    match &c.change {
+        StackChange::Create { .. } | StackChange::Deploy(_) => {
+            Description::new("deploy_stack", &c.stack, whole)
+        }
+        StackChange::Pause(_) => Description::new("pause_stack", &c.stack, whole),
+        StackChange::Resume => Description::new("resume_stack", &c.stack, whole),
+        StackChange::Remove => Description::new("remove_stack", &c.stack, whole),
+        StackChange::Restart(name, _) => of_part("restart_service", name, Some(whole)),
+        StackChange::Scale(name, _) => of_part(
+            "scale_service",
+            name,
+            stack.services.get(name).map(|service| service.replicas.to_string()),
+        ),
+        StackChange::RunJob(job) => of_part("run_job", job, runs(job)),
+        StackChange::StopRuns(job, _) => of_part("stop_job", job, runs(job)),
+        StackChange::AssignVolume(volume, _) => of_part(
+            "assign_volume",
+            volume,
+            state.volume_pin(volume).map(|pin| agent_name(state, &pin.agent)),
+        ),
     }
 }
 

@@ -12,7 +12,10 @@ use crate::{
     command::{Disconnect, FrameworkRoles, FrameworkSpec, OutboxPosition, Subscribe, UpdateFramework},
     effect::{Effect, FAILED_OVER},
     machine::State,
-    model::{Connection, FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, Framework, OutboxItem},
+    model::{
+        Connection, FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, Framework, OutboxItem,
+        stack::PRINCIPAL_PREFIX,
+    },
     outcome::{CommandRejection, Outcome},
     pending_effects::open_work_of_framework,
 };
@@ -31,6 +34,11 @@ impl ApplyContext<'_> {
             return Err(CommandRejection::FrameworkRemoved);
         }
         let id = c.framework.clone().or_else(|| Some(self.state.framework_of_stream(&c.stream)?.id.clone()));
+        if c.spec.principal.as_ref().is_some_and(|principal| principal.starts_with(PRINCIPAL_PREFIX))
+            || id.as_ref().is_some_and(|id| self.state.stack_of(id).is_some())
+        {
+            return Err(CommandRejection::BuiltIn);
+        }
         self.check_share(id.as_ref(), &c.spec)?;
         let id = id.unwrap_or_else(|| self.next_framework_id());
         let (stream, resumed) = match self.state.frameworks.get(&id).cloned() {
@@ -156,6 +164,9 @@ impl ApplyContext<'_> {
     /// Replaces the description of the framework. Withdraws offers for roles that the framework has left.
     pub(crate) fn update_framework(&mut self, c: UpdateFramework) -> Result<Outcome, CommandRejection> {
         let known = self.state.known_framework(&c.framework)?.clone();
+        if known.is_built_in() {
+            return Err(CommandRejection::BuiltIn);
+        }
         check_fixed_fields(&c.spec, &known.spec)?;
         self.check_share(Some(&c.framework), &c.spec)?;
         let left: Vec<Role> = known.spec.roles.difference(&c.spec.roles).cloned().collect();
@@ -188,7 +199,7 @@ impl ApplyContext<'_> {
     }
 
     /// Removes the framework's offer filters, which end with the stream on which they were requested.
-    fn drop_refusals(&mut self, id: &FrameworkId) {
+    pub(super) fn drop_refusals(&mut self, id: &FrameworkId) {
         self.state.filters.clear(id, None);
         self.change(Change::Revived { framework: id.clone(), roles: Vec::new() });
     }
@@ -272,6 +283,7 @@ impl State {
             let (epoch, at) = match framework.connection {
                 Connection::Connected { epoch, .. } | Connection::Expected { epoch, .. } => (epoch, now),
                 Connection::Disconnected { epoch, at, .. } => (epoch, at),
+                Connection::BuiltIn => continue,
             };
             framework.connection = Connection::Disconnected { epoch, at, last: None };
             (framework.outbox, framework.outbox_minor) = (OrdMap::new(), OrdSet::new());

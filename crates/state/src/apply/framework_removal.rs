@@ -7,7 +7,7 @@ use std::{
 };
 
 use imbl::{OrdMap, OrdSet};
-use mesarch_types::{AgentId, Epoch, FrameworkId, Reason, TaskState};
+use mesarch_types::{AgentId, Epoch, FrameworkId, Reason, Role, TaskState};
 
 use super::task_lifecycle::{GeneratedStatus, report};
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     change::Change,
     command::{ExecutorKey, ExpireFailover, Teardown},
     effect::Effect,
-    model::{Connection, Framework, RemovedFramework},
+    model::{Connection, Framework, RemovedFramework, stack::PRINCIPAL_PREFIX},
     outcome::{CommandRejection, Outcome},
 };
 
@@ -28,7 +28,9 @@ pub(crate) const REMOVED_RECORDS_MAX: usize = 250;
 
 impl ApplyContext<'_> {
     pub(crate) fn teardown(&mut self, c: &Teardown) -> Result<Outcome, CommandRejection> {
-        self.state.known_framework(&c.framework)?;
+        if self.state.known_framework(&c.framework)?.is_built_in() {
+            return Err(CommandRejection::BuiltIn);
+        }
         self.remove_framework(&c.framework);
         Ok(Outcome::Done)
     }
@@ -40,7 +42,7 @@ impl ApplyContext<'_> {
             Connection::Disconnected { epoch, .. } | Connection::Expected { epoch, .. } => {
                 epoch == c.disconnected
             }
-            Connection::Connected { .. } => false,
+            Connection::Connected { .. } | Connection::BuiltIn => false,
         };
         if !ended {
             return Err(CommandRejection::Resubscribed);
@@ -58,7 +60,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    fn remove_framework(&mut self, id: &FrameworkId) {
+    pub(super) fn remove_framework(&mut self, id: &FrameworkId) {
         self.close_stream(id);
         self.withdraw_offers_of_framework(id);
         self.forget_inverse_answers_of_framework(id);
@@ -178,8 +180,13 @@ impl ApplyContext<'_> {
         let records = &self.state.removed_records;
         let mut by_principal = BTreeMap::new();
         for entry in records {
-            let principal = &self.state.removed.get(&entry.1)?.record.as_ref()?.spec.principal;
-            by_principal.entry(principal).or_insert((0, Reverse(entry))).0 += 1;
+            let spec = &self.state.removed.get(&entry.1)?.record.as_ref()?.spec;
+            // Each stack has its own principal, so the stacks of a team count together.
+            let is_stack =
+                spec.principal.as_ref().is_some_and(|principal| principal.starts_with(PRINCIPAL_PREFIX));
+            let owner =
+                if is_stack { spec.roles.first().map(Role::top_level) } else { spec.principal.as_deref() };
+            by_principal.entry((is_stack, owner)).or_insert((0, Reverse(entry))).0 += 1;
         }
         let (count, Reverse(oldest)) = by_principal.into_values().max()?;
         (count > REMOVED_RECORDS_PER_PRINCIPAL_MAX || records.len() > REMOVED_RECORDS_MAX)

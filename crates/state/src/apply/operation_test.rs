@@ -358,7 +358,7 @@ fn a_new_volume_does_not_reuse_data_of_a_destroyed_one() {
 fn a_drain_waits_until_the_agent_has_stored_its_operations() {
     let (mut world, agent, framework) = reserved();
     let version = owed_version(&world, &agent);
-    let drain = DrainAgent { agent: agent.clone(), max_grace_ns: None, mark_gone: true };
+    let drain = DrainAgent { agent: agent.clone(), max_grace_ns: None, mark_gone: true, deadline: None };
     world.apply(Command::DrainAgent(drain));
     assert!(world.state.gone_agent(&agent).is_none());
     stored(&mut world, &agent, version);

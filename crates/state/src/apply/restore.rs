@@ -51,9 +51,10 @@ impl State {
     }
 
     /// Drops drains, deactivations and the maintenance schedule, and returns what was dropped. Also drops join
-    /// tokens, and marks pending launches as sent. Only for a state from which a cluster is restored.
+    /// tokens, pauses stacks, and marks pending launches as sent. Only for a state from which a cluster is restored.
     pub fn drop_outdated_requests(&mut self) -> DroppedRequests {
         self.answered_from_backup = OrdSet::new();
+        self.pause_stacks();
         // They may have been used or removed since the backup.
         Arc::make_mut(&mut self.security).join_tokens.clear();
         let away = self.unreachable.values().map(|away| &away.agent);
@@ -341,6 +342,7 @@ mod tests {
             agent: agent.clone(),
             max_grace_ns: Some(5),
             mark_gone: false,
+            deadline: None,
         }));
         let backup = world.state.clone();
         world.apply(Command::ReactivateAgent(ReactivateAgent { agent: agent.clone() }));

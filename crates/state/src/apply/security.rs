@@ -28,10 +28,13 @@ impl ApplyContext<'_> {
         let mut security = Security::clone(&self.state.security);
         let removed_user =
             if let SecurityChange::RemoveUser(name) = &change { Some(name.clone()) } else { None };
+        let removed_team =
+            if let SecurityChange::RemoveTeam(name) = &change { Some(name.clone()) } else { None };
         match self.change_security(&mut security, change) {
             Ok(()) => {
                 self.state.security = Arc::new(security);
                 removed_user.iter().for_each(|name| self.remove_idle_frameworks_of(name));
+                removed_team.iter().for_each(|name| self.remove_stacks_of_team(name));
                 Outcome::Done
             }
             Err(error) => Outcome::Denied(error.into()),
@@ -157,11 +160,18 @@ impl ApplyContext<'_> {
 
     fn remove_team(&self, security: &mut Security, name: String) -> Result<(), SecurityError> {
         let team = security.teams.remove(&name).ok_or(SecurityError::Unknown("team", name))?;
-        let mut frameworks = self.state.frameworks();
+        let mut frameworks = self
+            .state
+            .frameworks()
+            .filter(|known| !self.state.stack_of(&known.id).is_some_and(|stack| stack.is_ended_run()));
         if let Some(known) =
             frameworks.find(|known| known.spec.roles.iter().any(|role| team.has_role(role.as_str())))
         {
-            return Err(SecurityError::TeamInUse(known.id.clone()));
+            return Err(if known.is_built_in() {
+                SecurityError::TeamHasStack(known.spec.name.to_string())
+            } else {
+                SecurityError::TeamInUse(known.id.clone())
+            });
         }
         // A later team with this name would get the volumes.
         let is_left =

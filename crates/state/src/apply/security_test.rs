@@ -154,7 +154,12 @@ fn the_audit_trail_has_the_values_of_applied_changes_and_survives_a_snapshot() {
     secure(&mut world, join(Some("t"), 1, Some(1))).unwrap();
     let agent = world.agent(1);
     for agent in [agent.clone(), "unknown".into()] {
-        world.apply(audited(Command::DrainAgent(DrainAgent { agent, max_grace_ns: None, mark_gone: false })));
+        world.apply(audited(Command::DrainAgent(DrainAgent {
+            agent,
+            max_grace_ns: None,
+            mark_gone: false,
+            deadline: None,
+        })));
     }
     let mut bytes = Vec::new();
     snapshot::encode(&world.state, &mut bytes).unwrap();

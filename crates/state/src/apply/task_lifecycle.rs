@@ -181,6 +181,7 @@ impl ApplyContext<'_> {
 
     /// Adds an ended task to its framework's history. The history of each framework and of all together is limited.
     pub(crate) fn remember(&mut self, task: Arc<Task>) {
+        self.end_instance(&task);
         let mut task = without_any_data(task);
         task.shorten_ended();
         self.state.add_ended_task(task, ENDED_TASKS_BYTES_MAX);

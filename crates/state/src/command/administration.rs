@@ -1,6 +1,6 @@
 //! Operator commands for agents and for the machines that they run on.
 
-use mesarch_types::{AgentId, Epoch, FrameworkId, OfferId, Unavailability};
+use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, OfferId, Unavailability};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -19,6 +19,9 @@ pub struct DrainAgent {
     /// Marks the agent gone as soon as it has no more tasks.
     #[n(2)]
     pub mark_gone: bool,
+    /// Time for which the instances of stacks may stay. `None` selects ten minutes.
+    #[n(3)]
+    pub deadline: Option<Millis>,
 }
 
 /// See [`Command::DeactivateAgent`](super::Command::DeactivateAgent).

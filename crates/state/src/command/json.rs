@@ -21,7 +21,7 @@ impl<M: Json> Serialize for Message<'_, M> {
     }
 }
 
-pub(super) fn message<M: Json, S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn message<M: Json, S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
     Message::<M>(bytes, PhantomData).serialize(serializer)
 }
 

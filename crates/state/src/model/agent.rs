@@ -133,6 +133,9 @@ pub struct Drain {
     /// Time of the operator's request, for display.
     #[n(3)]
     pub since: WallMillis,
+    /// Cluster time at which the instances of stacks are killed, even without a replacement.
+    #[n(4)]
+    pub deadline: Millis,
 }
 
 /// Progress of a drain.

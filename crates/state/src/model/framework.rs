@@ -117,6 +117,9 @@ pub enum Connection {
         #[n(2)]
         last: Option<StreamId>,
     },
+    /// The framework belongs to a stack. Its scheduler reads the state, so it has no stream and no outbox, and never expires.
+    #[n(3)]
+    BuiltIn,
 }
 
 impl Framework {
@@ -125,9 +128,14 @@ impl Framework {
         matches!(self.connection, Connection::Connected { .. })
     }
 
-    /// Returns true if the framework is connected, or expected to resume its stream.
+    /// Returns true if the framework is connected, built in, or expected to resume its stream.
     pub fn is_active(&self) -> bool {
         !matches!(self.connection, Connection::Disconnected { .. })
+    }
+
+    /// Returns true if the framework belongs to a stack.
+    pub fn is_built_in(&self) -> bool {
+        self.connection == Connection::BuiltIn
     }
 
     /// The current or expected stream and its subscription.
@@ -136,7 +144,7 @@ impl Framework {
             Connection::Connected { stream, epoch } | Connection::Expected { stream, epoch } => {
                 Some((stream, *epoch))
             }
-            Connection::Disconnected { .. } => None,
+            Connection::Disconnected { .. } | Connection::BuiltIn => None,
         }
     }
 
@@ -145,6 +153,7 @@ impl Framework {
         match &self.connection {
             Connection::Connected { stream, .. } | Connection::Expected { stream, .. } => Some(stream),
             Connection::Disconnected { last, .. } => last.as_ref(),
+            Connection::BuiltIn => None,
         }
     }
 

@@ -4,6 +4,7 @@ mod agents;
 mod frameworks;
 mod offers;
 mod operators;
+mod stacks;
 mod tasks;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -33,10 +34,14 @@ pub(crate) type Choice = [u8; 4];
 pub(crate) struct Driver {
     pub(crate) state: State,
     pub(crate) at: CommandStamp,
+    /// If true, half of the commands are about stacks. An instance takes several steps, so a smaller share would reach few cases.
+    pub(crate) has_stacks: bool,
     serial: u64,
 }
 
 const ROLES: [&str; 3] = ["eng", "eng/web", "ops"];
+/// A position of `Running` in [`STATES`].
+const RUNNING: u8 = 1;
 const STATES: [TaskState; 8] = [
     TaskState::Starting,
     TaskState::Running,
@@ -63,9 +68,9 @@ fn encoded(message: &impl Message) -> Bytes {
 }
 
 impl Driver {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(has_stacks: bool) -> Self {
         let at = CommandStamp { index: 0, position: 0, term: 0, now: Millis(1), wall: WallMillis(1) };
-        let mut driver = Self { state: State::new(), at, serial: 0 };
+        let mut driver = Self { state: State::new(), at, has_stacks, serial: 0 };
         let begin = driver.begin_term();
         driver.apply(begin);
         driver
@@ -84,6 +89,9 @@ impl Driver {
         self.at.now = self.at.now.saturating_add(Millis(u64::from(c) * 10));
         self.at.wall = WallMillis(self.at.now.0 + 1_000_000);
         let few_agents = self.state.agents().count() < 4;
+        if self.has_stacks && (kind ^ a ^ b ^ c).count_ones().is_multiple_of(2) {
+            return self.stack_command([kind, a, b, c]);
+        }
         if kind % 16 == 15 {
             let command = self.administer(a, b, c);
             return self.audited(command, kind / 16);

@@ -80,7 +80,12 @@ impl Driver {
         match c % 10 {
             0 | 1 => {
                 let max_grace_ns = (!b.is_multiple_of(3)).then_some(u64::from(b) * 1_000_000_000);
-                Command::DrainAgent(DrainAgent { agent, max_grace_ns, mark_gone: a.is_multiple_of(3) })
+                Command::DrainAgent(DrainAgent {
+                    agent,
+                    max_grace_ns,
+                    mark_gone: a.is_multiple_of(3),
+                    deadline: None,
+                })
             }
             2 => Command::DeactivateAgent(DeactivateAgent { agent }),
             3 | 4 => {

@@ -4,7 +4,11 @@ use super::*;
 
 impl Driver {
     pub(super) fn record(&self, a: u8, b: u8, c: u8) -> Command {
-        let Some(task) = pick(self.state.tasks(), a) else {
+        self.record_of(pick(self.state.tasks(), a), a, b, c)
+    }
+
+    pub(super) fn record_of(&self, task: Option<&Task>, a: u8, b: u8, c: u8) -> Command {
+        let Some(task) = task else {
             return Command::RecordUpdates(RecordUpdates { agent: self.agent(a), updates: Vec::new() });
         };
         let state = STATES[usize::from(b % 8)];
@@ -16,6 +20,7 @@ impl Driver {
             launch: if b > 250 { LaunchId::default() } else { task.launch },
             status: encoded(&TaskStatus {
                 data: Some(Bytes::copy_from_slice(&[a, b, c])),
+                healthy: (a >= 64).then_some(a >= 96),
                 ..TaskStatus::default()
             }),
             state,

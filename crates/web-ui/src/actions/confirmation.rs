@@ -141,11 +141,20 @@ impl PageContext {
 
     fn ask_drain(&self, row: &AgentRow, form: Form<'_>) -> Question {
         let grace = form.field("grace", "");
+        let has_instances = self.view.tasks_on(row).any(|task| {
+            !task.state.is_terminal() && self.view.frameworks[task.framework].framework.is_built_in()
+        });
+        let moves = has_instances.then(|| {
+            html! {
+                b { "Instances of stacks move first" } ", and runs of jobs may finish. Global instances and those with a local "
+                "volume stop last. After 10 min, the rest is killed"
+            }
+        });
         Question {
             title: format!("Drain {}?", row.agent.spec.hostname),
             explanation: "Its tasks are killed, so that their frameworks start them elsewhere. It gets no new tasks until you \
                           reactivate it.",
-            consequences: vec![self.affected_tasks(&[row], "will be killed")],
+            consequences: [self.affected_tasks(&[row], "will be killed")].into_iter().chain(moves).collect(),
             fields: grace.choice("Grace period", &GRACE_PERIODS),
             button: "Drain agent",
             command: html! { "drain " (self.agent_word(row)) (grace.argument(" --max-grace-period ")) },
@@ -225,6 +234,11 @@ impl PageContext {
     fn ask_teardown(&self, id: &str) -> Result<Question, Problem> {
         let row = self.view.find_framework(id).ok().filter(|row| row.is_present());
         let row = row.ok_or_else(|| Problem::not_found("Framework", id))?;
+        if row.framework.is_built_in() {
+            let text =
+                format!("This framework belongs to a stack. “mesarch stack rm {}” removes both", row.name);
+            return Err(Problem::new(ProblemKind::Invalid, text));
+        }
         Ok(Question {
             title: format!("Tear down {}?", row.name),
             explanation: "The framework is removed, and cannot subscribe again with its id. This cannot be undone.",

@@ -77,7 +77,12 @@ impl Action {
                 let grace = Some(form.get("grace")).filter(|grace| !grace.is_empty());
                 let max_grace_ns = grace.map(nanoseconds).transpose().map_err(in_field("Grace period"))?;
                 let max_grace_ns = max_grace_ns.map(i64::cast_unsigned);
-                Operation::DrainAgent(DrainAgent { agent: agent_id()?, max_grace_ns, mark_gone: false })
+                Operation::DrainAgent(DrainAgent {
+                    agent: agent_id()?,
+                    max_grace_ns,
+                    mark_gone: false,
+                    deadline: None,
+                })
             }
             ActionKind::Deactivate => Operation::DeactivateAgent(agent_id()?),
             ActionKind::Reactivate => Operation::ReactivateAgent(agent_id()?),

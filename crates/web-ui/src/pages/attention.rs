@@ -29,6 +29,8 @@ impl PageContext {
                 },
             )]),
             (Kind::Framework, [id]) => self.view.framework_path(&id.as_str().into()),
+            (Kind::Stack, [name]) => Section::Stacks.object_path(name),
+            (Kind::Stack, _) => Section::Stacks.url(&[("state", "problems")]),
             (Kind::Task, _) => Section::Tasks.url(&[("state", "failed")]),
             _ => Section::Masters.path().to_owned(),
         }
@@ -47,9 +49,10 @@ impl PageContext {
                             }
                         }
                     }
-                    @if problems.len() > PROBLEMS_MAX {
+                    @if let Some(next) = problems.get(PROBLEMS_MAX) {
+                        @let section = if next.kind() == Kind::Stack { Section::Stacks } else { Section::Frameworks };
                         li {
-                            a href=(Section::Frameworks.url(&[("state", "problems")])) {
+                            a href=(section.url(&[("state", "problems")])) {
                                 (status(Tone::Plain, format!("{} more", count(problems.len() - PROBLEMS_MAX))))
                             }
                         }

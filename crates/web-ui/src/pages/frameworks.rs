@@ -50,7 +50,7 @@ impl PageContext {
         let in_tab = |tab: &str| -> Vec<_> {
             let is_in_tab = |row: &&FrameworkRow| match tab {
                 "problems" => row.problem(&self.masters).is_some(),
-                _ => row.has_ended() == (tab == "ended"),
+                _ => row.is_present() != (tab == "ended"),
             };
             found.iter().copied().filter(is_in_tab).collect()
         };
@@ -108,9 +108,7 @@ impl PageContext {
             (_, Some(Code::FrameworkStarving)) => (Tone::Warn, "Gets no offers"),
             (_, Some(Code::FrameworkHoarding)) => (Tone::Warn, "Does not answer offers"),
             (FrameworkState::Active, _) => (Tone::Run, "Active"),
-            (FrameworkState::Detached, _) => (Tone::Run, "Detached"),
             (FrameworkState::Disconnected, _) => (Tone::Lost, "Disconnected"),
-            (FrameworkState::Ended, _) => (Tone::Off, "Ended"),
             (FrameworkState::Removed, _) => (Tone::Off, "Removed"),
         };
         html! { (status(tone, label)) @if let Some(since) = row.since { " " small { (self.since(since)) } } }
@@ -125,7 +123,9 @@ impl PageContext {
         let row = view.find_framework(id).ok().ok_or_else(|| Problem::not_found("Framework", id))?;
         let (framework, short_id) = (&row.framework, view.short(&row.framework.id));
         let buttons = html! {
-            @if row.is_present() {
+            @if framework.is_built_in() {
+                a.btn href=(Section::Stacks.object_path(&framework.spec.name)) { "Show its stack" }
+            } @else if row.is_present() {
                 @if let Some(url) = reports::web_address(framework) { a.btn href=(url) rel="noreferrer" { "Open its web page" } }
                 (self.button(&ActionKind::Teardown.on(short_id), "Tear down", "danger"))
             }
@@ -135,9 +135,7 @@ impl PageContext {
             (object_head(Section::Frameworks, html! { (row.name) " " (self.framework_status(row)) }, buttons))
             (self.framework_facts(row))
             @if row.is_present() {
-                @if framework.is_active() { (self.explanation_section(row, explanation)) } @else if framework.is_detached_run() {
-                    p.note { "“mesarch run --detach” has started these tasks. They run without a scheduler until they end or “mesarch stop” stops them." }
-                } @else {
+                @if framework.is_active() { (self.explanation_section(row, explanation)) } @else {
                     p.note.bad { b { "It gets no offers, because it is not connected. " } (view.failover_consequence(row, &self.masters)) "." }
                 }
                 div.cols #holdings {
@@ -160,7 +158,7 @@ impl PageContext {
                 @if !spec.user.is_empty() { (fact("User", shortened(&spec.user))) }
                 @if let Some(principal) = &spec.principal { (fact("Principal", shortened(principal))) }
                 (fact("Subscribed", self.ago(framework.registered)))
-                (fact("Failover timeout", duration(spec.failover_timeout.0)))
+                @if !framework.is_built_in() { (fact("Failover timeout", duration(spec.failover_timeout.0))) }
             }
         }
     }

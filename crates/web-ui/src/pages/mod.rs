@@ -13,6 +13,7 @@ mod masters;
 mod overview;
 mod roles;
 mod search;
+mod stacks;
 mod task;
 mod tasks;
 
@@ -35,6 +36,8 @@ pub enum Content {
     Section(Section),
     /// The agent with this id or host name.
     Agent(String),
+    /// The stack with this name.
+    Stack(String),
     /// The framework with this id, and the leader's explanation of its offers.
     Framework(String, Result<Explanation, Problem>),
     /// A task and its files.
@@ -119,6 +122,7 @@ impl PageContext {
         let document = match content {
             Content::Section(section) => self.section_page(*section),
             Content::Agent(name) => self.agent_page(name),
+            Content::Stack(name) => self.stack_page(name),
             Content::Framework(id, explanation) => self.framework_page(id, explanation),
             Content::Task(sandbox, content) => Ok(self.task_page(sandbox, content)),
             Content::File(sandbox, part) => Ok(self.file_page(sandbox, part)),
@@ -133,6 +137,7 @@ impl PageContext {
         let main = match section {
             Section::Overview => self.overview_page(),
             Section::Agents => self.agents_page(),
+            Section::Stacks => self.stacks_page(),
             Section::Frameworks => self.frameworks_page(),
             Section::Tasks => self.tasks_page(),
             Section::Roles => self.roles_page(),

@@ -1,14 +1,17 @@
-//! One search for the names and ids of agents, frameworks, roles and tasks.
+//! One search for the names and ids of agents, stacks, frameworks, roles and tasks.
 
 use std::cmp::Reverse;
 
 use maud::{Markup, html};
 
-use super::tasks::task_matches;
+use super::{
+    stacks::{stack_link, stack_matches, stack_status},
+    tasks::task_matches,
+};
 use crate::{
     PageContext, Section,
     components::{empty, headings, page_head, role_link, table, task_status},
-    format::{counted, shortened},
+    format::{counted, first_few, shortened},
     list::{Search, first_by_key},
     reports,
 };
@@ -50,7 +53,7 @@ impl PageContext {
             (page_head(&title, "", html! {}))
             div #list {
                 @if rows.0.is_empty() {
-                    (empty("Nothing found", html! { "Enter a part of the name or ID of an agent, a framework, a role or a task." }))
+                    (empty("Nothing found", html! { "Enter a part of the name or ID of an agent, a stack, a framework, a role or a task." }))
                 } @else {
                     (table("list", headings(&[("Name", "key"), ("Kind", ""), ("", "p2"), ("State", "")]), rows))
                 }
@@ -71,6 +74,15 @@ impl PageContext {
             |row| (is_inexact(row.agent.id.as_str(), &row.agent.spec.hostname), &row.agent.spec.hostname),
             |row| {
                 (self.agent_link(&row.agent.id), view.short(&row.agent.id).to_owned(), self.agent_status(row))
+            },
+        );
+        let stacks = results(
+            (Section::Stacks, "Stack"),
+            search,
+            view.stacks().iter().filter(|row| stack_matches(row, search)),
+            |row| (&*row.stack.name != search.0, row.is_ended_run(), &row.stack.name),
+            |row| {
+                (stack_link(&row.stack.name), first_few(row.stack.services.keys()), stack_status(row.state))
             },
         );
         let frameworks = results(
@@ -108,6 +120,6 @@ impl PageContext {
                 (link, shortened(reports::task_name(&row.task)), task_status(row.state))
             },
         );
-        html! { (agents) (frameworks) (roles) (tasks) }
+        html! { (agents) (stacks) (frameworks) (roles) (tasks) }
     }
 }

@@ -9,7 +9,7 @@ use mesarch_proto::mesos::v1::{
 };
 use mesarch_state::{Command, FEATURE_LEVEL_MAX, Outcome, Published, State, command::*, model::Origin};
 use mesarch_types::{
-    AgentCapabilities, AgentId, ClusterId, CommandStamp, FrameworkCapabilities, FrameworkId, Millis,
+    AgentCapabilities, AgentId, ClusterId, CommandStamp, FrameworkCapabilities, FrameworkId, Millis, OfferId,
     Resources, Role, Source, TaskState, UpdateUuid, WallMillis, acl::Permissions, parse_attributes,
     parse_resources,
 };
@@ -108,21 +108,20 @@ impl Cluster {
         }
     }
 
-    /// Launches tasks with one CPU each. `user` overrides the user of the framework.
-    pub(crate) fn launch(
+    /// Offers the resources for a number of tasks. Returns the role and the offers.
+    pub(crate) fn offer(
         &mut self,
         framework: &FrameworkId,
         agent: &AgentId,
-        ids: &[String],
-        user: Option<&str>,
-    ) {
+        tasks: usize,
+    ) -> (Role, Vec<OfferId>) {
         let owner = self.state.framework(framework).expect("subscribed");
         let role = owner.spec.roles.first().expect("it has a role").clone();
         let item = OfferItem {
             framework: framework.clone(),
             role: role.clone(),
             agent: agent.clone(),
-            resources: resources(&format!("cpus:{};mem:{}", ids.len(), 64 * ids.len())),
+            resources: resources(&format!("cpus:{tasks};mem:{}", 64 * tasks)),
             framework_version: owner.version,
             agent_version: self.state.agent(agent).expect("registered").version,
         };
@@ -131,6 +130,18 @@ impl Cluster {
             items: vec![item],
         }));
         let Outcome::Issued(offers) = issued else { panic!("{issued:?}") };
+        (role, offers.into_iter().flatten().collect())
+    }
+
+    /// Launches tasks with one CPU each. `user` overrides the user of the framework.
+    pub(crate) fn launch(
+        &mut self,
+        framework: &FrameworkId,
+        agent: &AgentId,
+        ids: &[String],
+        user: Option<&str>,
+    ) {
+        let (role, offers) = self.offer(framework, agent, ids.len());
         let resources = resources("cpus:1;mem:64").allocated_to(&role);
         let launch = |id: &String| {
             let command = Some(v1::CommandInfo { user: user.map(str::to_owned), ..Default::default() });
@@ -143,7 +154,7 @@ impl Cluster {
         };
         self.apply(Command::AcceptOffers(AcceptOffers {
             framework: framework.clone(),
-            offers: offers.into_iter().flatten().collect(),
+            offers,
             launches: ids.iter().map(launch).collect(),
             operations: Vec::new(),
             refuse: Refuse { duration: Millis::ZERO },
@@ -240,6 +251,7 @@ impl Browser {
         context.render(&match Route::parse(path) {
             Route::Section(section) => Content::Section(section),
             Route::Agent(name) => Content::Agent(name),
+            Route::Stack(name) => Content::Stack(name),
             Route::Framework(id) => Content::Framework(id, Ok(Explanation::default())),
             Route::Task(address) => {
                 task(address).map_or_else(Content::Problem, |it| Content::Task(it.into(), Ok(content)))

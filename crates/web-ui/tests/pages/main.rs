@@ -2,6 +2,7 @@
 
 mod cluster;
 mod model;
+mod stacks;
 
 use std::time::Instant;
 

@@ -11,7 +11,7 @@ use mesarch_types::{Quota, Source, TaskState, UpdateUuid, WallMillis, acl::Permi
 
 use crate::cluster::{Cluster, NOW};
 
-fn view_at(cluster: &Cluster, now: WallMillis, agent_health: &AgentHealth) -> View {
+pub(crate) fn view_at(cluster: &Cluster, now: WallMillis, agent_health: &AgentHealth) -> View {
     View::new(
         &Published { state: cluster.state.clone(), index: 1 },
         &Permissions::all(),
@@ -25,15 +25,15 @@ fn view(cluster: &Cluster) -> View {
     view_at(cluster, NOW, &AgentHealth::default())
 }
 
-fn healthy() -> Health {
+pub(crate) fn healthy() -> Health {
     Health { now_ms: NOW.0, leader: Some(1), failures_tolerated: Some(1), ..Health::default() }
 }
 
-fn codes(view: &View, health: &Health) -> Vec<Code> {
+pub(crate) fn codes(view: &View, health: &Health) -> Vec<Code> {
     view.problems(health).iter().map(|problem| problem.code()).collect()
 }
 
-fn named(kind: Kind, name: &str) -> NameRequest {
+pub(crate) fn named(kind: Kind, name: &str) -> NameRequest {
     NameRequest { kind: kind.into(), name: name.to_owned(), ..NameRequest::default() }
 }
 
@@ -116,7 +116,12 @@ fn a_drain_that_waits_for_a_framework_is_a_problem_and_can_be_taken_back() {
     cluster.launch(&framework, &agent, &ids(&["t"]), None);
     cluster.operate(
         "",
-        Command::DrainAgent(DrainAgent { agent: agent.clone(), max_grace_ns: None, mark_gone: false }),
+        Command::DrainAgent(DrainAgent {
+            agent: agent.clone(),
+            max_grace_ns: None,
+            mark_gone: false,
+            deadline: None,
+        }),
     );
     let reactivate = Command::ReactivateAgent(ReactivateAgent { agent: agent.clone() });
     assert!(matches!(cluster.apply(reactivate.clone()), Outcome::Denied(_)));

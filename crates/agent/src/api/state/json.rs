@@ -35,7 +35,8 @@ pub(super) fn by_role(resources: &Resources, show: impl Fn(&Resources) -> Value)
 }
 
 pub(super) fn task_info(entry: &TaskHistoryEntry) -> TaskInfo {
-    TaskInfo::decode(entry.info.clone()).unwrap_or_default()
+    let task = TaskInfo::decode(entry.info.clone()).unwrap_or_default();
+    TaskInfo { container: task.container.map(mesarch_mesos_api::secrets::without_file_values), ..task }
 }
 
 /// Parses resources that were validated when they arrived. Returns no resources if they are invalid nevertheless.

@@ -210,11 +210,15 @@ async fn framework(target: &Target, details: Details<'_>, framework: &Framework)
     page.fact("Principal", framework.principal.as_deref().unwrap_or_default());
     page.fact("Host", &framework.hostname);
     page.fact("Web UI", &framework.webui_url);
-    page.fact("Failover timeout", duration(framework.failover_timeout));
+    if framework.is_stack {
+        page.fact("Stack", format!("see `mesarch stack status {}`", framework.name));
+    } else {
+        page.fact("Failover timeout", duration(framework.failover_timeout));
+    }
     page.fact("Uses", all_amounts(&framework.used_resources));
     page.fact("Is offered", all_amounts(&framework.offered_resources));
     let has_leader = details.found.source.as_ref().is_some_and(|source| source.is_leader);
-    if has_leader && !matches!(framework.state(), framework::State::Ended | framework::State::Removed) {
+    if has_leader && framework.state() != framework::State::Removed {
         let request = ExplainRequest { framework: framework.id.clone(), agent: None };
         match ask(target, async |mut client| client.explain(request.clone()).await).await {
             Ok(reply) => {

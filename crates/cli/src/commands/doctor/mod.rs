@@ -9,10 +9,12 @@ use anyhow::Result;
 use futures::StreamExt;
 use mesarch_client::MachineRole;
 use mesarch_proto::cluster::{Kind, ListRequest, Problem, SummaryRequest, agent, problem::Code};
+use mesarch_proto::security::Empty;
 use serde::Serialize;
 
-use crate::admin_request::{Output, Target};
+use crate::admin_request::{Output, Target, ask_security};
 use crate::commands::get::masters;
+use crate::commands::stack::lookup::{author, live_stacks};
 use crate::commands::status::sentence;
 use crate::format::{count, first_few, printable};
 use crate::messages::eprint;
@@ -113,6 +115,16 @@ fn is_failure(problem: &&Problem) -> bool {
     problem.kind() == Kind::Master && problem.is_critical && problem.code() != Code::FrequentElections
 }
 
+/// Finds the stacks of removed users. Returns `None` without such a stack, or if the caller may not list users.
+async fn stack_authors(target: &Target) -> Option<Check> {
+    let users = ask_security(target, async |mut client| client.list_users(Empty {}).await).await.ok()?.users;
+    let mut stacks = live_stacks(target).await;
+    stacks.retain(|stack| !author(stack).is_empty() && users.iter().all(|user| user.name != author(stack)));
+    let findings = stacks.iter().map(|stack| format!("{}, by {}", stack.name, author(stack))).collect();
+    let advice = "removed users have deployed these stacks last; review them, or use `mesarch stack rm`";
+    (!stacks.is_empty()).then(|| Check::new("stacks", String::new(), ("warning", advice), findings))
+}
+
 async fn examine(target: &Target) -> Result<Vec<Check>> {
     let operator = target.viewer()?;
     let (summary, access) = (operator.summary(SummaryRequest::default()).await?, operator.access().clone());
@@ -190,6 +202,9 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
             ("warning", "see `mesarch acl get`"),
             super::team::warnings(&teams),
         ));
+    }
+    if summary.source.as_ref().is_some_and(|source| source.is_leader) {
+        checks.extend(stack_authors(target).await);
     }
     if !forbidden.is_empty() {
         let advice = "not checked, because the ACLs do not let you read their /metrics";

@@ -1,11 +1,12 @@
 //! The columns of each kind of object.
 
 use anyhow::Result;
-use mesarch_proto::cluster::{Agent, Framework, Kind, Master, Objects, Offer, Role};
+use mesarch_proto::cluster::{Agent, Framework, Kind, Master, Objects, Offer, Role, Stack};
 use serde::Serialize;
 
 use super::{Format, usage, usage::MeasuredTask};
-use crate::format::{Amounts, age, amount_of, printable};
+use crate::commands::stack::lookup::{author, revision};
+use crate::format::{Amounts, age, amount_of, or_dash, printable};
 use crate::table::Style::{self, Exact, Flexible, Number, State};
 use crate::table::{Screen, render};
 
@@ -65,15 +66,12 @@ pub fn show_objects(kind: Kind, objects: &Objects, format: Format, now: f64) -> 
         Kind::Agent => show(&objects.agents, format, screen, now),
         Kind::Framework => show(&objects.frameworks, format, screen, now),
         Kind::Offer => show(&objects.offers, format, screen, now),
+        Kind::Stack => show(&objects.stacks, format, screen, now),
         Kind::Task => {
             show(&Vec::from_iter(objects.tasks.iter().cloned().map(MeasuredTask::from)), format, screen, now)
         }
         Kind::Role | Kind::Unspecified => show(&objects.roles, format, screen, now),
     }
-}
-
-fn or_dash(text: String) -> String {
-    if text.is_empty() { "-".to_owned() } else { text }
 }
 
 /// Formats the used and the total amount, such as `2/8`.
@@ -212,6 +210,33 @@ impl Row for Role {
             column("MEM", Number, |it, _| amount_of(&it.used_resources, "mem")),
             column("GUARANTEE", Flexible, |it, _| quota(&it.guarantee)),
             column("LIMIT", Flexible, |it, _| quota(&it.limit)),
+        ]
+    }
+}
+
+impl Row for Stack {
+    fn key(&self) -> &str {
+        &self.name
+    }
+
+    fn columns() -> Vec<Column<Self>> {
+        vec![
+            column("NAME", Exact, |stack: &Self, _| stack.name.clone()),
+            column("ROLE", Flexible, |stack, _| stack.role.clone()),
+            column("STATE", State, |stack, _| stack.state().to_string()),
+            column("READY", Number, |stack, _| {
+                let ready: u32 = stack.services.iter().map(|service| service.ready).sum();
+                format!("{ready}/{}", stack.services.iter().map(|service| service.desired).sum::<u32>())
+            }),
+            column("REVISION", Number, |stack, _| revision(stack).to_string()),
+            column("CHANGED", Number, |stack, now| {
+                age(stack.revision.as_ref().map(|newest| newest.time), now)
+            }),
+            wide("BY", Exact, |stack, _| author(stack).to_owned()),
+            column("SERVICES", Flexible, |stack, _| {
+                stack.services.iter().map(|service| &*service.name).collect::<Vec<_>>().join(",")
+            }),
+            column("REASON", Flexible, |stack, _| stack.reason.clone()),
         ]
     }
 }

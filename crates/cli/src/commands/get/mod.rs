@@ -41,7 +41,7 @@ LIMITS says whether an agent limits what its tasks use. If not, the log of the a
 The CPU time and the used memory of a task are those of its executor, with all tasks that the executor runs.
 The masters keep the newest 1,000 ended tasks of each framework, and the newest 50 removed frameworks.";
 
-/// Lists masters, agents, frameworks, tasks, offers or roles
+/// Lists masters, agents, frameworks, stacks, tasks, offers or roles
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
@@ -49,7 +49,7 @@ pub struct Arguments {
     kind: Kind,
     /// Only objects with this text in their id, name or host
     search: Option<String>,
-    /// Also ended tasks and removed frameworks
+    /// Also ended tasks, removed frameworks, and the ended stacks of `mesarch run --detach`
     #[arg(long, short)]
     all: bool,
     /// Only agents, frameworks or tasks in these states, such as failed,lost or draining
@@ -80,6 +80,8 @@ enum Kind {
     Agents,
     #[value(alias = "framework")]
     Frameworks,
+    #[value(alias = "stack")]
+    Stacks,
     #[value(alias = "task")]
     Tasks,
     #[value(alias = "offer")]
@@ -161,6 +163,7 @@ impl Arguments {
             Kind::Masters => cluster::Kind::Master,
             Kind::Agents => cluster::Kind::Agent,
             Kind::Frameworks => cluster::Kind::Framework,
+            Kind::Stacks => cluster::Kind::Stack,
             Kind::Tasks => cluster::Kind::Task,
             Kind::Offers => cluster::Kind::Offer,
             Kind::Roles => cluster::Kind::Role,
@@ -207,7 +210,7 @@ impl Arguments {
             notes.extend(objects.problems.iter().map(sentence));
             let hidden = count(objects.hidden as usize, "ended task");
             notes.extend(
-                (objects.hidden > 0)
+                (objects.hidden > 0 && self.kind == Kind::Tasks)
                     .then(|| format!("--all also lists {hidden} ({} failed)", objects.hidden_failed)),
             );
         }

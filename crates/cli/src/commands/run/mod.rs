@@ -1,5 +1,6 @@
-//! `mesarch run`: runs a command as one or more tasks, with its own framework.
+//! `mesarch run`: runs a command as one or more tasks, with its own framework or, with `--detach`, as a stack.
 
+pub(super) mod detached;
 mod outcome;
 mod placement;
 mod scheduling;
@@ -15,8 +16,9 @@ use mesarch_client::scheduler::Options;
 use mesarch_client::v1::scheduler::OfferConstraints;
 use mesarch_client::v1::scheduler::offer_constraints::{RoleConstraints, role_constraints::Group};
 use mesarch_client::v1::{FrameworkInfo, Label, Labels, OfferFilters, offer_filters, value};
+use mesarch_types::RUN_LABEL;
 use mesarch_types::Role;
-use mesarch_types::{DETACHED, RUN_LABEL};
+use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -44,12 +46,10 @@ Examples:
 The exit status is that of the command, 128+n if signal n ended the command, 127 if there is no such command, 126 if it
 cannot be executed, or 125 if Mesarch failed or the usage was wrong. Of several tasks, the first failed one counts.
 Ctrl-C kills the tasks, and a second Ctrl-C does not wait for their end. The command has no standard input.
-`mesarch logs` and `mesarch stop` accept the name or id of a task.";
+`mesarch logs` and `mesarch stop` accept the name or id of a task. Nothing restarts a task; `mesarch stack` does that.";
 
-/// Failover timeout without `--detach`. If this process dies, its tasks are killed after this time.
+/// Failover timeout of the framework. If this process dies, its tasks are killed after this time.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Failover timeout with `--detach`: ten years.
-const DETACHED_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Time to write the message about a second signal. Standard error may be blocked.
 const LAST_MESSAGE_WITHIN: Duration = Duration::from_millis(50);
 /// Maximum time to search for a leader before the first subscription.
@@ -105,7 +105,17 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 }
 
 async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
+    if arguments.detach {
+        let definition = detached::definition(arguments).await?;
+        return with_signals(async |interrupted| detached::start(arguments, definition, interrupted).await)
+            .await;
+    }
     let run = Run::subscribe(arguments).await?;
+    with_signals(async |interrupted| run.finish(interrupted).await).await
+}
+
+/// Passes the first signal to `work`, and exits at the second one.
+async fn with_signals(work: impl AsyncFnOnce(oneshot::Receiver<Signal>) -> Result<u8>) -> Result<u8> {
     let mut signals = StopSignals::new()?;
     let (interrupt, interrupted) = oneshot::channel();
     let signalled_twice = async {
@@ -115,7 +125,7 @@ async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
     };
     let messages = BackgroundWriter::start();
     let finished = async {
-        let status = run.finish(interrupted).await;
+        let status = work(interrupted).await;
         messages.finish().await;
         status
     };
@@ -167,15 +177,13 @@ impl Arguments {
                 quantities: vec![least],
             }),
         };
-        let (mode, timeout) =
-            if self.detach { (DETACHED, DETACHED_TIMEOUT) } else { ("attached", FAILOVER_TIMEOUT) };
         FrameworkInfo {
             roles: vec![placement.role.clone()],
             offer_filters: [(placement.role.clone(), filters)].into(),
-            failover_timeout: Some(timeout.as_secs_f64()),
+            failover_timeout: Some(FAILOVER_TIMEOUT.as_secs_f64()),
             user: placement.user.clone().unwrap_or(usual.user),
             labels: Some(Labels {
-                labels: vec![Label { key: RUN_LABEL.to_owned(), value: Some(mode.to_owned()) }],
+                labels: vec![Label { key: RUN_LABEL.to_owned(), value: Some("attached".to_owned()) }],
             }),
             ..usual
         }

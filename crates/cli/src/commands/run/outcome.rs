@@ -3,6 +3,7 @@
 use mesarch_client::builders::is_terminal;
 use mesarch_client::v1::{TaskState, TaskStatus, task_status::Reason};
 use mesarch_mesos_api::command_exit::CommandExit;
+use mesarch_mesos_api::url::authority;
 use rustix::process::Signal;
 
 use crate::exit_status::{STATUS_RUN, status_of_signal};
@@ -12,10 +13,14 @@ const STATUS_NOT_EXECUTABLE: u8 = 126;
 const STATUS_NOT_FOUND: u8 = 127;
 
 /// Formats a status update as one line.
-pub(super) fn describe(status: &TaskStatus, host: &str) -> String {
+pub(super) fn describe(status: &TaskStatus, host: &str, ports: &[u64]) -> String {
     let mut line = format!("task {} on {host}: {}", status.task_id.value, status.state().as_str_name());
     if let Some(message) = status.message.as_deref().filter(|message| !message.is_empty()) {
         line.push_str(&format!(" ({message})"));
+    }
+    if status.state() == TaskState::TaskRunning && !ports.is_empty() {
+        let addresses: Vec<String> = ports.iter().map(|port| authority(host, port)).collect();
+        line += &format!(" at {}", addresses.join(", "));
     }
     line
 }

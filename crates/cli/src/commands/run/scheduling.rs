@@ -11,7 +11,6 @@ use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
 use mesarch_client::{AgentChannel, CallError, Ended};
 use mesarch_mesos_api::url::authority;
-use mesarch_proto::cluster::{self, Kind, ListRequest};
 use rustix::process::Signal;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -21,16 +20,12 @@ use super::{Arguments, Placement, outcome, waiting};
 use crate::duration::Span;
 use crate::exit_status::status_of_signal;
 use crate::messages::eprint;
-use crate::model::has_ended;
-use crate::process::print;
 use crate::task_output::{Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
 
 /// Filter duration for declined offers, which are too small or no longer needed.
 const REFUSE: Duration = Duration::from_secs(1);
 /// Timeout for the final TEARDOWN.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout for the TEARDOWN of a failed detached run with live tasks.
-const DETACHED_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to subscribe before a message is printed.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent KILL calls. Each waits for a commit.
@@ -95,8 +90,6 @@ pub(super) struct Run<'a> {
     has_reported_ports: bool,
     /// Each copier returns the index of its task, and whether the output was complete.
     copiers: JoinSet<(usize, Result<bool>)>,
-    /// The tasks of the run by id, as the masters listed them during this subscription. `None` until needed.
-    history: Option<HashMap<String, cluster::Task>>,
     /// By address of the agent.
     channels: HashMap<String, AgentChannel>,
 }
@@ -126,23 +119,15 @@ impl<'a> Run<'a> {
             explanation: pending().boxed_local(),
             has_reported_ports: false,
             copiers: JoinSet::new(),
-            history: None,
             channels: HashMap::new(),
         })
     }
 
-    /// Runs the tasks to their end, or with `--detach` until they run. Returns the exit status.
+    /// Runs the tasks to their end. Returns the exit status.
     pub(super) async fn finish(mut self, interrupted: oneshot::Receiver<Signal>) -> Result<u8> {
-        let mut handled = self.handle_events(interrupted).await;
-        if handled.is_ok() && self.arguments.detach && self.interrupted.is_none() {
-            let launched = self.tasks.iter().filter(|task| task.launch.is_some());
-            handled = print(&launched.map(|task| format!("{}\n", task.id.value)).collect::<String>());
-        }
-        // The masters do not keep tasks that they have refused, so nobody would find such a run.
-        let is_refused = self.tasks.iter().all(|task| task.state() == Some(TaskState::TaskError));
-        if handled.is_err() || self.interrupted.is_some() || !self.arguments.detach || is_refused {
-            self.tear_down().await;
-        }
+        let handled = self.handle_events(interrupted).await;
+        // If this fails, the failover timeout ends the tasks.
+        let _ = timeout(TEARDOWN_TIMEOUT, self.scheduler.calls().teardown()).await;
         handled?;
         if self.has_lost_output {
             bail!("the output is incomplete");
@@ -158,20 +143,6 @@ impl<'a> Run<'a> {
         Ok(self.tasks.iter().map(status).find(|status| *status != 0).unwrap_or(0))
     }
 
-    /// Removes the framework. If this fails, the failover timeout ends the tasks, except those of a detached run.
-    async fn tear_down(&self) {
-        let leaves_tasks = self.arguments.detach && self.tasks.iter().any(Task::is_live);
-        let within = if leaves_tasks { DETACHED_TEARDOWN_TIMEOUT } else { TEARDOWN_TIMEOUT };
-        let removed = timeout(within, self.scheduler.calls().teardown()).await;
-        let is_removed = match removed {
-            Ok(Err(CallError::Ended(ended))) => ended.is_removal(),
-            removed => matches!(removed, Ok(Ok(()))),
-        };
-        if let Some(id) = self.options.framework.id.as_ref().filter(|_| leaves_tasks && !is_removed) {
-            eprint(&format!("tasks of this run may still run; `mesarch teardown {}` ends them", id.value));
-        }
-    }
-
     fn wants_offers(&self) -> bool {
         self.interrupted.is_none() && !self.is_stopped && self.tasks.iter().any(|task| task.launch.is_none())
     }
@@ -183,11 +154,9 @@ impl<'a> Run<'a> {
     }
 
     fn is_over(&self) -> bool {
-        let may_leave = |task: &Task| match self.interrupted {
-            None => self.arguments.detach && task.state() == Some(TaskState::TaskRunning),
-            // The TEARDOWN ends such a task when its agent returns.
-            Some(_) => task.state() == Some(TaskState::TaskUnreachable),
-        };
+        // The TEARDOWN ends such a task when its agent returns.
+        let may_leave =
+            |task: &Task| self.interrupted.is_some() && task.state() == Some(TaskState::TaskUnreachable);
         let is_unreachable = |task: &Task| task.is_live() && may_leave(task);
         let is_copied =
             self.copiers.is_empty() || self.interrupted.is_some() && self.tasks.iter().any(is_unreachable);
@@ -240,10 +209,6 @@ impl<'a> Run<'a> {
                 handled => handled?,
             }
         }
-        // A signal may have arrived during the last step. The TEARDOWN then ends the tasks of a detached run.
-        if self.interrupted.is_none() {
-            self.interrupted = interrupted.try_recv().ok();
-        }
         Ok(())
     }
 
@@ -251,8 +216,7 @@ impl<'a> Run<'a> {
         match event {
             Event::Offers(offers) => self.take_offers(offers).await,
             Event::Update(status) => {
-                let ended = self.missed_end(&status).await;
-                self.take_update(ended.as_ref().unwrap_or(&status)).await?;
+                self.take_update(&status).await?;
                 // The master repeats an update whose acknowledgement is lost.
                 let _ = self.scheduler.calls().acknowledge(&status).await;
                 Ok(())
@@ -263,7 +227,6 @@ impl<'a> Run<'a> {
                 Ok(())
             }
             Event::Subscribed { framework, .. } => {
-                self.history = None;
                 if self.wants_offers() && !self.arguments.quiet {
                     let target = self.arguments.target.clone();
                     self.explanation = waiting::explain(target, framework.value.clone()).boxed_local();
@@ -368,37 +331,6 @@ impl<'a> Run<'a> {
         if tasks.is_empty() { Ok(()) } else { self.scheduler.calls().reconcile(tasks).await }
     }
 
-    /// Looks up a task that a reconciliation reports as gone. While a detached run is disconnected, the leader acknowledges
-    /// its updates, so the task may have run to its end and must not start again.
-    async fn missed_end(&mut self, status: &TaskStatus) -> Option<TaskStatus> {
-        let framework =
-            &self.options.framework.id.as_ref().filter(|_| self.arguments.detach && is_absent(status))?.value;
-        let id = &status.task_id.value;
-        let with_message = |message| TaskStatus { reason: None, message, ..status.clone() };
-        if self.history.as_ref().is_none_or(|tasks| tasks.get(id).is_some_and(|task| !has_ended(task))) {
-            let request = ListRequest {
-                kind: Kind::Task.into(),
-                all: true,
-                framework: Some(framework.clone()),
-                ..ListRequest::default()
-            };
-            let listed =
-                async { anyhow::Ok(self.arguments.target.operator()?.list_all(&request).await?.tasks) };
-            let own = match listed.await {
-                Ok(tasks) => tasks.into_iter(),
-                Err(error) => {
-                    return Some(with_message(Some(format!("cannot tell whether it has run: {error:#}"))));
-                }
-            };
-            self.history = Some(own.map(|task| (task.id.clone(), task)).collect());
-        }
-        let task = self.history.as_ref()?.get(id)?;
-        Some(TaskStatus {
-            state: task.state,
-            ..with_message(Some(task.reason.clone()).filter(|reason| !reason.is_empty()))
-        })
-    }
-
     async fn take_update(&mut self, status: &TaskStatus) -> Result<(), CallError> {
         let Some(index) = self.tasks.iter().position(|task| task.id == status.task_id && task.is_live())
         else {
@@ -457,12 +389,7 @@ impl<'a> Run<'a> {
 
     fn report_state(&self, index: usize) {
         let Task { launch: Some(launch), status: Some(status), .. } = &self.tasks[index] else { return };
-        let mut line = outcome::describe(status, &launch.host);
-        if status.state() == TaskState::TaskRunning && !launch.ports.is_empty() {
-            let addresses: Vec<String> =
-                launch.ports.iter().map(|port| authority(&launch.host, port)).collect();
-            line += &format!(" at {}", addresses.join(", "));
-        }
+        let line = outcome::describe(status, &launch.host, &launch.ports);
         if outcome::needs_explanation(status)
             || status.state() == TaskState::TaskKilled && self.interrupted.is_none()
         {
@@ -478,7 +405,7 @@ impl<'a> Run<'a> {
         let Task { id, launch: Some(launch), copying: copying @ None, .. } = &mut self.tasks[index] else {
             return;
         };
-        let Some(framework) = self.options.framework.id.as_ref().filter(|_| !self.arguments.detach) else {
+        let Some(framework) = self.options.framework.id.as_ref() else {
             return;
         };
         let connect = || self.options.access.agent_channel(&launch.address);

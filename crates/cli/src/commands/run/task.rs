@@ -135,6 +135,14 @@ impl TaskArguments {
         Some(task)
     }
 
+    /// Completes a task as the template of a job. The masters add the ports.
+    pub(super) fn template(&self, task: TaskBuilder, needs_own_network: bool) -> TaskInfo {
+        let mut task = task.cpus(self.cpus).mem_mb(self.mem).on(&AgentId::default());
+        task.limits.insert("mem".to_owned(), value::Scalar { value: self.mem });
+        self.complete_container(&mut task.container, &[], needs_own_network);
+        task
+    }
+
     fn complete_container(
         &self,
         container: &mut Option<ContainerInfo>,
@@ -217,6 +225,13 @@ pub(super) struct Port {
     /// `None` for any offered port.
     pub(super) host: Option<u16>,
     container: Option<u16>,
+}
+
+impl Port {
+    pub(super) fn of_stack(self) -> mesarch_proto::stack::Port {
+        let [target, host] = [self.container, self.host].map(|port| port.map_or(0, u32::from));
+        mesarch_proto::stack::Port { target, host, is_udp: false }
+    }
 }
 
 impl FromStr for Port {

@@ -101,6 +101,17 @@ pub(crate) fn validate_launch(info: v1::TaskInfo, context: &Context) -> Launch {
     described(info, context)
 }
 
+/// Validates the task of a stack's service, before its secrets are sealed. Each launch sets the ids, and under a quota also the
+/// limit of memory.
+pub(crate) fn validate_template(template: &v1::TaskInfo, context: &Context) -> Rule {
+    let mut info = v1::TaskInfo { task_id: v1::TaskId { value: "instance".to_owned() }, ..template.clone() };
+    if context.is_memory_limited {
+        info.limits.remove("mem");
+    }
+    validate(&info, context)?;
+    secrets::validate(&info, &context.security.stored)
+}
+
 /// Authorizes a valid task, and converts it to its stored form.
 fn described(mut info: v1::TaskInfo, context: &Context) -> Launch {
     let (agent, id) = (named_agent(&info), TaskId::from(info.task_id.value.as_str()));

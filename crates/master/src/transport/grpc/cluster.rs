@@ -3,15 +3,18 @@
 use std::sync::Arc;
 
 use mesarch_proto::cluster::{
-    Events, EventsRequest, KillTasksReply, KillTasksRequest, ListRequest, NameRequest, Names, Objects,
-    RemoveFrameworkReply, RemoveFrameworkRequest, Summary, SummaryRequest, cluster_server::Cluster,
+    DrainAgentReply, DrainAgentRequest, Events, EventsRequest, KillTasksReply, KillTasksRequest, ListRequest,
+    NameRequest, Names, Objects, RemoveFrameworkReply, RemoveFrameworkRequest, Summary, SummaryRequest,
+    cluster_server::Cluster,
 };
+use mesarch_state::command::DrainAgent;
+use mesarch_types::{Millis, valid_text_id};
 use tonic::{Request, Response, Status};
 
 use super::{context, status};
 use crate::{
     context::ServerContext,
-    operator::{ApiError, Operator, cluster::Reader},
+    operator::{ApiError, Operator, cluster::Reader, validation::invalid},
 };
 
 #[derive(Debug)]
@@ -19,7 +22,7 @@ pub(super) struct Service {
     pub(super) server: Arc<ServerContext>,
 }
 
-fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
+pub(super) fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|error| status(&error))
 }
 
@@ -64,6 +67,26 @@ impl Cluster for Service {
             Operator::at_leader(&self.server, &context).await?.kill_tasks(request.into_inner()).await
         };
         respond(killed.await.map(|()| KillTasksReply {}))
+    }
+
+    async fn drain_agent(
+        &self,
+        request: Request<DrainAgentRequest>,
+    ) -> Result<Response<DrainAgentReply>, Status> {
+        let (context, request) = (context(&request)?, request.into_inner());
+        if !valid_text_id(&request.agent) {
+            return respond(Err(invalid("agent: must be the full id of an agent").into()));
+        }
+        let drain = DrainAgent {
+            agent: request.agent.into(),
+            max_grace_ns: request
+                .max_grace_period_ms
+                .map(|ms| ms.saturating_mul(1_000_000).min(i64::MAX.unsigned_abs())),
+            mark_gone: request.mark_gone,
+            deadline: request.deadline_ms.map(Millis),
+        };
+        let drained = async { Operator::at_leader(&self.server, &context).await?.drain_agent(drain).await };
+        respond(drained.await.map(|()| DrainAgentReply {}))
     }
 
     async fn remove_framework(

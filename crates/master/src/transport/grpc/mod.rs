@@ -7,6 +7,7 @@ mod link;
 mod operator;
 mod scheduler;
 mod security;
+mod stacks;
 
 use std::sync::Arc;
 
@@ -22,6 +23,7 @@ use mesarch_proto::{
         machines_server::{self, MachinesServer},
         security_server::{self, SecurityServer},
     },
+    stack::stacks_server,
 };
 use tonic::{Status, metadata::MetadataValue};
 use tonic_health::pb::health_server::HealthServer;
@@ -37,7 +39,8 @@ const CALL_BYTES_MAX: usize = RECORD_BYTES_MAX;
 const ERROR_CODE: &str = "mesarch-error-code";
 
 /// Names of the services, without health and reflection.
-const SERVICES: [&str; 7] = [
+const SERVICES: [&str; 8] = [
+    stacks_server::SERVICE_NAME,
     cluster_server::SERVICE_NAME,
     scheduler_server::SERVICE_NAME,
     operator_server::SERVICE_NAME,
@@ -54,6 +57,7 @@ pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
         .add_service(Service::new(operator::Calls { server: server.clone() }, CALL_BYTES_MAX))
         .add_service(AdminServer::new(admin::Service { server: server.clone() }))
         .add_service(ClusterServer::new(cluster::Service { server: server.clone() }))
+        .add_service(Service::new(stacks::Calls { server: server.clone() }, stacks::REQUEST_BYTES_MAX))
         .add_service(SecurityServer::new(security::Service { server: server.clone() }))
         .add_service(MachinesServer::new(security::Service { server: server.clone() }))
         .add_service(HealthServer::new(health::Service { leadership: server.leadership.clone() }));

@@ -63,7 +63,7 @@ impl Parameters {
     fn kind(&self) -> Result<i32, Invalid> {
         let kind = self
             .parsed::<Kind>("kind")
-            .map_err(|_| invalid("kind: must be agent, framework, task or role"))?;
+            .map_err(|_| invalid("kind: must be agent, framework, task, role or stack"))?;
         Ok(kind.unwrap_or_default().into())
     }
 }
@@ -165,6 +165,7 @@ fn items(kind: Kind, objects: Objects) -> Value {
         Kind::Task => json!(objects.tasks),
         Kind::Offer => json!(objects.offers),
         Kind::Role => json!(objects.roles),
+        Kind::Stack => json!(objects.stacks),
     };
     let Objects { source, total, next_page, problems, .. } = objects;
     json!({ "source": source, "items": items, "total": total, "next_page": next_page, "problems": problems })

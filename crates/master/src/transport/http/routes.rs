@@ -189,6 +189,7 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
     ("/master/v1/tasks", Endpoint::Cluster(ClusterPath::Objects(Kind::Task)), "tasks; also framework, agent"),
     ("/master/v1/offers", Endpoint::Cluster(ClusterPath::Objects(Kind::Offer)), "open offers"),
     ("/master/v1/roles", Endpoint::Cluster(ClusterPath::Objects(Kind::Role)), "roles with their quotas"),
+    ("/master/v1/stacks", Endpoint::Cluster(ClusterPath::Objects(Kind::Stack)), "stacks and their services"),
     ("/master/v1/resolve", Endpoint::Cluster(ClusterPath::Resolve), "the objects with a name; kind, name"),
     ("/master/v1/events", Endpoint::Cluster(ClusterPath::Events), "events; since, search"),
     ("/master/v1/tasks/kill", Endpoint::Cluster(ClusterPath::Kill), "POST framework, id"),

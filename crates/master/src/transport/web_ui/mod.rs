@@ -143,6 +143,7 @@ impl UiRequest<'_> {
             Route::File(address) => return self.file(&address).await,
             Route::Section(section) => Content::Section(section),
             Route::Agent(name) => Content::Agent(name),
+            Route::Stack(name) => Content::Stack(name),
             Route::Framework(id) => {
                 let view = self.view().await?;
                 let explanation = self.explanation(&view, &id).await;
@@ -230,7 +231,7 @@ impl UiRequest<'_> {
             // These pages show files or measurements, which change without the state.
             Content::Section(Section::Masters) | Content::Task(..) | Content::File(..) => None,
             Content::Confirmation(..) | Content::Problem(_) => None,
-            Content::Section(_) | Content::Agent(_) => Some(context.entity_tag(())),
+            Content::Section(_) | Content::Agent(_) | Content::Stack(_) => Some(context.entity_tag(())),
             Content::Framework(_, explanation) => Some(context.entity_tag(explanation)),
         };
         let mut response = match tag.as_deref() == Some(self.header(header::IF_NONE_MATCH)) {

@@ -1,0 +1,181 @@
+//! `mesarch run --detach`: deploys a stack with one job, and waits until its tasks have started.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use mesarch_client::builders::framework;
+use mesarch_client::operator::Operator;
+use mesarch_client::v1::{TaskId, TaskStatus};
+use mesarch_proto::cluster::{Kind, ListRequest, Stack, Task, stack_run, stack_slot};
+use mesarch_proto::stack::{Definition, Job, Service, StopRuns, Update, change_request::Change};
+use mesarch_types::RUN_LABEL;
+use rustix::process::Signal;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use super::{Arguments, Placement, outcome};
+use crate::commands::stack::follower::{Follower, check_active};
+use crate::commands::stack::lookup::{is_ended_run, service_and_slot, service_of};
+use crate::commands::stack::progress::Reasons;
+use crate::exit_status::status_of_signal;
+use crate::messages::eprint;
+use crate::model::has_ended;
+use crate::process::print_line;
+
+/// The name of the stack's only job.
+const JOB: &str = "task";
+/// The longest deadline that the masters accept.
+const DEADLINE_MAX_MS: u64 = 366 * 86_400_000;
+/// Maximum number of characters of the task's name in the name of the stack.
+const NAME_CHARS_MAX: usize = 20;
+
+/// Returns true if a stack is a detached run that has not ended, and whose tasks have this name.
+pub(crate) fn is_active_run(stack: &Stack, task_name: &str) -> bool {
+    let mut names = stack.services.iter().filter_map(|job| job.labels.get(RUN_LABEL));
+    stack.is_run && !is_ended_run(stack) && names.any(|name| name == task_name)
+}
+
+/// Kills the tasks of a detached run, and launches no further ones.
+pub(crate) async fn stop(operator: &Operator, stack: &str) -> Result<()> {
+    let change = Change::StopRuns(StopRuns { job: JOB.to_owned(), run: 0 });
+    operator
+        .change_stack(stack, change)
+        .await
+        .map(drop)
+        .with_context(|| format!("cannot stop the stack {stack}"))
+}
+
+/// Describes the stack of a run.
+pub(super) async fn definition(arguments: &Arguments) -> Result<Definition> {
+    let builder = arguments.task.builder("")?;
+    let placement = Placement::find(arguments).await?;
+    let deadline_ms =
+        arguments.launch_timeout.map_or(DEADLINE_MAX_MS, |span| span.as_ms().min(DEADLINE_MAX_MS));
+    let job = Service {
+        name: JOB.to_owned(),
+        task: Some(arguments.task.template(builder, placement.needs_own_network)),
+        replicas: Some(arguments.tasks.into()),
+        ports: arguments.task.port.iter().map(|port| port.of_stack()).collect(),
+        disable_check: true,
+        constraints: arguments.constraint.iter().map(|constraint| constraint.0.clone()).collect(),
+        update: Some(Update { deadline_ms: Some(deadline_ms), ..Update::default() }),
+        shutdown_delay_ms: Some(0),
+        job: Some(Job::default()),
+        labels: [(RUN_LABEL.to_owned(), arguments.task.name().to_owned())].into(),
+        ..Service::default()
+    };
+    let user = placement.user.unwrap_or_else(|| framework("").user);
+    Ok(Definition { services: vec![job], role: placement.role, user, pull: false, is_run: true })
+}
+
+/// Starts the tasks, and prints their ids. Returns the exit status.
+pub(super) async fn start(
+    arguments: &Arguments,
+    definition: Definition,
+    interrupted: oneshot::Receiver<Signal>,
+) -> Result<u8> {
+    let (operator, name) = (arguments.target.operator()?, stack_name(arguments.task.name()));
+    arguments
+        .report(&format!("running on the cluster at {}, as the stack {name}", arguments.target.masters()?));
+    let timeout = sleep(arguments.launch_timeout.map_or(Duration::MAX, |span| span.0));
+    // A signal must not cancel this request, because the stop could overtake it.
+    let reply = operator.change_stack(&name, Change::Deploy(definition)).await?;
+    let started = async {
+        let stack = wait_for_start(arguments, Follower::new(&operator, &name, reply.index)).await?;
+        report(arguments, &operator, &stack).await
+    };
+    let result = tokio::select! {
+        biased;
+        Ok(signal) = interrupted => Ok(status_of_signal(signal)),
+        () = timeout => Err(anyhow::anyhow!("the tasks have not started within --launch-timeout")),
+        started = started => match started {
+            Ok(status) => return Ok(status),
+            failed => failed,
+        },
+    };
+    if let Err(error) = stop(&operator, &name).await {
+        eprint(&format!("{error:#}; if tasks still run, `mesarch stack rm {name}` ends them"));
+    }
+    result
+}
+
+fn stack_name(task_name: &str) -> String {
+    let program = task_name.rsplit('/').next().unwrap_or_default();
+    let name = program.chars().take(NAME_CHARS_MAX).collect::<String>().to_ascii_lowercase();
+    let words = name.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    let random = format!("{:08x}", uuid::Uuid::new_v4().as_fields().0);
+    ["run"].into_iter().chain(words).chain([&*random]).collect::<Vec<_>>().join("-")
+}
+
+async fn wait_for_start(arguments: &Arguments, mut follower: Follower<'_>) -> Result<Stack> {
+    use stack_slot::State::{Failed, Ready, Succeeded};
+    let mut reasons = Reasons::default();
+    loop {
+        let stack = follower.next_existing().await?;
+        let job = service_of(&stack, JOB)?;
+        let started = job.slots.iter().filter(|slot| matches!(slot.state(), Ready | Succeeded | Failed));
+        // A caller who may not see tasks gets no slots.
+        if started.count().max(job.ready as usize) >= arguments.tasks.into()
+            || job.runs.iter().any(|run| run.end_time.is_some())
+        {
+            return Ok(stack);
+        }
+        check_active(&stack)?;
+        reasons.update(job, Instant::now()).iter().for_each(|line| arguments.report(line));
+    }
+}
+
+/// Prints the ids and states of the tasks. Returns the status of the first one that has already failed.
+async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Result<u8> {
+    let request = ListRequest {
+        kind: Kind::Task.into(),
+        all: true,
+        framework: Some(stack.framework_id.clone()),
+        ..ListRequest::default()
+    };
+    let tasks = operator.list_all(&request).await?.tasks;
+    let by_slot: BTreeMap<_, &Task> = tasks.iter().map(|task| (service_and_slot(task), task)).collect();
+    let (program, mut exit_status) = (arguments.task.command.first().map(String::as_str), 0);
+    for task in by_slot.into_values() {
+        let status = TaskStatus {
+            task_id: TaskId { value: task.id.clone() },
+            state: task.state,
+            message: Some(task.reason.clone()),
+            ..TaskStatus::default()
+        };
+        let ports: Vec<u64> = task.ports.iter().flat_map(|range| range.begin..=range.end).collect();
+        let line = outcome::describe(&status, &task.host, &ports);
+        if outcome::needs_explanation(&status) {
+            eprint(&line)
+        } else {
+            arguments.report(&line)
+        }
+        print_line(&task.id)?;
+        if has_ended(task) && exit_status == 0 {
+            exit_status = outcome::exit_status(&status, program, None);
+        }
+    }
+    match service_of(stack, JOB)?.runs.first().filter(|_| exit_status == 0) {
+        Some(run) if run.state() == stack_run::State::Stopped => Ok(status_of_signal(Signal::TERM)),
+        Some(run) if run.state() == stack_run::State::Failed => bail!("the run has failed: {}", run.reason),
+        _ => Ok(exit_status),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_task_name_gives_a_dns_label() {
+        for (task, expected) in [
+            ("/bin/My_Job.sh", "run-my-job-sh-"),
+            ("界-", "run-"),
+            (&"x".repeat(99), "run-xxxxxxxxxxxxxxxxxxxx-"),
+        ] {
+            let name = stack_name(task);
+            assert_eq!(&name[..name.len() - 8], expected);
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Plans and commits a change of a stack.
+
+use std::path::Path;
+
+use anyhow::Result;
+use mesarch_client::{OperatorError, operator::Operator};
+use mesarch_compose::{ComposeFile, Diagnostic};
+use mesarch_proto::cluster::{ErrorCode, StackPlan};
+use mesarch_proto::stack::change_request::Change;
+
+use super::follower::{Follower, Goal, Wait};
+use super::pages;
+use crate::admin_request::Target;
+use crate::exit_status::usage;
+use crate::format::count;
+use crate::messages::eprint;
+use crate::process::print;
+
+/// Flags that complete a Compose file.
+#[derive(clap::Args, Default, PartialEq)]
+pub(super) struct FileFlags {
+    /// Name of the stack [default: `name` in the file, or else the name of its folder]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Team or role that owns the stack [default: `x-mesarch.role` in the file, or your only team, or else *]
+    #[arg(long, visible_alias = "role", value_name = "TEAM")]
+    team: Option<String>,
+    /// Pull the images again, and replace the instances that have one
+    #[arg(long)]
+    pull: bool,
+}
+
+/// A change with its stack.
+pub(super) struct Request {
+    stack: String,
+    change: Change,
+    file: Option<ComposeFile>,
+}
+
+impl Request {
+    pub(super) fn new(stack: String, change: Change) -> Self {
+        Self { stack, change, file: None }
+    }
+
+    /// Reads a Compose file, and prints its errors or warnings.
+    pub(super) fn of_file(path: &Path, flags: &FileFlags) -> Result<Self> {
+        let environment = std::env::vars_os()
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let file = mesarch_compose::read(path, flags.name.as_deref(), environment.collect())
+            .map_err(report_errors)?;
+        file.warnings.iter().for_each(|warning| eprint(&format!("warning: {warning}")));
+        let mut definition = file.definition.clone();
+        definition.pull = flags.pull;
+        definition.role = flags.team.clone().unwrap_or(definition.role);
+        Ok(Self { stack: file.name.clone(), change: Change::Deploy(definition), file: Some(file) })
+    }
+
+    pub(super) async fn plan(&self, operator: &Operator, without_agents: Vec<String>) -> Result<StackPlan> {
+        operator
+            .plan_stack(&self.stack, Some(self.change.clone()), without_agents)
+            .await
+            .map_err(|error| self.locate(error))
+    }
+
+    /// Prints the plan, commits the change, and waits for the rollouts.
+    pub(super) async fn roll_out(&self, target: &Target, wait: &Wait) -> Result<()> {
+        target.announce_change()?;
+        match self.plan(&target.operator()?, Vec::new()).await {
+            Ok(plan) => print(&pages::plan(&plan))?,
+            // A master that is too busy for a simulation must not prevent a rollback.
+            Err(error)
+                if crate::exit_status::code(&error).is_some_and(|code| !super::follower::is_final(code)) =>
+            {
+                eprint(&format!("warning: cannot show the plan: {error}"));
+            }
+            Err(error) => return Err(error),
+        }
+        self.commit(target, wait, Goal::RolledOut).await
+    }
+
+    pub(super) async fn commit(&self, target: &Target, wait: &Wait, goal: Goal<'_>) -> Result<()> {
+        let operator = target.operator()?;
+        let reply = match operator.change_stack(&self.stack, self.change.clone()).await {
+            // The request was repeated after a change of the leader, or another user was faster.
+            Err(error) if goal == Goal::Removed && error.code() == Some(ErrorCode::NotFound) => {
+                Default::default()
+            }
+            reply => reply.map_err(|error| self.locate(error))?,
+        };
+        wait.until(Follower::new(&operator, &self.stack, reply.index), &reply, goal).await
+    }
+
+    /// Prints the masters' errors about a file with their lines.
+    fn locate(&self, error: OperatorError) -> anyhow::Error {
+        match (&self.file, error) {
+            (Some(file), OperatorError::Refused { code: ErrorCode::Invalid, message, .. }) => {
+                report_errors(message.lines().map(|line| file.locate(line)).collect())
+            }
+            (Some(file), OperatorError::Refused { address, code, message })
+                if message.starts_with("services.") =>
+            {
+                OperatorError::Refused { address, code, message: file.locate(&message).to_string() }.into()
+            }
+            (_, error) => error.into(),
+        }
+    }
+}
+
+fn report_errors(errors: Vec<Diagnostic>) -> anyhow::Error {
+    errors.iter().for_each(|error| eprint(&error.to_string()));
+    usage(format!("{}; nothing was changed", count(errors.len(), "error")))
+}

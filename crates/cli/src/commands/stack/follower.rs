@@ -1,0 +1,403 @@
+//! Follows a stack through changes of the leader, until a change has had its effect.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{
+    ErrorCode, Freshness, Kind, NameRequest, Stack, StackService, stack::State, stack_service::Rollout,
+    stack_slot,
+};
+use mesarch_proto::stack::ChangeReply;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::lookup::{label, lacks_agents, revision, service_of};
+use super::progress::Progress;
+use crate::commands::status::sentence;
+use crate::duration::Span;
+use crate::format::first_few;
+use crate::messages::eprint;
+use crate::model::{first, named, newer_than};
+use crate::process::print_line;
+
+/// Minimum time between two requests.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// Time without an answer of a leader after which the command fails.
+const OUTAGE_MAX: Duration = Duration::from_secs(300);
+/// Scaling is no rollout, so the masters never fail it. The command fails after this time, or these failures of a slot.
+const SCALING_TIMEOUT: Span = Span(Duration::from_secs(600));
+const FAILURES_MAX: u32 = 3;
+
+/// Returns the states of a stack, one after another.
+pub(crate) struct Follower<'a> {
+    operator: &'a Operator,
+    name: &'a str,
+    /// The log index of the change. Older states are skipped.
+    min_index: u64,
+    freshness: Option<Freshness>,
+    /// Tells the stack from a later one with its name.
+    framework_id: Option<String>,
+    next_request: Instant,
+    has_warned: bool,
+}
+
+impl<'a> Follower<'a> {
+    pub(crate) fn new(operator: &'a Operator, name: &'a str, min_index: u64) -> Self {
+        Self {
+            operator,
+            name,
+            min_index,
+            freshness: None,
+            framework_id: None,
+            next_request: Instant::now(),
+            has_warned: false,
+        }
+    }
+
+    /// Waits up to a second for a newer state. Returns `None` if the stack was removed.
+    pub(crate) async fn next(&mut self) -> Result<Option<Stack>> {
+        sleep_until(self.next_request).await;
+        let (began, mut has_reported) = (Instant::now(), false);
+        self.next_request = began + INTERVAL;
+        loop {
+            let request = NameRequest { freshness: self.freshness, ..named(Kind::Stack, self.name, None) };
+            let reason = match self.operator.find(&request).await {
+                Ok(found) if found.source.as_ref().is_some_and(|source| source.index >= self.min_index) => {
+                    self.freshness = newer_than(found.source.as_ref());
+                    if let Some(problem) = found.problems.iter().find(|problem| problem.is_critical)
+                        && !std::mem::replace(&mut self.has_warned, true)
+                    {
+                        eprint(&format!("warning: {}", sentence(problem)));
+                    }
+                    let stack = first(found.stacks)?;
+                    let known = self.framework_id.get_or_insert_with(|| stack.framework_id.clone());
+                    return Ok((*known == stack.framework_id).then_some(stack));
+                }
+                Ok(_) => "the leader has not applied the change".to_owned(),
+                Err(error) if error.code() == Some(ErrorCode::NotFound) => return Ok(None),
+                Err(error) if error.code().is_some_and(is_final) => {
+                    return Err(error).context("cannot follow the stack");
+                }
+                Err(error) => error.to_string(),
+            };
+            if began.elapsed() > OUTAGE_MAX {
+                bail!("the state of {} is unknown: {reason}", self.name);
+            }
+            if began.elapsed() > INTERVAL && !std::mem::replace(&mut has_reported, true) {
+                eprint(&format!("{reason}; trying again"));
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Like [`Self::next`], but a removal is an error.
+    pub(crate) async fn next_existing(&mut self) -> Result<Stack> {
+        let stack = self.next().await?;
+        stack.with_context(|| format!("the stack {} was removed, or you may not see it", self.name))
+    }
+}
+
+/// Returns true if a repeated request would fail too.
+pub(super) fn is_final(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::Invalid
+            | ErrorCode::Forbidden
+            | ErrorCode::Denied
+            | ErrorCode::Conflict
+            | ErrorCode::NotFound
+            | ErrorCode::NotImplemented
+            | ErrorCode::TooLarge
+    )
+}
+
+/// Flags of the commands that wait for the effect of their change.
+#[derive(clap::Args)]
+pub(super) struct Wait {
+    /// Exit as soon as the change is stored
+    #[arg(long, short)]
+    pub(super) detach: bool,
+    /// Fail after this time. The change stays in force [default: 10m for `service scale`, else no limit]
+    #[arg(long, value_name = "TIME", conflicts_with = "detach")]
+    timeout: Option<Span>,
+}
+
+impl Wait {
+    /// Prints the progress of a change until the stack has reached `goal`.
+    pub(super) async fn until(
+        &self,
+        mut follower: Follower<'_>,
+        reply: &ChangeReply,
+        goal: Goal<'_>,
+    ) -> Result<()> {
+        let name = follower.name;
+        if self.detach {
+            return print_line(&format!(
+                "the change is stored; `mesarch stack status {name}` shows its progress"
+            ));
+        }
+        let mut progress = Progress::new(reply.first_event);
+        let default = matches!(goal, Goal::Scaled { .. }).then_some(SCALING_TIMEOUT);
+        Self { timeout: self.timeout.or(default), ..*self }
+            .limit(async {
+                loop {
+                    let stack = if goal == Goal::Removed {
+                        follower.next().await?
+                    } else {
+                        Some(follower.next_existing().await?)
+                    };
+                    let Some(stack) = stack else { return print_line(&format!("removed the stack {name}")) };
+                    progress.print(follower.operator, &stack).await?;
+                    if let Some(result) = goal.result(&stack, reply.revision)? {
+                        return print_line(&result);
+                    }
+                }
+            })
+            .await
+    }
+
+    /// Applies `--timeout`.
+    pub(super) async fn limit(&self, waiting: impl Future<Output = Result<()>>) -> Result<()> {
+        let Some(limit) = self.timeout else { return waiting.await };
+        timeout(limit.0, waiting)
+            .await
+            .ok()
+            .with_context(|| format!("not done after {limit}; the change stays in force"))?
+    }
+}
+
+/// The state for which a command waits.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Goal<'a> {
+    RolledOut,
+    Restarted { service: &'a str },
+    Scaled { service: &'a str, replicas: u32 },
+    RunsEnded { job: &'a str, runs: &'a [u32] },
+    Removed,
+}
+
+impl Goal<'_> {
+    /// Returns the last line of the command, or `None` while it has to wait. Fails if the goal cannot be reached.
+    fn result(self, stack: &Stack, own_revision: u32) -> Result<Option<String>> {
+        match self {
+            Self::Removed => Ok(None),
+            Self::RolledOut => rollout_result(stack, &stack.services, own_revision),
+            Self::Restarted { service } => {
+                rollout_result(stack, std::slice::from_ref(service_of(stack, service)?), own_revision)
+            }
+            Self::Scaled { service, replicas } => {
+                check_active(stack)?;
+                let service = service_of(stack, service)?;
+                let complete =
+                    service.slots.iter().filter(|slot| slot.state() == stack_slot::State::Succeeded);
+                if !service.is_job && service.desired + complete.count() as u32 != replicas {
+                    bail!(
+                        "another change has superseded this one; see `mesarch stack status {}`",
+                        stack.name
+                    );
+                }
+                let result = scaling_result(service, replicas);
+                let mut waiting =
+                    service.slots.iter().filter(|slot| slot.state() == stack_slot::State::Waiting);
+                if result.is_none()
+                    && let Some(slot) = waiting.find(|slot| slot.failures >= FAILURES_MAX)
+                {
+                    bail!(
+                        "{}.{} has failed {} times; the change stays in force",
+                        service.name,
+                        slot.slot,
+                        slot.failures
+                    );
+                }
+                Ok(result)
+            }
+            Self::RunsEnded { job, runs } => {
+                let service = service_of(stack, job)?;
+                let is_active =
+                    service.runs.iter().any(|run| runs.contains(&run.number) && run.end_time.is_none());
+                let is_stopping = service
+                    .slots
+                    .iter()
+                    .any(|slot| runs.contains(&slot.run) && slot.state() == stack_slot::State::Stopping);
+                Ok((!is_active && !is_stopping).then(|| format!("{job}: stopped run {}", first_few(runs))))
+            }
+        }
+    }
+}
+
+/// Fails if the stack starts no instances.
+pub(crate) fn check_active(stack: &Stack) -> Result<()> {
+    let Stack { name, reason, .. } = stack;
+    match stack.state() {
+        State::Paused => {
+            bail!("the stack {name} is paused ({reason}); `mesarch stack resume {name}` continues")
+        }
+        State::Removing => bail!("the stack {name} is being removed"),
+        _ => Ok(()),
+    }
+}
+
+fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -> Result<Option<String>> {
+    check_active(stack)?;
+    if revision(stack) > own_revision {
+        bail!(
+            "revision {} has superseded revision {own_revision}; see `mesarch stack history {}`",
+            revision(stack),
+            stack.name
+        );
+    }
+    let mut failures = Vec::new();
+    for service in services {
+        match service.rollout() {
+            Rollout::Done => {}
+            Rollout::RolledBack | Rollout::Failed => {
+                failures.push(format!("{} ({})", service.name, service.summary))
+            }
+            Rollout::Waiting | Rollout::Updating | Rollout::RollingBack | Rollout::Removing => {
+                return Ok(None);
+            }
+        }
+    }
+    if !failures.is_empty() {
+        bail!("the rollout has failed: {}", first_few(failures));
+    }
+    let lacking = first_few(services.iter().filter(|service| !service.is_job).filter_map(|service| {
+        let StackService { name, ready, desired, .. } = service;
+        if lacks_agents(service) {
+            return Some(format!("{name} runs on no agent"));
+        }
+        (ready < desired).then(|| format!("{name} has {ready} of {desired} ready"))
+    }));
+    // A start that is blocked, fails or takes too long changes the state.
+    if !lacking.is_empty() && stack.state() == State::Running {
+        return Ok(None);
+    }
+    let separator = if lacking.is_empty() { "" } else { ", but " };
+    Ok(Some(format!("{}: revision {own_revision} is deployed{separator}{lacking}", label(stack))))
+}
+
+fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
+    use stack_slot::State::{Ready, Succeeded, Unreachable};
+    if service.is_job {
+        return Some(format!("{}: scaled to {replicas}", service.name));
+    }
+    let reachable: Vec<_> =
+        service.slots.iter().map(|slot| slot.state()).filter(|state| *state != Unreachable).collect();
+    let is_done = reachable.len() == replicas as usize
+        && reachable.iter().all(|state| matches!(state, Ready | Succeeded));
+    // A caller who may not see tasks gets no slots.
+    let is_done = is_done || service.slots.is_empty() && service.ready == replicas;
+    is_done.then(|| format!("{}: {} of {replicas} ready", service.name, service.ready))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::cluster::{StackRevision, StackSlot};
+
+    use super::*;
+
+    #[test]
+    fn a_rollout_succeeds_only_if_all_services_are_done() {
+        use Rollout::*;
+        for (state, number, rollouts, expected) in [
+            (State::Running, 7, [Done, Done], "revision 7 is deployed"),
+            (State::Running, 8, [Done, Done], "superseded"),
+            (State::Paused, 7, [Done, Done], "is paused"),
+            (State::Removing, 7, [Done, Done], "being removed"),
+            (State::Failed, 7, [Done, RolledBack], "has failed"),
+            (State::Failed, 7, [Failed, Done], "has failed"),
+            (State::Failed, 7, [Failed, RollingBack], "Ok(None)"),
+            (State::Updating, 7, [Done, Removing], "Ok(None)"),
+        ] {
+            let stack = Stack {
+                state: state.into(),
+                revision: Some(StackRevision { number, ..Default::default() }),
+                services: rollouts
+                    .map(|rollout| StackService { rollout: rollout.into(), ..Default::default() })
+                    .into(),
+                ..Stack::default()
+            };
+            let result = format!("{:?}", Goal::RolledOut.result(&stack, 7));
+            assert!(result.contains(expected), "{result}");
+        }
+    }
+
+    #[test]
+    fn scaling_waits_for_starts_and_stops() {
+        use stack_slot::State::*;
+        for (second, replicas, is_done) in [
+            (Ready, 2, true),
+            (Succeeded, 2, true),
+            (Unreachable, 1, true),
+            (Starting, 2, false),
+            (Ready, 1, false),
+            (Stopping, 1, false),
+        ] {
+            let slots =
+                [Ready, second].map(|state| StackSlot { state: state.into(), ..Default::default() }).into();
+            assert_eq!(
+                scaling_result(&StackService { slots, ..Default::default() }, replicas).is_some(),
+                is_done
+            );
+        }
+    }
+
+    fn result_of(goal: Goal<'_>, state: State, services: &[StackService]) -> String {
+        format!(
+            "{:?}",
+            goal.result(&Stack { state: state.into(), services: services.into(), ..Stack::default() }, 0)
+        )
+    }
+
+    #[test]
+    fn a_restart_ignores_other_services() {
+        let services = [("a", Rollout::RolledBack), ("b", Rollout::Done)].map(|(name, rollout)| {
+            StackService { name: name.into(), rollout: rollout.into(), ..Default::default() }
+        });
+        let results =
+            ["a", "b"].map(|service| result_of(Goal::Restarted { service }, State::Failed, &services));
+        assert!(results[0].contains("has failed") && results[1].contains("is deployed"), "{results:?}");
+    }
+
+    #[test]
+    fn a_deploy_reports_a_global_service_without_agents() {
+        let service = StackService { is_global: true, ..Default::default() };
+        assert!(result_of(Goal::RolledOut, State::Degraded, &[service]).contains("runs on no agent"));
+    }
+
+    #[test]
+    fn scaling_fails_in_a_crash_loop() {
+        for (failures, expected) in [(2, "Ok(None)"), (3, "failed 3 times")] {
+            let service = StackService {
+                desired: 1,
+                slots: vec![StackSlot { failures, ..Default::default() }],
+                ..Default::default()
+            };
+            assert!(
+                result_of(Goal::Scaled { service: "", replicas: 1 }, State::Failed, &[service])
+                    .contains(expected)
+            );
+        }
+    }
+
+    #[test]
+    fn a_run_of_a_paused_stack_can_end() {
+        let job = StackService { runs: vec![Default::default()], ..Default::default() };
+        assert_eq!(result_of(Goal::RunsEnded { job: "", runs: &[0] }, State::Paused, &[job]), "Ok(None)");
+    }
+
+    #[test]
+    fn scaling_ends_if_another_change_has_set_the_number() {
+        let slots = vec![StackSlot { state: stack_slot::State::Succeeded.into(), ..Default::default() }];
+        let services = [StackService { desired: 1, slots, ..Default::default() }];
+        let result = |replicas| result_of(Goal::Scaled { service: "", replicas }, State::Running, &services);
+        assert_eq!([2, 3].map(|replicas| result(replicas).contains("superseded")), [false, true]);
+    }
+
+    #[test]
+    fn a_deploy_waits_for_repairs_until_they_are_a_problem() {
+        let services = [StackService { desired: 1, ..Default::default() }];
+        assert_eq!(result_of(Goal::RolledOut, State::Running, &services), "Ok(None)");
+        assert!(result_of(Goal::RolledOut, State::Degraded, &services).contains("0 of 1 ready"));
+    }
+}

@@ -1,0 +1,177 @@
+//! `mesarch job`: starts, lists and stops the runs of a job.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{Stack, StackRun, StackService, stack_run::State};
+use mesarch_proto::stack::{ChangeReply, StopRuns, change_request::Change};
+
+use super::change::Request;
+use super::follower::{Follower, Goal, Wait, check_active};
+use super::lookup::{self, service_of};
+use super::output::{Copies, ended_since, is_live};
+use super::pages;
+use super::progress::Reasons;
+use crate::admin_request::{Output, Target};
+use crate::commands::completion;
+use crate::commands::logs::Selection;
+use crate::exit_status::usage;
+use crate::messages::eprint;
+use crate::process::{command_runtime, print_line};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch job run shop/report               run it now, and print its output
+  mesarch job history report                the stack is optional if only one has this job
+  mesarch job stop shop/report              stop its active runs; the schedule stays
+  mesarch service logs shop/report          the output of the last run
+
+A job is a service of a Compose file with `restart: \"no\"`, or with a schedule:
+  report:
+    command: bin/report
+    x-mesarch: { schedule: \"30 2 * * *\", time_zone: Europe/Berlin }";
+
+/// Starts, lists and stops the runs of a job of a stack
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Args)]
+struct JobName {
+    /// STACK/JOB, or only JOB if that is unique
+    #[arg(value_name = "JOB", add = completion::services(|service| service.is_job))]
+    name: String,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Starts a run, prints its output, and fails if the run fails. Ctrl-C ends only the waiting
+    Run {
+        #[command(flatten)]
+        job: JobName,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Lists the newest runs, also skipped and missed ones
+    History {
+        #[command(flatten)]
+        job: JobName,
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Stops runs, and waits until they have ended
+    Stop {
+        #[command(flatten)]
+        job: JobName,
+        /// Number from `mesarch job history` [default: all active runs]
+        run: Option<u32>,
+        #[command(flatten)]
+        wait: Wait,
+    },
+}
+
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
+    command_runtime()?.block_on(execute(&arguments.target, arguments.action))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn execute(target: &Target, action: Action) -> Result<()> {
+    let operator = target.operator()?;
+    match action {
+        Action::Run { job, wait } => {
+            let (stack, job) = job.find(&operator).await?;
+            target.announce_change()?;
+            let reply = operator.change_stack(&stack.name, Change::RunJob(job.name.clone())).await?;
+            if wait.detach {
+                return print_line(&format!("{}: started run {}", job.name, reply.run));
+            }
+            wait.limit(follow_run(&operator, &stack, &job.name, &reply)).await
+        }
+        Action::History { job, output } => {
+            pages::print_list(&job.find(&target.viewer()?).await?.1.runs, output, pages::runs)
+        }
+        Action::Stop { job, run: number, wait } => {
+            let (stack, job) = job.find(&operator).await?;
+            let chosen: Vec<&StackRun> =
+                job.runs.iter().filter(|run| number.is_none_or(|number| run.number == number)).collect();
+            ensure!(
+                number.is_none() || !chosen.is_empty(),
+                "{} has no such run; see `mesarch job history`",
+                job.name
+            );
+            let runs: Vec<u32> =
+                chosen.iter().filter(|run| run.end_time.is_none()).map(|run| run.number).collect();
+            if runs.is_empty() {
+                return print_line(&format!("{}: nothing to stop", job.name));
+            }
+            target.announce_change()?;
+            let change = Change::StopRuns(StopRuns { job: job.name.clone(), run: number.unwrap_or(0) });
+            Request::new(stack.name, change)
+                .commit(target, &wait, Goal::RunsEnded { job: &job.name, runs: &runs })
+                .await
+        }
+    }
+}
+
+impl JobName {
+    async fn find(&self, operator: &Operator) -> Result<(Stack, StackService)> {
+        let (stack, job) = lookup::service(operator, &self.name).await?;
+        if !job.is_job {
+            return Err(usage(format!(
+                "{} is a service, not a job; see `mesarch service --help`",
+                self.name
+            )));
+        }
+        Ok((stack, job))
+    }
+}
+
+/// Copies the output of a run until it ends.
+async fn follow_run(operator: &Operator, stack: &Stack, name: &str, reply: &ChangeReply) -> Result<()> {
+    let mut follower = Follower::new(operator, &stack.name, reply.index);
+    let mut copies = Copies::new(operator, stack, Selection::default());
+    let (mut reasons, mut task_ids) = (Reasons::default(), BTreeSet::new());
+    let run = loop {
+        let stack = follower.next_existing().await?;
+        let job = service_of(&stack, name)?;
+        let run = job
+            .runs
+            .iter()
+            .find(|run| run.number == reply.run)
+            .context("the masters no longer have the run")?;
+        let slots = || job.slots.iter().filter(|slot| slot.run == run.number);
+        task_ids.extend(slots().map(|slot| &slot.task_id).chain([&run.task_id]).cloned());
+        // Events name no run.
+        if !job.runs.iter().any(|other| overlaps(run, other)) {
+            task_ids.extend(ended_since(&stack, name, reply.first_event).map(str::to_owned));
+        }
+        task_ids.remove("");
+        copies.has_prefix |= slots().count() > 1 || slots().count() == 0 && task_ids.len() > 1;
+        let live = slots().filter(|slot| is_live(slot)).map(|slot| (&*slot.task_id, true));
+        copies.update(&task_ids.iter().map(|id| (id.as_str(), false)).chain(live).collect()).await;
+        if run.state() != State::Running {
+            break run.clone();
+        }
+        check_active(&stack)?;
+        reasons.update(job, Instant::now()).iter().for_each(|line| eprint(line));
+    };
+    // A user may be allowed to run a job but not to read its output.
+    copies.finish().await;
+    let result = format!("{name}: run {} {}", run.number, run.state());
+    ensure!(run.state() == State::Succeeded, "{result}: {}", run.reason);
+    eprint(&result);
+    Ok(())
+}
+
+fn overlaps(run: &StackRun, other: &StackRun) -> bool {
+    other.number != run.number && other.end_time.is_none_or(|end| end > run.start_time)
+}

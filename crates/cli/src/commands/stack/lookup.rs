@@ -1,0 +1,160 @@
+//! Finds stacks, services and instances.
+
+use anyhow::{Context, Result, bail};
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{Kind, ListRequest, Stack, StackService, Task};
+
+use crate::admin_request::Target;
+use crate::exit_status::usage;
+use crate::format::first_few;
+use crate::model;
+
+/// The number of the newest revision.
+pub(crate) fn revision(stack: &Stack) -> u32 {
+    stack.revision.as_ref().map_or(0, |revision| revision.number)
+}
+
+/// The name of a stack with its owner.
+pub(super) fn label(Stack { name, role, .. }: &Stack) -> String {
+    if role == "*" { name.clone() } else { format!("{name} (role {role})") }
+}
+
+/// The user who has made the newest revision; empty without security.
+pub(crate) fn author(stack: &Stack) -> &str {
+    stack.revision.as_ref().map_or("", |revision| &revision.author)
+}
+
+/// Returns true for the stack of a `mesarch run --detach` that has ended.
+pub(crate) fn is_ended_run(stack: &Stack) -> bool {
+    stack.is_run && stack.services.iter().all(|job| job.runs.last().is_some_and(|run| run.end_time.is_some()))
+}
+
+/// Returns true for a global service that has no slots.
+pub(super) fn lacks_agents(service: &StackService) -> bool {
+    service.is_global && !service.is_job && service.desired == 0 && service.slots.is_empty()
+}
+
+/// Lists all stacks, without their slots, events and revisions.
+pub(crate) async fn all_stacks(operator: &Operator) -> Result<Vec<Stack>> {
+    Ok(operator
+        .list_all(&ListRequest { kind: Kind::Stack.into(), all: true, ..ListRequest::default() })
+        .await?
+        .stacks)
+}
+
+/// Lists all stacks except ended runs, for a remark. Returns none after an error, because the command works without the remark.
+pub(crate) async fn live_stacks(target: &Target) -> Vec<Stack> {
+    let mut stacks = async { all_stacks(&target.operator()?).await }.await.unwrap_or_default();
+    stacks.retain(|stack| !is_ended_run(stack));
+    stacks
+}
+
+pub(crate) fn service_of<'a>(stack: &'a Stack, name: &str) -> Result<&'a StackService> {
+    stack.services.iter().find(|service| service.name == name).with_context(|| {
+        let names = first_few(stack.services.iter().map(|service| &service.name));
+        format!("the stack {} has no service or job {name:?}; it has {names}", stack.name)
+    })
+}
+
+/// Finds `STACK/SERVICE`, or a `SERVICE` that only one stack has.
+pub(super) async fn service(operator: &Operator, name: &str) -> Result<(Stack, StackService)> {
+    let (stack, name) = match name.split_once('/') {
+        Some((stack, service)) => (stack.to_owned(), service),
+        None => (only_stack_with(all_stacks(operator).await?, name)?, name),
+    };
+    let stack = model::stack(operator, &stack).await?;
+    let service = service_of(&stack, name)?.clone();
+    Ok((stack, service))
+}
+
+fn only_stack_with(mut stacks: Vec<Stack>, service: &str) -> Result<String> {
+    stacks.retain(|stack| !stack.is_run && stack.services.iter().any(|known| known.name == service));
+    match &stacks[..] {
+        [] => bail!("no stack has a service or job {service:?}; `mesarch stack list` shows their names"),
+        [stack] => Ok(stack.name.clone()),
+        _ => {
+            let names = first_few(stacks.iter().map(|stack| format!("{}/{service}", stack.name)));
+            Err(usage(format!("{} stacks have {service:?}; use one of {names}", stacks.len())))
+        }
+    }
+}
+
+/// Splits the id `STACK_SERVICE.SLOT.SUFFIX` of an instance into the service and the slot.
+pub(crate) fn service_and_slot(task: &Task) -> Option<(&str, u32)> {
+    let mut parts = task.id.strip_prefix(&task.framework_name)?.strip_prefix('_')?.split('.');
+    Some((parts.next()?, parts.next()?.parse().ok()?))
+}
+
+/// Says why the instances among the live tasks of an agent have not left it yet.
+pub(crate) async fn reasons_to_stay(operator: &Operator, tasks: &[Task]) -> Vec<String> {
+    /// Maximum number of services that are examined. Each takes a request.
+    const SERVICES_MAX: usize = 10;
+    let services: std::collections::BTreeSet<_> =
+        tasks.iter().filter_map(|task| Some((&task.framework_name, service_and_slot(task)?.0))).collect();
+    let mut reasons = Vec::new();
+    for (stack, service) in services.into_iter().take(SERVICES_MAX) {
+        let Ok(stack) = model::stack(operator, stack).await else { continue };
+        let reason =
+            service_of(&stack, service).ok().and_then(|service| reason_to_stay(&stack, service, tasks));
+        reasons.extend(reason.map(|reason| format!("{}/{service} {reason}", stack.name)));
+    }
+    reasons
+}
+
+fn reason_to_stay(stack: &Stack, service: &StackService, tasks: &[Task]) -> Option<String> {
+    use mesarch_proto::cluster::{
+        stack::State::Paused,
+        stack_slot::State::{Ready, Stopping, Waiting},
+    };
+    let mut stopping = service.slots.iter().filter(|slot| slot.state() == Stopping);
+    if let Some(slot) = stopping.find(|slot| tasks.iter().any(|task| task.id == slot.task_id)) {
+        return Some(format!("is stopping: {}", slot.reason));
+    }
+    if stack.state() == Paused {
+        return Some("cannot move: its stack is paused".to_owned());
+    }
+    if service.is_job {
+        return Some("is a job, and may finish until the deadline".to_owned());
+    }
+    let mut explained = service.slots.iter().filter(|slot| !slot.reason.is_empty());
+    let waiting = explained
+        .clone()
+        .find(|slot| slot.state() == Waiting)
+        .or_else(|| explained.find(|slot| slot.state() == Ready))?;
+    Some(format!("cannot move yet: {}", waiting.reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_without_its_stack_must_be_unique() {
+        let stacks = [("shop", "web"), ("blog", "web"), ("data", "db")].map(|(name, service)| Stack {
+            name: name.into(),
+            services: vec![StackService { name: service.into(), ..Default::default() }],
+            ..Stack::default()
+        });
+        let find = |name| only_stack_with(stacks.to_vec(), name).unwrap_or_else(|error| error.to_string());
+        assert_eq!(find("db"), "data");
+        assert!(find("web").ends_with("shop/web, blog/web") && find("x").starts_with("no stack"));
+        assert!(service_of(&stacks[0], "db").unwrap_err().to_string().ends_with("it has web"));
+    }
+
+    #[test]
+    fn a_drain_names_the_stop_of_its_own_instance() {
+        use mesarch_proto::cluster::{StackSlot, stack_slot::State};
+        let slots = [State::Waiting, State::Stopping].map(|state| StackSlot {
+            state: state.into(),
+            task_id: "a".into(),
+            reason: "x".into(),
+            ..Default::default()
+        });
+        let service = StackService { slots: slots.into(), ..Default::default() };
+        let reason = |id: &str| {
+            reason_to_stay(&Stack::default(), &service, &[Task { id: id.into(), ..Default::default() }])
+                .unwrap()
+        };
+        assert_eq!(["a", "b"].map(reason), ["is stopping: x", "cannot move yet: x"]);
+    }
+}

@@ -1,0 +1,322 @@
+//! `mesarch stack`, `service` and `job`: deploy a Compose file, and manage what it describes.
+
+mod change;
+pub(super) mod follower;
+pub(crate) mod job;
+pub(super) mod lookup;
+mod output;
+mod pages;
+pub(super) mod progress;
+pub(crate) mod service;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::Result;
+use mesarch_proto::cluster::{Kind, ListRequest, NameRequest};
+use mesarch_proto::stack::{AssignVolume, Remove, change_request::Change};
+
+use crate::admin_request::{Output, Target};
+use crate::commands::completion;
+use crate::commands::get::{Format, columns::show_objects};
+use crate::confirmation::Confirmation;
+use crate::exit_status::usage;
+use crate::format::{count, now};
+use crate::messages::eprint;
+use crate::model::{self, agent_label, first, named, staleness};
+use crate::process::{command_runtime, print, print_line};
+use crate::watch::watch;
+use change::{FileFlags, Request};
+use follower::{Goal, Wait};
+
+const EXAMPLES: &str = "\
+Examples:
+  mesarch stack deploy shop.yml             start the services of a file, or roll out its changes
+  mesarch stack plan shop.yml               what would that change?
+  mesarch stack plan shop --without node7   what would the loss of this agent do?
+  mesarch stack status shop
+  mesarch stack rollback shop               deploy the last good revision again
+  mesarch stack rm shop
+
+A stack is a Compose file under a name. The cluster restarts its failed instances, and moves them off drained agents.
+`mesarch stack deploy --help` shows a first file. `mesarch service` and `mesarch job` act on one part of a stack.";
+
+const DEPLOY_EXAMPLES: &str = "\
+Examples:
+  mesarch stack deploy shop.yml
+  TAG=42 mesarch stack deploy shop.yml      sets ${TAG}; so does a file .env beside shop.yml
+  mesarch stack deploy shop.yml --name shop-staging
+
+A first file, which needs no Docker:
+  name: shop
+  services:
+    web:
+      command: python3 -m http.server $$PORT0
+      ports: [8000]
+      deploy: { replicas: 2 }
+
+An equal file changes nothing, and a failed update rolls back by itself. The exit status is 0 if every rollout is done, 2 if
+the file is invalid, and else 1. Ctrl-C ends only the waiting.";
+
+/// Deploys Compose files, whose services and jobs the cluster keeps running
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Args)]
+struct StackName {
+    /// Name of the stack
+    #[arg(value_name = "STACK", add = completion::stacks())]
+    name: String,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Creates or updates a stack, and waits until its rollouts are done
+    #[command(after_help = DEPLOY_EXAMPLES)]
+    Deploy {
+        /// Compose file
+        file: PathBuf,
+        #[command(flatten)]
+        flags: FileFlags,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Shows what a deploy or the loss of an agent would do, and changes nothing
+    Plan(PlanArguments),
+    /// Shows the services, instances and newest events of a stack
+    Status {
+        #[command(flatten)]
+        stack: StackName,
+        /// Show all instances and events
+        #[arg(long, short)]
+        all: bool,
+        /// Keep the page up to date
+        #[arg(long, short)]
+        watch: bool,
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Lists the stacks
+    #[command(alias = "ls")]
+    List {
+        /// Also the ended stacks of `mesarch run --detach`
+        #[arg(long, short)]
+        all: bool,
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Format,
+    },
+    /// Lists the revisions of a stack
+    History {
+        #[command(flatten)]
+        stack: StackName,
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Deploys an earlier revision again, with the files and secrets that it had
+    Rollback {
+        #[command(flatten)]
+        stack: StackName,
+        /// Number from `mesarch stack history` [default: the newest earlier one that has not failed and is no mere restart]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+        revision: Option<u32>,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Starts and stops no instances until `resume`; the running ones stay
+    Pause(StackName),
+    /// Ends a pause, and continues failed rollouts
+    Resume {
+        #[command(flatten)]
+        stack: StackName,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Stops all instances, and removes the stack. The data of its volumes stays
+    #[command(alias = "remove")]
+    Rm {
+        #[command(flatten)]
+        stack: StackName,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Shows and changes the agents of named volumes
+    #[command(subcommand)]
+    Volume(VolumeAction),
+}
+
+#[derive(clap::Args)]
+struct PlanArguments {
+    /// Compose file, or the name of a deployed stack. A file has `.` or `/` in its path
+    #[arg(value_name = "FILE|STACK", value_hint = clap::ValueHint::FilePath)]
+    subject: String,
+    /// Treat this agent as unreachable; may be repeated
+    #[arg(long, value_name = "HOST", add = completion::agents())]
+    without: Vec<String>,
+    #[command(flatten)]
+    flags: FileFlags,
+    /// Output format
+    #[arg(long, short, default_value = "table")]
+    output: Output,
+}
+
+#[derive(clap::Subcommand)]
+enum VolumeAction {
+    /// Lists the named volumes of a stack with their agents
+    List {
+        #[command(flatten)]
+        stack: StackName,
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Moves the services that use a volume to another agent. Copy the data there first
+    Assign {
+        #[command(flatten)]
+        stack: StackName,
+        /// Name of the volume, or its key in the file
+        volume: String,
+        /// Host name or id of the agent
+        #[arg(add = completion::agents())]
+        agent: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
+    command_runtime()?.block_on(execute(&arguments.target, arguments.action))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn execute(target: &Target, action: Action) -> Result<()> {
+    match action {
+        Action::Deploy { file, flags, wait } => {
+            Request::of_file(&file, &flags)?.roll_out(target, &wait).await
+        }
+        Action::Plan(arguments) => plan(target, &arguments).await,
+        Action::Status { stack, all, watch, output } => status(target, &stack.name, all, watch, output).await,
+        Action::List { all, output } => {
+            let request = ListRequest { kind: Kind::Stack.into(), all, ..ListRequest::default() };
+            let objects = target.viewer()?.list_all(&request).await?;
+            staleness(objects.source.as_ref()).iter().for_each(|text| eprint(text));
+            print(&show_objects(Kind::Stack, &objects, output, now())?)
+        }
+        Action::History { stack, output } => pages::print_list(
+            &model::stack(&target.viewer()?, &stack.name).await?.revisions,
+            output,
+            pages::revisions,
+        ),
+        Action::Rollback { stack, revision, wait } => {
+            Request::new(stack.name, Change::Rollback(revision.unwrap_or(0))).roll_out(target, &wait).await
+        }
+        Action::Pause(StackName { name }) => {
+            target.announce_change()?;
+            target.operator()?.change_stack(&name, Change::SetPaused(true)).await?;
+            print_line(&format!(
+                "{name} is paused; not even failed instances start until `mesarch stack resume {name}`"
+            ))
+        }
+        Action::Resume { stack, wait } => {
+            Request::new(stack.name, Change::SetPaused(false)).roll_out(target, &wait).await
+        }
+        Action::Rm { stack, confirmation, wait } => {
+            let stack = model::stack(&target.operator()?, &stack.name).await?;
+            let services = count(stack.services.len(), "service");
+            confirmation.ask(
+                target,
+                &format!("stops {services}, and removes the stack {} with its history", stack.name),
+            )?;
+            Request::new(stack.name, Change::Remove(Remove {})).commit(target, &wait, Goal::Removed).await
+        }
+        Action::Volume(VolumeAction::List { stack, output }) => pages::print_list(
+            &model::stack(&target.viewer()?, &stack.name).await?.volumes,
+            output,
+            pages::volumes,
+        ),
+        Action::Volume(VolumeAction::Assign { stack, volume, agent, confirmation }) => {
+            assign_volume(target, &stack.name, &volume, &agent, &confirmation).await
+        }
+    }
+}
+
+async fn plan(target: &Target, arguments: &PlanArguments) -> Result<()> {
+    let PlanArguments { subject, without, flags, output } = arguments;
+    let request =
+        subject.contains(['.', '/']).then(|| Request::of_file(Path::new(subject), flags)).transpose()?;
+    if request.is_none() && *flags != FileFlags::default() {
+        return Err(usage(format!(
+            "--name, --team and --pull need a file; write ./{subject} if this is one"
+        )));
+    }
+    let (operator, mut agents) = (target.operator()?, Vec::new());
+    for host in without {
+        agents.push(model::agent(&operator, host).await?.id);
+    }
+    let plan = match request {
+        Some(request) => request.plan(&operator, agents).await?,
+        None => operator.plan_stack(subject, None, agents).await?,
+    };
+    print(&match output {
+        Output::Json => pages::json(&plan)?,
+        Output::Table => pages::plan(&plan) + &pages::steps(&plan),
+    })
+}
+
+async fn status(
+    target: &Target,
+    name: &str,
+    shows_all: bool,
+    is_watched: bool,
+    output: Output,
+) -> Result<()> {
+    let operator = target.viewer()?;
+    let page = async |freshness| {
+        let found =
+            model::find(&operator, NameRequest { freshness, ..named(Kind::Stack, name, None) }).await?;
+        let stack = first(found.stacks)?;
+        let text = match output {
+            Output::Json => pages::json(&stack)?,
+            Output::Table => pages::status(&stack, shows_all),
+        };
+        Ok((text, found.source))
+    };
+    if is_watched { watch(page).await } else { print(&page(None).await?.0) }
+}
+
+async fn assign_volume(
+    target: &Target,
+    stack: &str,
+    name: &str,
+    agent: &str,
+    confirmation: &Confirmation,
+) -> Result<()> {
+    let operator = target.operator()?;
+    let (volumes, agent) =
+        (model::stack(&operator, stack).await?.volumes, model::agent(&operator, agent).await?);
+    let find = |name: &str| volumes.iter().find(|volume| volume.name == name);
+    let Some(volume) = find(name).or(find(&format!("{stack}_{name}"))) else {
+        return Err(usage(format!(
+            "{stack} has no volume {name:?}; see `mesarch stack volume list {stack}`"
+        )));
+    };
+    let (users, label) = (volume.services.join(", "), agent_label(&agent));
+    confirmation.ask(target, &format!("moves {users} to {label}, but not the data of {}", volume.name))?;
+    operator
+        .change_stack(
+            stack,
+            Change::AssignVolume(AssignVolume { volume: volume.name.clone(), agent: agent.id }),
+        )
+        .await?;
+    print_line(&format!("{} is assigned to {label}", volume.name))
+}

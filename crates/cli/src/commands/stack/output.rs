@@ -1,0 +1,145 @@
+//! Reads the output of instances.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use futures::future::try_join_all;
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{Stack, StackSlot, stack_event::Type, stack_slot::State};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::commands::logs::Selection;
+use crate::messages::eprint;
+use crate::model;
+use crate::task_output::{Copier, Sandbox, Stream, is_broken_pipe};
+
+/// Number of lines of each stream that are shown for a failed instance.
+const LAST_LINES: u64 = 5;
+const LAST_LINES_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum number of instances whose output is copied at once. Further ones wait.
+const COPIES_MAX: usize = 100;
+
+/// Returns the end of the output of an instance as indented lines, or the reason why it is not available.
+pub(super) async fn last_lines(operator: &Operator, stack: &Stack, task_id: &str) -> Vec<String> {
+    let read = async {
+        let task = model::task(operator, task_id, Some(&stack.framework_id)).await?;
+        let sandbox = Sandbox::of_task(operator.access(), &task)?;
+        try_join_all([Stream::Stdout, Stream::Stderr].map(|stream| sandbox.excerpt(stream, LAST_LINES))).await
+    };
+    match timeout(LAST_LINES_WITHIN, read).await.unwrap_or_else(|_| Err(anyhow!("the agent does not answer")))
+    {
+        Ok(texts) => texts.iter().flat_map(|text| text.lines()).map(|line| format!("  | {line}")).collect(),
+        Err(error) => vec![format!("  (no output: {error:#})")],
+    }
+}
+
+/// Returns true if the task of a slot may write more output.
+pub(super) fn is_live(slot: &StackSlot) -> bool {
+    !matches!(slot.state(), State::Waiting | State::Succeeded | State::Failed)
+}
+
+/// Returns the ids of a service's instances that have ended since an event. Slots miss those that ran between two polls.
+pub(super) fn ended_since<'a>(
+    stack: &'a Stack,
+    service: &str,
+    first_event: u64,
+) -> impl Iterator<Item = &'a str> {
+    let events =
+        stack.events.iter().filter(move |event| event.number >= first_event && event.service == service);
+    events.filter(|event| matches!(event.r#type(), Type::Ended | Type::Failed)).map(|event| &*event.task_id)
+}
+
+/// Copies the output of a changing set of instances.
+pub(super) struct Copies {
+    operator: Operator,
+    framework_id: String,
+    /// The part of the output that is copied of further instances.
+    pub(super) selection: Selection,
+    /// Puts `SERVICE.SLOT` before each line.
+    pub(super) has_prefix: bool,
+    /// Tells the copiers of each task that it has ended.
+    ends: BTreeMap<String, watch::Sender<bool>>,
+    running: JoinSet<bool>,
+    is_complete: bool,
+    has_reported_limit: bool,
+}
+
+impl Copies {
+    pub(super) fn new(operator: &Operator, stack: &Stack, selection: Selection) -> Self {
+        Self {
+            operator: operator.clone(),
+            framework_id: stack.framework_id.clone(),
+            selection,
+            has_prefix: false,
+            ends: BTreeMap::new(),
+            running: JoinSet::new(),
+            is_complete: true,
+            has_reported_limit: false,
+        }
+    }
+
+    /// Starts to copy the new ones of `tasks`, and finishes the ended and absent ones. The value is true for a live task.
+    pub(super) async fn update(&mut self, tasks: &BTreeMap<&str, bool>) {
+        self.ends.retain(|id, end| {
+            if tasks.get(id.as_str()) != Some(&true) {
+                end.send_replace(true);
+            }
+            tasks.contains_key(id.as_str())
+        });
+        while let Some(copied) = self.running.try_join_next() {
+            self.is_complete &= copied.unwrap_or(false);
+        }
+        for (id, is_live) in tasks {
+            if id.is_empty() || self.ends.contains_key(*id) {
+                continue;
+            }
+            if *is_live && self.running.len() >= COPIES_MAX {
+                if !std::mem::replace(&mut self.has_reported_limit, true) {
+                    eprint(&format!("following only {COPIES_MAX} instances at once"));
+                }
+                continue;
+            }
+            let (end, has_ended) = watch::channel(!is_live);
+            self.ends.insert((*id).to_owned(), end);
+            let copy = copy((*id).to_owned(), self.open(id).await, has_ended);
+            if *is_live {
+                self.running.spawn(copy);
+            } else {
+                self.is_complete &= copy.await;
+            }
+        }
+    }
+
+    async fn open(&self, id: &str) -> Result<Vec<Copier>> {
+        let task = model::task(&self.operator, id, Some(&self.framework_id)).await?;
+        let sandbox = Sandbox::of_task(self.operator.access(), &task)?;
+        let name = task.name.split_once('_').map_or(&*task.name, |(_, name)| name);
+        let prefix = self.has_prefix.then(|| format!("[{}] ", crate::format::printable(name)));
+        let (start, mut copiers) = (self.selection.start(&task)?, Vec::new());
+        for (from, to) in self.selection.streams() {
+            let mut copier = Copier::new(&sandbox, *from, *to, prefix.clone());
+            if start.tail.is_some() || start.since.is_some() {
+                copier.seek(start).await?;
+            }
+            copiers.push(copier);
+        }
+        Ok(copiers)
+    }
+
+    /// Copies the rest. Returns false if the output of an instance could not be read.
+    pub(super) async fn finish(mut self) -> bool {
+        self.update(&BTreeMap::new()).await;
+        !self.running.join_all().await.contains(&false) && self.is_complete
+    }
+}
+
+/// Returns false after it has reported an error.
+async fn copy(task_id: String, copiers: Result<Vec<Copier>>, has_ended: watch::Receiver<bool>) -> bool {
+    let copied =
+        async { try_join_all(copiers?.into_iter().map(|copier| copier.follow(has_ended.clone()))).await };
+    let error = copied.await.err().filter(|error| !is_broken_pipe(error));
+    error.inspect(|error| eprint(&format!("{task_id}: {error:#}"))).is_none()
+}

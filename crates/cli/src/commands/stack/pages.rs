@@ -1,0 +1,209 @@
+//! Formats stacks and plans for people.
+
+use anyhow::Result;
+use mesarch_proto::cluster::{
+    Stack, StackPlan, StackRevision, StackRun, StackService, StackSlot, StackVolume, service_plan::Change,
+    stack_slot,
+};
+use serde::Serialize;
+
+use super::lookup::{label, revision};
+use crate::admin_request::Output;
+use crate::format::{duration, now, or_dash, printable, utc_seconds};
+use crate::process::print;
+use crate::table::Style::{self, Exact, Number, State};
+use crate::table::{Screen, render};
+
+/// Numbers of the instances of each service, and of the events, that `status` shows without `--all`.
+const SLOTS_MAX: usize = 10;
+const EVENTS_MAX: usize = 10;
+
+pub(super) fn json(value: impl Serialize) -> Result<String> {
+    Ok(serde_json::to_string_pretty(&value)? + "\n")
+}
+
+pub(super) fn print_list<T: Serialize>(rows: &[T], output: Output, table: fn(&[T]) -> String) -> Result<()> {
+    print(&match output {
+        Output::Json => json(rows)?,
+        Output::Table => table(rows),
+    })
+}
+
+fn table<const N: usize>(columns: [(&str, Style); N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    render(Screen::of_stdout(), &columns, &rows.into_iter().map(Vec::from).collect::<Vec<_>>())
+}
+
+pub(super) fn plan(plan: &StackPlan) -> String {
+    let mut rows = Vec::new();
+    for service in &plan.services {
+        let sign = match service.change() {
+            Change::Unchanged => '=',
+            Change::Added => '+',
+            Change::Changed => '~',
+            Change::Removed => '-',
+        };
+        let counts = (service.starts + service.stops > 0)
+            .then(|| format!("{} to start, {} to stop", service.starts, service.stops));
+        let obstacles = service.obstacles.iter().map(|obstacle| format!("warning: {obstacle}"));
+        let mut lines =
+            service.differences.iter().chain(&service.notes).cloned().chain(counts).chain(obstacles);
+        rows.push([format!("{sign} {}", service.name), lines.next().unwrap_or_default()]);
+        rows.extend(lines.map(|line| [String::new(), line]));
+    }
+    let remark = match plan.is_complete {
+        false => "The simulation has reached its limit of steps, so the plan is incomplete.\n",
+        true if rows.is_empty() => "No service changes.\n",
+        true => "",
+    };
+    table([("", Exact); 2], rows) + remark
+}
+
+pub(super) fn steps(plan: &StackPlan) -> String {
+    let all: usize =
+        plan.services.iter().map(|service| service.starts as usize + service.stops as usize).sum();
+    let more = (all > plan.steps.len()).then(|| format!("… and {} more", all - plan.steps.len()));
+    section("Steps", plan.steps.iter().cloned().chain(more))
+}
+
+fn section(title: &str, lines: impl Iterator<Item = String>) -> String {
+    let text: String = lines.map(|line| format!("  {}\n", printable(&line))).collect();
+    if text.is_empty() { text } else { format!("\n{title}\n{text}") }
+}
+
+pub(super) fn status(stack: &Stack, shows_all: bool) -> String {
+    let state = Screen::of_stdout().state(stack.state().into());
+    let reason =
+        if stack.reason.is_empty() { String::new() } else { format!(" ({})", printable(&stack.reason)) };
+    let head = format!("{}, revision {}: {state}{reason}\n\n", printable(&label(stack)), revision(stack));
+    let services = stack.services.iter().map(|service| {
+        let ready = if service.is_job && service.desired == 0 {
+            "-".to_owned()
+        } else {
+            format!("{}/{}", service.ready, service.desired)
+        };
+        [service.name.clone(), ready, service.revision.to_string(), or_dash(service.summary.clone())]
+    });
+    let services =
+        table([("SERVICE", Exact), ("READY", Exact), ("REVISION", Exact), ("STATE", Exact)], services);
+    let skipped = if shows_all { 0 } else { stack.events.len().saturating_sub(EVENTS_MAX) };
+    let events = stack
+        .events
+        .iter()
+        .skip(skipped)
+        .map(|event| format!("{}  {}", utc_seconds(event.time), event.message));
+    head + &services
+        + &instances(stack, if shows_all { usize::MAX } else { SLOTS_MAX })
+        + &section("Events", events)
+}
+
+/// Lists at most `limit` slots of each service. Those that need attention are left out last.
+fn instances(stack: &Stack, limit: usize) -> String {
+    let (mut rows, mut hidden) = (Vec::new(), 0);
+    for service in &stack.services {
+        let mut slots: Vec<&StackSlot> = service.slots.iter().collect();
+        slots.sort_by_key(|slot| {
+            matches!(slot.state(), stack_slot::State::Ready | stack_slot::State::Succeeded)
+        });
+        hidden += slots.len().saturating_sub(limit);
+        slots.truncate(limit);
+        slots.sort_by_key(|slot| (slot.run, slot.slot, slot.revision));
+        rows.extend(slots.iter().map(|slot| instance(service, slot)));
+    }
+    if rows.is_empty() {
+        return String::new();
+    }
+    let columns = [
+        ("INSTANCE", Exact),
+        ("STATE", State),
+        ("HOST", Exact),
+        ("PORTS", Exact),
+        ("TASK", Exact),
+        ("REASON", Exact),
+    ];
+    let more = if hidden == 0 { String::new() } else { format!("… and {hidden} more; --all lists them\n") };
+    format!("\n{}{more}", table(columns, rows))
+}
+
+fn instance(service: &StackService, slot: &StackSlot) -> [String; 6] {
+    let ports = slot.ports.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    [
+        format!("{}.{}", service.name, slot.slot),
+        slot.state().to_string(),
+        slot.host.clone(),
+        ports,
+        slot.task_id.clone(),
+        slot.reason.clone(),
+    ]
+    .map(or_dash)
+}
+
+pub(super) fn revisions(revisions: &[StackRevision]) -> String {
+    let row = |revision: &StackRevision| {
+        [
+            revision.number.to_string(),
+            utc_seconds(revision.time),
+            or_dash(revision.author.clone()),
+            revision.description.clone(),
+        ]
+    };
+    table(
+        [("REVISION", Exact), ("TIME", Exact), ("USER", Exact), ("CHANGE", Exact)],
+        revisions.iter().map(row),
+    )
+}
+
+pub(super) fn volumes(volumes: &[StackVolume]) -> String {
+    let row = |volume: &StackVolume| {
+        [volume.name.clone(), volume.host.clone(), volume.services.join(", ")].map(or_dash)
+    };
+    table([("VOLUME", Exact), ("HOST", Exact), ("SERVICES", Exact)], volumes.iter().map(row))
+}
+
+pub(super) fn runs(runs: &[StackRun]) -> String {
+    let row = |run: &StackRun| {
+        let took = duration(run.end_time.unwrap_or_else(now) - run.start_time);
+        [
+            run.number.to_string(),
+            run.state().to_string(),
+            utc_seconds(run.start_time),
+            took,
+            run.task_id.clone(),
+            run.reason.clone(),
+        ]
+        .map(or_dash)
+    };
+    table(
+        [
+            ("RUN", Exact),
+            ("STATE", State),
+            ("START", Exact),
+            ("DURATION", Number),
+            ("TASK", Exact),
+            ("REASON", Exact),
+        ],
+        runs.iter().map(row),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_note_does_not_hide_starts_and_stops() {
+        let service = mesarch_proto::cluster::ServicePlan {
+            notes: vec!["pinned".into()],
+            stops: 2,
+            ..Default::default()
+        };
+        assert!(
+            plan(&StackPlan { services: vec![service], ..Default::default() })
+                .contains("0 to start, 2 to stop")
+        );
+    }
+
+    #[test]
+    fn the_status_names_the_owner() {
+        assert!(status(&Stack { role: "shop".into(), ..Default::default() }, false).contains("(role shop)"));
+    }
+}

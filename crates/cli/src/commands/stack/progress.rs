@@ -1,0 +1,197 @@
+//! Selects the lines that show the progress of a stack. Their number does not grow with the number of replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{
+    Stack, StackEvent, StackService, stack_event::Type, stack_service::Rollout, stack_slot::State,
+};
+
+use super::lookup::lacks_agents;
+use super::output::last_lines;
+use crate::process::print_line;
+
+/// Number of instances above which a service shows counts instead of the events of its instances.
+const INSTANCES_MAX: usize = 10;
+/// Number of failures of a service that are all shown, with their output.
+const FAILURES_MAX: usize = 3;
+/// Minimum time between two counts of a service, and between its further failures.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Time for which a slot must wait before its reason is shown. Every slot waits for a moment.
+const REASON_AFTER: Duration = Duration::from_secs(1);
+/// The same for an instance that starts, and for one that stops. The default delays of a stop are 10 s.
+const SLOW_START: Duration = Duration::from_secs(5);
+const SLOW_STOP: Duration = Duration::from_secs(12);
+/// Maximum number of reasons of a service that are shown together.
+const REASONS_MAX: usize = 3;
+
+pub(super) struct Progress {
+    next_event: u64,
+    services: BTreeMap<String, ServiceProgress>,
+}
+
+#[derive(Default)]
+struct ServiceProgress {
+    is_large: bool,
+    failures: usize,
+    last_failure: Option<Instant>,
+    outputs: BTreeSet<Vec<String>>,
+    last_count: Option<(String, Instant)>,
+    reasons: Reasons,
+}
+
+impl Progress {
+    pub(super) fn new(first_event: u64) -> Self {
+        Self { next_event: first_event, services: BTreeMap::new() }
+    }
+
+    /// Prints what has changed since the last call.
+    pub(super) async fn print(&mut self, operator: &Operator, stack: &Stack) -> Result<()> {
+        let (now, mut states) = (Instant::now(), Vec::new());
+        for service in &stack.services {
+            let progress = self.services.entry(service.name.clone()).or_default();
+            states.extend(progress.count(service, now));
+            for line in progress.reasons.update(service, now) {
+                let mut starting = service.slots.iter().filter(|slot| slot.state() == State::Starting);
+                let slow = starting.find(|slot| !slot.reason.is_empty() && line.ends_with(&slot.reason));
+                states.push(line);
+                if let Some(slot) = slow {
+                    states.extend(last_lines(operator, stack, &slot.task_id).await);
+                }
+            }
+        }
+        for event in stack.events.iter().filter(|event| event.number >= self.next_event) {
+            let progress = self.services.entry(event.service.clone()).or_default();
+            if !progress.shows(event, now) {
+                continue;
+            }
+            print_line(&event.message)?;
+            if event.r#type() == Type::Failed && progress.failures <= FAILURES_MAX {
+                let lines = last_lines(operator, stack, &event.task_id).await;
+                if progress.outputs.insert(lines.clone()) {
+                    lines.iter().try_for_each(|line| print_line(line))?;
+                }
+            }
+        }
+        self.next_event = stack.events.last().map_or(self.next_event, |event| event.number + 1);
+        states.iter().try_for_each(|line| print_line(line))
+    }
+}
+
+impl ServiceProgress {
+    fn shows(&mut self, event: &StackEvent, now: Instant) -> bool {
+        match event.r#type() {
+            Type::Progress => true,
+            Type::Failed
+                if self.failures < FAILURES_MAX
+                    || self.last_failure.is_none_or(|last| now >= last + INTERVAL) =>
+            {
+                (self.failures, self.last_failure) = (self.failures + 1, Some(now));
+                true
+            }
+            Type::Failed => false,
+            Type::Started | Type::Ready | Type::Stopping | Type::Ended => !self.is_large,
+        }
+    }
+
+    /// Returns a line with the counts of a large service, if they have changed.
+    fn count(&mut self, service: &StackService, now: Instant) -> Option<String> {
+        let StackService { name, ready, desired, updated, .. } = service;
+        self.is_large |= service.slots.len().max(*desired as usize) > INSTANCES_MAX;
+        let line = format!("{name}: {ready} of {desired} ready, {updated} up to date");
+        let (last, at) = self.last_count.get_or_insert_with(|| (line.clone(), now));
+        if !self.is_large || *last == line || now < *at + INTERVAL {
+            return None;
+        }
+        (*last, *at) = (line.clone(), now);
+        Some(line)
+    }
+}
+
+/// Tracks why the slots of one service wait. The value is the time at which a reason is due, or `None` after it was shown.
+#[derive(Default)]
+pub(crate) struct Reasons(BTreeMap<String, Option<Instant>>);
+
+impl Reasons {
+    /// Returns one line for each new reason that has lasted.
+    pub(crate) fn update(&mut self, service: &StackService, now: Instant) -> Vec<String> {
+        let mut groups = BTreeMap::<String, (String, &str, Duration, usize)>::new();
+        let of_slots = service.slots.iter().filter_map(|slot| {
+            let after = match slot.state() {
+                State::Waiting | State::Unreachable => REASON_AFTER,
+                State::Starting => SLOW_START,
+                State::Stopping => SLOW_STOP,
+                _ => return None,
+            };
+            Some((format!("{}.{}", service.name, slot.slot), &slot.reason, after))
+        });
+        let of_service = (service.rollout() == Rollout::Waiting || lacks_agents(service))
+            .then(|| (service.name.clone(), &service.summary, REASON_AFTER));
+        for (subject, reason, after) in
+            of_service.into_iter().chain(of_slots).filter(|(_, reason, _)| !reason.is_empty())
+        {
+            // A countdown or another amount is not a new reason.
+            let key = reason.replace(|letter: char| letter.is_ascii_digit(), "");
+            groups.entry(key).and_modify(|(.., more)| *more += 1).or_insert((subject, reason, after, 0));
+        }
+        self.0.retain(|key, due| due.is_none() || groups.contains_key(key));
+        let mut lines = Vec::new();
+        for (key, (subject, reason, after, more)) in groups.into_iter().take(REASONS_MAX) {
+            if self.0.entry(key).or_insert(Some(now + after)).take_if(|due| now >= *due).is_some() {
+                lines.push(if more == 0 {
+                    format!("{subject}: {reason}")
+                } else {
+                    format!("{subject} and {more} more: {reason}")
+                });
+            }
+        }
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::cluster::StackSlot;
+
+    use super::*;
+
+    #[test]
+    fn a_thousand_replicas_take_few_lines() {
+        let slots = (1..=1000).map(|slot| StackSlot {
+            slot,
+            reason: format!("restart in {slot}s"),
+            ..Default::default()
+        });
+        let mut service =
+            StackService { name: "web".into(), desired: 1000, slots: slots.collect(), ..Default::default() };
+        let (mut progress, now) = (ServiceProgress::default(), Instant::now());
+        let lines =
+            [0, 1, 2].map(|step| progress.reasons.update(&service, now + REASON_AFTER * step).concat());
+        assert_eq!(lines, ["", "web.1 and 999 more: restart in 1s", ""]);
+        progress.count(&service, now);
+        service.ready = 5;
+        assert_eq!(
+            [0, 1, 2].map(|step| progress.count(&service, now + INTERVAL * step).is_some()),
+            [false, true, false]
+        );
+        for (kind, shown) in [(Type::Started, 0), (Type::Failed, FAILURES_MAX)] {
+            let event = StackEvent { r#type: kind.into(), ..Default::default() };
+            assert_eq!((0..1000).filter(|_| progress.shows(&event, now)).count(), shown);
+        }
+    }
+
+    #[test]
+    fn slow_starts_and_stops_are_explained_once() {
+        for state in [State::Starting, State::Stopping] {
+            let slots = vec![StackSlot { state: state.into(), reason: "slow".into(), ..Default::default() }];
+            let (slow, done) = (StackService { slots, ..Default::default() }, StackService::default());
+            let (mut reasons, now) = (Reasons::default(), Instant::now());
+            let steps = [(0, &slow), (2, &slow), (20, &slow), (21, &done), (22, &slow), (60, &slow)];
+            let lines = steps
+                .map(|(seconds, service)| reasons.update(service, now + Duration::from_secs(seconds)).len());
+            assert_eq!(lines, [0, 0, 1, 0, 0, 0]);
+        }
+    }
+}

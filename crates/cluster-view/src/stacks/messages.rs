@@ -1,0 +1,452 @@
+//! Converts the rows of stacks to the messages of the API. Of a template, they show only the image, resources, ports and volumes.
+
+use std::{collections::BTreeMap, fmt::Display};
+
+use mesarch_proto::{
+    cluster::{
+        self, StackEvent, StackRevision, StackRun, StackService, StackSlot, StackVolume, stack_event,
+        stack_run, stack_service::Rollout, stack_slot::State as SlotState,
+    },
+    fields,
+    mesos::v1::container_info::docker_info::Network,
+};
+use mesarch_services_core::{next_run, restart_time, template_task};
+use mesarch_state::model::stack::{
+    Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, Template, WaitReason,
+};
+use mesarch_types::{AgentId, TaskId, TaskState, WallMillis};
+
+use super::{ServiceRow, StackRow, instances_by_slot};
+use crate::{
+    AgentState, StackState, View,
+    amounts::Kind,
+    format::{MINUTE_MS, counted, duration, first_few, precise_duration, shortened, utc},
+    messages::seconds,
+};
+
+impl StackRow {
+    /// Returns a text that is about tasks, or an empty one if the user may not see them.
+    fn detail(&self, text: Option<impl ToString>) -> String {
+        text.filter(|_| self.shows_instances).map(|text| text.to_string()).unwrap_or_default()
+    }
+
+    /// Appends such a text after a colon.
+    pub(super) fn with_detail(&self, text: impl Display, detail: &str) -> String {
+        if self.shows_instances && !detail.is_empty() {
+            format!("{text}: {detail}")
+        } else {
+            text.to_string()
+        }
+    }
+
+    /// Number of slots whose last stable instance had the template in force.
+    fn updated(&self, service: &ServiceRow) -> usize {
+        let is_current = |slot: &Slot| {
+            let spec = slot.revision.and_then(|revision| self.stack.spec(&service.name, revision));
+            !slot.is_updating
+                && spec.is_some_and(|spec| spec.template.fingerprint == service.spec.template.fingerprint)
+        };
+        service.record.slots.values().filter(|slot| slot.is_complete || is_current(slot)).count()
+    }
+
+    /// Explains why a slot gets no new instance.
+    fn wait_text(&self, view: &View, service: &ServiceRow, slot: &Slot) -> String {
+        if let Some(pause) = self.stack.pause {
+            return format!("the stack is {pause}");
+        }
+        // A slot that the rollout has not reached is repaired with its old revision.
+        let old =
+            slot.revision.filter(|_| !slot.is_updating).and_then(|old| self.stack.spec(&service.name, old));
+        let template = &old.unwrap_or(&service.spec).template;
+        let failure = self.failure_text(slot).zip(slot.last_end.as_ref());
+        match (slot.wait.map(|(reason, _)| reason), failure) {
+            (None | Some(WaitReason::RestartDelay), Some((failure, end))) => {
+                let delay = restart_time(&service.spec.restart, slot).saturating_sub(end.at);
+                format!("{} of {}; {failure}", WaitReason::RestartDelay, precise_duration(delay.0))
+            }
+            (Some(reason @ (WaitReason::Resources | WaitReason::Quota)), _) => {
+                let amounts = Kind::ALL.map(|kind| (kind, template.resources.get(kind.name()).to_f64()));
+                let needed = amounts.into_iter().filter(|(_, amount)| *amount > 0.0);
+                let needed =
+                    first_few(needed.map(|(kind, amount)| format!("{} {}", kind.text(amount), kind.name())));
+                self.with_detail(reason, &format!("needs {needed}"))
+            }
+            (Some(reason @ WaitReason::Ports), _) => {
+                let ports = template
+                    .ports
+                    .iter()
+                    .map(|port| port.host.map_or("any port".to_owned(), |port| format!("port {port}")));
+                self.with_detail(reason, &format!("needs {}", first_few(ports)))
+            }
+            (Some(reason @ WaitReason::Volume), _) if self.shows_instances => {
+                // The advice to choose another agent would lose the data of an agent that can return.
+                let absent = template.volumes.iter().find_map(|volume| {
+                    let agent = &view.state.volume_pin(volume)?.agent;
+                    let (host, state) = (view.state.host_of(agent), view.agent(agent.as_str())?.state);
+                    (state != AgentState::Active)
+                        .then(|| format!("its volume {volume} is on {host}, which is {state}"))
+                });
+                absent.unwrap_or_else(|| {
+                    format!(
+                        "{reason}; `mesarch stack volume assign` chooses another agent, but moves no data"
+                    )
+                })
+            }
+            (reason, _) => reason.unwrap_or(WaitReason::Offer).to_string(),
+        }
+    }
+
+    fn failure_text(&self, slot: &Slot) -> Option<String> {
+        let end = slot.last_end.as_ref().filter(|_| slot.failures > 0)?;
+        let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
+        Some(self.with_detail(format!("failed{times}"), &end.message))
+    }
+
+    fn run_message(&self, run: &Run) -> StackRun {
+        let state = match run.state {
+            RunState::Running => stack_run::State::Running,
+            RunState::Succeeded => stack_run::State::Succeeded,
+            RunState::Failed => stack_run::State::Failed,
+            RunState::Stopped => stack_run::State::Stopped,
+            RunState::Skipped => stack_run::State::Skipped,
+            RunState::Missed => stack_run::State::Missed,
+        };
+        StackRun {
+            number: run.number,
+            state: state.into(),
+            reason: self.detail(Some(&run.reason)),
+            revision: run.revision,
+            scheduled_time: run.scheduled.map(seconds),
+            start_time: seconds(run.start_time),
+            end_time: run.end_time.map(seconds),
+            task_id: self.detail(run.last_task.as_ref()),
+        }
+    }
+}
+
+impl View {
+    /// Returns a stack without its revisions, events and slots.
+    pub(crate) fn stack_message(&self, row: &StackRow) -> cluster::Stack {
+        let (stack, newest) = (&row.stack, row.stack.revisions.last_key_value());
+        cluster::Stack {
+            name: stack.name.to_string(),
+            state: row.state.into(),
+            reason: self.stack_reason(row),
+            framework_id: stack.framework.to_string(),
+            role: stack.role.to_string(),
+            user: shortened(self.user_of(stack)),
+            revision: newest.map(|(number, revision)| revision_message(*number, revision)),
+            is_run: stack.is_run,
+            services: row.services.iter().map(|service| self.service_message(row, service)).collect(),
+            volumes: self.volume_messages(row),
+            secrets: newest.into_iter().flat_map(|(_, revision)| revision.secrets.iter().cloned()).collect(),
+            ..cluster::Stack::default()
+        }
+    }
+
+    /// Returns a stack with all its details.
+    pub fn stack_details(&self, row: &StackRow) -> cluster::Stack {
+        let mut message = self.stack_message(row);
+        message.revisions = row
+            .stack
+            .revisions
+            .iter()
+            .map(|(number, revision)| revision_message(*number, revision))
+            .collect();
+        if row.shows_instances {
+            message.events = row.stack.events.iter().map(|event| event_message(event)).collect();
+            for (message, service) in message.services.iter_mut().zip(&row.services) {
+                message.slots = self.slot_messages(row, service);
+            }
+        }
+        message
+    }
+
+    /// Explains the state of a stack. Empty if it needs no explanation.
+    pub fn stack_reason(&self, row: &StackRow) -> String {
+        let is_cause = |service: &&ServiceRow| {
+            service.state() == row.state
+                && (row.state != StackState::Running || service.missed_run().is_some())
+        };
+        // A service that waits for another one explains less than that one.
+        let cause =
+            row.services.iter().filter(is_cause).min_by_key(|service| service.rollout == Rollout::Waiting);
+        match (row.stack.pause, cause) {
+            (Some(pause), _) if row.state == StackState::Paused => pause.to_string(),
+            (_, Some(service)) => {
+                format!("{}: {}", service.name, self.summary_parts(row, service).join("; "))
+            }
+            _ => String::new(),
+        }
+    }
+
+    fn service_message(&self, row: &StackRow, service: &ServiceRow) -> StackService {
+        let (record, spec) = (&service.record, &service.spec);
+        let is_scheduled =
+            row.stack.pause.is_none() && record.revision.is_some() && service.rollout != Rollout::Removing;
+        let next = is_scheduled.then(|| next_run(spec, self.built.max(record.last_scheduled))).flatten();
+        let mut summary = self.summary_parts(row, service);
+        summary.extend(next.as_ref().map(|(_, text)| format!("next at {text}")));
+        StackService {
+            name: service.name.clone(),
+            is_job: service.is_job(),
+            is_global: spec.is_global,
+            image: row.detail(fields::TaskInfo(&spec.template.task).image().map(shortened)),
+            revision: record.revision.unwrap_or_default(),
+            desired: service.desired as u32,
+            ready: service.ready as u32,
+            updated: row.updated(service) as u32,
+            rollout: service.rollout.into(),
+            summary: summary.join("; "),
+            schedule: spec.schedule().map(|(schedule, _)| schedule.to_owned()).unwrap_or_default(),
+            next_run_time: next.map(|(time, _)| seconds(time)),
+            runs: record.runs.iter().map(|run| row.run_message(run)).collect(),
+            slots: Vec::new(),
+            // Labels may contain substituted variables, such as a proxy's password hashes.
+            labels: if row.shows_instances { spec.labels.clone() } else { BTreeMap::new() },
+        }
+    }
+
+    fn summary_parts(&self, row: &StackRow, service: &ServiceRow) -> Vec<String> {
+        let (record, spec) = (&service.record, &service.spec);
+        if service.rollout == Rollout::Removing {
+            return vec![format!("being removed; {} left", counted(record.instances.len(), "instance"))];
+        }
+        let mut parts = Vec::from_iter(self.rollout_text(row, service));
+        let result = |run: &Run| {
+            Some(row.with_detail(format!("{} {}", run.state, self.ago(run.end_time?)), &run.reason))
+        };
+        parts.extend(service.failed_run().or(record.runs.last()).and_then(result));
+        let active = record.active_runs().last();
+        parts.extend(active.map(|run| format!("run {} started {}", run.number, self.ago(run.start_time))));
+        parts.extend(self.obstacle(row, service));
+        if parts.is_empty() && !spec.is_global && row.shows_instances {
+            parts.extend(spec.template.volumes.iter().find_map(|volume| {
+                let host = self.state.host_of(&self.state.volume_pin(volume)?.agent);
+                Some(format!("pinned to {host} by volume {volume}"))
+            }));
+        }
+        parts
+    }
+
+    fn rollout_text(&self, row: &StackRow, service: &ServiceRow) -> Option<String> {
+        let record = &service.record;
+        if let Some(next) = record.next {
+            let dependencies = first_few(row.stack.spec(&service.name, next)?.depends_on.keys());
+            let cause = if dependencies.is_empty() { "its rollout" } else { &dependencies };
+            return Some(format!("revision {next} waits for {cause}"));
+        }
+        if let Some((failed, reason)) = service.failed_rollout() {
+            let ago = self.ago(record.rollout.since);
+            let text = match service.rollout {
+                Rollout::RollingBack => format!("rolling back revision {failed}"),
+                Rollout::RolledBack => format!("revision {failed} rolled back {ago}"),
+                _ => format!("revision {failed} failed {ago}"),
+            };
+            return Some(row.with_detail(text, reason));
+        }
+        let revision = record.revision.filter(|_| service.is_updating())?;
+        Some(format!(
+            "rolling out revision {revision}, {} of {} done",
+            row.updated(service),
+            record.slots.len()
+        ))
+    }
+
+    /// Explains the first slot whose instance is missing, or else one that waits for more than its turn.
+    pub(super) fn obstacle(&self, row: &StackRow, service: &ServiceRow) -> Option<String> {
+        let record = &service.record;
+        if service.lacks_agents() {
+            return Some(WaitReason::Constraints.to_string());
+        }
+        let waits = |slot: &Slot| slot.wait.is_some_and(|(reason, _)| reason != WaitReason::OtherSlots);
+        let first_waiting = || record.slots.iter().find(|(_, slot)| waits(slot)).map(|(id, _)| id);
+        let id = service.missing.first().or_else(first_waiting)?;
+        let slot = record.slots.get(id)?;
+        let text = match record.instances.values().find(|instance| instance.slot == *id) {
+            Some(instance) if instance.is_healthy == Some(false) => "its health check fails".to_owned(),
+            Some(instance) if slot.wait.is_none() && !instance.is_reachable => {
+                "its agent is unreachable".to_owned()
+            }
+            Some(_) if slot.wait.is_none() => {
+                row.failure_text(slot).unwrap_or_else(|| "does not become ready".to_owned())
+            }
+            _ => row.wait_text(self, service, slot),
+        };
+        Some(format!("slot {}: {text}", id.number))
+    }
+
+    /// A view is used for several seconds, so it cannot count them.
+    fn ago(&self, at: WallMillis) -> String {
+        match self.built.0.saturating_sub(at.0) {
+            ..MINUTE_MS => "just now".to_owned(),
+            ms if ms < 2 * MINUTE_MS => "1 min ago".to_owned(),
+            ms => format!("{} ago", duration(ms)),
+        }
+    }
+
+    fn slot_messages(&self, row: &StackRow, service: &ServiceRow) -> Vec<StackSlot> {
+        let (record, by_slot) = (&service.record, instances_by_slot(&service.record));
+        let (check, instances) = (check_text(&service.spec.template), record.instances.iter());
+        let mut messages = Vec::from_iter(
+            instances.map(|(id, instance)| self.instance_message(row, service, id, instance, &check)),
+        );
+        for (id, slot) in record.slots.iter().filter(|_| service.rollout != Rollout::Removing) {
+            let mut instances = by_slot.get(id).into_iter().flatten();
+            // A job replaces no unreachable instance.
+            let is_filled = instances.any(|(_, instance)| {
+                (instance.is_reachable || service.is_job()) && instance.retirement.is_none()
+            });
+            let lacks_successor = slot.wait.is_some_and(|(reason, _)| !keeps_instance(reason));
+            if !is_filled || lacks_successor {
+                messages.push(self.empty_slot_message(row, service, *id, slot));
+            }
+        }
+        messages.sort_by_key(|message| (message.run, message.slot));
+        messages
+    }
+
+    fn slot_on(&self, id: SlotId, agent: Option<&AgentId>) -> StackSlot {
+        StackSlot {
+            slot: id.number,
+            run: id.run,
+            agent_id: agent.map(AgentId::to_string).unwrap_or_default(),
+            host: agent.map_or("", |agent| self.state.host_of(agent)).to_owned(),
+            ..StackSlot::default()
+        }
+    }
+
+    fn instance_message(
+        &self,
+        row: &StackRow,
+        service: &ServiceRow,
+        id: &TaskId,
+        instance: &Instance,
+        check: &str,
+    ) -> StackSlot {
+        let state = match instance {
+            Instance { is_reachable: false, .. } => SlotState::Unreachable,
+            Instance { retirement: Some(_), .. } => SlotState::Stopping,
+            Instance { ready_since: Some(_), .. } => SlotState::Ready,
+            Instance { is_healthy: Some(false), .. } => SlotState::Unhealthy,
+            _ => SlotState::Starting,
+        };
+        let slot = service.record.slots.get(&instance.slot);
+        let (task, host) = (self.state.task(&row.stack.framework, id), self.state.host_of(&instance.agent));
+        let is_checked = instance.fingerprint == service.spec.template.fingerprint
+            && task.is_some_and(|task| task.state == TaskState::Running);
+        let is_awaited = || match service.rollout {
+            Rollout::Removing => service.record.instances.values().all(|other| !other.is_reachable),
+            _ => service.is_job() && slot.is_some(),
+        };
+        let reason = match (instance.retirement, slot.and_then(|slot| slot.wait)) {
+            _ if !instance.is_reachable && is_awaited() => {
+                format!("may still run on the unreachable agent {host}; `mesarch gone` ends the wait")
+            }
+            (Some((reason, _)), _) if task.is_some_and(|task| task.kill.is_some()) => {
+                format!("{reason}; in its grace period, which `mesarch stop --grace-period` shortens")
+            }
+            (Some((reason, at)), _) if self.wall_time(at) > self.built => {
+                format!("{reason}; its `shutdown_delay` ends at {}", utc(self.wall_time(at)))
+            }
+            (None, _) if state == SlotState::Starting && is_checked => check.to_owned(),
+            (Some((reason, _)), _) => reason.to_string(),
+            (None, Some((reason, _))) if keeps_instance(reason) => reason.to_string(),
+            _ => String::new(),
+        };
+        StackSlot {
+            state: state.into(),
+            reason,
+            task_id: id.to_string(),
+            revision: instance.revision.unwrap_or_default(),
+            ports: instance.ports.iter().copied().map(u32::from).collect(),
+            failures: slot.map_or(0, |slot| slot.failures),
+            ..self.slot_on(instance.slot, Some(&instance.agent))
+        }
+    }
+
+    fn empty_slot_message(&self, row: &StackRow, service: &ServiceRow, id: SlotId, slot: &Slot) -> StackSlot {
+        let (record, end) = (&service.record, slot.last_end.as_ref());
+        let of_run = record.runs.iter().find(|run| run.number == id.run).map(|run| run.revision);
+        let (state, reason) = match &service.spec.job {
+            _ if slot.is_complete => (SlotState::Succeeded, end.map(|end| end.message.clone())),
+            Some(job) if slot.attempts >= job.max_attempts => (SlotState::Failed, row.failure_text(slot)),
+            _ => (SlotState::Waiting, Some(row.wait_text(self, service, slot))),
+        };
+        StackSlot {
+            state: state.into(),
+            reason: reason.unwrap_or_default(),
+            task_id: end.map(|end| end.task.to_string()).unwrap_or_default(),
+            revision: of_run
+                .or(slot.revision.filter(|_| !slot.is_updating))
+                .or(record.revision)
+                .unwrap_or_default(),
+            failures: slot.failures,
+            ..self.slot_on(id, slot.agent.as_ref().or(end.map(|end| &end.agent)))
+        }
+    }
+
+    /// Omits the volumes of global services, because each agent has its own.
+    fn volume_messages(&self, row: &StackRow) -> Vec<StackVolume> {
+        let mut users = BTreeMap::<&String, Vec<String>>::new();
+        for service in row.services.iter().filter(|service| !service.spec.is_global) {
+            for volume in &service.spec.template.volumes {
+                users.entry(volume).or_default().push(service.name.clone());
+            }
+        }
+        let message = |(name, services): (&String, _)| {
+            let agent = self.state.volume_pin(name).map(|pin| &pin.agent);
+            let host = row.detail(agent.map(|agent| self.state.host_of(agent)));
+            StackVolume { name: name.clone(), agent_id: row.detail(agent), host, services }
+        };
+        users.into_iter().map(message).collect()
+    }
+}
+
+/// Explains why a running instance is not ready.
+fn check_text(template: &Template) -> String {
+    let task = template_task(template);
+    let check = task.health_check.unwrap_or_default();
+    let Some(port) = check.tcp.map(|tcp| tcp.port).or(check.http.map(|http| http.port)) else {
+        return "runs, but its health check has not passed".to_owned();
+    };
+    let docker = task.container.and_then(|container| container.docker);
+    let index =
+        template.ports.iter().position(|known| !known.is_udp && u32::from(known.target.unwrap_or(0)) == port);
+    let address = match index {
+        _ if docker.is_some_and(|docker| docker.network() != Network::Host) => format!("0.0.0.0:{port}"),
+        Some(index) => format!("$PORT{index}"),
+        None => format!("port {port}"),
+    };
+    format!("runs, but its check has not passed; it must answer on {address}")
+}
+
+/// Returns true if the reason explains why an instance stays, and not why a new one cannot start.
+fn keeps_instance(reason: WaitReason) -> bool {
+    matches!(reason, WaitReason::OtherSlots | WaitReason::Availability | WaitReason::DrainOrder)
+}
+
+fn revision_message(number: u32, revision: &Revision) -> StackRevision {
+    let mark = if revision.has_failed { " (failed)" } else { "" };
+    let (author, description) = (revision.author.clone(), revision.description.clone() + mark);
+    StackRevision { number, time: seconds(revision.at), author, description }
+}
+
+fn event_message(event: &Event) -> StackEvent {
+    let kind = match event.kind {
+        EventKind::Progress => stack_event::Type::Progress,
+        EventKind::Started => stack_event::Type::Started,
+        EventKind::Ready => stack_event::Type::Ready,
+        EventKind::Stopping => stack_event::Type::Stopping,
+        EventKind::Ended => stack_event::Type::Ended,
+        EventKind::Failed => stack_event::Type::Failed,
+    };
+    StackEvent {
+        number: event.number,
+        time: seconds(event.at),
+        r#type: kind.into(),
+        service: event.service.clone(),
+        task_id: event.task.as_ref().map(TaskId::to_string).unwrap_or_default(),
+        message: event.message.clone(),
+    }
+}

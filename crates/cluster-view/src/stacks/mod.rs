@@ -1,0 +1,264 @@
+//! The rows of stacks, and the rules that decide whether a service needs attention. States, problems and metrics all use them.
+//!
+//! Rows are built at their first use. Texts for people are written only for the stacks in an answer.
+
+mod messages;
+mod problems;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mesarch_proto::{
+    cluster::{Kind, stack_service::Rollout},
+    fields,
+};
+use mesarch_state::model::stack::{
+    Instance, Phase, Run, RunState, Service, ServiceSpec, Slot, SlotId, Stack, WaitReason,
+};
+use mesarch_types::{
+    Millis, TaskId,
+    acl::{Action, effective_user},
+};
+
+use crate::{
+    QueryError, StackState, View,
+    format::{MINUTE_MS, shortened},
+};
+
+/// Number of failures in a row from which a slot is in a crash loop.
+const CRASH_LOOP_FAILURES: u32 = 2;
+/// Time for which a slot may wait for an offer, or for the resources of its last instance, in milliseconds.
+const OFFER_WAIT_MS: u64 = MINUTE_MS;
+
+/// A stack.
+#[derive(Debug)]
+pub struct StackRow {
+    /// The record in the state. Its templates must not be shown.
+    pub stack: Arc<Stack>,
+    /// The one state that all interfaces show.
+    pub state: StackState,
+    /// Services and jobs, by name.
+    pub services: Vec<ServiceRow>,
+    /// False if `view_tasks` hides instances. Slots, events, images, hosts and the messages of tasks are then omitted.
+    pub shows_instances: bool,
+}
+
+/// A service or job.
+#[derive(Debug)]
+pub struct ServiceRow {
+    /// The name within the stack.
+    pub name: String,
+    record: Arc<Service>,
+    spec: Arc<ServiceSpec>,
+    rollout: Rollout,
+    /// Number of slots that should have an instance.
+    desired: usize,
+    /// Number of those that have a ready one.
+    ready: usize,
+    /// The slots for which [`View::is_missing`] holds.
+    missing: Vec<SlotId>,
+}
+
+impl StackRow {
+    /// Returns true for the stack of a `mesarch run --detach` that has ended. Lists omit it by default.
+    pub fn is_ended_run(&self) -> bool {
+        self.stack.is_run && self.stack.has_ended()
+    }
+
+    /// Numbers of the ready and of the desired instances of all services, without jobs.
+    pub fn ready_and_desired(&self) -> (usize, usize) {
+        let services = self.services.iter().filter(|service| !service.is_job());
+        services.fold((0, 0), |(ready, desired), service| (ready + service.ready, desired + service.desired))
+    }
+}
+
+impl ServiceRow {
+    fn is_job(&self) -> bool {
+        self.spec.job.is_some()
+    }
+
+    /// The rollout of a job is its run, which is no update.
+    fn is_updating(&self) -> bool {
+        matches!(self.rollout, Rollout::Waiting | Rollout::Removing)
+            || !self.is_job() && self.record.rollout.phase.is_active()
+    }
+
+    /// Returns true for a global service that matches no agent.
+    fn lacks_agents(&self) -> bool {
+        self.spec.is_global
+            && !self.is_job()
+            && self.record.revision.is_some()
+            && self.record.slots.is_empty()
+    }
+
+    /// A rollout has no slots for a moment.
+    fn lacks_instances(&self) -> bool {
+        !self.missing.is_empty() || self.lacks_agents() && !self.is_updating()
+    }
+
+    /// The revision that has failed and the reason, until the next deploy. The failure of a run is not reported twice.
+    fn failed_rollout(&self) -> Option<&(u32, String)> {
+        let failure @ (revision, _) = self.record.rollout.failure.as_ref()?;
+        let is_about_run = self.is_job() && self.record.revision == Some(*revision);
+        (!is_about_run && !matches!(self.rollout, Rollout::Waiting | Rollout::Removing)).then_some(failure)
+    }
+
+    /// The newest run that has started and ended, if it has failed. The mere start of the next run does not clear a failure.
+    fn failed_run(&self) -> Option<&Run> {
+        let has_result =
+            |run: &&Run| matches!(run.state, RunState::Succeeded | RunState::Failed | RunState::Stopped);
+        let newest = self.record.runs.iter().rfind(has_result)?;
+        // A job with `overlap: replace` that hangs has no other sign.
+        let replaces = |next: &Run| next.scheduled.is_some() && Some(next.start_time) == newest.end_time;
+        let is_overdue = newest.state == RunState::Stopped && self.record.active_runs().any(replaces);
+        ((newest.state == RunState::Failed || is_overdue) && self.rollout != Rollout::Removing)
+            .then_some(newest)
+    }
+
+    /// The newest run, if it has not started.
+    fn missed_run(&self) -> Option<&Run> {
+        let newest = self.record.runs.last()?;
+        (matches!(newest.state, RunState::Skipped | RunState::Missed) && self.rollout != Rollout::Removing)
+            .then_some(newest)
+    }
+
+    fn state(&self) -> StackState {
+        if self.failed_rollout().is_some() || self.failed_run().is_some() {
+            StackState::Failed
+        } else if self.is_updating() {
+            StackState::Updating
+        } else if self.lacks_instances() {
+            StackState::Degraded
+        } else {
+            StackState::Running
+        }
+    }
+}
+
+fn instances_by_slot(service: &Service) -> BTreeMap<SlotId, Vec<(&TaskId, &Instance)>> {
+    let mut by_slot = BTreeMap::<_, Vec<_>>::new();
+    for (id, instance) in &service.instances {
+        by_slot.entry(instance.slot).or_default().push((id, &**instance));
+    }
+    by_slot
+}
+
+impl View {
+    /// Returns the stacks, by name.
+    pub fn stacks(&self) -> &[StackRow] {
+        self.stacks.get_or_init(|| self.state.stacks().map(|stack| self.stack_row(stack)).collect())
+    }
+
+    /// Finds a stack by its exact name.
+    pub fn find_stack(&self, name: &str) -> Result<&StackRow, QueryError> {
+        let position = self.stacks().binary_search_by_key(&name, |row| &row.stack.name);
+        position
+            .map(|position| &self.stacks()[position])
+            .map_err(|_| QueryError::NotFound(Kind::Stack, shortened(name)))
+    }
+
+    fn stack_row(&self, stack: &Arc<Stack>) -> StackRow {
+        let services: Vec<_> =
+            stack.services.iter().map(|(name, service)| self.service_row(stack, name, service)).collect();
+        let state = match services.iter().map(ServiceRow::state).max().unwrap_or(StackState::Running) {
+            _ if stack.is_removing => StackState::Removing,
+            _ if stack.pause.is_some() => StackState::Paused,
+            StackState::Running if stack.has_ended() => StackState::Ended,
+            state => state,
+        };
+        StackRow { stack: stack.clone(), state, services, shows_instances: self.shows_instances(stack) }
+    }
+
+    /// Events outlast their tasks, so the templates decide.
+    fn shows_instances(&self, stack: &Stack) -> bool {
+        let default_user = self.user_of(stack);
+        let is_visible = |spec: &Arc<ServiceSpec>| {
+            let user = effective_user(fields::TaskInfo(&spec.template.task).user().unwrap_or(default_user));
+            self.permissions.allows_in(Action::ViewTask, Some(user), [stack.role.as_str()])
+        };
+        !self.is_restricted
+            || stack.revisions.values().flat_map(|revision| revision.services.values()).all(is_visible)
+    }
+
+    fn user_of(&self, stack: &Stack) -> &str {
+        self.framework(stack.framework.as_str()).map_or("", |row| &row.framework.spec.user)
+    }
+
+    fn service_row(&self, stack: &Stack, name: &str, record: &Arc<Service>) -> ServiceRow {
+        let rollout = match record.rollout.phase {
+            _ if stack.is_removing_service(name) => Rollout::Removing,
+            _ if record.next.is_some() => Rollout::Waiting,
+            Phase::Done => Rollout::Done,
+            Phase::Updating => Rollout::Updating,
+            Phase::RollingBack => Rollout::RollingBack,
+            Phase::RolledBack => Rollout::RolledBack,
+            Phase::Failed => Rollout::Failed,
+        };
+        let spec = stack.current_spec(name).cloned().unwrap_or_default();
+        let mut row = ServiceRow {
+            name: name.to_owned(),
+            record: record.clone(),
+            spec,
+            rollout,
+            desired: 0,
+            ready: 0,
+            missing: Vec::new(),
+        };
+        if rollout == Rollout::Removing {
+            return row;
+        }
+        // The first rollout adds the slots.
+        if record.revision.is_none() && !row.is_job() && !row.spec.is_global {
+            row.desired = record.replicas as usize;
+        }
+        let by_slot = instances_by_slot(record);
+        for (id, slot) in record.slots.iter().filter(|(_, slot)| !slot.is_complete) {
+            let instances = by_slot.get(id).map_or(&[][..], Vec::as_slice);
+            row.desired += 1;
+            row.ready += usize::from(instances.iter().any(|(_, instance)| instance.is_ready()));
+            if self.is_missing(stack, &row, slot, instances) {
+                row.missing.push(*id);
+            }
+        }
+        row
+    }
+
+    /// Returns true if a slot lacks a ready instance, and no normal start is under way.
+    fn is_missing(
+        &self,
+        stack: &Stack,
+        service: &ServiceRow,
+        slot: &Slot,
+        instances: &[(&TaskId, &Instance)],
+    ) -> bool {
+        use WaitReason::*;
+        // The other obstacles of a run end it at its deadline.
+        if service.is_job() {
+            return instances.iter().any(|(_, instance)| !instance.is_reachable);
+        }
+        let age_ms = |since: Millis| self.built.0.saturating_sub(self.wall_time(since).0);
+        let (policy, is_crashing) = (service.spec.update, slot.failures >= CRASH_LOOP_FAILURES);
+        let ready = instances.iter().filter(|(_, instance)| instance.is_ready());
+        if let Some(since) = ready.filter_map(|(_, instance)| instance.ready_since).min() {
+            // An instance without a check is ready between two crashes.
+            return is_crashing && age_ms(since) < policy.monitor.0;
+        }
+        let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
+            Unreachable | NoAgent | Constraints | Volume | TeamShare => true,
+            LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
+            Offer | RestartDelay => age_ms(since) > OFFER_WAIT_MS,
+            OtherSlots | Predecessor | Digest | Availability | DrainOrder => {
+                age_ms(since) > policy.deadline.0
+            }
+        });
+        let is_broken = |(id, instance): &(&TaskId, &Instance)| {
+            let first_status = self.state.task(&stack.framework, id).and_then(|task| task.statuses.first());
+            let is_old =
+                first_status.is_some_and(|first| self.built.0.saturating_sub(first.at.0) > policy.deadline.0);
+            !instance.is_reachable
+                || instance.is_healthy == Some(false)
+                || is_old && instance.retirement.is_none()
+        };
+        let is_paused = stack.pause.is_some() && instances.is_empty();
+        is_crashing || is_blocked || is_paused || instances.iter().any(is_broken)
+    }
+}

@@ -1,0 +1,127 @@
+//! The problems of stacks.
+
+use mesarch_proto::cluster::{Kind, Problem, problem::Code};
+use mesarch_state::model::stack::{Pause, Phase};
+
+use super::{ServiceRow, StackRow};
+use crate::{
+    View,
+    format::{count, counted, first_few},
+    problems::{SAME_CODE_MAX, about, problem},
+};
+
+/// The problems that a service or job can have.
+const SERVICE_CODES: [Code; 4] =
+    [Code::InstancesMissing, Code::RolloutFailed, Code::RunFailed, Code::RunMissed];
+
+impl StackRow {
+    /// Returns the codes of the stack's problems.
+    pub fn problems(&self) -> impl Iterator<Item = Code> {
+        let of_services = SERVICE_CODES.into_iter().filter(|code| self.services_with(*code).next().is_some());
+        of_services.chain(self.unwanted_pause().map(|_| Code::StackPaused))
+    }
+
+    /// Returns true if the stack needs attention.
+    pub fn has_problems(&self) -> bool {
+        self.problems().next().is_some()
+    }
+
+    /// The result of `mesarch run` concerns only its user.
+    fn is_monitored(&self) -> bool {
+        !self.stack.is_run && !self.stack.is_removing
+    }
+
+    fn unwanted_pause(&self) -> Option<Pause> {
+        self.stack.pause.filter(|pause| *pause != Pause::User && self.is_monitored())
+    }
+
+    fn services_with(&self, code: Code) -> impl Iterator<Item = &ServiceRow> {
+        self.services.iter().filter(|_| self.is_monitored()).filter(move |service| match code {
+            Code::InstancesMissing => service.lacks_instances(),
+            Code::RolloutFailed => service.failed_rollout().is_some(),
+            Code::RunFailed => service.failed_run().is_some(),
+            _ => service.missed_run().is_some(),
+        })
+    }
+}
+
+impl View {
+    /// Returns the problems of these stacks. Each stack has at most one per code, so that no stack can hide the others.
+    pub fn stack_problems(&self, rows: &[StackRow]) -> Vec<Problem> {
+        let with_code =
+            |code| rows.iter().filter_map(move |row| self.of_services(row, code)).take(SAME_CODE_MAX);
+        let pauses = [Pause::Panic, Pause::Restore].into_iter().filter_map(|pause| of_pause(rows, pause));
+        SERVICE_CODES.into_iter().flat_map(with_code).chain(pauses).collect()
+    }
+
+    fn of_services(&self, row: &StackRow, code: Code) -> Option<Problem> {
+        let service = row.services_with(code).next()?;
+        let (stack, name) = (&row.stack.name, format!("{}/{}", row.stack.name, service.name));
+        let (mut found, since) = match code {
+            Code::InstancesMissing => {
+                let noun = if service.is_job() { "Job" } else { "Service" };
+                let cause = match service.missing.len() {
+                    0 => format!("{noun} {name} runs on no agent"),
+                    missing => format!(
+                        "{noun} {name} lacks {} of {}",
+                        count(missing),
+                        counted(service.desired, "instance")
+                    ),
+                };
+                let remedy = format!("`mesarch stack status {stack}` has the reason for each slot");
+                (problem(code, cause, self.obstacle(row, service).unwrap_or_default(), remedy), None)
+            }
+            Code::RolloutFailed => {
+                let ((revision, reason), rollout) = (service.failed_rollout()?, &service.record.rollout);
+                let result = match rollout.phase {
+                    Phase::RollingBack => "It is being rolled back",
+                    Phase::RolledBack => "It was rolled back",
+                    _ => "The rollout has stopped",
+                };
+                let cause = format!("Revision {revision} of {name} failed");
+                let remedy = match service.record.completed {
+                    Some(_) => format!(
+                        "Deploy a corrected file, or the last good one with `mesarch stack rollback {stack}`"
+                    ),
+                    None => {
+                        format!("Deploy a corrected file, or try again with `mesarch stack resume {stack}`")
+                    }
+                };
+                (problem(code, cause, row.with_detail(result, reason), remedy), Some(rollout.since))
+            }
+            _ => {
+                let (run, verb) = if code == Code::RunFailed {
+                    (service.failed_run()?, "failed")
+                } else {
+                    (service.missed_run()?, "did not start")
+                };
+                let consequence = row.with_detail(format!("Run {} {}", run.number, run.state), &run.reason);
+                let action = match service.record.active_runs().next() {
+                    Some(_) => format!("`mesarch job stop {name}` stops the active ones"),
+                    None => format!("`mesarch job run {name}` starts one"),
+                };
+                let remedy = format!("`mesarch job history {name}` lists its runs, and {action}");
+                (problem(code, format!("Job {name} {verb}"), consequence, remedy), run.end_time)
+            }
+        };
+        let others = first_few(row.services_with(code).skip(1).map(|other| &other.name));
+        if !others.is_empty() {
+            found.cause += &format!(" (also affected: {others})");
+        }
+        Some(about(found, Kind::Stack, [stack], since))
+    }
+}
+
+fn of_pause(rows: &[StackRow], pause: Pause) -> Option<Problem> {
+    let paused = rows.iter().filter(|row| row.unwanted_pause() == Some(pause));
+    let names: Vec<&str> = paused.map(|row| &*row.stack.name).collect();
+    let (cause, name) = match names[..] {
+        [] => return None,
+        [name] => (format!("Stack {name} is {pause}"), name),
+        _ => (format!("Stacks {} are {pause}", first_few(&names)), "NAME"),
+    };
+    let remedy = format!("Deploy the newest file, or run `mesarch stack resume {name}`");
+    let found =
+        problem(Code::StackPaused, cause, "No failed instance is replaced, and no job starts", remedy);
+    Some(about(found, Kind::Stack, names, None))
+}

@@ -1,0 +1,274 @@
+//! Typed access to the YAML tree. A conversion returns `None` for an absent field, and after it has reported an invalid one.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+
+use crate::reader::Reader;
+use crate::variables::{Expanded, Variables, expand};
+use crate::yaml::{Node, Value};
+
+const DAY_MS: u64 = 86_400_000;
+const DURATION_DAYS_MAX: u64 = 366;
+
+/// A value with its place in the file. An absent field is null, and has the line of its parent.
+#[derive(Clone)]
+pub(crate) struct Field<'a> {
+    pub(crate) reader: &'a Reader,
+    path: String,
+    line: usize,
+    value: &'a Value,
+}
+
+/// A mapping with fixed keys. When it is dropped, it reports the keys that were not taken.
+pub(crate) struct Mapping<'a> {
+    pub(crate) field: Field<'a>,
+    unread: BTreeMap<&'a str, Field<'a>>,
+}
+
+impl<'a> Mapping<'a> {
+    pub(crate) fn take(&mut self, key: &str) -> Field<'a> {
+        self.unread.remove(key).unwrap_or_else(|| self.field.child(key, self.field.line, &Value::Null))
+    }
+
+    pub(crate) fn require(&mut self, key: &str) -> Field<'a> {
+        let field = self.take(key);
+        if !field.is_set() {
+            field.error("this field is required");
+        }
+        field
+    }
+}
+
+impl Drop for Mapping<'_> {
+    fn drop(&mut self) {
+        for (key, field) in &self.unread {
+            if !key.starts_with("x-") || *key == "x-mesarch" {
+                field.error("unknown or unsupported field");
+            }
+        }
+    }
+}
+
+impl<'a> Field<'a> {
+    pub(crate) fn root(reader: &'a Reader, node: &'a Node) -> Self {
+        Self { reader, path: String::new(), line: node.line, value: &node.value }
+    }
+
+    fn child(&self, key: &str, line: usize, value: &'a Value) -> Self {
+        let path = if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) };
+        Self { reader: self.reader, path, line, value }
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        !matches!(self.value, Value::Null)
+    }
+
+    pub(crate) fn is_list(&self) -> bool {
+        matches!(self.value, Value::List(_))
+    }
+
+    pub(crate) fn is_mapping(&self) -> bool {
+        matches!(self.value, Value::Mapping(_))
+    }
+
+    pub(crate) fn error(&self, message: impl Display) {
+        let separator = if self.path.is_empty() { "" } else { ": " };
+        self.reader.error(&self.reader.path, self.line, format!("{}{separator}{message}", self.path));
+    }
+
+    /// Reports an error, and returns `None`.
+    pub(crate) fn fail<T>(&self, message: impl Display) -> Option<T> {
+        self.error(message);
+        None
+    }
+
+    pub(crate) fn warn(&self, message: impl Display) {
+        self.reader.warn(self.line, format!("{}: {message}", self.path));
+    }
+
+    /// Reports an error if the field is set.
+    pub(crate) fn refuse(&self, message: impl Display) {
+        if self.is_set() {
+            self.error(message);
+        }
+    }
+
+    /// Warns if the field is set.
+    pub(crate) fn ignore(&self, reason: &str) {
+        if self.is_set() {
+            self.warn(format!("ignored, because {reason}"));
+        }
+    }
+
+    /// Returns the one of two fields with the same meaning that is set.
+    pub(crate) fn or(self, other: Self) -> Self {
+        if !self.is_set() {
+            return other;
+        }
+        other.refuse(format!("conflicts with {}; remove one of them", self.path));
+        self
+    }
+
+    /// The entries of a mapping whose keys the user chooses.
+    pub(crate) fn entries(&self) -> BTreeMap<&'a str, Self> {
+        let Value::Mapping(entries) = self.value else {
+            self.refuse("expected a mapping");
+            return BTreeMap::new();
+        };
+        entries.iter().map(|(key, node)| (key.as_str(), self.child(key, node.line, &node.value))).collect()
+    }
+
+    pub(crate) fn mapping(&self) -> Mapping<'a> {
+        let unread = self.entries();
+        let lines = unread
+            .values()
+            .chain([self])
+            .filter(|field| field.is_set())
+            .map(|field| (field.path.clone(), field.line));
+        self.reader.lines.borrow_mut().extend(lines);
+        Mapping { field: self.clone(), unread }
+    }
+
+    /// The items of a list. A single value counts as a list with one item.
+    pub(crate) fn items(&self) -> Vec<Self> {
+        let Value::List(nodes) = self.value else {
+            return Vec::from_iter(self.is_set().then(|| self.clone()));
+        };
+        let items = nodes.iter().map(|node| Self { line: node.line, value: &node.value, ..self.clone() });
+        items
+            .filter_map(|item| if item.is_set() { Some(item) } else { item.fail("an item is empty") })
+            .collect()
+    }
+
+    pub(crate) fn check_count(&self, count: usize, max: usize) {
+        if count > max {
+            self.error(format!("has {count} entries; the limit is {max}"));
+        }
+    }
+
+    /// The text with its variables substituted; it may be empty.
+    pub(crate) fn expanded(&self) -> Option<Expanded> {
+        match self.value {
+            Value::Null => None,
+            Value::Scalar(text) if text.contains('\0') => self.fail("contains a null character"),
+            Value::Scalar(text) => {
+                expand(self.reader, &Variables::new(), text).map_err(|error| self.error(error)).ok()
+            }
+            Value::List(_) | Value::Mapping(_) => {
+                self.fail("expected a single value; quote a text that contains `: `")
+            }
+        }
+    }
+
+    /// A text that is not empty.
+    pub(crate) fn text(&self) -> Option<String> {
+        let text = self.expanded()?.text;
+        if text.is_empty() { self.fail("must not be empty") } else { Some(text) }
+    }
+
+    pub(crate) fn texts(&self) -> Vec<String> {
+        self.items().iter().filter_map(Self::text).collect()
+    }
+
+    /// A list of words, or a text that is split as in a shell.
+    pub(crate) fn words(&self) -> Option<Vec<String>> {
+        if self.is_list() {
+            return Some(self.items().iter().map(|item| item.expanded().unwrap_or_default().text).collect());
+        }
+        // Unlike Compose, `shlex` drops comments. No argument has a null character.
+        let words = shlex::split(&self.expanded()?.text.replace('#', "\0"))
+            .or_else(|| self.fail("the closing quote is missing"))?;
+        Some(words.iter().map(|word| word.replace('\0', "#")).collect())
+    }
+
+    /// A mapping, or a list of `NAME=VALUE` and `NAME`.
+    pub(crate) fn assignments(&self) -> BTreeMap<String, Option<Expanded>> {
+        if !self.is_list() {
+            return self
+                .entries()
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), value.expanded()))
+                .collect();
+        }
+        let split = |item: Expanded| match item.text.split_once('=') {
+            Some((name, value)) => (name.to_owned(), Some(Expanded { text: value.to_owned(), ..item })),
+            None => (item.text, None),
+        };
+        self.items().iter().filter_map(Self::expanded).map(split).collect()
+    }
+
+    /// Like [`Self::assignments`], but a missing value is empty.
+    pub(crate) fn labels(&self) -> BTreeMap<String, String> {
+        self.assignments().into_iter().map(|(name, value)| (name, value.unwrap_or_default().text)).collect()
+    }
+
+    pub(crate) fn parse<T>(
+        &self,
+        expected: impl Display,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Option<T> {
+        let text = self.expanded()?.text;
+        parse(&text).or_else(|| self.fail(format!("expected {expected}, found \"{text:.80}\"")))
+    }
+
+    pub(crate) fn choice<T: Copy>(&self, choices: &[(&str, T)]) -> Option<T> {
+        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+        self.parse(names.join(" or "), |text| {
+            choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value)
+        })
+    }
+
+    pub(crate) fn boolean(&self) -> Option<bool> {
+        self.parse("true or false", |text| match text.to_lowercase().as_str() {
+            "true" | "yes" | "on" => Some(true),
+            "false" | "no" | "off" => Some(false),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn is_true(&self) -> bool {
+        self.boolean() == Some(true)
+    }
+
+    pub(crate) fn number(&self, range: RangeInclusive<u32>) -> Option<u32> {
+        let expected = format!("a number from {} to {}", range.start(), range.end());
+        self.parse(expected, |text| text.parse().ok().filter(|number| range.contains(number)))
+    }
+
+    pub(crate) fn duration_ms(&self) -> Option<u64> {
+        self.duration_up_to(DURATION_DAYS_MAX)
+    }
+
+    pub(crate) fn positive_duration_ms(&self) -> Option<u64> {
+        self.duration_ms().and_then(|ms| if ms == 0 { self.fail("must be at least 1ms") } else { Some(ms) })
+    }
+
+    pub(crate) fn duration_up_to(&self, days: u64) -> Option<u64> {
+        let expected = format!("a duration such as 10s or 1m30s, of at most {days} days");
+        self.parse(expected, |text| parse_duration_ms(text).filter(|ms| *ms <= days * DAY_MS))
+    }
+
+    pub(crate) fn bytes(&self) -> Option<u64> {
+        self.parse("a size such as 512M or 1.5G", |text| {
+            let text = text.to_lowercase();
+            let text = text.strip_suffix("ib").or(text.strip_suffix('b')).unwrap_or(&text);
+            let mut units = [("k", 10), ("m", 20), ("g", 30), ("t", 40), ("", 0)].into_iter();
+            let (number, bits) = units.find_map(|(unit, bits)| Some((text.strip_suffix(unit)?, bits)))?;
+            let bytes = number.trim().parse::<f64>().ok()? * 2f64.powi(bits);
+            (1.0..=1e15).contains(&bytes).then_some(bytes as u64)
+        })
+    }
+}
+
+/// Parses a sequence of numbers with units.
+fn parse_duration_ms(text: &str) -> Option<u64> {
+    if text == "0" || text.is_empty() {
+        return text.parse().ok();
+    }
+    let mut parts =
+        text.as_bytes().chunk_by(|left, right| !(left.is_ascii_alphabetic() && right.is_ascii_digit()));
+    parts.try_fold(0u64, |sum, part| {
+        sum.checked_add(mesarch_types::duration::parse_ms(str::from_utf8(part).ok()?).ok()?)
+    })
+}

@@ -1,0 +1,94 @@
+//! Reads a Compose file, and the files that it names, as the definition of a stack. `ops/docs/compose.md` lists the fields.
+//!
+//! Start reading at [`read`], then at `field.rs` and `service.rs`.
+//!
+//! # Invariants
+//!
+//! - No field is dropped silently: a mapping reports every key that no code has taken.
+//! - An error does not end the reading, so that the user gets all errors at once.
+//! - The definition does not depend on the order of keys.
+//! - Time, memory and recursion are bounded for every input.
+
+mod container;
+mod deploy;
+mod field;
+mod network;
+mod reader;
+mod service;
+mod stack;
+mod variables;
+mod volumes;
+mod yaml;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use mesarch_proto::stack::Definition;
+
+use field::Field;
+use reader::Reader;
+
+/// The content of a valid Compose file.
+#[derive(Debug)]
+pub struct ComposeFile {
+    /// The name of the stack.
+    pub name: String,
+    /// The services, sorted by name.
+    pub definition: Definition,
+    /// Remarks about fields that have no effect.
+    pub warnings: Vec<Diagnostic>,
+    path: PathBuf,
+    /// The line of each field, by its path.
+    lines: BTreeMap<String, usize>,
+}
+
+/// An error or a warning.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Diagnostic {
+    file: PathBuf,
+    /// 0 for the whole file.
+    line: usize,
+    message: String,
+}
+
+impl fmt::Display for Diagnostic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.line {
+            0 => write!(f, "{}: {}", self.file.display(), self.message),
+            line => write!(f, "{}:{line}: {}", self.file.display(), self.message),
+        }
+    }
+}
+
+/// Reads a Compose file. `name` replaces the name of the stack, and `environment` overrides the variables of `.env`.
+///
+/// # Errors
+/// The errors are sorted by file and line.
+pub fn read(
+    path: &Path,
+    name: Option<&str>,
+    environment: BTreeMap<String, String>,
+) -> Result<ComposeFile, Vec<Diagnostic>> {
+    let fatal = |line, message| vec![Diagnostic { file: path.to_owned(), line, message }];
+    let mut reader = Reader::new(path, environment);
+    let text = reader.read_text(path).map_err(|message| fatal(0, message))?;
+    let root = yaml::parse(&text).map_err(|(line, message)| fatal(line, message))?;
+    reader.load_dotenv();
+    let (name, definition) = stack::read(&Field::root(&reader, &root), name);
+    reader.finish(name, definition)
+}
+
+impl ComposeFile {
+    /// Adds the file and the line to an error of the masters, which has the form `services.NAME: FIELD: message`.
+    pub fn locate(&self, error: &str) -> Diagnostic {
+        let mut parts = error.split(": ");
+        let (service, field) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let (prefix, suffix) = (format!("{service}."), format!(".{field}"));
+        let fields =
+            self.lines.iter().filter(|(path, _)| path.starts_with(&prefix) && path.ends_with(&suffix));
+        let line =
+            fields.min_by_key(|(path, _)| path.len()).map(|(_, line)| line).or(self.lines.get(service));
+        Diagnostic { file: self.path.clone(), line: line.copied().unwrap_or(0), message: error.to_owned() }
+    }
+}

@@ -1,0 +1,138 @@
+//! The ports and the health check of a service.
+
+use std::collections::BTreeSet;
+
+use mesarch_proto::mesos::v1::HealthCheck;
+use mesarch_proto::mesos::v1::health_check::{HttpCheckInfo, TcpCheckInfo, Type};
+use mesarch_proto::stack::{Port, Service};
+
+use crate::container::Runtime;
+use crate::field::{Field, Mapping};
+use crate::service::{program, shell_command};
+
+const PORTS_MAX: usize = 64;
+const PORT_MAX: u32 = 65_535;
+/// Compose's default for the interval and the timeout of a check.
+const CHECK_MS: u64 = 30_000;
+const RETRIES: u32 = 3;
+/// The masters' default for `x-mesarch.deadline`.
+const DEADLINE_MS: u64 = 600_000;
+
+pub(crate) fn ports(fields: &mut Mapping) -> Vec<Port> {
+    for key in ["networks", "expose", "links"] {
+        fields.take(key).ignore("stacks have no networks of their own");
+    }
+    fields.take("external_links").refuse(
+        "not supported yet; give the other service a port with `mode: host`, and put its address into `environment`",
+    );
+    let field = fields.take("ports");
+    let ports: Vec<Port> = field.items().iter().filter_map(port).collect();
+    field.check_count(ports.len(), PORTS_MAX);
+    let mut published = BTreeSet::new();
+    for port in ports.iter().filter(|port| port.host != 0 && !published.insert((port.host, port.is_udp))) {
+        field.error(format!("the port {} is published twice", port.host));
+    }
+    ports
+}
+
+fn port(item: &Field) -> Option<Port> {
+    let (port, is_host_mode) = if item.is_mapping() {
+        let mut fields = item.mapping();
+        let port = Port {
+            target: fields.require("target").number(0..=PORT_MAX).unwrap_or(0),
+            host: fields.take("published").number(0..=PORT_MAX).unwrap_or(0),
+            is_udp: fields.take("protocol").choice(&[("tcp", false), ("udp", true)]).unwrap_or(false),
+        };
+        (port, fields.take("mode").choice(&[("host", true), ("ingress", false)]).unwrap_or(false))
+    } else {
+        (item.parse("a port such as 3000 or 53/udp, without an address or a range", short_port)?, false)
+    };
+    let Port { target, host, is_udp } = port;
+    if host != 0 && !is_host_mode {
+        let (long, short) = if is_udp { (", protocol: udp", "/udp") } else { ("", "") };
+        item.error(format!(
+            "ports on every agent are not supported yet; write {{ target: {target}, published: {host}{long}, mode: host }} \
+             for that port of the instance's agent, or \"{target}{short}\" for any free port"
+        ));
+    }
+    Some(port)
+}
+
+fn short_port(text: &str) -> Option<Port> {
+    let numbers = text.strip_suffix("/udp").or(text.strip_suffix("/tcp")).unwrap_or(text);
+    let (host, target) = numbers.split_once(':').unwrap_or(("0", numbers));
+    let number = |text: &str| text.parse::<u16>().ok().map(u32::from);
+    Some(Port { target: number(target)?, host: number(host)?, is_udp: text.ends_with("/udp") })
+}
+
+/// Reads `healthcheck` and `x-mesarch.check`. `service` has its ports, and gets the settings that a task cannot hold.
+pub(crate) fn health_check(
+    healthcheck: &Field,
+    check: &Field,
+    runtime: Runtime,
+    service: &mut Service,
+) -> Option<HealthCheck> {
+    let mut fields = healthcheck.mapping();
+    let seconds = |ms: u64| Some(ms as f64 / 1000.0);
+    let start_period_ms = fields.take("start_period").duration_ms().unwrap_or(0);
+    if start_period_ms > service.update.and_then(|update| update.deadline_ms).unwrap_or(DEADLINE_MS) {
+        healthcheck.warn("`start_period` is longer than `x-mesarch.deadline`, after which a rollout fails");
+    }
+    let timing = HealthCheck {
+        delay_seconds: Some(0.0),
+        interval_seconds: seconds(fields.take("interval").positive_duration_ms().unwrap_or(CHECK_MS)),
+        timeout_seconds: seconds(fields.take("timeout").positive_duration_ms().unwrap_or(CHECK_MS)),
+        consecutive_failures: Some(fields.take("retries").number(1..=u32::MAX).unwrap_or(RETRIES)),
+        grace_period_seconds: seconds(start_period_ms),
+        ..HealthCheck::default()
+    };
+    service.start_interval_ms = fields.take("start_interval").positive_duration_ms();
+    let test = fields.take("test");
+    let words = if test.is_list() { test.words().unwrap_or_default() } else { Vec::new() };
+    service.disable_check = fields.take("disable").is_true() || words == ["NONE"];
+    if service.disable_check {
+        check.refuse("conflicts with the disabled `healthcheck`");
+        return None;
+    }
+    if test.is_set() {
+        check.refuse("conflicts with `healthcheck.test`; remove one of them");
+        let command = match &words[..] {
+            _ if !test.is_list() => shell_command(test.text()),
+            [kind, rest @ ..] if kind == "CMD" && !rest.is_empty() => program(rest, runtime),
+            [kind, rest @ ..] if kind == "CMD-SHELL" && !rest.is_empty() => {
+                shell_command(Some(rest.join(" ")))
+            }
+            _ => return test.fail("expected a text, [CMD, program, …], [CMD-SHELL, text] or [NONE]"),
+        };
+        return Some(HealthCheck { r#type: Some(Type::Command.into()), command: Some(command), ..timing });
+    }
+    let first_port = service.ports.iter().find(|port| !port.is_udp).map(|port| port.target);
+    match first_port {
+        _ if check.is_set() => port_check(check, first_port, timing),
+        _ if !healthcheck.is_set() => None,
+        Some(port) => Some(tcp_check(port, timing)),
+        None => healthcheck.fail("needs `test` or a TCP port; the HEALTHCHECK of an image is not used"),
+    }
+}
+
+fn port_check(check: &Field, first_port: Option<u32>, timing: HealthCheck) -> Option<HealthCheck> {
+    let mut fields = check.mapping();
+    let (http, is_tcp, port) = (fields.take("http"), fields.take("tcp").is_true(), fields.take("port"));
+    if http.is_set() == is_tcp {
+        check.error("needs either `http: /path` or `tcp: true`");
+    }
+    if !port.is_set() && first_port.is_none() {
+        check.error("needs `port`, because the service has no TCP port");
+    }
+    let path = http.parse("a path that begins with /", |text| text.starts_with('/').then(|| text.to_owned()));
+    let port = port.number(1..=PORT_MAX).or(first_port)?;
+    if is_tcp {
+        return Some(tcp_check(port, timing));
+    }
+    let http = Some(HttpCheckInfo { port, path, ..HttpCheckInfo::default() });
+    Some(HealthCheck { r#type: Some(Type::Http.into()), http, ..timing })
+}
+
+fn tcp_check(port: u32, timing: HealthCheck) -> HealthCheck {
+    HealthCheck { r#type: Some(Type::Tcp.into()), tcp: Some(TcpCheckInfo { port, protocol: None }), ..timing }
+}

@@ -1,0 +1,338 @@
+//! Reads valid, invalid and hostile Compose files.
+
+#![allow(clippy::unwrap_used)]
+
+use mesarch_compose::ComposeFile;
+use mesarch_proto::mesos::v1::TaskInfo;
+
+/// Reads `c.yml` in a folder with further files. The errors have no folder.
+fn read_with(text: &str, files: &[(&str, &str)]) -> Result<ComposeFile, Vec<String>> {
+    let temporary = tempfile::tempdir().unwrap();
+    let folder = temporary.path().join("My_Shop");
+    std::fs::create_dir(&folder).unwrap();
+    for (name, text) in files.iter().chain(&[("c.yml", text)]) {
+        std::fs::write(folder.join(name), text).unwrap();
+    }
+    let environment = [("TAG", "42"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let prefix = format!("{}/", folder.display());
+    mesarch_compose::read(&folder.join("c.yml"), None, environment.into())
+        .map_err(|errors| errors.iter().map(|error| error.to_string().replace(&prefix, "")).collect())
+}
+
+fn service(fields: &str) -> String {
+    format!("services: {{ a: {{ {fields} }} }}\nconfigs: {{ c: {{ content: x }} }}\nvolumes: {{ v: {{}} }}")
+}
+
+fn task(fields: &str, files: &[(&str, &str)]) -> TaskInfo {
+    read_with(&service(fields), files).unwrap().definition.services.remove(0).task.unwrap()
+}
+
+#[track_caller]
+fn assert_refused(text: &str, files: &[(&str, &str)], expected: &str) {
+    let errors = read_with(text, files).err().unwrap_or_default();
+    assert!(matches!(&errors[..], [error] if error.contains(expected)), "{text:.200}: {errors:?}");
+}
+
+fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
+    table.trim().lines().map(|row| row.trim().split_once(" => ").unwrap())
+}
+
+const SHOP: &str = r#"
+x-base: &base
+  image: shop/web:${TAG}
+  stop_grace_period: 1m30s
+  restart: always
+services:
+  web:
+    <<: *base
+    entrypoint: tini --
+    command: serve "a b"
+    ports: [53/udp, { target: 3000, published: 80, mode: host }]
+    volumes: ["data:/data", "/srv:/srv:ro"]
+    secrets: [{ source: key, uid: 7, mode: 0440 }]
+    ulimits: { nofile: { soft: 1, hard: 2 } }
+    expose: [1]
+    mem_limit: 1.5g
+    x-mesarch: { check: { http: /up } }
+  report:
+    restart: on-failure:2
+    <<: [*base]
+    x-mesarch:
+      schedule: "@daily"
+volumes:
+  data:
+secrets: { key: { external: true, name: shop/key } }
+"#;
+
+#[test]
+fn a_file_becomes_a_definition() {
+    let file = read_with(SHOP, &[]).unwrap();
+    let [report, web] = &file.definition.services[..] else { panic!("{file:?}") };
+    assert_eq!((&*file.name, file.warnings.len()), ("my-shop", 1));
+    assert_eq!((report.job.as_ref().unwrap().max_attempts, &web.job), (Some(3), &None));
+    let task = web.task.clone().unwrap();
+    assert_eq!(task.kill_policy.unwrap().grace_period.unwrap().nanoseconds, 90_000_000_000);
+    assert_eq!((task.limits["mem"].value, task.health_check.unwrap().http.unwrap().port), (1536.0, 3000));
+    let label = &task.labels.unwrap().labels[0];
+    assert_eq!((&*label.key, label.value()), ("mesarch.file:/run/secrets/key", "7::440"));
+    let (command, container) = (task.command.unwrap(), task.container.unwrap());
+    assert_eq!((command.value(), command.arguments.join("|")), ("--", "serve|a b".to_owned()));
+    assert_eq!(container.volumes[0].source.clone().unwrap().docker_volume.unwrap().name, "my-shop_data");
+    let docker = container.docker.unwrap();
+    assert_eq!(docker.image, "shop/web:42");
+    assert_eq!(
+        Vec::from_iter(docker.parameters.iter().map(|parameter| &*parameter.value)),
+        ["nofile=1:2", "tini"]
+    );
+    for (error, place) in
+        [("services.report: schedule: bad", ":22"), ("services.web: task: bad", ":7"), ("bad", "")]
+    {
+        assert!(file.locate(error).to_string().ends_with(&format!("c.yml{place}: {error}")));
+    }
+}
+
+#[test]
+fn plain_commands_use_the_shell_and_the_sandbox() {
+    let plain = task("command: echo $$PORT0, configs: [c]", &[]);
+    let command = plain.command.unwrap();
+    assert_eq!((command.shell(), command.value()), (true, "echo $PORT0"));
+    assert_eq!(plain.container.unwrap().volumes[0].container_path, "configs/c");
+    let list = task("command: [sleep, 1]", &[]);
+    assert_eq!((list.command.unwrap().arguments.join(" "), list.container), ("sleep 1".to_owned(), None));
+}
+
+#[test]
+fn the_order_of_keys_has_no_effect() {
+    assert_eq!(
+        task("image: i, user: u, init: true, environment: [B=2, A=1], labels: { x: 1, y: 2 }", &[]),
+        task("labels: [y=2, x=1], environment: { A: 1, B: '2' }, init: true, user: u, image: i", &[])
+    );
+}
+
+#[test]
+fn variables_are_substituted_and_sealed() {
+    let fields = "image: i, env_file: [e, { path: absent, required: false }], environment: \
+        ['A=$$x $(y) $1', 'B=${EMPTY:-${DOT}}${EMPTY-x}${TAG:+!}${NO+$NO}', TAG, NO]";
+    let files =
+        [(".env", "TAG=1\nDOT=dot"), ("e", "# c\r\nA=0\nexport C=a b # c\nD='$C\n'\nE=\"$C\\t\\\"\\$\"")];
+    let variables = task(fields, &files).command.unwrap().environment.unwrap().variables;
+    let texts = variables.iter().map(|variable| match variable.secret.clone() {
+        Some(secret) => format!("{}~{}", variable.name, str::from_utf8(&secret.value.unwrap().data).unwrap()),
+        None => format!("{}={}", variable.name, variable.value()),
+    });
+    assert_eq!(Vec::from_iter(texts), ["A=$x $(y) $1", "B~dot!", "C~a b", "D~$C\n", "E~a b\t\"$", "TAG~42"]);
+    for (text, expected) in rows(
+        "A B=1 => NAME=VALUE\nA='x => quote is missing\nA='x'y => comment\nA=$NO => .env:1: the variable NO",
+    ) {
+        assert_refused(&service("image: i"), &[(".env", text)], expected);
+    }
+}
+
+#[test]
+fn all_errors_come_at_once() {
+    let text = "services:\n  b:\n    image: i\n    prots: 1\n    depends_on: [a]\n  a:\n    depends_on: [b]";
+    assert_eq!(
+        read_with(text, &[]).unwrap_err(),
+        [
+            "c.yml:4: services.b.prots: unknown or unsupported field",
+            "c.yml:5: services.b.depends_on: the dependencies form a cycle: b -> a -> b",
+            "c.yml:6: services.a: needs `image` or `command`",
+            "c.yml:7: services.a.depends_on: the dependencies form a cycle: a -> b -> a",
+        ]
+    );
+}
+
+#[test]
+fn invalid_fields_of_containers_are_refused() {
+    let table = r#"
+        user: $NO => write $$NO
+        user: '${EMPTY:?why}' => is required: why
+        user: '${TAG' => has no `}`
+        user: '${TAG/a}' => expected ${NAME}
+        user: '${}' => expected ${NAME}
+        user: '' => must not be empty
+        user: "\0" => null character
+        user: [a] => single value
+        dns: [~] => item is empty
+        init: maybe => true or false
+        deploy: 1 => expected a mapping
+        deploy: { x-mesarch: 1 } => unsupported field
+        command: "a 'b" => closing quote
+        command: [] => must not be empty
+        pull_policy: never => expected always
+        network_mode: none => bridge or host
+        extra_hosts: [a] => HOST=ADDRESS
+        ulimits: { nofile: { soft: 1 } } => hard: this field is required
+        ulimits: { nofile: -2 } => or -1
+        environment: ['=1'] => name of a variable
+        environment: [A=1], x-mesarch: { secret_env: { A: s } } => also in
+        x-mesarch: { secret_env: { A: ~ } } => stored secret
+        env_file: absent => No such file
+        env_file: /dev/zero => not a regular file
+        stop_grace_period: 10 => a duration
+        stop_grace_period: 367d => 366 days
+        ports: ['80:3000'] => write { target: 3000, published: 80, mode: host }
+        ports: [{ target: 1, published: 2 }] => every agent
+        ports: [1-5] => or a range
+        ports: [65536] => a port
+        ports: [&p { target: 1, published: 2, mode: host }, *p] => twice
+        external_links: [x] => not supported yet
+        healthcheck: { test: [curl] } => [CMD, program
+        healthcheck: { test: x, interval: 0s } => at least 1ms
+        healthcheck: { test: x, retries: 0 } => from 1
+        healthcheck: { interval: 1s } => HEALTHCHECK
+        healthcheck: { test: x }, x-mesarch: { check: { tcp: true } } => conflicts
+        healthcheck: { test: [NONE] }, x-mesarch: { check: { tcp: true } } => disabled
+        x-mesarch: { check: { tcp: true } } => needs `port`
+        x-mesarch: { check: { port: 1 } } => either
+        x-mesarch: { check: { port: 1, http: up } } => begins with /
+        x-mesarch: { time_zone: UTC } => needs `schedule`
+        x-mesarch: { timeout: 1s } => only a job
+        x-mesarch: { schedule: x, start_within: 8d } => 7 days
+        x-mesarch: { schedule: x }, restart: always => a job ends
+        x-mesarch: { runtime: runc }, user: u => runtime docker
+        restart: often => expected no
+        depends_on: [b] => no service "b"
+        depends_on: [a] => a -> a
+        deploy: { replicas: 1001 } => 0 to 1000
+        deploy: { mode: global, replicas: 1 } => every agent
+        deploy: { update_config: { failure_action: continue } } => rollback or pause
+        deploy: { placement: { constraints: [node.id == 1] } } => node.hostname
+        deploy: { placement: { preferences: [spread: x] } } => node.labels.NAME
+        cpus: nan => cores
+        mem_limit: 512 => add a unit
+        mem_limit: -1g => a size
+        cpus: 1, deploy: { resources: { limits: { cpus: 2 } } } => conflicts
+        cpus: 1, deploy: { resources: { reservations: { cpus: 2 } } } => above the limit
+        deploy: { resources: { reservations: { devices: [{ count: 1 }] } } } => [gpu]
+        volumes: [/data] => SOURCE:TARGET
+        volumes: ['w:/w'] => not declared
+        volumes: ['.:/w'] => is not a file
+        volumes: ['v:w'] => absolute
+        volumes: ['v:/../w'] => without `..`
+        volumes: ['v:/c'], configs: [c] => used twice
+        secrets: [c] => not declared in `secrets`
+        configs: [{ source: c, mode: 4755 }] => octal"#;
+    rows(table).for_each(|(fields, expected)| {
+        assert_refused(&service(&format!("image: i, {fields}")), &[], expected)
+    });
+}
+
+#[test]
+fn plain_commands_refuse_the_fields_of_containers() {
+    for fields in [
+        "user: u",
+        "privileged: true",
+        "entrypoint: e",
+        "build: .",
+        "pull_policy: always",
+        "volumes: ['v:v']",
+        "x-mesarch: { runtime: runc }",
+        "configs: [{ source: c, target: /c }]",
+    ] {
+        assert_refused(&service(&format!("command: c, {fields}")), &[], "`image`");
+    }
+}
+
+#[test]
+fn invalid_files_are_refused() {
+    let table = "
+        name: Shop => DNS label
+        name: a- => DNS label
+        include: [x] => unsupported field
+        services: 1 => already in line 1
+        x-mesarch: { role: a b } => name of a role
+        volumes: { v: { name: /etc } } => name of a volume
+        configs: { c: {} } => `file` or `content`
+        secrets: { s: {} } => `external: true`
+        secrets: { s: { file: . } } => not a regular file
+        x-a: [ => invalid YAML
+        x-a: !reset 1 => tag !reset
+        x-a: &a [*a] => anchor
+        [a]: 1 => a key must
+        <<: 1 => only mappings
+        --- 1 => one YAML document";
+    rows(table).for_each(|(line, expected)| {
+        assert_refused(&format!("services: {{ a: {{ image: i }} }}\n{line}"), &[], expected)
+    });
+    for (text, expected) in [
+        ("", "empty"),
+        ("\0", "UTF-8"),
+        ("services:", "at least one"),
+        ("services: { a.b: { image: i } }", "a name has"),
+    ] {
+        assert_refused(text, &[], expected);
+    }
+}
+
+#[test]
+fn sizes_are_bounded() {
+    let lines = |count, line: fn(usize) -> String| (0..count).map(line).collect::<String>();
+    let placement = |key, item: &str, count| {
+        service(&format!("image: i, deploy: {{ placement: {{ {key}: [{}] }} }}", item.repeat(count)))
+    };
+    let (large, doubling) = ("x".repeat(600_000), format!("A=x\n{}", "A=$A$A\n".repeat(99)));
+    for (text, expected) in [
+        (
+            format!("a0: &a0 x\n{}", lines(30, |n| format!("a{0}: &a{0} [*a{n}, *a{n}]\n", n + 1))),
+            "200000 values",
+        ),
+        (format!("a0: &a0 x\n{}", lines(99, |n| format!("a{0}: &a{0} [*a{n}]\n", n + 1))), "nested"),
+        ("- ".repeat(100_000), "nested"),
+        ("[".repeat(100_000), "c.yml:1"),
+        (large.repeat(2), "larger than 1 MiB"),
+        (service(&format!("image: '{}{}'", "${A:-".repeat(999), "}".repeat(999))), "nested"),
+        (service(&format!("image: &i {large}, dns: [{}]", "*i, ".repeat(9999))), "16 MiB"),
+        (service("image: i, env_file: doubling"), "16 MiB"),
+        (service(&format!("image: &i {large}, user: *i ")), "limit is 1048576"),
+        (service("image: i, volumes: ['./large:/f']"), "limit is 131072"),
+        (service(&format!("image: i, ports: [{}]", "1,".repeat(65))), "limit is 64"),
+        (placement("constraints", "node.hostname != a,", 33), "limit is 32"),
+        (placement("preferences", "spread: node.labels.a,", 9), "limit is 8"),
+        (format!("services:\n{}", lines(101, |n| format!(" s{n}: {{ image: i }}\n"))), "limit is 100"),
+    ] {
+        assert_refused(&text, &[("large", &large), ("doubling", &doubling)], expected);
+    }
+}
+
+#[test]
+fn damaged_files_cause_no_panic() {
+    for position in (0..SHOP.len()).step_by(5) {
+        for damage in ["", "$界", "\n"] {
+            drop(read_with(&format!("{}{damage}{}", &SHOP[..position], &SHOP[position + 1..]), &[]));
+        }
+    }
+}
+
+#[test]
+fn services_that_can_never_start_are_refused() {
+    let table = "
+        image: i, configs: [{ source: c, target: /proc/x }] => cannot be in /proc
+        command: c, configs: [{ source: c, target: a/b }, { source: c, target: a.b }, { source: c, target: a }] => another file
+        image: a b => name of an image
+        command: [''] => must not be empty
+        image: i, ulimits: { foo: 1 } => nofile";
+    let is_accepted = |(fields, expected): &(&str, &str)| {
+        !read_with(&service(fields), &[]).is_err_and(|errors| errors[0].contains(expected))
+    };
+    assert_eq!(Vec::from_iter(rows(table).filter(is_accepted)), []);
+    task(
+        "image: 'Host:1/a_b/c-d.e:V1@sha256:0', volumes: ['/dev/x:/dev/x', 'v:/c/d'], entrypoint: e, command: ['']",
+        &[],
+    );
+}
+
+#[test]
+fn a_start_period_beyond_the_deadline_causes_a_warning() {
+    for (deadline, warnings) in [("", 1), ("deadline: 12m", 0)] {
+        let fields =
+            format!("image: i, healthcheck: {{ test: x, start_period: 11m }}, x-mesarch: {{ {deadline} }}");
+        assert_eq!(read_with(&service(&fields), &[]).unwrap().warnings.len(), warnings);
+    }
+}
+
+#[test]
+fn a_command_has_no_comments() {
+    let command = task(r##"image: i, command: 'notify #ops "#a" \#b -n'"##, &[]).command.unwrap();
+    assert_eq!(command.arguments, ["#ops", "#a", "#b", "-n"]);
+}

@@ -1,0 +1,223 @@
+//! The files of a task: volumes with the source SECRET.
+//!
+//! Their content is never in the sandbox, which the agent's API serves, other tasks can change, and the agent keeps for a week. It is
+//! below [`RunContainers::meta`](crate::RunContainers::meta), so the agent also deletes it after a crash of the executor. A container
+//! with an image gets read-only mounts. A plain command gets links in its sandbox, which need no root.
+
+use std::{
+    fs::{DirBuilder, Permissions},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, PermissionsExt, fchown},
+    path::{Path, PathBuf},
+};
+
+use mesarch_mesos_api::secrets::files;
+use mesarch_proto::mesos::v1::TaskInfo;
+use mesarch_types::FILE_LABEL_PREFIX;
+use mesarch_types::file_targets;
+use nix::unistd::User;
+
+use crate::{Container, properties, users, volumes::Sandbox};
+
+/// The default mode, as in Compose.
+const READABLE: u32 = 0o444;
+/// The permissions that a label can give: to read and to execute.
+const MODE_MAX: u32 = 0o555;
+
+/// A file that is written, and that the task does not see yet.
+#[derive(Clone, Debug)]
+pub(crate) struct SecretFile {
+    /// The path on the machine.
+    pub(crate) source: PathBuf,
+    /// The path for the task.
+    pub(crate) target: String,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct FileAccess {
+    uid: Option<u32>,
+    gid: Option<u32>,
+    mode: u32,
+}
+
+impl FileAccess {
+    /// Parses the label of the file at `path`.
+    fn requested(task: &TaskInfo, path: &str) -> Result<Self, String> {
+        let mut labels = task.labels.iter().flat_map(|all| &all.labels);
+        let label = labels.find(|label| label.key.strip_prefix(FILE_LABEL_PREFIX) == Some(path));
+        let text = label.map_or("::", |label| label.value());
+        let invalid =
+            || format!("the label {FILE_LABEL_PREFIX}{path} must be UID:GID:MODE in numbers, not {text:?}");
+        let number = |part: &str, radix| {
+            (!part.is_empty()).then(|| u32::from_str_radix(part, radix)).transpose().map_err(|_| invalid())
+        };
+        let [uid, gid, mode] = text.split(':').collect::<Vec<_>>()[..] else { return Err(invalid()) };
+        let mode = number(mode, 8)?.unwrap_or(READABLE) & MODE_MAX;
+        Ok(Self { uid: number(uid, 10)?, gid: number(gid, 10)?, mode })
+    }
+}
+
+/// Reason why a task cannot have its files, if any.
+pub(crate) fn refusal(task: &TaskInfo) -> Option<String> {
+    let has_image = properties(task.container.as_ref()).has_image;
+    let targets = || files(task).map(|(target, _)| target);
+    let refusal = targets().find_map(|target| match file_targets::refusal(target, has_image, true) {
+        Some(reason) => Some(format!("the file {target:?} {reason}")),
+        None => FileAccess::requested(task, target).err(),
+    });
+    Some(format!("container.volumes: {}", refusal.or_else(|| file_targets::conflict(targets()))?))
+}
+
+/// Writes the files of a container with an image. `ids` are its user and group, unless the image chooses them. Blocking.
+pub(crate) fn write_for_mounts(
+    container: &Container,
+    ids: Option<(u32, u32)>,
+) -> io::Result<Vec<SecretFile>> {
+    let (uid, gid) = ids.unzip();
+    // No process outside of the container can enter the directory.
+    write(container, 0o700, |requested| {
+        if !users::can_switch() {
+            FileAccess { uid: None, gid: None, mode: requested.mode | READABLE }
+        } else if container.is_of_team() && ids.is_some() {
+            // A team cannot choose the user of its container either.
+            FileAccess { uid, gid, ..requested }
+        } else {
+            FileAccess { uid: requested.uid.or(uid), gid: requested.gid.or(gid), ..requested }
+        }
+    })
+}
+
+/// Writes the files of a plain command, and links them into its sandbox. Blocking.
+pub(crate) fn write_and_link(container: &Container, owner: Option<&User>) -> io::Result<()> {
+    let (uid, gid) = owner.map(users::ids).unzip();
+    // All users of the machine can enter the directory, so only the owner has permissions for a file.
+    let written =
+        write(container, 0o711, |requested| FileAccess { uid, gid, mode: 0o400 | (requested.mode & 0o100) })?;
+    let sandbox = Sandbox { directory: &container.directory(), parent: None, owner, link_targets: &[] };
+    written.iter().try_for_each(|file| {
+        sandbox
+            .create_link(Path::new(&file.target), &file.source)
+            .map_err(|error| failed(&file.target, &error))
+    })
+}
+
+/// Deletes the files of an ended task.
+pub(crate) async fn remove(container: &Container) {
+    if files(&container.task).next().is_some() {
+        // If this fails, the agent deletes them after the run.
+        let _ = tokio::fs::remove_dir_all(directory(container)).await;
+    }
+}
+
+fn write(
+    container: &Container,
+    directory_mode: u32,
+    grant: impl Fn(FileAccess) -> FileAccess,
+) -> io::Result<Vec<SecretFile>> {
+    let (directory, mut written) = (directory(container), Vec::new());
+    for (number, (target, secret)) in files(&container.task).enumerate() {
+        let access = grant(FileAccess::requested(&container.task, target).map_err(io::Error::other)?);
+        let source = directory.join(number.to_string());
+        let create = || {
+            DirBuilder::new().recursive(true).mode(directory_mode).create(&directory)?;
+            let mut file = users::create_private(&source)?;
+            // The agent has replaced references by their values.
+            file.write_all(&secret.value.as_ref().ok_or(io::ErrorKind::InvalidInput)?.data)?;
+            file.set_permissions(Permissions::from_mode(access.mode))?;
+            fchown(&file, access.uid, access.gid)
+        };
+        create().map_err(|error| failed(target, &error))?;
+        written.push(SecretFile { source, target: target.to_owned() });
+    }
+    Ok(written)
+}
+
+fn directory(container: &Container) -> PathBuf {
+    container.run.meta().join(format!("files-{}", container.name()))
+}
+
+fn failed(target: &str, error: &io::Error) -> io::Error {
+    io::Error::other(format!("cannot create the file {target:?}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::MetadataExt, sync::Arc};
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::{ContainerKind, RunContainers, Settings};
+
+    fn task(kind: &str, paths: &[&str], label: &str) -> TaskInfo {
+        let source = json!({ "type": "SECRET", "secret": { "type": "VALUE", "value": { "data": "/wA=" } } });
+        let volumes: Vec<_> = paths
+            .iter()
+            .map(|path| json!({ "mode": "RO", "container_path": path, "source": source }))
+            .collect();
+        let task = json!({ "name": "t", "task_id": { "value": "t" }, "agent_id": { "value": "a" },
+            "command": { "value": "true" },
+            "labels": { "labels": [{ "key": format!("{FILE_LABEL_PREFIX}{}", paths[0]), "value": label }] },
+            "container": { "type": kind, "docker": { "image": "box" }, "volumes": volumes } });
+        serde_json::from_value(task).unwrap()
+    }
+
+    fn container(work_dir: &Path, task: TaskInfo) -> Container {
+        let settings = Arc::new(Settings { work_dir: work_dir.into(), ..Settings::default() });
+        Container {
+            run: RunContainers { settings, id: "run".into(), group: None },
+            kind: ContainerKind::Task,
+            task,
+            sandbox: work_dir.into(),
+            persistent_volumes: Vec::new(),
+            default_user: None,
+            executor_variables: Default::default(),
+            process: None,
+        }
+    }
+
+    #[test]
+    fn paths_and_labels_are_checked() {
+        let refusal = |kind, paths: &[&str], label| crate::refusal(&task(kind, paths, label));
+        assert_eq!(refusal("DOCKER", &["/run/a", "/run/ab", "/device"], "1::400"), None);
+        assert_eq!(refusal("MESOS", &["secrets/a"], "::"), None);
+        for path in ["", "/", "a", "/a/../b", "//proc/a", "/sys/a", "/./dev/null", "/mnt/mesos/sandbox/a"] {
+            assert!(refusal("DOCKER", &[path], "::").is_some(), "{path}");
+        }
+        for paths in [&["/a"][..], &["."], &["../a"], &["a", "a"]] {
+            assert!(refusal("MESOS", paths, "::").is_some(), "{paths:?}");
+        }
+        for label in ["", "root::", ":-1:", "::8", ":::"] {
+            assert!(refusal("DOCKER", &["/a"], label).is_some(), "{label}");
+        }
+    }
+
+    #[test]
+    fn a_label_gives_no_special_permissions_and_a_team_no_other_owner() {
+        for (is_of_team, uid) in [(false, 5), (true, 7)] {
+            let (dir, mut task) = (tempfile::tempdir().unwrap(), task("DOCKER", &["/a", "/b"], "5::7770"));
+            if is_of_team {
+                mesarch_mesos_api::team::mark(task.command.as_mut().unwrap(), "shop");
+            }
+            let container = container(dir.path(), task);
+            let files = write_for_mounts(&container, Some((7, 8))).unwrap();
+            let access = |path: &Path| {
+                path.metadata().map(|found| (found.uid(), found.gid(), found.mode() & 0o7777)).unwrap()
+            };
+            assert_eq!(access(&files[0].source), (uid, 8, 0o550));
+            assert_eq!(access(&files[1].source), (7, 8, 0o444));
+            assert_eq!(access(&directory(&container)), (0, 0, 0o700));
+        }
+    }
+
+    #[test]
+    fn a_link_in_the_sandbox_does_not_lead_a_file_elsewhere() {
+        let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        std::os::unix::fs::symlink(outside.path(), dir.path().join("link")).unwrap();
+        let link = |path| write_and_link(&container(dir.path(), task("MESOS", &[path], "::")), None);
+        assert!(link("link/a").is_err() && link("link").is_err());
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
+        link("new/a").unwrap();
+        assert_eq!(fs::read(dir.path().join("new/a")).unwrap(), [255, 0]);
+    }
+}

@@ -1,0 +1,91 @@
+//! The rules for the health checks of stacks. The leader replaces unhealthy instances, so these checks never kill.
+
+use std::time::Duration;
+
+use mesarch_proto::mesos::v1::{HealthCheck, TaskInfo};
+use mesarch_types::START_INTERVAL_LABEL;
+
+use crate::checks::seconds;
+
+/// The start interval if the label is not a number, in milliseconds.
+const START_INTERVAL_DEFAULT_MS: u64 = 1_000;
+/// Shortest pause between two probes.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+
+/// Tracks whether a task with [`START_INTERVAL_LABEL`] is healthy.
+#[derive(Debug, Default)]
+pub(super) struct StackHealth {
+    start_interval: Duration,
+    interval: Duration,
+    retries: u32,
+    has_passed: bool,
+    /// Until the check has passed, a failure counts only from this age of the task on.
+    counts_from: Duration,
+    failures: u32,
+    healthy: Option<bool>,
+}
+
+impl StackHealth {
+    /// Returns `None` for a task without the label.
+    pub(super) fn new(task: &TaskInfo, check: &HealthCheck) -> Option<Self> {
+        let label = task.labels.as_ref()?.labels.iter().find(|label| label.key == START_INTERVAL_LABEL)?;
+        Some(Self {
+            start_interval: Duration::from_millis(label.value().parse().unwrap_or(START_INTERVAL_DEFAULT_MS)),
+            interval: seconds(check.interval_seconds()),
+            retries: check.consecutive_failures(),
+            // Docker's first probe comes after one interval.
+            counts_from: seconds(check.grace_period_seconds().max(check.interval_seconds())),
+            ..Self::default()
+        })
+    }
+
+    /// Records the result of a probe at this age of the task. Returns true if the health has changed.
+    pub(super) fn record(&mut self, passed: bool, age: Duration) -> bool {
+        if passed {
+            (self.has_passed, self.failures) = (true, 0);
+        } else if self.has_passed || age >= self.counts_from {
+            // The frequent probes of the start must not use up the retries sooner.
+            (self.counts_from, self.failures) = (age + self.interval, self.failures.saturating_add(1));
+        } else {
+            return false;
+        }
+        (passed || self.failures >= self.retries) && self.healthy.replace(passed) != Some(passed)
+    }
+
+    /// The time until the next probe.
+    pub(super) fn pause(&self) -> Duration {
+        PAUSE_MIN.max(if self.has_passed { self.interval } else { self.start_interval })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::mesos::v1::{Label, Labels};
+
+    use super::*;
+
+    /// Returns the seconds at which the health changes.
+    fn changes(grace: f64, passes_at: fn(u64) -> bool) -> Vec<u64> {
+        let labels = vec![Label { key: START_INTERVAL_LABEL.into(), value: Some("2000".into()) }];
+        let task = TaskInfo { labels: Some(Labels { labels }), ..Default::default() };
+        // The defaults are 3 failures and an interval of 10 s.
+        let check = HealthCheck { grace_period_seconds: Some(grace), ..Default::default() };
+        let (mut health, mut age, mut changes) = (StackHealth::new(&task, &check).unwrap(), 0, Vec::new());
+        while age < 200 {
+            changes.extend(health.record(passes_at(age), Duration::from_secs(age)).then_some(age));
+            age += health.pause().as_secs();
+        }
+        changes
+    }
+
+    #[test]
+    fn failures_of_the_start_count_after_the_grace_period_and_once_per_interval() {
+        assert_eq!(changes(60.0, |age| age > 100), [80, 102]);
+        assert_eq!(changes(0.0, |_| false), [30]);
+    }
+
+    #[test]
+    fn the_first_success_ends_the_grace_period_and_the_start_interval() {
+        assert_eq!(changes(60.0, |age| age == 4), [4, 34]);
+    }
+}

@@ -1,0 +1,126 @@
+//! Changes stacks, and predicts the effect of a change.
+
+mod request;
+#[cfg(test)]
+mod request_test;
+
+use std::time::Duration;
+
+use mesarch_proto::{
+    cluster::StackPlan,
+    stack::{ChangeReply, ChangeRequest, PlanRequest, change_request::Change},
+};
+use mesarch_services_core::{Simulation, plan};
+use mesarch_state::{
+    Command, Outcome,
+    command::{AuditSubject, MarkUnreachable},
+    model::stack::Receipt,
+    outcome::{OperatorError, StackError},
+};
+use mesarch_types::{AgentId, cbor};
+
+use super::{ApiError, Operator, validation::invalid};
+use crate::{replica::clock::wall_now, security::authorization::check_not_revoked};
+use request::{Prepared, Translator};
+
+/// Number of attempts of a change while other requests change the same stack.
+const ATTEMPTS_MAX: usize = 5;
+/// Delay of a change for each KiB that it writes to the log. A rollback of a few bytes can write a whole revision.
+const DELAY_PER_KIB: Duration = Duration::from_millis(4);
+/// Maximum number of agents that a plan leaves out.
+const WITHOUT_AGENTS_MAX: usize = 100;
+
+impl Operator<'_> {
+    /// Commits a change. Does not wait for its rollout.
+    pub(crate) async fn change_stack(&self, request: ChangeRequest) -> Result<ChangeReply, ApiError> {
+        let reply =
+            |Receipt { revision, run, first_event }, index| ChangeReply { revision, run, first_event, index };
+        for _ in 0..ATTEMPTS_MAX {
+            let change = match self.prepare(request.clone()).await? {
+                (_, Prepared::Command(change)) => *change,
+                (translator, Prepared::Repeated(receipt)) => {
+                    return Ok(reply(receipt, translator.published.index));
+                }
+                (_, Prepared::Nothing) => return Err(invalid("change: is missing").into()),
+            };
+            if let Some(shortage) =
+                self.server.consensus.shortage().filter(|_| change.change.revision().is_some())
+            {
+                return Err(ApiError::Conflict(format!(
+                    "the masters accept no new revision, because {shortage}"
+                )));
+            }
+            if !self.context.caller.is_admin {
+                tokio::time::sleep(DELAY_PER_KIB * (cbor::encoded_len(&change) >> 10) as u32).await;
+            }
+            let command = Command::ChangeStack(change);
+            check_not_revoked(&self.context.caller)?;
+            let result = self.decide(&self.audited(AuditSubject::Command(Box::new(command)))).await?;
+            match result.outcome {
+                Outcome::StackChanged(receipt) => return Ok(reply(receipt, result.index)),
+                Outcome::Denied(OperatorError::Stack(StackError::Outdated)) => {}
+                Outcome::Denied(denial) => return Err(ApiError::Denied(denial)),
+                other => return Err(ApiError::Internal(format!("unexpected outcome {other:?}"))),
+            }
+        }
+        Err(ApiError::Conflict(StackError::Outdated.to_string()))
+    }
+
+    /// Applies a change to a copy of the state, and runs the scheduler there.
+    pub(crate) async fn plan_stack(&self, request: PlanRequest) -> Result<StackPlan, ApiError> {
+        let (change, without) = (request.request.unwrap_or_default(), request.without_agents);
+        if without.len() > WITHOUT_AGENTS_MAX {
+            return Err(invalid(format!("without_agents: at most {WITHOUT_AGENTS_MAX} are allowed")).into());
+        }
+        let name = change.stack.clone();
+        let (Translator { published, now, wall, .. }, prepared) = self.prepare(change).await?;
+
+        let simulate = move || {
+            let state = &published.state;
+            let link = |id: String| {
+                let agent =
+                    state.agent(&AgentId::from(id.as_str())).map(|agent| (agent.id.clone(), agent.link));
+                agent.ok_or_else(|| {
+                    ApiError::NotFound(format!("without_agents: {id:.255} is unknown or unreachable"))
+                })
+            };
+            let mut simulation = Simulation { state: state.clone(), index: published.index, now, wall };
+            simulation.apply(Command::MarkUnreachable(MarkUnreachable {
+                agents: without.into_iter().map(link).collect::<Result<_, _>>()?,
+            }));
+            if let Prepared::Command(command) = prepared
+                && let Outcome::Denied(denial) = simulation.apply(Command::ChangeStack(*command))
+            {
+                return Err(ApiError::Denied(denial));
+            }
+            Ok(plan(state.stack(&name).map(|stack| &**stack), simulation, &name))
+        };
+        self.server.stack_pool.run(self.context.caller.name(), simulate).await?
+    }
+
+    /// Checks a request against the newest state, and records a refusal.
+    async fn prepare(&self, request: ChangeRequest) -> Result<(Translator, Prepared), ApiError> {
+        let (caller, published) = (&self.context.caller, self.server.newest());
+        let translator = Translator {
+            permissions: caller.permissions.clone(),
+            author: caller.name().to_owned(),
+            ring: self.server.keys.ring(published.state.security()),
+            wall: wall_now(),
+            now: self.server.clock.now(),
+            published,
+        };
+        // These are cheap, and must work while the pool is busy.
+        let only_stops =
+            matches!(request.change, Some(Change::Remove(_) | Change::SetPaused(true) | Change::StopRuns(_)));
+        let translate = move || translator.translate(request).map(|prepared| (translator, prepared));
+        let result = if only_stops {
+            translate()
+        } else {
+            self.server.stack_pool.run(caller.name(), translate).await?
+        };
+        if let Err(ApiError::Forbidden(forbidden)) = &result {
+            self.report_refusal(Err(forbidden.clone())).await?;
+        }
+        result
+    }
+}

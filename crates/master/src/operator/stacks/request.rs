@@ -1,0 +1,429 @@
+//! Turns the request for a change into its command: chooses the owner, checks permissions, and copies and seals secrets.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mesarch_mesos_api::{secrets::secrets_mut, team};
+use mesarch_proto::{
+    mesos::v1::{Secret, TaskInfo, secret},
+    stack::{ChangeRequest, Definition, Service, change_request::Change},
+};
+use mesarch_services_core::{carry_over, compile, framework_spec, is_memory_limited, is_stack_name};
+use mesarch_state::{
+    Published, State, Viewer,
+    command::{ChangeStack, StackChange},
+    model::stack::{Pause, Receipt, Revision, ServiceSpec, Stack},
+    outcome::StackError,
+};
+use mesarch_types::{FrameworkId, Millis, Role, WallMillis, acl::Permissions, valid_text_id};
+
+use crate::{
+    operator::{ApiError, validation::invalid},
+    scheduler::task_validation::{Context, TaskSecurity, validate_template},
+    security::{
+        KeyRing,
+        authorization::{Forbidden, check_task},
+        secrets,
+        stacks::{check_may_manage, check_stack_change, check_volume},
+    },
+};
+
+/// Maximum length of an idempotency key, in bytes.
+const KEY_BYTES_MAX: usize = 64;
+/// The user of a stack outside of teams.
+const USER_DEFAULT: &str = "nobody";
+/// Maximum size of the stored secrets that one definition copies, in bytes. Few bytes of a request can name many of them.
+const COPIED_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of errors in a response.
+const ERRORS_MAX: usize = 20;
+/// Maximum length of each, in characters. gRPC sends them in a header.
+const ERROR_CHARS_MAX: usize = 300;
+
+/// The result of the checks.
+pub(super) enum Prepared {
+    Command(Box<ChangeStack>),
+    /// An earlier request with the same key has made the change.
+    Repeated(Receipt),
+    /// The request has no change.
+    Nothing,
+}
+
+/// The caller and the state for which a request is checked.
+pub(super) struct Translator {
+    pub(super) published: Arc<Published>,
+    pub(super) permissions: Arc<Permissions>,
+    pub(super) author: String,
+    pub(super) ring: KeyRing,
+    pub(super) wall: WallMillis,
+    pub(super) now: Millis,
+}
+
+/// The values that never change in a stack.
+struct Owner {
+    framework: FrameworkId,
+    role: Role,
+    user: Arc<str>,
+}
+
+/// The stored secrets that a definition has copied so far.
+#[derive(Default)]
+struct Copied {
+    names: BTreeSet<String>,
+    bytes: usize,
+}
+
+impl Translator {
+    fn state(&self) -> &State {
+        &self.published.state
+    }
+
+    pub(super) fn translate(&self, request: ChangeRequest) -> Result<Prepared, ApiError> {
+        let ChangeRequest { stack: name, idempotency_key, change } = request;
+        if !is_stack_name(&name) {
+            return Err(
+                invalid("name: must have at most 63 lower-case letters, digits and inner hyphens").into()
+            );
+        }
+        if idempotency_key.len() > KEY_BYTES_MAX {
+            return Err(invalid(format!("idempotency_key: must have at most {KEY_BYTES_MAX} bytes")).into());
+        }
+        let stack = self.state().stack(&name).map(|stack| &**stack);
+        let definition = if let Some(Change::Deploy(definition)) = &change { Some(definition) } else { None };
+        let owner = self.owner(&name, stack, definition)?;
+        if let Some(receipt) = stack.and_then(|stack| stack.receipt(&idempotency_key)) {
+            return Ok(Prepared::Repeated(receipt));
+        }
+        let change = match (stack, change) {
+            (Some(stack), Some(change)) => self.change(stack, &owner, change)?,
+            (None, Some(Change::Deploy(definition))) => StackChange::Create {
+                framework: framework_spec(&name, &owner.role, &owner.user),
+                revision: self.compile(None, &owner, &definition)?,
+                is_run: definition.is_run,
+            },
+            _ => return Ok(Prepared::Nothing),
+        };
+        check_stack_change(&self.permissions, self.state(), stack, (&owner.role, &owner.user), &change)?;
+        if matches!(
+            change,
+            StackChange::Create { is_run: false, .. } | StackChange::Deploy(_) | StackChange::Resume
+        ) {
+            self.check_no_duplicate(&name, &owner)?;
+        }
+        let base = stack.map_or(0, Stack::revision);
+        Ok(Prepared::Command(Box::new(ChangeStack {
+            stack: name,
+            framework: owner.framework,
+            base,
+            idempotency_key,
+            change,
+        })))
+    }
+
+    /// Returns the owner of an existing or new stack, if the caller may manage it.
+    fn owner(
+        &self,
+        name: &str,
+        stack: Option<&Stack>,
+        definition: Option<&Definition>,
+    ) -> Result<Owner, ApiError> {
+        let not_found =
+            || ApiError::NotFound(format!("there is no stack {name}; `mesarch stack list` shows the stacks"));
+        let Some((stack, framework)) =
+            stack.and_then(|stack| Some((stack, self.state().framework(&stack.framework)?)))
+        else {
+            return self.new_owner(name, definition.ok_or_else(not_found)?);
+        };
+        let allowed = check_may_manage(
+            &self.permissions,
+            &self.author,
+            &stack.role,
+            stack.is_run.then_some(&stack.creator),
+        );
+        if allowed.is_err() && !Viewer(&self.permissions).sees_framework(framework) {
+            return Err(if definition.is_some() { Forbidden::StackOfOthers.into() } else { not_found() });
+        }
+        allowed?;
+        // The team could have taken the name on purpose: it can enter the instances, and read their secrets.
+        if definition.is_some_and(|new| new.role.is_empty())
+            && self.default_role()?.as_str() != stack.role.top_level()
+        {
+            let role = &stack.role;
+            return Err(ApiError::Conflict(format!(
+                "the stack {name} belongs to {role}; add --team '{role}' to replace it, or choose another --name"
+            )));
+        }
+        let owner = Owner {
+            framework: framework.id.clone(),
+            role: stack.role.clone(),
+            user: framework.spec.user.clone(),
+        };
+        let requested = definition
+            .iter()
+            .flat_map(|new| [("role", &new.role, owner.role.as_str()), ("user", &new.user, &owner.user)]);
+        for (field, new, old) in requested {
+            if !new.is_empty() && new != old {
+                return Err(invalid(format!(
+                    "x-mesarch.{field}: cannot change from {old}; remove the stack first, or use another name"
+                ))
+                .into());
+            }
+        }
+        Ok(owner)
+    }
+
+    fn default_role(&self) -> Result<Role, ApiError> {
+        match &self.permissions.rights().teams[..] {
+            [] => Ok(Role::any()),
+            [team] => Ok(Role::from(team.name.as_str())),
+            teams => {
+                let names: Vec<_> = teams.iter().map(|team| team.name.as_str()).collect();
+                Err(invalid(format!("you are in the teams {}; choose one with --team", names.join(", ")))
+                    .into())
+            }
+        }
+    }
+
+    fn new_owner(&self, name: &str, definition: &Definition) -> Result<Owner, ApiError> {
+        let role = match definition.role.as_str() {
+            "" => self.default_role()?,
+            role => Role::parse(role).map_err(|error| invalid(format!("x-mesarch.role: {error}")))?,
+        };
+        check_may_manage(&self.permissions, &self.author, &role, definition.is_run.then_some(&self.author))?;
+        let is_one_off = |service: &Service| service.job.as_ref().is_some_and(|job| job.schedule.is_empty());
+        if definition.is_run && !(name.starts_with("run-") && definition.services.iter().all(is_one_off)) {
+            return Err(invalid(
+                "is_run: needs a name that begins with run-, and only jobs without a schedule",
+            )
+            .into());
+        }
+        let default =
+            self.state().security().teams.get(role.top_level()).map_or(USER_DEFAULT, |team| &team.unix_user);
+        let user = if definition.user.is_empty() { default } else { &definition.user };
+        check_name("x-mesarch.user", user)?;
+        let orphan = self
+            .state()
+            .orphaned_stack(name)
+            .filter(|known| known.spec.roles.contains(&role) && *known.spec.user == *user);
+        let new_id = || format!("stack-{}", uuid::Uuid::new_v4().simple()).into();
+        Ok(Owner { framework: orphan.map_or_else(new_id, |known| known.id.clone()), role, user: user.into() })
+    }
+
+    /// After a restore, agents may run a stack that is newer than the backup. Checks that its instances would not start again.
+    fn check_no_duplicate(&self, name: &str, owner: &Owner) -> Result<(), ApiError> {
+        if self.state().awaits_unknown_agents_at(self.now) {
+            return Err(ApiError::Conflict("the cluster was just restored, and agents are still reporting their tasks; try again in 15 s".to_owned()));
+        }
+        let Some(orphan) = self.state().orphaned_stack(name).filter(|orphan| orphan.id != owner.framework)
+        else {
+            return Ok(());
+        };
+        if !Viewer(&self.permissions).sees_framework(orphan) {
+            return Err(Forbidden::StackOfOthers.into());
+        }
+        let first = self
+            .state()
+            .stack(name)
+            .map(|_| format!("remove the one from the backup with `mesarch stack rm {name}`, and "))
+            .unwrap_or_default();
+        let (role, user) = (orphan.spec.roles.first().map_or("*", Role::as_str), &orphan.spec.user);
+        Err(ApiError::Conflict(format!(
+            "agents run a stack {name} that is newer than the backup. To adopt it, {first}deploy with the role {role} and the user {user}; `mesarch teardown {}` stops it",
+            orphan.id
+        )))
+    }
+
+    fn change(&self, stack: &Stack, owner: &Owner, change: Change) -> Result<StackChange, ApiError> {
+        Ok(match change {
+            Change::Deploy(definition) if definition.is_run || stack.is_run => {
+                return Err(ApiError::Conflict(
+                    "name: is in use, and a run cannot replace a stack or be replaced".to_owned(),
+                ));
+            }
+            Change::Deploy(definition) => {
+                StackChange::Deploy(self.compile(Some(stack), owner, &definition)?)
+            }
+            Change::Rollback(number) => StackChange::Deploy(self.rollback(stack, number)?),
+            Change::Restart(service) => {
+                StackChange::Restart(check_name("service", &service)?, self.restart(stack, &service)?)
+            }
+            Change::SetPaused(true) => StackChange::Pause(Pause::User),
+            Change::SetPaused(false) => StackChange::Resume,
+            Change::Remove(_) => StackChange::Remove,
+            Change::Scale(scale) => {
+                StackChange::Scale(check_name("service", &scale.service)?, scale.replicas)
+            }
+            Change::RunJob(job) => StackChange::RunJob(check_name("job", &job)?),
+            Change::StopRuns(stop) => {
+                StackChange::StopRuns(check_name("job", &stop.job)?, Some(stop.run).filter(|run| *run > 0))
+            }
+            Change::AssignVolume(assign) => {
+                check_volume(&self.permissions, self.state(), &assign.volume)?;
+                StackChange::AssignVolume(
+                    check_name("volume", &assign.volume)?,
+                    check_name("agent", &assign.agent)?.into(),
+                )
+            }
+        })
+    }
+
+    fn rollback(&self, stack: &Stack, number: u32) -> Result<Revision, ApiError> {
+        let number = if number == 0 { previous_revision(stack).unwrap_or_default() } else { number };
+        let Some(old) = stack.revisions.get(&number) else {
+            let kept: Vec<_> = stack.revisions.keys().map(u32::to_string).collect();
+            return Err(ApiError::NotFound(format!(
+                "revision: there is no such one, or no earlier one that has worked; the stack has {}",
+                kept.join(", ")
+            )));
+        };
+        Ok(self.revision(
+            Some(stack),
+            &format!("rollback to {number}"),
+            old.services.clone(),
+            old.secrets.clone(),
+        ))
+    }
+
+    /// Returns the newest revision, but with the service as it runs or is about to. An update that was rolled back stays so.
+    fn restart(&self, stack: &Stack, name: &str) -> Result<Revision, ApiError> {
+        let spec =
+            stack.services.get(name).and_then(|service| stack.spec(name, service.next.or(service.revision)?));
+        let Some((spec, newest)) =
+            spec.filter(|spec| spec.job.is_none()).zip(stack.revisions.values().next_back())
+        else {
+            return Err(ApiError::Denied(StackError::Unknown("running service", name.to_owned()).into()));
+        };
+        let (mut spec, mut services) = (ServiceSpec::clone(spec), newest.services.clone());
+        spec.template.restarted_in = stack.revision() + 1;
+        spec.template.update_fingerprint();
+        services.insert(name.to_owned(), Arc::new(spec));
+        Ok(self.revision(Some(stack), "restart", services, newest.secrets.clone()))
+    }
+
+    fn revision(
+        &self,
+        stack: Option<&Stack>,
+        cause: &str,
+        services: BTreeMap<String, Arc<ServiceSpec>>,
+        secrets: BTreeSet<String>,
+    ) -> Revision {
+        let old = stack.and_then(|stack| stack.revisions.values().next_back()).map(|newest| &newest.services);
+        let names = services.keys().chain(old.into_iter().flat_map(BTreeMap::keys));
+        let changed: BTreeSet<_> =
+            names.filter(|name| services.get(*name) != old.and_then(|old| old.get(*name))).collect();
+        let description =
+            format!("{cause}: {}", mesarch_cluster_view::format::first_few(changed.into_iter()));
+        Revision {
+            services,
+            author: self.author.clone(),
+            description,
+            at: self.wall,
+            secrets,
+            has_failed: false,
+        }
+    }
+
+    fn compile(
+        &self,
+        stack: Option<&Stack>,
+        owner: &Owner,
+        definition: &Definition,
+    ) -> Result<Revision, ApiError> {
+        // First, so that no error reveals which secrets exist.
+        for service in &definition.services {
+            let allowed = service
+                .task
+                .iter()
+                .try_for_each(|task| check_task(&self.permissions, &owner.user, &owner.role, task));
+            allowed.map_err(|forbidden| forbidden.in_service(&service.name))?;
+        }
+        let (context, mut copied) = (self.validation_context(owner), Copied::default());
+        let compiled = compile(&definition.services, |name, task| {
+            self.copy_secrets(task, &mut copied)?;
+            validate_template(task, &context)?;
+            // Also if an administrator deploys: the template must not depend on the caller.
+            if let Some(team) = self.state().security().teams.get(owner.role.top_level()) {
+                task.command.iter_mut().for_each(|command| team::mark(command, &team.name));
+            }
+            let running = stack.and_then(|stack| stack.current_spec(name)).map(|spec| &spec.template.task);
+            secrets::seal(task, owner.framework.as_str(), &self.ring, running);
+            Ok(())
+        });
+        let mut services = compiled.map_err(|errors| invalid(lines(&errors)))?;
+        carry_over(stack, &mut services, definition.pull);
+        Ok(self.revision(stack, "deploy", services, copied.names))
+    }
+
+    fn validation_context(&self, owner: &Owner) -> Context {
+        Context {
+            framework: owner.framework.clone(),
+            role: owner.role.clone(),
+            agent: None,
+            executors: BTreeMap::new(),
+            shares_cgroups: BTreeMap::new(),
+            is_memory_limited: is_memory_limited(self.state(), &owner.role),
+            security: TaskSecurity {
+                permissions: self.permissions.clone(),
+                framework_user: owner.user.clone(),
+                stored: self.state().security().clone(),
+                ring: self.ring.clone(),
+            },
+        }
+    }
+
+    /// Replaces references by values, so that all instances of a revision are equal, whenever they start.
+    fn copy_secrets(&self, task: &mut TaskInfo, copied: &mut Copied) -> Result<(), String> {
+        secrets::validate(task, self.state().security())?;
+        for secret in secrets_mut(task) {
+            let Some(reference) = &secret.reference else { continue };
+            let data = secrets::open(secret, "", self.state().security(), &self.ring)?;
+            copied.names.insert(reference.name.clone());
+            copied.bytes += data.len();
+            if copied.bytes > COPIED_BYTES_MAX {
+                return Err(format!("secrets: their values exceed {COPIED_BYTES_MAX} bytes in the stack"));
+            }
+            *secret = Secret {
+                r#type: Some(secret::Type::Value.into()),
+                reference: None,
+                value: Some(secret::Value { data }),
+            };
+        }
+        Ok(())
+    }
+}
+
+/// The last revision that has not failed, and that differs from the newest one by more than restarts.
+fn previous_revision(stack: &Stack) -> Option<u32> {
+    let newest = stack.revisions.values().next_back()?;
+    let is_equal = |(old, new): (&Arc<ServiceSpec>, &Arc<ServiceSpec>)| {
+        old.template.runs_like(&new.template)
+            && **new == ServiceSpec { template: new.template.clone(), ..ServiceSpec::clone(old) }
+    };
+    let differs = |old: &Revision| {
+        old.services.keys().ne(newest.services.keys())
+            || !old.services.values().zip(newest.services.values()).all(is_equal)
+    };
+    stack
+        .revisions
+        .iter()
+        .rfind(|(_, old)| !old.has_failed && (newest.has_failed || differs(old)))
+        .map(|(number, _)| *number)
+}
+
+/// Keeps long texts out of the log.
+fn check_name(field: &str, name: &str) -> Result<String, ApiError> {
+    if !valid_text_id(name) {
+        return Err(invalid(format!(
+            "{field}: must have 1 to 255 bytes, without slashes and control characters"
+        ))
+        .into());
+    }
+    Ok(name.to_owned())
+}
+
+fn lines(errors: &[String]) -> String {
+    let shown = errors.iter().take(ERRORS_MAX).map(|error| format!("{error:.ERROR_CHARS_MAX$}"));
+    let more = (errors.len() > ERRORS_MAX).then(|| format!("and {} more errors", errors.len() - ERRORS_MAX));
+    Vec::from_iter(shown.chain(more)).join("\n")
+}

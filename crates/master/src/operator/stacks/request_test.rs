@@ -1,0 +1,386 @@
+//! Tests of the permissions for stacks, and of their secrets.
+
+use std::sync::Arc;
+
+use mesarch_proto::stack::{
+    AssignVolume, ChangeRequest, Definition, Remove, Scale, Service, StopRuns, change_request::Change,
+};
+use mesarch_services_core::{Simulation, framework_spec, template_task};
+use mesarch_state::{
+    Command, Outcome, Published, State,
+    command::{
+        AgentSpec, AttachAgent, BeginTerm, Inventory, InventoryTask, RegisterAgent, SecurityChange, TaskSpec,
+    },
+};
+use mesarch_types::{
+    ClusterId, TaskState,
+    acl::{Acls, Entity, Permissions, Rule},
+    team::{ReadAccess, Rights},
+};
+use serde_json::{Value, json};
+
+use super::request::{Prepared, Translator};
+use crate::security::{KeyRing, secrets::stored_purpose, stacks::check_may_manage};
+
+/// A cluster with one agent, and with the teams `shop` and `blog`.
+struct Cluster(Simulation);
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self(Simulation {
+            state: State::new(),
+            index: 0,
+            now: Default::default(),
+            wall: Default::default(),
+        });
+        cluster.0.apply(Command::BeginTerm(BeginTerm {
+            cluster: ClusterId([1; 16]),
+            incarnation: 1,
+            level: 1,
+            policy: None,
+        }));
+        let (info, total, attributes, capabilities, version) = Default::default();
+        let spec = AgentSpec {
+            info,
+            hostname: "node".into(),
+            port: 1,
+            total,
+            attributes,
+            capabilities,
+            version,
+            ip: None,
+        };
+        cluster.0.apply(Command::RegisterAgent(RegisterAgent {
+            nonce: [1; 16],
+            spec,
+            link: Default::default(),
+        }));
+        ["shop", "blog"].into_iter().for_each(|team| cluster.add_team(team));
+        cluster
+    }
+
+    fn add_team(&mut self, name: &str) {
+        let add = SecurityChange::AddTeam { name: name.into(), unix_user: Some(name.into()) };
+        assert_eq!(self.0.apply(Command::Secure(add)), Outcome::Done);
+    }
+
+    fn set_secret(&mut self, name: &str, value: &str) {
+        let sealed = KeyRing::default().current().seal(&stored_purpose(name), value.as_bytes());
+        assert_eq!(
+            self.0.apply(Command::Secure(SecurityChange::SetSecret(name.into(), sealed.into()))),
+            Outcome::Done
+        );
+    }
+
+    /// The permissions of a member of these teams, whom these lists allow everything.
+    fn user(&self, teams: &[&str], lists: &[&str]) -> Arc<Permissions> {
+        let lists = lists
+            .iter()
+            .map(|list| (list.to_string(), vec![Rule { principals: Entity::Any, objects: Entity::Any }]))
+            .collect();
+        let teams = teams.iter().map(|team| (*self.0.state.security().teams[*team]).clone()).collect();
+        Arc::new(
+            Acls { permissive: false, lists }
+                .permissions_with(Some("user"), Rights { teams, read_access: None }),
+        )
+    }
+
+    /// Applies a change. Returns the error of the checks, or an empty text.
+    fn change(&mut self, permissions: &Arc<Permissions>, stack: &str, change: Change) -> String {
+        let published = Arc::new(Published { state: self.0.state.clone(), index: self.0.index });
+        let translator = Translator {
+            published,
+            permissions: permissions.clone(),
+            author: "user".into(),
+            ring: KeyRing::default(),
+            wall: self.0.wall,
+            now: self.0.now,
+        };
+        match translator.translate(ChangeRequest {
+            stack: stack.into(),
+            idempotency_key: String::new(),
+            change: Some(change),
+        }) {
+            Ok(Prepared::Command(command)) => drop(self.0.apply(Command::ChangeStack(*command))),
+            Ok(_) => panic!("no command"),
+            Err(error) => return error.to_string(),
+        }
+        self.0.step(stack);
+        String::new()
+    }
+
+    #[track_caller]
+    fn expect(&mut self, permissions: &Arc<Permissions>, stack: &str, change: Change, error: &str) {
+        let actual = self.change(permissions, stack, change.clone());
+        assert!(actual.contains(error) && actual.is_empty() == error.is_empty(), "{change:?}: {actual:?}");
+    }
+
+    fn revision(&self, stack: &str) -> u32 {
+        self.0.state.stack(stack).unwrap().revision()
+    }
+}
+
+/// A definition with the service `web`, whose task has these further fields.
+fn definition(role: &str, fields: Value) -> Definition {
+    let mut task = json!({"name": "", "task_id": {"value": ""}, "agent_id": {"value": ""}, "command": {"value": "true"}});
+    task.as_object_mut().unwrap().extend(fields.as_object().cloned().unwrap_or_default());
+    let web =
+        Service { name: "web".into(), task: serde_json::from_value(task).unwrap(), ..Service::default() };
+    Definition { services: vec![web], role: role.into(), ..Definition::default() }
+}
+
+fn deploy(role: &str, fields: Value) -> Change {
+    Change::Deploy(definition(role, fields))
+}
+
+fn with_secret(name: &str) -> Value {
+    let variable = json!({"name": "KEY", "type": "SECRET", "secret": {"type": "REFERENCE", "reference": {"name": name}}});
+    json!({"command": {"value": "true", "environment": {"variables": [variable]}}})
+}
+
+fn with_volume() -> Value {
+    let volume = json!({"mode": "RW", "container_path": "/a", "source": {"type": "DOCKER_VOLUME", "docker_volume": {"name": "data"}}});
+    json!({"container": {"type": "DOCKER", "docker": {"image": "db", "network": "BRIDGE"}, "volumes": [volume]}})
+}
+
+fn starting_changes() -> [Change; 6] {
+    let scale = Change::Scale(Scale { service: "web".into(), replicas: 2 });
+    let assign = Change::AssignVolume(AssignVolume { volume: "data".into(), agent: "S1".into() });
+    [
+        Change::Rollback(1),
+        Change::SetPaused(false),
+        scale,
+        Change::Restart("web".into()),
+        Change::RunJob("web".into()),
+        assign,
+    ]
+}
+
+fn stopping_changes() -> [Change; 3] {
+    [
+        Change::StopRuns(StopRuns { job: "web".into(), run: 0 }),
+        Change::SetPaused(true),
+        Change::Remove(Remove {}),
+    ]
+}
+
+#[test]
+fn only_its_team_and_the_acl_manage_a_stack() {
+    let mut cluster = Cluster::new();
+    let (alice, bob) = (cluster.user(&["shop"], &[]), cluster.user(&["blog"], &[]));
+    let reader = Arc::new(
+        Acls::default()
+            .permissions_with(None, Rights { teams: Vec::new(), read_access: Some(ReadAccess::Cluster) }),
+    );
+    let launcher = cluster.user(&[], &["register_frameworks", "run_tasks"]);
+    cluster.expect(&launcher, "a", deploy("shop", Value::Null), "manage_stacks");
+    cluster.expect(
+        &cluster.user(&["shop", "blog"], &[]),
+        "a",
+        deploy("", Value::Null),
+        "choose one with --team",
+    );
+    cluster.expect(&alice, "a", deploy("", Value::Null), "");
+    cluster.expect(&bob, "a", deploy("", Value::Null), "a stack of another team has this name");
+    cluster.expect(&alice, "a", deploy("shop/other", Value::Null), "role: cannot change");
+    cluster.expect(&alice, "a", deploy("shop", Value::Null), "");
+    cluster.expect(
+        &alice,
+        "a",
+        Change::Deploy(Definition { is_run: true, ..definition("", Value::Null) }),
+        "is in use",
+    );
+    cluster.expect(&cluster.user(&[], &["manage_stacks"]), "a", Change::SetPaused(true), "");
+    cluster.expect(
+        &cluster.user(&[], &["manage_stacks"]),
+        "a",
+        Change::SetPaused(false),
+        "register_frameworks",
+    );
+    for change in starting_changes().into_iter().chain(stopping_changes()) {
+        cluster.expect(&bob, "a", change.clone(), "there is no stack a");
+        cluster.expect(&reader, "a", change.clone(), "manage_stacks");
+        cluster.expect(&alice, "a", change, "");
+    }
+}
+
+#[test]
+fn a_member_may_stop_but_not_start_what_an_administrator_has_deployed() {
+    let mut cluster = Cluster::new();
+    let (alice, admin, denied) = (
+        cluster.user(&["shop"], &[]),
+        Permissions::all(),
+        "services.web: Not authorized: the ACL 'run_privileged",
+    );
+    cluster.expect(
+        &alice,
+        "a",
+        Change::Deploy(Definition { user: "root".into(), ..definition("", Value::Null) }),
+        "run_tasks",
+    );
+    cluster.expect(&admin, "a", deploy("shop", with_volume()), "");
+    // An update that fails would return to the privileged revision.
+    starting_changes()
+        .into_iter()
+        .chain([deploy("", Value::Null)])
+        .for_each(|change| cluster.expect(&alice, "a", change, denied));
+    stopping_changes().into_iter().for_each(|change| cluster.expect(&alice, "a", change, ""));
+
+    let mut renamed = definition("", Value::Null);
+    renamed.services[0].name = "other".into();
+    cluster.expect(&admin, "b", deploy("shop", with_volume()), "");
+    cluster.expect(&alice, "b", Change::Deploy(renamed), "");
+    cluster.expect(&alice, "b", Change::Rollback(0), denied);
+}
+
+#[test]
+fn a_revision_from_before_its_team_is_privileged() {
+    let mut cluster = Cluster::new();
+    let launcher = cluster.user(&[], &["manage_stacks", "register_frameworks", "run_tasks"]);
+    cluster.expect(
+        &launcher,
+        "a",
+        Change::Deploy(Definition { user: "new".into(), ..definition("new", Value::Null) }),
+        "",
+    );
+    cluster.add_team("new");
+    cluster.expect(&cluster.user(&["new"], &[]), "a", Change::Restart("web".into()), "run_privileged");
+}
+
+#[test]
+fn a_volume_belongs_to_the_team_that_has_used_it_first() {
+    let mut cluster = Cluster::new();
+    let [alice, bob] = ["shop", "blog"].map(|team| cluster.user(&[team], &["run_privileged_containers"]));
+    let agent = cluster.0.state.agents().next().unwrap().id.to_string();
+    cluster.expect(&alice, "a", deploy("", with_volume()), "");
+    cluster.expect(&alice, "a", Change::AssignVolume(AssignVolume { volume: "data".into(), agent }), "");
+    cluster.expect(&alice, "b", deploy("", with_volume()), "");
+    cluster.expect(
+        &bob,
+        "c",
+        deploy("", with_volume()),
+        "the volume data belongs to a stack of another team",
+    );
+}
+
+#[test]
+fn secrets_are_copied_and_sealed_and_only_a_new_value_makes_a_revision() {
+    let mut cluster = Cluster::new();
+    let (alice, admin) = (cluster.user(&["shop"], &[]), Permissions::all());
+    ["shop/key", "blog/key"].into_iter().for_each(|name| cluster.set_secret(name, "swordfish"));
+    for (name, error) in [
+        ("blog/key", "use_secrets"),
+        ("blog/none", "use_secrets"),
+        ("shop/none", "no secret"),
+        ("shop/key", ""),
+    ] {
+        cluster.expect(&alice, "a", deploy("", with_secret(name)), error);
+    }
+    let template = &cluster.0.state.stack("a").unwrap().spec("web", 1).unwrap().template;
+    let text = String::from_utf8_lossy(&template.task);
+    assert!(!text.contains("swordfish") && !text.contains("shop/key"));
+    assert!(mesarch_mesos_api::team::is_marked(&template_task(template).command.unwrap()));
+
+    cluster.expect(&alice, "a", Change::Restart("web".into()), "");
+    cluster.expect(&admin, "a", deploy("", with_secret("blog/key")), "belongs to shop");
+    cluster.expect(&admin, "a", deploy("shop", with_secret("shop/key")), "");
+    assert_eq!(cluster.revision("a"), 2);
+    cluster.set_secret("shop/key", "tuna");
+    cluster.expect(&alice, "a", deploy("", with_secret("shop/key")), "");
+    assert_eq!(cluster.revision("a"), 3);
+}
+
+#[test]
+fn a_task_is_validated_and_its_secrets_are_bounded() {
+    let (mut cluster, admin) = (Cluster::new(), Permissions::all());
+    cluster.expect(&admin, "A", deploy("", Value::Null), "name: must");
+    cluster.expect(
+        &admin,
+        "a",
+        deploy("", json!({"kill_policy": {"grace_period": {"nanoseconds": -1}}})),
+        "services.web: Task's",
+    );
+    cluster.set_secret("large", &"x".repeat(64 << 10));
+    let one = definition("", with_secret("large"));
+    let services =
+        (0..17).map(|number| Service { name: format!("s{number}"), ..one.services[0].clone() }).collect();
+    cluster.expect(&admin, "a", Change::Deploy(Definition { services, ..one }), "their values exceed");
+}
+
+#[test]
+fn a_rollback_skips_restarts_and_failed_revisions() {
+    let (mut cluster, admin) = (Cluster::new(), Permissions::all());
+    let version = |number: u8| deploy("", json!({"command": {"value": number.to_string()}}));
+    [1, 2].into_iter().for_each(|number| cluster.expect(&admin, "a", version(number), ""));
+    cluster.0.now.0 += 3_600_000;
+    cluster.0.step("a");
+    for change in [version(3), Change::Restart("web".into()), Change::Rollback(0)] {
+        cluster.expect(&admin, "a", change, "");
+    }
+    assert_eq!(cluster.0.state.stack("a").unwrap().revisions[&5].description, "rollback to 1: web");
+}
+
+#[test]
+fn a_stack_that_is_newer_than_the_backup_is_adopted_and_never_runs_twice() {
+    let mut cluster = Cluster::new();
+    let (alice, bob, file) =
+        (cluster.user(&["shop"], &[]), cluster.user(&["blog"], &[]), || deploy("", Value::Null));
+    cluster.expect(&alice, "a", file(), "");
+    cluster.0.apply(Command::BeginTerm(BeginTerm {
+        cluster: ClusterId([1; 16]),
+        incarnation: 2,
+        level: 1,
+        policy: None,
+    }));
+    cluster.expect(&alice, "b", file(), "just restored");
+    cluster.0.now.0 += 15_000;
+
+    let (info, resources, launch, link, stored) = Default::default();
+    let spec = TaskSpec { id: "task".into(), info, resources, executor: None };
+    let task = InventoryTask {
+        framework: "newer".into(),
+        launch,
+        spec,
+        state: TaskState::Running,
+        acknowledged: None,
+    };
+    let frameworks = vec![("newer".into(), framework_spec("a", &"shop".into(), "shop").info)];
+    let inventory = Some(Inventory { tasks: vec![task], frameworks, ..Inventory::default() });
+    let agent = cluster.0.state.agents().next().unwrap().id.clone();
+    cluster.0.apply(Command::AttachAgent(AttachAgent {
+        agent,
+        link,
+        spec: None,
+        inventory,
+        stored,
+        nonce: None,
+    }));
+    cluster.expect(&alice, "a", file(), "mesarch stack rm a");
+    cluster.expect(&alice, "a", Change::SetPaused(false), "mesarch stack rm a");
+    cluster.expect(&alice, "a", Change::Remove(Remove {}), "");
+    cluster.expect(&bob, "a", file(), "another team");
+    cluster.expect(&Permissions::all(), "a", file(), "with the role shop");
+    cluster.expect(&alice, "a", file(), "");
+    assert_eq!(cluster.0.state.stack("a").unwrap().framework.as_str(), "newer");
+}
+
+#[test]
+fn a_run_has_the_permissions_of_a_framework() {
+    let mut cluster = Cluster::new();
+    let launcher = cluster.user(&[], &["register_frameworks", "run_tasks"]);
+    let mut run = Definition { is_run: true, ..definition("", Value::Null) };
+    cluster.expect(&launcher, "run-a", Change::Deploy(run.clone()), "only jobs");
+    run.services[0].job = Some(Default::default());
+    cluster.expect(&launcher, "a", Change::Deploy(run.clone()), "begins with run-");
+    cluster.expect(&launcher, "run-a", Change::Deploy(run), "");
+    cluster.expect(&launcher, "run-a", deploy("", Value::Null), "is in use");
+    cluster.expect(&launcher, "run-a", Change::Remove(Remove {}), "");
+    for (list, is_allowed) in
+        [("register_frameworks", false), ("manage_stacks", false), ("teardown_frameworks", true)]
+    {
+        assert_eq!(
+            check_may_manage(&cluster.user(&[], &[list]), "other", &"*".into(), Some("user")).is_ok(),
+            is_allowed
+        );
+    }
+}

@@ -1,0 +1,535 @@
+//! Checks the definition that a client has sent, and fills in its defaults. Errors name the fields as Compose files do.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    sync::Arc,
+};
+
+use mesarch_mesos_api::convert::{
+    ResourceForm, constraints_from_v1, requested_resources_from_v1, resource_to_v1,
+};
+use mesarch_proto::{
+    fields,
+    mesos::v1::{
+        self, HealthCheck, TaskInfo, health_check,
+        scheduler::{
+            OfferConstraints,
+            offer_constraints::{RoleConstraints, role_constraints::Group},
+        },
+    },
+    stack as pb,
+};
+use mesarch_state::{
+    command::FrameworkSpec,
+    model::stack::{
+        Condition, JobSpec, Overlap, PRINCIPAL_PREFIX, Placement, Port, REPLICAS_MAX, RestartPolicy,
+        ServiceSpec, Stack, Template, UpdatePolicy,
+    },
+};
+use mesarch_types::{
+    FrameworkCapabilities, FrameworkCapability, Millis, Quantities, Resource, Role, START_INTERVAL_LABEL,
+    Scalar, cbor,
+};
+use prost::Message;
+
+use crate::{diff::duration, schedule::Schedule, task::has_own_network};
+
+/// The services of a revision, by name.
+type Services = BTreeMap<String, Arc<ServiceSpec>>;
+
+const SERVICES_MAX: usize = 100;
+const REVISION_BYTES_MAX: usize = 1 << 20;
+const NAME_BYTES_MAX: usize = 63;
+const PORTS_MAX: usize = 64;
+const RESOURCES_MAX: usize = 16;
+const CONSTRAINTS_MAX: usize = 32;
+/// Maximum number of regular expressions in the constraints of a stack. Each decision compiles them.
+const PATTERNS_MAX: usize = 8;
+const SPREAD_MAX: usize = 8;
+const SECOND: u64 = 1000;
+const DAY: u64 = 86_400 * SECOND;
+const DURATION_MAX: u64 = 366 * DAY;
+/// The reservation of an instance that names none: 0.1 cores and 128 MB.
+const RESERVATION_DEFAULT: [(&str, Scalar); 2] = [("cpus", Scalar(100)), ("mem", Scalar(128_000))];
+
+/// Returns true for a DNS label in lower case.
+pub fn is_stack_name(name: &str) -> bool {
+    is_service_name(name)
+        && !name.ends_with('-')
+        && !name.contains(|letter: char| letter == '_' || letter.is_ascii_uppercase())
+}
+
+fn is_service_name(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX
+        && name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_'))
+}
+
+/// Describes the framework of a stack.
+pub fn framework_spec(name: &str, role: &Role, user: &str) -> FrameworkSpec {
+    use FrameworkCapability::{
+        GpuResources, MultiRole, PartitionAware, ReservationRefinement, TaskKillingState,
+    };
+    /// After a restore, agents report stacks that the backup lacks. Their tasks must run on until a deploy adopts them.
+    const FAILOVER_SECONDS: u32 = 100 * 365 * 86_400;
+    let capabilities = FrameworkCapabilities::from_iter([
+        GpuResources,
+        MultiRole,
+        PartitionAware,
+        ReservationRefinement,
+        TaskKillingState,
+    ]);
+    let principal = format!("{PRINCIPAL_PREFIX}{name}");
+    let info = v1::FrameworkInfo {
+        name: name.to_owned(),
+        user: user.to_owned(),
+        principal: Some(principal.clone()),
+        roles: vec![role.to_string()],
+        checkpoint: Some(true),
+        failover_timeout: Some(FAILOVER_SECONDS.into()),
+        capabilities: capabilities
+            .numbers()
+            .map(|number| v1::framework_info::Capability { r#type: Some(number) })
+            .collect(),
+        ..v1::FrameworkInfo::default()
+    };
+    FrameworkSpec {
+        info: info.encode_to_vec().into(),
+        name: name.into(),
+        user: user.into(),
+        principal: Some(principal.into()),
+        roles: [role.clone()].into(),
+        capabilities,
+        checkpoint: true,
+        failover_timeout: Millis::from_secs(FAILOVER_SECONDS.into()),
+        rules: Arc::default(),
+    }
+}
+
+/// Converts the services of a definition to their stored form. `prepare` gets the name and the task of each, with its resources.
+/// It validates the task, and seals its secrets.
+///
+/// # Errors
+/// Returns all errors, each in the form `services.NAME: FIELD: message`.
+pub fn compile(
+    services: &[pb::Service],
+    mut prepare: impl FnMut(&str, &mut TaskInfo) -> Result<(), String>,
+) -> Result<Services, Vec<String>> {
+    if !(1..=SERVICES_MAX).contains(&services.len()) {
+        return Err(vec![format!(
+            "services: a stack has from 1 to {SERVICES_MAX}, and not {}",
+            services.len()
+        )]);
+    }
+    let patterns: Vec<_> =
+        services.iter().flat_map(|service| &service.constraints).filter_map(pattern).collect();
+    // With the flag `i`, a short pattern can take seconds to compile. The compiler drops empty quotations.
+    let has_flags =
+        |pattern: &str| pattern.replace(r"\Q\E", "").split("(?").skip(1).any(|group| !group.starts_with(':'));
+    if patterns.len() > PATTERNS_MAX || patterns.iter().any(|pattern| has_flags(pattern)) {
+        return Err(vec![format!(
+            "constraints: at most {PATTERNS_MAX} regular expressions are allowed, with no flags such as (?i)"
+        )]);
+    }
+    let (mut compiled, mut errors) = (Services::new(), Vec::new());
+    for service in services {
+        let mut compiler = Compiler { service, errors: &mut errors };
+        compiler.require(
+            is_service_name(&service.name),
+            "name",
+            format_args!("must have at most {NAME_BYTES_MAX} letters, digits, - and _"),
+        );
+        compiler.require(!compiled.contains_key(&service.name), "name", "is used twice");
+        compiler.check_dependencies(services);
+        compiled.insert(service.name.clone(), Arc::new(compiler.spec(&mut prepare)));
+    }
+    errors.extend(
+        first_in_cycle(&compiled)
+            .map(|name| format!("services.{name:.64}: depends_on: the dependencies have a cycle")),
+    );
+    let bytes: usize = compiled.values().map(|spec| cbor::encoded_len(&**spec)).sum();
+    if bytes > REVISION_BYTES_MAX {
+        errors.push(format!(
+            "services: {bytes} bytes with files and secrets exceed the limit of {REVISION_BYTES_MAX}"
+        ));
+    }
+    if errors.is_empty() { Ok(compiled) } else { Err(errors) }
+}
+
+/// Keeps earlier restarts and pulls from making an equal template look new. With `pull`, all templates with an image are new.
+pub fn carry_over(stack: Option<&Stack>, services: &mut Services, pull: bool) {
+    for (name, spec) in services {
+        let template = &mut Arc::make_mut(spec).template;
+        let known = stack.and_then(|stack| {
+            let service = stack.services.get(name)?;
+            Some(&stack.spec(name, service.next.or(service.revision)?)?.template)
+        });
+        template.pulled_in = match known {
+            _ if pull && template.image().is_some() => stack.map_or(0, Stack::revision) + 1,
+            Some(known) if known.image() == template.image() => known.pulled_in,
+            _ => stack.and_then(|stack| last_pull(stack, template.image()?)).unwrap_or_default(),
+        };
+        template.restarted_in =
+            known.filter(|known| known.runs_like(template)).map_or(0, |known| known.restarted_in);
+        template.update_fingerprint();
+    }
+}
+
+/// The last revision in which any service has pulled an image with success.
+fn last_pull(stack: &Stack, image: &str) -> Option<u32> {
+    let specs = stack
+        .revisions
+        .values()
+        .filter(|revision| !revision.has_failed)
+        .flat_map(|revision| revision.services.values());
+    specs
+        .filter(|spec| spec.template.pulled_in > 0 && spec.template.image() == Some(image))
+        .map(|spec| spec.template.pulled_in)
+        .max()
+}
+
+fn pattern(constraint: &v1::scheduler::AttributeConstraint) -> Option<&str> {
+    use v1::scheduler::attribute_constraint::predicate::Predicate::{TextMatches, TextNotMatches};
+    match constraint.predicate.predicate.as_ref()? {
+        TextMatches(text) => Some(&text.regex),
+        TextNotMatches(text) => Some(&text.regex),
+        _ => None,
+    }
+}
+
+/// Returns a service that would wait forever, because it depends on a cycle.
+fn first_in_cycle(services: &Services) -> Option<&String> {
+    let mut waiting: BTreeSet<_> = services.keys().collect();
+    while let Some(free) = waiting
+        .iter()
+        .copied()
+        .find(|name| services[*name].depends_on.keys().all(|other| !waiting.contains(other)))
+    {
+        waiting.remove(free);
+    }
+    waiting.pop_first()
+}
+
+/// Converts one service, and collects its errors.
+struct Compiler<'a> {
+    service: &'a pb::Service,
+    errors: &'a mut Vec<String>,
+}
+
+impl Compiler<'_> {
+    fn fail(&mut self, error: impl Display) {
+        let line = format!("services.{:.64}: {:.1000}", self.service.name, error.to_string());
+        self.errors.push(line.replace(char::is_control, " "));
+    }
+
+    fn require(&mut self, holds: bool, field: &str, otherwise: impl Display) -> bool {
+        if !holds {
+            self.fail(format_args!("{field}: {otherwise}"));
+        }
+        holds
+    }
+
+    fn at_most(&mut self, field: &str, value: usize, max: usize) -> bool {
+        self.require(value <= max, field, format_args!("{value} exceed the limit of {max}"))
+    }
+
+    fn duration(&mut self, field: &str, millis: u64, min: u64, max: u64) -> Millis {
+        let [from, to] = [min, max].map(|limit| duration(Millis(limit)));
+        self.require((min..=max).contains(&millis), field, format_args!("must be from {from} to {to}"));
+        Millis(millis)
+    }
+
+    fn check_dependencies(&mut self, all: &[pb::Service]) {
+        if !self.at_most("depends_on", self.service.depends_on.len(), SERVICES_MAX) {
+            return;
+        }
+        for (name, condition) in &self.service.depends_on {
+            let job = all.iter().find(|other| other.name == *name).map(|other| other.job.as_ref());
+            let problem = match (job, pb::Condition::try_from(*condition)) {
+                (None, _) => "does not exist",
+                (_, Err(_)) => "has an unknown condition",
+                (Some(job), Ok(pb::Condition::Completed))
+                    if job.is_none_or(|job| !job.schedule.is_empty()) =>
+                {
+                    "never completes; give it `restart: \"no\"` and no schedule"
+                }
+                _ => continue,
+            };
+            self.fail(format_args!("depends_on: {name:.64} {problem}"));
+        }
+    }
+
+    fn spec(&mut self, prepare: impl FnOnce(&str, &mut TaskInfo) -> Result<(), String>) -> ServiceSpec {
+        let service = self.service;
+        self.at_most("deploy.replicas", service.replicas.unwrap_or_default() as usize, REPLICAS_MAX as usize);
+        self.require(
+            !service.is_global || service.replicas.is_none(),
+            "deploy.replicas",
+            "is not possible in a global mode",
+        );
+        let condition = |number: i32| match pb::Condition::try_from(number).unwrap_or_default() {
+            pb::Condition::Started => Condition::Started,
+            pb::Condition::Healthy => Condition::Healthy,
+            pb::Condition::Completed => Condition::Completed,
+        };
+        let gets_requests = !service.ports.is_empty() && service.job.is_none();
+        let shutdown_delay = service.shutdown_delay_ms.unwrap_or(if gets_requests { 10 * SECOND } else { 0 });
+        ServiceSpec {
+            template: self.template(prepare),
+            is_global: service.is_global,
+            replicas: service.replicas,
+            depends_on: service
+                .depends_on
+                .iter()
+                .take(SERVICES_MAX)
+                .map(|(name, number)| (name.clone(), condition(*number)))
+                .collect(),
+            placement: self.placement(),
+            update: self.update(),
+            restart: RestartPolicy {
+                delay: self.duration(
+                    "deploy.restart_policy.delay",
+                    service.restart_delay_ms.unwrap_or(SECOND),
+                    0,
+                    DURATION_MAX,
+                ),
+                // Instances that crash at once must not fill the log.
+                backoff_max: self.duration(
+                    "x-mesarch.backoff_max",
+                    service.backoff_max_ms.unwrap_or(60 * SECOND),
+                    SECOND,
+                    DURATION_MAX,
+                ),
+                only_on_failure: service.restart_only_on_failure,
+                replace_unreachable: service.replace_unreachable.unwrap_or(true),
+            },
+            shutdown_delay: self.duration("x-mesarch.shutdown_delay", shutdown_delay, 0, 3600 * SECOND),
+            job: service.job.as_ref().map(|job| self.job(job)),
+            labels: service.labels.clone(),
+        }
+    }
+
+    fn update(&mut self) -> UpdatePolicy {
+        let update = self.service.update.unwrap_or_default();
+        let monitor = self.duration(
+            "deploy.update_config.monitor",
+            update.monitor_ms.unwrap_or(10 * SECOND),
+            0,
+            DURATION_MAX,
+        );
+        let deadline =
+            self.duration("x-mesarch.deadline", update.deadline_ms.unwrap_or(600 * SECOND), 1, DURATION_MAX);
+        let is_possible = monitor < deadline || self.service.job.is_some();
+        self.require(
+            is_possible,
+            "x-mesarch.deadline",
+            format_args!("must be longer than `monitor`, which is {}", duration(monitor)),
+        );
+        UpdatePolicy {
+            parallelism: update
+                .parallelism
+                .map_or(1, |slots| if slots == 0 { REPLICAS_MAX } else { slots.min(REPLICAS_MAX) }),
+            delay: self.duration("deploy.update_config.delay", update.delay_ms, 0, DURATION_MAX),
+            monitor,
+            stop_first: update.stop_first,
+            pause_on_failure: update.pause_on_failure,
+            deadline,
+        }
+    }
+
+    fn placement(&mut self) -> Placement {
+        let service = self.service;
+        self.at_most("deploy.placement.preferences", service.spread.len(), SPREAD_MAX);
+        let mut constraints = Vec::new();
+        if !service.constraints.is_empty()
+            && self.at_most("deploy.placement.constraints", service.constraints.len(), CONSTRAINTS_MAX)
+        {
+            let groups = vec![Group { attribute_constraints: service.constraints.clone() }];
+            match constraints_from_v1(&OfferConstraints {
+                role_constraints: [(Role::any().to_string(), RoleConstraints { groups })].into(),
+            }) {
+                Ok(by_role) => {
+                    constraints.extend(by_role.values().flat_map(|all| all.groups().flatten()).cloned())
+                }
+                Err(error) => self.fail(format_args!("deploy.placement.constraints: {error}")),
+            }
+        }
+        let max_replicas_per_node = Some(service.max_replicas_per_node).filter(|limit| *limit > 0);
+        Placement { constraints, spread: service.spread.clone(), max_replicas_per_node }
+    }
+
+    fn job(&mut self, job: &pb::Job) -> JobSpec {
+        let schedule = Some(job.schedule.clone()).filter(|schedule| !schedule.is_empty());
+        let time_zone = if job.time_zone.is_empty() { "UTC" } else { &job.time_zone };
+        match schedule.as_ref().map(|schedule| Schedule::parse(schedule, time_zone)) {
+            Some(Err(error)) => self.fail(error),
+            Some(Ok(parsed)) if !parsed.recurs() => {
+                self.fail("x-mesarch.schedule: no date matches it in four years")
+            }
+            _ => {}
+        }
+        self.require(job.max_attempts != Some(0), "deploy.restart_policy.max_attempts", "must be at least 1");
+        self.require(pb::job::Overlap::try_from(job.overlap).is_ok(), "x-mesarch.overlap", "is unknown");
+        JobSpec {
+            schedule,
+            time_zone: time_zone.to_owned(),
+            overlap: match job.overlap() {
+                pb::job::Overlap::Skip => Overlap::Skip,
+                pb::job::Overlap::Allow => Overlap::Allow,
+                pb::job::Overlap::Replace => Overlap::Replace,
+            },
+            start_within: self.duration(
+                "x-mesarch.start_within",
+                job.start_within_ms.unwrap_or(3600 * SECOND),
+                SECOND,
+                7 * DAY,
+            ),
+            timeout: job
+                .timeout_ms
+                .map(|timeout| self.duration("x-mesarch.timeout", timeout, 1, DURATION_MAX)),
+            max_attempts: job.max_attempts.unwrap_or(1),
+        }
+    }
+
+    fn template(&mut self, prepare: impl FnOnce(&str, &mut TaskInfo) -> Result<(), String>) -> Template {
+        let mut task = self.service.task.clone().unwrap_or_default();
+        let is_plain =
+            task.command.is_some() && task.executor.is_none() && task.data.is_none() && task.check.is_none();
+        self.require(is_plain, "task", "must have a command, and no executor, data or check");
+        // Each launch writes both to the log.
+        let image_bytes = fields::TaskInfo(&task.encode_to_vec()).image().map_or(0, str::len);
+        self.require(
+            task.name.len().max(image_bytes) <= 1024,
+            "image",
+            "it and the name of the task must have at most 1024 bytes",
+        );
+        let (ports, resources) = (self.ports(), self.resources(&mut task));
+        self.complete_check(&mut task, &ports);
+        if let Err(error) = prepare(&self.service.name, &mut task) {
+            self.fail(error);
+        }
+        (task.task_id, task.agent_id, task.resources) = Default::default();
+
+        let mounts = || task.container.iter().flat_map(|container| &container.volumes);
+        let named = || mounts().filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
+        let is_host_path = |volume: &v1::Volume| {
+            volume.host_path.is_some()
+                || volume.source.as_ref().is_some_and(|source| source.host_path.is_some())
+        };
+        let mut template = Template {
+            task: task.encode_to_vec().into(),
+            resources,
+            ports,
+            volumes: named()
+                .filter(|volume| volume.driver.is_none())
+                .map(|volume| volume.name.clone())
+                .collect(),
+            writes_outside: named().next().is_some()
+                || mounts().any(|volume| is_host_path(volume) && volume.mode() == v1::volume::Mode::Rw),
+            ..Template::default()
+        };
+        self.require(
+            template.volumes.iter().all(|name| mesarch_types::valid_text_id(name)),
+            "volumes",
+            "a name must have 1 to 255 bytes, without slashes",
+        );
+        template.update_fingerprint();
+        template
+    }
+
+    fn ports(&mut self) -> Vec<Port> {
+        let (mut ports, mut fixed) = (Vec::new(), BTreeSet::new());
+        self.at_most("ports", self.service.ports.len(), PORTS_MAX);
+        for port in self.service.ports.iter().take(PORTS_MAX) {
+            self.require(port.target.max(port.host) <= u16::MAX.into(), "ports", "must be from 1 to 65535");
+            self.require(
+                port.host == 0 || fixed.insert((port.host, port.is_udp)),
+                "ports",
+                format_args!("{} is published twice", port.host),
+            );
+            let [target, host] = [port.target, port.host]
+                .map(|number| u16::try_from(number).ok().filter(|number| *number > 0));
+            ports.push(Port { target, host, is_udp: port.is_udp });
+        }
+        ports
+    }
+
+    /// Fills in the default reservations and limits, and returns the reservations.
+    fn resources(&mut self, task: &mut TaskInfo) -> Quantities {
+        const FIELD: &str = "deploy.resources";
+        self.at_most(FIELD, task.resources.len(), RESOURCES_MAX);
+        let given = requested_resources_from_v1(&task.resources)
+            .inspect_err(|error| self.fail(format_args!("{FIELD}: {error}")))
+            .unwrap_or_default();
+        let is_plain = |resource: &Resource| {
+            resource.counts_in_quota() && resource.disk.is_none() && resource.name.len() <= NAME_BYTES_MAX
+        };
+        self.require(given.iter().all(is_plain), FIELD, "must be plain amounts, without roles and disks");
+        let mut amounts = given.quantities();
+        for (name, default) in RESERVATION_DEFAULT {
+            let limit =
+                task.limits.entry(name.to_owned()).or_insert(v1::value::Scalar { value: f64::INFINITY });
+            if amounts.get_exact(name).is_none() {
+                amounts.set(
+                    name.into(),
+                    Scalar::from_f64(limit.value).filter(|limit| limit.0 > 0).unwrap_or(default),
+                );
+            }
+        }
+        task.resources = amounts
+            .iter()
+            .filter_map(|(name, amount)| {
+                resource_to_v1(&Resource::new(name.clone(), amount), ResourceForm::New)
+            })
+            .collect();
+        amounts
+    }
+
+    /// Adds the check of the first TCP port, and the label that makes a check fit rollouts.
+    fn complete_check(&mut self, task: &mut TaskInfo, ports: &[Port]) {
+        /// Time that a program without a check of its own has to open its port, in seconds.
+        const PORT_START_PERIOD: f64 = 600.0;
+        let service = self.service;
+        let tcp_targets = || {
+            ports.iter().filter(|port| !port.is_udp).map(|port| u32::from(port.target.unwrap_or_default()))
+        };
+        if task.health_check.is_none() && !service.disable_check && service.job.is_none() {
+            task.health_check = tcp_targets().next().map(|port| HealthCheck {
+                r#type: Some(health_check::Type::Tcp.into()),
+                tcp: Some(health_check::TcpCheckInfo { port, protocol: None }),
+                grace_period_seconds: Some(PORT_START_PERIOD),
+                ..HealthCheck::default()
+            });
+        }
+        let is_mapped = has_own_network(task);
+        let Some(check) = &mut task.health_check else { return };
+        check.delay_seconds = Some(0.0);
+        self.require(check.r#type.is_some(), "healthcheck", "has no type");
+        // Each change of the result is a log entry, and nothing replaces an unhealthy instance of a job.
+        let seconds_min = if service.job.is_some() { 1.0 } else { 0.1 };
+        self.require(
+            check.interval_seconds() >= seconds_min,
+            "healthcheck.interval",
+            format_args!("must be at least {seconds_min}s"),
+        );
+        if let Some(port) = check.http.as_ref().map(|http| http.port).or(check.tcp.map(|tcp| tcp.port)) {
+            let is_known = tcp_targets().any(|target| target == port)
+                || (is_mapped && (1..=u16::MAX.into()).contains(&port));
+            self.require(
+                is_known,
+                "x-mesarch.check.port",
+                format_args!("{port} is not among the TCP ports of the service"),
+            );
+        }
+        let interval = self.duration(
+            "healthcheck.start_interval",
+            service.start_interval_ms.unwrap_or(SECOND),
+            10,
+            DURATION_MAX,
+        );
+        let labels = &mut task.labels.get_or_insert_default().labels;
+        labels.retain(|label| label.key != START_INTERVAL_LABEL);
+        labels.push(v1::Label { key: START_INTERVAL_LABEL.to_owned(), value: Some(interval.0.to_string()) });
+    }
+}

@@ -1,0 +1,156 @@
+//! Describes the differences between two definitions of a service, without their sealed values.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo};
+use mesarch_state::model::stack::{Port, ServiceSpec, Template};
+use mesarch_types::Millis;
+
+use crate::task::template_task;
+
+/// Maximum length of a value in a difference, in characters. Longer values are only reported as changed.
+const VALUE_CHARS_MAX: usize = 120;
+
+/// Formats a duration as Compose files write it.
+pub(crate) fn duration(Millis(millis): Millis) -> String {
+    let units = [(3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let (size, unit) = units
+        .into_iter()
+        .find(|(size, _)| millis >= *size && millis.is_multiple_of(*size))
+        .unwrap_or((1, "ms"));
+    if millis == 0 { "0s".to_owned() } else { format!("{}{unit}", millis / size) }
+}
+
+/// Returns one line for each field that differs.
+pub(crate) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
+    let [old_fields, new_fields] = [old, new].map(Fields::of);
+    let names: BTreeSet<_> = old_fields.0.keys().chain(new_fields.0.keys()).collect();
+    let line = |name: &String| match (old_fields.0.get(name), new_fields.0.get(name)) {
+        (old, new) if old == new => None,
+        (Some(Value::Shown(old)), Some(Value::Shown(new))) => Some(format!("{name} {old} -> {new}")),
+        (None, Some(Value::Shown(new))) => Some(format!("{name} added: {new}")),
+        (None, _) => Some(format!("{name} added")),
+        (_, None) => Some(format!("{name} removed")),
+        _ => Some(format!("{name} changed")),
+    };
+    let mut lines: Vec<_> = names.into_iter().filter_map(line).collect();
+    if new.template.pulled_in > old.template.pulled_in {
+        lines.push("the image is pulled again".to_owned());
+    } else if lines.is_empty() && old.template != new.template {
+        lines.push(
+            if old.template.task == new.template.task { "restarted" } else { "the task changed" }.to_owned(),
+        );
+    }
+    lines
+}
+
+#[derive(PartialEq)]
+enum Value {
+    Shown(String),
+    /// Only compared.
+    Hidden(String),
+}
+
+/// The fields of a definition, under their names in Compose files.
+#[derive(Default)]
+struct Fields(BTreeMap<String, Value>);
+
+impl Fields {
+    fn of(spec: &ServiceSpec) -> Self {
+        let (mut fields, update, restart) = (Self::default(), &spec.update, &spec.restart);
+        fields.template(&spec.template);
+        fields.hide("depends_on", &spec.depends_on);
+        fields.hide("placement", &spec.placement);
+        fields.hide("deploy.labels", &spec.labels);
+        fields.show("parallelism", update.parallelism);
+        fields.show("order", if update.stop_first { "stop-first" } else { "start-first" });
+        fields.show("failure_action", if update.pause_on_failure { "pause" } else { "rollback" });
+        fields.show("restart", if restart.only_on_failure { "on-failure" } else { "any" });
+        fields.show("replace_unreachable", restart.replace_unreachable);
+        let durations = [
+            ("update_config.delay", update.delay),
+            ("monitor", update.monitor),
+            ("deadline", update.deadline),
+            ("restart_policy.delay", restart.delay),
+            ("backoff_max", restart.backoff_max),
+            ("shutdown_delay", spec.shutdown_delay),
+        ];
+        durations.into_iter().for_each(|(name, value)| fields.show(name, duration(value)));
+        if let Some(job) = &spec.job {
+            fields.show("schedule", job.schedule.as_deref().unwrap_or("none"));
+            fields.show("time_zone", &job.time_zone);
+            fields.show("overlap", format!("{:?}", job.overlap).to_lowercase());
+            fields.show("start_within", duration(job.start_within));
+            fields.show("timeout", job.timeout.map_or("none".to_owned(), duration));
+            fields.show("max_attempts", job.max_attempts);
+        }
+        fields
+    }
+
+    fn show(&mut self, name: &str, value: impl ToString) {
+        let text = value.to_string();
+        let is_short = text.chars().count() <= VALUE_CHARS_MAX && !text.contains('\n');
+        self.0.insert(name.to_owned(), if is_short { Value::Shown(text) } else { Value::Hidden(text) });
+    }
+
+    fn hide(&mut self, name: &str, value: impl std::fmt::Debug) {
+        self.0.insert(name.to_owned(), Value::Hidden(format!("{value:?}")));
+    }
+
+    fn template(&mut self, template: &Template) {
+        let task = template_task(template);
+        self.show("image", template.image().unwrap_or("none"));
+        self.show("ports", format!("[{}]", Vec::from_iter(template.ports.iter().map(port)).join(", ")));
+        template
+            .resources
+            .iter()
+            .for_each(|(name, amount)| self.show(&format!("reservation of {name}"), amount));
+        for (name, limit) in task.limits.iter().filter(|(_, limit)| limit.value.is_finite()) {
+            self.show(&format!("limit of {name}"), limit.value);
+        }
+        task.health_check.iter().for_each(|check| self.hide("healthcheck", check));
+        self.hide("stop_grace_period", task.kill_policy);
+        task.command.iter().for_each(|command| self.command(command));
+        task.container.iter().for_each(|container| self.container(container));
+    }
+
+    fn command(&mut self, command: &CommandInfo) {
+        let program = command.value.iter().filter(|value| command.arguments.first() != Some(value));
+        self.show(
+            "command",
+            format!("`{}`", Vec::from_iter(program.chain(&command.arguments).cloned()).join(" ")),
+        );
+        // URLs can contain passwords.
+        self.hide("fetch", &command.uris);
+        for variable in command.environment.iter().flat_map(|environment| &environment.variables) {
+            let name = format!("variable {:.64}", variable.name);
+            match &variable.secret {
+                Some(secret) => self.hide(&name, secret),
+                None => self.show(&name, variable.value()),
+            }
+        }
+    }
+
+    fn container(&mut self, container: &ContainerInfo) {
+        for volume in &container.volumes {
+            let is_file = volume.source.as_ref().is_some_and(|source| source.secret.is_some());
+            self.hide(
+                &format!("{} {:.255}", if is_file { "file" } else { "volume" }, volume.container_path),
+                volume,
+            );
+        }
+        let mut parameters = BTreeMap::<_, Vec<_>>::new();
+        for parameter in container.docker.iter().flat_map(|docker| &docker.parameters) {
+            parameters.entry(&parameter.key).or_default().push(parameter.value.as_str());
+        }
+        parameters
+            .into_iter()
+            .for_each(|(key, values)| self.show(&format!("Docker's {key:.64}"), values.join(", ")));
+    }
+}
+
+fn port(port: &Port) -> String {
+    let host = port.host.map_or("any".to_owned(), |host| host.to_string());
+    let target = port.target.map(|target| format!(":{target}")).unwrap_or_default();
+    format!("{host}{target}{}", if port.is_udp { "/udp" } else { "" })
+}

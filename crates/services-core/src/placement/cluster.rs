@@ -1,0 +1,270 @@
+//! The resources that are free or offered during one decision, and the offers that the stack still needs.
+
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mesarch_state::{
+    State,
+    command::{InstanceLaunch, OfferRules},
+    model::{
+        Agent, Offer,
+        stack::{SlotId, Stack, Template, WaitReason},
+    },
+};
+use mesarch_types::{
+    AgentId, Constraint, Constraints, Epoch, OfferId, PatternCache, Predicate, Quantities, Ranges, Resource,
+    Resources, Role, Selector, Value,
+};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::LAUNCHES_MAX;
+
+/// Maximum number of hosts in a request for offers. A stack that needs more asks for all.
+const HOSTS_MAX: usize = 200;
+/// Maximum number of different sizes in such a request. With more, the stack asks for offers of any size.
+const SIZES_MAX: usize = 16;
+/// Maximum number of offers that one step declines.
+const DECLINES_MAX: usize = 1000;
+
+/// The resources of one instance.
+pub(super) struct Allocation {
+    pub(super) resources: Resources,
+    /// In the order of the template.
+    pub(super) ports: Vec<u16>,
+}
+
+/// The cluster as all services of one decision see it.
+pub(crate) struct Cluster<'a> {
+    state: &'a State,
+    role: &'a Role,
+    version: Epoch,
+    offers: Vec<&'a Offer>,
+    /// The offered resources that no launch has taken.
+    offered: BTreeMap<&'a AgentId, Resources>,
+    /// Cache of the resources that neither tasks nor the choices of this decision use.
+    unused: BTreeMap<&'a AgentId, Resources>,
+    quota_used: OnceCell<Quantities>,
+    free_task_bytes: usize,
+    pub(super) patterns: PatternCache,
+    /// The agents that this decision has chosen for volumes.
+    pub(super) new_pins: BTreeMap<&'a str, &'a AgentId>,
+    wanted: Vec<(AgentId, Resources)>,
+    hosts: BTreeSet<&'a Arc<str>>,
+    sizes: Vec<Quantities>,
+    /// Hash of the slots that wait and of their agents. If it changes, an offer that was declined may be useful.
+    key: u64,
+}
+
+impl<'a> Cluster<'a> {
+    pub(crate) fn new(state: &'a State, stack: &'a Stack) -> Self {
+        let ids = state.framework(&stack.framework).into_iter().flat_map(|framework| &framework.offers);
+        let offers: Vec<_> = ids.filter_map(|id| state.offer(id)).collect();
+        let mut offered = BTreeMap::<_, Resources>::new();
+        for offer in &offers {
+            let sum = offered.entry(&offer.agent).or_default();
+            *sum = sum.saturating_add(&usable(&offer.resources.without_allocation(), &stack.role));
+        }
+        Self {
+            state,
+            role: &stack.role,
+            version: stack.version,
+            offers,
+            offered,
+            unused: BTreeMap::new(),
+            quota_used: OnceCell::new(),
+            free_task_bytes: state.free_task_bytes(&stack.role),
+            patterns: PatternCache::default(),
+            new_pins: BTreeMap::new(),
+            wanted: Vec::new(),
+            hosts: BTreeSet::new(),
+            sizes: Vec::new(),
+            key: 0,
+        }
+    }
+
+    pub(super) fn has_offer(&self, agent: &Agent) -> bool {
+        self.offered.contains_key(&agent.id)
+    }
+
+    /// Returns false if the team's share of memory has no room for a task of this size.
+    pub(super) fn reserve_task_bytes(&mut self, bytes: usize) -> bool {
+        self.free_task_bytes.checked_sub(bytes).map(|rest| self.free_task_bytes = rest).is_some()
+    }
+
+    /// Each attempt gets other dynamic ports, because a program outside of the cluster may use one.
+    fn port_seed(&self, agent: &Agent) -> u64 {
+        xxh3_64_with_seed(agent.id.as_str().as_bytes(), self.version.0)
+    }
+
+    fn unused(&mut self, agent: &'a Agent) -> &mut Resources {
+        let all = || Resources::sum(agent.ledger.offered().values().chain([agent.available()]));
+        self.unused.entry(&agent.id).or_insert_with(|| usable(&all(), self.role))
+    }
+
+    /// Returns the first agent whose unused resources are enough, even if they are offered to others.
+    pub(super) fn first_with_room(
+        &mut self,
+        agents: &[&'a Agent],
+        template: &Template,
+    ) -> Result<&'a Agent, WaitReason> {
+        let mut nearest = WaitReason::Resources;
+        for agent in agents {
+            match allocate(self.port_seed(agent), self.unused(agent), template) {
+                Ok(_) => return Ok(agent),
+                Err(reason) => nearest = nearest.max(reason),
+            }
+        }
+        Err(nearest)
+    }
+
+    /// Checks that an instance would fit on one of these agents if that had no tasks.
+    pub(crate) fn check_size(&self, agents: &[&Agent], template: &Template) -> Result<(), WaitReason> {
+        let mut results =
+            agents.iter().map(|agent| allocate(0, &usable(&agent.total(), self.role), template).map(drop));
+        let first = results.next().unwrap_or(Err(WaitReason::NoAgent));
+        first.or_else(|reason| results.find(Result::is_ok).unwrap_or(Err(reason)))
+    }
+
+    /// Takes the resources of an instance out of the offers of an agent.
+    pub(super) fn take_offered(&mut self, agent: &'a Agent, template: &Template) -> Option<Allocation> {
+        let seed = self.port_seed(agent);
+        let offered = self.offered.get_mut(&agent.id)?;
+        let allocation = allocate(seed, offered, template).ok()?;
+        *offered = offered.saturating_sub(&allocation.resources);
+        self.use_up(agent, &allocation.resources);
+        Some(allocation)
+    }
+
+    /// Sets resources aside for an instance that waits for their offer.
+    pub(super) fn expect(&mut self, agent: &'a Agent, template: &Template) {
+        if let Ok(Allocation { resources, .. }) =
+            allocate(self.port_seed(agent), self.unused(agent), template)
+        {
+            self.use_up(agent, &resources);
+            self.wanted.push((agent.id.clone(), resources));
+        }
+    }
+
+    fn use_up(&mut self, agent: &'a Agent, resources: &Resources) {
+        let unused = self.unused(agent);
+        *unused = unused.saturating_sub(resources);
+    }
+
+    /// Returns true if the role's tasks and reservations leave too little of its quota.
+    pub(super) fn exceeds_quota(&self, template: &Template) -> bool {
+        let team = Role::from(self.role.top_level());
+        let Some((quota, consumed)) = self.state.quota(&team).zip(self.state.consumed(&team)) else {
+            return false;
+        };
+        let used = self.quota_used.get_or_init(|| {
+            let offers = self.state.offers().filter(|offer| offer.role.top_level() == team.as_str());
+            offers.fold(consumed.clone(), |used, offer| {
+                used.saturating_sub(&offer.resources.filter(Resource::counts_in_quota).quantities())
+            })
+        });
+        let needed = used.saturating_add(&template.resources);
+        template
+            .resources
+            .iter()
+            .any(|(name, _)| quota.limits().get_exact(name).is_some_and(|limit| needed.get(name) > limit))
+    }
+
+    /// Asks for offers of these agents for a slot.
+    pub(super) fn ask(&mut self, service: &str, slot: SlotId, template: &Template, agents: &[&'a Agent]) {
+        let seed = xxh3_64(format!("{service} {slot:?} {:?}", template.fingerprint).as_bytes());
+        for agent in agents {
+            // A sum does not depend on the ranking, which changes with the tasks of other frameworks.
+            self.key = self.key.wrapping_add(xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed));
+            if self.hosts.len() <= HOSTS_MAX {
+                self.hosts.insert(&agent.spec.hostname);
+            }
+        }
+        if !self.sizes.contains(&template.resources) {
+            self.sizes.push(template.resources.clone());
+        }
+    }
+
+    /// The key and the rules of the request for offers; `None` if no slot needs any.
+    pub(crate) fn demand(&self) -> Option<(u64, OfferRules)> {
+        if self.hosts.is_empty() {
+            return None;
+        }
+        let mut rules = OfferRules::default();
+        let sizes = if self.sizes.len() <= SIZES_MAX { self.sizes.clone() } else { Vec::new() };
+        rules.min_allocatable.insert(self.role.clone(), sizes);
+        if self.hosts.len() <= HOSTS_MAX {
+            let group = |host: &&Arc<str>| {
+                vec![Constraint {
+                    selector: Selector::Hostname,
+                    predicate: Predicate::TextEquals(Arc::clone(host)),
+                }]
+            };
+            rules
+                .constraints
+                .insert(self.role.clone(), Constraints::stored(self.hosts.iter().map(group).collect()));
+        }
+        Some((self.key, rules))
+    }
+
+    /// The offers to decline. A full step keeps them for the next one.
+    pub(crate) fn unused_offers(&self, launches: &[InstanceLaunch]) -> Vec<OfferId> {
+        let used: BTreeSet<_> = launches.iter().map(|launch| &launch.agent).collect();
+        let unused =
+            self.offers.iter().filter(|offer| launches.len() < LAUNCHES_MAX && !used.contains(&offer.agent));
+        unused.take(DECLINES_MAX).map(|offer| offer.id.clone()).collect()
+    }
+
+    pub(crate) fn into_wanted(self) -> Vec<(AgentId, Resources)> {
+        self.wanted
+    }
+}
+
+/// Instances use neither revocable resources nor the volumes and disks of other frameworks.
+fn usable(resources: &Resources, role: &Role) -> Resources {
+    resources
+        .filter(|resource| resource.is_allocatable_to(role) && !resource.revocable && resource.disk.is_none())
+}
+
+/// Chooses the resources of one instance. Reserved ones come first, because they count against the quota anyway.
+fn allocate(seed: u64, pool: &Resources, template: &Template) -> Result<Allocation, WaitReason> {
+    let reserved = pool.filter(|resource| resource.reserved_role().is_some()).shrink_to(&template.resources);
+    let rest = pool.unreserved().shrink_to(&template.resources.saturating_sub(&reserved.quantities()));
+    let mut resources = reserved.saturating_add(&rest);
+    if !resources.quantities().contains(&template.resources) {
+        return Err(WaitReason::Resources);
+    }
+    let mut ports = vec![0; template.ports.len()];
+    let mut wanted: Vec<_> = template.ports.iter().enumerate().collect();
+    // A dynamic port must not take a fixed one.
+    wanted.sort_by_key(|(_, port)| port.host.is_none());
+    for (index, port) in wanted {
+        // TCP and UDP share one resource.
+        if let Some(number) = port.host.filter(|number| ports.contains(number)) {
+            ports[index] = number;
+            continue;
+        }
+        let (number, resource) =
+            find_port(&pool.saturating_sub(&resources), port.host, seed).ok_or(WaitReason::Ports)?;
+        (ports[index], resources) = (number, resources.saturating_add(&resource));
+    }
+    Ok(Allocation { resources, ports })
+}
+
+/// Finds the `wanted` port, or else one in the upper half of the free ones. Low ports stay free for the services that name them.
+fn find_port(pool: &Resources, wanted: Option<u16>, seed: u64) -> Option<(u16, Resources)> {
+    let invalid = Ranges::new([(0, 0), (u64::from(u16::MAX) + 1, u64::MAX)])?;
+    pool.iter().filter(|resource| &*resource.name == "ports").find_map(|resource| {
+        let Value::Ranges(ranges) = &resource.value else { return None };
+        let free = ranges.difference(&invalid);
+        let any = || {
+            let position = seed.checked_rem(free.count().div_ceil(2))?;
+            free.iter().flat_map(|range| range.begin..=range.end).nth_back(position as usize)
+        };
+        let number = wanted.map(u64::from).or_else(any).filter(|number| free.contains_number(*number))?;
+        let value = Ranges::new([(number, number)])?.into();
+        Some((number.try_into().ok()?, Resources::new([Resource { value, ..resource.clone() }]).ok()?))
+    })
+}

@@ -1,0 +1,117 @@
+//! A copy of the cluster in virtual time, in which offers come at once and the caller plays the programs.
+
+use mesarch_proto::mesos::v1::TaskStatus;
+use mesarch_state::{
+    Command, Outcome, State,
+    command::{IssueOffers, OfferItem, RecordUpdates, RescindOffers, StatusUpdate},
+    model::{Task, stack::Stack},
+};
+use mesarch_types::{AgentId, CommandStamp, Millis, Resources, Source, TaskState, UpdateUuid, WallMillis};
+use prost::Message;
+
+use crate::{Decision, decide};
+
+/// A state with a log and clocks of its own.
+#[derive(Clone, Debug)]
+pub struct Simulation {
+    /// The state after the last command.
+    pub state: State,
+    /// Log index of the last command.
+    pub index: u64,
+    /// Cluster time.
+    pub now: Millis,
+    /// Time of day.
+    pub wall: WallMillis,
+}
+
+impl Simulation {
+    /// Applies a command as the next log entry.
+    pub fn apply(&mut self, command: Command) -> Outcome {
+        self.index += 1;
+        let at = CommandStamp {
+            index: self.index,
+            position: 0,
+            term: self.state.term(),
+            now: self.now,
+            wall: self.wall,
+        };
+        self.state.apply(at, command).outcome
+    }
+
+    /// Makes one decision about a stack, applies its step, and offers what the stack wants. Returns the decision, and true if
+    /// the state has changed.
+    pub fn step(&mut self, name: &str) -> (Decision, bool) {
+        let Some(stack) = self.state.stack(name).cloned() else { return Default::default() };
+        let decision = decide(&self.state, &stack, self.now, self.wall);
+        let has_stepped =
+            decision.step.clone().is_some_and(|step| self.apply(Command::StepStack(step)) == Outcome::Done);
+        let has_offers = self.offer(&stack, &decision.wanted);
+        (decision, has_stepped || has_offers)
+    }
+
+    /// Returns true if an offer was possible. Other frameworks lose their offers, as they would after some time.
+    fn offer(&mut self, stack: &Stack, wanted: &[(AgentId, Resources)]) -> bool {
+        if wanted.is_empty() {
+            return false;
+        }
+        self.apply(Command::RescindOffers(RescindOffers {
+            offers: self.state.offers().map(|offer| offer.id.clone()).collect(),
+        }));
+        let item = |(agent, resources): &(AgentId, Resources)| {
+            Some(OfferItem {
+                framework: stack.framework.clone(),
+                role: stack.role.clone(),
+                agent: agent.clone(),
+                resources: resources.clone(),
+                framework_version: self.state.framework(&stack.framework)?.version,
+                agent_version: self.state.agent(agent)?.version,
+            })
+        };
+        let issue = IssueOffers {
+            policy: self.state.policy_version(),
+            items: wanted.iter().filter_map(item).collect(),
+        };
+        matches!(self.apply(Command::IssueOffers(issue)), Outcome::Issued(results) if results.iter().any(Result::is_ok))
+    }
+
+    /// Records an update of a task. `status` has its further fields.
+    pub fn report(&mut self, task: &Task, state: TaskState, status: TaskStatus) {
+        let update = StatusUpdate {
+            framework: task.framework.clone(),
+            task: task.spec.id.clone(),
+            launch: task.launch,
+            status: TaskStatus { state: state as i32, ..status }.encode_to_vec().into(),
+            state,
+            latest: state,
+            uuid: UpdateUuid(u128::from(self.index).to_le_bytes()),
+            source: Source::Executor,
+            reason: None,
+        };
+        self.apply(Command::RecordUpdates(RecordUpdates {
+            agent: task.agent.clone(),
+            updates: vec![update],
+        }));
+    }
+
+    /// Lets each task of a stack do what a good program does next. Returns true if any had something to do.
+    pub fn run_programs(&mut self, name: &str) -> bool {
+        let (state, before) = (self.state.clone(), self.index);
+        let Some(stack) = state.stack(name) else { return false };
+        for task in state.tasks_of(&stack.framework) {
+            let instance = stack.instance(&task.spec.id).map(|(_, instance)| instance);
+            let next = match task.state {
+                ended if ended.is_terminal() => ended,
+                _ if task.kill.is_some() => TaskState::Killed,
+                TaskState::Running if instance.is_some_and(|instance| instance.slot.run > 0) => {
+                    TaskState::Finished
+                }
+                TaskState::Running if instance.is_none_or(|instance| instance.is_healthy.is_some()) => {
+                    continue;
+                }
+                _ => TaskState::Running,
+            };
+            self.report(task, next, TaskStatus { healthy: Some(true), ..TaskStatus::default() });
+        }
+        self.index > before
+    }
+}

@@ -1,0 +1,151 @@
+//! The fields in which the task of an instance differs from its template.
+
+use mesarch_mesos_api::convert::{ResourceForm, agent_id, resources_to_v1};
+use mesarch_proto::mesos::v1::{
+    self, CommandInfo, ContainerInfo, Environment, HealthCheck, TaskInfo,
+    container_info::{
+        DockerInfo, MesosInfo,
+        docker_info::{Network, PortMapping},
+    },
+    environment::Variable,
+    health_check::{HttpCheckInfo, TcpCheckInfo},
+};
+use mesarch_state::{
+    State,
+    command::InstanceLaunch,
+    model::stack::{Port, ServiceSpec, Template},
+};
+use mesarch_types::Role;
+use prost::Message;
+
+use crate::decision::Context;
+
+/// Decodes the task of a template.
+pub fn template_task(template: &Template) -> TaskInfo {
+    TaskInfo::decode(template.task.clone()).expect("`compile` has encoded it")
+}
+
+/// Returns true if a quota limits the memory of a role. Its tasks then cannot use more than they reserve.
+pub fn is_memory_limited(state: &State, role: &Role) -> bool {
+    state.quota(&role.top_level().into()).is_some_and(|quota| quota.limits().get_exact("mem").is_some())
+}
+
+/// Returns true if the ports of a task are mapped into a container.
+pub(crate) fn has_own_network(task: &TaskInfo) -> bool {
+    let docker = task.container.as_ref().and_then(|container| container.docker.as_ref());
+    docker.is_some_and(|docker| docker.network() != Network::Host)
+}
+
+/// Encodes the overlay of the step's next launch. Merging appends to lists, and replaces other fields.
+pub(crate) fn overlay(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Vec<u8> {
+    let (stack, template, base) = (context.stack, &spec.template, template_task(&spec.template));
+    let position = u8::try_from(context.step.launches.len()).expect("a step has at most 100 launches");
+    let id = stack.task_id(&launch.service, launch.slot, template.fingerprint, position);
+    let default_name = || format!("{}_{}.{}", stack.name, launch.service, launch.slot.number);
+    let ports: Vec<_> = template.ports.iter().copied().zip(launch.ports.iter().copied()).collect();
+    let (is_mapped, digest) = (has_own_network(&base), stack.digests.get(&template.image_key));
+    // The quota may be newer than the revision.
+    let memory_limit =
+        is_memory_limited(context.state, &stack.role).then(|| template.resources.get("mem").to_f64());
+    TaskInfo {
+        name: Some(base.name).filter(|name| !name.is_empty()).unwrap_or_else(default_name),
+        task_id: v1::TaskId { value: id.to_string() },
+        agent_id: agent_id(&launch.agent),
+        resources: resources_to_v1(&launch.resources, ResourceForm::New),
+        limits: memory_limit
+            .into_iter()
+            .map(|value| ("mem".to_owned(), v1::value::Scalar { value }))
+            .collect(),
+        command: Some(CommandInfo {
+            environment: Some(environment(context, spec, launch)),
+            ..CommandInfo::default()
+        }),
+        health_check: base.health_check.map(|check| health_check(&check, &ports, is_mapped)),
+        container: base.container.map(|base| {
+            let must_pull = digest.is_none() && template.pulled_in > 0;
+            container(
+                base,
+                digest.and_then(Option::as_deref),
+                must_pull,
+                if is_mapped { &ports } else { &[] },
+            )
+        }),
+        ..TaskInfo::default()
+    }
+    .encode_to_vec()
+}
+
+fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Environment {
+    let variable = |name: &str, value: String| Variable {
+        name: name.to_owned(),
+        value: Some(value),
+        ..Variable::default()
+    };
+    let mut variables = vec![
+        variable("MESARCH_SLOT", launch.slot.number.to_string()),
+        variable("MESARCH_REVISION", launch.revision.to_string()),
+        variable("MESARCH_HOST", context.state.host_of(&launch.agent).to_owned()),
+    ];
+    variables.extend(
+        spec.job.as_ref().map(|_| variable("MESARCH_TASK_INDEX", (launch.slot.number - 1).to_string())),
+    );
+    variables.extend(
+        launch
+            .ports
+            .iter()
+            .enumerate()
+            .map(|(index, port)| variable(&format!("PORT{index}"), port.to_string())),
+    );
+    Environment { variables }
+}
+
+/// Points the check to the port on which the program listens.
+fn health_check(base: &HealthCheck, ports: &[(Port, u16)], is_mapped: bool) -> HealthCheck {
+    let actual = |target: u32| {
+        let found = ports
+            .iter()
+            .find(|(port, _)| !port.is_udp && u32::from(port.target.unwrap_or_default()) == target);
+        found.map_or(target, |(port, host)| port.target.filter(|_| is_mapped).unwrap_or(*host).into())
+    };
+    HealthCheck {
+        http: base
+            .http
+            .as_ref()
+            .map(|http| HttpCheckInfo { port: actual(http.port), ..HttpCheckInfo::default() }),
+        tcp: base.tcp.as_ref().map(|tcp| TcpCheckInfo { port: actual(tcp.port), protocol: None }),
+        ..HealthCheck::default()
+    }
+}
+
+fn container(
+    base: ContainerInfo,
+    digest: Option<&str>,
+    must_pull: bool,
+    ports: &[(Port, u16)],
+) -> ContainerInfo {
+    let pinned = |image: String| match digest {
+        Some(digest) if !image.contains('@') => format!("{image}@{digest}"),
+        _ => image,
+    };
+    let mapping = |(port, host): &(Port, u16)| PortMapping {
+        host_port: (*host).into(),
+        container_port: port.target.unwrap_or(*host).into(),
+        protocol: Some(if port.is_udp { "udp" } else { "tcp" }.to_owned()),
+    };
+    let docker = base.docker.map(|docker| DockerInfo {
+        image: pinned(docker.image),
+        force_pull_image: must_pull.then_some(true),
+        port_mappings: ports.iter().map(mapping).collect(),
+        ..DockerInfo::default()
+    });
+    let image = base.mesos.and_then(|mesos| mesos.image).map(|image| v1::Image {
+        r#type: image.r#type,
+        docker: image
+            .docker
+            .map(|docker| v1::image::Docker { name: pinned(docker.name), ..Default::default() }),
+        cached: must_pull.then_some(false),
+        appc: None,
+    });
+    let mesos = image.map(|image| MesosInfo { image: Some(image) });
+    ContainerInfo { r#type: base.r#type, docker, mesos, ..ContainerInfo::default() }
+}

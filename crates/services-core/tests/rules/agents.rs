@@ -1,0 +1,511 @@
+//! Placement, lost agents, drains, maintenance and restores.
+
+use mesarch_proto::stack as pb;
+use mesarch_state::{
+    Command,
+    command::*,
+    model::{DrainState, MachineId, stack::*},
+};
+use mesarch_types::{Millis, Quantities, Quota, TaskState, Unavailability};
+use serde_json::json;
+
+use crate::cluster::*;
+
+fn per_agent(cluster: &Cluster, service: &str) -> Vec<usize> {
+    cluster
+        .agents
+        .iter()
+        .map(|agent| cluster.tasks(service).iter().filter(|task| task.agent == *agent).count())
+        .collect()
+}
+
+fn in_rack(rack: &str, service: pb::Service) -> pb::Service {
+    let constraint =
+        json!({"selector": {"attribute_name": "rack"}, "predicate": {"text_equals": {"value": rack}}});
+    pb::Service { constraints: vec![serde_json::from_value(constraint).unwrap()], ..service }
+}
+
+#[test]
+fn rule_11_an_unreachable_instance_is_replaced_and_retired_when_it_returns() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    let agent = cluster.task("web.1").agent;
+    let inventory = cluster.lose(&agent);
+    assert_eq!(cluster.run(20), ["0 +web.1 v1"]);
+    cluster.deploy(&[web("v2")]).run(60);
+    assert_eq!(cluster.phase("web"), Phase::Done);
+    cluster.attach(&agent, inventory);
+    assert_eq!(cluster.run(60), ["0 -web.1 v1"]);
+}
+
+#[test]
+fn rule_11_a_pinned_or_irreplaceable_instance_is_awaited() {
+    let db = service("db", "v1", 1);
+    for db in [with_volume(db.clone()), pb::Service { replace_unreachable: Some(false), ..db }] {
+        let mut cluster = Cluster::with(&[db]);
+        let agent = cluster.task("db").agent;
+        let inventory = cluster.lose(&agent);
+        assert!(cluster.run(3600).is_empty());
+        assert_eq!(cluster.waits("db"), [WaitReason::Unreachable]);
+        cluster.attach(&agent, inventory);
+        assert!(cluster.run(60).is_empty() && cluster.stack().services["db"].ready() == 1);
+    }
+}
+
+#[test]
+fn the_task_of_a_removed_service_is_killed_when_it_returns() {
+    let mut cluster = Cluster::with(&[service("db", "v1", 1)]);
+    let agent = cluster.task("db").agent;
+    let inventory = cluster.lose(&agent);
+    cluster.deploy(&[web("v1")]).run(60);
+    cluster.attach(&agent, inventory);
+    assert_eq!(cluster.run(0), ["0 -db.1 v1"]);
+}
+
+#[test]
+fn rule_12_a_volume_keeps_its_users_on_one_agent_until_it_is_assigned() {
+    let services = [with_volume(service("a", "v1", 2)), with_volume(service("b", "v1", 1))];
+    let mut cluster = Cluster::with(&services);
+    assert!(per_agent(&cluster, "").contains(&3));
+    let other = per_agent(&cluster, "").iter().position(|count| *count == 0).unwrap();
+    cluster.change(StackChange::AssignVolume("data".into(), cluster.agents[other].clone())).run(60);
+    assert_eq!(per_agent(&cluster, "")[other], 3);
+    cluster.change(StackChange::Remove).run(0);
+    cluster.deploy(&services).run(0);
+    assert_eq!(per_agent(&cluster, "")[other], 3);
+}
+
+#[test]
+fn rule_16_a_drain_moves_services_lets_runs_finish_and_stops_bound_instances_last() {
+    let mut cluster = Cluster::new(1);
+    let one = |name| service(name, "v1", 1);
+    cluster
+        .deploy(&[
+            one("web"),
+            with_volume(one("db")),
+            global(one("log")),
+            job("report", "v1", pb::Job::default()),
+        ])
+        .run(60);
+    cluster.add_agent();
+    assert_eq!(cluster.run(60), ["0 +log.2 v1"]);
+    let agent = cluster.agents[0].clone();
+    assert_eq!(cluster.drain(&agent).run(60), ["0 +web.1 v1", "10 -web.1 v1"]);
+    assert_eq!(
+        cluster.report(&cluster.task("report"), TaskState::Finished, None).run(60),
+        ["0 -db.1 v1", "0 -log.1 v1"]
+    );
+    assert_eq!(
+        cluster.state().agent(&agent).unwrap().administration.drain.unwrap().state,
+        DrainState::Drained
+    );
+    assert_eq!(cluster.waits("db"), [WaitReason::Volume]);
+    cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
+    assert_eq!(cluster.run(60), ["0 +db.1 v1", "0 +log.1 v1"]);
+}
+
+#[test]
+fn rule_16_the_deadline_kills_the_rest_even_in_a_paused_stack() {
+    for change in [StackChange::Resume, StackChange::Pause(Pause::User)] {
+        let mut cluster = Cluster::new(1);
+        let agent = cluster.agents[0].clone();
+        cluster.deploy(&[pb::Service { shutdown_delay_ms: Some(9000), ..service("web", "v1", 1) }]).run(60);
+        cluster.change(change).drain(&agent).run(60);
+        let mut taken_back = cluster.clone();
+        assert_eq!(cluster.run(900), ["540 -web.1 v1"]);
+        taken_back.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
+        assert!(taken_back.run(900).is_empty());
+    }
+}
+
+#[test]
+fn instances_leave_ten_minutes_before_maintenance_unless_all_machines_go_down() {
+    for (hosts, expected) in [(1, &["3000 +web.1 v1", "3010 -web.1 v1"][..]), (2, &[])] {
+        let mut cluster = Cluster::new(1);
+        cluster.deploy(&[service("web", "v1", 1)]).run(60);
+        cluster.add_agent();
+        let machines = (0..hosts)
+            .map(|number| MachineId { hostname: format!("node{number}").into(), ip: "".into() })
+            .collect();
+        let unavailability = Unavailability {
+            start_ns: (cluster.simulation.wall.0 as i64 + 3_600_000) * 1_000_000,
+            duration_ns: None,
+        };
+        cluster
+            .apply(Command::SetSchedule(SetSchedule { windows: vec![Window { machines, unavailability }] }));
+        assert_eq!(cluster.run(4000), expected);
+    }
+}
+
+#[test]
+fn rule_17_instances_spread_and_an_idle_stack_wants_nothing() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    cluster.deploy(&[web("v2")]).run(60);
+    cluster.crash("web.2").run(60);
+    assert_eq!(per_agent(&cluster, "web"), [1, 1, 1]);
+    assert_eq!(cluster.simulation.step(SHOP), Default::default());
+    assert!(!cluster.state().frameworks().any(|framework| framework.wants(&SHOP.into())));
+    let by_rack = Cluster::with(&[pb::Service { spread: vec!["rack".into()], ..service("web", "v1", 8) }]);
+    assert_eq!(per_agent(&by_rack, "web"), [4, 2, 2]);
+}
+
+#[test]
+fn rule_17_a_slot_waits_two_seconds_for_its_best_agent() {
+    let mut cluster = Cluster::with(&[service("web", "v1", 2)]);
+    cluster.change(StackChange::Scale("web".into(), 3));
+    for (waited, launches) in [(0, 0), (1999, 0), (1, 1)] {
+        cluster.simulation.now = cluster.simulation.now.saturating_add(Millis(waited));
+        cluster.next_step().map(|step| cluster.apply(Command::StepStack(step)));
+        let (task, state) = (cluster.task("web.1"), cluster.state());
+        let (agent, framework) =
+            (state.agent(&task.agent).unwrap(), state.framework(&task.framework).unwrap());
+        assert_eq!(framework.spec.rules.constraints[&task.role].groups().len(), 1 + 2 * launches);
+        let item = OfferItem {
+            framework: task.framework,
+            role: task.role,
+            agent: task.agent,
+            resources: agent.available().clone(),
+            framework_version: framework.version,
+            agent_version: agent.version,
+        };
+        cluster
+            .apply(Command::IssueOffers(IssueOffers { policy: state.policy_version(), items: vec![item] }));
+        let step = cluster.next_step().unwrap();
+        assert_eq!((step.launches.len(), step.declines.len()), (launches, 1 - launches));
+        cluster.apply(Command::StepStack(step));
+    }
+}
+
+#[test]
+fn a_new_constraint_moves_instances_and_an_impossible_one_rolls_back() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    assert_eq!(cluster.deploy(&[in_rack("1", web("v1"))]).run(60).len(), 4);
+    assert_eq!((per_agent(&cluster, "web"), cluster.phase("web")), (vec![3, 0, 0], Phase::Done));
+    let stop_first =
+        pb::Service { update: Some(pb::Update { stop_first: true, ..Default::default() }), ..web("v1") };
+    assert!(cluster.deploy(&[in_rack("9", stop_first)]).run(700).is_empty());
+    assert_eq!(cluster.phase("web"), Phase::RolledBack);
+}
+
+#[test]
+fn a_global_service_keeps_the_instance_of_an_agent_that_returns() {
+    let mut cluster = Cluster::with(&[in_rack("2", global(web("v1")))]);
+    assert_eq!(per_agent(&cluster, "web"), [0, 1, 1]);
+    let agent = cluster.agents[1].clone();
+    let inventory = cluster.lose(&agent);
+    cluster.add_agent();
+    assert_eq!(cluster.run(60), ["0 +web.3 v1"]);
+    cluster.attach(&agent, inventory);
+    assert!(cluster.run(60).is_empty());
+    assert_eq!(cluster.stack().services["web"].desired(), 3);
+}
+
+#[test]
+fn rule_21_an_empty_slot_names_its_reason() {
+    let one = || service("web", "v1", 1);
+    for (agents, service, reason) in [
+        (0, one(), WaitReason::NoAgent),
+        (1, in_rack("2", one()), WaitReason::Constraints),
+        (1, service("web", "v1", 5), WaitReason::Resources),
+        (
+            1,
+            pb::Service { ports: vec![pb::Port { host: 443, ..Default::default() }], ..one() },
+            WaitReason::Ports,
+        ),
+        (2, pb::Service { max_replicas_per_node: 1, ..web("v1") }, WaitReason::LimitPerAgent),
+    ] {
+        let mut cluster = Cluster::new(agents);
+        cluster.deploy(&[service]).run(60);
+        let index = cluster.simulation.index;
+        cluster.run(60);
+        assert_eq!((cluster.waits("web"), cluster.simulation.index), (vec![reason], index));
+    }
+}
+
+#[test]
+fn a_quota_limits_instances_and_their_memory_even_if_it_is_newer_than_the_revision() {
+    let mut cluster = Cluster::with(&[service("web", "v1", 1)]);
+    let quota = Quota::stored(SHOP.into(), &Quantities::default(), "mem:300".parse().unwrap());
+    cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+    cluster.change(StackChange::Scale("web".into(), 3)).run(5);
+    assert_eq!(cluster.waits("web"), [WaitReason::Quota]);
+    assert_eq!(
+        Vec::from_iter(cluster.tasks("web").iter().map(|task| info(task).limits["mem"].value)),
+        [f64::INFINITY, 128.0]
+    );
+}
+
+/// Restores `backup`, and attaches the agents with what they run in `present`.
+fn restore(mut backup: Cluster, present: &Cluster) -> Cluster {
+    backup.simulation.state.forget_streams();
+    backup.simulation.state.drop_outdated_requests();
+    (backup.simulation.index, backup.simulation.wall) =
+        (present.simulation.index + 100, present.simulation.wall);
+    backup.begin_term(2);
+    present.agents.iter().for_each(|agent| backup.attach(agent, present.inventory(agent)));
+    backup
+}
+
+#[test]
+fn rule_19_a_restore_pauses_and_a_deploy_adopts_what_is_newer() {
+    let mut present = Cluster::new(3);
+    let without_stack = present.clone();
+    present.deploy(&[web("v1")]).run(60);
+    let with_v1 = present.clone();
+    let depends_on = [("db".to_owned(), pb::Condition::Healthy as i32)].into();
+    let newest = [pb::Service { depends_on, ..web("v2") }, with_volume(service("db", "v1", 1))];
+    present.deploy(&newest).run(60);
+    for backup in [without_stack, with_v1.clone()] {
+        let mut cluster = restore(backup, &present);
+        assert!(cluster.run(600).is_empty());
+        assert_eq!(cluster.deploy(&newest).run(60), [""; 0]);
+        assert_eq!([cluster.phase("web"), cluster.phase("db")], [Phase::Done; 2]);
+        assert_eq!(cluster.state().volume_pin("data").unwrap().agent, present.task("db").agent);
+    }
+    let mut resumed = restore(with_v1, &present);
+    let plan =
+        mesarch_services_core::plan(None, resumed.change(StackChange::Resume).simulation.clone(), SHOP);
+    assert!(plan.services.iter().any(|service| service.name == "db" && service.stops == 1));
+    resumed.run(120);
+    assert_eq!(resumed.programs(""), ["v1"; 3]);
+}
+
+#[test]
+fn rule_13_a_restore_repeats_no_scheduled_run() {
+    let mut present =
+        Cluster::with(&[job("report", "exit", pb::Job { schedule: "@hourly".into(), ..Default::default() })]);
+    let backup = present.clone();
+    assert_eq!(present.run(3600).len(), 1);
+    assert_eq!(restore(backup, &present).change(StackChange::Resume).run(3600), ["3540 +report.1 exit"]);
+}
+
+#[test]
+fn rule_3_a_constraint_that_no_agent_matches_does_not_stop_a_global_service() {
+    let mut cluster = Cluster::with(&[global(web("v1"))]);
+    assert!(cluster.deploy(&[in_rack("9", global(web("v1")))]).run(700).is_empty());
+    assert_eq!(cluster.phase("web"), Phase::RolledBack);
+}
+
+#[test]
+fn rule_8_an_old_revision_keeps_its_constraints() {
+    let mut cluster = Cluster::with(&[in_rack("1", web("v1"))]);
+    let slow =
+        pb::Service { update: Some(pb::Update { delay_ms: 30_000, ..Default::default() }), ..web("v2") };
+    assert_eq!(cluster.deploy(&[in_rack("2", slow)]).run(20), ["0 +web.1 v2", "10 -web.1 v1"]);
+    cluster.crash("web.3").run(5);
+    assert_eq!(per_agent(&cluster, "web.3"), [1, 0, 0]);
+}
+
+#[test]
+fn rule_12_a_removal_waits_for_an_unreachable_instance_with_a_volume() {
+    let mut cluster = Cluster::with(&[with_volume(service("db", "v1", 1))]);
+    let agent = cluster.task("db").agent;
+    cluster.lose(&agent);
+    cluster.change(StackChange::Remove).run(60);
+    assert_eq!(cluster.waits("db"), [WaitReason::Unreachable]);
+    cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+    cluster.run(0);
+    assert!(cluster.state().stack(SHOP).is_none());
+}
+
+#[test]
+fn rule_16_a_drain_shortens_the_grace_period_of_an_instance_that_is_being_killed() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    cluster.change(StackChange::Remove);
+    while cluster.simulation.step(SHOP).1 {}
+    let agent = cluster.task("web").agent;
+    cluster.apply(Command::DrainAgent(DrainAgent {
+        agent,
+        max_grace_ns: Some(1),
+        mark_gone: false,
+        deadline: None,
+    }));
+    assert!(cluster.task("web").kill.unwrap().policy.is_some());
+}
+
+#[test]
+fn rule_19_a_deploy_adopts_replicas_ports_and_running_jobs() {
+    let web = pb::Service { replicas: None, ports: vec![pb::Port::default()], ..web("v1") };
+    let newest = [web, job("report", "slow", pb::Job::default())];
+    let mut present = Cluster::new(3);
+    let without_stack = present.clone();
+    present.deploy(&newest[..1]).run(60);
+    let with_one = present.clone();
+    present.deploy(&newest).change(StackChange::Scale("web".into(), 3)).run(60);
+    let ports = |cluster: &Cluster| {
+        Vec::from_iter(
+            cluster.stack().services["web"].instances.values().map(|instance| instance.ports.clone()),
+        )
+    };
+    for backup in [without_stack, with_one] {
+        let mut cluster = restore(backup, &present);
+        assert_eq!(cluster.deploy(&newest).run(60), [""; 0]);
+        assert!(cluster.report(&cluster.task("report"), TaskState::Finished, None).run(60).is_empty());
+        assert_eq!((cluster.phase("report"), ports(&cluster)), (Phase::Done, ports(&present)));
+    }
+}
+
+#[test]
+fn rule_19_a_run_that_has_ended_since_the_backup_is_not_repeated() {
+    let mut present =
+        Cluster::with(&[job("report", "slow", pb::Job { max_attempts: Some(2), ..Default::default() })]);
+    let backup = present.clone();
+    present.report(&present.task("report"), TaskState::Finished, None).run(1);
+    assert!(restore(backup, &present).change(StackChange::Resume).run(60).is_empty());
+}
+
+#[test]
+fn rule_9_agents_that_cannot_start_a_service_trap_neither_its_slot_nor_its_new_volume() {
+    for (service, good) in [service("web", "mute", 3), with_volume(service("web", "mute", 1))]
+        .into_iter()
+        .flat_map(|service| [(service.clone(), 0), (service, 1)])
+    {
+        let mut cluster = Cluster::with(std::slice::from_ref(&service));
+        for _ in 0..12 {
+            for task in cluster.tasks("web") {
+                let state =
+                    if task.agent == cluster.agents[good] { TaskState::Running } else { TaskState::Failed };
+                cluster.report(&task, state, Some(true));
+            }
+            cluster.run(60);
+        }
+        assert_eq!(per_agent(&cluster, "web")[good], service.replicas() as usize);
+        cluster.crash("web").run(60);
+        assert_eq!(cluster.crash("web").state().volume_pin("data").is_some(), service.replicas() == 1);
+    }
+}
+
+#[test]
+fn rule_3_a_successor_on_a_disconnected_agent_is_not_stable() {
+    let mut cluster = Cluster::with(&[in_rack("2", service("web", "v1", 1))]);
+    cluster.deploy(&[in_rack("1", service("web", "v2", 1))]).run(5);
+    let agent = cluster.agents[0].clone();
+    cluster.apply(Command::DetachAgent(DetachAgent {
+        agent: agent.clone(),
+        link: Link::default(),
+        has_left: false,
+    }));
+    assert!(cluster.run(60).is_empty());
+    cluster.attach(&agent, cluster.inventory(&agent));
+    assert_eq!(cluster.run(60), ["10 -web.1 v1"]);
+}
+
+#[test]
+fn rule_10_a_slot_without_an_agent_does_not_block_other_repairs() {
+    let mut cluster = Cluster::with(&[pb::Service { max_replicas_per_node: 1, ..web("v1") }]);
+    cluster.apply(Command::DeactivateAgent(DeactivateAgent { agent: cluster.task("web.1").agent }));
+    assert_eq!(cluster.report(&cluster.task("web.1"), TaskState::Running, Some(false)).run(60).len(), 1);
+    assert_eq!(cluster.report(&cluster.task("web.2"), TaskState::Running, Some(false)).run(60).len(), 2);
+}
+
+#[test]
+fn a_lower_limit_per_agent_moves_instances() {
+    let mut cluster = Cluster::with(&[in_rack("1", web("v1"))]);
+    assert_eq!(cluster.deploy(&[pb::Service { max_replicas_per_node: 1, ..web("v1") }]).run(60).len(), 4);
+    assert_eq!((per_agent(&cluster, "web"), cluster.phase("web")), (vec![1, 1, 1], Phase::Done));
+}
+
+#[test]
+fn a_removal_that_waits_does_not_block_the_users_of_other_volumes() {
+    let other = |program| {
+        in_docker(
+            in_rack("2", service("web", program, 1)),
+            json!([{"mode": "RW", "container_path": "/a", "host_path": "/a"}]),
+        )
+    };
+    let mut cluster = Cluster::with(&[in_rack("1", with_volume(service("db", "v1", 1))), other("v1")]);
+    cluster.lose(&cluster.task("db").agent);
+    assert_eq!(cluster.deploy(&[other("v2")]).run(60), ["0 -web.1 v1", "0 +web.1 v2"]);
+}
+
+#[test]
+fn rule_19_a_volume_stays_where_it_was_assigned_after_the_backup() {
+    let db = [with_volume(service("db", "v1", 1))];
+    let mut present = Cluster::with(&db);
+    let backup = present.clone();
+    let other = present.agents.iter().find(|agent| **agent != present.task("db").agent).unwrap().clone();
+    present.change(StackChange::AssignVolume("data".into(), other)).run(60);
+    assert_eq!(restore(backup, &present).deploy(&db).run(60), [""; 0]);
+}
+
+#[test]
+fn rule_19_a_task_of_a_newer_revision_moves_only_the_volumes_that_it_mounts() {
+    let db = |version| service("db", version, 1);
+    let backup = Cluster::with(&[with_volume(db("v1"))]);
+    let first = backup.task("db").agent;
+    let mut present = backup.clone();
+    present.apply(Command::DeactivateAgent(DeactivateAgent { agent: first.clone() }));
+    present.deploy(&[db("v2")]).run(60);
+    assert_ne!(present.task("db").agent, first);
+    let mut cluster = restore(backup, &present);
+    cluster.change(StackChange::Resume).run(60);
+    assert_eq!(cluster.task("db").agent, first);
+}
+
+#[test]
+fn rule_19_a_volume_can_be_assigned_during_the_pause() {
+    let db = |version| [with_volume(service("db", version, 1))];
+    let backup = Cluster::with(&db("v1"));
+    let mut present = backup.clone();
+    present.deploy(&db("v2")).run(60);
+    let other = present.agents.iter().find(|agent| **agent != present.task("db").agent).unwrap().clone();
+    let mut cluster = restore(backup, &present);
+    cluster
+        .change(StackChange::AssignVolume("data".into(), other.clone()))
+        .change(StackChange::Resume)
+        .run(60);
+    assert_eq!(cluster.task("db").agent, other);
+}
+
+#[test]
+fn rule_19_a_run_that_waited_in_the_backup_does_not_start() {
+    let mut cluster = Cluster::new(0);
+    cluster.deploy(&[job("report", "exit", pb::Job::default())]).run(1);
+    cluster.add_agent();
+    assert!(restore(cluster.clone(), &cluster).change(StackChange::Resume).run(60).is_empty());
+}
+
+#[test]
+fn rule_7_one_broken_agent_does_not_fail_an_update() {
+    let mut cluster = Cluster::with(&[service("web", "v1", 9)]);
+    cluster.add_agent();
+    let update = Some(pb::Update { parallelism: Some(3), ..Default::default() });
+    cluster.deploy(&[pb::Service { update, ..service("web", "mute", 9) }]);
+    for _ in 0..20 {
+        cluster.run(5);
+        for task in cluster.tasks("web").iter().filter(|task| task.state == TaskState::Staging) {
+            let state = if task.agent == cluster.agents[3] { TaskState::Failed } else { TaskState::Running };
+            cluster.report(task, state, Some(true));
+        }
+    }
+    assert_eq!(cluster.phase("web"), Phase::Done);
+}
+
+#[test]
+fn rule_4_nothing_stops_first_for_a_successor_that_could_never_start() {
+    let db = |program| with_volume(service("db", program, 1));
+    let (mut cluster, mut huge) = (Cluster::with(&[db("v1")]), db("v2"));
+    huge.task.as_mut().unwrap().resources[0].scalar.as_mut().unwrap().value = 64.0;
+    let too_large = cluster.deploy(&[huge]).run(700);
+    cluster.apply(Command::SetWhitelist(SetWhitelist { hosts: Some([].into()) }));
+    assert_eq!([too_large, cluster.deploy(&[db("v2")]).run(700)], [[""; 0]; 2]);
+}
+
+#[test]
+fn a_global_service_is_updated_on_a_deactivated_agent_when_that_is_reactivated() {
+    let mut cluster = Cluster::with(&[global(web("v1"))]);
+    let agent = cluster.task("web.1").agent;
+    cluster.apply(Command::DeactivateAgent(DeactivateAgent { agent: agent.clone() }));
+    assert_eq!((cluster.deploy(&[global(web("v2"))]).run(60).len(), cluster.phase("web")), (4, Phase::Done));
+    cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
+    assert_eq!(cluster.run(60), ["0 +web.1 v2", "10 -web.1 v1"]);
+}
+
+#[test]
+fn a_global_update_does_not_succeed_while_all_agents_are_deactivated() {
+    let mut cluster = Cluster::with(&[global(web("v1"))]);
+    for agent in cluster.agents.clone() {
+        cluster.apply(Command::DeactivateAgent(DeactivateAgent { agent }));
+    }
+    cluster.deploy(&[global(web("v2"))]).run(60);
+    assert_eq!(cluster.phase("web"), Phase::Updating);
+}

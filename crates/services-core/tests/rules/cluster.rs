@@ -1,0 +1,415 @@
+//! A cluster with the stack `shop`. The command of a task decides what its program does.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mesarch_proto::{
+    mesos::v1::{TaskInfo, TaskStatus},
+    stack as pb,
+};
+use mesarch_services_core::{Simulation, carry_over, compile, decide, framework_spec};
+use mesarch_state::{
+    Command, Outcome, State,
+    command::*,
+    model::{Task, stack::*},
+    snapshot,
+};
+use mesarch_types::{
+    AgentCapabilities, AgentId, ClusterId, Millis, Role, TaskState, WallMillis, parse_attributes,
+    parse_resources,
+};
+use prost::Message;
+use serde_json::{Value, json};
+
+pub(crate) const SHOP: &str = "shop";
+
+pub(crate) fn time(text: &str) -> WallMillis {
+    WallMillis(chrono::DateTime::parse_from_rfc3339(text).unwrap().timestamp_millis() as u64)
+}
+
+/// A service with a check. `crash` fails at once, `hang` never gets ready, `sick` is unhealthy, `exit` succeeds, and `mute`
+/// reports nothing. Other programs run until they are killed.
+pub(crate) fn service(name: &str, program: &str, replicas: u32) -> pb::Service {
+    let task = json!({
+        "name": "", "task_id": {"value": ""}, "agent_id": {"value": ""}, "command": {"value": program},
+        "resources": [{"name": "cpus", "type": "SCALAR", "scalar": {"value": 1}}],
+        "health_check": {"type": "COMMAND", "command": {"value": "true"}},
+    });
+    pb::Service {
+        name: name.into(),
+        task: serde_json::from_value(task).unwrap(),
+        replicas: Some(replicas),
+        ..Default::default()
+    }
+}
+
+pub(crate) fn web(program: &str) -> pb::Service {
+    service("web", program, 3)
+}
+
+pub(crate) fn job(name: &str, program: &str, job: pb::Job) -> pb::Service {
+    pb::Service { job: Some(job), ..service(name, program, 1) }
+}
+
+pub(crate) fn global(service: pb::Service) -> pb::Service {
+    pb::Service { is_global: true, replicas: None, ..service }
+}
+
+pub(crate) fn in_docker(mut service: pb::Service, volumes: Value) -> pb::Service {
+    let container =
+        json!({"type": "DOCKER", "docker": {"image": "app:1", "network": "BRIDGE"}, "volumes": volumes});
+    service.task.as_mut().unwrap().container = serde_json::from_value(container).unwrap();
+    service
+}
+
+pub(crate) fn with_volume(service: pb::Service) -> pb::Service {
+    let source = json!({"type": "DOCKER_VOLUME", "docker_volume": {"name": "data"}});
+    in_docker(service, json!([{"mode": "RW", "container_path": "/data", "source": source}]))
+}
+
+pub(crate) fn info(task: &Task) -> TaskInfo {
+    TaskInfo::decode(task.spec.info.clone()).unwrap()
+}
+
+pub(crate) fn program(task: &Task) -> String {
+    info(task).command.unwrap().value.unwrap()
+}
+
+#[derive(Clone)]
+pub(crate) struct Cluster {
+    pub(crate) simulation: Simulation,
+    pub(crate) agents: Vec<AgentId>,
+    /// Starts (`+web.1 v2`) and kills (`-web.1 v1`), with their cluster times in seconds.
+    pub(crate) log: Vec<(u64, String)>,
+    /// Replaces the leader and its state before each step.
+    pub(crate) fails_over: bool,
+}
+
+impl Cluster {
+    /// Agents have four CPUs. The first is in rack 1, and all others are in rack 2.
+    pub(crate) fn new(agents: u8) -> Self {
+        let simulation = Simulation {
+            state: State::new(),
+            index: 0,
+            now: Millis::ZERO,
+            wall: time("2027-01-01T00:00:00Z"),
+        };
+        let mut cluster = Self { simulation, agents: Vec::new(), log: Vec::new(), fails_over: false };
+        cluster.begin_term(1);
+        (0..agents).for_each(|_| cluster.add_agent());
+        cluster
+    }
+
+    /// A cluster with three agents in which these services are rolled out.
+    pub(crate) fn with(services: &[pb::Service]) -> Self {
+        let mut cluster = Self::new(3);
+        cluster.deploy(services).run(60);
+        cluster
+    }
+
+    pub(crate) fn state(&self) -> &State {
+        &self.simulation.state
+    }
+
+    pub(crate) fn apply(&mut self, command: Command) -> Outcome {
+        self.simulation.apply(command)
+    }
+
+    pub(crate) fn begin_term(&mut self, incarnation: u64) {
+        self.apply(Command::BeginTerm(BeginTerm {
+            cluster: ClusterId([1; 16]),
+            incarnation,
+            level: 1,
+            policy: None,
+        }));
+    }
+
+    pub(crate) fn add_agent(&mut self) {
+        let number = self.agents.len() as u8;
+        let spec = AgentSpec {
+            info: Default::default(),
+            hostname: format!("node{number}").into(),
+            port: 5051,
+            total: parse_resources("cpus:4;mem:4096;ports:[80-80,31000-31009]", &Role::any()).unwrap(),
+            attributes: parse_attributes(&format!("rack:{}", 1 + number.min(1))).unwrap().into(),
+            capabilities: AgentCapabilities::all(),
+            version: "1".into(),
+            ip: None,
+        };
+        let register = RegisterAgent { nonce: [number; 16], spec, link: Link::default() };
+        let Outcome::AgentAttached { agent } = self.apply(Command::RegisterAgent(register)) else { panic!() };
+        self.agents.push(agent);
+    }
+
+    pub(crate) fn inventory(&self, agent: &AgentId) -> Inventory {
+        let item = |task: &Task| InventoryTask {
+            framework: task.framework.clone(),
+            launch: task.launch,
+            spec: task.spec.clone(),
+            state: task.state,
+            acknowledged: task.acknowledged,
+        };
+        Inventory {
+            tasks: self
+                .state()
+                .tasks()
+                .filter(|task| task.agent == *agent && task.reported)
+                .map(item)
+                .collect(),
+            frameworks: self
+                .state()
+                .frameworks()
+                .map(|known| (known.id.clone(), known.spec.info.clone()))
+                .collect(),
+            ..Inventory::default()
+        }
+    }
+
+    /// Makes an agent unreachable, and returns what it runs.
+    pub(crate) fn lose(&mut self, agent: &AgentId) -> Inventory {
+        let inventory = self.inventory(agent);
+        self.apply(Command::MarkUnreachable(MarkUnreachable {
+            agents: vec![(agent.clone(), Link { term: 9, serial: 0 })],
+        }));
+        inventory
+    }
+
+    pub(crate) fn attach(&mut self, agent: &AgentId, inventory: Inventory) {
+        let link = Link { term: 1, serial: self.simulation.index };
+        let attach = AttachAgent {
+            agent: agent.clone(),
+            link,
+            spec: None,
+            inventory: Some(inventory),
+            stored: Default::default(),
+            nonce: None,
+        };
+        assert!(matches!(self.apply(Command::AttachAgent(attach)), Outcome::AgentAttached { .. }));
+    }
+
+    pub(crate) fn drain(&mut self, agent: &AgentId) -> &mut Self {
+        self.apply(Command::DrainAgent(DrainAgent {
+            agent: agent.clone(),
+            max_grace_ns: None,
+            mark_gone: false,
+            deadline: None,
+        }));
+        self
+    }
+
+    pub(crate) fn stack(&self) -> &Arc<Stack> {
+        self.state().stack(SHOP).unwrap()
+    }
+
+    pub(crate) fn phase(&self, service: &str) -> Phase {
+        self.stack().services[service].rollout.phase
+    }
+
+    pub(crate) fn waits(&self, service: &str) -> Vec<WaitReason> {
+        self.stack().services[service].slots.values().filter_map(|slot| Some(slot.wait?.0)).collect()
+    }
+
+    /// The tasks whose names begin with `prefix`, such as `web` or `web.1`.
+    pub(crate) fn tasks(&self, prefix: &str) -> Vec<Task> {
+        self.state()
+            .tasks()
+            .filter(|task| task.spec.id.as_str().starts_with(&format!("shop_{prefix}")))
+            .cloned()
+            .collect()
+    }
+
+    pub(crate) fn task(&self, prefix: &str) -> Task {
+        self.tasks(prefix).remove(0)
+    }
+
+    pub(crate) fn programs(&self, prefix: &str) -> Vec<String> {
+        self.tasks(prefix).iter().map(program).collect()
+    }
+
+    pub(crate) fn command(&self, name: &str, change: StackChange) -> ChangeStack {
+        let (framework, base) = match self.state().stack(name) {
+            Some(stack) => (stack.framework.clone(), stack.revision()),
+            None => (format!("{name}-{}", self.state().counts().removed_frameworks).into(), 0),
+        };
+        ChangeStack { stack: name.into(), framework, base, idempotency_key: String::new(), change }
+    }
+
+    pub(crate) fn try_change(&mut self, change: StackChange) -> Outcome {
+        self.apply(Command::ChangeStack(self.command(SHOP, change)))
+    }
+
+    pub(crate) fn change(&mut self, change: StackChange) -> &mut Self {
+        let outcome = self.try_change(change);
+        assert!(matches!(outcome, Outcome::StackChanged(_)), "{outcome:?}");
+        self
+    }
+
+    pub(crate) fn deployment(&self, services: &[pb::Service], pull: bool) -> StackChange {
+        let (stack, mut services) = (self.state().stack(SHOP), compile(services, |_, _| Ok(())).unwrap());
+        carry_over(stack.map(|stack| &**stack), &mut services, pull);
+        let revision = Revision { services, ..Revision::default() };
+        match stack {
+            Some(_) => StackChange::Deploy(revision),
+            None => StackChange::Create {
+                framework: framework_spec(SHOP, &SHOP.into(), "nobody"),
+                revision,
+                is_run: false,
+            },
+        }
+    }
+
+    pub(crate) fn deploy(&mut self, services: &[pb::Service]) -> &mut Self {
+        self.change(self.deployment(services, false))
+    }
+
+    pub(crate) fn report(&mut self, task: &Task, state: TaskState, healthy: Option<bool>) -> &mut Self {
+        self.simulation.report(
+            task,
+            state,
+            TaskStatus { healthy, message: Some(state.name().into()), ..TaskStatus::default() },
+        );
+        self
+    }
+
+    pub(crate) fn crash(&mut self, prefix: &str) -> &mut Self {
+        self.report(&self.task(prefix), TaskState::Failed, None)
+    }
+
+    /// Lets time pass. Returns the starts and kills, each after its second from now.
+    pub(crate) fn run(&mut self, seconds: u64) -> Vec<String> {
+        let (began, known) = (self.simulation.now, self.log.len());
+        let end = began.saturating_add(Millis::from_secs(seconds));
+        loop {
+            let next = self.settle().min(end);
+            if self.simulation.now == end {
+                return self.log[known..]
+                    .iter()
+                    .map(|(at, line)| format!("{} {line}", at - began.0 / 1000))
+                    .collect();
+            }
+            self.simulation.wall.0 += next.0 - self.simulation.now.0;
+            self.simulation.now = next;
+        }
+    }
+
+    /// Runs scheduler and programs until both wait. Returns the next wake time.
+    fn settle(&mut self) -> Millis {
+        let first = self.simulation.index;
+        for _ in 0..1000 {
+            let Some(stack) = self.state().stack(SHOP).cloned() else { return Millis::FOREVER };
+            let before = self.state().clone();
+            let (decision, has_changed) = self.simulation.step(SHOP);
+            if let Some(step) = &decision.step {
+                assert!(
+                    self.state().stack(SHOP).is_none_or(|after| after.version > stack.version),
+                    "refused: {step:?}"
+                );
+                self.record(&before);
+                self.check_bounds(&stack, step);
+                self.fail_over();
+            }
+            if !has_changed && !self.run_programs() {
+                if self.simulation.index > first {
+                    mesarch_state::check(self.state()).unwrap();
+                    self.check_reasons();
+                }
+                // Agents change only between two calls, so frequent polls would find nothing.
+                let poll = decision.poll.map(|at| Millis(at.0.next_multiple_of(10_000)));
+                return decision.timer.into_iter().chain(poll).min().unwrap_or(Millis::FOREVER);
+            }
+        }
+        panic!("the stack never waits: {:?}", self.next_step());
+    }
+
+    pub(crate) fn next_step(&self) -> Option<StepStack> {
+        decide(self.state(), self.stack(), self.simulation.now, self.simulation.wall).step
+    }
+
+    fn fail_over(&mut self) {
+        if self.fails_over {
+            let mut bytes = Vec::new();
+            snapshot::encode(self.state(), &mut bytes).unwrap();
+            self.simulation.state = snapshot::decode(&mut &bytes[..]).unwrap();
+            self.begin_term(1);
+            for agent in Vec::from_iter(self.state().agents().map(|agent| agent.id.clone())) {
+                self.attach(&agent, self.inventory(&agent));
+            }
+        }
+    }
+
+    fn record(&mut self, before: &State) {
+        for task in self.tasks("") {
+            let sign = match before.task(&task.framework, &task.spec.id) {
+                None => '+',
+                Some(known) if known.kill != task.kill => '-',
+                Some(_) => continue,
+            };
+            self.log.push((
+                self.simulation.now.0 / 1000,
+                format!("{sign}{} {}", &info(&task).name["shop_".len()..], program(&task)),
+            ));
+        }
+    }
+
+    fn run_programs(&mut self) -> bool {
+        let before = self.simulation.index;
+        for task in
+            self.tasks("").iter().filter(|task| task.kill.is_some() || task.state == TaskState::Staging)
+        {
+            match program(task).as_str() {
+                _ if task.kill.is_some() => self.report(task, TaskState::Killed, None),
+                "mute" => continue,
+                "crash" => self.report(task, TaskState::Failed, None),
+                "exit" => self.report(task, TaskState::Finished, None),
+                "hang" => self.report(task, TaskState::Running, None),
+                other => self.report(task, TaskState::Running, Some(other != "sick")),
+            };
+        }
+        self.simulation.index > before
+    }
+
+    /// Rules 2 and 3.
+    fn check_bounds(&self, before: &Stack, step: &StepStack) {
+        for launch in step.launches.iter().filter(|launch| launch.slot.run == 0) {
+            let (name, spec) = (&launch.service, before.current_spec(&launch.service).unwrap());
+            let in_slot = self.tasks(&format!("{name}.{}.", launch.slot.number)).len();
+            assert!(in_slot <= if spec.update.stop_first || spec.template.writes_outside { 1 } else { 2 });
+            assert!(
+                self.tasks(&format!("{name}.")).len()
+                    <= before.services[name].slots.len() + spec.update.parallelism as usize
+            );
+        }
+        let mut retired = BTreeMap::<_, usize>::new();
+        for (name, action) in &step.actions {
+            if let ServiceAction::Retire(task, StopReason::Outdated | StopReason::Maintenance) = action {
+                *retired.entry(name).or_default() +=
+                    usize::from(before.services[name].instances[task].is_ready());
+            }
+        }
+        for (name, count) in retired.into_iter().filter(|(_, count)| *count > 0) {
+            let (service, spec) = (&before.services[name], before.current_spec(name).unwrap());
+            let may_lack = if spec.is_always_stop_first() || spec.limit_per_agent().is_some() {
+                spec.update.parallelism
+            } else {
+                0
+            };
+            assert!(service.ready() - count + may_lack as usize >= service.desired(), "{step:?}");
+        }
+    }
+
+    /// Rule 21.
+    fn check_reasons(&self) {
+        let stack = self.stack();
+        for (name, service) in stack
+            .services
+            .iter()
+            .filter(|(name, _)| stack.pause.is_none() && !stack.is_removing_service(name))
+        {
+            for (id, slot) in service.slots.iter().filter(|(id, slot)| id.run == 0 && !slot.is_complete) {
+                assert!(
+                    slot.wait.is_some() || !self.tasks(&format!("{name}.{}.", id.number)).is_empty(),
+                    "{name}: {slot:?}"
+                );
+            }
+        }
+    }
+}

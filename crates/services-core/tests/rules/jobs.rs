@@ -1,0 +1,169 @@
+//! Runs and schedules.
+
+use mesarch_proto::stack::{self as pb, Job, job::Overlap};
+use mesarch_services_core::{compile, next_run};
+use mesarch_state::{
+    Outcome,
+    command::StackChange,
+    model::stack::{
+        Phase,
+        RunState::{self, *},
+    },
+    outcome::StackError,
+};
+use mesarch_types::TaskState;
+
+use crate::cluster::*;
+
+fn scheduled(schedule: &str) -> Job {
+    Job { schedule: schedule.into(), ..Job::default() }
+}
+
+fn runs(cluster: &Cluster) -> Vec<RunState> {
+    cluster.stack().services["report"].runs.iter().map(|run| run.state).collect()
+}
+
+#[test]
+fn a_job_runs_once_for_each_change_of_its_task() {
+    let mut cluster = Cluster::with(&[global(job("report", "slow", Job::default()))]);
+    let patient = Job { max_attempts: Some(2), ..Job::default() };
+    assert!(cluster.deploy(&[global(job("report", "slow", patient.clone()))]).run(60).is_empty());
+    cluster.deploy(&[global(job("report", "exit", patient))]).run(60);
+    assert_eq!(
+        (runs(&cluster), cluster.log.len(), cluster.phase("report")),
+        (vec![Stopped, Succeeded], 9, Phase::Done)
+    );
+    assert!(cluster.deploy(&[global(job("report", "exit", Job::default()))]).run(60).is_empty());
+    assert!(cluster.stack().has_ended());
+    assert_eq!(cluster.change(StackChange::RunJob("report".into())).run(60).len(), 3);
+}
+
+#[test]
+fn a_run_fails_after_its_attempts_but_a_dropped_launch_is_none() {
+    let mut cluster =
+        Cluster::with(&[job("report", "slow", Job { max_attempts: Some(2), ..Job::default() })]);
+    for (end, starts) in [(TaskState::Dropped, 1), (TaskState::Failed, 1), (TaskState::Failed, 0)] {
+        assert_eq!(cluster.report(&cluster.task("report"), end, None).run(60).len(), starts);
+    }
+    assert_eq!((runs(&cluster), cluster.phase("report")), (vec![Failed], Phase::Failed));
+}
+
+#[test]
+fn a_run_that_cannot_start_fails_at_the_deadline() {
+    for report in [job("report", "exit", Job::default()), global(job("report", "exit", Job::default()))] {
+        let mut cluster = Cluster::new(0);
+        cluster.deploy(&[report]).run(599);
+        assert_eq!(runs(&cluster), [Running]);
+        cluster.run(1);
+        assert_eq!(runs(&cluster), [Failed]);
+    }
+}
+
+#[test]
+fn rule_13_overlapping_runs_are_skipped_allowed_or_replaced() {
+    for (overlap, expected, log) in [
+        (Overlap::Skip, [Running, Skipped], &[][..]),
+        (Overlap::Allow, [Running, Running], &["60 +report.1 slow"]),
+        (Overlap::Replace, [Stopped, Running], &["60 -report.1 slow", "60 +report.1 slow"]),
+    ] {
+        let mut cluster = Cluster::with(&[job(
+            "report",
+            "slow",
+            Job { overlap: overlap.into(), ..scheduled("* * * * *") },
+        )]);
+        assert_eq!(cluster.run(60), log);
+        assert_eq!(runs(&cluster), expected);
+        let manual = cluster.try_change(StackChange::RunJob("report".into()));
+        assert_eq!(manual == Outcome::Denied(StackError::RunActive(1).into()), overlap == Overlap::Skip);
+        cluster.run(40 * 60);
+        let active = if overlap == Overlap::Allow { 10 } else { 1 };
+        assert_eq!((cluster.tasks("report").len(), runs(&cluster).len()), (active, 20 + active));
+        assert_eq!(cluster.change(StackChange::StopRuns("report".into(), None)).run(0).len(), active);
+    }
+}
+
+#[test]
+fn rule_13_of_missed_times_only_the_newest_runs_and_only_within_the_limit() {
+    for (now, expected) in
+        [("2027-01-05T00:59:00Z", [Missed, Succeeded]), ("2027-01-05T01:01:00Z", [Missed, Missed])]
+    {
+        let mut cluster = Cluster::with(&[job("report", "exit", scheduled("@daily"))]);
+        cluster.simulation.wall = time(now);
+        cluster.run(60);
+        assert_eq!(runs(&cluster), expected);
+    }
+}
+
+#[test]
+fn rule_13_an_unreachable_run_counts_until_its_timeout() {
+    let mut cluster =
+        Cluster::with(&[job("report", "slow", Job { timeout_ms: Some(90_000), ..scheduled("* * * * *") })]);
+    let agent = cluster.task("report").agent;
+    let inventory = cluster.lose(&agent);
+    assert_eq!(cluster.run(120), ["120 +report.1 slow"]);
+    assert_eq!(runs(&cluster), [Failed, Skipped, Running]);
+    cluster.attach(&agent, inventory);
+    assert_eq!(cluster.run(0), ["0 -report.1 slow"]);
+}
+
+#[test]
+fn rule_14_a_fixed_time_runs_after_a_skipped_hour_and_once_in_a_repeated_one() {
+    let report: pb::Service =
+        job("report", "exit", Job { time_zone: "Europe/Berlin".into(), ..scheduled("30 2,14 * * *") });
+    let spec = compile(std::slice::from_ref(&report), |_, _| Ok(())).unwrap().remove("report").unwrap();
+    for (from, seconds, text) in [
+        ("2027-03-28T00:00:00Z", 3600, "2027-03-28 03:00 CEST"),
+        ("2027-10-31T00:00:00Z", 1800, "2027-10-31 02:30 CEST"),
+    ] {
+        assert_eq!(next_run(&spec, time(from)).unwrap().1, text);
+        let mut cluster = Cluster::new(1);
+        cluster.simulation.wall = time(from);
+        assert_eq!(
+            cluster.deploy(std::slice::from_ref(&report)).run(3 * 3600),
+            [format!("{seconds} +report.1 exit")]
+        );
+        assert_eq!(runs(&cluster), [Succeeded]);
+    }
+}
+
+#[test]
+fn rule_14_a_clock_that_goes_back_repeats_nothing_unless_it_was_a_day_ahead() {
+    for (now, starts) in [("2026-12-31T23:59:00Z", 0), ("2026-12-30T00:00:00Z", 2)] {
+        let mut cluster = Cluster::with(&[job("report", "exit", scheduled("* * * * *"))]);
+        cluster.simulation.wall = time(now);
+        assert_eq!(cluster.run(120).len(), starts);
+    }
+}
+
+#[test]
+fn a_run_can_be_stopped_in_a_paused_stack() {
+    let mut cluster = Cluster::with(&[job("report", "slow", Job::default())]);
+    cluster.change(StackChange::Pause(mesarch_state::model::stack::Pause::User));
+    assert_eq!(cluster.change(StackChange::StopRuns("report".into(), None)).run(0), ["0 -report.1 slow"]);
+}
+
+#[test]
+fn a_global_run_does_not_wait_for_a_drained_agent() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[global(job("report", "crash", Job { max_attempts: Some(9), ..Job::default() }))]).run(0);
+    cluster.drain(&cluster.agents[0].clone()).run(10);
+    assert_eq!(runs(&cluster), [Failed]);
+}
+
+#[test]
+fn a_run_can_report_its_result_after_a_time_without_a_leader() {
+    let mut cluster =
+        Cluster::with(&[job("report", "slow", Job { timeout_ms: Some(65_000), ..Job::default() })]);
+    cluster.simulation.now.0 += 10_000;
+    cluster.begin_term(1);
+    assert!(cluster.run(1).is_empty());
+    assert_eq!(cluster.run(60), ["14 -report.1 slow"]);
+}
+
+#[test]
+fn a_run_can_report_its_result_after_a_pause() {
+    let mut cluster =
+        Cluster::with(&[job("report", "slow", Job { timeout_ms: Some(65_000), ..Job::default() })]);
+    cluster.change(StackChange::Pause(mesarch_state::model::stack::Pause::User)).run(60);
+    assert_eq!(cluster.change(StackChange::Resume).run(60), ["15 -report.1 slow"]);
+}

@@ -1,0 +1,12 @@
+//! The rules of `ops/docs/stacks.md`, on the real state machine. [`cluster::Cluster`] checks those that must always hold after
+//! each step of every test.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
+
+mod agents;
+mod cluster;
+mod definitions;
+mod jobs;
+mod properties;
+mod rollouts;
+mod stale_steps;

@@ -1,0 +1,341 @@
+//! Updates, rollbacks and repairs.
+
+use mesarch_proto::{
+    mesos::v1::{Label, Labels, TaskStatus},
+    stack::{self as pb, Update},
+};
+use mesarch_state::{command::StackChange, model::stack::*};
+use mesarch_types::{IMAGE_DIGEST_LABEL, TaskState};
+use serde_json::json;
+
+use crate::cluster::*;
+
+fn updating(program: &str, update: Update) -> pb::Service {
+    pb::Service { update: Some(update), ..web(program) }
+}
+
+fn with_migration(migration: &str, program: &str) -> [pb::Service; 2] {
+    let depends_on = [("migrate".to_owned(), pb::Condition::Completed as i32)].into();
+    [job("migrate", migration, pb::Job::default()), pb::Service { depends_on, ..web(program) }]
+}
+
+const ONE_BY_ONE: [&str; 6] =
+    ["0 +web.1 v2", "10 -web.1 v1", "10 +web.2 v2", "20 -web.2 v1", "20 +web.3 v2", "30 -web.3 v1"];
+
+#[test]
+fn rule_3_an_instance_stops_after_its_successor_is_stable() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    assert_eq!(cluster.deploy(&[web("v2")]).run(60), ONE_BY_ONE);
+    assert_eq!(cluster.phase("web"), Phase::Done);
+}
+
+#[test]
+fn rule_2_stop_first_follows_parallelism_and_delay() {
+    let update = Update { stop_first: true, parallelism: Some(2), delay_ms: 5000, ..Update::default() };
+    let log = Cluster::with(&[web("v1")]).deploy(&[updating("v2", update)]).run(60);
+    assert_eq!(
+        log,
+        ["0 -web.1 v1", "0 -web.2 v1", "0 +web.1 v2", "0 +web.2 v2", "15 -web.3 v1", "15 +web.3 v2"]
+    );
+}
+
+#[test]
+fn rule_4_volumes_and_limits_without_a_spare_agent_force_stop_first() {
+    let host_path = |mode| {
+        move |service| in_docker(service, json!([{"mode": mode, "container_path": "/a", "host_path": "/a"}]))
+    };
+    let port = |service| pb::Service {
+        ports: vec![pb::Port { host: 80, ..Default::default() }],
+        shutdown_delay_ms: Some(0),
+        ..service
+    };
+    let limit = |service| pb::Service { max_replicas_per_node: 1, ..service };
+    let first_step = |agents, edit: &dyn Fn(pb::Service) -> pb::Service| {
+        let mut cluster = Cluster::new(agents);
+        cluster.deploy(&[edit(web("v1"))]).run(60);
+        let log = cluster.deploy(&[edit(web("v2"))]).run(60);
+        assert_eq!(cluster.programs("web"), ["v2"; 3]);
+        log[0].clone()
+    };
+    assert_eq!(
+        [
+            first_step(4, &with_volume),
+            first_step(4, &host_path("RW")),
+            first_step(3, &port),
+            first_step(3, &limit)
+        ],
+        ["0 -web.1 v1"; 4]
+    );
+    assert_eq!(
+        [first_step(3, &host_path("RO")), first_step(4, &port), first_step(4, &limit)],
+        ["0 +web.1 v2"; 3]
+    );
+}
+
+#[test]
+fn rule_4_a_lack_of_resources_stops_nothing() {
+    let mut cluster = Cluster::with(&[service("web", "v1", 12)]);
+    assert!(cluster.deploy(&[service("web", "v2", 12)]).run(599).is_empty());
+    assert_eq!(cluster.waits("web"), [WaitReason::Resources]);
+    assert!(cluster.run(1).is_empty());
+    assert_eq!(cluster.phase("web"), Phase::RolledBack);
+}
+
+#[test]
+fn rule_5_an_instance_with_ports_is_not_ready_for_ten_seconds_before_its_kill() {
+    let mut cluster = Cluster::with(&[pb::Service { ports: vec![pb::Port::default()], ..web("v1") }]);
+    assert!(cluster.change(StackChange::Scale("web".into(), 2)).run(9).is_empty());
+    assert_eq!(cluster.stack().services["web"].ready(), 2);
+    assert_eq!(cluster.run(9), ["1 -web.3 v1"]);
+}
+
+#[test]
+fn rule_6_only_a_change_of_the_task_replaces_instances() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    assert_eq!(cluster.deploy(&[web("v1")]).next_step(), None);
+    assert_eq!(cluster.stack().revision(), 1);
+    let policies = pb::Service {
+        replicas: None,
+        backoff_max_ms: Some(5000),
+        labels: [("a".into(), "b".into())].into(),
+        ..web("v1")
+    };
+    assert!(cluster.deploy(&[policies]).run(60).is_empty());
+    assert_eq!((cluster.stack().services["web"].completed, cluster.tasks("web").len()), (Some(2), 3));
+}
+
+#[test]
+fn rule_7_an_update_rolls_back_after_three_failures_or_at_its_deadline() {
+    for (program, seconds, starts) in [("crash", 3, 3), ("sick", 3, 3), ("hang", 600, 1)] {
+        let mut cluster = Cluster::with(&[web("v1")]);
+        let mut log = cluster.deploy(&[web(program)]).run(seconds - 1);
+        assert_eq!(cluster.phase("web"), Phase::Updating);
+        log.extend(cluster.run(1));
+        assert_eq!(
+            (cluster.phase("web"), log.iter().filter(|line| line.contains('+')).count()),
+            (Phase::RolledBack, starts)
+        );
+        assert!(
+            log.iter().all(|line| line.ends_with(program)) && cluster.programs("web") == ["v1"; 3],
+            "{log:?}"
+        );
+    }
+}
+
+#[test]
+fn rule_7_a_rollout_that_cannot_roll_back_pauses_and_repairs_continue() {
+    let mut first = Cluster::with(&[web("crash")]);
+    assert_eq!(first.phase("web"), Phase::Updating);
+    first.run(600);
+    assert_eq!((first.phase("web"), first.run(60).len()), (Phase::Failed, 3));
+
+    let mut update = Cluster::with(&[web("v1")]);
+    update.deploy(&[updating("crash", Update { pause_on_failure: true, ..Update::default() })]).run(60);
+    assert_eq!(update.phase("web"), Phase::Failed);
+    assert_eq!(update.crash("web.2").run(60), ["1 +web.2 v1"]);
+    assert_eq!(update.change(StackChange::Resume).run(0), ["0 +web.1 crash"]);
+}
+
+#[test]
+fn rule_7_lost_agents_and_kills_are_no_failures_of_the_revision() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    cluster.deploy(&[web("hang")]).run(0);
+    for end in [TaskState::Killed, TaskState::Gone, TaskState::Dropped] {
+        let new = cluster.tasks("web.1").into_iter().find(|task| program(task) == "hang").unwrap();
+        cluster.report(&new, end, None).run(10);
+    }
+    assert_eq!(cluster.phase("web"), Phase::Updating);
+}
+
+#[test]
+fn rule_8_the_newest_deploy_wins_and_other_slots_are_repaired_with_their_old_revision() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    cluster.deploy(&[web("hang")]).run(5);
+    assert_eq!(cluster.crash("web.3").run(20), ["1 +web.3 v1"]);
+    let log = cluster.deploy(&[web("v2")]).run(60);
+    assert_eq!(log[0], "0 -web.1 hang");
+    assert_eq!(log[1..], ONE_BY_ONE);
+}
+
+#[test]
+fn rule_8_slots_that_are_not_ready_go_first() {
+    assert_eq!(Cluster::with(&[web("v1")]).crash("web.3").deploy(&[web("v2")]).run(0), ["0 +web.3 v2"]);
+}
+
+#[test]
+fn rule_8_an_old_revision_that_breaks_does_not_block_its_fix() {
+    let slow_restart = |program| pb::Service { restart_delay_ms: Some(3_600_000), ..web(program) };
+    let mut cluster = Cluster::with(&[slow_restart("v1")]);
+    cluster.deploy(&[slow_restart("v2")]).run(5);
+    cluster.crash("web.3").run(60);
+    assert_eq!(cluster.programs("web"), ["v2"; 3]);
+}
+
+#[test]
+fn rule_9_restart_delays_double_and_reset() {
+    let seconds = |log: Vec<String>| {
+        Vec::from_iter(log.iter().map(|line| line.split(' ').next().unwrap().parse::<u32>().unwrap()))
+    };
+    assert_eq!(
+        seconds(Cluster::new(1).deploy(&[service("web", "crash", 1)]).run(200)),
+        [0, 1, 3, 7, 15, 31, 63, 123, 183]
+    );
+    let mut cluster = Cluster::with(&[service("web", "v1", 1)]);
+    for (ready_for, delay) in [(590, 1), (610, 2), (10, 1)] {
+        let failed_on = cluster.task("web").agent;
+        assert_eq!(seconds(cluster.crash("web").run(ready_for)), [delay]);
+        assert_ne!(cluster.task("web").agent, failed_on);
+    }
+}
+
+#[test]
+fn rule_10_unhealthy_instances_are_replaced_one_at_a_time() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    for task in cluster.tasks("web") {
+        cluster.report(&task, TaskState::Running, Some(false));
+    }
+    assert_eq!(cluster.stack().services["web"].ready(), 0);
+    assert_eq!(
+        cluster.run(60),
+        ["0 -web.1 v1", "1 +web.1 v1", "1 -web.2 v1", "2 +web.2 v1", "2 -web.3 v1", "3 +web.3 v1"]
+    );
+}
+
+#[test]
+fn rule_15_dependencies_delay_rollouts_and_a_failed_job_cancels_them() {
+    let stack = with_migration;
+    let mut cluster = Cluster::with(&stack("exit", "v1"));
+    assert_eq!(cluster.deploy(&stack("slow", "v2")).run(3600), ["0 +migrate.1 slow"]);
+    assert_eq!(cluster.crash("web.1").run(60), ["1 +web.1 v1"]);
+    assert!(cluster.crash("migrate").run(60).is_empty());
+    assert_eq!([cluster.phase("migrate"), cluster.phase("web")], [Phase::Failed; 2]);
+    assert_eq!(cluster.deploy(&stack("slow", "v2")).run(1), ["0 +migrate.1 slow"]);
+    assert_eq!(cluster.report(&cluster.task("migrate"), TaskState::Finished, None).run(60), ONE_BY_ONE);
+}
+
+#[test]
+fn rule_15_a_dependency_must_run_or_be_ready() {
+    use pb::Condition::{Healthy, Started};
+    for (condition, program, starts) in
+        [(Started, "mute", 0), (Started, "hang", 3), (Healthy, "hang", 0), (Healthy, "v1", 3)]
+    {
+        let dependent = pb::Service { depends_on: [("db".to_owned(), condition as i32)].into(), ..web("v1") };
+        assert_eq!(
+            Cluster::with(&[service("db", program, 1), dependent]).tasks("web").len(),
+            starts,
+            "{condition:?} {program}"
+        );
+    }
+}
+
+#[test]
+fn rule_18_the_first_instance_fixes_the_digest() {
+    let digest = format!("sha256:{}", "a".repeat(64));
+    for (reported, image) in
+        [(digest.clone(), format!("app:1@{digest}")), ("evil/image".to_owned(), "app:1".to_owned())]
+    {
+        let definition = [in_docker(web("mute"), json!([]))];
+        let mut cluster = Cluster::with(&definition);
+        assert_eq!(cluster.waits("web"), [WaitReason::Digest; 2]);
+        let labels =
+            Some(Labels { labels: vec![Label { key: IMAGE_DIGEST_LABEL.into(), value: Some(reported) }] });
+        cluster.simulation.report(
+            &cluster.task("web.1"),
+            TaskState::Running,
+            TaskStatus { labels, ..Default::default() },
+        );
+        cluster.run(0);
+        assert_eq!(info(&cluster.task("web.3")).container.unwrap().docker.unwrap().image, image);
+
+        // An agent may have an older image under the tag.
+        cluster
+            .deploy(&[web("hang"), service("worker", "v1", 1)].map(|service| in_docker(service, json!([]))))
+            .run(0);
+        assert!(
+            cluster.tasks("").iter().all(|task| info(task).container.unwrap().docker.unwrap().image == image)
+        );
+
+        cluster.change(cluster.deployment(&definition, true)).run(0);
+        let docker = info(&cluster.task("web")).container.unwrap().docker.unwrap();
+        assert_eq!((docker.image.as_str(), docker.force_pull_image), ("app:1", Some(true)));
+        assert!(cluster.deploy(&definition).run(0).is_empty());
+    }
+}
+
+#[test]
+fn a_successful_exit_completes_a_slot_only_with_on_failure() {
+    let mut cluster = Cluster::with(&[pb::Service { restart_only_on_failure: true, ..web("exit") }]);
+    assert_eq!((cluster.log.len(), cluster.phase("web")), (3, Phase::Done));
+    assert!(cluster.deploy(&[web("exit")]).run(5).len() > 3);
+}
+
+#[test]
+fn a_pause_starts_and_stops_nothing_and_restarts_the_deadline() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    cluster.deploy(&[web("v2")]).run(5);
+    assert!(cluster.change(StackChange::Pause(Pause::User)).crash("web.3").run(3600).is_empty());
+    cluster.change(StackChange::Resume).run(60);
+    assert_eq!(cluster.programs("web"), ["v2"; 3]);
+}
+
+#[test]
+fn removed_services_and_stacks_leave_nothing() {
+    let mut cluster = Cluster::with(&[web("v1"), service("db", "v1", 1)]);
+    assert_eq!(cluster.deploy(&[web("v1")]).run(0), ["0 -db.1 v1"]);
+    assert_eq!(cluster.stack().services.len(), 1);
+    assert_eq!(cluster.change(StackChange::Pause(Pause::Panic)).change(StackChange::Remove).run(0).len(), 3);
+    assert_eq!((cluster.state().stacks().count(), cluster.state().counts().frameworks), (0, 0));
+}
+
+#[test]
+fn rule_4_a_renamed_service_waits_for_the_earlier_user_of_its_volume() {
+    let db = |name| [with_volume(pb::Service { shutdown_delay_ms: Some(5000), ..service(name, "v1", 1) })];
+    assert_eq!(Cluster::with(&db("db")).deploy(&db("pg")).run(60), ["5 -db.1 v1", "5 +pg.1 v1"]);
+}
+
+#[test]
+fn rule_7_a_rollback_restores_the_replicas() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    cluster.deploy(&[service("web", "crash", 1)]).run(60);
+    assert_eq!(cluster.programs("web"), ["v1"; 3]);
+}
+
+#[test]
+fn rule_7_new_slots_do_not_get_a_revision_that_has_failed() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    cluster.deploy(&[updating("crash", Update { pause_on_failure: true, ..Update::default() })]).run(60);
+    assert_eq!(cluster.change(StackChange::Scale("web".into(), 4)).run(60), ["0 +web.4 v1"]);
+}
+
+#[test]
+fn rule_3_a_successor_that_exits_at_once_has_failed_even_with_on_failure() {
+    for stop_first in [false, true] {
+        let web = |program| {
+            [pb::Service {
+                restart_only_on_failure: true,
+                ..updating(program, Update { stop_first, ..Update::default() })
+            }]
+        };
+        let mut cluster = Cluster::with(&web("v1"));
+        cluster.deploy(&web("exit")).run(60);
+        assert_eq!(cluster.programs("web"), ["v1"; 3]);
+    }
+}
+
+#[test]
+fn rule_15_a_failed_job_holds_back_newer_revisions_until_it_succeeds_and_the_stack_is_resumed() {
+    let mut cluster = Cluster::with(&with_migration("exit", "v1"));
+    cluster.deploy(&with_migration("slow", "v3")).run(5);
+    assert!(cluster.deploy(&with_migration("slow", "v2")).crash("migrate").run(60).is_empty());
+    cluster.change(StackChange::RunJob("migrate".into())).run(5);
+    assert!(cluster.report(&cluster.task("migrate"), TaskState::Finished, None).run(60).is_empty());
+    assert_eq!(cluster.change(StackChange::Resume).run(60), ONE_BY_ONE);
+    assert!(!cluster.stack().revisions[&3].has_failed);
+}
+
+#[test]
+fn rule_8_a_return_to_the_completed_job_stops_the_run_of_the_other_revision() {
+    let mut cluster = Cluster::with(&with_migration("exit", "v1"));
+    cluster.deploy(&with_migration("slow", "v1")).run(5);
+    assert_eq!(cluster.deploy(&with_migration("exit", "v1")).run(60), ["0 -migrate.1 slow"]);
+}

@@ -1,0 +1,214 @@
+//! Stacks: a user who changes them, and the leader's loop around the unchanged `decide`.
+//!
+//! As in the real master, a stack decides only after a `Change::Stack` or at its wake time, and has one step in flight. A missing
+//! wake-up therefore shows as a service that does not converge.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesarch_proto::{mesos::v1, stack as pb};
+use mesarch_services_core::{compile, decide, framework_spec};
+use mesarch_state::{
+    Change, Command,
+    command::{ChangeStack, StackChange},
+    model::stack::{Pause, Revision},
+};
+use mesarch_types::{Millis, Role};
+
+use crate::{
+    event::{Event, Proposer},
+    world::World,
+};
+
+/// The stack with the services. The job has its own, so that this one can be idle.
+pub(crate) const SHOP: &str = "shop";
+/// The stack and the job that runs every minute.
+pub(crate) const JOB: &str = "tick";
+/// The command of a version that always crashes.
+pub(crate) const BROKEN: &str = "broken";
+/// Time for which an instance must be ready to be stable.
+pub(crate) const MONITOR: Millis = Millis(1000);
+/// Time after the faults at which the user replaces a version that has failed, in ms.
+const REPAIR_AFTER_MS: u64 = 30_000;
+
+/// The settings of a service that no deploy changes.
+pub(crate) struct Policy {
+    pub(crate) name: &'static str,
+    pub(crate) parallelism: u32,
+    pub(crate) stop_first: bool,
+    pub(crate) is_global: bool,
+    pub(crate) has_volume: bool,
+    has_check: bool,
+}
+
+const PLAIN: Policy = Policy {
+    name: "",
+    parallelism: 1,
+    stop_first: false,
+    is_global: false,
+    has_volume: false,
+    has_check: false,
+};
+pub(crate) static SERVICES: [Policy; 5] = [
+    Policy { name: "web", has_check: true, ..PLAIN },
+    Policy { name: "api", parallelism: 2, ..PLAIN },
+    Policy { name: "queue", stop_first: true, ..PLAIN },
+    Policy { name: "db", has_volume: true, ..PLAIN },
+    Policy { name: "logs", is_global: true, ..PLAIN },
+];
+
+/// The memory of the leader's loop, which is lost with the leader.
+#[derive(Default)]
+pub(crate) struct StackLoop {
+    /// The time of each stack's next decision. Events for other times are outdated.
+    wakes: BTreeMap<&'static str, Millis>,
+    in_flight: BTreeSet<&'static str>,
+}
+
+fn task(command: &str) -> v1::TaskInfo {
+    let command = v1::CommandInfo { value: Some(command.to_owned()), ..Default::default() };
+    v1::TaskInfo { command: Some(command), ..Default::default() }
+}
+
+impl Policy {
+    fn service(&self, command: &str, replicas: u32) -> pb::Service {
+        let check =
+            v1::HealthCheck { r#type: Some(v1::health_check::Type::Command.into()), ..Default::default() };
+        let mut volume = v1::Volume::default();
+        volume.source.get_or_insert_default().docker_volume.get_or_insert_default().name = "data".to_owned();
+        let container =
+            self.has_volume.then(|| v1::ContainerInfo { volumes: vec![volume], ..Default::default() });
+        pb::Service {
+            name: self.name.to_owned(),
+            task: Some(v1::TaskInfo {
+                health_check: self.has_check.then_some(check),
+                container,
+                ..task(command)
+            }),
+            is_global: self.is_global,
+            replicas: (!self.is_global).then_some(replicas),
+            update: Some(pb::Update {
+                parallelism: Some(self.parallelism),
+                monitor_ms: Some(MONITOR.0),
+                stop_first: self.stop_first,
+                ..Default::default()
+            }),
+            backoff_max_ms: Some(4000),
+            shutdown_delay_ms: self.has_check.then_some(500),
+            ..Default::default()
+        }
+    }
+}
+
+fn revision(services: &[pb::Service]) -> Revision {
+    Revision {
+        services: compile(services, |_, _| Ok(())).expect("definitions are made here"),
+        ..Revision::default()
+    }
+}
+
+impl World {
+    // The user.
+
+    /// Makes one change. After the faults, the user acts once more, and only if the stack cannot converge by itself.
+    pub(crate) fn use_stacks(&mut self) {
+        let repair_at = Millis(self.options.chaos_ms + REPAIR_AFTER_MS);
+        if !self.calm {
+            self.soon(100, 12_000, Event::UseStacks);
+        } else if self.now < repair_at {
+            return self.at(repair_at, Event::UseStacks);
+        }
+        if self.master.state.stack(JOB).is_none() {
+            let job = Some(pb::Job { schedule: "* * * * *".to_owned(), ..Default::default() });
+            let job = pb::Service { name: JOB.to_owned(), task: Some(task(JOB)), job, ..Default::default() };
+            self.change_stack(JOB, StackChange::Deploy(revision(&[job])));
+        }
+        let version = format!("version-{}", self.fresh());
+        let Some(stack) = self.master.state.stack(SHOP) else { return self.deploy(&version) };
+        let has_failed = stack.services.values().any(|service| service.rollout.failure.is_some());
+        match self.rng.between(0, 100) {
+            _ if self.calm && (has_failed || self.watch.stacks.command == BROKEN) => self.deploy(&version),
+            _ if stack.pause.is_some() => self.change_stack(SHOP, StackChange::Resume),
+            _ if self.calm => {}
+            0..35 => self.deploy(&version),
+            35..50 => self.deploy(BROKEN),
+            50..55 => self.change_stack(SHOP, StackChange::Pause(Pause::User)),
+            _ => {
+                let service = SERVICES[self.rng.index(SERVICES.len())].name.to_owned();
+                let replicas = self.rng.between(0, 5) as u32;
+                self.change_stack(SHOP, StackChange::Scale(service, replicas));
+            }
+        }
+    }
+
+    fn deploy(&mut self, command: &str) {
+        let services =
+            SERVICES.each_ref().map(|policy| policy.service(command, self.rng.between(1, 4) as u32));
+        self.change_stack(SHOP, StackChange::Deploy(revision(&services)));
+    }
+
+    fn change_stack(&mut self, name: &str, change: StackChange) {
+        let base = self.master.state.stack(name).map_or(0, |stack| stack.revision());
+        let change = match change {
+            StackChange::Deploy(revision) if base == 0 => StackChange::Create {
+                framework: framework_spec(name, &Role::any(), "nobody"),
+                revision,
+                is_run: false,
+            },
+            other => other,
+        };
+        let (stack, framework) = (name.to_owned(), name.into());
+        self.order(Command::ChangeStack(ChangeStack {
+            stack,
+            framework,
+            base,
+            idempotency_key: String::new(),
+            change,
+        }));
+    }
+
+    // The leader.
+
+    pub(crate) fn start_stack_loop(&mut self) {
+        self.master.stack_loop = StackLoop::default();
+        for stack in [SHOP, JOB] {
+            self.wake_stack(stack, Millis(self.now.0 + 100));
+        }
+    }
+
+    pub(crate) fn wake_changed_stacks(&mut self, changes: &[Change]) {
+        for stack in [SHOP, JOB] {
+            if changes.iter().any(|change| matches!(change, Change::Stack(name) if **name == *stack)) {
+                self.wake_stack(stack, self.now);
+            }
+        }
+    }
+
+    pub(crate) fn step_resolved(&mut self, stack: &'static str) {
+        self.master.stack_loop.in_flight.remove(stack);
+        self.wake_stack(stack, self.now);
+    }
+
+    fn wake_stack(&mut self, stack: &'static str, at: Millis) {
+        let wakes = &mut self.master.stack_loop.wakes;
+        if self.options.stacks && wakes.get(stack).is_none_or(|planned| at < *planned) {
+            wakes.insert(stack, at);
+            self.at(at, Event::Decide { stack });
+        }
+    }
+
+    pub(crate) fn decide(&mut self, name: &'static str) {
+        let StackLoop { wakes, in_flight } = &mut self.master.stack_loop;
+        if self.master.leader.is_none() || wakes.get(name) != Some(&self.now) {
+            return;
+        }
+        wakes.remove(name);
+        let Some(stack) = self.master.state.stack(name).filter(|_| !in_flight.contains(name)) else { return };
+        let mut decision = decide(&self.master.state, stack, self.now, self.wall());
+        if let Some(step) = decision.step.take() {
+            self.master.stack_loop.in_flight.insert(name);
+            self.propose(Proposer::Stack(name), Command::StepStack(step));
+        } else if let Some(at) = decision.wake() {
+            self.wake_stack(name, at);
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! Changes of stacks by users.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis, Role};
+
+use crate::{
+    apply_context::ApplyContext,
+    change::Change,
+    command::{ChangeStack, FrameworkSpec, StackChange},
+    machine::State,
+    model::{
+        Connection,
+        stack::{
+            ACTIVE_RUNS_MAX, Overlap, Pause, Phase, REPLICAS_MAX, Receipt, Revision, RunState, Service,
+            ServiceSpec, Stack, VolumePin,
+        },
+    },
+    outcome::{Outcome, StackError},
+};
+
+/// Number of idempotency keys that a stack keeps.
+const RECEIPTS_KEPT: usize = 32;
+
+impl ApplyContext<'_> {
+    pub(crate) fn change_stack(&mut self, c: ChangeStack) -> Outcome {
+        let known = self.state.stack(&c.stack).and_then(|stack| stack.receipt(&c.idempotency_key));
+        let result = known.map_or_else(|| self.atomically(|context| context.try_change_stack(c)), Ok);
+        result.map_or_else(|error| Outcome::Denied(error.into()), Outcome::StackChanged)
+    }
+
+    fn try_change_stack(&mut self, c: ChangeStack) -> Result<Receipt, StackError> {
+        let mut stack = match (self.state.stack(&c.stack), &c.change) {
+            (None, StackChange::Create { framework, revision, is_run }) => {
+                let stack = self.new_stack(&c.framework, framework, &revision.author, *is_run)?;
+                self.remove_old_run_stacks(&stack.creator, &stack.role);
+                stack
+            }
+            (Some(stack), _) if (&stack.framework, stack.revision()) == (&c.framework, c.base) => {
+                Stack::clone(stack)
+            }
+            _ => return Err(StackError::Outdated),
+        };
+        if stack.is_removing && c.change != StackChange::Remove {
+            return Err(StackError::Removing);
+        }
+        let (at, first_event, mut run) = (self.at, stack.next_event(), 0);
+        let may_grow =
+            c.change.revision().is_some() || matches!(c.change, StackChange::Scale(..) | StackChange::Resume);
+        match c.change {
+            StackChange::Create { revision, .. } | StackChange::Deploy(revision) => {
+                stack.deploy(at, revision)?
+            }
+            StackChange::Restart(service, revision) => stack.restart(at, &service, revision)?,
+            StackChange::Pause(pause) => stack.pause(at, pause),
+            StackChange::Resume => stack.resume(at),
+            StackChange::Remove => stack.is_removing = true,
+            StackChange::Scale(service, replicas) => stack.scale(at, &service, replicas)?,
+            StackChange::RunJob(job) => run = stack.run_job(at, &job)?,
+            StackChange::StopRuns(job, number) => stack.stop_runs(at, &job, number, "requested by a user")?,
+            StackChange::AssignVolume(volume, agent) => self.assign_volume(&mut stack, volume, agent)?,
+        }
+        if may_grow {
+            stack.prune_revisions();
+            self.check_stack_limits(&mut stack)?;
+        }
+        let receipt = Receipt { revision: stack.revision(), run, first_event };
+        if !c.idempotency_key.is_empty() {
+            stack.receipts.push(Arc::new((c.idempotency_key, receipt)));
+            stack.receipts.drain(..stack.receipts.len().saturating_sub(RECEIPTS_KEPT));
+        }
+        self.put_stack(stack);
+        self.prune_volume_pins();
+        self.adopt_instances(&c.framework);
+        Ok(receipt)
+    }
+
+    /// Adds or adopts the framework of a new stack.
+    fn new_stack(
+        &mut self,
+        id: &FrameworkId,
+        spec: &FrameworkSpec,
+        creator: &str,
+        is_run: bool,
+    ) -> Result<Stack, StackError> {
+        let version = self.epoch();
+        if self.state.removed.contains_key(id) {
+            return Err(StackError::Outdated);
+        }
+        match self.framework_mut(id) {
+            None => self.add_framework(id.clone(), spec.clone(), spec.roles.clone(), Connection::BuiltIn),
+            Some(known) if known.is_active() || known.spec.principal != spec.principal => {
+                return Err(StackError::Outdated);
+            }
+            Some(known) => {
+                (known.spec, known.suppressed) = (Arc::new(spec.clone()), spec.roles.clone());
+                (known.connection, known.version) = (Connection::BuiltIn, version);
+                (known.outbox, known.outbox_minor) = Default::default();
+            }
+        }
+        self.change(Change::Framework(id.clone()));
+        Ok(Stack {
+            name: spec.name.clone(),
+            framework: id.clone(),
+            role: spec.roles.first().cloned().unwrap_or_else(Role::any),
+            creator: creator.to_owned(),
+            is_run,
+            version,
+            revisions: BTreeMap::new(),
+            services: BTreeMap::new(),
+            pause: None,
+            resumed_at: Millis::ZERO,
+            is_removing: false,
+            demand: None,
+            events: Vec::new(),
+            receipts: Vec::new(),
+            bytes: 0,
+            digests: BTreeMap::new(),
+        })
+    }
+
+    fn assign_volume(&mut self, stack: &mut Stack, volume: String, agent: AgentId) -> Result<(), StackError> {
+        let mut specs = stack.services.keys().filter_map(|name| stack.current_spec(name));
+        if !specs.any(|spec| !spec.is_global && spec.template.volumes.contains(&volume)) {
+            return Err(StackError::Unknown("local volume", volume));
+        }
+        if self.state.agent(&agent).is_none() {
+            return Err(StackError::AgentAbsent(agent));
+        }
+        stack.record_progress(
+            self.at,
+            "",
+            &format!("volume {volume} assigned to {}", self.state.host_of(&agent)),
+        );
+        let role = self.state.volume_pin(&volume).map_or(&stack.role, |pin| &pin.role).clone();
+        self.state
+            .volume_pins
+            .insert(volume, VolumePin { agent, role, since: self.epoch(), is_provisional: false });
+        // Other stacks may use the volume too.
+        self.changes.extend(self.state.stacks.keys().cloned().map(Change::Stack));
+        Ok(())
+    }
+}
+
+impl Stack {
+    fn deploy(&mut self, at: CommandStamp, revision: Revision) -> Result<(), StackError> {
+        self.end_pause(at);
+        let services = revision.services.clone();
+        let number = self.add_revision(at, revision);
+        self.set_failed(number, false);
+        for (name, spec) in services {
+            let service = self
+                .services
+                .entry(name.clone())
+                .or_insert_with(|| Arc::new(Service { replicas: 1, ..Service::default() }))
+                .clone();
+            let in_force = service.revision.and_then(|revision| self.spec(&name, revision));
+            if let Some(old) = in_force.filter(|old| old.mode() != spec.mode()) {
+                return Err(StackError::ModeChanged { service: name, from: old.mode(), to: spec.mode() });
+            }
+            let has_replicas = spec.replicas.is_none_or(|replicas| replicas == service.replicas);
+            if in_force != Some(&spec) || !has_replicas || service.rollout.failure.is_some() {
+                self.roll_out_newest(at, &name);
+            } else if let Some(service) = self.service_mut(&name) {
+                service.next = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks for the rollout of a service's newest definition. Its number of replicas applies at once.
+    fn roll_out_newest(&mut self, at: CommandStamp, name: &str) -> Option<()> {
+        let (revision, replicas) = (self.revision(), self.spec(name, self.revision())?.replicas);
+        let service = self.service_mut(name)?;
+        service.request_rollout(at, revision);
+        service.earlier_replicas = service.earlier_replicas.or(service.completed.map(|_| service.replicas));
+        service.replicas = replicas.unwrap_or(service.replicas).min(REPLICAS_MAX);
+        self.resize(name);
+        Some(())
+    }
+
+    /// Returns the number of the revision, which is that of the newest one if they are equal.
+    fn add_revision(&mut self, at: CommandStamp, revision: Revision) -> u32 {
+        if self.revisions.values().next_back().is_none_or(|newest| newest.services != revision.services) {
+            let number = self.revision().saturating_add(1);
+            self.record_progress(at, "", &format!("revision {number} ({})", revision.description));
+            self.revisions.insert(number, Arc::new(revision));
+        }
+        self.revision()
+    }
+
+    fn restart(&mut self, at: CommandStamp, name: &str, revision: Revision) -> Result<(), StackError> {
+        self.running_spec("service", name)?;
+        let number = self.add_revision(at, revision);
+        if let Some(service) = self.service_mut(name) {
+            service.request_rollout(at, number);
+        }
+        Ok(())
+    }
+
+    /// Looks up the definition of a service for a change that a paused stack could not carry out.
+    fn running_spec(&self, kind: &'static str, name: &str) -> Result<&Arc<ServiceSpec>, StackError> {
+        let spec = self.current_spec(name).filter(|_| !self.is_removing_service(name));
+        let spec = spec.ok_or_else(|| StackError::Unknown(kind, name.to_owned()))?;
+        self.pause.map_or(Ok(spec), |pause| Err(StackError::Paused(pause)))
+    }
+
+    fn pause(&mut self, at: CommandStamp, pause: Pause) {
+        if self.pause.is_none() || pause == Pause::Restore {
+            self.pause = Some(pause);
+            self.record_progress(at, "", &pause.to_string());
+        }
+    }
+
+    fn end_pause(&mut self, at: CommandStamp) {
+        let Some(pause) = self.pause.take() else { return };
+        self.resumed_at = at.now;
+        self.record_progress(at, "", "resumed");
+        if pause == Pause::Restore {
+            // The scheduled times since the backup may have had their runs.
+            self.services.values_mut().for_each(|service| Arc::make_mut(service).last_scheduled = at.wall);
+        }
+    }
+
+    fn resume(&mut self, at: CommandStamp) {
+        self.end_pause(at);
+        for (name, service) in self.services.clone() {
+            let is_job = self.current_spec(&name).is_some_and(|spec| spec.job.is_some());
+            // Only `job run` and a deploy repeat a job that has run.
+            let has_run =
+                is_job && service.rollout.failure.as_ref().map(|(failed, _)| *failed) == service.revision;
+            if service.rollout.phase == Phase::Failed && !has_run {
+                self.roll_out_newest(at, &name);
+            }
+        }
+    }
+
+    fn scale(&mut self, at: CommandStamp, name: &str, replicas: u32) -> Result<(), StackError> {
+        if self.running_spec("service", name)?.is_global {
+            return Err(StackError::Global(name.to_owned()));
+        }
+        if replicas > REPLICAS_MAX {
+            return Err(StackError::Limit {
+                what: "replicas",
+                value: replicas as usize,
+                max: REPLICAS_MAX as usize,
+            });
+        }
+        if let Some(service) = self.service_mut(name) {
+            (service.replicas, service.earlier_replicas) = (replicas, None);
+        }
+        self.resize(name);
+        self.record_progress(at, name, &format!("scaled to {replicas}"));
+        Ok(())
+    }
+
+    /// Returns the overlap rule and the active runs of a job.
+    fn runs_of(&self, job: &str) -> Result<(Overlap, Vec<u32>), StackError> {
+        let spec = self
+            .current_spec(job)
+            .and_then(|spec| spec.job.as_ref())
+            .ok_or_else(|| StackError::Unknown("job", job.to_owned()))?;
+        let runs = self.services.get(job).into_iter().flat_map(|service| service.active_runs());
+        Ok((spec.overlap, runs.map(|run| run.number).collect()))
+    }
+
+    fn run_job(&mut self, at: CommandStamp, job: &str) -> Result<u32, StackError> {
+        self.running_spec("job", job)?;
+        match self.runs_of(job)? {
+            (Overlap::Skip, active) if !active.is_empty() => return Err(StackError::RunActive(active[0])),
+            (Overlap::Replace, _) => self.stop_runs(at, job, None, "replaced by a newer run")?,
+            (_, active) if active.len() >= ACTIVE_RUNS_MAX => {
+                return Err(StackError::Limit {
+                    what: "active runs",
+                    value: active.len() + 1,
+                    max: ACTIVE_RUNS_MAX,
+                });
+            }
+            _ => {}
+        }
+        self.start_run(at, job, None).ok_or_else(|| StackError::NotRolledOut(job.to_owned()))
+    }
+
+    fn stop_runs(
+        &mut self,
+        at: CommandStamp,
+        job: &str,
+        only: Option<u32>,
+        reason: &str,
+    ) -> Result<(), StackError> {
+        let (_, active) = self.runs_of(job)?;
+        if let Some(number) = only.filter(|number| !active.contains(number)) {
+            return Err(StackError::Unknown("active run", number.to_string()));
+        }
+        for number in only.map_or(active, |number| vec![number]) {
+            self.end_run(at, job, number, RunState::Stopped, reason);
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    /// Pauses all stacks. Only for a state from which a cluster is restored: its definitions may be older than what runs.
+    pub(crate) fn pause_stacks(&mut self) {
+        let at = CommandStamp { wall: self.meta.wall, ..CommandStamp::default() };
+        for name in Vec::from_iter(self.stacks.keys().cloned()) {
+            let Some(stack) =
+                self.stacks.get_mut(&name).filter(|stack| !stack.is_ended_run()).map(Arc::make_mut)
+            else {
+                continue;
+            };
+            stack.pause(at, Pause::Restore);
+            for service in stack.services.values_mut().map(Arc::make_mut) {
+                // A slot of a run may have had its attempts since the backup.
+                service.slots_mut().for_each(|slot| slot.attempts = u32::MAX);
+                // Executors report only changes of health, and those since the backup are lost.
+                service
+                    .instances
+                    .values_mut()
+                    .for_each(|instance| Arc::make_mut(instance).is_healthy = Some(true));
+            }
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Bounds the memory of stacks: drops what is old, and denies changes that need too much.
+
+use std::collections::BTreeSet;
+
+use mesarch_types::{Role, cbor};
+
+use crate::{
+    apply_context::ApplyContext,
+    model::{
+        TASK_BYTES_PER_TEAM_MAX,
+        stack::{ACTIVE_RUNS_MAX, Overlap, STACKS_BYTES_MAX, STACKS_MAX, Stack},
+    },
+    outcome::StackError,
+};
+
+/// Number of revisions that are kept even if nothing uses them.
+const REVISIONS_KEPT: u32 = 10;
+/// Number of a user's or team's ended stacks of `mesarch run --detach` that are kept.
+const ENDED_RUN_STACKS_KEPT: usize = 100;
+/// Number of volumes above which the locations of unused ones are forgotten, oldest first.
+const VOLUME_PINS_KEPT: usize = 10_000;
+/// The size that a slot counts as, in bytes.
+const SLOT_BYTES: usize = 512;
+/// The size that the records of a service count as, in bytes.
+const SERVICE_BYTES: usize = 2048;
+/// Maximum number of slots of a stack, not counting global services. The time of a step grows with it.
+const SLOTS_PER_STACK_MAX: usize = 10_000;
+
+fn check(what: &'static str, value: usize, max: usize) -> Result<(), StackError> {
+    if value > max { Err(StackError::Limit { what, value, max }) } else { Ok(()) }
+}
+
+impl Stack {
+    /// Drops the old revisions that nothing uses, and their digests.
+    pub(super) fn prune_revisions(&mut self) {
+        let used: BTreeSet<u32> =
+            self.services.values().flat_map(|service| service.revisions_in_use()).collect();
+        let newest = self.revision();
+        self.revisions.retain(|number, _| newest - number < REVISIONS_KEPT || used.contains(number));
+        let specs = self.revisions.values().flat_map(|revision| revision.services.values());
+        let keys: BTreeSet<_> = specs.map(|spec| spec.template.image_key).collect();
+        self.digests.retain(|key, _| keys.contains(key));
+    }
+}
+
+impl ApplyContext<'_> {
+    /// Updates the size of a stack that is about to be stored, and checks all limits. A stack may always shrink.
+    pub(super) fn check_stack_limits(&self, stack: &mut Stack) -> Result<(), StackError> {
+        let (mut replicated_slots, mut task_bytes) = (0, 0);
+        let mut bytes: usize = stack.revisions.values().map(|revision| cbor::encoded_len(&**revision)).sum();
+        for (name, service) in &stack.services {
+            let Some(spec) = stack.spec(name, stack.revision()) else { continue };
+            let may_overlap = spec.job.as_ref().is_some_and(|job| job.overlap == Overlap::Allow);
+            let per_run = if spec.is_global {
+                self.state.agents.len()
+            } else {
+                service.replicas.max(service.earlier_replicas.unwrap_or_default()) as usize
+            };
+            let slots = per_run * if may_overlap { ACTIVE_RUNS_MAX } else { 1 };
+            replicated_slots += if spec.is_global { 0 } else { slots };
+            task_bytes += slots * spec.template.task.len();
+            bytes += SERVICE_BYTES + slots * SLOT_BYTES;
+        }
+        check("replicas in the stack", replicated_slots, SLOTS_PER_STACK_MAX)?;
+        check("bytes in the descriptions and files of all instances", task_bytes, TASK_BYTES_PER_TEAM_MAX)?;
+        if std::mem::replace(&mut stack.bytes, bytes as u64) >= bytes as u64 {
+            return Ok(());
+        }
+        let (security, stack) = (&self.state.security, &*stack);
+        let is_of_team = |stack: &Stack| security.teams.contains_key(stack.role.top_level());
+        let is_of_user = |stack: &Stack| security.is_limited(&stack.creator);
+        self.check_quarters(stack, 1, ["stacks of one user", "bytes in the stacks of one user"], |other| {
+            is_of_user(other) && other.creator == stack.creator
+        })?;
+        self.check_quarters(stack, 1, ["stacks of one team", "bytes in the stacks of one team"], |other| {
+            is_of_team(other) && other.role.top_level() == stack.role.top_level()
+        })?;
+        // The last quarter is for administrators.
+        self.check_quarters(
+            stack,
+            3,
+            ["stacks of all teams and users", "bytes in the stacks of all teams and users"],
+            |other| is_of_team(other) || is_of_user(other),
+        )?;
+        self.check_quarters(stack, 4, ["stacks", "bytes in all stacks"], |_| true)
+    }
+
+    /// Checks that a group of stacks stays within some quarters of the cluster's limits, if `stack` belongs to it.
+    fn check_quarters(
+        &self,
+        stack: &Stack,
+        quarters: usize,
+        [count, bytes]: [&'static str; 2],
+        is_in_group: impl Fn(&Stack) -> bool,
+    ) -> Result<(), StackError> {
+        if !is_in_group(stack) {
+            return Ok(());
+        }
+        let others = self.state.stacks().filter(|other| other.name != stack.name && is_in_group(other));
+        let sizes: Vec<_> = others.map(|other| other.bytes).chain([stack.bytes]).collect();
+        check(count, sizes.len(), STACKS_MAX / 4 * quarters)?;
+        check(bytes, sizes.iter().sum::<u64>() as usize, STACKS_BYTES_MAX / 4 * quarters)
+    }
+
+    /// Makes room for a new stack. Ended runs stay only for their history, so they may use at most half of each limit.
+    pub(super) fn remove_old_run_stacks(&mut self, creator: &str, role: &Role) {
+        let mut ended: Vec<_> = self.state.stacks().filter(|stack| stack.is_ended_run()).cloned().collect();
+        ended.sort_by_key(|stack| std::cmp::Reverse(stack.version));
+        let team = self.state.security.teams.get(role.top_level());
+        let own = ended
+            .iter()
+            .filter(|stack| {
+                stack.creator == creator || team.is_some_and(|team| team.has_role(stack.role.as_str()))
+            })
+            .cloned()
+            .collect();
+        let limits = [
+            (own, ENDED_RUN_STACKS_KEPT, STACKS_BYTES_MAX / 8),
+            (ended, STACKS_MAX / 4, STACKS_BYTES_MAX / 4),
+        ];
+        for (stacks, count_max, bytes_max) in limits {
+            let mut bytes = 0;
+            for (newer, stack) in stacks.iter().enumerate() {
+                bytes += stack.bytes as usize;
+                if newer >= count_max || bytes > bytes_max {
+                    self.remove_stack(&stack.name);
+                }
+            }
+        }
+    }
+
+    pub(super) fn prune_volume_pins(&mut self) {
+        let surplus = self.state.volume_pins.len().saturating_sub(VOLUME_PINS_KEPT);
+        if surplus == 0 {
+            return;
+        }
+        let revisions = self.state.stacks().flat_map(|stack| stack.revisions.values());
+        let specs = revisions.flat_map(|revision| revision.services.values());
+        let used: BTreeSet<_> = specs.flat_map(|spec| &spec.template.volumes).collect();
+        let unused = self.state.volume_pins.iter().filter(|(volume, _)| !used.contains(volume));
+        let by_age: BTreeSet<_> = unused.map(|(volume, pin)| (pin.since, volume.clone())).collect();
+        for (_, volume) in by_age.into_iter().take(surplus) {
+            self.state.volume_pins.remove(&volume);
+        }
+    }
+}

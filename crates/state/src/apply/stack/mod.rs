@@ -1,0 +1,217 @@
+//! Stacks: changes by users (`change.rs`), steps of the scheduler (`step.rs`), and the effects of other commands on their
+//! instances (`instances.rs`). This file has the operations on records that they share.
+
+mod change;
+mod instances;
+mod limits;
+mod step;
+
+use std::sync::Arc;
+
+use mesarch_types::{CommandStamp, TaskId, WallMillis};
+
+use crate::{
+    apply_context::ApplyContext,
+    change::Change,
+    model::stack::{Event, EventKind, Phase, Rollout, Run, RunState, Service, Slot, SlotId, Stack},
+};
+
+/// Number of events that a stack keeps.
+const EVENTS_KEPT: usize = 200;
+/// Number of ended runs that a job keeps.
+const RUNS_KEPT: usize = 20;
+
+impl ApplyContext<'_> {
+    /// Runs `apply`, and undoes all that it did if it fails.
+    fn atomically<T, E>(&mut self, apply: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
+        let (state, changes, effects) = (self.state.clone(), self.changes.len(), self.effects.len());
+        apply(self).inspect_err(|_| {
+            *self.state = state;
+            self.changes.truncate(changes);
+            self.effects.truncate(effects);
+        })
+    }
+
+    /// Stores a stack after a change or a step.
+    fn put_stack(&mut self, mut stack: Stack) {
+        stack.version = self.epoch();
+        self.change(Change::Stack(stack.name.clone()));
+        self.state.stacks.insert(stack.name.clone(), Arc::new(stack));
+    }
+
+    /// Removes the ended runs that a removed team has left.
+    pub(super) fn remove_stacks_of_team(&mut self, team: &str) {
+        for stack in
+            Vec::from_iter(self.state.stacks().filter(|stack| stack.role.top_level() == team).cloned())
+        {
+            self.remove_stack(&stack.name);
+        }
+    }
+
+    fn remove_stack(&mut self, name: &str) {
+        if let Some(stack) = self.state.stacks.remove(name) {
+            self.remove_framework(&stack.framework);
+            self.change(Change::Stack(stack.name.clone()));
+        }
+    }
+}
+
+impl Stack {
+    fn service_mut(&mut self, name: &str) -> Option<&mut Service> {
+        self.services.get_mut(name).map(Arc::make_mut)
+    }
+
+    /// Adds an event about a service, or about the stack if `service` is empty.
+    fn record_progress(&mut self, at: CommandStamp, service: &str, text: &str) {
+        let subject = if service.is_empty() { &self.name } else { service };
+        self.record(at, EventKind::Progress, service, None, format!("{subject}: {text}"));
+    }
+
+    /// Adds an event about an instance.
+    fn record_instance(&mut self, at: CommandStamp, kind: EventKind, task: &TaskId, host: &str, text: &str) {
+        if let Some((service, slot, _)) = self.parse_task_id(task) {
+            self.record(at, kind, service, Some(task.clone()), format!("{service}.{slot} on {host}: {text}"));
+        }
+    }
+
+    fn record(
+        &mut self,
+        at: CommandStamp,
+        kind: EventKind,
+        service: &str,
+        task: Option<TaskId>,
+        message: String,
+    ) {
+        let event = Event {
+            number: self.next_event(),
+            at: at.wall,
+            kind,
+            service: service.to_owned(),
+            task,
+            message,
+        };
+        if self.events.len() == EVENTS_KEPT {
+            self.events.remove(0);
+        }
+        self.events.push(Arc::new(event));
+    }
+
+    fn set_failed(&mut self, revision: u32, has_failed: bool) {
+        if let Some(revision) =
+            self.revisions.get_mut(&revision).filter(|revision| revision.has_failed != has_failed)
+        {
+            Arc::make_mut(revision).has_failed = has_failed;
+        }
+    }
+
+    /// Gives a replicated service as many slots as it has replicas.
+    fn resize(&mut self, name: &str) {
+        let is_replicated = self.current_spec(name).is_some_and(|spec| !spec.is_global && spec.job.is_none());
+        if let Some(service) =
+            self.service_mut(name).filter(|service| is_replicated && service.revision.is_some())
+        {
+            service.slots.retain(|slot, _| slot.number <= service.replicas);
+            service.add_replicas(0);
+        }
+    }
+
+    /// Adds a run without slots, and returns its number. `None` if no revision of the job is in force.
+    fn add_run(&mut self, at: CommandStamp, job: &str, scheduled: Option<WallMillis>) -> Option<u32> {
+        let service = self.service_mut(job)?;
+        let number = service.next_run();
+        service.runs.push(Run {
+            number,
+            revision: service.revision?,
+            state: RunState::Running,
+            reason: String::new(),
+            scheduled,
+            started: at.now,
+            start_time: at.wall,
+            end_time: None,
+            last_task: None,
+        });
+        service.last_scheduled = scheduled.unwrap_or(service.last_scheduled);
+        Some(number)
+    }
+
+    /// Starts a run, and returns its number. The scheduler adds the slots of a global job.
+    fn start_run(&mut self, at: CommandStamp, job: &str, scheduled: Option<WallMillis>) -> Option<u32> {
+        let number = self.add_run(at, job, scheduled)?;
+        let spec = self.current_spec(job)?.clone();
+        if !spec.is_global {
+            let service = self.service_mut(job)?;
+            service.add_replicas(number);
+            // After a restore, the tasks of this run may be running already.
+            let adopted = service.instances.values_mut().filter(|instance| {
+                instance.slot.run == 0 && instance.fingerprint == spec.template.fingerprint
+            });
+            adopted
+                .filter(|_| scheduled.is_none())
+                .for_each(|instance| Arc::make_mut(instance).slot.run = number);
+        }
+        self.record_progress(at, job, &format!("run {number} started"));
+        Some(number)
+    }
+
+    /// Ends an active run and removes its slots. The scheduler then stops its instances.
+    fn end_run(
+        &mut self,
+        at: CommandStamp,
+        job: &str,
+        number: u32,
+        state: RunState,
+        reason: &str,
+    ) -> Option<()> {
+        let service = self.service_mut(job)?;
+        let run =
+            service.runs.iter_mut().find(|run| run.number == number && run.state == RunState::Running)?;
+        (run.state, run.reason, run.end_time) = (state, reason.to_owned(), Some(at.wall));
+        service.slots.retain(|slot, _| slot.run != number);
+        if service.runs.len() - service.active_runs().count() > RUNS_KEPT {
+            let oldest =
+                service.runs.iter().position(|run| run.state != RunState::Running && run.number != number)?;
+            service.runs.remove(oldest);
+        }
+        let separator = if reason.is_empty() { "" } else { ": " };
+        self.record_progress(at, job, &format!("run {number} {state}{separator}{reason}"));
+        Some(())
+    }
+}
+
+impl Service {
+    fn slot_mut(&mut self, id: SlotId) -> Option<&mut Slot> {
+        self.slots.get_mut(&id).map(Arc::make_mut)
+    }
+
+    fn slots_mut(&mut self) -> impl Iterator<Item = &mut Slot> {
+        self.slots.values_mut().map(Arc::make_mut)
+    }
+
+    fn next_run(&self) -> u32 {
+        self.runs.last().map_or(1, |run| run.number.saturating_add(1))
+    }
+
+    /// Asks for the rollout of a revision. The deadline for its dependencies starts now.
+    fn request_rollout(&mut self, at: CommandStamp, revision: u32) {
+        (self.next, self.rollout.progress_at) = (Some(revision), at.now);
+    }
+
+    fn add_replicas(&mut self, run: u32) {
+        for number in 1..=self.replicas {
+            self.slots.entry(SlotId { run, number }).or_default();
+        }
+    }
+
+    /// Enters a phase of the rollout. An active phase resets the restart delays.
+    fn enter(&mut self, at: CommandStamp, phase: Phase, failure: Option<(u32, String)>) {
+        self.rollout = Rollout { phase, since: at.wall, progress_at: at.now, failure, ..Rollout::default() };
+        self.rollout.first_run = self.next_run();
+        for slot in self.slots_mut() {
+            if phase.is_active() {
+                slot.failures = 0;
+            } else {
+                slot.is_updating = false;
+            }
+        }
+    }
+}

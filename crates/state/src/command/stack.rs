@@ -1,0 +1,208 @@
+//! Changes of stacks by users, and the steps of their scheduler.
+
+use bytes::Bytes;
+use mesarch_proto::mesos::v1::TaskInfo;
+use mesarch_types::{AgentId, Epoch, FrameworkId, OfferId, Resources, TaskId, WallMillis, cbor};
+use minicbor::{Decode, Encode};
+use serde::Serialize;
+
+use super::{FrameworkSpec, OfferRules, json};
+use crate::model::stack::{Pause, Revision, RunState, SlotId, StopReason, WaitReason};
+
+/// See [`Command::ChangeStack`](super::Command::ChangeStack).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct ChangeStack {
+    /// Name of the stack.
+    #[n(0)]
+    pub stack: String,
+    /// Its framework. The proposer chooses the id for a new stack, because secrets are sealed with it.
+    #[n(1)]
+    pub framework: FrameworkId,
+    /// The newest revision when the change was authorized; 0 for a new stack. With another one, the change is denied.
+    #[n(2)]
+    pub base: u32,
+    /// A repetition with the same key has no effect. May be empty.
+    #[n(3)]
+    pub idempotency_key: String,
+    /// The change.
+    #[n(4)]
+    pub change: StackChange,
+}
+
+/// One change of a stack.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub enum StackChange {
+    /// Creates the stack. Adopts its framework if agents have reported that after a restore.
+    #[n(0)]
+    Create {
+        /// Description of the framework, with the name of the stack and one role.
+        #[n(0)]
+        framework: FrameworkSpec,
+        /// The first definition.
+        #[n(1)]
+        revision: Revision,
+        /// True for `mesarch run --detach`.
+        #[n(2)]
+        is_run: bool,
+    },
+    /// Adds a revision unless it equals the newest one, rolls it out, and resumes the stack.
+    #[n(1)]
+    Deploy(#[n(0)] Revision),
+    /// Adds a revision, and rolls it out only for one service.
+    #[n(2)]
+    Restart(#[n(0)] String, #[n(1)] Revision),
+    /// Pauses the stack.
+    #[n(3)]
+    Pause(#[n(0)] Pause),
+    /// Resumes the stack and its failed rollouts.
+    #[n(4)]
+    Resume,
+    /// Begins the removal of the stack.
+    #[n(5)]
+    Remove,
+    /// Sets the number of replicas of a service.
+    #[n(6)]
+    Scale(#[n(0)] String, #[n(1)] u32),
+    /// Starts a run of a job.
+    #[n(7)]
+    RunJob(#[n(0)] String),
+    /// Stops one run of a job, or all.
+    #[n(8)]
+    StopRuns(#[n(0)] String, #[n(1)] Option<u32>),
+    /// Pins a volume to an agent.
+    #[n(9)]
+    AssignVolume(#[n(0)] String, #[n(1)] AgentId),
+}
+
+impl StackChange {
+    /// The definition that the change adds.
+    pub fn revision(&self) -> Option<&Revision> {
+        match self {
+            Self::Create { revision, .. } | Self::Deploy(revision) | Self::Restart(_, revision) => {
+                Some(revision)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// See [`Command::StepStack`](super::Command::StepStack). The parts apply in the order of the fields.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode, Serialize)]
+pub struct StepStack {
+    /// Name of the stack.
+    #[n(0)]
+    pub stack: String,
+    /// The version of the stack on which the step is based.
+    #[n(1)]
+    pub version: Epoch,
+    /// Changes of records, each with the name of its service.
+    #[n(2)]
+    pub actions: Vec<(String, ServiceAction)>,
+    /// Tasks to kill: retired instances, and tasks without a record.
+    #[n(3)]
+    pub kills: Vec<TaskId>,
+    /// New instances. They use up all offers of their agents.
+    #[n(4)]
+    pub launches: Vec<InstanceLaunch>,
+    /// Offers to decline.
+    #[n(5)]
+    pub declines: Vec<OfferId>,
+    /// Inverse offers to accept.
+    #[n(6)]
+    pub inverse_offers: Vec<OfferId>,
+    /// A change of the offers that the stack wants.
+    #[n(7)]
+    pub offers: Option<OfferRequest>,
+}
+
+/// The offers that a stack wants.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub enum OfferRequest {
+    /// No offers.
+    #[n(0)]
+    Suppress,
+    /// Offers that fit these rules, also declined ones. The number identifies the request.
+    #[n(1)]
+    Revive(#[n(0)] u64, #[n(1)] OfferRules),
+}
+
+/// A change of the records of one service.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub enum ServiceAction {
+    /// Puts the next revision in force.
+    #[n(0)]
+    BeginRollout,
+    /// Ends the rollout or rollback successfully.
+    #[n(1)]
+    CompleteRollout,
+    /// Returns to the last completed revision, for this reason.
+    #[n(2)]
+    RollBack(#[n(0)] String),
+    /// Stops the rollout, for this reason.
+    #[n(3)]
+    FailRollout(#[n(0)] String),
+    /// Drops the next revision, for this reason.
+    #[n(4)]
+    CancelRollout(#[n(0)] String),
+    /// Lets the rollout reach a slot.
+    #[n(5)]
+    UpdateSlot(#[n(0)] SlotId),
+    /// Records that the revision in force is stable in a slot.
+    #[n(6)]
+    CompleteSlot(#[n(0)] SlotId),
+    /// Adds slots to a global service or run.
+    #[n(7)]
+    AddSlots(#[n(0)] Vec<(SlotId, AgentId)>),
+    /// Removes a slot of a global service.
+    #[n(8)]
+    RemoveSlot(#[n(0)] SlotId),
+    /// Records why a slot waits.
+    #[n(9)]
+    SetWait(#[n(0)] SlotId, #[n(1)] Option<WaitReason>),
+    /// Decides to stop an instance.
+    #[n(10)]
+    Retire(#[n(0)] TaskId, #[n(1)] StopReason),
+    /// Starts a run, for a scheduled time or for a rollout.
+    #[n(11)]
+    StartRun(#[n(0)] Option<WallMillis>),
+    /// Records a scheduled time without a run, and the reason.
+    #[n(12)]
+    OmitRun(#[n(0)] WallMillis, #[n(1)] RunState, #[n(2)] String),
+    /// Ends a run, with the reason.
+    #[n(13)]
+    EndRun(#[n(0)] u32, #[n(1)] RunState, #[n(2)] String),
+    /// Continues the schedule at the present time, after the clock was far ahead.
+    #[n(14)]
+    ResetSchedule,
+    /// Drops the records of a removed service. A stack that is being removed ends with its last service.
+    #[n(15)]
+    Remove,
+}
+
+/// The launch of one instance.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct InstanceLaunch {
+    /// Name of the service.
+    #[n(0)]
+    pub service: String,
+    /// The slot to fill.
+    #[n(1)]
+    pub slot: SlotId,
+    /// The revision with the template.
+    #[n(2)]
+    pub revision: u32,
+    /// The agent, of which the stack has offers.
+    #[n(3)]
+    pub agent: AgentId,
+    /// The resources of the task, allocated to the role.
+    #[n(4)]
+    pub resources: Resources,
+    /// The ports among them, in the order of the template.
+    #[n(5)]
+    pub ports: Vec<u16>,
+    /// Encoding of a `mesos.v1.TaskInfo` that is merged into the template. The log thus has a template's files only once, however
+    /// often its instances fail.
+    #[serde(serialize_with = "json::message::<TaskInfo, _>")]
+    #[cbor(n(6), with = "cbor")]
+    pub overlay: Bytes,
+}

@@ -1,0 +1,298 @@
+//! Revisions: the immutable definitions of a stack. All defaults are filled in.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use mesarch_proto::{fields, mesos::v1::TaskInfo};
+use mesarch_types::{Constraint, Millis, Quantities, WallMillis, cbor};
+use minicbor::{Decode, Encode};
+use prost::Message;
+use serde::Serialize;
+
+use crate::command::json;
+
+/// One definition of a stack, with its files and the values of its secrets.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode, Serialize)]
+pub struct Revision {
+    /// Services and jobs by name.
+    #[cbor(n(0), with = "cbor")]
+    pub services: BTreeMap<String, Arc<ServiceSpec>>,
+    /// The user who deployed the revision; empty without security.
+    #[n(1)]
+    pub author: String,
+    /// The cause of the revision, for people.
+    #[n(2)]
+    pub description: String,
+    /// Time of the request, for display.
+    #[n(3)]
+    pub at: WallMillis,
+    /// The stored secrets whose values the revision has copied.
+    #[n(4)]
+    pub secrets: BTreeSet<String>,
+    /// True if the last rollout of one of its services has failed.
+    #[n(5)]
+    pub has_failed: bool,
+}
+
+/// Definition of a service or job.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode, Serialize)]
+pub struct ServiceSpec {
+    /// The content of each instance.
+    #[n(0)]
+    pub template: Template,
+    /// True if each matching agent has one slot.
+    #[n(1)]
+    pub is_global: bool,
+    /// Number of slots; `None` keeps the present number.
+    #[n(2)]
+    pub replicas: Option<u32>,
+    /// Conditions for the start of a rollout.
+    #[n(3)]
+    pub depends_on: BTreeMap<String, Condition>,
+    /// Rules for the choice of agents.
+    #[n(4)]
+    pub placement: Placement,
+    /// Rules for rollouts.
+    #[n(5)]
+    pub update: UpdatePolicy,
+    /// Rules for repairs.
+    #[n(6)]
+    pub restart: RestartPolicy,
+    /// Time between the retirement of a ready instance and its signal.
+    #[n(7)]
+    pub shutdown_delay: Millis,
+    /// `None` for a service.
+    #[n(8)]
+    pub job: Option<JobSpec>,
+    /// Labels of the service itself.
+    #[n(9)]
+    pub labels: BTreeMap<String, String>,
+}
+
+/// Everything that an instance runs. Each change replaces the instances.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode, Serialize)]
+pub struct Template {
+    /// Encoding of a `mesos.v1.TaskInfo` without ids and resources. Its secrets are sealed.
+    #[serde(serialize_with = "json::message::<TaskInfo, _>")]
+    #[cbor(n(0), with = "cbor")]
+    pub task: Bytes,
+    /// Resources of one instance, without ports.
+    #[n(1)]
+    pub resources: Quantities,
+    /// Ports of one instance.
+    #[n(2)]
+    pub ports: Vec<Port>,
+    /// The local named volumes in `task`.
+    #[n(3)]
+    pub volumes: BTreeSet<String>,
+    /// True if `task` has a named volume or a writable host path.
+    #[n(4)]
+    pub writes_outside: bool,
+    /// The revision that has asked to pull the image again, or 0.
+    #[n(5)]
+    pub pulled_in: u32,
+    /// The revision that has asked for a restart, or 0.
+    #[n(6)]
+    pub restarted_in: u32,
+    /// Hash of the fields above.
+    #[n(7)]
+    pub fingerprint: Fingerprint,
+    /// Equal in templates that use the same digest. Otherwise any change could return to an old image that some agent still has.
+    #[n(8)]
+    pub image_key: Fingerprint,
+}
+
+/// Hash of a [`Template`]. Task ids contain it, so that restored masters recognize what a task runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
+#[cbor(transparent)]
+pub struct Fingerprint(#[n(0)] pub u32);
+
+impl Template {
+    /// Computes the hashes after a change of the other fields.
+    pub fn update_fingerprint(&mut self) {
+        let hash = |bytes: Vec<u8>| Fingerprint(xxhash_rust::xxh3::xxh3_64(&bytes) as u32);
+        (self.fingerprint, self.image_key) = Default::default();
+        self.fingerprint = hash(cbor::to_vec(self));
+        self.image_key = if self.always_pulls() {
+            self.fingerprint
+        } else {
+            hash(cbor::to_vec(&(self.image(), self.pulled_in)))
+        };
+    }
+
+    /// The name of the image, if the instances have one.
+    pub fn image(&self) -> Option<&str> {
+        fields::TaskInfo(&self.task).image()
+    }
+
+    /// Returns true if the templates are equal except for restarts.
+    pub fn runs_like(&self, other: &Self) -> bool {
+        (&self.task, &self.resources, &self.ports, self.pulled_in)
+            == (&other.task, &other.resources, &other.ports, other.pulled_in)
+    }
+
+    fn always_pulls(&self) -> bool {
+        let container =
+            TaskInfo::decode(self.task.clone()).ok().and_then(|task| task.container).unwrap_or_default();
+        container.docker.is_some_and(|docker| docker.force_pull_image())
+            || container.mesos.and_then(|mesos| mesos.image).is_some_and(|image| !image.cached())
+    }
+}
+
+/// A port on the agent of an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct Port {
+    /// The port in a container with its own network; `None` for the same as on the agent.
+    #[n(0)]
+    pub target: Option<u16>,
+    /// `None` for any offered port.
+    #[n(1)]
+    pub host: Option<u16>,
+    /// False for TCP.
+    #[n(2)]
+    pub is_udp: bool,
+}
+
+/// The state that a dependency must reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+#[cbor(index_only)]
+pub enum Condition {
+    /// An instance of its newest definition runs.
+    #[n(0)]
+    Started,
+    /// Such an instance is ready.
+    #[n(1)]
+    Healthy,
+    /// The job has succeeded.
+    #[n(2)]
+    Completed,
+}
+
+/// Rules for the choice of agents.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode, Serialize)]
+pub struct Placement {
+    /// Conditions that an agent must all satisfy.
+    #[n(0)]
+    pub constraints: Vec<Constraint>,
+    /// Attributes over whose values the instances are spread, the most important first.
+    #[n(1)]
+    pub spread: Vec<String>,
+    /// Maximum number of instances on one agent.
+    #[n(2)]
+    pub max_replicas_per_node: Option<u32>,
+}
+
+/// Rules for rollouts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct UpdatePolicy {
+    /// Number of slots that are updated together; at least 1.
+    #[n(0)]
+    pub parallelism: u32,
+    /// Pause after the update of a slot.
+    #[n(1)]
+    pub delay: Millis,
+    /// Time for which an instance must be ready to be stable.
+    #[n(2)]
+    pub monitor: Millis,
+    /// True if an instance ends before its successor starts.
+    #[n(3)]
+    pub stop_first: bool,
+    /// True if a failed rollout does not roll back.
+    #[n(4)]
+    pub pause_on_failure: bool,
+    /// Time without progress after which a rollout or a run fails.
+    #[n(5)]
+    pub deadline: Millis,
+}
+
+/// Rules for repairs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct RestartPolicy {
+    /// Delay after the first failure. It doubles with each further one.
+    #[n(0)]
+    pub delay: Millis,
+    /// The longest delay.
+    #[n(1)]
+    pub backoff_max: Millis,
+    /// True if the exit status 0 completes a slot.
+    #[n(2)]
+    pub only_on_failure: bool,
+    /// True if an instance on an unreachable agent is replaced.
+    #[n(3)]
+    pub replace_unreachable: bool,
+}
+
+/// Rules for the runs of a job.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct JobSpec {
+    /// A cron expression. Without one, the job runs once after each change of its template.
+    #[n(0)]
+    pub schedule: Option<String>,
+    /// IANA name of the schedule's time zone.
+    #[n(1)]
+    pub time_zone: String,
+    /// Handling of a new run while another one is active.
+    #[n(2)]
+    pub overlap: Overlap,
+    /// The longest delay of a scheduled run.
+    #[n(3)]
+    pub start_within: Millis,
+    /// The longest duration of a run.
+    #[n(4)]
+    pub timeout: Option<Millis>,
+    /// Number of instances that a slot may use in one run.
+    #[n(5)]
+    pub max_attempts: u32,
+}
+
+/// Handling of a new run while another one is active.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+#[cbor(index_only)]
+pub enum Overlap {
+    /// The new run does not start.
+    #[n(0)]
+    Skip,
+    /// Both run.
+    #[n(1)]
+    Allow,
+    /// The earlier run is stopped.
+    #[n(2)]
+    Replace,
+}
+
+impl ServiceSpec {
+    /// Returns true if two instances of a slot never run together.
+    pub fn is_always_stop_first(&self) -> bool {
+        self.update.stop_first || self.template.writes_outside || self.job.is_some()
+    }
+
+    /// Maximum number of instances on one agent. Without a spare agent, this limit forces the order stop-first.
+    pub fn limit_per_agent(&self) -> Option<u32> {
+        let has_fixed_port = self.template.ports.iter().any(|port| port.host.is_some());
+        if has_fixed_port { Some(1) } else { self.placement.max_replicas_per_node }
+    }
+
+    /// Returns true if instances cannot move to another agent.
+    pub fn is_bound_to_agent(&self) -> bool {
+        self.is_global || !self.template.volumes.is_empty()
+    }
+
+    /// The cron expression and the time zone of a scheduled job.
+    pub fn schedule(&self) -> Option<(&str, &str)> {
+        let job = self.job.as_ref()?;
+        Some((job.schedule.as_deref()?, &job.time_zone))
+    }
+
+    /// Compose's name for the kind of service. It cannot change.
+    pub fn mode(&self) -> &'static str {
+        match (self.is_global, self.job.is_some()) {
+            (false, false) => "replicated",
+            (true, false) => "global",
+            (false, true) => "replicated-job",
+            (true, true) => "global-job",
+        }
+    }
+}

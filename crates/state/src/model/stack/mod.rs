@@ -1,0 +1,298 @@
+//! Stacks: frameworks whose scheduler is built into the leader.
+//!
+//! Three parties change a stack. Users change its definition with `ChangeStack`. The scheduler (`mesarch-services-core`) decides
+//! with `StepStack`. Every other command records what it does to the stack's tasks, and acknowledges their updates. Only the first
+//! two raise [`Stack::version`], so a stream of updates cannot keep the scheduler's steps from applying.
+
+mod definition;
+mod service;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, Role, TaskId, WallMillis, cbor};
+use minicbor::{Decode, Encode};
+use serde::Serialize;
+
+pub use definition::{
+    Condition, Fingerprint, JobSpec, Overlap, Placement, Port, RestartPolicy, Revision, ServiceSpec,
+    Template, UpdatePolicy,
+};
+pub use service::{
+    Instance, InstanceEnd, Phase, Rollout, Run, RunState, Service, Slot, SlotId, StopReason, WaitReason,
+};
+
+use crate::{machine::State, model::Framework};
+
+/// Maximum number of stacks. A team, or a user who is no administrator, may have a quarter of them.
+pub const STACKS_MAX: usize = 1000;
+/// Maximum size of all stacks in bytes; see [`Stack::bytes`]. It has the same shares.
+pub const STACKS_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of replicas of a service.
+pub const REPLICAS_MAX: u32 = 1000;
+/// Maximum number of active runs of a job.
+pub const ACTIVE_RUNS_MAX: usize = 10;
+/// Beginning of the principal of a stack's framework. The name of the stack follows. No user has a name with a colon.
+pub const PRINCIPAL_PREFIX: &str = "stack:";
+
+/// A stack with its definitions and records.
+#[derive(Clone, Debug, PartialEq, Encode, Decode)]
+pub struct Stack {
+    /// Name of the stack and of its framework.
+    #[cbor(n(0), with = "cbor")]
+    pub name: Arc<str>,
+    /// The framework of its tasks.
+    #[n(1)]
+    pub framework: FrameworkId,
+    /// The only role of that framework.
+    #[n(2)]
+    pub role: Role,
+    /// The user for whose share the stack counts.
+    #[n(3)]
+    pub creator: String,
+    /// True if `mesarch run --detach` has created the stack.
+    #[n(4)]
+    pub is_run: bool,
+    /// Log position of the last change or step.
+    #[n(5)]
+    pub version: Epoch,
+    /// The newest revisions and those in use, by number.
+    #[cbor(n(6), with = "cbor")]
+    pub revisions: BTreeMap<u32, Arc<Revision>>,
+    /// Services and jobs by name.
+    #[cbor(n(7), with = "cbor")]
+    pub services: BTreeMap<String, Arc<Service>>,
+    /// While it is set, no instance starts, and only requests of users and the deadline of a drain stop instances.
+    #[n(8)]
+    pub pause: Option<Pause>,
+    /// Cluster time of the end of the last pause. No deadline starts earlier.
+    #[n(9)]
+    pub resumed_at: Millis,
+    /// True if the stack is removed when its instances have ended.
+    #[n(10)]
+    pub is_removing: bool,
+    /// The key of the last request for offers; `None` while offers are suppressed.
+    #[n(11)]
+    pub demand: Option<u64>,
+    /// The newest events, oldest first.
+    #[cbor(n(12), with = "cbor")]
+    pub events: Vec<Arc<Event>>,
+    /// Idempotency keys and results of the newest changes, oldest first.
+    #[cbor(n(13), with = "cbor")]
+    pub receipts: Vec<Arc<(String, Receipt)>>,
+    /// Size of the revisions, and a fixed amount for each slot.
+    #[n(14)]
+    pub bytes: u64,
+    /// The digest that the first instance has reported, by [`Template::image_key`]. Local images have none.
+    #[n(15)]
+    pub digests: BTreeMap<Fingerprint, Option<String>>,
+}
+
+/// Reason why a stack is paused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize, thiserror::Error)]
+#[cbor(index_only)]
+#[expect(missing_docs, reason = "the text says it")]
+pub enum Pause {
+    #[error("paused by a user")]
+    #[n(0)]
+    User,
+    #[error("paused because the cluster was restored from a backup")]
+    #[n(1)]
+    Restore,
+    #[error("paused after a fault in the scheduler; the leader's log has details")]
+    #[n(2)]
+    Panic,
+}
+
+/// The result of a change by a user.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Receipt {
+    /// The newest revision after the change.
+    #[n(0)]
+    pub revision: u32,
+    /// The run that the change has started, or 0.
+    #[n(1)]
+    pub run: u32,
+    /// Number of the first event after the change.
+    #[n(2)]
+    pub first_event: u64,
+}
+
+/// Something that has happened to a stack.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Event {
+    /// Counts the events of the stack.
+    #[n(0)]
+    pub number: u64,
+    /// Time of the event.
+    #[n(1)]
+    pub at: WallMillis,
+    /// The kind of event.
+    #[n(2)]
+    pub kind: EventKind,
+    /// Empty for an event of the whole stack.
+    #[n(3)]
+    pub service: String,
+    /// The instance that the event is about.
+    #[n(4)]
+    pub task: Option<TaskId>,
+    /// Text for people.
+    #[n(5)]
+    pub message: String,
+}
+
+/// The kind of an [`Event`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum EventKind {
+    /// The stack, a rollout or a run has changed.
+    #[n(0)]
+    Progress,
+    /// An instance was launched.
+    #[n(1)]
+    Started,
+    /// An instance has become ready.
+    #[n(2)]
+    Ready,
+    /// An instance was retired.
+    #[n(3)]
+    Stopping,
+    /// An instance has ended as intended.
+    #[n(4)]
+    Ended,
+    /// An instance has failed.
+    #[n(5)]
+    Failed,
+}
+
+/// The location of a local named volume. It outlasts its stack, as the data does.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct VolumePin {
+    /// The agent that has the data.
+    #[n(0)]
+    pub agent: AgentId,
+    /// The role of the first stack that used the volume.
+    #[n(1)]
+    pub role: Role,
+    /// Log position of the first use or of the assignment.
+    #[n(2)]
+    pub since: Epoch,
+    /// True until a user of the volume has run and ended. If all fail to start, the volume may go to another agent.
+    #[n(3)]
+    pub is_provisional: bool,
+}
+
+impl Stack {
+    /// Number of the newest revision.
+    pub fn revision(&self) -> u32 {
+        self.revisions.keys().next_back().copied().unwrap_or_default()
+    }
+
+    /// The definition of a service in a revision.
+    pub fn spec(&self, service: &str, revision: u32) -> Option<&Arc<ServiceSpec>> {
+        self.revisions.get(&revision)?.services.get(service)
+    }
+
+    /// The definition in force, or else the newest one.
+    pub fn current_spec(&self, service: &str) -> Option<&Arc<ServiceSpec>> {
+        self.spec(service, self.services.get(service)?.revision.unwrap_or_else(|| self.revision()))
+    }
+
+    /// Returns true if the service's instances are being stopped for good.
+    pub fn is_removing_service(&self, service: &str) -> bool {
+        self.is_removing || self.spec(service, self.revision()).is_none()
+    }
+
+    /// Returns true if the stack has only jobs without a schedule, and all of them have ended.
+    pub fn has_ended(&self) -> bool {
+        self.services.iter().all(|(name, service)| {
+            let is_one_off =
+                self.current_spec(name).is_some_and(|spec| spec.job.is_some() && spec.schedule().is_none());
+            is_one_off
+                && service.next.is_none()
+                && service.instances.is_empty()
+                && service.active_runs().next().is_none()
+        })
+    }
+
+    /// Returns true if the stack is only the history of a `mesarch run --detach`.
+    pub fn is_ended_run(&self) -> bool {
+        self.is_run && self.has_ended()
+    }
+
+    /// The result of the recent change with this idempotency key.
+    pub fn receipt(&self, key: &str) -> Option<Receipt> {
+        self.receipts
+            .iter()
+            .map(|entry| &**entry)
+            .find(|(known, _)| known == key)
+            .map(|(_, receipt)| *receipt)
+    }
+
+    /// Number of the next event.
+    pub fn next_event(&self) -> u64 {
+        self.events.last().map_or(0, |event| event.number + 1)
+    }
+
+    /// The id of the task with this position among the launches of the next step. No id is used twice.
+    pub fn task_id(&self, service: &str, slot: SlotId, fingerprint: Fingerprint, position: u8) -> TaskId {
+        format!(
+            "{}_{service}.{}.{:x}{position:02x}-{:08x}",
+            self.name, slot.number, self.version.0, fingerprint.0
+        )
+        .into()
+    }
+
+    /// Returns the service, the number of the slot and the fingerprint in the id of a task.
+    pub fn parse_task_id<'a>(&self, id: &'a TaskId) -> Option<(&'a str, u32, Fingerprint)> {
+        let (service, rest) = id.as_str().strip_prefix(&*self.name)?.strip_prefix('_')?.split_once('.')?;
+        let (slot, rest) = rest.split_once('.')?;
+        let fingerprint = u32::from_str_radix(rest.split_once('-')?.1, 16).ok()?;
+        Some((service, slot.parse().ok()?, Fingerprint(fingerprint)))
+    }
+
+    /// The name of a task's service, and its record.
+    pub fn instance<'a>(&self, id: &'a TaskId) -> Option<(&'a str, &Arc<Instance>)> {
+        let (service, ..) = self.parse_task_id(id)?;
+        Some((service, self.services.get(service)?.instances.get(id)?))
+    }
+}
+
+impl State {
+    /// The stack with this name.
+    pub fn stack(&self, name: &str) -> Option<&Arc<Stack>> {
+        self.stacks.get(name)
+    }
+
+    /// All stacks, by name.
+    pub fn stacks(&self) -> impl Iterator<Item = &Arc<Stack>> {
+        self.stacks.values()
+    }
+
+    /// The stack to which a framework belongs.
+    pub fn stack_of(&self, framework: &FrameworkId) -> Option<&Arc<Stack>> {
+        if self.stacks.is_empty() {
+            return None;
+        }
+        self.stack(&self.framework(framework).filter(|framework| framework.is_built_in())?.spec.name)
+    }
+
+    /// A stack's framework that runs tasks, but has no stack. Agents report it if it is newer than a restored backup.
+    pub fn orphaned_stack(&self, name: &str) -> Option<&Framework> {
+        let principal = format!("{PRINCIPAL_PREFIX}{name}");
+        self.frameworks().find(|known| {
+            !known.is_built_in()
+                && known.spec.principal.as_deref() == Some(&principal)
+                && known.tasks.len() + known.unreachable.len() > 0
+        })
+    }
+
+    /// The location of a local named volume; `None` before its first use.
+    pub fn volume_pin(&self, volume: &str) -> Option<&VolumePin> {
+        self.volume_pins.get(volume)
+    }
+
+    /// The host name of an agent, or its id if the agent was removed.
+    pub fn host_of<'a>(&'a self, agent: &'a AgentId) -> &'a str {
+        self.remembered_agent(agent).map_or(agent.as_str(), |agent| &agent.spec.hostname)
+    }
+}

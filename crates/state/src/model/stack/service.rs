@@ -1,0 +1,378 @@
+//! The records of one service or job: its slots, instances, rollout and runs.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use mesarch_types::{AgentId, Millis, TaskId, WallMillis, cbor};
+use minicbor::{Decode, Encode};
+use serde::Serialize;
+
+use super::Fingerprint;
+
+/// A service or job. The record outlasts its definition until its instances have ended.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
+pub struct Service {
+    /// The revision whose definition is in force; `None` before the first rollout.
+    #[n(0)]
+    pub revision: Option<u32>,
+    /// The revision whose rollout waits to begin.
+    #[n(1)]
+    pub next: Option<u32>,
+    /// The last revision whose rollout has completed.
+    #[n(2)]
+    pub completed: Option<u32>,
+    /// Number of slots of the service or of each run, unless the service is global.
+    #[n(3)]
+    pub replicas: u32,
+    /// The newest rollout.
+    #[n(4)]
+    pub rollout: Rollout,
+    /// The slots of the service, or of all active runs.
+    #[cbor(n(5), with = "cbor")]
+    pub slots: BTreeMap<SlotId, Arc<Slot>>,
+    /// The instances that have not ended, also unreachable ones.
+    #[cbor(n(6), with = "cbor")]
+    pub instances: BTreeMap<TaskId, Arc<Instance>>,
+    /// The active runs and the newest ended ones, oldest first.
+    #[n(7)]
+    pub runs: Vec<Run>,
+    /// Scheduled times up to this one have been handled.
+    #[n(8)]
+    pub last_scheduled: WallMillis,
+    /// The number of replicas to which a failure of the present rollout returns.
+    #[n(9)]
+    pub earlier_replicas: Option<u32>,
+}
+
+impl Service {
+    /// Number of slots that should have an instance.
+    pub fn desired(&self) -> usize {
+        self.slots.values().filter(|slot| !slot.is_complete).count()
+    }
+
+    /// Number of ready instances.
+    pub fn ready(&self) -> usize {
+        self.instances.values().filter(|instance| instance.is_ready()).count()
+    }
+
+    /// The runs that have not ended.
+    pub fn active_runs(&self) -> impl Iterator<Item = &Run> {
+        self.runs.iter().filter(|run| run.state == RunState::Running)
+    }
+
+    /// The revisions that the service still needs, with repetitions.
+    pub fn revisions_in_use(&self) -> impl Iterator<Item = u32> {
+        let of_slots = self.slots.values().map(|slot| slot.revision);
+        let of_instances = self.instances.values().map(|instance| instance.revision);
+        let own = [self.revision, self.next, self.completed].into_iter();
+        own.chain(of_slots).chain(of_instances).flatten().chain(self.active_runs().map(|run| run.revision))
+    }
+}
+
+/// Identifies a slot within its service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
+pub struct SlotId {
+    /// Number of the run; 0 in a service.
+    #[n(0)]
+    pub run: u32,
+    /// Number of the slot, from 1.
+    #[n(1)]
+    pub number: u32,
+}
+
+/// A position that an instance should fill.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
+pub struct Slot {
+    /// The agent of a global service's slot.
+    #[n(0)]
+    pub agent: Option<AgentId>,
+    /// The last revision that was stable here. Repairs use it until a rollout reaches the slot.
+    #[n(1)]
+    pub revision: Option<u32>,
+    /// True if the rollout has reached the slot, and has not completed it.
+    #[n(2)]
+    pub is_updating: bool,
+    /// True if an instance has succeeded, and no further one starts.
+    #[n(3)]
+    pub is_complete: bool,
+    /// Number of instances that have failed in a row. It determines the restart delay.
+    #[n(4)]
+    pub failures: u32,
+    /// Number of instances that an agent has accepted, and that have failed.
+    #[n(5)]
+    pub attempts: u32,
+    /// The last instance that has failed or succeeded.
+    #[n(6)]
+    pub last_end: Option<InstanceEnd>,
+    /// The reason why the slot cannot proceed, and the cluster time since which it applies.
+    #[n(7)]
+    pub wait: Option<(WaitReason, Millis)>,
+}
+
+/// The end of an instance.
+#[derive(Clone, Debug, PartialEq, Encode, Decode)]
+pub struct InstanceEnd {
+    /// Id of the instance.
+    #[n(0)]
+    pub task: TaskId,
+    /// Agent of the instance.
+    #[n(1)]
+    pub agent: AgentId,
+    /// Cluster time of the end.
+    #[n(2)]
+    pub at: Millis,
+    /// True if the instance was stopped because of its health check.
+    #[n(3)]
+    pub was_unhealthy: bool,
+    /// Explanation for people.
+    #[n(4)]
+    pub message: String,
+}
+
+/// The task in a slot.
+#[derive(Clone, Debug, PartialEq, Encode, Decode)]
+pub struct Instance {
+    /// The slot, which may have been removed.
+    #[n(0)]
+    pub slot: SlotId,
+    /// The revision; `None` for a task that is newer than the backup from which the cluster was restored.
+    #[n(1)]
+    pub revision: Option<u32>,
+    /// Hash of the template.
+    #[n(2)]
+    pub fingerprint: Fingerprint,
+    /// Agent of the task.
+    #[n(3)]
+    pub agent: AgentId,
+    /// The ports on the agent, in the order of the template.
+    #[n(4)]
+    pub ports: Vec<u16>,
+    /// False while the agent is unreachable.
+    #[n(5)]
+    pub is_reachable: bool,
+    /// The result of the check; `None` before the first one. True without a check.
+    #[n(6)]
+    pub is_healthy: Option<bool>,
+    /// Cluster time since which the task has run and been healthy.
+    #[n(7)]
+    pub ready_since: Option<Millis>,
+    /// The decision to stop the instance, and the cluster time from which it may be killed.
+    #[n(8)]
+    pub retirement: Option<(StopReason, Millis)>,
+}
+
+impl Instance {
+    /// Returns true if the instance may get requests.
+    pub fn is_ready(&self) -> bool {
+        self.ready_since.is_some() && self.retirement.is_none()
+    }
+}
+
+/// Progress of a service towards the revision in force.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
+pub struct Rollout {
+    /// The present phase.
+    #[n(0)]
+    pub phase: Phase,
+    /// Start of the phase, for display.
+    #[n(1)]
+    pub since: WallMillis,
+    /// Cluster time of the last progress. The deadline starts here.
+    #[n(2)]
+    pub progress_at: Millis,
+    /// Cluster time at which the update of a slot last ended. The delay starts here.
+    #[n(3)]
+    pub slot_completed_at: Option<Millis>,
+    /// Number of new instances that have failed since then.
+    #[n(4)]
+    pub failures: u32,
+    /// The revision that has failed, and the reason.
+    #[n(5)]
+    pub failure: Option<(u32, String)>,
+    /// In a job, the runs from this number on decide the rollout.
+    #[n(6)]
+    pub first_run: u32,
+}
+
+/// Phase of a rollout.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize)]
+#[cbor(index_only)]
+pub enum Phase {
+    /// All slots have had a stable instance of the revision.
+    #[default]
+    #[n(0)]
+    Done,
+    /// Slots are being filled or updated.
+    #[n(1)]
+    Updating,
+    /// The update has failed, and the last completed revision is in force again.
+    #[n(2)]
+    RollingBack,
+    /// All slots have returned to that revision.
+    #[n(3)]
+    RolledBack,
+    /// The rollout reaches no further slots. Repairs continue.
+    #[n(4)]
+    Failed,
+}
+
+impl Phase {
+    /// Returns true until the rollout has succeeded or failed.
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Updating | Self::RollingBack)
+    }
+}
+
+/// One execution of a job, or a scheduled time without one.
+#[derive(Clone, Debug, PartialEq, Encode, Decode)]
+pub struct Run {
+    /// Number of the run, from 1.
+    #[n(0)]
+    pub number: u32,
+    /// The revision of all its instances.
+    #[n(1)]
+    pub revision: u32,
+    /// The present state.
+    #[n(2)]
+    pub state: RunState,
+    /// Explanation of the state; may be empty.
+    #[n(3)]
+    pub reason: String,
+    /// The scheduled time, unless a user or a rollout has started the run.
+    #[n(4)]
+    pub scheduled: Option<WallMillis>,
+    /// Cluster time of the start.
+    #[n(5)]
+    pub started: Millis,
+    /// Time of the start, for display.
+    #[n(6)]
+    pub start_time: WallMillis,
+    /// Time of the end, for display.
+    #[n(7)]
+    pub end_time: Option<WallMillis>,
+    /// The instance that has ended last.
+    #[n(8)]
+    pub last_task: Option<TaskId>,
+}
+
+/// State of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+#[cbor(index_only)]
+pub enum RunState {
+    /// The run has not ended.
+    #[n(0)]
+    Running,
+    /// All slots are complete.
+    #[n(1)]
+    Succeeded,
+    /// A slot has used up its attempts, or the time is over.
+    #[n(2)]
+    Failed,
+    /// A user or a newer run has ended the run.
+    #[n(3)]
+    Stopped,
+    /// Another run was active at the scheduled time.
+    #[n(4)]
+    Skipped,
+    /// The scheduled time was too long ago.
+    #[n(5)]
+    Missed,
+}
+
+impl fmt::Display for RunState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// Reason why an instance is stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize, thiserror::Error)]
+#[cbor(index_only)]
+#[expect(missing_docs, reason = "the text says it")]
+pub enum StopReason {
+    #[error("another revision replaces it")]
+    #[n(0)]
+    Outdated,
+    #[error("its slot has another instance")]
+    #[n(1)]
+    Surplus,
+    #[error("its health check fails")]
+    #[n(2)]
+    Unhealthy,
+    #[error("its agent no longer matches the placement or the volume")]
+    #[n(3)]
+    Misplaced,
+    #[error("its agent is being drained")]
+    #[n(4)]
+    Drain,
+    #[error("the deadline of the drain has passed")]
+    #[n(5)]
+    DrainDeadline,
+    #[error("its machine goes down for maintenance")]
+    #[n(6)]
+    Maintenance,
+    #[error("the service was scaled down")]
+    #[n(7)]
+    ScaledDown,
+    #[error("its run has ended")]
+    #[n(8)]
+    RunEnded,
+    #[error("the service was removed")]
+    #[n(9)]
+    Removed,
+}
+
+/// Reason why a slot gets no new instance, or keeps an old one. It has no numbers, because each change is a log entry. Later
+/// variants are more serious.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, thiserror::Error)]
+#[cbor(index_only)]
+#[expect(missing_docs, reason = "the text says it")]
+pub enum WaitReason {
+    #[error("waits for an offer")]
+    #[n(0)]
+    Offer,
+    #[error("waits for other slots")]
+    #[n(1)]
+    OtherSlots,
+    #[error("waits for the restart delay")]
+    #[n(2)]
+    RestartDelay,
+    #[error("waits until an earlier instance has ended")]
+    #[n(3)]
+    Predecessor,
+    #[error("waits until the first instance has resolved the image")]
+    #[n(4)]
+    Digest,
+    #[error("waits for its unreachable agent; `mesarch gone` gives up the agent")]
+    #[n(5)]
+    Unreachable,
+    #[error("too few instances would stay ready")]
+    #[n(6)]
+    Availability,
+    #[error("stops after the other tasks of its draining agent")]
+    #[n(7)]
+    DrainOrder,
+    #[error("no agent is active")]
+    #[n(8)]
+    NoAgent,
+    #[error("no active agent matches the placement")]
+    #[n(9)]
+    Constraints,
+    #[error("the agent of its volume is not active, or does not match the placement")]
+    #[n(10)]
+    Volume,
+    #[error("every matching agent has as many instances as `max_replicas_per_node` or a host port allows")]
+    #[n(11)]
+    LimitPerAgent,
+    #[error("no matching agent has enough free resources")]
+    #[n(12)]
+    Resources,
+    #[error("no matching agent has its host ports free; agents offer only the ports in their --resources")]
+    #[n(13)]
+    Ports,
+    #[error("the quota of the role is used up")]
+    #[n(14)]
+    Quota,
+    #[error("the descriptions of the team's tasks have reached their size limit")]
+    #[n(15)]
+    TeamShare,
+}

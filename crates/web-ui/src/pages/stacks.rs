@@ -1,0 +1,321 @@
+//! The list of stacks, and the page of one stack.
+
+use std::cmp::Reverse;
+
+use maud::{Markup, html};
+use mesarch_cluster_view::{StackRow, StackState};
+use mesarch_proto::cluster::{
+    Stack, StackSlot, stack_event, stack_run::State as RunState, stack_slot::State as SlotState,
+};
+use mesarch_state::model::stack::Pause;
+use mesarch_types::WallMillis;
+
+use crate::{
+    PageContext, Problem, Section,
+    components::{
+        Tone, command, empty, fact, headings, object_head, page_head, role_link, section, status, table,
+    },
+    format::{count, first_few, shortened, words},
+    layout::Document,
+    list::{List, PAGE_ROWS, Search, first_by_key},
+};
+
+/// Maximum number of runs, and of events, on the page of a stack.
+const HISTORY_MAX: usize = 25;
+
+fn wall(seconds: f64) -> WallMillis {
+    WallMillis((seconds * 1000.0) as u64)
+}
+
+pub(super) fn stack_matches(row: &StackRow, search: Search<'_>) -> bool {
+    search.matches(&row.stack.name) || row.services.iter().any(|service| search.matches(&service.name))
+}
+
+pub(super) fn stack_link(name: &str) -> Markup {
+    html! { a href=(Section::Stacks.object_path(name)) { (name) } }
+}
+
+pub(super) fn stack_status(state: StackState) -> Markup {
+    let tone = match state {
+        StackState::Running => Tone::Run,
+        StackState::Updating => Tone::Wait,
+        StackState::Degraded | StackState::Paused => Tone::Warn,
+        StackState::Failed => Tone::Bad,
+        StackState::Ended | StackState::Removing => Tone::Off,
+    };
+    status(tone, words(state.into()))
+}
+
+fn slot_status(state: SlotState) -> Markup {
+    let tone = match state {
+        SlotState::Ready => Tone::Run,
+        SlotState::Starting => Tone::Wait,
+        SlotState::Waiting => Tone::Warn,
+        SlotState::Unhealthy | SlotState::Failed => Tone::Bad,
+        SlotState::Unreachable => Tone::Lost,
+        SlotState::Succeeded => Tone::Done,
+        SlotState::Stopping => Tone::Off,
+    };
+    status(tone, words(state.into()))
+}
+
+fn run_status(state: RunState) -> Markup {
+    let tone = match state {
+        RunState::Running => Tone::Run,
+        RunState::Succeeded => Tone::Done,
+        RunState::Failed => Tone::Bad,
+        RunState::Skipped | RunState::Missed => Tone::Warn,
+        RunState::Stopped => Tone::Off,
+    };
+    status(tone, words(state.into()))
+}
+
+/// Writes a section with a table of `shown` out of `all` rows, or nothing if there are none.
+fn table_section(title: &str, [shown, all]: [usize; 2], columns: &[(&str, &str)], rows: Markup) -> Markup {
+    let aside = html! { @if shown < all { small { (count(shown)) " of " (count(all)) } } };
+    html! { @if all > 0 { (section(title, aside, table("explained", headings(columns), rows))) } }
+}
+
+impl PageContext {
+    pub(super) fn stacks_page(&self) -> Markup {
+        let list = List { section: Section::Stacks, parameters: &self.parameters, default_sort: "state" };
+        let (search, state) = (self.parameters.search(), self.parameters.get("state"));
+        let is_found =
+            |row: &&StackRow| stack_matches(row, search) || search.matches(row.stack.role.as_str());
+        let found: Vec<_> = self.view.stacks().iter().filter(is_found).collect();
+        let in_tab = |tab: &str| -> Vec<_> {
+            let is_in_tab = |row: &&StackRow| match tab {
+                "problems" => row.has_problems(),
+                _ => row.is_ended_run() == (tab == "ended"),
+            };
+            found.iter().copied().filter(is_in_tab).collect()
+        };
+        let tabs = [("", "Present"), ("problems", "With problems"), ("ended", "Ended runs")];
+        let tabs = list.tabs(tabs.map(|(tab, label)| (tab.to_owned(), label.to_owned(), in_tab(tab).len())));
+        let (column, _) = list.sort();
+        let urgency = |row: &StackRow| (column == "state").then(|| Reverse((row.has_problems(), row.state)));
+        let page = list.sorted_page(in_tab(state), |one, other| {
+            (urgency(one), &one.stack.name).cmp(&(urgency(other), &other.stack.name))
+        });
+        html! {
+            (page_head("Stacks", "", html! { a.btn href="/v1/stacks" { "As JSON" } }))
+            (tabs) (list.filter("Name, service or role", html! {}))
+            div #list {
+                @if !page.rows.is_empty() {
+                    (self.stack_table(&page.rows, list)) (list.pager(&page, "stack"))
+                } @else if state.is_empty() && search.0.is_empty() {
+                    (empty("No stack is deployed", html! { "A stack keeps the services and jobs of a Compose file running:" }))
+                    (command("mesarch stack deploy compose.yml"))
+                } @else {
+                    (list.no_match("stacks"))
+                }
+            }
+        }
+    }
+
+    fn stack_table(&self, rows: &[&StackRow], list: List<'_>) -> Markup {
+        let columns = html! {
+            (list.heading("Stack", "key", "name")) (list.heading("State", "", "state"))
+            (headings(&[("Ready", "n"), ("Reason", "reason"), ("Role", "p3"), ("Revision", "n p3"), ("Deployed", "n p2")]))
+        };
+        let rows = html! {
+            @for row in rows {
+                @let (stack, (ready, desired)) = (&row.stack, row.ready_and_desired());
+                tr {
+                    td.key { (stack_link(&stack.name)) }
+                    td { (stack_status(row.state)) }
+                    td.n { @if desired > 0 { (count(ready)) "/" (count(desired)) } }
+                    td.reason { (shortened(&self.view.stack_reason(row))) }
+                    td.p3 { (role_link(&stack.role)) }
+                    td.n.p3 { (stack.revision()) }
+                    td.n.p2 { @if let Some(newest) = stack.revisions.values().next_back() { (self.ago(newest.at)) } }
+                }
+            }
+        };
+        table("list explained", columns, rows)
+    }
+
+    pub(super) fn stack_page(&self, name: &str) -> Result<Document, Problem> {
+        let view = &self.view;
+        let row = view.find_stack(name).map_err(|_| Problem::not_found("Stack", name))?;
+        let (stack, framework) = (view.stack_details(row), &row.stack.framework);
+        let buttons =
+            html! { a.btn href=(Section::Tasks.url(&[("fw", view.short(framework))])) { "All tasks" } };
+        let main = html! {
+            (object_head(Section::Stacks, html! { (name) " " (stack_status(row.state)) }, buttons))
+            dl.facts {
+                (fact("Revision", row.stack.revision()))
+                (fact("Role", role_link(&row.stack.role)))
+                @if !stack.user.is_empty() { (fact("User", &stack.user)) }
+                (fact("Framework", html! { a href=(view.framework_path(framework)) { (view.short(framework)) } }))
+                @if !stack.secrets.is_empty() { (fact("Secrets", first_few(&stack.secrets))) }
+            }
+            div #problems {
+                @for problem in view.stack_problems(std::slice::from_ref(row)) {
+                    p.note.warn {
+                        b { (problem.cause) ". " } (problem.consequence.trim_end_matches('.')) ". "
+                        @for (position, part) in problem.remedy.split('`').enumerate() {
+                            @if position % 2 == 1 { span.mono { (part) } } @else { (part) }
+                        }
+                    }
+                }
+                @if row.stack.pause == Some(Pause::User) {
+                    p.note { "A user has paused this stack. Nothing starts until " span.mono { "mesarch stack resume " (name) } }
+                }
+            }
+            (services(&stack))
+            div #slots { (self.slots(&stack)) }
+            div #runs { (self.runs(&stack)) }
+            div.cols.even #history {
+                div { (self.stack_events(&stack)) }
+                div { (self.revisions(&stack)) (self.volumes(&stack)) }
+            }
+        };
+        Ok(Document::live(Section::Stacks, name, main))
+    }
+
+    /// Writes a text as a link to a task, unless the state has dropped the task.
+    fn instance_link(&self, stack: &Stack, task: &str, text: &str) -> Markup {
+        let framework = self.view.framework(&stack.framework_id).filter(|_| !task.is_empty());
+        match framework.and_then(|framework| self.view.task_of(framework, task)) {
+            Some(row) => html! { a href=(self.view.task_path(&row.task)) { (text) } },
+            None => html! { (text) },
+        }
+    }
+
+    fn slots(&self, stack: &Stack) -> Markup {
+        let all: Vec<_> = stack
+            .services
+            .iter()
+            .flat_map(|service| service.slots.iter().map(|slot| (&service.name, slot)))
+            .collect();
+        // The limit must not hide the slots that need attention.
+        let is_fine = |slot: &StackSlot| matches!(slot.state(), SlotState::Ready | SlotState::Succeeded);
+        let mut shown =
+            first_by_key(&all, PAGE_ROWS, |(name, slot)| (is_fine(slot), slot.slot, *name, slot.run));
+        shown.sort_by_key(|(name, slot)| (*name, slot.run, slot.slot, slot.revision));
+        let rows = html! {
+            @for (name, slot) in &shown {
+                tr {
+                    td.name {
+                        (self.instance_link(stack, &slot.task_id, &format!("{name}.{}", slot.slot)))
+                        @if slot.run > 0 { " " small { "run " (slot.run) } }
+                    }
+                    td { (slot_status(slot.state())) }
+                    td.reason { (slot.reason) }
+                    td.p2 { @if !slot.agent_id.is_empty() { (self.agent_link(&slot.agent_id.as_str().into())) } }
+                    td.p3 { (first_few(&slot.ports)) }
+                    td.n.p2 { @if slot.revision > 0 { (slot.revision) } }
+                }
+            }
+        };
+        let columns = [
+            ("Slot", ""),
+            ("State", ""),
+            ("Reason", "reason"),
+            ("Agent", "p2"),
+            ("Ports", "p3"),
+            ("Revision", "n p2"),
+        ];
+        table_section("Instances", [shown.len(), all.len()], &columns, rows)
+    }
+
+    fn runs(&self, stack: &Stack) -> Markup {
+        // A frequent job must not hide the last run of another one.
+        let by_age = stack
+            .services
+            .iter()
+            .flat_map(|job| job.runs.iter().rev().enumerate().map(|(age, run)| (age, &job.name, run)));
+        let mut shown = first_by_key(by_age.clone(), HISTORY_MAX, |(age, name, _)| (*age, *name));
+        shown.sort_by_key(|(.., run)| Reverse(wall(run.start_time)));
+        let rows = html! {
+            @for (_, name, run) in &shown {
+                tr {
+                    td.name { (self.instance_link(stack, &run.task_id, &format!("{name}, run {}", run.number))) }
+                    td { (run_status(run.state())) }
+                    td.reason { (run.reason) }
+                    td.n { (self.ago(wall(run.start_time))) }
+                    td.n.p2 { @if let Some(end) = run.end_time { (self.ago(wall(end))) } }
+                    td.n.p2 { (run.revision) }
+                }
+            }
+        };
+        let columns = [
+            ("Run", ""),
+            ("State", ""),
+            ("Reason", "reason"),
+            ("Started", "n"),
+            ("Ended", "n p2"),
+            ("Revision", "n p2"),
+        ];
+        table_section("Runs", [shown.len(), by_age.count()], &columns, rows)
+    }
+
+    fn revisions(&self, stack: &Stack) -> Markup {
+        let rows = html! {
+            @for revision in stack.revisions.iter().rev() {
+                tr {
+                    td { (revision.number) }
+                    td.reason { (shortened(&revision.description)) }
+                    td.text { (shortened(&revision.author)) }
+                    td.n { (self.ago(wall(revision.time))) }
+                }
+            }
+        };
+        let columns = [("Revision", ""), ("Change", "reason"), ("By", ""), ("Deployed", "n")];
+        table_section("Revisions", [stack.revisions.len(); 2], &columns, rows)
+    }
+
+    fn volumes(&self, stack: &Stack) -> Markup {
+        let rows = html! {
+            @for volume in stack.volumes.iter().take(PAGE_ROWS) {
+                tr {
+                    td.name { (volume.name) }
+                    td.reason { (first_few(&volume.services)) }
+                    td.text { @if !volume.agent_id.is_empty() { (self.agent_link(&volume.agent_id.as_str().into())) } }
+                }
+            }
+        };
+        table_section(
+            "Volumes",
+            [PAGE_ROWS, stack.volumes.len()],
+            &[("Volume", ""), ("Used by", "reason"), ("Agent", "")],
+            rows,
+        )
+    }
+
+    fn stack_events(&self, stack: &Stack) -> Markup {
+        let list = html! {
+            ol.events {
+                @for event in stack.events.iter().rev().take(HISTORY_MAX) {
+                    @let tone = if event.r#type() == stack_event::Type::Failed { Tone::Bad } else { Tone::Plain };
+                    li id={ "event-" (event.number) } {
+                        (self.since(wall(event.time)))
+                        (status(tone, self.instance_link(stack, &event.task_id, &event.message)))
+                    }
+                }
+            }
+        };
+        html! { @if !stack.events.is_empty() { (section("Newest events", html! {}, list)) } }
+    }
+}
+
+fn services(stack: &Stack) -> Markup {
+    let rows = html! {
+        @for service in &stack.services {
+            tr {
+                td.key {
+                    (service.name) " "
+                    small { @if service.is_global { "global " } @if service.is_job { "job " } (service.schedule) }
+                }
+                td.n { @if !service.is_job || service.desired > 0 { (count(service.ready)) "/" (count(service.desired)) } }
+                td.reason { (service.summary) }
+                td.text.mono.p3 { (service.image) }
+                td.n.p2 { @if service.revision > 0 { (service.revision) } }
+            }
+        }
+    };
+    let columns =
+        [("Service", "key"), ("Ready", "n"), ("State", "reason"), ("Image", "p3"), ("Revision", "n p2")];
+    table_section("Services and jobs", [stack.services.len(); 2], &columns, rows)
+}

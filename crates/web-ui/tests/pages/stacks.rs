@@ -1,0 +1,578 @@
+//! Tests of the states, problems and pages of stacks. They write the scheduler's steps by hand, to stop between any two.
+
+use std::sync::Arc;
+
+use mesarch_cluster_view::{StackState, View, framework_in_path};
+use mesarch_proto::{
+    cluster::{
+        self, EventsRequest, Kind, ListRequest, problem::Code, stack_service::Rollout,
+        stack_slot::State as SlotState,
+    },
+    mesos::v1,
+};
+use mesarch_state::{
+    Command, Outcome,
+    command::{ServiceAction::*, *},
+    model::stack::{
+        JobSpec, Overlap, Pause, Port, Revision, RunState, ServiceSpec, SlotId, StopReason, WaitReason,
+    },
+};
+use mesarch_types::{
+    AgentId, FrameworkCapabilities, FrameworkCapability, Millis, Role, TaskId, TaskState, WallMillis,
+};
+use mesarch_web_ui::ProblemKind;
+use prost::Message;
+
+use crate::{
+    allowing,
+    cluster::{Cluster, NOW, resources},
+    model::{codes, healthy, named, view_at},
+};
+
+const FRAMEWORK: &str = "stack-0123456789abcdef0123456789abcdef";
+const SLOT: SlotId = SlotId { run: 0, number: 1 };
+const MISSING: [Code; 1] = [Code::InstancesMissing];
+
+/// A service with one replica and a health check.
+fn service(version: u32) -> ServiceSpec {
+    let variable = v1::environment::Variable {
+        name: "KEY".into(),
+        value: Some(format!("swordfish{version}")),
+        ..Default::default()
+    };
+    let command = v1::CommandInfo {
+        environment: Some(v1::Environment { variables: vec![variable] }),
+        ..Default::default()
+    };
+    let task =
+        v1::TaskInfo { command: Some(command), health_check: Some(Default::default()), ..Default::default() };
+    let mut spec = ServiceSpec::default();
+    spec.template.task = task.encode_to_vec().into();
+    spec.template.resources = resources("cpus:1;mem:64").quantities();
+    spec.template.ports = vec![Port { target: None, host: Some(80), is_udp: false }];
+    spec.template.volumes = ["data".to_owned()].into();
+    spec.template.update_fingerprint();
+    (spec.update.parallelism, spec.update.monitor, spec.update.deadline) =
+        (1, Millis::from_secs(10), Millis::from_secs(600));
+    (spec.restart.delay, spec.restart.backoff_max) = (Millis::from_secs(1), Millis::from_secs(60));
+    spec
+}
+
+fn job(schedule: Option<&str>) -> ServiceSpec {
+    let job = JobSpec {
+        schedule: schedule.map(str::to_owned),
+        time_zone: "Europe/Berlin".into(),
+        overlap: Overlap::Skip,
+        start_within: Millis::ZERO,
+        timeout: None,
+        max_attempts: 1,
+    };
+    ServiceSpec { job: Some(job), ..service(1) }
+}
+
+fn revision(spec: ServiceSpec) -> Revision {
+    Revision { services: [("web".to_owned(), Arc::new(spec))].into(), ..Revision::default() }
+}
+
+/// A cluster with the stack `shop`, whose only service is `web`.
+struct Shop {
+    cluster: Cluster,
+    agent: AgentId,
+}
+
+impl Shop {
+    fn new(spec: ServiceSpec, is_run: bool) -> Self {
+        let mut cluster = Cluster::new();
+        let mut shop = Self { agent: cluster.agent("node1", "z", "cpus:8;mem:1024"), cluster };
+        let framework = FrameworkSpec {
+            info: Default::default(),
+            name: "shop".into(),
+            user: "ann".into(),
+            principal: Some("stack:shop".into()),
+            roles: [Role::any()].into(),
+            capabilities: FrameworkCapabilities::NONE.with(FrameworkCapability::PartitionAware),
+            checkpoint: true,
+            failover_timeout: Millis::FOREVER,
+            rules: Arc::default(),
+        };
+        shop.change(StackChange::Create { framework, revision: revision(spec), is_run });
+        shop.step(StepStack {
+            offers: Some(OfferRequest::Revive(0, Default::default())),
+            ..Default::default()
+        });
+        shop.act([BeginRollout]);
+        shop
+    }
+
+    /// Returns a stack whose first rollout is done, and its instance.
+    fn running() -> (Self, TaskId) {
+        let mut shop = Self::new(service(1), false);
+        let task = shop.launch(Some(true));
+        shop.act([CompleteSlot(SLOT), CompleteRollout]);
+        (shop, task)
+    }
+
+    fn change(&mut self, change: StackChange) {
+        let base = self.cluster.state.stack("shop").map_or(0, |stack| stack.revision());
+        let change = ChangeStack {
+            stack: "shop".into(),
+            framework: FRAMEWORK.into(),
+            base,
+            idempotency_key: String::new(),
+            change,
+        };
+        self.cluster.operate("ann", Command::ChangeStack(change));
+    }
+
+    fn step(&mut self, step: StepStack) {
+        let version = self.cluster.state.stack("shop").expect("created").version;
+        let outcome =
+            self.cluster.apply(Command::StepStack(StepStack { stack: "shop".into(), version, ..step }));
+        assert_eq!(outcome, Outcome::Done);
+    }
+
+    fn act<const N: usize>(&mut self, actions: [ServiceAction; N]) {
+        self.step(StepStack {
+            actions: actions.map(|action| ("web".to_owned(), action)).into(),
+            ..Default::default()
+        });
+    }
+
+    fn launch(&mut self, healthy: Option<bool>) -> TaskId {
+        let stack = self.cluster.state.stack("shop").expect("created").clone();
+        let slot = *stack.services["web"].slots.keys().next().expect("a slot");
+        let id =
+            stack.task_id("web", slot, stack.current_spec("web").expect("defined").template.fingerprint, 0);
+        let overlay = v1::TaskInfo { task_id: v1::TaskId { value: id.to_string() }, ..Default::default() };
+        self.cluster.offer(&stack.framework, &self.agent, 1);
+        let launch = InstanceLaunch {
+            service: "web".into(),
+            slot,
+            revision: stack.revision(),
+            agent: self.agent.clone(),
+            resources: resources("cpus:1;mem:64").allocated_to(&stack.role),
+            ports: vec![80],
+            overlay: overlay.encode_to_vec().into(),
+        };
+        self.step(StepStack { launches: vec![launch], ..Default::default() });
+        self.report(&id, healthy);
+        id
+    }
+
+    fn report(&mut self, task: &TaskId, healthy: Option<bool>) {
+        let status = v1::TaskStatus { healthy, ..Default::default() };
+        self.cluster.update(&FRAMEWORK.into(), task.as_str(), TaskState::Running, &status);
+    }
+
+    fn crash(&mut self, task: &TaskId) {
+        self.cluster.fail(&FRAMEWORK.into(), task.as_str(), "<xss>boom");
+        self.act([SetWait(SLOT, Some(WaitReason::RestartDelay))]);
+    }
+
+    fn view_after(&self, seconds: u64) -> View {
+        view_at(&self.cluster, WallMillis(NOW.0 + seconds * 1000), &Default::default())
+    }
+
+    /// Returns the problems of the stack, on which the status and the metrics must agree.
+    fn problems_after(&self, seconds: u64) -> Vec<Code> {
+        let view = self.view_after(seconds);
+        let mut codes = codes(&view, &healthy());
+        codes.retain(|code| *code != Code::AgentsUnreachable);
+        assert_eq!(codes, Vec::from_iter(view.stacks()[0].problems()));
+        codes
+    }
+
+    fn get(&self) -> cluster::Stack {
+        self.view_after(0).get(&named(Kind::Stack, "shop"), &healthy()).expect("created").stacks.remove(0)
+    }
+
+    fn web(&self) -> cluster::StackService {
+        self.get().services.remove(0)
+    }
+
+    fn slots(&self) -> Vec<SlotState> {
+        self.web().slots.iter().map(|slot| slot.state()).collect()
+    }
+
+    #[track_caller]
+    fn expect(&self, state: StackState, rollout: Rollout, problems: &[Code]) {
+        assert_eq!(
+            (self.get().state(), self.web().rollout(), &*self.problems_after(0)),
+            (state, rollout, problems)
+        );
+    }
+}
+
+#[test]
+fn a_start_is_a_problem_only_if_it_takes_too_long() {
+    let mut shop = Shop::new(service(1), false);
+    shop.expect(StackState::Updating, Rollout::Updating, &[]);
+    assert_eq!(shop.web().slots[0].reason, "waits for an offer");
+    for (reason, seconds) in [(WaitReason::Offer, 60), (WaitReason::Digest, 600)] {
+        shop.act([SetWait(SLOT, Some(reason))]);
+        assert_eq!(shop.problems_after(seconds), []);
+        assert_eq!(shop.problems_after(seconds + 1), MISSING);
+    }
+    let task = shop.launch(None);
+    assert_eq!((shop.slots(), shop.problems_after(600)), (vec![SlotState::Starting], vec![]));
+    assert_eq!(shop.problems_after(601), MISSING);
+    shop.report(&task, Some(true));
+    shop.act([CompleteSlot(SLOT), CompleteRollout]);
+    assert_eq!(shop.problems_after(601), []);
+    shop.change(StackChange::Scale("web".into(), 3));
+    shop.expect(StackState::Running, Rollout::Done, &[]);
+    let web = shop.web();
+    assert_eq!(
+        (web.ready, web.updated, web.desired, &*web.summary),
+        (1, 1, 3, "pinned to node1 by volume data")
+    );
+}
+
+#[test]
+fn a_slot_without_an_agent_says_what_it_needs() {
+    let mut shop = Shop::new(service(1), false);
+    for (reason, text) in [
+        (WaitReason::Constraints, "placement"),
+        (WaitReason::Resources, "needs 1 cpus, 64 MB mem"),
+        (WaitReason::Ports, "needs port 80"),
+    ] {
+        shop.act([SetWait(SLOT, Some(reason))]);
+        assert_eq!(shop.problems_after(0), MISSING);
+        assert!(
+            shop.web().slots[0].reason.ends_with(text) && shop.get().reason.ends_with(text),
+            "{:?}",
+            shop.get()
+        );
+    }
+    // In an update, the last instance may not have released the port yet.
+    shop.act([UpdateSlot(SLOT)]);
+    assert_eq!(shop.problems_after(60), []);
+    assert_eq!(shop.problems_after(61), MISSING);
+}
+
+#[test]
+fn a_crash_loop_is_a_problem_until_an_instance_is_stable() {
+    let (mut shop, first) = Shop::running();
+    shop.crash(&first);
+    shop.expect(StackState::Running, Rollout::Done, &[]);
+    let second = shop.launch(Some(true));
+    shop.crash(&second);
+    shop.expect(StackState::Degraded, Rollout::Done, &MISSING);
+    let slot = shop.web().slots.remove(0);
+    assert_eq!(slot.reason, "waits for the restart delay of 2.0 s; failed 2 times: <xss>boom");
+    assert_eq!(slot.task_id, second.as_str());
+    shop.launch(Some(true));
+    assert_eq!(shop.problems_after(9), MISSING);
+    assert_eq!(shop.problems_after(10), []);
+}
+
+#[test]
+fn unhealthy_and_unreachable_instances_are_missing() {
+    let (mut shop, task) = Shop::running();
+    shop.report(&task, Some(false));
+    assert_eq!((shop.slots(), shop.problems_after(0)), (vec![SlotState::Unhealthy], MISSING.into()));
+    shop.report(&task, Some(true));
+    assert_eq!(shop.problems_after(0), []);
+    shop.cluster.lose(&shop.agent);
+    assert_eq!(shop.slots(), [SlotState::Unreachable, SlotState::Waiting]);
+    assert_eq!(shop.problems_after(0), MISSING);
+}
+
+#[test]
+fn a_rollout_shows_each_phase_and_its_failure_lasts_until_the_next_deploy() {
+    let (mut shop, _) = Shop::running();
+    shop.change(StackChange::Deploy(revision(service(2))));
+    shop.expect(StackState::Updating, Rollout::Waiting, &[]);
+    shop.act([BeginRollout, UpdateSlot(SLOT), SetWait(SLOT, Some(WaitReason::Constraints))]);
+    shop.expect(StackState::Updating, Rollout::Updating, &[]);
+    assert_eq!(shop.slots(), [SlotState::Ready, SlotState::Waiting]);
+    let new = shop.launch(Some(true));
+    assert_eq!((shop.web().ready, shop.web().updated), (1, 0));
+    shop.act([RollBack("too slow".into()), Retire(new, StopReason::Outdated)]);
+    shop.expect(StackState::Failed, Rollout::RollingBack, &[Code::RolloutFailed]);
+    assert!(shop.web().slots.iter().any(|slot| slot.reason == "another revision replaces it"));
+    shop.act([CompleteRollout]);
+    shop.expect(StackState::Failed, Rollout::RolledBack, &[Code::RolloutFailed]);
+    assert_eq!(shop.get().reason, "web: revision 2 rolled back just now: too slow");
+    shop.change(StackChange::Deploy(revision(service(3))));
+    shop.expect(StackState::Updating, Rollout::Waiting, &[]);
+    shop.act([BeginRollout, FailRollout("again".into())]);
+    shop.expect(StackState::Failed, Rollout::Failed, &[Code::RolloutFailed]);
+    shop.change(StackChange::Remove);
+    shop.expect(StackState::Removing, Rollout::Removing, &[]);
+}
+
+#[test]
+fn a_failed_run_lasts_until_a_success_and_an_omitted_one_until_a_start() {
+    let mut shop = Shop::new(job(Some("30 2 * * *")), false);
+    shop.act([CompleteRollout, StartRun(None), EndRun(1, RunState::Failed, "boom".into())]);
+    assert_eq!(shop.web().summary, "failed just now: boom; next at 2027-01-16 02:30 CET");
+    shop.act([StartRun(None), SetWait(SlotId { run: 2, number: 1 }, Some(WaitReason::Resources))]);
+    shop.expect(StackState::Failed, Rollout::Done, &[Code::RunFailed]);
+    shop.act([EndRun(2, RunState::Succeeded, String::new())]);
+    for (ms, state) in [(1, RunState::Missed), (2, RunState::Skipped)] {
+        shop.act([OmitRun(WallMillis(NOW.0 + ms), state, String::new())]);
+        shop.expect(StackState::Running, Rollout::Done, &[Code::RunMissed]);
+        shop.act([StartRun(None)]);
+        shop.expect(StackState::Running, Rollout::Done, &[]);
+    }
+}
+
+#[test]
+fn a_detached_run_has_no_problems_and_leaves_the_list_at_its_end() {
+    for is_run in [false, true] {
+        let mut shop = Shop::new(job(None), is_run);
+        let listed = |shop: &Shop, all| {
+            let request = ListRequest { kind: Kind::Stack.into(), all, ..Default::default() };
+            shop.view_after(0).list(&request, &healthy()).unwrap().stacks.len()
+        };
+        shop.act([StartRun(None)]);
+        shop.expect(StackState::Running, Rollout::Updating, &[]);
+        assert_eq!(listed(&shop, false), 1);
+        shop.act([EndRun(1, RunState::Failed, "boom".into()), FailRollout("boom".into())]);
+        shop.expect(StackState::Failed, Rollout::Failed, if is_run { &[] } else { &[Code::RunFailed] });
+        assert_eq!((listed(&shop, false), listed(&shop, true)), (usize::from(!is_run), 1));
+        shop.act([StartRun(None), EndRun(2, RunState::Succeeded, String::new()), CompleteRollout]);
+        shop.expect(StackState::Ended, Rollout::Done, &[]);
+        let framework =
+            shop.view_after(0).resolve(&named(Kind::Framework, "shop")).unwrap().frameworks.remove(0);
+        assert_eq!((framework.is_stack, framework.is_run), (true, is_run));
+    }
+}
+
+#[test]
+fn a_pause_is_a_problem_unless_a_user_wants_it() {
+    for pause in [Pause::User, Pause::Restore, Pause::Panic] {
+        let (mut shop, task) = Shop::running();
+        shop.change(StackChange::Pause(pause));
+        shop.expect(
+            StackState::Paused,
+            Rollout::Done,
+            if pause == Pause::User { &[] } else { &[Code::StackPaused] },
+        );
+        shop.crash(&task);
+        assert_eq!(shop.web().slots[0].reason, format!("the stack is {pause}"));
+        assert!(shop.problems_after(0).contains(&Code::InstancesMissing));
+    }
+}
+
+#[test]
+fn a_stack_has_an_exact_name_and_its_framework_a_short_id_and_no_problems() {
+    let mut shop = Shop::new(service(1), false);
+    let (view, mut health) = (shop.view_after(0), healthy());
+    assert_eq!(view.complete(&named(Kind::Stack, "sh")).unwrap().names, ["shop"]);
+    assert_eq!(["sh", "shop"].map(|name| view.resolve(&named(Kind::Stack, name)).unwrap().total), [0, 1]);
+    health.allocation.starving.insert((FRAMEWORK.into(), "*".into()));
+    assert_eq!(codes(&view, &health), []);
+
+    let spec = FrameworkSpec { principal: None, ..(*view.frameworks[0].framework.spec).clone() };
+    let (framework, suppressed) = (Some("stack-01234567".into()), Default::default());
+    shop.cluster.apply(Command::Subscribe(Subscribe {
+        framework,
+        spec,
+        suppressed,
+        stream: "s".into(),
+        resume: None,
+    }));
+    shop.change(StackChange::Remove);
+    shop.act([Remove]);
+    for view in [view, shop.view_after(0)] {
+        assert_eq!(view.short(FRAMEWORK), "stack-01234567");
+        for id in view.frameworks.iter().map(|row| &row.framework.id) {
+            assert_eq!(&framework_in_path(&view.state, view.short(id)).unwrap().id, id);
+        }
+    }
+}
+
+#[test]
+fn a_drain_that_waits_for_an_instance_is_not_stuck() {
+    let (mut shop, _) = Shop::running();
+    assert!(shop.cluster.browser(None).open("/ui/agents/node1/drain").html.contains("move first"));
+    let drain =
+        DrainAgent { agent: shop.agent.clone(), max_grace_ns: None, mark_gone: false, deadline: None };
+    shop.cluster.operate("ann", Command::DrainAgent(drain));
+    assert_eq!(shop.problems_after(300), []);
+}
+
+#[test]
+fn an_agent_is_blamed_only_if_the_same_template_works_elsewhere() {
+    let movable = |version| {
+        let mut spec = service(version);
+        spec.template.volumes.clear();
+        spec
+    };
+    for (version, is_blamed) in [(1, true), (2, false)] {
+        let mut shop = Shop::new(movable(1), false);
+        shop.launch(Some(true));
+        if version > 1 {
+            shop.change(StackChange::Deploy(revision(movable(version))));
+            shop.act([BeginRollout]);
+        }
+        shop.agent = shop.cluster.agent("node2", "z", "cpus:8;mem:1024");
+        for _ in 0..3 {
+            let task = shop.launch(None);
+            shop.crash(&task);
+        }
+        assert_eq!(codes(&shop.view_after(0), &healthy()).contains(&Code::AgentFailing), is_blamed);
+    }
+}
+
+fn broken_shop() -> Shop {
+    let (mut shop, first) = Shop::running();
+    shop.crash(&first);
+    let second = shop.launch(None);
+    shop.crash(&second);
+    shop.act([FailRollout("<xss>boom".into())]);
+    shop
+}
+
+#[test]
+fn the_pages_link_a_stack_with_its_problems_tasks_and_framework() {
+    let browser = broken_shop().cluster.browser(None);
+    for (url, page) in browser.crawl() {
+        assert_eq!(page.problem, None, "{url}");
+        assert!(["<xss", "swordfish", "Tear down"].iter().all(|text| !page.html.contains(text)), "{url}");
+    }
+    for url in ["/", "/ui/stacks?state=problems", "/ui/search?q=web", "/ui/frameworks/stack-01234567"] {
+        assert!(browser.open(url).html.contains("href=\"/ui/stacks/shop\""), "{url}");
+    }
+    let html = browser.open("/ui/stacks/shop").html;
+    for text in [
+        "lacks 1 of 1 instance",
+        ">web.1</a>",
+        "/ui/tasks/stack-01234567/shop_web.1",
+        "Volumes",
+        "Revisions",
+        "starting revision 1",
+    ] {
+        assert!(html.contains(text), "{text} is not in {html}");
+    }
+    assert_eq!(browser.open("/ui/frameworks/shop/teardown").problem, Some(ProblemKind::Invalid));
+}
+
+#[test]
+fn the_acls_hide_stacks_and_their_instances() {
+    let shop = broken_shop();
+    let answers = |frameworks, tasks| {
+        let browser =
+            shop.cluster.browser(Some(allowing(&[("view_frameworks", frameworks), ("view_tasks", tasks)])));
+        let view = &browser.context.view;
+        let events = view.events(
+            &EventsRequest { kind: Kind::Stack.into(), id: "shop".into(), ..Default::default() },
+            false,
+        );
+        let stack = view.get(&named(Kind::Stack, "shop"), &healthy());
+        let text = format!(
+            "{stack:?} {events:?} {:?} {}",
+            view.problems(&healthy()),
+            browser.open("/ui/stacks/shop").html
+        );
+        ["shop/web", "boom", "shop_web.1", "node1", "swordfish"].map(|part| text.contains(part))
+    };
+    assert_eq!(answers("ann", "ann"), [true, true, true, true, false]);
+    assert_eq!(answers("ann", "bob"), [true, false, false, false, false]);
+    assert_eq!(answers("bob", "ann"), [false; 5]);
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in {text:?}");
+}
+
+#[test]
+fn a_global_service_without_agents_is_a_problem() {
+    let mut shop = Shop::new(ServiceSpec { is_global: true, ..service(1) }, false);
+    shop.expect(StackState::Updating, Rollout::Updating, &[]);
+    shop.act([CompleteRollout]);
+    shop.expect(StackState::Degraded, Rollout::Done, &MISSING);
+    assert_contains(&shop.get().reason, "matches the placement");
+}
+
+#[test]
+fn a_running_instance_names_the_check_that_has_not_passed() {
+    use v1::container_info::docker_info::Network::{Bridge, Host};
+    for (port, network, text) in
+        [(None, Host, "health check"), (Some(80), Host, "$PORT0"), (Some(80), Bridge, "0.0.0.0:80")]
+    {
+        let (mut spec, mut task) = (service(1), v1::TaskInfo::default());
+        task.health_check.get_or_insert_default().tcp =
+            port.map(|port| v1::health_check::TcpCheckInfo { port, protocol: None });
+        task.container.get_or_insert_default().docker.get_or_insert_default().set_network(network);
+        (spec.template.task, spec.template.ports[0].target) = (task.encode_to_vec().into(), Some(80));
+        let mut shop = Shop::new(spec, false);
+        shop.launch(None);
+        assert_contains(&shop.web().slots[0].reason, text);
+    }
+}
+
+#[test]
+fn a_stopping_instance_names_its_delay() {
+    let mut shop = Shop::new(ServiceSpec { shutdown_delay: Millis::from_secs(3600), ..service(1) }, false);
+    let task = shop.launch(Some(true));
+    shop.act([Retire(task, StopReason::Removed)]);
+    assert_contains(&shop.web().slots[0].reason, "`shutdown_delay` ends at 2027-");
+    let (mut shop, task) = Shop::running();
+    shop.act([Retire(task.clone(), StopReason::Removed)]);
+    shop.step(StepStack { kills: vec![task], ..Default::default() });
+    assert_contains(&shop.web().slots[0].reason, "--grace-period");
+}
+
+#[test]
+fn a_pinned_slot_names_its_agent_and_advises_no_move_while_it_can_return() {
+    let (mut shop, task) = Shop::running();
+    shop.crash(&task);
+    shop.act([SetWait(SLOT, Some(WaitReason::Volume))]);
+    assert_contains(&shop.web().slots[0].reason, "volume assign");
+    shop.cluster.lose(&shop.agent);
+    assert_eq!(shop.web().slots[0].reason, "its volume data is on node1, which is unreachable");
+}
+
+#[test]
+fn a_removal_names_the_unreachable_agent_for_which_it_waits() {
+    let (mut shop, _) = Shop::running();
+    shop.cluster.lose(&shop.agent);
+    shop.change(StackChange::Remove);
+    assert_contains(&shop.web().slots[0].reason, "unreachable agent node1");
+}
+
+#[test]
+fn an_unreachable_run_is_a_problem_and_waits_for_no_offer() {
+    let mut shop = Shop::new(job(None), false);
+    shop.act([StartRun(None)]);
+    shop.launch(Some(true));
+    shop.cluster.lose(&shop.agent);
+    assert_eq!((shop.slots(), shop.problems_after(0)), (vec![SlotState::Unreachable], MISSING.into()));
+    assert_contains(&shop.web().summary, "unreachable");
+    assert_contains(&shop.web().slots[0].reason, "mesarch gone");
+}
+
+#[test]
+fn a_run_that_its_schedule_replaces_has_failed() {
+    let mut shop = Shop::new(job(Some("30 2 * * *")), false);
+    let stop = |run| EndRun(run, RunState::Stopped, String::new());
+    shop.act([CompleteRollout, StartRun(None), stop(1), StartRun(Some(WallMillis(NOW.0 + 1)))]);
+    assert_eq!(shop.problems_after(0), [Code::RunFailed]);
+    assert_contains(&shop.view_after(0).problems(&healthy())[0].remedy, "job stop");
+    shop.act([stop(2), StartRun(None)]);
+    assert_eq!(shop.problems_after(0), []);
+}
+
+#[test]
+fn the_history_marks_failed_revisions() {
+    let (mut shop, _) = Shop::running();
+    shop.change(StackChange::Deploy(revision(service(2))));
+    shop.act([BeginRollout, RollBack("boom".into())]);
+    let marks = shop.get().revisions.into_iter().map(|revision| revision.description.contains("failed"));
+    assert_eq!(Vec::from_iter(marks), [false, true]);
+}
+
+#[test]
+fn a_stack_comes_with_the_problem_of_a_full_leader() {
+    let view = Shop::running().0.view_after(0);
+    let vitals = Some(mesarch_cluster_view::MemberVitals { lacks_resources: true, ..Default::default() });
+    for (node, problems) in [(1, 1), (2, 0)] {
+        let mut health = healthy();
+        health.members.push(mesarch_cluster_view::Member { node, vitals, ..Default::default() });
+        assert_eq!(view.get(&named(Kind::Stack, "shop"), &health).unwrap().problems.len(), problems);
+    }
+}

@@ -1,0 +1,73 @@
+//! The commands `stack`, `service` and `job` against a real cluster.
+
+use anyhow::{Result, ensure};
+
+use super::command::Running;
+use super::daily_work::cluster;
+
+const FILE: &str = r#"
+name: shop
+services:
+  web:
+    command: echo serving $$MESARCH_SLOT; THEN
+    deploy: { update_config: { monitor: 1s, parallelism: 0 }, restart_policy: { delay: 100ms } }
+  report:
+    command: echo no orders; exit 3
+    x-mesarch: { schedule: "@yearly" }
+  backup:
+    command: sleep 600
+    x-mesarch: { schedule: "0 0 1 1 *" }
+"#;
+
+async fn life_of_a_stack() -> Result<()> {
+    let (cluster, shell) = cluster(1, 1, &[]).await?;
+    let prints = async |status, line: &str, text: &str| {
+        let ended = shell.exits(status, line, "").await?;
+        ensure!(ended.out.contains(text) || ended.err.contains(text), "{line}: no {text:?} in {ended:?}");
+        Ok(())
+    };
+    let path = cluster.dir().join("shop.yml");
+    let deploy = format!("stack deploy {}", path.display());
+    std::fs::write(&path, FILE.replace("@yearly", "often"))?;
+    prints(2, &deploy, "shop.yml:9: services.report: ").await?;
+    std::fs::write(&path, FILE.replace("THEN", "exec sleep 600"))?;
+    prints(0, &format!("stack plan {}", path.display()), "+ web").await?;
+    prints(0, &deploy, "revision 1 is deployed").await?;
+    prints(0, &deploy, "revision 1 is deployed").await?;
+    prints(0, "service logs shop/web", "[web.1] serving 1\n").await?;
+
+    std::fs::write(&path, FILE.replace("THEN", "echo no database >&2; exit 1"))?;
+    prints(1, &deploy, "  | no database\n").await?;
+    prints(0, "stack status shop", "rolled back").await?;
+    prints(0, "stack rollback shop", "is deployed").await?;
+    prints(0, "stack history shop", "rollback").await?;
+    let mut logs = Running::start(shell.command("service logs -f web", "")?)?;
+    ensure!(logs.line().await? == "[web.1] serving 1");
+    prints(0, "service restart web", "is deployed").await?;
+    prints(0, "service scale web 2", "2 of 2 ready").await?;
+    ensure!([logs.line().await?, logs.line().await?] == ["[web.1] serving 1", "[web.2] serving 2"]);
+    prints(2, "stop shop_web.2", "mesarch service scale shop/web 0").await?;
+    prints(1, "teardown shop", "mesarch stack rm shop").await?;
+
+    prints(2, "job run web", "not a job").await?;
+    prints(1, "job run report", "no orders\n").await?;
+    ensure!(shell.json("job history report").await?[0]["state"] == "failed");
+    prints(0, "job run backup --detach", "started run 1").await?;
+    prints(1, "job stop backup 2", "no such run").await?;
+    prints(0, "job stop backup", "stopped run 1").await?;
+
+    prints(2, "stack plan shop --pull", "need a file").await?;
+    prints(2, "stack volume assign shop data 127.0.0.1", "has no volume").await?;
+    shell.out("stack pause shop").await?;
+    prints(0, "stack list", "paused").await?;
+    shell.out("stack resume shop").await?;
+    prints(2, "stack rm shop", "--yes").await?;
+    prints(0, "stack rm shop --yes", "removed the stack shop").await?;
+    ensure!(shell.out("get stacks --all -o name").await?.is_empty());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stack_is_deployed_updated_scaled_and_removed() {
+    life_of_a_stack().await.unwrap();
+}

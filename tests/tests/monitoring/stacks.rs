@@ -1,0 +1,70 @@
+//! Alerts about stacks.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use mesarch_testkit::{Cluster, FaultyHost, Settings};
+use serde_json::json;
+
+use super::prometheus::Prometheus;
+use crate::binary::command::run;
+
+/// Deploys a stack with one service, and checks the exit status.
+async fn deploy(cluster: &Cluster, name: &str, service: &str, status: i32) -> Result<()> {
+    let file = cluster.dir().join("compose.yml");
+    fs::write(&file, format!("name: {name}\nservices:\n  main: {{ {service} }}\n"))?;
+    let ended = run(&cluster.addresses()[0], &["stack", "deploy", &file.display().to_string()]).await?;
+    ensure!(ended.status == status, "{name}: {ended:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn alerts_name_the_stacks_that_fail_miss_a_run_or_were_restored() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let host = FaultyHost::build(folder.path())?;
+    let node_environment = host.environment().map(|variable| ("master-1".to_owned(), variable)).into();
+    let mut cluster = Cluster::start(1, 1, Settings { node_environment, ..Settings::default() }).await?;
+    let prometheus = Prometheus::watching(&cluster).await?;
+
+    let alerts = [
+        r#"MesarchRunMissed,stack="late""#,
+        r#"MesarchRunFailed,stack="job""#,
+        r#"MesarchRolloutFailed,stack="crash""#,
+        r#"MesarchInstancesMissing,stack="crash""#,
+    ];
+    let causes = async {
+        deploy(&cluster, "late", "command: 'true', x-mesarch: { schedule: '@hourly', start_within: 1s }", 0)
+            .await?;
+        host.set(0, 3600)?;
+        deploy(&cluster, "good", "command: sleep 600, deploy: { update_config: { monitor: 1ms } }", 0)
+            .await?;
+        deploy(&cluster, "job", "command: 'false', restart: 'no'", 1).await?;
+        deploy(
+            &cluster,
+            "crash",
+            "command: 'false', x-mesarch: { deadline: 3s }, deploy: { update_config: { monitor: 2s } }",
+            1,
+        )
+        .await
+    };
+    prometheus.expect(&alerts, causes).await?;
+    prometheus.shows("count(mesarch_cluster_stack_problem)", 4.0).await?;
+    prometheus.shows("mesarch_cluster_instances_ready / mesarch_cluster_instances_desired", 0.5).await?;
+
+    // Tools for Mesos must not take a stack for a framework that has lost its scheduler.
+    let operator = cluster.operator();
+    let framework = &operator.get_json("/frameworks").await?["frameworks"][0];
+    ensure!(
+        json!(["active", "connected", "recovered"].map(|key| &framework[key])) == json!([true, true, false])
+    );
+    ensure!(operator.get_json("/metrics/snapshot").await?["master/frameworks_connected"] == 4.0);
+    ensure!(operator.get_json("/v1/stacks?state=failed").await?["items"][1]["name"] == "job");
+
+    let backup = cluster.dir().join("backup");
+    let restore = async {
+        run(&cluster.addresses()[0], &["snapshot", "save", &backup.display().to_string()]).await?;
+        cluster.masters[0].kill()?;
+        cluster.restore_master(0, &backup)
+    };
+    prometheus.expect(&[r#"MesarchStackPaused,stack="good""#], restore).await
+}
