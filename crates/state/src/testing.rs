@@ -186,7 +186,7 @@ impl World {
 
     pub(crate) fn framework_with(&mut self, edit: impl FnOnce(&mut Subscribe)) -> FrameworkId {
         let mut command = subscribe();
-        if self.state.frameworks().next().is_some() {
+        if self.state.frameworks().next().is_some() || !self.state.removed.is_empty() {
             command.stream = format!("stream-of-{}", self.index).into();
         }
         edit(&mut command);

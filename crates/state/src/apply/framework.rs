@@ -26,6 +26,13 @@ impl State {
     pub fn framework_of_stream(&self, stream: &StreamId) -> Option<&Framework> {
         self.frameworks.values().map(|known| &**known).find(|known| known.last_stream() == Some(stream))
     }
+
+    /// Returns true if this was the last stream of a recently removed framework.
+    fn is_stream_of_removed(&self, stream: &StreamId) -> bool {
+        let mut records =
+            self.removed_records.iter().filter_map(|(_, id)| self.removed.get(id)?.record.as_ref());
+        records.any(|removed| removed.last_stream() == Some(stream))
+    }
 }
 
 impl ApplyContext<'_> {
@@ -34,6 +41,10 @@ impl ApplyContext<'_> {
             return Err(CommandRejection::FrameworkRemoved);
         }
         let id = c.framework.clone().or_else(|| Some(self.state.framework_of_stream(&c.stream)?.id.clone()));
+        // A client asks several masters, and a slow one may forward its copy after the teardown.
+        if id.is_none() && self.state.is_stream_of_removed(&c.stream) {
+            return Err(CommandRejection::FrameworkRemoved);
+        }
         if c.spec.principal.as_ref().is_some_and(|principal| principal.starts_with(PRINCIPAL_PREFIX))
             || id.as_ref().is_some_and(|id| self.state.stack_of(id).is_some())
         {

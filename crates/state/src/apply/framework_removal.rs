@@ -155,7 +155,7 @@ impl ApplyContext<'_> {
         record.outbox_minor = OrdSet::new();
         // Only new offers need these rules.
         Arc::make_mut(&mut record.spec).rules = Arc::default();
-        record.connection = Connection::Disconnected { epoch, at, last: None };
+        record.connection = Connection::Disconnected { epoch, at, last: record.last_stream().cloned() };
         let removed = RemovedFramework { epoch, at, wall, record: Some(framework) };
         self.state.removed.insert(id.clone(), Arc::new(removed));
         self.state.removed_records.insert((epoch, id.clone()));

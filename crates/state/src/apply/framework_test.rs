@@ -164,6 +164,15 @@ fn a_repeated_first_subscription_creates_one_framework() {
 }
 
 #[test]
+fn a_first_subscription_that_is_repeated_after_the_teardown_creates_no_framework() {
+    let mut world = World::new();
+    let framework = world.framework();
+    world.apply(Command::Teardown(Teardown { framework }));
+    world.apply(Command::Subscribe(subscribe()));
+    assert_eq!(world.state.frameworks().count(), 0);
+}
+
+#[test]
 fn fixed_fields_stay_and_removed_frameworks_cannot_return() {
     let mut world = World::new();
     let framework = world.framework();
