@@ -26,12 +26,13 @@ exec 9>&2
 BASH_XTRACEFD=9
 set -Ex
 
+# Shows only the last attempt, so that a failure does not bury the earlier steps.
 eventually() {
   local end=$((SECONDS + 60))
-  until "$@"; do
-    ((SECONDS < end)) || return
+  until "$@" 2>attempt.out 9>/dev/null; do
+    ((SECONDS < end)) || { cat attempt.out >&2; return 1; }
     sleep 0.2
-  done
+  done 9>/dev/null
 }
 # Succeeds if a command prints the text, whatever its status.
 prints() {
@@ -127,6 +128,8 @@ by_name() { curl --silent --fail --cacert site.pem --resolve ui.example.org:5050
 get https://10.0.0.1:5050/health
 by_name
 certificate site -addext subjectAltName=DNS:ui.example.org
+# A process that is just starting has no signal handlers yet.
+eventually grep --quiet 'the agent is ready' a1.log
 kill -HUP "${pids[m1]}" "${pids[a1]}"
 began=$SECONDS
 eventually by_name
