@@ -116,6 +116,8 @@ pub(crate) struct RunState {
     pub(crate) used: bool,
     /// Set while an ending run waits for its executor to subscribe again and receive SHUTDOWN.
     pub(crate) is_shutdown_pending: bool,
+    /// The time that a command executor has for the kill of its task, once it has received that.
+    pub(crate) kill_within: Option<Millis>,
 }
 
 /// Phase of an executor run.
@@ -277,7 +279,10 @@ impl Agent {
             MasterMessage::Resources(facts) => self.store_resources(out, facts),
             MasterMessage::RunTask(launch) => self.run_task(out, *launch),
             MasterMessage::RunTaskGroup(group) => self.run_group(out, group),
-            MasterMessage::KillTask { key, policy } => self.kill_task(out, &key, policy),
+            MasterMessage::KillTask { key, policy, grace } => {
+                self.kill_task(out, &key, policy);
+                self.limit_kill(out, &key, grace);
+            }
             MasterMessage::Acknowledged { key, uuid } => self.acknowledged(out, &key, uuid),
             MasterMessage::ShutdownExecutor(executor) => self.shutdown_executor(out, &executor),
             MasterMessage::ShutdownFramework(framework) => {

@@ -155,7 +155,11 @@ fn the_inventory_contains_everything_a_leader_can_adopt() {
     driver.running("t", 10);
     driver.acknowledge("t", 10, 1);
     driver.master(custom_task("a", 11));
-    driver.master(MasterMessage::KillTask { key: key("unknown", 12), policy: Default::default() });
+    driver.master(MasterMessage::KillTask {
+        key: key("unknown", 12),
+        policy: Default::default(),
+        grace: None,
+    });
     let inventory = driver.agent.inventory();
     let tasks: Vec<_> = inventory.tasks.iter().map(|task| (task.key.clone(), task.state)).collect();
     assert_eq!(tasks, [(key("a", 11), TaskState::Staging), (key("t", 10), TaskState::Running)]);

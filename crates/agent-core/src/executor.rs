@@ -26,6 +26,11 @@ const RESUBSCRIBE_WAIT: Millis = Millis::from_secs(20);
 /// reach them any more.
 const TEARDOWN_GRACE_MAX: Millis = Millis::from_secs(300);
 
+/// Time that a command executor has to report the end of a killed task after the grace period. It includes [`RESUBSCRIBE_WAIT`].
+const KILL_MARGIN: Millis = Millis::from_secs(30);
+
+const NOT_KILLED: (Reason, &str) =
+    (Reason::ExecutorTerminated, "The executor did not end the task after its grace period");
 const NOT_REGISTERED: (Reason, &str) =
     (Reason::ExecutorRegistrationTimeout, "The executor did not subscribe in time");
 const NOT_BACK: (Reason, &str) =
@@ -49,8 +54,15 @@ impl Agent {
 
     pub(crate) fn put_run(&mut self, run: &Run, phase: RunPhase) {
         let container = run.container.clone();
-        let state =
-            RunState { container, phase, deadline: None, why: None, used: false, is_shutdown_pending: false };
+        let state = RunState {
+            container,
+            phase,
+            deadline: None,
+            why: None,
+            used: false,
+            is_shutdown_pending: false,
+            kill_within: None,
+        };
         self.runs.insert(run.key(), state);
     }
 
@@ -78,7 +90,8 @@ impl Agent {
             return out.executor(run, ExecutorEvent::Shutdown);
         }
         state.phase = RunPhase::Subscribed;
-        self.set_deadline(&run.key(), None);
+        let deadline = state.kill_within.map(|time| out.now.mono.saturating_add(time));
+        self.set_deadline(&run.key(), deadline);
         out.executor(run, ExecutorEvent::Subscribed);
         for update in resume.updates {
             self.executor_update(out, run, update);
@@ -251,11 +264,31 @@ impl Agent {
         match state.phase {
             RunPhase::Starting => state.why = Some(owned(NOT_REGISTERED)),
             RunPhase::Recovering => state.why = Some(owned(NOT_BACK)),
-            RunPhase::Subscribed | RunPhase::Disconnected | RunPhase::Ending => {}
+            RunPhase::Subscribed | RunPhase::Disconnected => state.why = Some(owned(NOT_KILLED)),
+            RunPhase::Ending => {}
         }
         state.phase = RunPhase::Ending;
         state.is_shutdown_pending = false;
         out.outputs.push(Output::KillExecutor(key.run(&state.container)));
+    }
+
+    /// Limits how long a command executor may take for the kill of its task. A frozen one would never send SIGKILL.
+    pub(crate) fn limit_kill(&mut self, out: &StepOutput, key: &TaskKey, grace: Option<Millis>) {
+        let is_killed = self.deliveries.get(key).is_some_and(|delivery| delivery.kill.is_some());
+        let task = self.durable.tasks.get(key);
+        let Some(task) = task.filter(|task| is_killed && task.executor.command && !task.state.is_terminal())
+        else {
+            return;
+        };
+        let executor = ExecutorKey::new(&key.framework, &task.executor.id);
+        let time = grace.unwrap_or(task.executor.shutdown_grace).saturating_add(KILL_MARGIN);
+        // A further kill can only shorten the grace period.
+        let Some(state) = self.runs.get_mut(&executor) else { return };
+        state.kill_within = state.kill_within.into_iter().chain([time]).min();
+        if matches!(state.phase, RunPhase::Subscribed | RunPhase::Disconnected) {
+            let deadline = state.deadline.into_iter().chain([out.now.mono.saturating_add(time)]).min();
+            self.set_deadline(&executor, deadline);
+        }
     }
 
     /// Limits how long a command executor may keep running after it has reported the end of its only task.

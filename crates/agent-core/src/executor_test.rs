@@ -64,7 +64,8 @@ fn a_second_task_joins_the_custom_executor() {
 /// executor that never received a task.
 #[test]
 fn a_custom_executor_is_killed_only_if_it_never_got_a_task() {
-    let kill = |task, launch| MasterMessage::KillTask { key: key(task, launch), policy: Bytes::new() };
+    let kill =
+        |task, launch| MasterMessage::KillTask { key: key(task, launch), policy: Bytes::new(), grace: None };
     let mut driver = Driver::attached();
     driver.master(custom_task("a", 10));
     expect(&driver.master(kill("a", 10)), &["a 10 TASK_KILLED latest TASK_KILLED", "kill -9 E"]);
@@ -95,9 +96,24 @@ fn a_task_that_was_killed_when_its_executor_died_is_killed() {
     let mut driver = Driver::attached();
     let run = driver.running("t", 10);
     driver.acknowledge("t", 10, 1);
-    driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Bytes::new() });
+    driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Bytes::new(), grace: None });
     let outputs = driver.input(Input::ExecutorExited { run, status: 9 });
     expect(&outputs, &["t 10 TASK_KILLED latest TASK_KILLED"]);
+}
+
+#[test]
+fn a_command_executor_that_ignores_a_kill_is_killed() {
+    for (grace, reconnects, deadline) in [(None, false, 35_000), (Some(Millis(60_000)), true, 90_000)] {
+        let mut driver = Driver::attached();
+        let run = driver.running("t", 10);
+        driver.acknowledge("t", 10, 1);
+        driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Bytes::new(), grace });
+        if reconnects {
+            driver.input(Input::ExecutorSubscribed { run, resume: Resume::default() });
+        }
+        expect(&driver.advance(Millis(deadline - 1)), &[]);
+        expect(&driver.advance(Millis(deadline)), &["kill -9 t"]);
+    }
 }
 
 #[test]
@@ -130,7 +146,7 @@ fn a_removed_framework_ends_without_updates_and_is_confirmed() {
 #[test]
 fn a_removed_framework_with_only_a_kill_leaves_no_state() {
     let mut driver = Driver::attached();
-    driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Bytes::new() });
+    driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Bytes::new(), grace: None });
     assert_eq!(driver.agent.durable().tasks.len(), 1);
     expect(&driver.master(MasterMessage::ShutdownFramework(framework())), &["forgot F"]);
     assert!(driver.agent.durable().tasks.is_empty());
@@ -235,7 +251,7 @@ fn a_launch_that_was_lost_and_then_killed_is_not_repeated() {
     driver.master(group(&["a", "b"], 10));
     driver.restart();
     driver.attach(1);
-    let kill = MasterMessage::KillTask { key: key("a", 10), policy: Bytes::new() };
+    let kill = MasterMessage::KillTask { key: key("a", 10), policy: Bytes::new(), grace: None };
     expect(&driver.master(kill), &[]);
     let outputs =
         driver.input(Input::ExecutorSubscribed { run: driver.run_of("E"), resume: Resume::default() });
@@ -269,7 +285,7 @@ fn a_task_that_was_killed_before_its_run_started_never_runs() {
     driver.master(run_task("t", 10));
     driver.restart();
     driver.attach(1);
-    driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Bytes::new() });
+    driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Bytes::new(), grace: None });
     let run = driver.run_of("t");
     // The second output has no effect, because there is no process.
     let killed = ["t 10 TASK_KILLED latest TASK_KILLED", "kill -9 t"];
@@ -281,7 +297,10 @@ fn a_kill_is_repeated_when_the_executor_reconnects() {
     let mut driver = Driver::attached();
     let run = driver.running("t", 10);
     driver.input(Input::ExecutorStreamClosed { run: run.clone() });
-    expect(&driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Bytes::new() }), &[]);
+    expect(
+        &driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Bytes::new(), grace: None }),
+        &[],
+    );
     let outputs = driver.input(Input::ExecutorSubscribed { run, resume: Resume::default() });
     expect(&outputs, &["t<subscribed", "t<kill t"]);
 }
@@ -386,7 +405,7 @@ fn an_abandoned_launch_ends_only_its_own_tasks() {
     expect(&driver.master(custom_task("b", 11)), &["E<launch task b"]);
     expect(&driver.input(abandoned(&run, "b")), &["b 11 TASK_FAILED latest TASK_FAILED"]);
     driver.master(custom_task("c", 12));
-    let kill = MasterMessage::KillTask { key: key("c", 12), policy: Bytes::new() };
+    let kill = MasterMessage::KillTask { key: key("c", 12), policy: Bytes::new(), grace: None };
     expect(&driver.master(kill), &["E<kill c"]);
     expect(&driver.input(abandoned(&run, "c")), &["c 12 TASK_KILLED latest TASK_KILLED"]);
     // The executor has never had a task.

@@ -6,7 +6,7 @@ use mesarch_types::TaskState;
 use crate::{fixture::*, *};
 
 fn kill(task: &str, launch: u64) -> MasterMessage {
-    MasterMessage::KillTask { key: key(task, launch), policy: Bytes::new() }
+    MasterMessage::KillTask { key: key(task, launch), policy: Bytes::new(), grace: None }
 }
 
 fn subscribe(driver: &mut Driver) -> Vec<Output> {

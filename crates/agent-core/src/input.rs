@@ -157,6 +157,8 @@ pub enum MasterMessage {
         key: TaskKey,
         /// `mesos.v1.KillPolicy`; empty if there is none.
         policy: Bytes,
+        /// The grace period in `policy`, if it has one.
+        grace: Option<Millis>,
     },
     /// The masters have committed a framework's acknowledgement.
     Acknowledged {

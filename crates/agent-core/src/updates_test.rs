@@ -98,7 +98,7 @@ fn repeats_pause_without_a_leader_and_start_anew_at_the_next_one() {
 #[test]
 fn an_update_made_twice_because_of_a_crash_has_one_uuid() {
     let made = |driver: &mut Driver| {
-        driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Default::default() });
+        driver.master(MasterMessage::KillTask { key: key("t", 10), policy: Default::default(), grace: None });
         driver.agent.durable().tasks[&key("t", 10)].updates[0].uuid
     };
     assert_eq!(made(&mut Driver::attached()), made(&mut Driver::attached()));

@@ -196,7 +196,7 @@ impl World {
             }
             Step::RunGroup { launch, size } => self.master(run_group(launch, size)),
             Step::Kill { launch } => {
-                self.master(MasterMessage::KillTask { key: key(launch), policy: Bytes::new() });
+                self.master(MasterMessage::KillTask { key: key(launch), policy: Bytes::new(), grace: None });
             }
             Step::Acknowledge { task } => self.acknowledge(task),
             Step::Subscribe { executor } => self.subscribe(executor),

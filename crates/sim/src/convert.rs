@@ -220,9 +220,11 @@ fn message_of_effect(state: &State, effect: Effect) -> Option<MasterMessage> {
             let tasks = tasks.map(run).collect::<Option<_>>()?;
             MasterMessage::RunTaskGroup(agent::RunTaskGroup { tasks, size: group.tasks.len() })
         }
-        Effect::KillTask { framework, task, launch, .. } => {
-            MasterMessage::KillTask { key: TaskKey { framework, task, launch }, policy: Bytes::new() }
-        }
+        Effect::KillTask { framework, task, launch, .. } => MasterMessage::KillTask {
+            key: TaskKey { framework, task, launch },
+            policy: Bytes::new(),
+            grace: None,
+        },
         Effect::SendAcknowledgement { framework, task, launch, uuid, .. } => {
             MasterMessage::Acknowledged { key: TaskKey { framework, task, launch }, uuid }
         }

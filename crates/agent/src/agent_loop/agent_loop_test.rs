@@ -175,7 +175,7 @@ impl Driven {
     fn kill(&mut self, link: u64, task: &str, launch: u64) {
         let launch = LaunchId { index: launch, position: 0 };
         let key = TaskKey { framework: "F".into(), task: task.into(), launch };
-        self.hear(link, MasterMessage::KillTask { key, policy: Default::default() });
+        self.hear(link, MasterMessage::KillTask { key, policy: Default::default(), grace: None });
     }
 
     /// Waits until the directories of a launch are ready or have failed.

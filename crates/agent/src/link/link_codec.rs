@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mesarch_agent_core::{ExecutorKey, FrameworkSpec, Hello, Inventory, MasterMessage, ToMaster};
+use mesarch_executor::task_info::kill_grace;
 use mesarch_mesos_api::{
     API_VERSION,
     link::{
@@ -11,8 +12,12 @@ use mesarch_mesos_api::{
         encode_uuid, encode_version,
     },
 };
-use mesarch_proto::link::{self, from_agent, to_agent};
+use mesarch_proto::{
+    link::{self, from_agent, to_agent},
+    mesos::v1::KillPolicy,
+};
 use mesarch_types::ResourceVersion;
+use prost::Message;
 
 use super::enrollment::Enrollment;
 use crate::{
@@ -41,7 +46,10 @@ pub(crate) fn master_message(
         Kind::RunTaskGroup(it) => {
             MasterMessage::RunTaskGroup(launching.prepare_group(it, newest, unavailable)?)
         }
-        Kind::KillTask(it) => MasterMessage::KillTask { key: decode_key(it.key)?, policy: it.policy },
+        Kind::KillTask(it) => {
+            let grace = kill_grace(KillPolicy::decode(it.policy.clone()).ok().as_ref());
+            MasterMessage::KillTask { key: decode_key(it.key)?, policy: it.policy, grace }
+        }
         Kind::Acknowledged(it) => {
             MasterMessage::Acknowledged { key: decode_key(it.key)?, uuid: decode_uuid(&it.uuid)? }
         }
