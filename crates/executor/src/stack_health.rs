@@ -11,6 +11,13 @@ use crate::checks::seconds;
 const START_INTERVAL_DEFAULT_MS: u64 = 1_000;
 /// Shortest pause between two probes.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// Interval at which an unhealthy task repeats its report, because restored masters take every task for healthy.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// Time for which a task stays unhealthy after a relapse. It doubles with each one, because each report is a log entry.
+const HOLD_MIN: Duration = Duration::from_secs(1);
+const HOLD_MAX: Duration = Duration::from_secs(30);
+/// Time for which a task must have been healthy, so that a failure is no relapse.
+const HOLD_RESET: Duration = Duration::from_secs(60);
 
 /// Tracks whether a task with [`START_INTERVAL_LABEL`] is healthy.
 #[derive(Debug, Default)]
@@ -22,7 +29,12 @@ pub(super) struct StackHealth {
     /// Until the check has passed, a failure counts only from this age of the task on.
     counts_from: Duration,
     failures: u32,
+    /// The last report, and the age of the task at that time.
     healthy: Option<bool>,
+    reported_at: Duration,
+    next_hold: Duration,
+    /// A success counts only from this age of the task on.
+    recovers_from: Duration,
 }
 
 impl StackHealth {
@@ -39,7 +51,7 @@ impl StackHealth {
         })
     }
 
-    /// Records the result of a probe at this age of the task. Returns true if the health has changed.
+    /// Records the result of a probe at this age of the task. Returns true if the result must be reported.
     pub(super) fn record(&mut self, passed: bool, age: Duration) -> bool {
         if passed {
             (self.has_passed, self.failures) = (true, 0);
@@ -49,7 +61,22 @@ impl StackHealth {
         } else {
             return false;
         }
-        (passed || self.failures >= self.retries) && self.healthy.replace(passed) != Some(passed)
+        let since_report = age.saturating_sub(self.reported_at);
+        let is_due = match (self.healthy, passed) {
+            (Some(true), true) => false,
+            (_, true) => age >= self.recovers_from,
+            (Some(false), false) => since_report >= REPEAT_INTERVAL,
+            (_, false) => self.failures >= self.retries,
+        };
+        if !is_due {
+            return false;
+        }
+        if !passed && self.healthy == Some(true) {
+            let hold = if since_report < HOLD_RESET { self.next_hold } else { Duration::ZERO };
+            (self.recovers_from, self.next_hold) = (age + hold, (hold * 2).clamp(HOLD_MIN, HOLD_MAX));
+        }
+        (self.healthy, self.reported_at) = (Some(passed), age);
+        true
     }
 
     /// The time until the next probe.
@@ -64,7 +91,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the seconds at which the health changes.
+    /// Returns the seconds at which the health is reported.
     fn changes(grace: f64, passes_at: fn(u64) -> bool) -> Vec<u64> {
         let labels = vec![Label { key: START_INTERVAL_LABEL.into(), value: Some("2000".into()) }];
         let task = TaskInfo { labels: Some(Labels { labels }), ..Default::default() };
@@ -81,11 +108,24 @@ mod tests {
     #[test]
     fn failures_of_the_start_count_after_the_grace_period_and_once_per_interval() {
         assert_eq!(changes(60.0, |age| age > 100), [80, 102]);
-        assert_eq!(changes(0.0, |_| false), [30]);
+        assert_eq!(changes(0.0, |_| false)[0], 30);
     }
 
     #[test]
     fn the_first_success_ends_the_grace_period_and_the_start_interval() {
-        assert_eq!(changes(60.0, |age| age == 4), [4, 34]);
+        assert_eq!(changes(60.0, |age| age == 4)[..2], [4, 34]);
+    }
+
+    #[test]
+    fn an_unhealthy_task_repeats_its_report() {
+        assert_eq!(changes(0.0, |_| false), [30, 90, 150]);
+    }
+
+    #[test]
+    fn a_flapping_check_reports_four_times_per_minute() {
+        let mut health = StackHealth { retries: 1, ..StackHealth::default() };
+        let reports =
+            (0..6000).filter(|probe| health.record(probe % 2 == 0, Duration::from_millis(probe * 100)));
+        assert_eq!(reports.filter(|probe| *probe >= 3000).count(), 20);
     }
 }
