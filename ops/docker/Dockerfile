@@ -12,6 +12,6 @@ RUN apt-get update \
 
 # An agent needs root to run tasks as their users.
 USER mesarch
-EXPOSE 5050 5051 5052
+EXPOSE 5050 5051 5052 5053
 ENTRYPOINT ["mesarch"]
 CMD ["--help"]

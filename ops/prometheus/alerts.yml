@@ -335,6 +335,14 @@ groups:
           summary: 'A job of the stack {{ $labels.stack }} did not start at its scheduled time'
           runbook: ops/docs/alerts.md#mesarchrunmissed
 
+      - alert: MesarchForwarderFault
+        expr: max by (job) (max_over_time(mesarch_cluster_problems{code="forwarder_fault"}[1m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Some connections to services in {{ $labels.job }} fail'
+          runbook: ops/docs/alerts.md#mesarchforwarderfault
+
       - alert: MesarchStackPaused
         expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="stack_paused"}[1m]))
         for: 5m

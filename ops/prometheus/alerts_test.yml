@@ -249,6 +249,14 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchDrainStuck",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
 
+  - name: MesarchForwarderFault
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_problems{job="m",instance="a",code="forwarder_fault"}', values: 0x50 1x2 0x7 1x120}
+    alert_rule_test: [{alertname: MesarchForwarderFault, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchForwarderFault",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
   - name: MesarchBackupsStopped
     interval: 1m
     input_series:

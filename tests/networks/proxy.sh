@@ -25,22 +25,7 @@ PS4='+ $LINENO: '
 exec 9>&2
 BASH_XTRACEFD=9
 set -Ex
-
-# Shows only the last attempt, so that a failure does not bury the earlier steps.
-eventually() {
-  local end=$((SECONDS + 60))
-  until "$@" 2>attempt.out 9>/dev/null; do
-    ((SECONDS < end)) || { cat attempt.out >&2; return 1; }
-    sleep 0.2
-  done 9>/dev/null
-}
-# Succeeds if a command prints the text, whatever its status.
-prints() {
-  local output
-  output=$("${@:2}" 2>&1) || true
-  grep --quiet -- "$1" <<<"$output" || { echo "$output" >&2; return 1; }
-}
-block() { awk -v start="\`\`\`$1" '/^```/ { inside = $0 == start; next } inside' "$repository/ops/docs/networks.md"; }
+source "$repository/tests/networks/functions.sh"
 
 # This namespace is the proxy's machine. It does not forward, so the workstation's packets for the cluster get no answer.
 mount -t tmpfs run /run
@@ -50,13 +35,6 @@ echo 0 >/proc/sys/net/ipv4/ip_forward
 ip link set lo up
 ip link add lan up type bridge
 ip address add 10.0.0.254/16 dev lan
-machine() {
-  ip netns add "$1"
-  ip link add "to-$1" up type veth peer name eth0 netns "$1"
-  ip -n "$1" link set lo up
-  ip -n "$1" link set eth0 up
-  ip -n "$1" address add "$2" dev eth0
-}
 for machine in m1=1 m2=2 m3=3 a1=7 clone=9; do
   machine "${machine%=*}" "10.0.0.${machine#*=}/16"
   ip link set "to-${machine%=*}" master lan
@@ -79,10 +57,10 @@ stop() { kill -KILL "${pids[$1]}" && { wait "${pids[$1]}" || true; }; }
 readdress() { ip -n "$1" address flush dev eth0 && ip -n "$1" address add "$2/16" dev eth0; }
 # The port 6000 stands for a tunnel to one master.
 start_proxies() {
-  { block haproxy; printf 'listen tunnel\n bind :6000\n server m2 10.0.0.2:5050\n'; } | sed "s/10\.0\.0\./$1./" >haproxy.cfg
+  { block haproxy networks.md; printf 'listen tunnel\n bind :6000\n server m2 10.0.0.2:5050\n'; } | sed "s/10\.0\.0\./$1./" >haproxy.cfg
   haproxy -db -f haproxy.cfg 2>>haproxy.log &
   pids[haproxy]=$!
-  { echo "master_process off; daemon off; pid $work/nginx.pid; events {} http { access_log off;"; block nginx; echo "}"; } |
+  { echo "master_process off; daemon off; pid $work/nginx.pid; events {} http { access_log off;"; block nginx networks.md; echo "}"; } |
     sed "s/10\.0\.0\./$1./; s|/etc/nginx|$work|" >nginx.conf
   nginx -e "$work/nginx.log" -c "$work/nginx.conf" &
   pids[nginx]=$!

@@ -1,8 +1,9 @@
-//! A cluster behind a proxy, whose masters move. The scenario is `tests/networks/proxy.sh`.
+//! Clusters in network namespaces. The scenarios are the scripts in `tests/networks`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use anyhow::{Context, Result, ensure};
 use mesarch_testkit::{cluster::binary, skip};
 use tokio::process::Command;
 
@@ -11,21 +12,58 @@ use crate::clients::script::installed;
 /// Number of lines of a failed scenario's output that are shown.
 const LINES_SHOWN: usize = 200;
 
+/// Returns true if this process can create network namespaces, and finds these programs. Otherwise the test is skipped.
+async fn has(programs: &str) -> bool {
+    let needs = format!(
+        "PATH=$PATH:/usr/sbin; unshare --net true && for it in {programs}; do command -v $it || exit; done"
+    );
+    let has_all =
+        Command::new("sh").args(["-c", &needs]).output().await.is_ok_and(|output| output.status.success());
+    if !has_all {
+        skip(&format!("this test needs root, network namespaces and the programs {programs}"));
+    }
+    has_all
+}
+
+/// Runs a script with the folder of the programs and these further arguments.
+async fn run(script: &str, arguments: &[PathBuf]) -> Result<()> {
+    let log = tempfile::NamedTempFile::new()?;
+    let mut command = Command::new("timeout");
+    command.args(["10m", "bash"]).arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("networks").join(script));
+    command
+        .arg(binary()?.parent().context("the folder of the programs")?)
+        .args(arguments)
+        .stdin(Stdio::null());
+    command.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);
+    let status = command.status().await?;
+    let output = String::from_utf8_lossy(&std::fs::read(&log)?).into_owned();
+    let last: Vec<_> = output.lines().skip(output.lines().count().saturating_sub(LINES_SHOWN)).collect();
+    ensure!(status.success(), "{status}:\n{}", last.join("\n"));
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_workstation_works_through_one_proxy_before_and_after_the_masters_move() {
-    let needs = "PATH=$PATH:/usr/sbin; unshare --net true && for it in haproxy nginx openssl nft chromium npm; do command -v $it || exit; done";
-    if !Command::new("sh").args(["-c", needs]).output().await.unwrap().status.success() {
-        return skip(
-            "this test needs root, network namespaces, HAProxy, nginx, openssl, nft, Chromium and npm",
-        );
+    if has("haproxy nginx openssl nft chromium npm").await {
+        run("proxy.sh", &[installed("web-ui", "1").await.unwrap()]).await.unwrap();
     }
-    let (modules, log) = (installed("web-ui", "1").await.unwrap(), tempfile::NamedTempFile::new().unwrap());
-    let mut command = Command::new("timeout");
-    command.args(["8m", "bash"]).arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("networks/proxy.sh"));
-    command.arg(binary().unwrap().parent().unwrap()).arg(modules).stdin(Stdio::null());
-    command.stdout(log.as_file().try_clone().unwrap()).stderr(log.as_file().try_clone().unwrap());
-    let status = command.status().await.unwrap();
-    let output = String::from_utf8_lossy(&std::fs::read(&log).unwrap()).into_owned();
-    let last: Vec<_> = output.lines().skip(output.lines().count().saturating_sub(LINES_SHOWN)).collect();
-    assert!(status.success(), "{status}:\n{}", last.join("\n"));
+}
+
+#[tokio::test]
+async fn no_request_fails_behind_the_forwarder_haproxy_and_traefik() {
+    if has("haproxy nft micromamba /usr/bin/python3").await {
+        run("services.sh", &["without_docker".into(), installed("traefik", "3").await.unwrap()])
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn a_shop_with_its_database_loses_no_order_on_three_docker_engines() {
+    if has("nft micromamba openssl apt-get").await {
+        let (traefik, postgres) =
+            (installed("traefik", "3").await.unwrap(), installed("postgres", "1").await.unwrap());
+        run("services.sh", &["with_docker".into(), traefik, postgres]).await.unwrap();
+    }
 }

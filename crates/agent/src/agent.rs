@@ -22,7 +22,7 @@ use mesarch_http_server::Admission;
 use mesarch_mesos_api::convert::resources_from_v1;
 use mesarch_security::{FileError, Identity, MachineRole, SecurityMode};
 use mesarch_types::{AgentCapability, Millis, Resources};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -39,6 +39,7 @@ use crate::{
         environment::ExecutorEnvDefaults,
         executor_address,
         executor_tokens::ExecutorTokens,
+        forwarder::{self, Supervisor},
         gpus::Gpus,
         program::ExecutorProgram,
         resource_use::DiskUse,
@@ -51,6 +52,7 @@ use crate::{
         launch_validation::LaunchValidator,
         leader_connection::{LeaderConnector, Refusal},
         link_codec::{LinkEncoder, Process},
+        routes::RouteWatch,
     },
     model::{
         executor_call_counts::Calls, history::History, loop_progress::LoopProgress, requests::REQUESTS_MAX,
@@ -306,6 +308,19 @@ impl Agent {
             &tasks,
             progress.clone(),
         );
+        let forwarder_settings = forwarder_settings(&self.options, &self.identity, self.checkpoint.nonce());
+        let (table, faults) = (watch::Sender::default(), watch::Sender::default());
+        let supervisor = Supervisor {
+            work_dir: work_dir.clone(),
+            program: self.program.path.clone(),
+            settings: forwarder_settings.clone(),
+            identity: own_keys.clone(),
+            table: table.subscribe(),
+            faults,
+        };
+        let routes =
+            RouteWatch { table, faults: supervisor.faults.subscribe(), nonce: self.checkpoint.nonce() };
+        tasks.spawn("forwarder", supervisor.run());
         let tokens = self.tokens;
         if let Some(listener) = self.executor_socket {
             let listener = tokio::net::UnixListener::from_std(listener).map_err(RunError::Http)?;
@@ -426,7 +441,7 @@ impl Agent {
                 Ok(never) => match never {},
                 Err(end) => end.into_result(),
             },
-            refusal = connector.run() => Err(refused(refusal)),
+            refusal = connector.run(routes) => Err(refused(refusal)),
             () = serving.as_mut() => Err(RunError::Broken),
             () = shutdown => Ok(()),
         };
@@ -437,6 +452,9 @@ impl Agent {
             serving.await;
         }
         tasks.end().await;
+        if self.retire.is_cancelled() || matches!(ended, Err(RunError::Gone(_) | RunError::ShutDown(_))) {
+            forwarder::stop(&work_dir, forwarder_settings).await;
+        }
         ended
     }
 }
@@ -492,6 +510,29 @@ fn settings(options: &Options, program: &ExecutorProgram) -> Settings {
         },
         output_bytes_max: options.output_mb_max.saturating_mul(1 << 20),
         open_files: inherited::open_files(),
+    }
+}
+
+fn forwarder_settings(
+    options: &Options,
+    identity: &AgentIdentity,
+    nonce: [u8; 16],
+) -> mesarch_proto::forwarder::Settings {
+    let security_dir = options.work_dir.join(crate::SECURITY_FOLDER).to_string_lossy().into_owned();
+    let ports = identity.info.resources.iter().filter(|resource| resource.name == "ports");
+    let ranges = ports.flat_map(|resource| &resource.ranges).flat_map(|ranges| &ranges.range);
+    let number = |port: u64| u32::try_from(port).unwrap_or(u32::MAX);
+    // Copies of a work directory have one nonce, and agents in containers have one path.
+    let owner = mesarch_security::sha256(&[&nonce, security_dir.as_bytes()].concat());
+    mesarch_proto::forwarder::Settings {
+        ip: options.listen.ip().to_string(),
+        advertised_ip: identity.address.ip().to_string(),
+        port: options.forwarder_port.into(),
+        security_dir: if options.security == SecurityMode::Off { String::new() } else { security_dir },
+        requires_tls: options.security == SecurityMode::Required,
+        owner: u64::from_le_bytes(std::array::from_fn(|index| owner[index])),
+        recovery_timeout_ms: options.recovery_timeout_ms,
+        offered_ports: ranges.map(|range| (number(range.begin), number(range.end))).collect(),
     }
 }
 

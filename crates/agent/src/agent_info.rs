@@ -39,6 +39,8 @@ pub(crate) struct AgentIdentity {
     pub(crate) bytes: Bytes,
     /// Address of the agent's API.
     pub(crate) address: SocketAddr,
+    /// Port of the forwarder, at the same host.
+    pub(crate) forwarder_port: u16,
     /// True if this machine had the IP address of `address` at the start. It does not behind NAT.
     pub(crate) was_local: bool,
     /// Capabilities of this agent, in addition to running tasks.
@@ -69,7 +71,14 @@ impl AgentIdentity {
             AgentCapability::AgentOperationFeedback,
             AgentCapability::AgentDraining,
         ];
-        Ok(Self { info, bytes, address, was_local: is_local(address.ip()), capabilities })
+        Ok(Self {
+            info,
+            bytes,
+            address,
+            forwarder_port: options.forwarder_port,
+            was_local: is_local(address.ip()),
+            capabilities,
+        })
     }
 
     /// The advertised IP address, unless the machine has lost it since the start. Only the host name leads to the agent then.

@@ -50,6 +50,9 @@ pub struct Options {
     /// Host name under which masters, frameworks and commands reach this machine [default: the advertised address]
     #[arg(long, value_name = "NAME")]
     pub hostname: Option<String>,
+    /// Port on which other agents reach the services on this one. It is open only while stacks need it
+    #[arg(long, default_value_t = 5053, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub forwarder_port: u16,
     /// Directory for checkpoints and sandboxes
     #[arg(long, default_value = "/var/lib/mesarch/agent", value_name = "DIR")]
     pub work_dir: PathBuf,

@@ -9,7 +9,7 @@ use crate::exit_status::usage;
 use crate::format::printable;
 
 /// The flag that answers the question in advance.
-#[derive(clap::Args)]
+#[derive(clap::Args, Default)]
 pub(super) struct Confirmation {
     /// Do not ask for confirmation
     #[arg(long, short)]

@@ -21,6 +21,19 @@ pub struct Health {
     pub members: Vec<Member>,
     /// Empty if the leader has not answered.
     pub allocation: AllocationHealth,
+    /// Empty if the leader has not answered. The list may be incomplete in a large cluster.
+    pub forwarders: Vec<ForwarderFault>,
+}
+
+/// A fault that an agent reports about its forwarder.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ForwarderFault {
+    /// Id of the agent.
+    pub agent: String,
+    /// Id of the agent that it does not reach, if that is the fault.
+    pub peer: Option<String>,
+    /// Completes the sentence "The forwarder …".
+    pub text: String,
 }
 
 /// The facts that only the leader's allocator has. The lists may be incomplete in a large cluster.
@@ -38,13 +51,15 @@ pub struct AllocationHealth {
     pub failover_ends: BTreeMap<String, u64>,
 }
 
-/// Ids of the agents that have a link, but cannot start tasks.
+/// The reasons why agents that have a link cannot start tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AgentHealth {
     /// The agents that refuse launches.
     pub full: BTreeSet<String>,
     /// The agents that do not answer pings.
     pub unresponsive: BTreeSet<String>,
+    /// True while the leader lacks disk space or memory. It then offers no agent, and pauses all stacks.
+    pub is_leader_full: bool,
 }
 
 /// A master.

@@ -27,7 +27,7 @@ mod stacks;
 mod summary;
 mod view;
 
-pub use health::{AgentHealth, AllocationHealth, Health, Member, MemberVitals};
+pub use health::{AgentHealth, AllocationHealth, ForwarderFault, Health, Member, MemberVitals};
 pub use lookup::QueryError;
 pub use mesarch_proto::cluster::{
     agent::State as AgentState, framework::State as FrameworkState, stack::State as StackState,

@@ -73,6 +73,7 @@ impl View {
         problems.extend(health.members.iter().filter_map(|member| of_master(health, member)));
         problems.extend(self.frequent_elections(health.now_ms));
         problems.extend(held_removals(health));
+        problems.extend(self.forwarder_problems(&health.forwarders));
         problems.extend(self.problems_of_rows.get_or_init(|| self.of_rows()).iter().cloned());
         for code in [Code::FrameworkDisconnected, Code::FrameworkHoarding, Code::FrameworkStarving] {
             let rows = self.frameworks.iter().filter(|row| row.problem(health) == Some(code));
@@ -275,7 +276,7 @@ impl View {
             Code::FrameworkDisconnected if has_stack_principal(&row.framework) => problem(
                 code,
                 format!("Stack {name} is not in the restored backup"),
-                "Its instances continue, but none is replaced",
+                "Its instances continue, but none is replaced, and Traefik and DNS do not list them",
                 format!(
                     "`mesarch stack deploy` with its file adopts them; a detached run just finishes. `mesarch teardown {id}` kills them"
                 ),

@@ -43,6 +43,8 @@ pub struct View {
     /// True if the ACLs can hide objects from the user.
     pub is_restricted: bool,
     pub(crate) permissions: Arc<Permissions>,
+    /// See [`AgentHealth::is_leader_full`].
+    pub(crate) is_leader_full: bool,
     prefix: String,
     /// Present agents, then unreachable ones.
     pub agents: Vec<AgentRow>,
@@ -300,6 +302,7 @@ impl View {
             built: now,
             is_restricted,
             permissions: permissions.clone(),
+            is_leader_full: agent_health.is_leader_full,
             agents: Vec::new(),
             agent_positions: HashMap::default(),
             frameworks: Vec::new(),

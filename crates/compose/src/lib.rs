@@ -1,6 +1,6 @@
 //! Reads a Compose file, and the files that it names, as the definition of a stack. `ops/docs/compose.md` lists the fields.
 //!
-//! Start reading at [`read`], then at `field.rs` and `service.rs`.
+//! Start reading at [`read`], then at `field.rs` and `service.rs`. [`marathon`] writes a Compose file for Marathon's apps.
 //!
 //! # Invariants
 //!
@@ -12,6 +12,7 @@
 mod container;
 mod deploy;
 mod field;
+pub mod marathon;
 mod network;
 mod reader;
 mod service;

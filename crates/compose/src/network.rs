@@ -1,6 +1,6 @@
 //! The ports and the health check of a service.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::mesos::v1::HealthCheck;
 use mesarch_proto::mesos::v1::health_check::{HttpCheckInfo, TcpCheckInfo, Type};
@@ -20,17 +20,16 @@ const DEADLINE_MS: u64 = 600_000;
 
 pub(crate) fn ports(fields: &mut Mapping) -> Vec<Port> {
     for key in ["networks", "expose", "links"] {
-        fields.take(key).ignore("stacks have no networks of their own");
+        fields.take(key).ignore("all services of a stack are reached by their own names, and by no aliases");
     }
-    fields.take("external_links").refuse(
-        "not supported yet; give the other service a port with `mode: host`, and put its address into `environment`",
-    );
     let field = fields.take("ports");
     let ports: Vec<Port> = field.items().iter().filter_map(port).collect();
     field.check_count(ports.len(), PORTS_MAX);
     let mut published = BTreeSet::new();
-    for port in ports.iter().filter(|port| port.host != 0 && !published.insert((port.host, port.is_udp))) {
-        field.error(format!("the port {} is published twice", port.host));
+    for port in ports.iter().map(|port| (port.host.max(port.published), port.is_udp)) {
+        if port.0 != 0 && !published.insert(port) {
+            field.error(format!("the port {} is published twice", port.0));
+        }
     }
     ports
 }
@@ -40,19 +39,25 @@ fn port(item: &Field) -> Option<Port> {
         let mut fields = item.mapping();
         let port = Port {
             target: fields.require("target").number(0..=PORT_MAX).unwrap_or(0),
-            host: fields.take("published").number(0..=PORT_MAX).unwrap_or(0),
+            published: fields.take("published").number(0..=PORT_MAX).unwrap_or(0),
             is_udp: fields.take("protocol").choice(&[("tcp", false), ("udp", true)]).unwrap_or(false),
+            host: 0,
         };
         (port, fields.take("mode").choice(&[("host", true), ("ingress", false)]).unwrap_or(false))
     } else {
-        (item.parse("a port such as 3000 or 53/udp, without an address or a range", short_port)?, false)
+        (
+            item.parse("a port such as 3000, 80:3000 or 53/udp, without an address or a range", short_port)?,
+            false,
+        )
     };
-    let Port { target, host, is_udp } = port;
-    if host != 0 && !is_host_mode {
-        let (long, short) = if is_udp { (", protocol: udp", "/udp") } else { ("", "") };
+    let Port { target, published, is_udp, .. } = port;
+    if is_host_mode {
+        return Some(Port { host: published, published: 0, ..port });
+    }
+    if published != 0 && is_udp {
         item.error(format!(
-            "ports on every agent are not supported yet; write {{ target: {target}, published: {host}{long}, mode: host }} \
-             for that port of the instance's agent, or \"{target}{short}\" for any free port"
+            "only TCP ports can be on every agent; write {{ target: {target}, published: {published}, protocol: udp, mode: host }} \
+             for that port of the instance's agent"
         ));
     }
     Some(port)
@@ -60,9 +65,33 @@ fn port(item: &Field) -> Option<Port> {
 
 fn short_port(text: &str) -> Option<Port> {
     let numbers = text.strip_suffix("/udp").or(text.strip_suffix("/tcp")).unwrap_or(text);
-    let (host, target) = numbers.split_once(':').unwrap_or(("0", numbers));
+    let (published, target) = numbers.split_once(':').unwrap_or(("0", numbers));
     let number = |text: &str| text.parse::<u16>().ok().map(u32::from);
-    Some(Port { target: number(target)?, host: number(host)?, is_udp: text.ends_with("/udp") })
+    Some(Port {
+        target: number(target)?,
+        published: number(published)?,
+        is_udp: text.ends_with("/udp"),
+        host: 0,
+    })
+}
+
+/// Reads `external_links`, and returns the services by their aliases.
+pub(crate) fn links(field: &Field) -> BTreeMap<String, String> {
+    let link = |text: &str| {
+        let (service, alias) =
+            text.split_once(':').map_or((text, None), |(service, alias)| (service, Some(alias)));
+        Some((alias.unwrap_or(service.split_once('/')?.1).to_owned(), service.to_owned()))
+    };
+    let mut links = BTreeMap::new();
+    for item in field.items() {
+        let Some((alias, service)) = item.parse("STACK/SERVICE or STACK/SERVICE:ALIAS", link) else {
+            continue;
+        };
+        if links.insert(alias.clone(), service).is_some() {
+            item.error(format!("two links have the name {alias}"));
+        }
+    }
+    links
 }
 
 /// Reads `healthcheck` and `x-mesarch.check`. `service` has its ports, and gets the settings that a task cannot hold.

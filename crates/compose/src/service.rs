@@ -32,6 +32,8 @@ pub(crate) fn read(mut fields: Mapping, declarations: &Declarations) -> Service 
     let grace_period = Some(DurationInfo { nanoseconds: grace_period_ms as i64 * 1_000_000 });
     let mut service = deploy::read(&mut fields, &mut deploy, &mut extension);
     service.ports = network::ports(&mut fields);
+    service.links = network::links(&fields.take("external_links"));
+    container.docker.iter_mut().for_each(|docker| move_traefik_labels(&mut docker.parameters, &mut service));
     let mut task = TaskInfo {
         command: Some(command),
         container: (runtime != Runtime::Command || !container.volumes.is_empty()).then_some(container),
@@ -47,6 +49,16 @@ pub(crate) fn read(mut fields: Mapping, declarations: &Declarations) -> Service 
     };
     deploy::read_resources(&mut fields, &deploy.take("resources"), &mut task);
     Service { task: Some(task), ..service }
+}
+
+/// Files for a single Docker Engine have the labels for Traefik on the container. Those in `deploy.labels` win.
+fn move_traefik_labels(parameters: &mut Vec<Parameter>, service: &mut Service) {
+    let is_for_traefik =
+        |parameter: &mut Parameter| parameter.key == "label" && parameter.value.starts_with("traefik.");
+    for parameter in parameters.extract_if(.., is_for_traefik) {
+        let (key, value) = parameter.value.split_once('=').unwrap_or((&parameter.value, ""));
+        service.labels.entry(key.to_owned()).or_insert_with(|| value.to_owned());
+    }
 }
 
 pub(crate) fn shell_command(line: Option<String>) -> CommandInfo {

@@ -10,8 +10,8 @@ use crate::field::Field;
 use crate::service;
 use crate::volumes::Declarations;
 
-const SERVICES_MAX: usize = 100;
-const NAME_BYTES_MAX: usize = 63;
+pub(crate) const SERVICES_MAX: usize = 100;
+pub(crate) const NAME_BYTES_MAX: usize = 63;
 const DEFINITION_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the name and the definition of the stack.

@@ -171,12 +171,13 @@ fn invalid_fields_of_containers_are_refused() {
         env_file: /dev/zero => not a regular file
         stop_grace_period: 10 => a duration
         stop_grace_period: 367d => 366 days
-        ports: ['80:3000'] => write { target: 3000, published: 80, mode: host }
-        ports: [{ target: 1, published: 2 }] => every agent
+        ports: ['53:53/udp'] => write { target: 53, published: 53, protocol: udp, mode: host }
+        ports: ['2:3', { target: 1, published: 2, mode: host }] => twice
         ports: [1-5] => or a range
         ports: [65536] => a port
         ports: [&p { target: 1, published: 2, mode: host }, *p] => twice
-        external_links: [x] => not supported yet
+        external_links: [x] => STACK/SERVICE
+        external_links: [a/db, b/db] => two links
         healthcheck: { test: [curl] } => [CMD, program
         healthcheck: { test: x, interval: 0s } => at least 1ms
         healthcheck: { test: x, retries: 0 } => from 1
@@ -335,4 +336,17 @@ fn a_start_period_beyond_the_deadline_causes_a_warning() {
 fn a_command_has_no_comments() {
     let command = task(r##"image: i, command: 'notify #ops "#a" \#b -n'"##, &[]).command.unwrap();
     assert_eq!(command.arguments, ["#ops", "#a", "#b", "-n"]);
+}
+
+#[test]
+fn a_service_has_published_ports_links_and_labels_for_traefik() {
+    let fields = "image: x, ports: ['80:3000', { target: 1, published: 2 }], external_links: [a/db, 'b/db:other'], \
+                  labels: [traefik.a=1, traefik.b=2, own=3], deploy: { labels: [traefik.b=4] }";
+    let mut service = read_with(&service(fields), &[]).unwrap().definition.services.remove(0);
+    let ports = Vec::from_iter(service.ports.iter().map(|port| (port.published, port.host, port.target)));
+    assert_eq!(ports, [(80, 0, 3000), (2, 0, 1)]);
+    assert_eq!(format!("{:?}", service.links), r#"{"db": "a/db", "other": "b/db"}"#);
+    assert_eq!(format!("{:?}", service.labels), r#"{"traefik.a": "1", "traefik.b": "4"}"#);
+    let parameters = service.task.take().unwrap().container.unwrap().docker.unwrap().parameters;
+    assert_eq!(Vec::from_iter(parameters.iter().map(|parameter| &parameter.value)), ["own=3"]);
 }

@@ -133,12 +133,17 @@ impl ExecutorConfig {
     }
 }
 
-/// Runs a built-in executor or the launcher, if the first argument of this process is one of their hidden subcommands. Returns
-/// `None` otherwise. All settings come from the environment. The process must not have other threads yet.
+/// Runs a built-in executor, the launcher or the forwarder, if the first argument of this process is one of their hidden
+/// subcommands. Returns `None` otherwise. All settings come from the environment. The process must not have other threads yet.
 pub fn run_if_requested() -> Option<ExitCode> {
     let kind = match std::env::args_os().nth(1)?.to_str()? {
         launcher::SUBCOMMAND => return Some(launcher::main()),
         launcher::MONITOR => return Some(launcher::monitor()),
+        mesarch_forwarder::SUBCOMMAND => {
+            // The name only helps operators to find the process.
+            let _ = nix::sys::prctl::set_name(c"mesarch-forward");
+            return Some(mesarch_forwarder::main());
+        }
         name => ExecutorKind::of_subcommand(name)?,
     };
     let ended = prepare(kind).and_then(|(environment, config)| {

@@ -154,6 +154,7 @@ fn register(load: &mut Load, nth: u64) {
         capabilities: AgentCapabilities::all(),
         version: "1".into(),
         ip: None,
+        forwarder_port: 0,
     };
     load.step(Input::LinkOpened {
         link: Link { term: 1, serial: nth + 1 },

@@ -48,6 +48,10 @@ pub struct Options {
     /// Address to listen on, for other masters [default: port 5052 at the address of --listen]
     #[arg(long, value_name = "IP:PORT")]
     pub raft_listen: Option<SocketAddr>,
+    /// Address to answer DNS queries for the instances of stacks on, with UDP and TCP. Whoever reaches it sees the addresses
+    /// of all teams [default: off]
+    #[arg(long, value_name = "IP:PORT")]
+    pub dns_listen: Option<SocketAddr>,
     /// Host name or address under which other machines reach this master
     #[arg(long, value_name = "HOST")]
     pub advertise: Option<String>,
@@ -177,6 +181,10 @@ pub enum OptionsError {
         "{setting} is the unspecified address {address}: set advertise to the name or address that other machines use"
     )]
     Unspecified { setting: &'static str, address: IpAddr },
+    #[error(
+        "dns_listen must be one address of this machine: clients drop an answer that comes from another one"
+    )]
+    DnsListen,
     #[error("advertise must be a host name or an address, without port, scheme or path")]
     Advertise,
     #[error(
@@ -275,6 +283,9 @@ impl Options {
         let name = self.advertise.as_deref();
         if name.is_some_and(|name| name.is_empty() || name.contains(['/', '@', ' ']) || is_host_port(name)) {
             return Err(OptionsError::Advertise);
+        }
+        if self.dns_listen.is_some_and(|address| address.ip().is_unspecified()) {
+            return Err(OptionsError::DnsListen);
         }
         for (setting, address) in [("listen", self.listen.ip()), ("raft_listen", self.raft_listen().ip())] {
             if address.is_unspecified() && self.advertise.is_none() {
@@ -403,6 +414,7 @@ mod tests {
         check(|o| o.node_id = 0, Err("node_id"));
         check(|o| o.listen = remote, Ok(()));
         check(|o| o.listen = any, Err("set advertise"));
+        check(|o| o.dns_listen = Some(any), Err("dns_listen must be one address"));
         check(|o| (o.listen, o.advertise) = (any, Some("m1".into())), Ok(()));
         check(|o| o.advertise = Some("m1:5050".into()), Err("without port"));
         check(|o| o.advertise = Some("::1".into()), Ok(()));

@@ -53,7 +53,7 @@ use crate::{
         state_machine::{CommandResult, MasterStateMachine},
     },
     security::{Authenticator, MasterKeys, SecurityError},
-    transport::{grpc, http},
+    transport::{dns, grpc, http},
 };
 
 /// Maximum number of connections that wait to be accepted. The kernel has its own limit (`net.core.somaxconn`).
@@ -167,6 +167,7 @@ pub struct Running {
     leader: JoinHandle<()>,
     server: JoinHandle<()>,
     background: AbortOnDropHandle<Result<Infallible, SecurityError>>,
+    _dns: Option<AbortOnDropHandle<()>>,
     /// Runtime for the background tasks of Raft. Dropped last.
     raft_threads: RaftRuntime,
 }
@@ -189,6 +190,11 @@ impl Master {
         deps.policies.make(&options.allocator).map_err(OptionsError::Allocator)?;
         let client = ReservedPort::take("listen", options.listen, deps.client_listener)?;
         let raft = ReservedPort::take("raft_listen", options.raft_listen(), deps.raft_listener)?;
+        let failed = |address, source| StartError::Listen { setting: "dns_listen", address, source };
+        let dns = options
+            .dns_listen
+            .map(|address| dns::Sockets::bind(address).map_err(|error| failed(address, error)));
+        let dns = dns.transpose()?;
         let (client_address, raft_address) = (client.address(), raft.address());
         let advertise =
             NodeInfo { raft: options.advertised(raft_address), client: options.advertised(client_address) };
@@ -297,6 +303,7 @@ impl Master {
             consensus,
             leader: tokio::spawn(leader::run(leader, leadership_sender, stop.clone())),
             background: AbortOnDropHandle::new(tokio::spawn(background::run(server.clone()))),
+            _dns: dns.map(|sockets| AbortOnDropHandle::new(tokio::spawn(sockets.serve(server.clone())))),
             server: tokio::spawn(http::serve(client, server, services, admission, stop_serving.clone())),
             stop: stop.drop_guard(),
             stop_serving: stop_serving.drop_guard(),

@@ -1,5 +1,7 @@
 //! Combines the decisions about all services of a stack into one step.
 
+use std::collections::BTreeSet;
+
 use mesarch_state::{
     State,
     command::{OfferRequest, ServiceAction, StepStack},
@@ -36,6 +38,7 @@ impl Decision {
 pub(crate) struct Context<'a> {
     pub(crate) state: &'a State,
     pub(crate) stack: &'a Stack,
+    pub(crate) full: &'a BTreeSet<String>,
     pub(crate) now: Millis,
     pub(crate) wall: WallMillis,
     pub(crate) cluster: Cluster<'a>,
@@ -45,11 +48,18 @@ pub(crate) struct Context<'a> {
 }
 
 /// Decides the next step of a stack. `now` is the cluster time, and `wall` the time of day for schedules and maintenance.
-pub fn decide(state: &State, stack: &Stack, now: Millis, wall: WallMillis) -> Decision {
+/// `full` has the ids of the agents that refuse launches, which only the leader knows.
+pub fn decide(
+    state: &State,
+    stack: &Stack,
+    full: &BTreeSet<String>,
+    now: Millis,
+    wall: WallMillis,
+) -> Decision {
     let empty = StepStack { stack: stack.name.to_string(), version: stack.version, ..StepStack::default() };
     let cluster = Cluster::new(state, stack);
     let mut context =
-        Context { state, stack, now, wall, cluster, step: empty.clone(), timer: None, poll: None };
+        Context { state, stack, full, now, wall, cluster, step: empty.clone(), timer: None, poll: None };
     for (name, service) in &stack.services {
         Reconciler::run(&mut context, name, service);
     }

@@ -24,7 +24,7 @@ use mesarch_state::{
     command::FrameworkSpec,
     model::stack::{
         Condition, JobSpec, Overlap, PRINCIPAL_PREFIX, Placement, Port, REPLICAS_MAX, RestartPolicy,
-        ServiceSpec, Stack, Template, UpdatePolicy,
+        ServiceLink, ServiceSpec, Stack, Template, UpdatePolicy,
     },
 };
 use mesarch_types::{
@@ -33,15 +33,19 @@ use mesarch_types::{
 };
 use prost::Message;
 
-use crate::{diff::duration, schedule::Schedule, task::has_own_network};
+use crate::{diff::duration, schedule::Schedule, task::has_own_network, traefik};
 
 /// The services of a revision, by name.
-type Services = BTreeMap<String, Arc<ServiceSpec>>;
+pub(crate) type Services = BTreeMap<String, Arc<ServiceSpec>>;
 
 const SERVICES_MAX: usize = 100;
 const REVISION_BYTES_MAX: usize = 1 << 20;
 const NAME_BYTES_MAX: usize = 63;
 const PORTS_MAX: usize = 64;
+/// Maximum number of published ports of a stack. Each is a listener on every agent.
+const PUBLISHED_MAX: usize = 100;
+const LINKS_MAX: usize = 32;
+const LABELS_MAX: usize = 256;
 const RESOURCES_MAX: usize = 16;
 const CONSTRAINTS_MAX: usize = 32;
 /// Maximum number of regular expressions in the constraints of a stack. Each decision compiles them.
@@ -132,6 +136,7 @@ pub fn compile(
             "constraints: at most {PATTERNS_MAX} regular expressions are allowed, with no flags such as (?i)"
         )]);
     }
+    traefik::check_count(services.iter().map(|service| &service.labels)).map_err(|error| vec![error])?;
     let (mut compiled, mut errors) = (Services::new(), Vec::new());
     for service in services {
         let mut compiler = Compiler { service, errors: &mut errors };
@@ -140,7 +145,9 @@ pub fn compile(
             "name",
             format_args!("must have at most {NAME_BYTES_MAX} letters, digits, - and _"),
         );
-        compiler.require(!compiled.contains_key(&service.name), "name", "is used twice");
+        // Host names ignore the case.
+        let is_new = !compiled.keys().any(|other| other.eq_ignore_ascii_case(&service.name));
+        compiler.require(is_new, "name", "is used twice, perhaps in another case");
         compiler.check_dependencies(services);
         compiled.insert(service.name.clone(), Arc::new(compiler.spec(&mut prepare)));
     }
@@ -148,6 +155,8 @@ pub fn compile(
         first_in_cycle(&compiled)
             .map(|name| format!("services.{name:.64}: depends_on: the dependencies have a cycle")),
     );
+    errors.extend(published_twice(&compiled));
+    errors.extend(traefik::conflicts(&compiled));
     let bytes: usize = compiled.values().map(|spec| cbor::encoded_len(&**spec)).sum();
     if bytes > REVISION_BYTES_MAX {
         errors.push(format!(
@@ -165,6 +174,8 @@ pub fn carry_over(stack: Option<&Stack>, services: &mut Services, pull: bool) {
             let service = stack.services.get(name)?;
             Some(&stack.spec(name, service.next.or(service.revision)?)?.template)
         });
+        let pull =
+            pull || stack.is_some_and(|stack| is_retry(stack, name, template) && template.always_pulls());
         template.pulled_in = match known {
             _ if pull && template.image().is_some() => stack.map_or(0, Stack::revision) + 1,
             Some(known) if known.image() == template.image() => known.pulled_in,
@@ -174,6 +185,21 @@ pub fn carry_over(stack: Option<&Stack>, services: &mut Services, pull: bool) {
             known.filter(|known| known.runs_like(template)).map_or(0, |known| known.restarted_in);
         template.update_fingerprint();
     }
+}
+
+/// Returns true if a deploy of this template would try a task again that has failed. Its tag may have a corrected image now.
+fn is_retry(stack: &Stack, name: &str, template: &Template) -> bool {
+    let Some(service) = stack.services.get(name) else { return false };
+    let has_task = |revision: Option<u32>| {
+        revision
+            .and_then(|revision| stack.spec(name, revision))
+            .is_some_and(|spec| spec.template.task == template.task)
+    };
+    let is_under_way =
+        has_task(service.next) || (has_task(service.revision) && service.rollout.failure.is_none());
+    !is_under_way
+        && !has_task(service.completed)
+        && stack.revisions.iter().any(|(number, revision)| revision.has_failed && has_task(Some(*number)))
 }
 
 /// The last revision in which any service has pulled an image with success.
@@ -196,6 +222,24 @@ fn pattern(constraint: &v1::scheduler::AttributeConstraint) -> Option<&str> {
         TextNotMatches(text) => Some(&text.regex),
         _ => None,
     }
+}
+
+fn published_twice(services: &Services) -> Vec<String> {
+    let (mut owners, mut errors) = (BTreeMap::new(), Vec::new());
+    for (name, port) in
+        services.iter().flat_map(|(name, spec)| spec.published.keys().map(move |port| (name, port)))
+    {
+        errors.extend(
+            owners
+                .insert(port, name)
+                .map(|other| format!("services.{name:.64}: ports: {other:.64} publishes {port} too")),
+        );
+    }
+    if owners.len() > PUBLISHED_MAX {
+        errors
+            .push(format!("services: {} published ports exceed the limit of {PUBLISHED_MAX}", owners.len()));
+    }
+    errors
 }
 
 /// Returns a service that would wait forever, because it depends on a cycle.
@@ -273,10 +317,12 @@ impl Compiler<'_> {
             pb::Condition::Healthy => Condition::Healthy,
             pb::Condition::Completed => Condition::Completed,
         };
-        let gets_requests = !service.ports.is_empty() && service.job.is_none();
+        let template = self.template(prepare);
+        let gets_requests = !template.ports.is_empty() && service.job.is_none();
         let shutdown_delay = service.shutdown_delay_ms.unwrap_or(if gets_requests { 10 * SECOND } else { 0 });
         ServiceSpec {
-            template: self.template(prepare),
+            template,
+            published: self.published(),
             is_global: service.is_global,
             replicas: service.replicas,
             depends_on: service
@@ -301,7 +347,8 @@ impl Compiler<'_> {
                     SECOND,
                     DURATION_MAX,
                 ),
-                only_on_failure: service.restart_only_on_failure,
+                // A server exits with 0 when Docker stops it, and has not completed anything.
+                only_on_failure: service.restart_only_on_failure && !gets_requests,
                 replace_unreachable: service.replace_unreachable.unwrap_or(true),
             },
             shutdown_delay: self.duration("x-mesarch.shutdown_delay", shutdown_delay, 0, 3600 * SECOND),
@@ -427,6 +474,7 @@ impl Compiler<'_> {
                 .collect(),
             writes_outside: named().next().is_some()
                 || mounts().any(|volume| is_host_path(volume) && volume.mode() == v1::volume::Mode::Rw),
+            links: self.links(&task),
             ..Template::default()
         };
         self.require(
@@ -452,7 +500,72 @@ impl Compiler<'_> {
                 .map(|number| u16::try_from(number).ok().filter(|number| *number > 0));
             ports.push(Port { target, host, is_udp: port.is_udp });
         }
+        for target in self.traefik_ports(&ports) {
+            if !ports.iter().any(|port| !port.is_udp && port.target == Some(target)) {
+                ports.push(Port { target: Some(target), host: None, is_udp: false });
+            }
+        }
         ports
+    }
+
+    /// Checks the labels for Traefik, and returns the targets that they name.
+    fn traefik_ports(&mut self, ports: &[Port]) -> Vec<u16> {
+        const FIELD: &str = "deploy.labels";
+        let service = self.service;
+        if !self.at_most(FIELD, service.labels.len(), LABELS_MAX) {
+            return Vec::new();
+        }
+        let config = traefik::Config::parse(&service.name, &service.labels, ports).unwrap_or_else(|errors| {
+            errors.iter().for_each(|error| self.fail(format_args!("{FIELD}: {error}")));
+            traefik::Config::default()
+        });
+        let targets = Vec::from_iter(config.targets());
+        self.require(targets.is_empty() || service.job.is_none(), FIELD, "Traefik cannot route to a job");
+        self.at_most("ports", if targets.is_empty() { 0 } else { ports.len().max(targets.len()) }, PORTS_MAX);
+        targets
+    }
+
+    fn published(&mut self) -> BTreeMap<u16, u16> {
+        let (service, mut published) = (self.service, BTreeMap::new());
+        for port in service.ports.iter().take(PORTS_MAX).filter(|port| port.published != 0) {
+            let problem = match (u16::try_from(port.published), u16::try_from(port.target)) {
+                _ if service.job.is_some() => "is not possible in a job",
+                _ if port.is_udp || port.host != 0 => "works only with TCP, and not with `mode: host`",
+                (Ok(number), Ok(target @ 1..)) if published.insert(number, target).is_none() => continue,
+                (Ok(_), Ok(1..)) => "is published twice",
+                _ => "and its target must be from 1 to 65535",
+            };
+            self.fail(format_args!("ports: the port {} on every agent {problem}", port.published));
+        }
+        published
+    }
+
+    /// The masters fill in the roles.
+    fn links(&mut self, task: &TaskInfo) -> BTreeMap<String, ServiceLink> {
+        const FIELD: &str = "external_links";
+        let links = &self.service.links;
+        self.at_most(FIELD, links.len(), LINKS_MAX);
+        self.require(
+            links.is_empty() || has_own_network(task),
+            FIELD,
+            "only Docker containers on the bridge get names",
+        );
+        let mut checked = BTreeMap::new();
+        for (alias, service) in links.iter().take(LINKS_MAX) {
+            let is_valid = alias.len() <= NAME_BYTES_MAX
+                && alias.split('.').all(is_service_name)
+                && service
+                    .split_once('/')
+                    .is_some_and(|(stack, name)| is_stack_name(stack) && is_service_name(name));
+            if self.require(
+                is_valid,
+                FIELD,
+                format_args!("{service:.130}:{alias:.64} is not STACK/SERVICE:ALIAS"),
+            ) {
+                checked.insert(alias.clone(), ServiceLink { service: service.clone(), role: Role::any() });
+            }
+        }
+        checked
     }
 
     /// Fills in the default reservations and limits, and returns the reservations.

@@ -62,6 +62,9 @@ impl Fields {
         fields.hide("depends_on", &spec.depends_on);
         fields.hide("placement", &spec.placement);
         fields.hide("deploy.labels", &spec.labels);
+        for (port, target) in &spec.published {
+            fields.show(&format!("published port {port}"), format!("leads to {target}"));
+        }
         fields.show("parallelism", update.parallelism);
         fields.show("order", if update.stop_first { "stop-first" } else { "start-first" });
         fields.show("failure_action", if update.pause_on_failure { "pause" } else { "rollback" });
@@ -108,6 +111,7 @@ impl Fields {
         for (name, limit) in task.limits.iter().filter(|(_, limit)| limit.value.is_finite()) {
             self.show(&format!("limit of {name}"), limit.value);
         }
+        template.links.iter().for_each(|(alias, link)| self.show(&format!("link {alias}"), &link.service));
         task.health_check.iter().for_each(|check| self.hide("healthcheck", check));
         self.hide("stop_grace_period", task.kill_policy);
         task.command.iter().for_each(|command| self.command(command));

@@ -28,6 +28,9 @@ impl<'a> Reconciler<'a, '_> {
         if actions.is_empty() {
             actions = self.follow_rollout(job);
         }
+        if actions.is_empty() && self.lacks_run() {
+            actions.push(ServiceAction::StartRun(None));
+        }
         if actions.is_empty() {
             actions = self.follow_schedule(job);
         }
@@ -51,6 +54,19 @@ impl<'a> Reconciler<'a, '_> {
         }
         self.place(openings);
         self.record_waits();
+    }
+
+    /// Returns true if a new run would adopt tasks that are newer than the backup from which the cluster was restored.
+    fn lacks_run(&self) -> bool {
+        !self.spec.is_global
+            && self.service.active_runs().count() < ACTIVE_RUNS_MAX
+            && self.reachable().any(|(_, instance)| {
+                instance.slot.run == 0 && instance.fingerprint == self.spec.template.fingerprint
+            })
+    }
+
+    fn is_switched_off(&self) -> bool {
+        !self.spec.is_global && self.service.replicas == 0
     }
 
     /// Returns true if the slot has not succeeded, and has attempts left and an agent for them.
@@ -95,15 +111,7 @@ impl<'a> Reconciler<'a, '_> {
             && self.slots_of(run).all(|(_, slot)| !self.is_open(slot, job))
         {
             return match self.slots_of(run).find(|(_, slot)| !slot.is_complete) {
-                Some((_, slot)) => fail(
-                    slot.last_end
-                        .as_ref()
-                        .map_or(
-                            "a slot has not run: its agent has left, or the cluster was restored",
-                            |end| &end.message,
-                        )
-                        .to_owned(),
-                ),
+                Some((id, slot)) => fail(self.failure_of(run, id, slot)),
                 None => Some(ServiceAction::EndRun(run.number, RunState::Succeeded, String::new())),
             };
         }
@@ -125,13 +133,25 @@ impl<'a> Reconciler<'a, '_> {
         None
     }
 
+    /// Explains why a slot of a run has not succeeded.
+    fn failure_of(&self, run: &Run, id: SlotId, slot: &Slot) -> String {
+        let Some(end) = &slot.last_end else {
+            return "a slot has not run: its agent has left, or the cluster was restored".to_owned();
+        };
+        if self.slots_of(run).nth(1).is_none() {
+            return end.message.clone();
+        }
+        format!("slot {} on {}: {}", id.number, self.context.state.host_of(&end.agent), end.message)
+    }
+
     /// The rollout of a job without a schedule is one successful run of its template.
     fn follow_rollout(&self, job: &JobSpec) -> Vec<ServiceAction> {
         let (service, rollout) = (self.service, &self.service.rollout);
         let run = service.runs.last().filter(|run| run.number >= rollout.first_run);
+        let has_succeeded = service.succeeded.last() == Some(&self.spec.template.fingerprint);
         match (rollout.phase, run) {
             (Phase::Updating, _) if job.schedule.is_some() => vec![ServiceAction::CompleteRollout],
-            (Phase::Updating, _) if self.has_current_template(service.completed) => {
+            (Phase::Updating, _) if has_succeeded || self.is_switched_off() => {
                 let outdated =
                     service.active_runs().filter(|run| !self.has_current_template(Some(run.revision)));
                 let stop = |run: &Run| {
@@ -191,6 +211,9 @@ impl<'a> Reconciler<'a, '_> {
         let active: Vec<_> = self.service.active_runs().collect();
         let runs_max = if job.overlap == Overlap::Allow { ACTIVE_RUNS_MAX } else { 1 };
         match job.overlap {
+            _ if self.is_switched_off() => {
+                omit(newest, RunState::Skipped, "the job has 0 replicas".to_owned())
+            }
             Overlap::Replace => self.replace_runs(Some(newest)),
             _ if active.len() >= runs_max => {
                 omit(newest, RunState::Skipped, format!("run {} has not ended", active[0].number))

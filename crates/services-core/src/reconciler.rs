@@ -11,7 +11,7 @@ use mesarch_state::{
         },
     },
 };
-use mesarch_types::{AgentId, Millis, TaskId};
+use mesarch_types::{AgentId, Millis, TaskId, TaskState};
 
 use crate::decision::Context;
 
@@ -79,6 +79,9 @@ impl<'a, 'c> Reconciler<'a, 'c> {
         }
         if let Some(action) = this.next_rollout() {
             return this.act(action);
+        }
+        if this.retire_hanging() {
+            return;
         }
         match (service.revision, &spec.job) {
             (None, _) => {}
@@ -167,6 +170,27 @@ impl<'a, 'c> Reconciler<'a, 'c> {
         });
         let actions =
             overdue.map(|(id, _)| ServiceAction::Retire(id.clone(), StopReason::DrainDeadline)).collect();
+        self.act_all(actions)
+    }
+
+    /// Retires the instances whose program has not started within the deadline. Returns true if there were any.
+    fn retire_hanging(&mut self) -> bool {
+        let (state, stack) = (self.context.state, self.context.stack);
+        let is_starting = |(id, instance): &Member<'_>| {
+            let task = state.task(&stack.framework, id);
+            instance.ready_since.is_none()
+                && instance.retirement.is_none()
+                && task.is_some_and(|task| matches!(task.state, TaskState::Staging | TaskState::Starting))
+                && state.agent(&instance.agent).is_some_and(|agent| state.is_attached(agent))
+        };
+        let overdue = self.reachable().filter(is_starting).filter(|(_, instance)| {
+            // Each failure adds a deadline, so that a download that is only slow succeeds in the end.
+            let failures = self.service.slots.get(&instance.slot).map_or(0, |slot| slot.failures);
+            let added = Millis(self.spec.update.deadline.0.saturating_mul(failures.into()));
+            self.is_past_deadline(instance.launched_at.saturating_add(added))
+        });
+        let actions =
+            overdue.map(|(id, _)| ServiceAction::Retire(id.clone(), StopReason::StartDeadline)).collect();
         self.act_all(actions)
     }
 

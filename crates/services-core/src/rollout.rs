@@ -45,6 +45,8 @@ impl Reconciler<'_, '_> {
             };
             match self.dependency(name, *condition) {
                 Dependency::Satisfied => {}
+                // A cancellation would also end the rollout of the earlier revision.
+                _ if self.service.rollout.phase.is_active() => is_waiting = true,
                 Dependency::Failed => return cancel("has failed"),
                 Dependency::Down if self.is_past_deadline(self.service.rollout.progress_at) => {
                     return cancel("is not ready");

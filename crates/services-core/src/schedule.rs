@@ -1,7 +1,7 @@
 //! Cron expressions in a time zone. As in Vixie cron, a fixed time in a skipped hour is due after the gap, and one in a repeated
 //! hour is due once.
 
-use chrono::{DateTime, TimeZone};
+use chrono::{DateTime, Datelike, TimeZone};
 use chrono_tz::Tz;
 use croner::{
     Cron,
@@ -48,10 +48,15 @@ impl Schedule {
     }
 
     /// Returns true if a time is due in four years with a leap day. A search that finds nothing goes on until croner's last year, and
-    /// would take seconds from today. These years are therefore shortly before that one.
+    /// would take seconds from today. The first years to check are therefore shortly before that one.
     pub(crate) fn recurs(&self) -> bool {
-        let start = self.zone.with_ymd_and_hms(croner::YEAR_UPPER_LIMIT - 4, 1, 1, 12, 0, 0).earliest();
-        start.is_some_and(|start| self.cron.find_next_occurrence(&start, true).is_ok())
+        /// From this year on, chrono-tz has no daylight saving time, and so no skipped hours.
+        const END_OF_ZONE_RULES: i32 = 2100;
+        [croner::YEAR_UPPER_LIMIT, END_OF_ZONE_RULES].into_iter().all(|end| {
+            let start = self.zone.with_ymd_and_hms(end - 4, 1, 1, 12, 0, 0).earliest();
+            let next = start.and_then(|start| self.cron.find_next_occurrence(&start, true).ok());
+            next.is_some_and(|next| next.year() < end)
+        })
     }
 
     pub(crate) fn next_after(&self, time: WallMillis) -> Option<WallMillis> {

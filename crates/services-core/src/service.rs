@@ -10,9 +10,12 @@ use std::{
 
 use mesarch_state::{
     command::ServiceAction,
-    model::stack::{Instance, Phase, ServiceSpec, Slot, SlotId, StopReason, WaitReason},
+    model::{
+        Agent,
+        stack::{Instance, Phase, ServiceSpec, Slot, SlotId, StopReason, WaitReason},
+    },
 };
-use mesarch_types::{AgentId, Millis};
+use mesarch_types::{AgentId, Millis, Resources};
 
 use crate::{
     decision::ACTIONS_MAX,
@@ -184,7 +187,13 @@ impl<'a> Reconciler<'a, '_> {
                 self.wait(id, WaitReason::Unreachable);
                 return false;
             }
-            return self.has_room(id, &reachable, wanted);
+            let has_room = self.has_room(id, &reachable, wanted);
+            if let Some(stopping) = reachable.first().filter(|_| !has_room)
+                && let Ok(Some((agent, released))) = self.check_successor(slot, *stopping, wanted)
+            {
+                self.context.cluster.set_aside(agent, &wanted.template, &released);
+            }
+            return has_room;
         };
         for (defect, other) in others {
             // Two instances that write to one volume must not run together longer than necessary.
@@ -194,18 +203,56 @@ impl<'a> Reconciler<'a, '_> {
             }
         }
         let Some(defect) = defect.filter(|_| others.is_empty()) else { return false };
+        // Without room elsewhere, the successor would start on the same machine.
+        if defect == StopReason::Maintenance
+            && let Err(reason) = self.agent_with_room(slot, wanted, true)
+        {
+            self.wait(id, reason);
+            return false;
+        }
         if best.1.is_ready() && self.order(slot, best.1, wanted) == Order::StartFirst {
             return self.has_room(id, &reachable, wanted);
         }
-        match self
-            .eligible(slot, wanted)
-            .and_then(|agents| self.context.cluster.check_size(&agents, &wanted.template))
-        {
-            // The successor could not start, so the service is better off with the old instance.
+        match self.check_successor(slot, *best, wanted) {
+            // The service is better off with the old instance.
             Err(reason) if best.1.is_ready() => self.wait(id, reason),
-            _ => self.retire(*best, defect, Order::StopFirst, budget),
+            room => {
+                if self.retire(*best, defect, Order::StopFirst, budget)
+                    && let Ok(Some((agent, released))) = room
+                {
+                    self.context.cluster.set_aside(agent, &wanted.template, &released);
+                }
+            }
         }
         false
+    }
+
+    /// Checks that an instance of `wanted` could start after the old one has ended. Returns the agent, unless it need not have room
+    /// now, and the resources that the old instance releases there.
+    fn check_successor(
+        &mut self,
+        slot: &Slot,
+        (id, old): Member<'_>,
+        wanted: &'a ServiceSpec,
+    ) -> Result<Option<(&'a Agent, Resources)>, WaitReason> {
+        let (agents, template) = (self.eligible(slot, wanted)?, &wanted.template);
+        let own = agents.iter().copied().find(|agent| agent.id == old.agent);
+        if own.is_none() && wanted.is_bound_to_agent() {
+            // Its volume has moved, and it must not write to the old copy any longer.
+            return self.context.cluster.check_size(&agents, template).map(|()| None);
+        }
+        let task = self.context.state.task(&self.context.stack.framework, id);
+        let released = task.map(|task| task.spec.resources.without_allocation()).unwrap_or_default();
+        let agent = match own.map(|agent| self.context.cluster.check_fit(agent, template, &released)) {
+            Some(Ok(agent)) => agent,
+            Some(Err(reason)) => self.agent_with_room(slot, wanted, false).map_err(|_| reason)?,
+            None => self.agent_with_room(slot, wanted, false)?,
+        };
+        if self.context.cluster.exceeds_quota(agent, template, &released) {
+            Err(WaitReason::Quota)
+        } else {
+            Ok(Some((agent, if agent.id == old.agent { released } else { Resources::default() })))
+        }
     }
 
     /// Returns the reason why an instance needs a successor.
@@ -241,17 +288,23 @@ impl<'a> Reconciler<'a, '_> {
         }
         // Only the limit can force the other order, and only if the old instance then makes room.
         let is_limited = self.spec.limit_per_agent() == self.per_agent.get(&old.agent).copied()
-            && self.spare_agents(slot, wanted).is_err();
+            && !self.spare_agents(slot, wanted).is_ok_and(|agents| {
+                agents.iter().any(|agent| self.context.cluster.has_ports_for(agent, &wanted.template, &[]))
+            });
         let frees_agent = is_limited
-            && self
-                .eligible(slot, wanted)
-                .is_ok_and(|agents| agents.iter().any(|agent| agent.id == old.agent));
+            && self.eligible(slot, wanted).is_ok_and(|agents| {
+                let own = agents.iter().find(|agent| agent.id == old.agent);
+                own.is_some_and(|agent| {
+                    self.context.cluster.has_ports_for(agent, &wanted.template, &old.ports)
+                })
+            });
         if frees_agent { Order::StopFirst } else { Order::StartFirst }
     }
 
     /// The second instance of a slot may occupy the only agent on which an empty slot could start.
     fn order_of_surplus(&self) -> Order {
-        let lacks_agent = |slot: &Arc<Slot>| matches!(slot.wait, Some((WaitReason::LimitPerAgent, _)));
+        let lacks_agent =
+            |slot: &Arc<Slot>| matches!(slot.wait, Some((WaitReason::LimitPerAgent | WaitReason::Ports, _)));
         let is_limited =
             self.spec.limit_per_agent().is_some() && self.service.slots.values().any(lacks_agent);
         if is_limited || self.spec.is_always_stop_first() { Order::StopFirst } else { Order::StartFirst }
@@ -263,29 +316,34 @@ impl<'a> Reconciler<'a, '_> {
         let is_exclusive = self.spec.is_always_stop_first()
             || wanted.template.writes_outside
             || reachable.iter().any(is_stopping_unhealthy);
-        let has_room = reachable.len() < if is_exclusive { 1 } else { 2 };
+        // The agent of a global slot may still run the instance of a slot that was removed.
+        let agent = self.service.slots.get(&id).and_then(|slot| slot.agent.as_ref());
+        let on_agent = agent.and_then(|agent| self.per_agent.get(agent)).map_or(0, |count| *count as usize);
+        let has_room = if is_exclusive { reachable.len() + on_agent == 0 } else { reachable.len() < 2 };
         if !has_room {
             self.wait(id, WaitReason::Predecessor);
         }
         has_room
     }
 
-    /// Retires an instance unless too few would stay ready.
+    /// Retires an instance unless too few would stay ready. Returns true if it is retired.
     fn retire(
         &mut self,
         (task, instance): Member<'_>,
         reason: StopReason,
         order: Order,
         budget: &mut Budget,
-    ) {
+    ) -> bool {
         if instance.is_ready() {
             let may_lack = if order == Order::StopFirst { budget.parallelism } else { 0 };
             if budget.ready + may_lack <= budget.desired {
-                return self.wait(instance.slot, WaitReason::Availability);
+                self.wait(instance.slot, WaitReason::Availability);
+                return false;
             }
             budget.ready -= 1;
         }
         self.act(ServiceAction::Retire(task.clone(), reason));
+        true
     }
 
     /// Keeps the openings that fit into N + P instances, with at most P slots that have two. Empty slots come first.

@@ -1,5 +1,7 @@
 //! A copy of the cluster in virtual time, in which offers come at once and the caller plays the programs.
 
+use std::collections::BTreeSet;
+
 use mesarch_proto::mesos::v1::TaskStatus;
 use mesarch_state::{
     Command, Outcome, State,
@@ -18,6 +20,8 @@ pub struct Simulation {
     pub state: State,
     /// Log index of the last command.
     pub index: u64,
+    /// The ids of the agents that refuse launches.
+    pub full: BTreeSet<String>,
     /// Cluster time.
     pub now: Millis,
     /// Time of day.
@@ -42,7 +46,7 @@ impl Simulation {
     /// the state has changed.
     pub fn step(&mut self, name: &str) -> (Decision, bool) {
         let Some(stack) = self.state.stack(name).cloned() else { return Default::default() };
-        let decision = decide(&self.state, &stack, self.now, self.wall);
+        let decision = decide(&self.state, &stack, &self.full, self.now, self.wall);
         let has_stepped =
             decision.step.clone().is_some_and(|step| self.apply(Command::StepStack(step)) == Outcome::Done);
         let has_offers = self.offer(&stack, &decision.wanted);

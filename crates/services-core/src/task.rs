@@ -13,12 +13,12 @@ use mesarch_proto::mesos::v1::{
 use mesarch_state::{
     State,
     command::InstanceLaunch,
-    model::stack::{Port, ServiceSpec, Template},
+    model::stack::{Port, ServiceSpec, Stack, Template},
 };
-use mesarch_types::Role;
+use mesarch_types::{Role, SERVICE_LABEL};
 use prost::Message;
 
-use crate::decision::Context;
+use crate::{decision::Context, routes::host_names};
 
 /// Decodes the task of a template.
 pub fn template_task(template: &Template) -> TaskInfo {
@@ -60,6 +60,7 @@ pub(crate) fn overlay(context: &Context<'_>, spec: &ServiceSpec, launch: &Instan
             environment: Some(environment(context, spec, launch)),
             ..CommandInfo::default()
         }),
+        labels: is_mapped.then(|| service_label(stack, &launch.service, spec)),
         health_check: base.health_check.map(|check| health_check(&check, &ports, is_mapped)),
         container: base.container.map(|base| {
             let must_pull = digest.is_none() && template.pulled_in > 0;
@@ -73,6 +74,12 @@ pub(crate) fn overlay(context: &Context<'_>, spec: &ServiceSpec, launch: &Instan
         ..TaskInfo::default()
     }
     .encode_to_vec()
+}
+
+fn service_label(stack: &Stack, service: &str, spec: &ServiceSpec) -> v1::Labels {
+    let names = host_names(stack, service, spec).into_iter().map(|name| format!(" {name}"));
+    let value = format!("{}/{service}{}", stack.name, String::from_iter(names));
+    v1::Labels { labels: vec![v1::Label { key: SERVICE_LABEL.to_owned(), value: Some(value) }] }
 }
 
 fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Environment {
@@ -123,6 +130,8 @@ fn container(
     must_pull: bool,
     ports: &[(Port, u16)],
 ) -> ContainerInfo {
+    // A pull by digest brings nothing new, and would fail while the registry is down.
+    let must_pull = if digest.is_some() { Some(false) } else { must_pull.then_some(true) };
     let pinned = |image: String| match digest {
         Some(digest) if !image.contains('@') => format!("{image}@{digest}"),
         _ => image,
@@ -134,7 +143,7 @@ fn container(
     };
     let docker = base.docker.map(|docker| DockerInfo {
         image: pinned(docker.image),
-        force_pull_image: must_pull.then_some(true),
+        force_pull_image: must_pull,
         port_mappings: ports.iter().map(mapping).collect(),
         ..DockerInfo::default()
     });
@@ -143,7 +152,7 @@ fn container(
         docker: image
             .docker
             .map(|docker| v1::image::Docker { name: pinned(docker.name), ..Default::default() }),
-        cached: must_pull.then_some(false),
+        cached: must_pull.map(|must_pull| !must_pull),
         appc: None,
     });
     let mesos = image.map(|image| MesosInfo { image: Some(image) });

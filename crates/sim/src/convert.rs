@@ -103,6 +103,7 @@ pub(crate) fn agent_spec(number: usize) -> AgentSpec {
         capabilities: AgentCapabilities::all(),
         version: Arc::from("1"),
         ip: None,
+        forwarder_port: 0,
     }
 }
 

@@ -203,7 +203,7 @@ impl World {
         }
         wakes.remove(name);
         let Some(stack) = self.master.state.stack(name).filter(|_| !in_flight.contains(name)) else { return };
-        let mut decision = decide(&self.master.state, stack, self.now, self.wall());
+        let mut decision = decide(&self.master.state, stack, &BTreeSet::new(), self.now, self.wall());
         if let Some(step) = decision.step.take() {
             self.master.stack_loop.in_flight.insert(name);
             self.propose(Proposer::Stack(name), Command::StepStack(step));

@@ -48,6 +48,7 @@ impl Builder {
             capabilities: AgentCapabilities::all(),
             version: "1".into(),
             ip: None,
+            forwarder_port: 0,
         };
         let link = Link { term: 1, serial: number as u64 };
         match self.apply(Command::RegisterAgent(RegisterAgent { nonce, spec, link })) {

@@ -80,8 +80,6 @@ pub enum OperatorError {
         "task: the agent of {0} is unreachable; stop the task when the agent is back, or mark the agent gone"
     )]
     TaskUnreachable(TaskId),
-    #[error("agent: the machine of {0} is in the maintenance schedule")]
-    Scheduled(AgentId),
     #[error("machine: {0} is down and must stay in the schedule until its maintenance is stopped")]
     MachineDown(MachineId),
     #[error("machine: {0} is not draining: it is not in the maintenance schedule, or down already")]
@@ -118,6 +116,12 @@ pub enum StackError {
     RunActive(u32),
     #[error("the job {0} has not been rolled out; `mesarch stack status` shows why")]
     NotRolledOut(String),
+    #[error("the job {0} has 0 replicas, so a run would do nothing; `mesarch service scale` changes that")]
+    NoReplicas(String),
+    #[error(
+        "services.{service}: ports: another stack publishes {port}; choose another port, or use a proxy such as Traefik"
+    )]
+    PortTaken { service: String, port: u16 },
     #[error("{value} {what} exceed the limit of {max}")]
     Limit { what: &'static str, value: usize, max: usize },
 }

@@ -199,7 +199,7 @@ impl State {
     }
 
     /// The agent with this id, also if it is unreachable.
-    pub(crate) fn remembered_agent(&self, id: &AgentId) -> Option<&Agent> {
+    pub fn remembered_agent(&self, id: &AgentId) -> Option<&Agent> {
         self.agent(id).or_else(|| Some(&*self.unreachable_agent(id)?.agent))
     }
 

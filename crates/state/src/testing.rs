@@ -47,6 +47,7 @@ pub(crate) fn agent_spec() -> AgentSpec {
         capabilities: AgentCapabilities::all(),
         version: "1".into(),
         ip: None,
+        forwarder_port: 0,
     }
 }
 

@@ -544,6 +544,8 @@ impl NodeTemplate<'_> {
             format!("--listen={address}"),
             format!("--work-dir={}", work_dir.display()),
         ];
+        // Without a free port, the forwarder reports that the default one is in use.
+        arguments.extend(crate::free_address().map(|free| format!("--forwarder-port={}", free.port())));
         arguments.extend(self.settings.agent_flags.iter().cloned());
         self.node(name, address, arguments, host)
     }

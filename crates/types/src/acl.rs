@@ -105,6 +105,7 @@ actions! {
     UseImage "use_images" "names",
     RunPrivileged "run_privileged_containers" "containers",
     ManageStack "manage_stacks" "roles",
+    PublishService "publish_services" "roles",
 }
 
 impl Action {

@@ -64,5 +64,8 @@ pub const START_INTERVAL_LABEL: &str = "mesarch.start_interval_ms";
 /// Beginning of the key of a task label with the owner and mode of a file, which is a volume with the source SECRET. The
 /// `container_path` follows. The value is `UID:GID:MODE` with an octal mode; each part may be empty.
 pub const FILE_LABEL_PREFIX: &str = "mesarch.file:";
+/// Key of the task label with which the container of an instance is registered at the forwarder. Its value is `STACK/SERVICE`, and
+/// then the host names that the container gets, all separated by spaces.
+pub const SERVICE_LABEL: &str = "mesarch.service";
 /// Key of the status label with the digest under which a registry has the task's image, such as `sha256:…`.
 pub const IMAGE_DIGEST_LABEL: &str = "mesarch.image_digest";

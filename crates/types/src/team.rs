@@ -23,12 +23,15 @@ pub struct Team {
     /// The user of its tasks: a number from [`TEAM_USER_IDS`], or the name of an account on the agents.
     #[n(1)]
     pub unix_user: String,
+    /// True if members may publish ports on every agent, and set labels for Traefik.
+    #[cbor(n(2), default, skip_if = "crate::cbor::is_default")]
+    pub may_publish: bool,
 }
 
 /// Access to the whole cluster for a user who changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode, Serialize)]
 pub enum ReadAccess {
-    /// Metrics, and the list of machines that have them.
+    /// Metrics, the list of machines that have them, and the discovery of instances.
     #[n(0)]
     Metrics,
     /// Also all frameworks, tasks, roles and maintenance, but no sandboxes and no variables of tasks.
@@ -90,6 +93,7 @@ impl Team {
             RegisterFramework | ManageStack | ViewRole | GetQuota | CreateVolume | ResizeVolume => {
                 names_own_role
             }
+            PublishService => self.may_publish && names_own_role,
             // Only offers have a role, and only they are within the quota.
             Reserve => is_inside && names_own_role,
             ViewFramework | ViewTask | ViewExecutor | ViewContainer | AccessSandbox | TeardownFramework
@@ -157,7 +161,7 @@ impl Team {
             let opening_objects = match action {
                 Action::RunTask => vec![object, Some("root")],
                 Action::RunPrivileged => vec![None],
-                _ if is_right && action != Action::UseImage => vec![object],
+                _ if is_right && !matches!(action, Action::UseImage | Action::PublishService) => vec![object],
                 _ => continue,
             };
             let opened = outsiders.into_iter().find_map(|outsider| {

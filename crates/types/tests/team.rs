@@ -6,7 +6,8 @@ use mesarch_types::{
 };
 
 fn rights(teams: &[&str]) -> Rights {
-    let team = |name: &&str| Team { name: (*name).to_owned(), unix_user: format!("u-{name}") };
+    let team =
+        |name: &&str| Team { name: (*name).to_owned(), unix_user: format!("u-{name}"), may_publish: false };
     Rights { teams: teams.iter().map(team).collect(), read_access: None }
 }
 

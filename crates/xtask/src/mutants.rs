@@ -86,7 +86,7 @@ const TARGETS: &[Target] = &[
     Target {
         name: "state",
         programs: &["--lib"],
-        tests: &["security_test", "visibility_test", "framework_test"],
+        tests: &["security_test", "visibility_test", "framework_test", "operation_test"],
         functions: &[
             ("apply/accept.rs", "check_team_share"),
             ("apply/attach.rs", "reserves_more_for_teams"),
@@ -117,6 +117,13 @@ const TARGETS: &[Target] = &[
                 "removes revoked keys earlier or never; a removed key is refused as well",
             ),
         ],
+    },
+    Target {
+        name: "routes",
+        programs: &["--lib"],
+        tests: &[],
+        functions: &[("lib.rs", "may_reach is_local service_of resolve admits")],
+        accepted: &[],
     },
     Target {
         name: "consensus",
@@ -174,16 +181,22 @@ const TARGETS: &[Target] = &[
             ("security/cluster_keys.rs", "ring from_message"),
             (
                 "security/machines.rs",
-                "valid_agent_key has_joined check_join check_admitted_master may_open_link",
+                "valid_agent_key agent_of_call has_joined check_join check_admitted_master may_open_link",
             ),
             ("security/mod.rs", "has_certified"),
-            ("security/stacks.rs", "check_may_manage check_stack_change check_template check_volume"),
+            (
+                "security/stacks.rs",
+                "check_may_manage check_stack_change check_network check_link may_discover check_template check_volume",
+            ),
             ("operator/stacks/request.rs", "owner"),
             ("leader/operator_streams.rs", "check_share"),
             ("scheduler/agent_resource_limits.rs", "for_caller"),
             ("scheduler/mod.rs", "check_stream_id"),
         ],
-        accepted: &[],
+        accepted: &[(
+            "replace match guard user == known.user && !is_due(&known) with false in Cache::renew_users",
+            "only costs time; renewing an unchanged user keeps its callers and its cached password",
+        )],
     },
 ];
 

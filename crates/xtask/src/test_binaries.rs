@@ -31,7 +31,8 @@ const POLL: Duration = Duration::from_millis(50);
 /// Packages whose tests only compute. One of their binaries runs on each CPU, with one test at a time, because most
 /// have a single test that takes nearly all the time. The other binaries run one after the other, with one test per
 /// CPU.
-const COMPUTING: [&str; 13] = [
+const COMPUTING: [&str; 14] = [
+    "routes",
     "services-core",
     "agent-core",
     "allocator",
@@ -47,8 +48,13 @@ const COMPUTING: [&str; 13] = [
     "web-ui",
 ];
 /// Test binaries whose tests mostly wait, with the number of tests to run in parallel.
-const WAITING: [(&str, &str); 4] =
-    [("agent/agent", "4"), ("consensus/one_process", "4"), ("jepsen/matrix", "3"), ("tests/main", "3")];
+const WAITING: [(&str, &str); 5] = [
+    ("forwarder/forwarder", "4"),
+    ("agent/agent", "4"),
+    ("consensus/one_process", "4"),
+    ("jepsen/matrix", "3"),
+    ("tests/main", "3"),
+];
 
 /// Packages whose property tests run with more cases with `--full` and in `cargo xtask laws`.
 pub(crate) const LAWS: [&str; 3] = ["mesarch-types", "mesarch-allocator", "mesarch-state"];

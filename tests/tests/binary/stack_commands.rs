@@ -35,6 +35,8 @@ async fn life_of_a_stack() -> Result<()> {
     prints(0, &deploy, "revision 1 is deployed").await?;
     prints(0, &deploy, "revision 1 is deployed").await?;
     prints(0, "service logs shop/web", "[web.1] serving 1\n").await?;
+    std::fs::write(&path, "{ name: shop, services: { blog: { command: sleep 600 } } }")?;
+    prints(2, &deploy, "removes all services of the stack shop").await?;
 
     std::fs::write(&path, FILE.replace("THEN", "echo no database >&2; exit 1"))?;
     prints(1, &deploy, "  | no database\n").await?;

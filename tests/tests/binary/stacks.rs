@@ -88,6 +88,14 @@ async fn check_result(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// A job that fails unless it reaches a service by its name.
+const NAMES: &str = "
+name: names
+services:
+  site: { image: box, init: true, entrypoint: httpd -f -p 80 -h /www, deploy: { update_config: { monitor: 0s } } }
+  reader: { image: box, entrypoint: wget -O - site, depends_on: [site], deploy: { mode: global-job } }
+";
+
 /// Follows the page on a secure cluster whose agents use this Docker Engine, which has the image `box`.
 pub(super) async fn a_member_follows_the_page_with_docker(socket_flag: String) -> Result<()> {
     let cluster = Cluster::start(
@@ -108,7 +116,13 @@ pub(super) async fn a_member_follows_the_page_with_docker(socket_flag: String) -
         ("command: echo", "image: box\n    command: echo"),
     ];
     follow_the_page(&cluster, Some(&alice), &replacements, "can't change directory to 'nowhere'").await?;
-    administer(&cluster, &["stack", "rm", "shop", "--yes"]).await.map(drop)
+    administer(&cluster, &["stack", "rm", "shop", "--yes"]).await?;
+
+    // One of the two readers runs on another agent than the site.
+    let path = cluster.dir().join("names.yml");
+    std::fs::write(&path, NAMES)?;
+    administer(&cluster, &["stack", "deploy", "--team=shop", &path.to_string_lossy()]).await?;
+    administer(&cluster, &["stack", "rm", "names", "--yes"]).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -31,13 +31,18 @@ async fn alerts_name_the_stacks_that_fail_miss_a_run_or_were_restored() -> Resul
         r#"MesarchRunFailed,stack="job""#,
         r#"MesarchRolloutFailed,stack="crash""#,
         r#"MesarchInstancesMissing,stack="crash""#,
+        "MesarchForwarderFault",
     ];
+    let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let good = format!(
+        "command: sleep 600, ports: ['{}:80'], healthcheck: {{ disable: true }}, deploy: {{ update_config: {{ monitor: 1ms }} }}",
+        taken.local_addr()?.port()
+    );
     let causes = async {
         deploy(&cluster, "late", "command: 'true', x-mesarch: { schedule: '@hourly', start_within: 1s }", 0)
             .await?;
         host.set(0, 3600)?;
-        deploy(&cluster, "good", "command: sleep 600, deploy: { update_config: { monitor: 1ms } }", 0)
-            .await?;
+        deploy(&cluster, "good", &good, 0).await?;
         deploy(&cluster, "job", "command: 'false', restart: 'no'", 1).await?;
         deploy(
             &cluster,

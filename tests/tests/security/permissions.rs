@@ -37,6 +37,7 @@ const OF_EVERY_USER: &str = "\
     UNKNOWN GET_HEALTH GET_VERSION GET_LOGGING_LEVEL GET_STATE GET_AGENTS GET_AGENT GET_FRAMEWORKS GET_EXECUTORS GET_OPERATIONS \
     GET_TASKS GET_ROLES GET_MASTER GET_WEIGHTS GET_QUOTA GET_CONTAINERS GET_RESOURCE_PROVIDERS SUBSCRIBE \
     /state /state-summary /frameworks /slaves /tasks /roles /quota /weights /v1/members /registrar(1)/registry \
+    /v1/discovery/traefik /v1/discovery/prometheus \
     master:/ master:LIST_FILES master:READ_FILE master:/files/browse master:/files/read master:/files/download";
 
 /// The list of the ACLs that each of the other requests needs.

@@ -4,6 +4,7 @@ pub(crate) mod containerizer;
 pub(crate) mod environment;
 pub(crate) mod executor_address;
 pub(crate) mod executor_tokens;
+pub(crate) mod forwarder;
 pub(crate) mod gpus;
 pub(crate) mod program;
 pub(crate) mod resource_use;

@@ -18,6 +18,7 @@ use super::{
     launch_validation::LaunchValidator,
     leader_finder::LeaderFinder,
     master_watch::WatchedMasters,
+    routes::RouteWatch,
     session::{LinkEnd, Session},
 };
 use crate::{
@@ -83,7 +84,7 @@ impl LeaderConnector {
     /// Returns if another process runs as this agent. Also returns if no leader has accepted the agent, all masters
     /// answer, and for some time only masters of another cluster have led. The delay is needed because an address may
     /// temporarily point to a wrong master, and the agent's own masters may come back.
-    pub(crate) async fn run(mut self) -> Refusal {
+    pub(crate) async fn run(mut self, mut routes: RouteWatch) -> Refusal {
         let enrollment = self.finder.enrollment.clone();
         // The names in the certificate may have changed since the last start.
         let mut is_fresh = match &enrollment {
@@ -117,6 +118,7 @@ impl LeaderConnector {
                 end = session.run(leader) => Some(end),
                 _ = self.finder.leader_above(Some(term)) => None,
                 () = keep_certificate(enrollment.as_ref(), &channel, status, &mut is_fresh) => Some(LinkEnd::GivenUp),
+                never = routes.follow(&channel) => match never {},
             };
             self.submit(Request::Input(Input::LinkClosed { link })).await;
             self.first_message_timeout = first_message_timeout(self.first_message_timeout, end.as_ref());

@@ -101,13 +101,14 @@ impl Process {
         Self { id: rand::random(), link: 0, has_moved }
     }
 
-    fn to_link(self, ip: Option<std::net::IpAddr>) -> link::Process {
+    fn to_link(self, ip: Option<std::net::IpAddr>, forwarder_port: u16) -> link::Process {
         let Self { id, link, has_moved } = self;
         link::Process {
             id: Bytes::copy_from_slice(&id),
             link,
             has_moved,
             ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
+            forwarder_port: forwarder_port.into(),
         }
     }
 }
@@ -156,7 +157,9 @@ impl LinkEncoder {
         let (info, version) = (self.identity.bytes.clone(), API_VERSION.to_owned());
         let capabilities = self.identity.capabilities.iter().map(|one| *one as i32).collect();
         let has_ip = !self.enrollment.as_ref().is_some_and(Enrollment::is_only_known_by_name);
-        let process = Some(self.process.to_link(self.identity.present_ip().filter(|_| has_ip)));
+        let process = Some(
+            self.process.to_link(self.identity.present_ip().filter(|_| has_ip), self.identity.forwarder_port),
+        );
         let Some(agent) = hello.agent else {
             return from_agent::Kind::Register(link::Register {
                 nonce,

@@ -1,4 +1,5 @@
-//! The connection to the masters: enrollment, choice of the leader, the link and its codec.
+//! The connection to the masters: enrollment, choice of the leader, the link and its codec, and the routes of the
+//! forwarder.
 
 pub(crate) mod enrollment;
 pub(crate) mod launch_validation;
@@ -6,6 +7,7 @@ pub(crate) mod leader_connection;
 mod leader_finder;
 pub(crate) mod link_codec;
 pub mod master_watch;
+pub(crate) mod routes;
 mod session;
 mod shorten;
 mod wire;

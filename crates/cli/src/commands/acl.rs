@@ -187,7 +187,9 @@ async fn rights_of(target: &Target, user: &User) -> Result<Rights> {
         pb::ReadAccess::Cluster => Some(ReadAccess::Cluster),
     };
     Ok(Rights {
-        teams: teams.map(|team| Team { name: team.name, unix_user: team.unix_user }).collect(),
+        teams: teams
+            .map(|team| Team { may_publish: team.may_publish(), name: team.name, unix_user: team.unix_user })
+            .collect(),
         read_access,
     })
 }

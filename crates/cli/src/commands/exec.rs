@@ -163,7 +163,9 @@ fn container(task: &Task) -> Result<ContainerId> {
     let executor = ContainerId { value: task.container_id.clone(), parent: None };
     match &*task.nested_container_id {
         _ if executor.value.is_empty() => {
-            bail!("the masters do not know the container of the task yet; try again")
+            bail!(
+                "the masters do not know the container of the task yet; try again. If it is newer than a restored backup, restart it"
+            )
         }
         "" => Ok(executor),
         nested => Ok(ContainerId { value: nested.to_owned(), parent: Some(Box::new(executor)) }),

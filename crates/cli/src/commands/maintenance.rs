@@ -231,7 +231,7 @@ async fn warn_about_instances(target: &Target, agents: impl Iterator<Item = &Age
         if !tasks.is_empty() {
             let names = first_few(tasks.iter().map(|task| &task.name));
             eprint(&format!(
-                "warning: instances of stacks still run on {}: {names}; `mesarch drain {} --wait` moves them first",
+                "warning: instances of stacks still run on {}: {names}; `mesarch drain {} --wait` ends them in order, and `mesarch reactivate` must follow the maintenance",
                 agent.hostname, agent.short_id
             ));
         }

@@ -18,6 +18,7 @@ Examples:
   mesarch team add shop --limit 'cpus:16;mem:32G'
   mesarch user add alice --team shop --config >alice.toml
   mesarch team join shop bob                  adds an existing user
+  mesarch team add shop --publish             lets its stacks have ports on every agent
   mesarch team list
 
 Members run, see, read, enter and stop everything in the role with the name of the team, and in the roles below it. They manage
@@ -48,6 +49,9 @@ enum Action {
         /// Account on the agents as which its tasks run [default: a number that needs no account]
         #[arg(long, value_name = "NAME")]
         unix_user: Option<String>,
+        /// Lets members publish ports on every agent, and set labels for Traefik; --publish=false takes that back for later deploys
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true, value_name = "BOOL")]
+        publish: Option<bool>,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -85,13 +89,18 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Add { name, limit, guarantee, unix_user, confirmation } => {
+        Action::Add { name, limit, guarantee, unix_user, publish, confirmation } => {
             let (limits, guarantees) =
                 (amounts("--limit", limit.as_deref())?, amounts("--guarantee", guarantee.as_deref())?);
             confirm_adoption(target, &name, &confirmation).await?;
             add(
                 target,
-                Team { name, unix_user: unix_user.unwrap_or_default(), ..Team::default() },
+                Team {
+                    name,
+                    unix_user: unix_user.unwrap_or_default(),
+                    may_publish: publish,
+                    ..Team::default()
+                },
                 limits,
                 guarantees,
             )
@@ -177,7 +186,7 @@ async fn list(target: &Target, output: Output) -> Result<()> {
             Output::Table => (json!(show(limits)), json!(team.members.join(","))),
             Output::Json => (admin_request::json(limits), json!(team.members)),
         };
-        json!({ "name": team.name, "unix_user": team.unix_user, "limit": limit, "members": members, "warnings": team.warnings })
+        json!({ "name": team.name, "unix_user": team.unix_user, "limit": limit, "publish": team.may_publish(), "members": members, "warnings": team.warnings })
     };
-    print(&listing(output, &["name", "unix_user", "limit", "members"], teams.iter().map(row))?)
+    print(&listing(output, &["name", "unix_user", "limit", "publish", "members"], teams.iter().map(row))?)
 }

@@ -62,7 +62,7 @@ enum Action {
         /// Let the user see the whole cluster, but no sandboxes and no variables of tasks
         #[arg(long, group = "access")]
         read_only: bool,
-        /// Let the user read only metrics and the list of machines, as Prometheus needs
+        /// Let the user read only metrics and the lists of machines and instances, as Prometheus and Traefik need
         #[arg(long, group = "access")]
         metrics_only: bool,
         #[command(flatten)]

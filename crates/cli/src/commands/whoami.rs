@@ -34,7 +34,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
             let teams: Vec<_> = caller
                 .teams
                 .iter()
-                .map(|team| json!({ "name": team.name, "unix_user": team.unix_user }))
+                .map(|team| json!({ "name": team.name, "unix_user": team.unix_user, "publish": team.may_publish() }))
                 .collect();
             let access = super::user::access_name(caller.is_admin, caller.read_access());
             let all = json!({ "name": caller.name, "access": access, "teams": teams, "permissive": caller.is_permissive, "rules": caller.rules });
@@ -60,7 +60,7 @@ fn describe(caller: &Caller) -> Vec<String> {
     }
     lines.extend(match caller.read_access() {
         ReadAccess::None => None,
-        ReadAccess::Metrics => Some("Access: you may read metrics".to_owned()),
+        ReadAccess::Metrics => Some("Access: you may read metrics, and the addresses of services".to_owned()),
         ReadAccess::Cluster => {
             Some("Access: you see the whole cluster, but no sandboxes and no variables of tasks".to_owned())
         }
@@ -71,6 +71,10 @@ fn describe(caller: &Caller) -> Vec<String> {
             "Team:   {name}; you may run, see, read, enter and stop everything in the role {name} and below"
         ));
         lines.push(format!("        its tasks run as the Unix user {user}, and its secrets are {name}/…"));
+        lines.extend(
+            team.may_publish()
+                .then(|| "        its stacks may publish ports, and have labels for Traefik".to_owned()),
+        );
     }
     lines.extend(caller.rules.iter().map(|rule| format!("ACL:    {rule}")));
     lines.push(match lines.len() {

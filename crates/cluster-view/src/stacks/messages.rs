@@ -20,9 +20,12 @@ use super::{ServiceRow, StackRow, instances_by_slot};
 use crate::{
     AgentState, StackState, View,
     amounts::Kind,
-    format::{MINUTE_MS, counted, duration, first_few, precise_duration, shortened, utc},
+    format::{MINUTE_MS, agreeing, counted, duration, first_few, precise_duration, shortened, utc},
     messages::seconds,
 };
+
+/// The state does not have this pause, because the leader could not store it.
+const LEADER_FULL: &str = "paused while the leader lacks disk space, memory or file descriptors";
 
 impl StackRow {
     /// Returns a text that is about tasks, or an empty one if the user may not see them.
@@ -53,6 +56,9 @@ impl StackRow {
     fn wait_text(&self, view: &View, service: &ServiceRow, slot: &Slot) -> String {
         if let Some(pause) = self.stack.pause {
             return format!("the stack is {pause}");
+        }
+        if view.is_leader_full {
+            return format!("the stack is {LEADER_FULL}");
         }
         // A slot that the rollout has not reached is repaired with its old revision.
         let old =
@@ -173,6 +179,9 @@ impl View {
             row.services.iter().filter(is_cause).min_by_key(|service| service.rollout == Rollout::Waiting);
         match (row.stack.pause, cause) {
             (Some(pause), _) if row.state == StackState::Paused => pause.to_string(),
+            _ if self.is_leader_full && !matches!(row.state, StackState::Removing | StackState::Ended) => {
+                LEADER_FULL.to_owned()
+            }
             (_, Some(service)) => {
                 format!("{}: {}", service.name, self.summary_parts(row, service).join("; "))
             }
@@ -182,8 +191,10 @@ impl View {
 
     fn service_message(&self, row: &StackRow, service: &ServiceRow) -> StackService {
         let (record, spec) = (&service.record, &service.spec);
-        let is_scheduled =
-            row.stack.pause.is_none() && record.revision.is_some() && service.rollout != Rollout::Removing;
+        let is_scheduled = row.stack.pause.is_none()
+            && !self.is_leader_full
+            && record.revision.is_some()
+            && service.rollout != Rollout::Removing;
         let next = is_scheduled.then(|| next_run(spec, self.built.max(record.last_scheduled))).flatten();
         let mut summary = self.summary_parts(row, service);
         summary.extend(next.as_ref().map(|(_, text)| format!("next at {text}")));
@@ -202,6 +213,7 @@ impl View {
             next_run_time: next.map(|(time, _)| seconds(time)),
             runs: record.runs.iter().map(|run| row.run_message(run)).collect(),
             slots: Vec::new(),
+            published_ports: spec.published.keys().map(|port| u32::from(*port)).collect(),
             // Labels may contain substituted variables, such as a proxy's password hashes.
             labels: if row.shows_instances { spec.labels.clone() } else { BTreeMap::new() },
         }
@@ -220,6 +232,16 @@ impl View {
         let active = record.active_runs().last();
         parts.extend(active.map(|run| format!("run {} started {}", run.number, self.ago(run.start_time))));
         parts.extend(self.obstacle(row, service));
+        let completed = record.slots.len() - record.desired();
+        if completed > 0 && !service.is_job() {
+            let instances = counted(completed, "instance");
+            parts
+                .push(format!("{instances} exited with status 0; `mesarch service restart` starts new ones"));
+        }
+        if parts.is_empty() && !spec.published.is_empty() {
+            let noun = agreeing(spec.published.len(), "port", "ports");
+            parts.push(format!("{noun} {} on every agent", first_few(spec.published.keys())));
+        }
         if parts.is_empty() && !spec.is_global && row.shows_instances {
             parts.extend(spec.template.volumes.iter().find_map(|volume| {
                 let host = self.state.host_of(&self.state.volume_pin(volume)?.agent);
@@ -352,6 +374,9 @@ impl View {
             (None, _) if state == SlotState::Starting && is_checked => check.to_owned(),
             (Some((reason, _)), _) => reason.to_string(),
             (None, Some((reason, _))) if keeps_instance(reason) => reason.to_string(),
+            _ if task.is_some_and(|task| matches!(task.state, TaskState::Staging | TaskState::Starting)) => {
+                "its program has not started; its agent may download files or pull the image".to_owned()
+            }
             _ => String::new(),
         };
         StackSlot {

@@ -243,7 +243,7 @@ impl View {
             return is_crashing && age_ms(since) < policy.monitor.0;
         }
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
-            Unreachable | NoAgent | Constraints | Volume | TeamShare => true,
+            Unreachable | NoAgent | Constraints | Volume | VolumesApart | TeamShare => true,
             LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
             Offer | RestartDelay => age_ms(since) > OFFER_WAIT_MS,
             OtherSlots | Predecessor | Digest | Availability | DrainOrder => {
@@ -258,7 +258,7 @@ impl View {
                 || instance.is_healthy == Some(false)
                 || is_old && instance.retirement.is_none()
         };
-        let is_paused = stack.pause.is_some() && instances.is_empty();
+        let is_paused = (stack.pause.is_some() || self.is_leader_full) && instances.is_empty();
         is_crashing || is_blocked || is_paused || instances.iter().any(is_broken)
     }
 }

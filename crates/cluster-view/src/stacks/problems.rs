@@ -1,11 +1,13 @@
 //! The problems of stacks.
 
+use std::collections::BTreeMap;
+
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
 use mesarch_state::model::stack::{Pause, Phase};
 
 use super::{ServiceRow, StackRow};
 use crate::{
-    View,
+    AgentState, ForwarderFault, View,
     format::{count, counted, first_few},
     problems::{SAME_CODE_MAX, about, problem},
 };
@@ -52,6 +54,40 @@ impl View {
             |code| rows.iter().filter_map(move |row| self.of_services(row, code)).take(SAME_CODE_MAX);
         let pauses = [Pause::Panic, Pause::Restore].into_iter().filter_map(|pause| of_pause(rows, pause));
         SERVICE_CODES.into_iter().flat_map(with_code).chain(pauses).collect()
+    }
+
+    /// Returns one problem for all agents with the same fault.
+    pub(crate) fn forwarder_problems(&self, faults: &[ForwarderFault]) -> Vec<Problem> {
+        use AgentState::{Disconnected, Replaced, Unreachable, Unresponsive};
+        // An agent that is away is a problem of its own.
+        let present = |id: &str| {
+            self.agent(id)
+                .filter(|row| !matches!(row.state, Disconnected | Replaced | Unreachable | Unresponsive))
+        };
+        let mut by_text = BTreeMap::<_, Vec<_>>::new();
+        for fault in
+            faults.iter().filter(|fault| fault.peer.as_deref().is_none_or(|peer| present(peer).is_some()))
+        {
+            by_text.entry((fault.peer.is_some(), &fault.text)).or_default().extend(present(&fault.agent));
+        }
+        by_text.retain(|_, rows| !rows.is_empty());
+        let describe = |((is_of_peer, text), rows): ((bool, &String), Vec<&crate::AgentRow>)| {
+            let found = problem(
+                Code::ForwarderFault,
+                format!(
+                    "The forwarder of {} {text}",
+                    first_few(rows.iter().map(|row| self.agent_label(row)))
+                ),
+                "Some connections to services fail there",
+                if is_of_peer {
+                    "Let agents reach each other at their --forwarder-port"
+                } else {
+                    "Remove the cause on that machine"
+                },
+            );
+            about(found, Kind::Agent, rows.iter().map(|row| &row.agent.id), None)
+        };
+        by_text.into_iter().take(SAME_CODE_MAX).map(describe).collect()
     }
 
     fn of_services(&self, row: &StackRow, code: Code) -> Option<Problem> {

@@ -10,6 +10,7 @@ mod confinement;
 mod container;
 mod credentials;
 mod exec;
+mod names;
 mod output;
 mod parameters;
 mod removal;
@@ -27,7 +28,7 @@ use bollard::{
     Docker, auth::DockerCredentials, errors::Error, models::ContainerInspectResponse,
     query_parameters::CreateImageOptionsBuilder,
 };
-use futures::StreamExt;
+use futures::{StreamExt, future::OptionFuture};
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo, container_info};
 use rustix::process::Signal;
 use tokio::time::timeout;
@@ -109,8 +110,10 @@ impl Runtime for DockerRuntime {
         unless_killed(&mut signals, container.fetch()).await?;
         unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
         let files = container.blocking(move |container| secret_files::write_for_mounts(container, team_ids));
-        let run = &container.run;
+        let (run, member) = (&container.run, names::Member::of(&container));
+        let hosts = async { OptionFuture::from(member.as_ref().map(names::Member::hosts)).await.transpose() };
         let options = ContainerOptions {
+            hosts: unless_killed(&mut signals, hosts).await?.unwrap_or_default(),
             name: name(run),
             team_ids,
             sandbox: container.directory(),
@@ -128,7 +131,10 @@ impl Runtime for DockerRuntime {
         {
             tracing::warn!(%error, "the agent cannot measure the resources that the container uses");
         }
-        Ok(started)
+        Ok(match member {
+            Some(member) => member.register(started),
+            None => started,
+        })
     }
 
     async fn exec(
@@ -178,6 +184,8 @@ struct ContainerOptions {
     /// Those of `volumes` that the task must not change.
     read_only: Vec<PathBuf>,
     files: Vec<SecretFile>,
+    /// The names of services, each with its address.
+    hosts: Vec<(String, std::net::Ipv4Addr)>,
     /// File with the agent's credentials for registries.
     credentials: Option<PathBuf>,
     /// Control group of the run. It contains the one of the container, so that the run gets its part of the CPU time.

@@ -103,6 +103,7 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     for parameter in networks.into_iter().chain(others) {
         parameters::apply(&mut request, &parameter.key, &parameter.value)?;
     }
+    super::names::add_hosts(&mut request, &options.hosts);
     Ok(request)
 }
 

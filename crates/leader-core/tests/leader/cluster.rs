@@ -254,6 +254,7 @@ pub(crate) fn agent_spec(hostname: &str, total: &str) -> AgentSpec {
         capabilities: AgentCapabilities::all(),
         version: "1".into(),
         ip: None,
+        forwarder_port: 0,
     }
 }
 

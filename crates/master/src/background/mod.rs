@@ -8,7 +8,7 @@
 //! - The driver records the end and the duration of each job's last pass, so that a stuck job is visible in the metrics.
 //!
 //! Offers and timeouts are not jobs. They need the order of the log, and belong to [`mesarch_leader_core`]. The
-//! schedulers of [`stacks`] follow changes, and have a driver of their own.
+//! schedulers of [`stacks`] and the [`routes`] follow changes, and have drivers of their own.
 
 mod certificates;
 mod cluster_metrics;
@@ -16,6 +16,7 @@ mod feature_level;
 mod joining;
 mod master_keys;
 mod revocation;
+mod routes;
 mod stacks;
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
@@ -59,6 +60,7 @@ async fn run_jobs(server: &ServerContext, leader: &Arc<LeaderHandle>) -> Infalli
     let logged_levels = Default::default();
     let jobs = tokio::join!(
         stacks::run(server, leader.clone()),
+        routes::run(server, leader),
         drive("feature_level", Duration::ZERO, || feature_level::raise(server, leader, &logged_levels)),
         drive("master_keys", Duration::ZERO, || master_keys::bind(server, leader)),
         drive("cluster_metrics", cluster_metrics::PAUSE_MIN, || cluster_metrics::refresh(server, leader)),

@@ -5,7 +5,7 @@
 //! that it has used, its steps have a rate limit, and a panic pauses only that stack.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     future::pending,
     panic::AssertUnwindSafe,
@@ -145,9 +145,13 @@ impl Driver {
             self.last_shortage.fetch_max(now.0, Ordering::Relaxed);
         }
         let last_shortage = Millis(self.last_shortage.load(Ordering::Relaxed));
+        let allocation = self.leader.allocation.load_full();
         let decided = spawn_blocking(move || {
-            let began = Instant::now();
-            (next(&published.state, stack, now, wall_now(), last_shortage), began.elapsed())
+            let (began, wall) = (Instant::now(), wall_now());
+            (
+                next(&published.state, stack, &allocation.agents.full, now, wall, last_shortage),
+                began.elapsed(),
+            )
         });
         // This fails only while the runtime shuts down.
         decided.await.unwrap_or(nothing)
@@ -189,7 +193,14 @@ enum Next {
 /// Makes one decision. After a panic, the result pauses the stack. A decision only reads, so a panic leaves nothing broken.
 ///
 /// A shortage works like a pause. The stack then retires nothing that it could not replace, and its deadlines start again.
-fn next(state: &State, mut stack: Arc<Stack>, now: Millis, wall: WallMillis, last_shortage: Millis) -> Next {
+fn next(
+    state: &State,
+    mut stack: Arc<Stack>,
+    full: &BTreeSet<String>,
+    now: Millis,
+    wall: WallMillis,
+    last_shortage: Millis,
+) -> Next {
     let mut poll = None;
     if last_shortage > stack.resumed_at {
         let stack = Arc::make_mut(&mut stack);
@@ -198,7 +209,9 @@ fn next(state: &State, mut stack: Arc<Stack>, now: Millis, wall: WallMillis, las
             (stack.pause, poll) = (Some(Pause::User), Some(now.saturating_add(SHORTAGE_POLL)));
         }
     }
-    if let Ok(decision) = std::panic::catch_unwind(AssertUnwindSafe(|| decide(state, &stack, now, wall))) {
+    if let Ok(decision) =
+        std::panic::catch_unwind(AssertUnwindSafe(|| decide(state, &stack, full, now, wall)))
+    {
         let wake = decision.wake().into_iter().chain(poll).min();
         return decision
             .step
@@ -222,7 +235,8 @@ fn next(state: &State, mut stack: Arc<Stack>, now: Millis, wall: WallMillis, las
 
 #[cfg(test)]
 mod tests {
-    use mesarch_services_core::{Simulation, framework_spec};
+    use mesarch_services_core::Simulation;
+    use mesarch_services_core::framework_spec;
     use mesarch_state::{command::BeginTerm, model::stack::Revision};
     use mesarch_types::ClusterId;
 
@@ -230,7 +244,7 @@ mod tests {
 
     fn with_new_stack() -> Simulation {
         let (now, wall) = Default::default();
-        let mut cluster = Simulation { state: State::new(), index: 0, now, wall };
+        let mut cluster = Simulation { state: State::new(), index: 0, full: Default::default(), now, wall };
         cluster.apply(Command::BeginTerm(BeginTerm {
             cluster: ClusterId([1; 16]),
             incarnation: 1,
@@ -258,7 +272,7 @@ mod tests {
     fn during_a_shortage_a_stack_waits_but_can_be_removed() {
         let (mut cluster, now) = (with_new_stack(), Millis(5000));
         let decide = |state: &State, shortage| {
-            next(state, state.stack("shop").unwrap().clone(), now, WallMillis(0), shortage)
+            next(state, state.stack("shop").unwrap().clone(), &BTreeSet::new(), now, WallMillis(0), shortage)
         };
         assert_eq!(decide(&cluster.state, now), Next::Sleep(Some(Millis(6000))));
         assert!(matches!(decide(&cluster.state, Millis(4000)), Next::Commit(_)));
@@ -283,7 +297,7 @@ mod tests {
         let decide_with_missing_revision = |state: &State| {
             let mut stack = Stack::clone(state.stack("shop").unwrap());
             Arc::make_mut(stack.services.get_mut("web").unwrap()).next = Some(99);
-            next(state, Arc::new(stack), Millis::ZERO, WallMillis(0), Millis::ZERO)
+            next(state, Arc::new(stack), &BTreeSet::new(), Millis::ZERO, WallMillis(0), Millis::ZERO)
         };
 
         let Next::Commit(command) = decide_with_missing_revision(&cluster.state) else {

@@ -220,7 +220,7 @@ pub(crate) fn hello(kind: link::from_agent::Kind, source: &Client) -> Result<Lin
             within("agent info", register.info.len(), AGENT_BYTES_MAX)?;
             let spec =
                 spec_conversion::agent_spec(&register.info, &register.version, &register.capabilities)?;
-            let spec = with_ip(spec, register.process.as_ref(), source);
+            let spec = with_addresses(spec, register.process.as_ref(), source);
             Ok(LinkHandshake::Register { nonce, spec, process: process(register.process)? })
         }
         link::from_agent::Kind::Attach(attach) => Ok(LinkHandshake::Attach(attach_of(attach, source)?)),
@@ -228,10 +228,10 @@ pub(crate) fn hello(kind: link::from_agent::Kind, source: &Client) -> Result<Lin
     }
 }
 
-/// Adds the IP address of an agent, unless its certificate shows that only its host name leads to it, as behind NAT. A name may
+/// Adds the port of an agent's forwarder. Also adds its IP address, unless its certificate shows that only its host name leads to it, as behind NAT. A name may
 /// stop resolving, or stand for several machines. Many machines resolve their own name to a loopback address, which no other
 /// machine can use.
-fn with_ip(spec: AgentSpec, process: Option<&link::Process>, source: &Client) -> AgentSpec {
+fn with_addresses(spec: AgentSpec, process: Option<&link::Process>, source: &Client) -> AgentSpec {
     let advertised = process.and_then(|process| process.ip.parse::<IpAddr>().ok());
     let ip = advertised.map(|ip| {
         if ip.is_loopback() && !source.address.is_loopback() { source.address } else { ip }.to_string()
@@ -243,7 +243,9 @@ fn with_ip(spec: AgentSpec, process: Option<&link::Process>, source: &Client) ->
     };
     // After a move, the connection still has the certificate with the old address.
     let ip = ip.filter(|ip| *ip == source.address.to_string() || is_certified(ip));
-    AgentSpec { ip: ip.filter(|ip| **ip != *spec.hostname).map(Into::into), ..spec }
+    let forwarder_port =
+        process.and_then(|process| process.forwarder_port.try_into().ok()).unwrap_or_default();
+    AgentSpec { ip: ip.filter(|ip| **ip != *spec.hostname).map(Into::into), forwarder_port, ..spec }
 }
 
 fn process(process: Option<link::Process>) -> Result<Process, InvalidMessage> {
@@ -272,7 +274,7 @@ fn attach_of(attach: link::Attach, source: &Client) -> Result<Attach, InvalidMes
     Ok(Attach {
         agent: decode_id("agent", &attach.agent)?,
         nonce,
-        spec: with_ip(
+        spec: with_addresses(
             spec_conversion::agent_spec(&attach.info, &attach.version, &attach.capabilities)?,
             attach.process.as_ref(),
             source,

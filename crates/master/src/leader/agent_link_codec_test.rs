@@ -72,9 +72,13 @@ fn a_loopback_address_of_a_remote_agent_is_replaced_by_the_source_of_its_link() 
         let info = v1::AgentInfo { hostname: hostname.into(), ..Default::default() };
         let spec = spec_conversion::agent_spec(&info.encode_to_vec(), "1", &[]).unwrap();
         let process = link::Process { ip: ip.into(), ..Default::default() };
-        with_ip(spec, Some(&process), &Client { address: source.parse().unwrap(), peer: Default::default() })
-            .host()
-            .to_owned()
+        with_addresses(
+            spec,
+            Some(&process),
+            &Client { address: source.parse().unwrap(), peer: Default::default() },
+        )
+        .host()
+        .to_owned()
     };
     assert_eq!(host("a1", "10.0.0.7", "10.0.0.7"), "10.0.0.7");
     assert_eq!(host("a1", "10.0.0.7", "192.0.2.1"), "a1");

@@ -1,4 +1,4 @@
-//! Passes the names of changed stacks from the leader task to their schedulers.
+//! Passes the names of changed stacks from the leader task to their schedulers, and to the router.
 
 use std::{collections::BTreeSet, sync::Arc};
 

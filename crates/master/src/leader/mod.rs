@@ -16,6 +16,7 @@ pub(crate) mod queue_memory;
 mod refused_clients;
 pub(crate) mod requirements;
 pub(crate) mod reserve_shares;
+pub(crate) mod router;
 pub(crate) mod scheduler_streams;
 pub(crate) mod spec_conversion;
 mod term;
@@ -78,6 +79,7 @@ pub(crate) struct LeaderHandle {
     /// The metrics about the whole cluster, in the format of Prometheus. Empty at the start of the term.
     pub(crate) cluster_metrics: ArcSwap<String>,
     pub(crate) changed_stacks: ChangedStacks,
+    pub(crate) router: router::Router,
 }
 
 /// Message to the leader task.
@@ -157,6 +159,7 @@ impl LeaderHandle {
             allocation,
             cluster_metrics,
             changed_stacks: ChangedStacks::default(),
+            router: Default::default(),
         };
         (Arc::new(leader), messages)
     }

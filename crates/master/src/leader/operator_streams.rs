@@ -422,6 +422,15 @@ mod tests {
         assert_eq!(queue.push(&Bytes::from_static(b"x")), Err(CloseReason::TooSlow));
     }
 
+    #[test]
+    fn the_share_of_a_stream_is_in_addition_to_its_initial_records() {
+        let (queue, _unread) = queue([Bytes::from_static(b"state")], &QueueMemory::new(usize::MAX));
+        queue.push(&vec![0; BYTES_MAX / 16].into()).unwrap();
+        assert_eq!(queue.check_share(16), Ok(()));
+        queue.push(&Bytes::from_static(b"x")).unwrap();
+        assert_eq!(queue.check_share(16), Err(CloseReason::TooSlow));
+    }
+
     #[tokio::test]
     async fn unread_copies_of_the_state_have_a_common_limit() {
         let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());

@@ -80,6 +80,7 @@ pub(crate) fn agent_spec(info: &[u8], version: &str, capabilities: &[i32]) -> Re
         capabilities: base_capabilities().iter().chain(listed.iter()).collect(),
         version: version.into(),
         ip: None,
+        forwarder_port: 0,
         info: info.encode_to_vec().into(),
     })
 }

@@ -219,6 +219,7 @@ impl Term {
                 log_unreachable(&newest.state, &changes);
                 self.handles.counts.applied(&newest.state, &changes);
                 self.leader.changed_stacks.add(&changes);
+                self.leader.router.changed_stacks.add(&changes);
                 self.step(Input::Applied { index, changes, effects }, Some(index));
             }
             Event::Answered(id, Ok(CommandResult { index, outcome })) => {
@@ -273,6 +274,7 @@ impl Term {
                         .take(REPORTED_MAX)
                         .map(ToString::to_string)
                         .collect(),
+                    ..AgentHealth::default()
                 },
                 removals_held: self.removals_held,
                 failover_ends: self

@@ -61,6 +61,10 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         Leadership::Following { .. } => (report.leader.filter(reaches_quorum), None),
         Leadership::Electing { .. } => (None, None),
     };
+    let forwarders = match &*server.leadership.borrow() {
+        Leadership::Leading(leader) => leader.router.faults(),
+        _ => Vec::new(),
+    };
     let milliseconds_above = |time: Duration, limit| (time > limit).then_some(time.as_millis() as u64);
     let summarize = |own: &Vitals| MemberVitals {
         slow_write_ms: milliseconds_above(own.delay, SLOW_WRITE),
@@ -80,12 +84,16 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         lag_entries: member.lag_entries,
         vitals: vitals.get(&NodeId(member.node)).map(summarize),
     });
+    let is_leader_full = allocation.is_some() && server.consensus.shortage().is_some();
+    let mut allocation = allocation.as_deref().cloned().unwrap_or_default();
+    allocation.agents.is_leader_full = is_leader_full;
     Health {
         now_ms: now.0,
         term: report.term,
         leader,
         failures_tolerated: report.failures_tolerated.filter(|_| is_leading),
         members: members.collect(),
-        allocation: allocation.as_deref().cloned().unwrap_or_default(),
+        allocation,
+        forwarders,
     }
 }

@@ -9,6 +9,7 @@ mod allocation;
 mod audit;
 mod authority;
 pub(crate) mod cluster;
+pub(crate) mod discovery;
 mod error;
 mod frameworks;
 pub(crate) mod health;

@@ -17,11 +17,15 @@ impl Operator<'_> {
         &self,
         name: String,
         unix_user: Option<String>,
+        may_publish: Option<bool>,
     ) -> Result<pb::Team, ApiError> {
         self.authority()?;
         check_name(&name)?;
         unix_user.as_deref().map(check_account).transpose()?;
         self.secure(SecurityChange::AddTeam { name: name.clone(), unix_user }).await?;
+        if let Some(may_publish) = may_publish {
+            self.secure(SecurityChange::SetPublishing(name.clone(), may_publish)).await?;
+        }
         let removed = || ApiError::Conflict("another request has removed the team meanwhile".to_owned());
         self.teams(Some(name)).await?.pop().ok_or_else(removed)
     }
@@ -63,6 +67,7 @@ fn describe(security: &Security, only: Option<&str>) -> Vec<pb::Team> {
         pb::Team {
             name: team.name.clone(),
             unix_user: team.unix_user.clone(),
+            may_publish: Some(team.may_publish),
             members: members.iter().map(|name| (*name).to_owned()).collect(),
             warnings: team.conflicts(&acls, members, is_outsider),
         }

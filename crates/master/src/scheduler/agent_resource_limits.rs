@@ -140,8 +140,11 @@ mod tests {
 
     #[test]
     fn a_team_has_a_share_of_an_agent() {
-        let team =
-            |number| mesarch_types::team::Team { name: format!("r{number}"), unix_user: String::new() };
+        let team = |number| mesarch_types::team::Team {
+            name: format!("r{number}"),
+            unix_user: String::new(),
+            may_publish: false,
+        };
         let check = |teams: usize, count, label_bytes| {
             let rights = Rights { teams: (0..teams).map(team).collect(), read_access: None };
             ResourcesSize::for_caller(&reservations(count, label_bytes), &rights)

@@ -50,7 +50,7 @@ impl World {
         assert_eq!(self.apply(Command::BeginTerm(begin)), Outcome::TermBegun);
     }
 
-    fn apply(&mut self, command: Command) -> Outcome {
+    pub(crate) fn apply(&mut self, command: Command) -> Outcome {
         self.index += 1;
         let at = CommandStamp {
             index: self.index,
@@ -97,6 +97,7 @@ impl World {
             capabilities: AgentCapabilities::all(),
             version: "1".into(),
             ip: None,
+            forwarder_port: 0,
         };
         let link = Link { term: 1, serial };
         match self.apply(Command::RegisterAgent(RegisterAgent { nonce: [serial as u8; 16], spec, link })) {
@@ -107,8 +108,10 @@ impl World {
 
     /// Launches a task on a new agent and records its first update.
     pub(crate) fn task_with_update(&mut self, framework: &FrameworkId, status: Bytes) {
-        let (role, agent) = (Role::any(), self.agent(1));
-        let resources = parse_resources("cpus:1", &role).expect("resources");
+        let agent = self.agent(1);
+        let roles = &self.state.framework(framework).expect("subscribed").spec.roles;
+        let role = roles.iter().next().expect("a role").clone();
+        let resources = parse_resources("cpus:1", &Role::any()).expect("resources");
         let item = OfferItem {
             framework: framework.clone(),
             role: role.clone(),

@@ -17,6 +17,7 @@ use mesarch_security::{
     mac, password, random_bytes,
 };
 use mesarch_state::model::{Credential, Security, User, Verifier};
+use mesarch_types::team::Team;
 use mesarch_types::{WallMillis, acl::Permissions};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
@@ -316,11 +317,14 @@ impl Cache {
         let security = &*self.security;
         let has_same_acls =
             earlier.acls == security.acls && earlier.authority.is_some() == security.authority.is_some();
-        if has_same_acls && earlier.users.ptr_eq(&security.users) {
+        let has_same_teams = earlier.teams.ptr_eq(&security.teams);
+        if has_same_acls && has_same_teams && earlier.users.ptr_eq(&security.users) {
             return;
         }
         self.anonymous.take_if(|_| !has_same_acls).inspect(|anonymous| anonymous.outdated.cancel());
-        self.renew_users(|_| !has_same_acls);
+        let teams = security.teams.clone();
+        let has_changed = |team: &Team| teams.get(&team.name).is_none_or(|now| **now != *team);
+        self.renew_users(|known| !has_same_acls || known.permissions.rights().teams.iter().any(has_changed));
     }
 
     /// Renews the users that have changed, and those that `is_due` selects. Forgets removed users.

@@ -186,8 +186,9 @@ async fn a_wrong_password_is_refused_before_and_after_the_right_one_is_cached() 
     ] {
         assert_eq!(master.login(credential).await.err(), refusal);
     }
-    master.with_password("ann", "s2");
+    let new = master.with_password("ann", "s2");
     assert_eq!(master.login(&right).await.err(), Some(Invalid));
+    assert_eq!(master.login(&new).await.err(), None);
 }
 
 #[tokio::test]
@@ -213,7 +214,8 @@ async fn a_password_that_is_replaced_during_its_check_is_refused_and_not_cached(
 async fn guesses_are_limited_but_do_not_lock_out_a_token() {
     let master = Fixture::new(SecurityMode::Required);
     let (ann, bob) = (master.with_token("ann", false), master.with_password("bob", "s1"));
-    for _ in 0..ATTEMPTS_MAX {
+    // After a success, the limit is 1000 failures.
+    for _ in 0..2000 {
         master.login(&bob).await.expect("right passwords do not count");
     }
     master.fail_until_limited(&Credential::Token(UserToken::generate("ann"))).await;
@@ -235,6 +237,16 @@ async fn a_repeated_wrong_password_does_not_lock_out_the_right_one() {
     let right = master.with_password("ann", "s1");
     for _ in 0..ATTEMPTS_MAX {
         master.login(&basic("ann", "old")).await.unwrap_err();
+    }
+    assert!(master.login(&right).await.is_ok());
+}
+
+#[tokio::test]
+async fn wrong_tokens_do_not_lock_out_the_password() {
+    let master = Fixture::new(SecurityMode::Required);
+    let right = master.with_password("ann", "s1");
+    for _ in 0..ATTEMPTS_MAX {
+        master.login(&Credential::Token(UserToken::generate("ann"))).await.unwrap_err();
     }
     assert!(master.login(&right).await.is_ok());
 }
@@ -321,6 +333,20 @@ async fn new_acls_replace_the_cached_permissions() {
         before.outdated.is_cancelled() && !before.revoked.is_cancelled() && !admin.outdated.is_cancelled()
     );
     assert!(!may_drain(&master.login(&ann).await.unwrap()));
+}
+
+#[tokio::test]
+async fn a_changed_team_replaces_the_cached_permissions_of_its_members() {
+    let master = Fixture::new(SecurityMode::Required);
+    let ann = master.with_token("ann", false);
+    master.change(|security| {
+        _ = Arc::make_mut(security.users.get_mut("ann").unwrap()).teams.insert("shop".into())
+    });
+    for may_publish in [false, true, false] {
+        let team = mesarch_types::team::Team { name: "shop".into(), unix_user: "www".into(), may_publish };
+        master.change(|security| drop(security.teams.insert("shop".into(), Arc::new(team))));
+        assert_eq!(master.login(&ann).await.unwrap().permissions.rights().teams[0].may_publish, may_publish);
+    }
 }
 
 #[tokio::test]

@@ -52,6 +52,13 @@ pub(crate) enum Forbidden {
     StackOfOthers,
     #[error("Not authorized: the volume {0} belongs to a stack of another team; give yours another name")]
     VolumeOfOthers(String),
+    #[error(
+        "Not authorized: ports on every agent and labels for Traefik need the permission publish_services for {0}; an \
+         administrator grants it with `mesarch team add TEAM --publish`"
+    )]
+    Publishing(Role),
+    #[error("external_links: there is no service {0}, or you may not change its stack")]
+    Link(String),
     #[error("services.{0}: {1}")]
     InService(String, Box<Self>),
 }

@@ -373,7 +373,7 @@ fn only_a_master_names_the_address_of_another_client() {
 
 /// Returns the user `ann` as a member of the team `shop`, whose Unix user is `www`.
 fn member(permissive: bool) -> Caller {
-    let teams = vec![Team { name: "shop".to_owned(), unix_user: "www".to_owned() }];
+    let teams = vec![Team { name: "shop".to_owned(), unix_user: "www".to_owned(), may_publish: false }];
     ann(&Acls { permissive, ..Acls::default() }
         .permissions_with(Some("ann"), Rights { teams, read_access: None }))
 }
@@ -455,6 +455,26 @@ fn a_member_stops_and_explains_only_frameworks_of_the_team() {
             check_command(&caller, &world.state, &Command::Teardown(Teardown { framework: id.clone() })),
         ];
         assert_eq!(results.map(|result| result.is_ok()), [is_allowed; 3], "{roles:?}");
+    }
+}
+
+#[test]
+fn seeing_a_framework_is_not_enough_to_explain_it() {
+    let mut world = World::new();
+    let id = world.subscribe(framework(Some("bob"), &["shop"]));
+    let viewer = ann(&except(false, &[(ViewFramework, None)]));
+    assert!(check_may_explain(&viewer, world.state.framework(&id)).is_err());
+}
+
+#[test]
+fn work_in_the_role_of_a_team_needs_the_permission_for_that_role() {
+    let mut world = World::new();
+    let id = world.subscribe(framework(Some("ann"), &["shop"]));
+    world.task_with_update(&id, "status".into());
+    for (team, grants) in [("blog", &[][..]), ("shop", &[(RegisterFramework, Some("shop"))])] {
+        world.apply(Command::Secure(SecurityChange::AddTeam { name: team.into(), unix_user: None }));
+        let known = world.state.framework(&id).unwrap();
+        needs(grants, |permissions| check_work_of_teams(permissions, &world.state, known));
     }
 }
 

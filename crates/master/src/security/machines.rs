@@ -1,6 +1,6 @@
 //! Decides whether a master or agent may join, and whether the key of an agent is valid. TLS has proved all keys.
 
-use mesarch_security::{Fingerprint, Secret};
+use mesarch_security::{Fingerprint, Secret, SecurityMode};
 use mesarch_state::{
     model::{AgentKey, Revocation, Security},
     outcome::SecurityError,
@@ -28,6 +28,21 @@ pub(crate) struct Applicant {
 /// Returns the record of an agent's key, unless the key is unknown or revoked.
 pub(crate) fn valid_agent_key(security: &Security, key: Fingerprint) -> Option<&AgentKey> {
     security.agent_keys.get(&key.0).filter(|known| known.revocation.is_none())
+}
+
+/// Returns the nonce of the agent that calls with this key. Only while security is not required, a caller without a known key
+/// may claim a nonce.
+pub(crate) fn agent_of_call(
+    security: &Security,
+    mode: SecurityMode,
+    key: Option<Fingerprint>,
+    claimed: &[u8],
+) -> Option<[u8; 16]> {
+    match (mode, key.filter(|key| security.agent_keys.contains_key(&key.0))) {
+        (_, Some(key)) => valid_agent_key(security, key).map(|key| key.nonce),
+        (SecurityMode::Required, None) => None,
+        (SecurityMode::Optional | SecurityMode::Off, None) => claimed.try_into().ok(),
+    }
 }
 
 /// Returns true if the machine is an agent that has joined with this key. It gets new certificates without a token.
@@ -197,6 +212,17 @@ mod tests {
         assert_eq!(check(&with_master("removed"), 2, Some(KEY), NOW), Err(InvalidToken));
         security.node_ids.insert(2, Arc::new(NodeIdStatus::Retired));
         assert_eq!(check(&security, 2, Some(KEY), NOW), Err(NodeIdRetired(2)));
+    }
+
+    #[test]
+    fn a_call_belongs_to_the_agent_of_its_valid_key() {
+        use SecurityMode::{Optional, Required};
+        let call = |revocation, mode, key| agent_of_call(&with_agent(revocation), mode, key, &[2; 16]);
+        assert_eq!(call(None, Required, Some(KEY)), Some(NONCE));
+        assert_eq!(call(None, Required, Some(OTHER_KEY)), None);
+        assert_eq!(call(None, Required, None), None);
+        assert_eq!(call(Some(Revocation::Replaced), Optional, Some(KEY)), None);
+        assert_eq!(call(None, Optional, Some(OTHER_KEY)), Some([2; 16]));
     }
 
     #[test]

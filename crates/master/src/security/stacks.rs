@@ -4,15 +4,16 @@
 use std::collections::BTreeSet;
 
 use mesarch_mesos_api::team;
-use mesarch_services_core::template_task;
+use mesarch_services_core::{template_task, traefik};
 use mesarch_state::{
-    State,
+    State, Viewer,
     command::StackChange,
-    model::stack::{Stack, Template},
+    model::stack::{ServiceSpec, Stack, Template},
 };
 use mesarch_types::{
     Role,
-    acl::{Action, Denied, Permissions},
+    acl::{Action, Denied, Permissions, effective_user},
+    team::ReadAccess,
 };
 
 use super::authorization::{Forbidden, check_task};
@@ -49,9 +50,10 @@ pub(crate) fn check_stack_change(
         check_template(permissions, state, owner, template).map_err(|forbidden| forbidden.in_service(name))
     };
     let new = change.revision();
-    new.iter()
-        .flat_map(|revision| &revision.services)
-        .try_for_each(|(name, spec)| check(name, &spec.template))?;
+    new.iter().flat_map(|revision| &revision.services).try_for_each(|(name, spec)| {
+        check_network(permissions, owner.0, spec).map_err(|forbidden| forbidden.in_service(name))?;
+        check(name, &spec.template)
+    })?;
     // Older revisions can start too: in repairs, and in all slots after an update has failed.
     let Some(stack) = stack else { return Ok(()) };
     for (name, service) in
@@ -64,6 +66,36 @@ pub(crate) fn check_stack_change(
             .try_for_each(|spec| check(name, &spec.template))?;
     }
     Ok(())
+}
+
+/// Checks that the caller may publish the service, and may change the stacks to which it links.
+fn check_network(permissions: &Permissions, role: &Role, spec: &ServiceSpec) -> Result<(), Forbidden> {
+    if !spec.published.is_empty() || traefik::has_labels(spec) {
+        permissions
+            .check(Action::PublishService, Some(role.as_str()))
+            .map_err(|_| Forbidden::Publishing(role.clone()))?;
+    }
+    spec.template.links.values().try_for_each(|link| check_link(permissions, &link.service, Some(&link.role)))
+}
+
+/// `role` is that of the link's stack; `None` if it does not exist. The error does not reveal which it is.
+pub(crate) fn check_link(
+    permissions: &Permissions,
+    service: &str,
+    role: Option<&Role>,
+) -> Result<(), Forbidden> {
+    let is_allowed = role.is_some_and(|role| permissions.allows(Action::ManageStack, Some(role.as_str())));
+    if is_allowed { Ok(()) } else { Err(Forbidden::Link(service.to_owned())) }
+}
+
+/// Returns true if the caller gets the addresses of a stack's instances.
+pub(crate) fn may_discover(permissions: &Permissions, state: &State, stack: &Stack) -> bool {
+    let sees_instances = state.framework(&stack.framework).is_some_and(|framework| {
+        let user = Some(effective_user(&framework.spec.user));
+        Viewer(permissions).sees_framework(framework)
+            && permissions.allows_in(Action::ViewTask, user, [stack.role.as_str()])
+    });
+    sees_instances || permissions.rights().read_access == Some(ReadAccess::Metrics)
 }
 
 fn check_template(

@@ -1,5 +1,6 @@
 //! Translates between protocols and operations. Nothing here decides what a request does.
 
+pub(crate) mod dns;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod maintenance_codec;

@@ -169,8 +169,6 @@ async fn scheduled_maintenance_sends_inverse_offers() {
         (status["draining_machines"][0]["statuses"][0]["status"] == "ACCEPT").then_some(())
     })
     .await;
-    let drained = call(address, "DRAIN_AGENT", of(&agent.id)).await;
-    assert_eq!(drained.status, 400, "{}", drained.text());
 
     let down = json!([here]).to_string();
     assert_eq!(request(address, "POST", "/machine/down", &[], b"[]").await.status, 400);

@@ -304,6 +304,7 @@ async fn reflection_lists_exactly_the_served_services() {
         "mesarch.api.Operator",
         "mesarch.api.Scheduler",
         "mesarch.cluster.Cluster",
+        "mesarch.forwarder.Routes",
         "mesarch.link.AgentLink",
         "mesarch.security.Machines",
         "mesarch.security.Security",

@@ -110,7 +110,7 @@ impl Cluster {
             cluster.masters.push(cluster.node(name, master.client, arguments));
         }
         for (index, address) in ports.agents.iter().enumerate() {
-            cluster.agents.push(cluster.agent(*address, task_ports(index, ports.agents.len()).as_slice()));
+            cluster.agents.push(cluster.agent(*address, task_ports(index, ports.agents.len()).as_slice())?);
         }
         match &cluster.config {
             Some(config) => {
@@ -124,24 +124,25 @@ impl Cluster {
 
     /// Starts an additional agent with `flags` on a free port. Only for a cluster without security.
     pub(crate) fn add_agent(&mut self, flags: &[String]) -> Result<()> {
-        let mut agent = self.agent(free_address()?, flags);
+        let mut agent = self.agent(free_address()?, flags)?;
         agent.start()?;
         self.agents.push(agent);
         Ok(())
     }
 
-    fn agent(&self, address: SocketAddr, flags: &[String]) -> Node {
+    fn agent(&self, address: SocketAddr, flags: &[String]) -> Result<Node> {
         let name = format!("agent-{}", self.agents.len() + 1);
         let mut arguments = vec![
             "agent".to_owned(),
             format!("--master={}", self.master_addresses().join(",")),
             format!("--listen={address}"),
+            format!("--forwarder-port={}", free_address()?.port()),
             format!("--work-dir={}", self.dir().join(&name).display()),
         ];
         // Every Mesos client must work at once with a local cluster.
         arguments.extend(self.config.is_none().then(|| "--executor-auth=optional".to_owned()));
         arguments.extend_from_slice(flags);
-        self.node(name, address, arguments)
+        Ok(self.node(name, address, arguments))
     }
 
     fn node(&self, name: String, address: SocketAddr, mut arguments: Vec<String>) -> Node {

@@ -188,8 +188,17 @@ struct AgentInfoRef {
 }
 
 pub(super) fn slave(agent: &Agent, full: bool) -> SlaveView<'_> {
-    let AgentSpec { hostname, port, total: _, attributes: _, capabilities, version, info, ip: _ } =
-        &*agent.spec;
+    let AgentSpec {
+        hostname,
+        port,
+        total: _,
+        attributes: _,
+        capabilities,
+        version,
+        info,
+        ip: _,
+        forwarder_port: _,
+    } = &*agent.spec;
     let total = &agent.total();
     // The master has encoded this message, so it is valid.
     let info = AgentInfoRef::decode(info.clone()).unwrap_or_default();

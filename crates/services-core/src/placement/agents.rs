@@ -1,6 +1,6 @@
-//! The agents on which an instance may run, whatever their free resources are.
+//! The agents on which an instance may run.
 
-use std::rc::Rc;
+use std::{ops::Range, rc::Rc};
 
 use mesarch_state::model::{
     Agent,
@@ -21,6 +21,15 @@ fn narrow<'a>(
 ) -> Result<Vec<&'a Agent>, WaitReason> {
     agents.retain(|agent| test(agent));
     if agents.is_empty() { Err(reason) } else { Ok(agents) }
+}
+
+/// The time for which instances avoid an agent: from shortly before its maintenance window until the end.
+fn leaving_time(agent: &Agent) -> Option<Range<WallMillis>> {
+    let window = agent.unavailability?;
+    let millis = |nanos: i64| u64::try_from(nanos / 1_000_000).unwrap_or_default();
+    let end =
+        window.duration_ns.map_or(u64::MAX, |duration| millis(window.start_ns.saturating_add(duration)));
+    Some(WallMillis(millis(window.start_ns).saturating_sub(MAINTENANCE_LEAD.0))..WallMillis(end))
 }
 
 impl<'a> Reconciler<'a, '_> {
@@ -49,6 +58,11 @@ impl<'a> Reconciler<'a, '_> {
         agent.is_active() && has_cpus && self.context.state.is_whitelisted(agent)
     }
 
+    /// A full agent keeps its global slots, which then wait.
+    fn takes_launches(&self, agent: &Agent) -> bool {
+        self.is_usable(agent) && !self.context.full.contains(agent.id.as_str())
+    }
+
     /// The agents of those volumes of a definition that have one.
     pub(crate) fn pins<'s>(&'s self, spec: &'s ServiceSpec) -> impl Iterator<Item = &'a AgentId> + 's {
         let volumes = spec.template.volumes.iter().filter(|_| !spec.is_global);
@@ -56,6 +70,21 @@ impl<'a> Reconciler<'a, '_> {
             let stored = self.context.state.volume_pin(volume).map(|pin| &pin.agent);
             stored.or_else(|| self.context.cluster.new_pins.get(volume.as_str()).copied())
         })
+    }
+
+    /// The definitions that must run on one agent with this one: they share a volume with it, directly or through each other.
+    fn volume_group(&self, spec: &'a ServiceSpec) -> Vec<&'a ServiceSpec> {
+        let newest = self.context.stack.revisions.values().next_back();
+        let specs = newest.into_iter().flat_map(|revision| revision.services.values()).map(|other| &**other);
+        let mut rest: Vec<_> = specs.filter(|other| !other.is_global).collect();
+        let (mut group, mut visited) = (vec![spec], 0);
+        while let Some(member) = group.get(visited).copied() {
+            group.extend(
+                rest.extract_if(.., |other| !other.template.volumes.is_disjoint(&member.template.volumes)),
+            );
+            visited += 1;
+        }
+        group
     }
 
     pub(crate) fn is_misplaced(&mut self, instance: &Instance, spec: &ServiceSpec) -> bool {
@@ -82,17 +111,8 @@ impl<'a> Reconciler<'a, '_> {
     }
 
     /// Returns true from shortly before the agent's maintenance window until its end.
-    fn is_going_down(&mut self, agent: &Agent) -> bool {
-        let Some(window) = agent.unavailability else { return false };
-        let millis = |nanos: i64| u64::try_from(nanos / 1_000_000).unwrap_or_default();
-        let from = WallMillis(millis(window.start_ns).saturating_sub(MAINTENANCE_LEAD.0));
-        if self.context.wall < from {
-            self.context.poll_at(from);
-            return false;
-        }
-        window
-            .duration_ns
-            .is_none_or(|duration| self.context.wall.0 < millis(window.start_ns.saturating_add(duration)))
+    pub(super) fn is_going_down(&self, agent: &Agent) -> bool {
+        leaving_time(agent).is_some_and(|time| time.contains(&self.context.wall))
     }
 
     /// Returns true if the instance's machine goes down soon, and a suitable one does not.
@@ -102,11 +122,33 @@ impl<'a> Reconciler<'a, '_> {
         slot: &Slot,
         spec: &'a ServiceSpec,
     ) -> bool {
-        self.context.state.agent(&instance.agent).is_some_and(|agent| self.is_going_down(agent))
-            && self.eligible(slot, spec).is_ok_and(|agents| !self.is_going_down(agents[0]))
+        let Some(time) = self.context.state.agent(&instance.agent).and_then(leaving_time) else {
+            return false;
+        };
+        if self.context.wall < time.start {
+            self.context.poll_at(time.start);
+        }
+        time.contains(&self.context.wall)
+            && self.eligible(slot, spec).is_ok_and(|agents| {
+                let staying = &agents[..agents.partition_point(|agent| !self.is_going_down(agent))];
+                self.context.cluster.check_size(staying, &spec.template).is_ok()
+            })
     }
 
-    /// The active agents that match and have the volumes; at least one. Those that go down soon count only if all do.
+    /// Returns a spare agent that has room for an instance now. With `must_stay`, those that go down soon do not count.
+    pub(crate) fn agent_with_room(
+        &mut self,
+        slot: &Slot,
+        spec: &'a ServiceSpec,
+        must_stay: bool,
+    ) -> Result<&'a Agent, WaitReason> {
+        let agents = narrow(self.spare_agents(slot, spec)?, WaitReason::LimitPerAgent, |agent| {
+            !(must_stay && self.is_going_down(agent))
+        })?;
+        self.context.cluster.first_with_room(&agents, &spec.template)
+    }
+
+    /// The active agents that match and have the volumes; at least one. Those that go down soon come last.
     pub(crate) fn eligible(
         &mut self,
         slot: &Slot,
@@ -114,24 +156,33 @@ impl<'a> Reconciler<'a, '_> {
     ) -> Result<Rc<[&'a Agent]>, WaitReason> {
         self.context.poll_after(AGENTS_POLL);
         let state = self.context.state;
-        let required: Vec<_> = self.pins(spec).cloned().chain(slot.agent.clone()).collect();
+        let mut required: Vec<_> = self.pins(spec).cloned().chain(slot.agent.clone()).collect();
+        let has_new_volumes = required.is_empty() && !spec.template.volumes.is_empty();
+        let group = if has_new_volumes { self.volume_group(spec) } else { Vec::new() };
+        required.extend(group.iter().find_map(|member| self.pins(member).next()).cloned());
         if let Some(only) = required.first() {
+            if required.iter().any(|id| id != only) {
+                return Err(WaitReason::VolumesApart);
+            }
             let reason = if spec.is_global { WaitReason::Constraints } else { WaitReason::Volume };
-            let fits = |agent: &Agent| {
-                self.is_usable(agent) && required.iter().all(|id| id == only) && self.matches(agent, spec)
-            };
+            let fits = |agent: &Agent| self.takes_launches(agent) && self.matches(agent, spec);
             return narrow(Vec::from_iter(state.agent(only)), reason, fits).map(Rc::from);
         }
         if let Some(known) = self.eligible_cache.get(&spec.template.fingerprint) {
             return known.clone();
         }
-        let active = narrow(state.agents().collect(), WaitReason::NoAgent, |agent| self.is_usable(agent));
+        let active =
+            narrow(state.agents().collect(), WaitReason::NoAgent, |agent| self.takes_launches(agent));
         let matching = active
             .and_then(|agents| narrow(agents, WaitReason::Constraints, |agent| self.matches(agent, spec)));
-        let staying = matching.map(|agents| {
-            narrow(agents.clone(), WaitReason::NoAgent, |agent| !self.is_going_down(agent)).unwrap_or(agents)
+        let sorted = matching.map(|agents| {
+            // The first user of a volume chooses the agent for the others too.
+            let suits_all = |agent| group.iter().all(|member| self.matches(agent, member));
+            let mut agents = narrow(agents.clone(), WaitReason::Constraints, suits_all).unwrap_or(agents);
+            agents.sort_by_key(|agent| self.is_going_down(agent));
+            Rc::from(agents)
         });
-        self.eligible_cache.entry(spec.template.fingerprint).or_insert(staying.map(Rc::from)).clone()
+        self.eligible_cache.entry(spec.template.fingerprint).or_insert(sorted).clone()
     }
 
     /// The eligible agents that may get a further instance of the service; at least one.

@@ -128,6 +128,24 @@ impl<'a> Cluster<'a> {
         first.or_else(|reason| results.find(Result::is_ok).unwrap_or(Err(reason)))
     }
 
+    /// Returns the agent if an instance fits into its unused resources and the `released` ones.
+    pub(crate) fn check_fit(
+        &mut self,
+        agent: &'a Agent,
+        template: &Template,
+        released: &Resources,
+    ) -> Result<&'a Agent, WaitReason> {
+        allocate(0, &self.unused(agent).saturating_add(released), template).map(|_| agent)
+    }
+
+    /// Returns true if an agent is large enough for an instance, and has its fixed ports free or among `released`.
+    pub(crate) fn has_ports_for(&mut self, agent: &'a Agent, template: &Template, released: &[u16]) -> bool {
+        let mut needed =
+            template.ports.iter().filter_map(|port| port.host).filter(|port| !released.contains(port));
+        needed.all(|port| find_port(self.unused(agent), Some(port), 0).is_some())
+            && self.check_size(&[agent], template).is_ok()
+    }
+
     /// Takes the resources of an instance out of the offers of an agent.
     pub(super) fn take_offered(&mut self, agent: &'a Agent, template: &Template) -> Option<Allocation> {
         let seed = self.port_seed(agent);
@@ -148,13 +166,28 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Sets aside what the successor of a stopping instance needs besides the resources that this one releases.
+    pub(crate) fn set_aside(&mut self, agent: &'a Agent, template: &Template, released: &Resources) {
+        if let Ok(allocation) = allocate(0, &self.unused(agent).saturating_add(released), template) {
+            self.use_up(agent, &allocation.resources.saturating_sub(released));
+        }
+    }
+
     fn use_up(&mut self, agent: &'a Agent, resources: &Resources) {
         let unused = self.unused(agent);
         *unused = unused.saturating_sub(resources);
     }
 
-    /// Returns true if the role's tasks and reservations leave too little of its quota.
-    pub(super) fn exceeds_quota(&self, template: &Template) -> bool {
+    /// Returns true if the role's tasks and reservations, except `released`, leave too little quota for an instance on this agent.
+    pub(crate) fn exceeds_quota(
+        &mut self,
+        agent: &'a Agent,
+        template: &Template,
+        released: &Resources,
+    ) -> bool {
+        // Reservations count against the quota already.
+        let reserved = self.unused(agent).filter(|resource| resource.reserved_role().is_some());
+        let added = template.resources.saturating_sub(&reserved.quantities());
         let team = Role::from(self.role.top_level());
         let Some((quota, consumed)) = self.state.quota(&team).zip(self.state.consumed(&team)) else {
             return false;
@@ -165,9 +198,8 @@ impl<'a> Cluster<'a> {
                 used.saturating_sub(&offer.resources.filter(Resource::counts_in_quota).quantities())
             })
         });
-        let needed = used.saturating_add(&template.resources);
-        template
-            .resources
+        let needed = used.saturating_sub(&released.quantities()).saturating_add(&added);
+        added
             .iter()
             .any(|(name, _)| quota.limits().get_exact(name).is_some_and(|limit| needed.get(name) > limit))
     }

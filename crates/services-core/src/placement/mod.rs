@@ -16,7 +16,7 @@ use mesarch_state::{
         stack::{ServiceSpec, Slot, SlotId, WaitReason},
     },
 };
-use mesarch_types::{AgentId, AttributeValue, Millis, TaskState};
+use mesarch_types::{AgentId, AttributeValue, Millis, Resources, TaskState};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub(crate) use cluster::Cluster;
@@ -173,11 +173,16 @@ impl<'a> Reconciler<'a, '_> {
         self.rank(&mut agents, opening.slot, spread);
         let (takes_any, may_launch) =
             (self.takes_any_offer(opening.slot), self.context.step.launches.len() < LAUNCHES_MAX);
+        let staying = agents.partition_point(|agent| !self.is_going_down(agent));
         let cluster = &mut self.context.cluster;
         // The stack asks for offers even if nothing is free, so that it gets its share of what becomes free.
         let best = cluster
             .first_with_room(&agents, template)
             .inspect_err(|_| cluster.ask(name, opening.id, template, &agents))?;
+        // Machines that go down soon are only the last resort.
+        if agents[..staying].iter().any(|agent| agent.id == best.id) {
+            agents.truncate(staying);
+        }
         let acceptable = if takes_any { &agents[..] } else { std::slice::from_ref(&best) };
         let offered = acceptable
             .iter()
@@ -185,8 +190,9 @@ impl<'a> Reconciler<'a, '_> {
             .find_map(|agent| Some((*agent, cluster.take_offered(agent, template)?)));
         let Some((agent, allocation)) = offered else {
             cluster.ask(name, opening.id, template, acceptable);
+            let exceeds_quota = cluster.exceeds_quota(best, template, &Resources::default());
+            let reason = if exceeds_quota { WaitReason::Quota } else { WaitReason::Offer };
             cluster.expect(best, template);
-            let reason = if cluster.exceeds_quota(template) { WaitReason::Quota } else { WaitReason::Offer };
             self.occupy(best, spec);
             self.wait(opening.id, reason);
             return Ok(best);
@@ -221,6 +227,7 @@ impl<'a> Reconciler<'a, '_> {
             let is_scarce = agent.spec.total.size_of("gpus").0 > 0;
             let load = (is_scarce, agent.tasks.len().checked_ilog2(), !agent.offers.is_empty());
             (
+                self.is_going_down(agent),
                 quality,
                 !self.context.cluster.has_offer(agent),
                 load,

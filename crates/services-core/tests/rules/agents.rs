@@ -117,22 +117,26 @@ fn rule_16_the_deadline_kills_the_rest_even_in_a_paused_stack() {
     }
 }
 
+/// Plans a window without an end for the first `hosts` machines.
+fn schedule_maintenance(cluster: &mut Cluster, hosts: u8, in_seconds: i64) -> &mut Cluster {
+    let machines = (0..hosts)
+        .map(|number| MachineId { hostname: format!("node{number}").into(), ip: "".into() })
+        .collect();
+    let unavailability = Unavailability {
+        start_ns: (cluster.simulation.wall.0 as i64 + in_seconds * 1000) * 1_000_000,
+        duration_ns: None,
+    };
+    cluster.apply(Command::SetSchedule(SetSchedule { windows: vec![Window { machines, unavailability }] }));
+    cluster
+}
+
 #[test]
 fn instances_leave_ten_minutes_before_maintenance_unless_all_machines_go_down() {
     for (hosts, expected) in [(1, &["3000 +web.1 v1", "3010 -web.1 v1"][..]), (2, &[])] {
         let mut cluster = Cluster::new(1);
         cluster.deploy(&[service("web", "v1", 1)]).run(60);
         cluster.add_agent();
-        let machines = (0..hosts)
-            .map(|number| MachineId { hostname: format!("node{number}").into(), ip: "".into() })
-            .collect();
-        let unavailability = Unavailability {
-            start_ns: (cluster.simulation.wall.0 as i64 + 3_600_000) * 1_000_000,
-            duration_ns: None,
-        };
-        cluster
-            .apply(Command::SetSchedule(SetSchedule { windows: vec![Window { machines, unavailability }] }));
-        assert_eq!(cluster.run(4000), expected);
+        assert_eq!(schedule_maintenance(&mut cluster, hosts, 3600).run(4000), expected);
     }
 }
 
@@ -235,7 +239,7 @@ fn a_quota_limits_instances_and_their_memory_even_if_it_is_newer_than_the_revisi
 }
 
 /// Restores `backup`, and attaches the agents with what they run in `present`.
-fn restore(mut backup: Cluster, present: &Cluster) -> Cluster {
+pub(crate) fn restore(mut backup: Cluster, present: &Cluster) -> Cluster {
     backup.simulation.state.forget_streams();
     backup.simulation.state.drop_outdated_requests();
     (backup.simulation.index, backup.simulation.wall) =
@@ -508,4 +512,189 @@ fn a_global_update_does_not_succeed_while_all_agents_are_deactivated() {
     }
     cluster.deploy(&[global(web("v2"))]).run(60);
     assert_eq!(cluster.phase("web"), Phase::Updating);
+}
+
+fn on_port(host: u32, service: pb::Service) -> pb::Service {
+    let ports = vec![pb::Port { host, ..Default::default() }];
+    pb::Service { ports, shutdown_delay_ms: Some(0), ..service }
+}
+
+#[test]
+fn rule_4_an_agent_without_the_fixed_port_is_no_spare_agent() {
+    for ports in ["31000-31009", "80-80"] {
+        let mut cluster = Cluster::new(1);
+        cluster.add_agent_with(&format!("cpus:4;mem:4096;ports:[{ports}]"));
+        let both = |port, program| {
+            [on_port(port, service("web", program, 1)), in_rack("2", on_port(80, service("db", "v1", 1)))]
+        };
+        cluster.deploy(&both(80, "v1")).run(60);
+        assert_eq!(cluster.deploy(&both(80, "v2")).run(60), ["0 -web.1 v1", "0 +web.1 v2"]);
+    }
+}
+
+#[test]
+fn rule_4_nothing_stops_first_for_a_port_that_another_service_holds() {
+    let both = |port| [on_port(port, service("web", "v1", 1)), on_port(80, service("db", "v1", 1))];
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&both(31_000)).run(60);
+    assert_eq!(cluster.deploy(&both(80)).run(700), [""; 0]);
+}
+
+/// A cluster whose first agent runs the stop-first service `web`, and whose second agent is full.
+fn without_room() -> Cluster {
+    let update = Some(pb::Update { stop_first: true, ..Default::default() });
+    let mut cluster = Cluster::new(1);
+    let services = [pb::Service { update, ..service("web", "v1", 1) }, in_rack("2", service("db", "v1", 4))];
+    cluster.deploy(&services).run(20);
+    cluster.add_agent();
+    cluster.run(60);
+    cluster
+}
+
+#[test]
+fn rule_16_an_instance_stops_first_only_if_another_agent_has_room() {
+    for is_drain in [false, true] {
+        let mut cluster = without_room();
+        if is_drain {
+            cluster.drain(&cluster.agents[0].clone());
+        } else {
+            schedule_maintenance(&mut cluster, 1, 0);
+        }
+        assert_eq!(cluster.run(60), [""; 0]);
+        cluster.change(StackChange::Scale("db".into(), 3)).run(60);
+        assert_eq!(per_agent(&cluster, "web"), [0, 1]);
+    }
+}
+
+#[test]
+fn rule_16_a_repair_uses_a_machine_that_goes_down_if_no_other_has_room() {
+    let mut cluster = without_room();
+    assert_eq!(schedule_maintenance(&mut cluster, 1, 0).crash("web").run(60), ["1 +web.1 v1"]);
+}
+
+#[test]
+fn rule_16_a_machine_in_the_maintenance_schedule_can_be_drained() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[with_volume(service("db", "v1", 1))]).run(60);
+    let agent = cluster.agents[0].clone();
+    assert_eq!(schedule_maintenance(&mut cluster, 1, 0).drain(&agent).run(60), ["0 -db.1 v1"]);
+}
+
+#[test]
+fn rule_16_a_drain_can_be_taken_back_while_an_instance_stops() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[service("web", "hang", 1), with_volume(service("db", "v1", 1))]).run(60);
+    let agent = cluster.agents[0].clone();
+    cluster.drain(&agent);
+    while cluster.simulation.step(SHOP).1 {}
+    assert!(cluster.task("web").kill.is_some());
+    cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
+    assert_eq!(cluster.run(60), ["0 +web.1 hang"]);
+}
+
+#[test]
+fn rule_7_a_rollback_does_not_wait_for_a_slot_that_the_update_has_not_changed() {
+    let limited = |program| [pb::Service { max_replicas_per_node: 1, ..web(program) }];
+    let mut cluster = Cluster::with(&limited("v1"));
+    cluster.lose(&cluster.task("web.1").agent);
+    assert!(cluster.deploy(&limited("v2")).run(601).is_empty());
+    assert_eq!(cluster.phase("web"), Phase::RolledBack);
+}
+
+#[test]
+fn rule_19_a_task_that_began_after_the_backup_gets_a_run() {
+    let hourly = pb::Job { schedule: "@hourly".into(), ..Default::default() };
+    let mut present = Cluster::with(&[pb::Service { replicas: Some(2), ..job("report", "slow", hourly) }]);
+    let backup = present.clone();
+    present.change(StackChange::RunJob("report".into())).run(5);
+    present.report(&present.task("report.2"), TaskState::Finished, None);
+    let mut cluster = restore(backup, &present);
+    assert!(cluster.change(StackChange::Resume).run(60).is_empty());
+    assert_eq!(cluster.change(StackChange::StopRuns("report".into(), None)).run(0), ["0 -report.1 slow"]);
+}
+
+#[test]
+fn rule_4_a_global_instance_with_a_volume_waits_for_the_earlier_one_on_its_agent() {
+    let log = pb::Service { shutdown_delay_ms: Some(8000), ..global(with_volume(service("log", "v1", 1))) };
+    let mut cluster = Cluster::with(&[log]);
+    let agent = cluster.task("log.1").agent;
+    cluster.drain(&agent).run(2);
+    cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
+    assert_eq!(cluster.run(60), ["6 -log.1 v1", "6 +log.4 v1"]);
+}
+
+#[test]
+fn rule_12_volumes_that_a_service_needs_together_get_one_agent() {
+    let mounting = |names: &[&str], service| {
+        let volume = |name: &&str| {
+            let source = json!({"type": "DOCKER_VOLUME", "docker_volume": {"name": name}});
+            json!({"mode": "RW", "container_path": format!("/{name}"), "source": source})
+        };
+        in_docker(service, names.iter().map(volume).collect())
+    };
+    let yearly = |name| job(name, "exit", pb::Job { schedule: "@yearly".into(), ..Default::default() });
+    for rack in ["1", "2"] {
+        let mut cluster = Cluster::with(&[
+            mounting(&["a"], service("app", "v1", 1)),
+            mounting(&["a", "b"], yearly("backup")),
+            mounting(&["b", "c"], yearly("copy")),
+            mounting(&["c"], in_rack(rack, service("db", "v1", 1))),
+        ]);
+        assert_eq!(cluster.task("app").agent, cluster.task("db").agent);
+        let other = cluster.agents.iter().find(|agent| **agent != cluster.task("db").agent).unwrap().clone();
+        cluster.change(StackChange::AssignVolume("b".into(), other));
+        cluster.change(StackChange::RunJob("backup".into())).run(1);
+        assert!(cluster.waits("backup")[0].to_string().contains("different agents"));
+    }
+}
+
+#[test]
+fn rule_4_nothing_stops_first_on_an_agent_that_is_full() {
+    let db = |program| [with_volume(service("db", program, 1))];
+    let mut cluster = Cluster::with(&db("v1"));
+    cluster.simulation.full = [cluster.task("db").agent.to_string()].into();
+    assert_eq!(cluster.deploy(&db("v2")).run(700), [""; 0]);
+}
+
+#[test]
+fn rule_4_nothing_stops_first_for_a_successor_that_lacks_free_resources_or_quota() {
+    let db = |cpus| {
+        let mut db = with_volume(service("db", "v1", 1));
+        db.task.as_mut().unwrap().resources[0].scalar.as_mut().unwrap().value = cpus;
+        [db, service("web", "v1", 1)]
+    };
+    for (limit, too_large) in [("cpus:9", 4.0), ("cpus:3", 3.0)] {
+        let mut cluster = Cluster::new(1);
+        let quota = Quota::stored(SHOP.into(), &Quantities::default(), limit.parse().unwrap());
+        cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+        cluster.deploy(&db(1.0)).run(60);
+        assert_eq!(cluster.deploy(&db(too_large)).run(700), [""; 0]);
+        assert_eq!(cluster.deploy(&db(too_large - 1.0)).run(60), ["0 -db.1 v1", "0 +db.1 v1"]);
+    }
+}
+
+#[test]
+fn global_instances_and_runs_wait_for_an_agent_that_is_full() {
+    let mut cluster = Cluster::new(3);
+    cluster.simulation.full = [cluster.agents[0].to_string()].into();
+    let services = [global(service("log", "v1", 1)), global(job("clean", "exit", pb::Job::default()))];
+    cluster.deploy(&services).run(60);
+    assert_eq!([cluster.waits("log").len(), cluster.waits("clean").len()], [1, 1]);
+    cluster.simulation.full.clear();
+    assert_eq!(cluster.run(60).len(), 2);
+}
+
+#[test]
+fn rule_16_two_instances_do_not_count_on_the_same_room() {
+    let stopping_first = |name| {
+        let update = Some(pb::Update { stop_first: true, ..Default::default() });
+        pb::Service { update, shutdown_delay_ms: Some(8000), ..service(name, "v1", 1) }
+    };
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&["a", "b"].map(stopping_first)).run(60);
+    let (agent, needed) = (cluster.agents[0].clone(), cluster.task("a").spec.resources.quantities());
+    cluster.add_agent_with(&format!("cpus:{};mem:4096", needed.get("cpus")));
+    cluster.drain(&agent).run(60);
+    assert_eq!(cluster.programs(""), ["v1"; 2]);
+    assert_eq!(cluster.task("b").agent, agent);
 }

@@ -88,6 +88,7 @@ impl Cluster {
     /// Agents have four CPUs. The first is in rack 1, and all others are in rack 2.
     pub(crate) fn new(agents: u8) -> Self {
         let simulation = Simulation {
+            full: Default::default(),
             state: State::new(),
             index: 0,
             now: Millis::ZERO,
@@ -124,16 +125,21 @@ impl Cluster {
     }
 
     pub(crate) fn add_agent(&mut self) {
+        self.add_agent_with("cpus:4;mem:4096;ports:[80-80,31000-31009]");
+    }
+
+    pub(crate) fn add_agent_with(&mut self, resources: &str) {
         let number = self.agents.len() as u8;
         let spec = AgentSpec {
             info: Default::default(),
             hostname: format!("node{number}").into(),
             port: 5051,
-            total: parse_resources("cpus:4;mem:4096;ports:[80-80,31000-31009]", &Role::any()).unwrap(),
+            total: parse_resources(resources, &Role::any()).unwrap(),
             attributes: parse_attributes(&format!("rack:{}", 1 + number.min(1))).unwrap().into(),
             capabilities: AgentCapabilities::all(),
             version: "1".into(),
             ip: None,
+            forwarder_port: 0,
         };
         let register = RegisterAgent { nonce: [number; 16], spec, link: Link::default() };
         let Outcome::AgentAttached { agent } = self.apply(Command::RegisterAgent(register)) else { panic!() };
@@ -321,7 +327,8 @@ impl Cluster {
     }
 
     pub(crate) fn next_step(&self) -> Option<StepStack> {
-        decide(self.state(), self.stack(), self.simulation.now, self.simulation.wall).step
+        decide(self.state(), self.stack(), &self.simulation.full, self.simulation.now, self.simulation.wall)
+            .step
     }
 
     fn fail_over(&mut self) {

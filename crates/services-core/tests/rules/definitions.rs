@@ -54,6 +54,10 @@ fn each_error_names_its_field() {
         (schedule("0 0 29 2 +2"), "no date matches"),
         (schedule("0 0 30 2 *"), "no date matches"),
         (
+            with_job(Job { schedule: "* 2 * 3 0L".into(), time_zone: "Europe/Berlin".into(), ..Job::default() }),
+            "no date matches",
+        ),
+        (
             with_job(Job { schedule: "@daily".into(), time_zone: "Berlin".into(), ..Job::default() }),
             "time_zone: Berlin",
         ),
@@ -191,8 +195,10 @@ fn old_runs_revisions_and_events_are_dropped() {
 
 #[test]
 fn an_instance_gets_its_ports_and_a_check_of_the_first_one() {
-    let ports =
-        vec![Port { target: 3000, ..Port::default() }, Port { host: 31009, target: 53, is_udp: true }];
+    let ports = vec![
+        Port { target: 3000, ..Port::default() },
+        Port { host: 31009, target: 53, is_udp: true, published: 0 },
+    ];
     let mut plain = Service { ports, ..service("web", "v1", 1) };
     plain.task.as_mut().unwrap().health_check = None;
     for (service, is_mapped) in [(plain.clone(), false), (in_docker(plain, json!([])), true)] {

@@ -1,17 +1,21 @@
 //! Runs and schedules.
 
-use mesarch_proto::stack::{self as pb, Job, job::Overlap};
+use mesarch_proto::{
+    mesos::v1::TaskStatus,
+    stack::{self as pb, Job, job::Overlap},
+};
 use mesarch_services_core::{compile, next_run};
 use mesarch_state::{
-    Outcome,
-    command::StackChange,
+    Command, Outcome,
+    command::{RecordUpdates, StackChange, StatusUpdate},
     model::stack::{
         Phase,
         RunState::{self, *},
     },
     outcome::StackError,
 };
-use mesarch_types::TaskState;
+use mesarch_types::{Reason, Source, TaskState, UpdateUuid};
+use prost::Message;
 
 use crate::cluster::*;
 
@@ -166,4 +170,70 @@ fn a_run_can_report_its_result_after_a_pause() {
         Cluster::with(&[job("report", "slow", Job { timeout_ms: Some(65_000), ..Job::default() })]);
     cluster.change(StackChange::Pause(mesarch_state::model::stack::Pause::User)).run(60);
     assert_eq!(cluster.change(StackChange::Resume).run(60), ["15 -report.1 slow"]);
+}
+
+#[test]
+fn a_job_that_was_switched_off_or_scheduled_has_not_run_yet() {
+    let report = job("report", "exit", Job::default());
+    for earlier in
+        [pb::Service { replicas: Some(0), ..report.clone() }, job("report", "exit", scheduled("@yearly"))]
+    {
+        assert_eq!(
+            Cluster::with(&[earlier]).deploy(std::slice::from_ref(&report)).run(60),
+            ["0 +report.1 exit"]
+        );
+    }
+}
+
+#[test]
+fn a_job_without_replicas_never_succeeds() {
+    let mut cluster =
+        Cluster::with(&[pb::Service { replicas: Some(0), ..job("report", "exit", scheduled("* * * * *")) }]);
+    assert_eq!(runs(&cluster), [Skipped]);
+    assert!(matches!(cluster.try_change(StackChange::RunJob("report".into())), Outcome::Denied(_)));
+}
+
+#[test]
+fn a_run_whose_instance_hangs_in_its_start_fails_at_the_deadline() {
+    let mut cluster = Cluster::with(&[job("report", "mute", Job::default())]);
+    assert_eq!(cluster.run(600), ["540 -report.1 mute"]);
+    assert_eq!(runs(&cluster), [Failed]);
+}
+
+#[test]
+fn a_program_that_could_not_be_started_gets_two_free_attempts_on_other_agents() {
+    let mut cluster = Cluster::with(&[job("report", "mute", Job::default())]);
+    for starts in [1, 1, 0] {
+        let task = cluster.task("report");
+        let update = StatusUpdate {
+            framework: task.framework,
+            task: task.spec.id,
+            launch: task.launch,
+            status: TaskStatus::default().encode_to_vec().into(),
+            state: TaskState::Failed,
+            latest: TaskState::Failed,
+            uuid: UpdateUuid([1; 16]),
+            source: Source::Executor,
+            reason: Some(Reason::ContainerLaunchFailed),
+        };
+        cluster.apply(Command::RecordUpdates(RecordUpdates {
+            agent: task.agent.clone(),
+            updates: vec![update],
+        }));
+        assert_eq!(cluster.run(10).len(), starts);
+        assert!(cluster.tasks("report").iter().all(|next| next.agent != task.agent));
+    }
+    assert_eq!(runs(&cluster), [Failed]);
+}
+
+#[test]
+fn a_failed_run_names_the_task_and_the_slot_that_have_failed() {
+    let mut cluster =
+        Cluster::with(&[pb::Service { replicas: Some(2), ..job("report", "slow", Job::default()) }]);
+    let failed = cluster.task("report.1").spec.id;
+    cluster.crash("report.1").run(1);
+    cluster.report(&cluster.task("report.2"), TaskState::Finished, None).run(1);
+    let run = &cluster.stack().services["report"].runs[0];
+    assert_eq!(run.last_task, Some(failed));
+    assert!(run.reason.starts_with("slot 1 on node"), "{run:?}");
 }

@@ -7,6 +7,7 @@ mod agents;
 mod cluster;
 mod definitions;
 mod jobs;
+mod network;
 mod properties;
 mod rollouts;
 mod stale_steps;

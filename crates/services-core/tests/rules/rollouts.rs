@@ -339,3 +339,101 @@ fn rule_8_a_return_to_the_completed_job_stops_the_run_of_the_other_revision() {
     cluster.deploy(&with_migration("slow", "v1")).run(5);
     assert_eq!(cluster.deploy(&with_migration("exit", "v1")).run(60), ["0 -migrate.1 slow"]);
 }
+
+#[test]
+fn rule_9_an_instance_that_hangs_in_its_start_is_replaced_and_the_next_one_gets_more_time() {
+    assert_eq!(
+        Cluster::new(1).deploy(&[service("web", "mute", 1)]).run(1800)[1..],
+        ["600 -web.1 mute", "600 +web.1 mute", "1800 -web.1 mute", "1800 +web.1 mute"]
+    );
+}
+
+#[test]
+fn rule_15_a_failed_job_does_not_stop_the_rollout_of_an_earlier_revision() {
+    let mut cluster = Cluster::with(&with_migration("exit", "v1"));
+    cluster.deploy(&with_migration("exit", "v2")).run(15);
+    cluster.deploy(&with_migration("crash", "v3")).run(60);
+    assert_eq!((cluster.programs("web"), cluster.phase("web")), (vec!["v2".to_owned(); 3], Phase::Failed));
+}
+
+#[test]
+fn rule_7_a_rollback_repeats_no_job_that_has_succeeded() {
+    let mut cluster = Cluster::with(&with_migration("exit", "v1"));
+    cluster.deploy(&with_migration("slow", "v2")).run(5);
+    cluster.report(&cluster.task("migrate"), TaskState::Finished, None).run(60);
+    let first = Revision { is_rollback: true, ..Revision::clone(&cluster.stack().revisions[&1]) };
+    assert_eq!(cluster.change(StackChange::Deploy(first)).run(60)[0], "0 +web.1 v1");
+    assert_eq!(cluster.deploy(&with_migration("slow", "v2")).run(0), ["0 +migrate.1 slow"]);
+}
+
+#[test]
+fn rule_7_later_revisions_with_a_failed_definition_have_failed_too() {
+    for seconds in [0, 60] {
+        let both = |program| [web("v1"), service("db", program, 1)];
+        let mut cluster = Cluster::with(&both("v1"));
+        cluster.deploy(&both("crash")).run(seconds);
+        let StackChange::Deploy(mut restart) = cluster.deployment(&both("crash"), false) else { panic!() };
+        let template = &mut std::sync::Arc::make_mut(restart.services.get_mut("web").unwrap()).template;
+        template.restarted_in = 3;
+        template.update_fingerprint();
+        cluster.change(StackChange::Restart("web".into(), restart)).run(60);
+        assert!(cluster.stack().revisions[&3].has_failed, "{seconds}");
+    }
+}
+
+fn always_pulling(program: &str) -> [pb::Service; 1] {
+    let mut web = in_docker(service("web", program, 1), json!([]));
+    let container = web.task.as_mut().unwrap().container.as_mut().unwrap();
+    container.docker.as_mut().unwrap().force_pull_image = Some(true);
+    [web]
+}
+
+/// Starts the instance of `mute` with a digest. Returns whether its image was pinned, and whether it had to be pulled.
+fn start_with_digest(cluster: &mut Cluster) -> (bool, bool) {
+    cluster.run(5);
+    let task = cluster.tasks("web").into_iter().find(|task| program(task) == "mute").unwrap();
+    let label = Label { key: IMAGE_DIGEST_LABEL.into(), value: Some(format!("sha256:{}", "a".repeat(64))) };
+    let status = TaskStatus { labels: Some(Labels { labels: vec![label] }), ..Default::default() };
+    cluster.simulation.report(&task, TaskState::Running, status);
+    let docker = info(&task).container.unwrap().docker.unwrap();
+    (docker.image.contains('@'), docker.force_pull_image())
+}
+
+#[test]
+fn rule_18_a_repair_needs_no_registry() {
+    let mut cluster = Cluster::with(&always_pulling("mute"));
+    assert_eq!(start_with_digest(&mut cluster), (false, true));
+    assert_eq!(start_with_digest(cluster.crash("web")), (true, false));
+}
+
+#[test]
+fn rule_18_with_always_a_deploy_that_has_failed_resolves_the_tag_again() {
+    let mut cluster = Cluster::with(&always_pulling("v1"));
+    for _ in 0..3 {
+        assert_eq!(start_with_digest(cluster.deploy(&always_pulling("mute"))), (false, true));
+        assert!(cluster.deploy(&always_pulling("mute")).run(0).is_empty());
+        cluster.run(700);
+    }
+    assert!(cluster.deploy(&always_pulling("v1")).run(60).is_empty());
+}
+
+#[test]
+fn at_the_limit_of_bytes_a_stack_drops_its_history() {
+    let mut cluster = Cluster::new(0);
+    cluster.deploy(&[web("v1")]).run(0);
+    for version in 2..8 {
+        let StackChange::Deploy(revision) = cluster.deployment(&[web(&format!("v{version}"))], false) else {
+            panic!()
+        };
+        let description = "x".repeat(STACKS_BYTES_MAX / 4);
+        cluster.change(StackChange::Deploy(Revision { description, ..revision })).run(0);
+    }
+    assert_eq!(Vec::from_iter(cluster.stack().revisions.keys().copied()), [5, 6, 7]);
+}
+
+#[test]
+fn a_service_with_ports_is_restarted_after_a_successful_exit() {
+    let ports = vec![pb::Port::default()];
+    let mut cluster = Cluster::with(&[pb::Service { restart_only_on_failure: true, ports, ..web("v1") }]);
+    assert_eq!(cluster.report(&cluster.task("web.1"), TaskState::Finished, None).run(5), ["1 +web.1 v1"]);
+}

@@ -38,12 +38,10 @@ const DRAIN_DEADLINE: Millis = Millis::from_secs(600);
 const GONE: &str = "Agent has been marked gone";
 
 impl ApplyContext<'_> {
-    /// Starts a drain. All tasks of the agent are killed, now or when the agent attaches again.
+    /// Starts a drain. All tasks of the agent are killed, now or when the agent attaches again. Unlike in Mesos, its machine
+    /// may be in the maintenance schedule: only a drain stops the instances that cannot move.
     pub(crate) fn drain_agent(&mut self, c: &DrainAgent) -> Result<Outcome, OperatorError> {
-        let known = self.any_agent(&c.agent)?;
-        if self.state.maintenance.machine_of(&known.spec.hostname).is_some() {
-            return Err(OperatorError::Scheduled(c.agent.clone()));
-        }
+        self.any_agent(&c.agent)?;
         let drain = Drain {
             max_grace_ns: c.max_grace_ns,
             mark_gone: c.mark_gone,
@@ -65,13 +63,16 @@ impl ApplyContext<'_> {
     }
 
     /// Rejected while a drain waits for tasks to end, because they have already received a kill. A drain that only waits for
-    /// frameworks can be taken back.
+    /// frameworks or for the instances of stacks can be taken back.
     pub(crate) fn reactivate_agent(&mut self, c: &ReactivateAgent) -> Result<Outcome, OperatorError> {
         let known = self.any_agent(&c.agent)?;
         if !known.administration.deactivated {
             return Err(OperatorError::NotDeactivated(c.agent.clone()));
         }
-        let is_being_killed = |key| self.state.tasks.get(key).is_some_and(|task| task.kill.is_some());
+        let is_being_killed = |key: &TaskKey| {
+            self.state.stack_of(&key.0).is_none()
+                && self.state.tasks.get(key).is_some_and(|task| task.kill.is_some())
+        };
         if known.administration.is_draining() && known.tasks.iter().any(is_being_killed) {
             return Err(OperatorError::Draining(c.agent.clone()));
         }

@@ -282,7 +282,9 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
         security.authority.as_ref().map_or(NONE.to_owned(), |it| format!("generation {}", it.generation));
     let user = |name: &String| security.users.get(name).map_or(NONE.to_owned(), |user| describe_user(user));
     let team = |name: &String| {
-        security.teams.get(name).map_or(NONE.to_owned(), |team| format!("Unix user {}", team.unix_user))
+        security.teams.get(name).map_or(NONE.to_owned(), |team| {
+            format!("Unix user {}{}", team.unix_user, if team.may_publish { ", may publish" } else { "" })
+        })
     };
     let token = |id: &String| {
         let token = security.join_tokens.get(id);
@@ -311,6 +313,7 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
         }
         SecurityChange::EndSessions(name) => Description::new("sign_out", name, ""),
         SecurityChange::AddTeam { name, .. } => Description::new("add_team", name, team(name)),
+        SecurityChange::SetPublishing(name, _) => Description::new("change_team", name, team(name)),
         SecurityChange::RemoveTeam(name) => Description::new("remove_team", name, team(name)),
         SecurityChange::SetMember { user: name, is_member, .. } => {
             Description::new(if *is_member { "join_team" } else { "leave_team" }, name, user(name))

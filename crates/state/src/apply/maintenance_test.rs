@@ -202,21 +202,6 @@ fn inverse_offers_are_rescinded_when_maintenance_is_cancelled() {
 }
 
 #[test]
-fn an_agent_in_the_maintenance_schedule_cannot_be_drained() {
-    let (mut world, _, agent) = scene();
-    let drain = crate::command::DrainAgent {
-        agent: agent.clone(),
-        max_grace_ns: None,
-        mark_gone: false,
-        deadline: None,
-    };
-    assert_eq!(
-        world.apply(Command::DrainAgent(drain)).outcome,
-        Outcome::Denied(OperatorError::Scheduled(agent))
-    );
-}
-
-#[test]
 fn an_agent_is_down_if_any_machine_with_its_hostname_is() {
     let mut world = World::new();
     let agent = world.agent(1);

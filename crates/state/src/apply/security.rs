@@ -78,6 +78,10 @@ impl ApplyContext<'_> {
             }
             SecurityChange::EndSessions(name) => security.user_mut(&name)?.sign_outs += 1,
             SecurityChange::AddTeam { name, unix_user } => security.add_team(name, unix_user)?,
+            SecurityChange::SetPublishing(name, may_publish) => {
+                let team = security.teams.get_mut(&name).ok_or(SecurityError::Unknown("team", name))?;
+                Arc::make_mut(team).may_publish = may_publish;
+            }
             SecurityChange::RemoveTeam(name) => self.remove_team(security, name)?,
             SecurityChange::SetMember { team, user, is_member } => {
                 security.set_member(team, &user, is_member)?
@@ -262,7 +266,7 @@ impl Security {
         if let Some(other) = self.teams.values().find(|other| other.unix_user == unix_user) {
             return Err(SecurityError::UnixUserTaken(other.name.clone()));
         }
-        self.teams.insert(name.clone(), Arc::new(Team { name, unix_user }));
+        self.teams.insert(name.clone(), Arc::new(Team { name, unix_user, may_publish: false }));
         check_count("teams", self.teams.len(), TEAMS_MAX)
     }
 

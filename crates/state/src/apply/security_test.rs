@@ -460,6 +460,18 @@ fn with_security_an_agent_reports_only_work_that_was_sent_to_it() {
 }
 
 #[test]
+fn with_security_known_work_continues_when_its_agent_attaches_again() {
+    let mut world = secured();
+    let (agent, framework) = (world.agent(1), world.framework());
+    world.launch(&framework, &agent, &task_with_executor("t", "e"));
+    world.record(&framework, "t", TaskState::Running, 1);
+    let inventory = world.inventory(&agent);
+    world.attach(&agent, Some(inventory));
+    assert_eq!(world.state.task(&framework, &"t".into()).map(|task| task.state), Some(TaskState::Running));
+    assert_eq!(world.state.executors_on(&agent).count(), 1);
+}
+
+#[test]
 fn only_a_task_that_the_masters_gave_up_returns_and_only_as_it_was_sent() {
     let mut world = secured();
     let (agent, framework) = (world.agent(1), world.framework_with(|it| it.spec.checkpoint = false));
@@ -488,24 +500,26 @@ fn only_a_task_that_the_masters_gave_up_returns_and_only_as_it_was_sent() {
 
 #[test]
 fn executors_that_return_keep_their_reported_descriptions_only_within_a_limit() {
-    let mut world = secured();
-    let (agent, framework) = (world.agent(1), world.framework());
-    for id in ["a", "b"] {
-        world.launch(&framework, &agent, &task_with_executor(id, id));
+    let half = super::inventory::REPORTED_EXECUTOR_BYTES_MAX / 2;
+    let sent = task_with_executor("b", "b").executor.unwrap().info.len();
+    for (first, second) in [(half, half), (half + 1, sent)] {
+        let mut world = secured();
+        let (agent, framework) = (world.agent(1), world.framework());
+        for id in ["a", "b"] {
+            world.launch(&framework, &agent, &task_with_executor(id, id));
+        }
+        world.record(&framework, "a", TaskState::Running, 1);
+        world.record(&framework, "b", TaskState::Running, 2);
+        let mut inventory = world.inventory(&agent);
+        for (item, bytes) in inventory.executors.iter_mut().zip([first, half]) {
+            item.spec.info = vec![0; bytes].into();
+        }
+        world.detach(&agent);
+        world.give_up(&agent);
+        world.attach(&agent, Some(inventory));
+        let sizes = world.state.executors_on(&agent).map(|executor| executor.spec.info.len());
+        assert_eq!(Vec::from_iter(sizes), [first, second]);
     }
-    world.record(&framework, "a", TaskState::Running, 1);
-    world.record(&framework, "b", TaskState::Running, 2);
-    let mut inventory = world.inventory(&agent);
-    let sent = inventory.executors[1].spec.info.len();
-    let large = super::inventory::REPORTED_EXECUTOR_BYTES_MAX / 2 + 1;
-    for item in &mut inventory.executors {
-        item.spec.info = vec![0; large].into();
-    }
-    world.detach(&agent);
-    world.give_up(&agent);
-    world.attach(&agent, Some(inventory));
-    let sizes = world.state.executors_on(&agent).map(|executor| executor.spec.info.len());
-    assert_eq!(Vec::from_iter(sizes), [large, sent]);
 }
 
 #[test]

@@ -43,6 +43,9 @@ pub struct AgentSpec {
     #[cbor(n(7), with = "cbor", skip_if = "cbor::is_default")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip: Option<Arc<str>>,
+    /// Port of the agent's forwarder; 0 if the agent has named none.
+    #[cbor(n(8), default, skip_if = "cbor::is_default")]
+    pub forwarder_port: u16,
 }
 
 impl AgentSpec {

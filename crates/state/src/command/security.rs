@@ -151,6 +151,9 @@ pub enum SecurityChange {
     /// Ends all sessions of a user in the web UI.
     #[n(19)]
     EndSessions(#[n(0)] String),
+    /// Allows or forbids a team to publish services.
+    #[n(20)]
+    SetPublishing(#[n(0)] String, #[n(1)] bool),
 }
 
 /// See [`Command::Audited`].

@@ -28,6 +28,7 @@ impl Driver {
             capabilities: AgentCapabilities::all(),
             version: "1".into(),
             ip: None,
+            forwarder_port: 0,
         }
     }
 

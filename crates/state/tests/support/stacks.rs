@@ -2,8 +2,8 @@
 
 use mesarch_proto::mesos::v1;
 use mesarch_state::model::stack::{
-    JobSpec, Overlap, Pause, REPLICAS_MAX, Revision, RunState, Service, ServiceSpec, SlotId, Stack,
-    StopReason, WaitReason,
+    JobSpec, Overlap, Pause, REPLICAS_MAX, Revision, RunState, Service, ServiceLink, ServiceSpec, SlotId,
+    Stack, StopReason, WaitReason,
 };
 
 use super::*;
@@ -18,6 +18,9 @@ fn service_spec(name: &str, choice: u8) -> ServiceSpec {
         encoded(&TaskInfo { name: (choice % 3).to_string(), health_check, ..TaskInfo::default() });
     spec.template.writes_outside = name == "db";
     spec.template.volumes.extend((name == "db").then(|| VOLUME.to_owned()));
+    let link = || ServiceLink { service: "other/db".to_owned(), role: "*".into() };
+    spec.template.links.extend((choice % 16 == 5).then(|| ("db".to_owned(), link())));
+    spec.published.extend((name == "web" && choice % 16 == 6).then_some((80, 3000)));
     spec.template.update_fingerprint();
     spec.replicas = (choice < 192).then_some(1 + u32::from(choice % 2));
     spec.update.parallelism = 1;

@@ -71,6 +71,7 @@ impl Cluster {
             capabilities: AgentCapabilities::all(),
             version: zone.into(),
             ip: None,
+            forwarder_port: 0,
         };
         let (nonce, link) =
             (u128::from(self.at.index).to_le_bytes(), Link { term: 1, serial: self.at.index });
@@ -214,6 +215,7 @@ impl Cluster {
                 failures_tolerated: Some(1),
                 members,
                 allocation: Default::default(),
+                forwarders: Vec::new(),
             }),
             own_node: 1,
             staleness_ms: Some(0),

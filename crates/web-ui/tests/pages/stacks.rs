@@ -139,6 +139,12 @@ impl Shop {
     }
 
     fn launch(&mut self, healthy: Option<bool>) -> TaskId {
+        let id = self.stage();
+        self.report(&id, healthy);
+        id
+    }
+
+    fn stage(&mut self) -> TaskId {
         let stack = self.cluster.state.stack("shop").expect("created").clone();
         let slot = *stack.services["web"].slots.keys().next().expect("a slot");
         let id =
@@ -155,7 +161,6 @@ impl Shop {
             overlay: overlay.encode_to_vec().into(),
         };
         self.step(StepStack { launches: vec![launch], ..Default::default() });
-        self.report(&id, healthy);
         id
     }
 
@@ -575,4 +580,36 @@ fn a_stack_comes_with_the_problem_of_a_full_leader() {
         health.members.push(mesarch_cluster_view::Member { node, vitals, ..Default::default() });
         assert_eq!(view.get(&named(Kind::Stack, "shop"), &health).unwrap().problems.len(), problems);
     }
+}
+
+#[test]
+fn a_full_leader_is_the_reason_for_an_empty_slot() {
+    let (mut shop, task) = Shop::running();
+    shop.crash(&task);
+    let health = mesarch_cluster_view::AgentHealth { is_leader_full: true, ..Default::default() };
+    let view = view_at(&shop.cluster, NOW, &health);
+    assert_eq!(Vec::from_iter(view.stacks()[0].problems()), MISSING);
+    let stack = view.stack_details(&view.stacks()[0]);
+    assert_eq!(stack.state(), StackState::Degraded);
+    [&stack.reason, &stack.services[0].slots[0].reason]
+        .iter()
+        .for_each(|text| assert_contains(text, "disk space"));
+}
+
+#[test]
+fn an_instance_whose_program_has_not_started_says_so() {
+    let mut shop = Shop::new(service(1), false);
+    shop.stage();
+    assert_contains(&shop.web().slots[0].reason, "pull");
+}
+
+#[test]
+fn a_service_says_how_its_completed_slots_start_again() {
+    let mut spec = service(1);
+    spec.restart.only_on_failure = true;
+    let mut shop = Shop::new(spec, false);
+    let task = shop.launch(Some(true));
+    shop.act([CompleteSlot(SLOT), CompleteRollout]);
+    shop.cluster.update(&FRAMEWORK.into(), task.as_str(), TaskState::Finished, &Default::default());
+    assert_contains(&shop.web().summary, "mesarch service restart");
 }

@@ -435,5 +435,9 @@ mod tests {
             running.len() - before
         };
         assert_eq!([Some("a"), Some("b"), Some("a"), None].map(&mut fill), [128, 64, 0, 64]);
+
+        // Another session would give the role 128, and leave 127 free.
+        let running = std::iter::repeat_n(Some("a"), 127).chain([None]);
+        assert!(matches!(check_room(running, Some("a")), Err(SessionError::ShareUsed(_))));
     }
 }

@@ -5,14 +5,16 @@ use std::path::Path;
 use anyhow::Result;
 use mesarch_client::{OperatorError, operator::Operator};
 use mesarch_compose::{ComposeFile, Diagnostic};
-use mesarch_proto::cluster::{ErrorCode, StackPlan};
+use mesarch_proto::cluster::{ErrorCode, StackPlan, SummaryRequest, problem::Code, service_plan};
 use mesarch_proto::stack::change_request::Change;
 
 use super::follower::{Follower, Goal, Wait};
 use super::pages;
 use crate::admin_request::Target;
+use crate::commands::status::sentence;
+use crate::confirmation::Confirmation;
 use crate::exit_status::usage;
-use crate::format::count;
+use crate::format::{count, first_few};
 use crate::messages::eprint;
 use crate::process::print;
 
@@ -35,11 +37,12 @@ pub(super) struct Request {
     stack: String,
     change: Change,
     file: Option<ComposeFile>,
+    confirmation: Confirmation,
 }
 
 impl Request {
     pub(super) fn new(stack: String, change: Change) -> Self {
-        Self { stack, change, file: None }
+        Self { stack, change, file: None, confirmation: Confirmation::default() }
     }
 
     /// Reads a Compose file, and prints its errors or warnings.
@@ -52,7 +55,29 @@ impl Request {
         let mut definition = file.definition.clone();
         definition.pull = flags.pull;
         definition.role = flags.team.clone().unwrap_or(definition.role);
-        Ok(Self { stack: file.name.clone(), change: Change::Deploy(definition), file: Some(file) })
+        let request = Self::new(file.name.clone(), Change::Deploy(definition));
+        Ok(Self { file: Some(file), ..request })
+    }
+
+    pub(super) fn with_confirmation(self, confirmation: Confirmation) -> Self {
+        Self { confirmation, ..self }
+    }
+
+    /// Asks before a file replaces all services of its stack. It is probably another application from the same folder.
+    fn confirm_replacement(&self, target: &Target, plan: &StackPlan) -> Result<()> {
+        let Change::Deploy(definition) = &self.change else { return Ok(()) };
+        let with = |change| plan.services.iter().filter(move |service| service.change() == change);
+        let removed = first_few(with(service_plan::Change::Removed).map(|service| &service.name));
+        if removed.is_empty() || with(service_plan::Change::Added).count() < definition.services.len() {
+            return Ok(());
+        }
+        let stack = &self.stack;
+        self.confirmation.ask(
+            target,
+            &format!(
+                "removes all services of the stack {stack} ({removed}), unless you choose another --name"
+            ),
+        )
     }
 
     pub(super) async fn plan(&self, operator: &Operator, without_agents: Vec<String>) -> Result<StackPlan> {
@@ -66,7 +91,10 @@ impl Request {
     pub(super) async fn roll_out(&self, target: &Target, wait: &Wait) -> Result<()> {
         target.announce_change()?;
         match self.plan(&target.operator()?, Vec::new()).await {
-            Ok(plan) => print(&pages::plan(&plan))?,
+            Ok(plan) => {
+                print(&pages::plan(&plan))?;
+                self.confirm_replacement(target, &plan)?;
+            }
             // A master that is too busy for a simulation must not prevent a rollback.
             Err(error)
                 if crate::exit_status::code(&error).is_some_and(|code| !super::follower::is_final(code)) =>
@@ -75,7 +103,12 @@ impl Request {
             }
             Err(error) => return Err(error),
         }
-        self.commit(target, wait, Goal::RolledOut).await
+        let result = self.commit(target, wait, Goal::RolledOut).await;
+        // The instances can be ready although a port is closed. This is only a hint, so errors do not count.
+        let summary = target.operator()?.summary(SummaryRequest::default()).await.unwrap_or_default();
+        let faults = summary.problems.iter().filter(|problem| problem.code() == Code::ForwarderFault);
+        faults.for_each(|problem| eprint(&format!("warning: {}", sentence(problem))));
+        result
     }
 
     pub(super) async fn commit(&self, target: &Target, wait: &Wait, goal: Goal<'_>) -> Result<()> {

@@ -1,6 +1,7 @@
 //! `mesarch stack`, `service` and `job`: deploy a Compose file, and manage what it describes.
 
 mod change;
+mod convert;
 pub(super) mod follower;
 pub(crate) mod job;
 pub(super) mod lookup;
@@ -37,6 +38,7 @@ Examples:
   mesarch stack status shop
   mesarch stack rollback shop               deploy the last good revision again
   mesarch stack rm shop
+  mesarch stack convert app.json            print a Compose file for an app of Marathon
 
 A stack is a Compose file under a name. The cluster restarts its failed instances, and moves them off drained agents.
 `mesarch stack deploy --help` shows a first file. `mesarch service` and `mesarch job` act on one part of a stack.";
@@ -84,6 +86,8 @@ enum Action {
         file: PathBuf,
         #[command(flatten)]
         flags: FileFlags,
+        #[command(flatten)]
+        confirmation: Confirmation,
         #[command(flatten)]
         wait: Wait,
     },
@@ -153,6 +157,7 @@ enum Action {
     /// Shows and changes the agents of named volumes
     #[command(subcommand)]
     Volume(VolumeAction),
+    Convert(convert::Arguments),
 }
 
 #[derive(clap::Args)]
@@ -201,9 +206,10 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Deploy { file, flags, wait } => {
-            Request::of_file(&file, &flags)?.roll_out(target, &wait).await
+        Action::Deploy { file, flags, confirmation, wait } => {
+            Request::of_file(&file, &flags)?.with_confirmation(confirmation).roll_out(target, &wait).await
         }
+        Action::Convert(arguments) => convert::run(&arguments),
         Action::Plan(arguments) => plan(target, &arguments).await,
         Action::Status { stack, all, watch, output } => status(target, &stack.name, all, watch, output).await,
         Action::List { all, output } => {

@@ -1,5 +1,6 @@
 //! Changes stacks, and predicts the effect of a change.
 
+mod network_plan;
 mod request;
 #[cfg(test)]
 mod request_test;
@@ -75,6 +76,7 @@ impl Operator<'_> {
         let name = change.stack.clone();
         let (Translator { published, now, wall, .. }, prepared) = self.prepare(change).await?;
 
+        let leader = self.leader.clone();
         let simulate = move || {
             let state = &published.state;
             let link = |id: String| {
@@ -84,7 +86,8 @@ impl Operator<'_> {
                     ApiError::NotFound(format!("without_agents: {id:.255} is unknown or unreachable"))
                 })
             };
-            let mut simulation = Simulation { state: state.clone(), index: published.index, now, wall };
+            let full = leader.allocation.load().agents.full.clone();
+            let mut simulation = Simulation { state: state.clone(), index: published.index, full, now, wall };
             simulation.apply(Command::MarkUnreachable(MarkUnreachable {
                 agents: without.into_iter().map(link).collect::<Result<_, _>>()?,
             }));
@@ -93,7 +96,10 @@ impl Operator<'_> {
             {
                 return Err(ApiError::Denied(denial));
             }
-            Ok(plan(state.stack(&name).map(|stack| &**stack), simulation, &name))
+            let changed = simulation.state.stack(&name).cloned();
+            let mut plan = plan(state.stack(&name).map(|stack| &**stack), simulation, &name);
+            changed.inspect(|stack| network_plan::add_limits(&mut plan, state, stack, &leader.router));
+            Ok(plan)
         };
         self.server.stack_pool.run(self.context.caller.name(), simulate).await?
     }
@@ -101,7 +107,11 @@ impl Operator<'_> {
     /// Checks a request against the newest state, and records a refusal.
     async fn prepare(&self, request: ChangeRequest) -> Result<(Translator, Prepared), ApiError> {
         let (caller, published) = (&self.context.caller, self.server.newest());
+        let members = self.server.consensus.membership();
+        let addresses = members.all().flat_map(|(_, member)| [&member.client, &member.raft]);
+        let ports = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok());
         let translator = Translator {
+            master_ports: ports.chain(self.server.options.dns_listen.map(|address| address.port())).collect(),
             permissions: caller.permissions.clone(),
             author: caller.name().to_owned(),
             ring: self.server.keys.ring(published.state.security()),

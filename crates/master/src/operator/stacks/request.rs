@@ -14,10 +14,15 @@ use mesarch_services_core::{carry_over, compile, framework_spec, is_memory_limit
 use mesarch_state::{
     Published, State, Viewer,
     command::{ChangeStack, StackChange},
-    model::stack::{Pause, Receipt, Revision, ServiceSpec, Stack},
+    model::{
+        Agent,
+        stack::{Pause, Receipt, Revision, ServiceSpec, Stack},
+    },
     outcome::StackError,
 };
-use mesarch_types::{FrameworkId, Millis, Role, WallMillis, acl::Permissions, valid_text_id};
+use mesarch_types::{
+    FrameworkId, Millis, Resource, Role, WallMillis, acl::Permissions, resource::Value, valid_text_id,
+};
 
 use crate::{
     operator::{ApiError, validation::invalid},
@@ -26,7 +31,7 @@ use crate::{
         KeyRing,
         authorization::{Forbidden, check_task},
         secrets,
-        stacks::{check_may_manage, check_stack_change, check_volume},
+        stacks::{check_link, check_may_manage, check_stack_change, check_volume},
     },
 };
 
@@ -58,6 +63,8 @@ pub(super) struct Translator {
     pub(super) ring: KeyRing,
     pub(super) wall: WallMillis,
     pub(super) now: Millis,
+    /// The ports of all masters, which may share their machines with agents.
+    pub(super) master_ports: BTreeSet<u16>,
 }
 
 /// The values that never change in a stack.
@@ -111,6 +118,7 @@ impl Translator {
         ) {
             self.check_no_duplicate(&name, &owner)?;
         }
+        change.revision().map(|revision| self.check_published_ports(stack, revision)).transpose()?;
         let base = stack.map_or(0, Stack::revision);
         Ok(Prepared::Command(Box::new(ChangeStack {
             stack: name,
@@ -277,12 +285,9 @@ impl Translator {
                 kept.join(", ")
             )));
         };
-        Ok(self.revision(
-            Some(stack),
-            &format!("rollback to {number}"),
-            old.services.clone(),
-            old.secrets.clone(),
-        ))
+        let cause = format!("rollback to {number}");
+        let revision = self.revision(Some(stack), &cause, old.services.clone(), old.secrets.clone());
+        Ok(Revision { is_rollback: true, ..revision })
     }
 
     /// Returns the newest revision, but with the service as it runs or is about to. An update that was rolled back stays so.
@@ -320,7 +325,7 @@ impl Translator {
             description,
             at: self.wall,
             secrets,
-            has_failed: false,
+            ..Revision::default()
         }
     }
 
@@ -351,8 +356,56 @@ impl Translator {
             Ok(())
         });
         let mut services = compiled.map_err(|errors| invalid(lines(&errors)))?;
+        self.bind_links(&mut services)?;
         carry_over(stack, &mut services, definition.pull);
         Ok(self.revision(stack, "deploy", services, copied.names))
+    }
+
+    /// Gives each link the present role of its stack.
+    fn bind_links(&self, services: &mut BTreeMap<String, Arc<ServiceSpec>>) -> Result<(), Forbidden> {
+        for (name, spec) in services.iter_mut().filter(|(_, spec)| !spec.template.links.is_empty()) {
+            for link in Arc::make_mut(spec).template.links.values_mut() {
+                let role = link.service.split_once('/').and_then(|(stack, service)| {
+                    let stack = self.state().stack(stack)?;
+                    stack.current_spec(service).filter(|spec| spec.job.is_none()).map(|_| &stack.role)
+                });
+                check_link(&self.permissions, &link.service, role)
+                    .map_err(|forbidden| forbidden.in_service(name))?;
+                link.role = role.cloned().unwrap_or_else(Role::any);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no machine of the cluster needs a port that the stack does not have yet. A single agent that joins later must
+    /// not block its deploys.
+    fn check_published_ports(&self, stack: Option<&Stack>, revision: &Revision) -> Result<(), ApiError> {
+        let claimed = stack.map(Stack::claimed_ports).unwrap_or_default();
+        let conflict = |port: u16| {
+            let offers = |resource: &Resource| match &resource.value {
+                Value::Ranges(ranges) => &*resource.name == "ports" && ranges.contains_number(port.into()),
+                _ => false,
+            };
+            let of_agent = |agent: &Agent| match &agent.spec {
+                spec if [spec.port, spec.forwarder_port].contains(&port) => {
+                    Some(format!("{} listens on it", spec.hostname))
+                }
+                spec => {
+                    spec.total.iter().any(offers).then(|| format!("{} offers it to tasks", spec.hostname))
+                }
+            };
+            let of_master = self.master_ports.contains(&port).then(|| "a master listens on it".to_owned());
+            of_master.or_else(|| self.state().agents().find_map(of_agent))
+        };
+        let mut errors = Vec::new();
+        for (name, spec) in &revision.services {
+            for port in spec.published.keys().filter(|port| !claimed.contains(port)) {
+                errors.extend(conflict(*port).map(|reason| {
+                    format!("services.{name}: ports: {port} cannot be on every agent, because {reason}; choose another port")
+                }));
+            }
+        }
+        if errors.is_empty() { Ok(()) } else { Err(invalid(lines(&errors)).into()) }
     }
 
     fn validation_context(&self, owner: &Owner) -> Context {

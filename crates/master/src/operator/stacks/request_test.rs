@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use mesarch_proto::stack::{
-    AssignVolume, ChangeRequest, Definition, Remove, Scale, Service, StopRuns, change_request::Change,
+    AssignVolume, ChangeRequest, Definition, Port, Remove, Scale, Service, StopRuns, change_request::Change,
 };
 use mesarch_services_core::{Simulation, framework_spec, template_task};
 use mesarch_state::{
     Command, Outcome, Published, State,
     command::{
-        AgentSpec, AttachAgent, BeginTerm, Inventory, InventoryTask, RegisterAgent, SecurityChange, TaskSpec,
+        AgentSpec, AttachAgent, BeginTerm, Inventory, InventoryTask, RegisterAgent, SecurityChange,
+        StackChange, TaskSpec,
     },
+    model::stack::Stack,
 };
 use mesarch_types::{
     ClusterId, TaskState,
@@ -20,7 +22,11 @@ use mesarch_types::{
 use serde_json::{Value, json};
 
 use super::request::{Prepared, Translator};
-use crate::security::{KeyRing, secrets::stored_purpose, stacks::check_may_manage};
+use crate::security::{
+    KeyRing,
+    secrets::stored_purpose,
+    stacks::{check_may_manage, check_stack_change, may_discover},
+};
 
 /// A cluster with one agent, and with the teams `shop` and `blog`.
 struct Cluster(Simulation);
@@ -28,6 +34,7 @@ struct Cluster(Simulation);
 impl Cluster {
     fn new() -> Self {
         let mut cluster = Self(Simulation {
+            full: Default::default(),
             state: State::new(),
             index: 0,
             now: Default::default(),
@@ -39,16 +46,18 @@ impl Cluster {
             level: 1,
             policy: None,
         }));
-        let (info, total, attributes, capabilities, version) = Default::default();
+        let (info, attributes, capabilities, version) = Default::default();
         let spec = AgentSpec {
             info,
             hostname: "node".into(),
             port: 1,
-            total,
+            total: mesarch_types::parse_resources("ports:[31000-32000]", &mesarch_types::Role::any())
+                .unwrap(),
             attributes,
             capabilities,
             version,
             ip: None,
+            forwarder_port: 2,
         };
         cluster.0.apply(Command::RegisterAgent(RegisterAgent {
             nonce: [1; 16],
@@ -89,6 +98,7 @@ impl Cluster {
     fn change(&mut self, permissions: &Arc<Permissions>, stack: &str, change: Change) -> String {
         let published = Arc::new(Published { state: self.0.state.clone(), index: self.0.index });
         let translator = Translator {
+            master_ports: [5050].into(),
             published,
             permissions: permissions.clone(),
             author: "user".into(),
@@ -234,6 +244,21 @@ fn a_member_may_stop_but_not_start_what_an_administrator_has_deployed() {
 }
 
 #[test]
+fn a_member_may_scale_but_not_resume_after_a_privileged_update_has_failed() {
+    let mut cluster = Cluster::new();
+    let alice = cluster.user(&["shop"], &[]);
+    cluster.expect(&alice, "a", deploy("shop", Value::Null), "");
+    let before = Stack::clone(cluster.0.state.stack("a").unwrap());
+    cluster.expect(&Permissions::all(), "a", deploy("shop", with_volume()), "");
+    // The service has returned to the first revision. Resuming would start the second one again.
+    let stack = Stack { services: before.services, ..Stack::clone(cluster.0.state.stack("a").unwrap()) };
+    let is_allowed = |change| {
+        check_stack_change(&alice, &cluster.0.state, Some(&stack), (&stack.role, "shop"), &change).is_ok()
+    };
+    assert_eq!([StackChange::Scale("web".into(), 2), StackChange::Resume].map(is_allowed), [true, false]);
+}
+
+#[test]
 fn a_revision_from_before_its_team_is_privileged() {
     let mut cluster = Cluster::new();
     let launcher = cluster.user(&[], &["manage_stacks", "register_frameworks", "run_tasks"]);
@@ -317,7 +342,8 @@ fn a_rollback_skips_restarts_and_failed_revisions() {
     for change in [version(3), Change::Restart("web".into()), Change::Rollback(0)] {
         cluster.expect(&admin, "a", change, "");
     }
-    assert_eq!(cluster.0.state.stack("a").unwrap().revisions[&5].description, "rollback to 1: web");
+    let newest = &cluster.0.state.stack("a").unwrap().revisions[&5];
+    assert_eq!((&*newest.description, newest.is_rollback), ("rollback to 1: web", true));
 }
 
 #[test]
@@ -381,6 +407,92 @@ fn a_run_has_the_permissions_of_a_framework() {
         assert_eq!(
             check_may_manage(&cluster.user(&[], &[list]), "other", &"*".into(), Some("user")).is_ok(),
             is_allowed
+        );
+    }
+}
+
+/// Deploys a container on the bridge, after `edit` has changed its service.
+fn deploy_container(edit: impl FnOnce(&mut Service)) -> Change {
+    let mut definition = definition(
+        "",
+        json!({"container": {"type": "DOCKER", "docker": {"image": "a", "network": "BRIDGE"}}}),
+    );
+    edit(&mut definition.services[0]);
+    Change::Deploy(definition)
+}
+
+fn publishing(published: u32) -> Change {
+    deploy_container(|web| web.ports.push(Port { target: 3000, published, ..Port::default() }))
+}
+
+#[test]
+fn publishing_needs_its_permission() {
+    let mut cluster = Cluster::new();
+    let labelled = deploy_container(|web| {
+        web.labels.insert("traefik.http.middlewares.zip.compress".into(), "true".into());
+    });
+    for (may_publish, error) in [(false, "publish_services"), (true, "")] {
+        cluster.0.apply(Command::Secure(SecurityChange::SetPublishing("shop".into(), may_publish)));
+        let alice = cluster.user(&["shop"], &[]);
+        cluster.expect(&alice, "a", publishing(80), error);
+        cluster.expect(&alice, "b", labelled.clone(), error);
+    }
+    cluster.0.apply(Command::Secure(SecurityChange::SetPublishing("shop".into(), false)));
+    let alice = cluster.user(&["shop"], &[]);
+    cluster.expect(&alice, "a", deploy_container(|_| {}), "");
+    cluster.expect(&alice, "a", Change::Rollback(1), "publish_services");
+}
+
+#[test]
+fn a_published_port_is_none_that_the_machines_need() {
+    let mut cluster = Cluster::new();
+    for (port, error) in
+        [(1, "node listens"), (2, "node listens"), (5050, "a master"), (31_500, "offers"), (80, "")]
+    {
+        cluster.expect(&Permissions::all(), "a", publishing(port), error);
+    }
+}
+
+#[test]
+fn a_link_needs_the_right_to_change_its_stack() {
+    let mut cluster = Cluster::new();
+    let (alice, bob) = (cluster.user(&["shop"], &[]), cluster.user(&["blog"], &[]));
+    let linking = |service: &str| deploy_container(|web| drop(web.links.insert("db".into(), service.into())));
+    cluster.expect(&alice, "data", deploy_container(|_| {}), "");
+    cluster.expect(&alice, "a", linking("data/web"), "");
+    cluster.expect(&alice, "a", linking("data/none"), "there is no service data/none");
+    cluster.expect(&bob, "b", linking("data/web"), "may not change its stack");
+
+    let Change::Deploy(definition) = linking("data/web") else { panic!("a deploy") };
+    cluster.expect(
+        &Permissions::all(),
+        "b",
+        Change::Deploy(Definition { role: "blog".into(), ..definition }),
+        "",
+    );
+    cluster.expect(&bob, "b", deploy_container(|_| {}), "");
+    cluster.expect(&bob, "b", Change::Rollback(1), "may not change its stack");
+}
+
+#[test]
+fn discovery_lists_a_stack_for_those_who_see_its_tasks_and_for_monitoring() {
+    let mut cluster = Cluster::new();
+    cluster.expect(&cluster.user(&["shop"], &[]), "a", deploy("", json!({})), "");
+    let metrics = Acls::default()
+        .permissions_with(None, Rights { teams: Vec::new(), read_access: Some(ReadAccess::Metrics) });
+    for (permissions, is_listed) in [
+        (cluster.user(&["shop"], &[]), true),
+        (cluster.user(&["blog"], &[]), false),
+        (cluster.user(&[], &["view_frameworks"]), false),
+        (cluster.user(&[], &["view_tasks"]), false),
+        (cluster.user(&[], &["view_frameworks", "view_tasks"]), true),
+        (Arc::new(metrics), true),
+    ] {
+        let state = &cluster.0.state;
+        assert_eq!(
+            may_discover(&permissions, state, state.stack("a").unwrap()),
+            is_listed,
+            "{permissions:?}"
         );
     }
 }

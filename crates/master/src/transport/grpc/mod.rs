@@ -1,10 +1,11 @@
-//! gRPC services of the client port. [`routes`] lists them.
+//! gRPC services of the client port. [`routes()`] lists them.
 
 mod admin;
 mod cluster;
 mod health;
 mod link;
 mod operator;
+mod routes;
 mod scheduler;
 mod security;
 mod stacks;
@@ -18,6 +19,7 @@ use mesarch_proto::{
     admin::admin_server::{self, AdminServer},
     api::{operator_server, scheduler_server},
     cluster::cluster_server::{self, ClusterServer},
+    forwarder::routes_server,
     link::agent_link_server,
     security::{
         machines_server::{self, MachinesServer},
@@ -39,7 +41,8 @@ const CALL_BYTES_MAX: usize = RECORD_BYTES_MAX;
 const ERROR_CODE: &str = "mesarch-error-code";
 
 /// Names of the services, without health and reflection.
-const SERVICES: [&str; 8] = [
+const SERVICES: [&str; 9] = [
+    routes_server::SERVICE_NAME,
     stacks_server::SERVICE_NAME,
     cluster_server::SERVICE_NAME,
     scheduler_server::SERVICE_NAME,
@@ -58,6 +61,7 @@ pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
         .add_service(AdminServer::new(admin::Service { server: server.clone() }))
         .add_service(ClusterServer::new(cluster::Service { server: server.clone() }))
         .add_service(Service::new(stacks::Calls { server: server.clone() }, stacks::REQUEST_BYTES_MAX))
+        .add_service(Service::new(routes::Service { server: server.clone() }, routes::REQUEST_BYTES_MAX))
         .add_service(SecurityServer::new(security::Service { server: server.clone() }))
         .add_service(MachinesServer::new(security::Service { server: server.clone() }))
         .add_service(HealthServer::new(health::Service { leadership: server.leadership.clone() }));

@@ -178,6 +178,7 @@ impl Security for Service {
         let teams = rights.teams.iter().cloned().map(|team| pb::Team {
             name: team.name,
             unix_user: team.unix_user,
+            may_publish: Some(team.may_publish),
             ..pb::Team::default()
         });
         Ok(Response::new(pb::Caller {
@@ -193,7 +194,9 @@ impl Security for Service {
 
     async fn add_team(&self, request: Request<pb::Team>) -> Reply<pb::Team> {
         self.operate(request, async |operator, team| {
-            operator.add_team(team.name, Some(team.unix_user).filter(|user| !user.is_empty())).await
+            operator
+                .add_team(team.name, Some(team.unix_user).filter(|user| !user.is_empty()), team.may_publish)
+                .await
         })
         .await
     }

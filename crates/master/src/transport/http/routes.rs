@@ -9,6 +9,8 @@ use mesarch_mesos_api::url::normal_path;
 use mesarch_proto::cluster::Kind;
 use mesarch_render::v0::Read;
 
+use crate::operator::discovery::Consumer;
+
 /// An endpoint of the client port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Endpoint {
@@ -111,6 +113,8 @@ pub(super) enum Local {
     Metrics,
     /// All masters and agents, for the service discovery of Prometheus.
     PrometheusTargets,
+    /// The ready instances of stacks.
+    Discovery(Consumer),
     /// Settings of the master.
     Flags,
     /// Members of the cluster and their health. The leader responds, unless the client accepts stale data.
@@ -198,6 +202,16 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
         "/master/v1/service-discovery/prometheus",
         Endpoint::Local(Local::PrometheusTargets),
         "masters and agents, for http_sd",
+    ),
+    (
+        "/master/v1/discovery/prometheus",
+        Endpoint::Local(Local::Discovery(Consumer::Prometheus)),
+        "ready instances of stacks, for http_sd",
+    ),
+    (
+        "/master/v1/discovery/traefik",
+        Endpoint::Local(Local::Discovery(Consumer::Traefik)),
+        "routers and ready instances of stacks, for Traefik's HTTP provider",
     ),
     ("/master/flags", Endpoint::Local(Local::Flags), "settings of this master"),
     (

@@ -13,7 +13,9 @@ use mesarch_http_server::{
     is_same_name,
 };
 use mesarch_proto::{admin::admin_server, cluster::cluster_server, security::security_server};
-use mesarch_proto::{api::scheduler_server, link::agent_link_server, security::machines_server};
+use mesarch_proto::{
+    api::scheduler_server, forwarder::routes_server, link::agent_link_server, security::machines_server,
+};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -78,9 +80,14 @@ impl ConnectionService for ClientPort {
         // Anyone may ask for the leader. The other calls of machines check the key that TLS has proved.
         let is_of = |service| is_method_of(service, path);
         match grpc::is_call(path) {
-            true if [grpc::HEALTH, agent_link_server::SERVICE_NAME, machines_server::SERVICE_NAME]
-                .into_iter()
-                .any(is_of) =>
+            true if [
+                grpc::HEALTH,
+                agent_link_server::SERVICE_NAME,
+                routes_server::SERVICE_NAME,
+                machines_server::SERVICE_NAME,
+            ]
+            .into_iter()
+            .any(is_of) =>
             {
                 EndpointAccess::Open
             }

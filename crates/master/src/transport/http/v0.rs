@@ -71,6 +71,15 @@ pub(super) async fn answer_locally(
         Local::Version => node::version(query),
         Local::Metrics => prometheus::metrics(server),
         Local::PrometheusTargets => prometheus::targets(server).await,
+        Local::Discovery(consumer) => {
+            match crate::operator::discovery::document(server, context.caller.permissions.clone(), consumer)
+                .await
+            {
+                // JSONP would let any web page read the answer with the credentials of a browser.
+                Ok(document) => node::json(&document, &Query::parse(None)),
+                Err(error) => error_response::of(&error),
+            }
+        }
         Local::MetricsSnapshot => match node::check_timeout(query) {
             Ok(()) => node::json(&metrics_snapshot::gather(server), query),
             Err(refused) => *refused,
@@ -108,6 +117,7 @@ fn authorize(local: Local, permissions: &Permissions) -> Result<(), Denied> {
         | Local::Leader
         | Local::Version
         | Local::Members
+        | Local::Discovery(_)
         | Local::Help
         | Local::System
         | Local::Files => return Ok(()),

@@ -44,6 +44,7 @@ impl ApplyContext<'_> {
         if stack.is_removing && c.change != StackChange::Remove {
             return Err(StackError::Removing);
         }
+        c.change.revision().map(|revision| self.check_published_ports(&stack, revision)).transpose()?;
         let (at, first_event, mut run) = (self.at, stack.next_event(), 0);
         let may_grow =
             c.change.revision().is_some() || matches!(c.change, StackChange::Scale(..) | StackChange::Resume);
@@ -61,8 +62,7 @@ impl ApplyContext<'_> {
             StackChange::AssignVolume(volume, agent) => self.assign_volume(&mut stack, volume, agent)?,
         }
         if may_grow {
-            stack.prune_revisions();
-            self.check_stack_limits(&mut stack)?;
+            self.fit_into_limits(&mut stack)?;
         }
         let receipt = Receipt { revision: stack.revision(), run, first_event };
         if !c.idempotency_key.is_empty() {
@@ -73,6 +73,19 @@ impl ApplyContext<'_> {
         self.prune_volume_pins();
         self.adopt_instances(&c.framework);
         Ok(receipt)
+    }
+
+    /// Checks that no other stack has a port that the revision publishes.
+    fn check_published_ports(&self, stack: &Stack, revision: &Revision) -> Result<(), StackError> {
+        let by_service = revision.services.iter();
+        let wanted: BTreeMap<_, _> = by_service
+            .flat_map(|(name, spec)| spec.published.keys().map(move |port| (*port, name)))
+            .collect();
+        let others = self.state.stacks().filter(|other| !wanted.is_empty() && other.name != stack.name);
+        match others.flat_map(|other| other.claimed_ports()).find(|port| wanted.contains_key(port)) {
+            Some(port) => Err(StackError::PortTaken { service: wanted[&port].clone(), port }),
+            None => Ok(()),
+        }
     }
 
     /// Adds or adopts the framework of a new stack.
@@ -145,9 +158,9 @@ impl ApplyContext<'_> {
 impl Stack {
     fn deploy(&mut self, at: CommandStamp, revision: Revision) -> Result<(), StackError> {
         self.end_pause(at);
-        let services = revision.services.clone();
-        let number = self.add_revision(at, revision);
-        self.set_failed(number, false);
+        let (services, is_rollback) = (revision.services.clone(), revision.is_rollback);
+        self.add_revision(at, revision);
+        self.clear_failure();
         for (name, spec) in services {
             let service = self
                 .services
@@ -163,6 +176,13 @@ impl Stack {
                 self.roll_out_newest(at, &name);
             } else if let Some(service) = self.service_mut(&name) {
                 service.next = None;
+            }
+            // An old migration could refuse or damage the newer schema.
+            if is_rollback
+                && service.succeeded.contains(&spec.template.fingerprint)
+                && let Some(job) = self.service_mut(&name)
+            {
+                job.record_success(spec.template.fingerprint);
             }
         }
         Ok(())
@@ -191,7 +211,13 @@ impl Stack {
 
     fn restart(&mut self, at: CommandStamp, name: &str, revision: Revision) -> Result<(), StackError> {
         self.running_spec("service", name)?;
-        let number = self.add_revision(at, revision);
+        // The revision copies the other services from the newest one.
+        let has_failed = self.revisions.values().next_back().is_some_and(|newest| newest.has_failed)
+            && self
+                .services
+                .iter()
+                .any(|(other, service)| other != name && service.rollout.failure.is_some());
+        let number = self.add_revision(at, Revision { has_failed, ..revision });
         if let Some(service) = self.service_mut(name) {
             service.request_rollout(at, number);
         }
@@ -265,8 +291,11 @@ impl Stack {
     }
 
     fn run_job(&mut self, at: CommandStamp, job: &str) -> Result<u32, StackError> {
-        self.running_spec("job", job)?;
+        let is_global = self.running_spec("job", job)?.is_global;
         match self.runs_of(job)? {
+            _ if !is_global && self.services.get(job).is_some_and(|service| service.replicas == 0) => {
+                return Err(StackError::NoReplicas(job.to_owned()));
+            }
             (Overlap::Skip, active) if !active.is_empty() => return Err(StackError::RunActive(active[0])),
             (Overlap::Replace, _) => self.stop_runs(at, job, None, "replaced by a newer run")?,
             (_, active) if active.len() >= ACTIVE_RUNS_MAX => {
@@ -313,7 +342,7 @@ impl State {
             for service in stack.services.values_mut().map(Arc::make_mut) {
                 // A slot of a run may have had its attempts since the backup.
                 service.slots_mut().for_each(|slot| slot.attempts = u32::MAX);
-                // Executors report only changes of health, and those since the backup are lost.
+                // The changes of health since the backup are lost. Executors repeat only that a task is unhealthy.
                 service
                     .instances
                     .values_mut()

@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesarch_proto::{fields, mesos::v1::TaskInfo};
-use mesarch_types::{CommandStamp, FrameworkId, IMAGE_DIGEST_LABEL, Millis, TaskId, TaskState};
+use mesarch_types::{CommandStamp, FrameworkId, IMAGE_DIGEST_LABEL, Millis, Reason, TaskId, TaskState};
 use prost::Message;
 
 use crate::{
@@ -26,6 +26,8 @@ use crate::{
 
 /// Time for which an instance must have been ready, so that its slot's restart delay is reset.
 const BACKOFF_RESET: Millis = Millis::from_secs(600);
+/// Number of a slot's first instances that use no attempt if their program cannot be started. Their agent may be broken.
+const FREE_STARTS: u32 = 2;
 /// Maximum length of an agent's message in an event, in bytes.
 const MESSAGE_BYTES_MAX: usize = 300;
 
@@ -136,6 +138,7 @@ impl ApplyContext<'_> {
             is_healthy: Some(true),
             ready_since: None,
             retirement: None,
+            launched_at: self.at.now,
         };
         let stack = self.stack_mut_of(&task.framework)?;
         let service = stack.service_mut(name)?;
@@ -156,7 +159,7 @@ impl ApplyContext<'_> {
             Some(stack.spec(name, instance.revision.unwrap_or(stack.revision()))?.template.volumes.clone())
         };
         let has_not_run = matches!(ended.state, TaskState::Failed | TaskState::Dropped | TaskState::Error)
-            && ended.statuses.iter().all(|status| status.state != TaskState::Running);
+            && !has_run(ended);
         for volume in volumes_of(self.state, &ended.framework, &ended.spec.id).unwrap_or_default() {
             let Some(pin) = self
                 .state
@@ -257,7 +260,10 @@ impl Stack {
         let (is_job, retirement) = (instance.slot.run > 0, instance.retirement.map(|(reason, _)| reason));
         let was_unhealthy = retirement == Some(StopReason::Unhealthy);
         // An unreachable instance of a service has usually been replaced long ago.
-        let counts = is_job || was_unhealthy || (retirement.is_none() && instance.is_reachable);
+        let counts = is_job
+            || was_unhealthy
+            || retirement == Some(StopReason::StartDeadline)
+            || (retirement.is_none() && instance.is_reachable);
         let Some((slot, spec)) = service.slot_mut(instance.slot).filter(|_| counts).zip(spec) else {
             return Some((EventKind::Ended, "stopped".to_owned()));
         };
@@ -276,7 +282,7 @@ impl Stack {
         if has_unknown_result {
             return Some((EventKind::Ended, message));
         }
-        service.count_result(&spec, &instance, task.state, &message)
+        service.count_result(&spec, &instance, task, &message)
     }
 }
 
@@ -286,9 +292,10 @@ impl Service {
         &mut self,
         spec: &ServiceSpec,
         instance: &Instance,
-        state: TaskState,
+        task: &Task,
         message: &str,
     ) -> Option<(EventKind, String)> {
+        let state = task.state;
         let (is_job, is_current) = (spec.job.is_some(), instance.fingerprint == spec.template.fingerprint);
         let is_exit = state == TaskState::Finished && instance.retirement.is_none();
         let has_predecessor =
@@ -301,7 +308,10 @@ impl Service {
             return Some((EventKind::Ended, "succeeded".to_owned()));
         }
         slot.failures = slot.failures.saturating_add(1);
-        slot.attempts = slot.attempts.saturating_add((state != TaskState::Dropped).into());
+        let is_failed_start = !has_run(task)
+            && task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerLaunchFailed));
+        let is_free = state == TaskState::Dropped || (is_failed_start && slot.failures <= FREE_STARTS);
+        slot.attempts = slot.attempts.saturating_add((!is_free).into());
         let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
         // A lost agent or a kill by a user says nothing about the revision.
         let is_own_fault = instance.retirement.is_some()
@@ -319,6 +329,10 @@ impl Service {
             slot.failures = 0;
         }
     }
+}
+
+fn has_run(task: &Task) -> bool {
+    task.statuses.iter().any(|status| status.state == TaskState::Running)
 }
 
 /// Reads the variables `PORT0`, `PORT1`, … of a task.

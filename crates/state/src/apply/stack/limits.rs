@@ -13,7 +13,7 @@ use crate::{
     outcome::StackError,
 };
 
-/// Number of revisions that are kept even if nothing uses them.
+/// Number of revisions that are kept even if nothing uses them, as long as the limits allow it.
 const REVISIONS_KEPT: u32 = 10;
 /// Number of a user's or team's ended stacks of `mesarch run --detach` that are kept.
 const ENDED_RUN_STACKS_KEPT: usize = 100;
@@ -32,11 +32,11 @@ fn check(what: &'static str, value: usize, max: usize) -> Result<(), StackError>
 
 impl Stack {
     /// Drops the old revisions that nothing uses, and their digests.
-    pub(super) fn prune_revisions(&mut self) {
+    fn prune_revisions(&mut self, kept: u32) {
         let used: BTreeSet<u32> =
             self.services.values().flat_map(|service| service.revisions_in_use()).collect();
         let newest = self.revision();
-        self.revisions.retain(|number, _| newest - number < REVISIONS_KEPT || used.contains(number));
+        self.revisions.retain(|number, _| newest - number < kept || used.contains(number));
         let specs = self.revisions.values().flat_map(|revision| revision.services.values());
         let keys: BTreeSet<_> = specs.map(|spec| spec.template.image_key).collect();
         self.digests.retain(|key, _| keys.contains(key));
@@ -44,8 +44,20 @@ impl Stack {
 }
 
 impl ApplyContext<'_> {
-    /// Updates the size of a stack that is about to be stored, and checks all limits. A stack may always shrink.
-    pub(super) fn check_stack_limits(&self, stack: &mut Stack) -> Result<(), StackError> {
+    /// Drops as much of its history as a stack must lose before it is stored. Old revisions thus never block a rollback.
+    pub(super) fn fit_into_limits(&self, stack: &mut Stack) -> Result<(), StackError> {
+        let mut kept = REVISIONS_KEPT;
+        loop {
+            stack.prune_revisions(kept);
+            match self.check_stack_limits(stack) {
+                Err(_) if kept > 1 => kept -= 1,
+                result => return result,
+            }
+        }
+    }
+
+    /// Updates the size of a stack, and checks all limits. A stack may always shrink.
+    fn check_stack_limits(&self, stack: &mut Stack) -> Result<(), StackError> {
         let (mut replicated_slots, mut task_bytes) = (0, 0);
         let mut bytes: usize = stack.revisions.values().map(|revision| cbor::encoded_len(&**revision)).sum();
         for (name, service) in &stack.services {
@@ -63,7 +75,8 @@ impl ApplyContext<'_> {
         }
         check("replicas in the stack", replicated_slots, SLOTS_PER_STACK_MAX)?;
         check("bytes in the descriptions and files of all instances", task_bytes, TASK_BYTES_PER_TEAM_MAX)?;
-        if std::mem::replace(&mut stack.bytes, bytes as u64) >= bytes as u64 {
+        stack.bytes = bytes as u64;
+        if self.state.stack(&stack.name).is_some_and(|stored| stored.bytes >= stack.bytes) {
             return Ok(());
         }
         let (security, stack) = (&self.state.security, &*stack);

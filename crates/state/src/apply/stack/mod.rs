@@ -13,12 +13,14 @@ use mesarch_types::{CommandStamp, TaskId, WallMillis};
 use crate::{
     apply_context::ApplyContext,
     change::Change,
-    model::stack::{Event, EventKind, Phase, Rollout, Run, RunState, Service, Slot, SlotId, Stack},
+    model::stack::{
+        Event, EventKind, Fingerprint, Phase, Rollout, Run, RunState, Service, Slot, SlotId, Stack,
+    },
 };
 
 /// Number of events that a stack keeps.
 const EVENTS_KEPT: usize = 200;
-/// Number of ended runs that a job keeps.
+/// Number of ended runs, and of successful templates, that a job keeps.
 const RUNS_KEPT: usize = 20;
 
 impl ApplyContext<'_> {
@@ -96,11 +98,20 @@ impl Stack {
         self.events.push(Arc::new(event));
     }
 
-    fn set_failed(&mut self, revision: u32, has_failed: bool) {
-        if let Some(revision) =
-            self.revisions.get_mut(&revision).filter(|revision| revision.has_failed != has_failed)
-        {
-            Arc::make_mut(revision).has_failed = has_failed;
+    /// Marks a revision as failed, and the later ones that have copied its definition of the service.
+    fn mark_failed(&mut self, name: &str, revision: u32) {
+        let failed = self.spec(name, revision).cloned();
+        for (_, later) in self.revisions.range_mut(revision..) {
+            if later.services.get(name) == failed.as_ref() {
+                Arc::make_mut(later).has_failed = true;
+            }
+        }
+    }
+
+    /// Removes that mark from the newest revision.
+    fn clear_failure(&mut self) {
+        if let Some(newest) = self.revisions.values_mut().next_back().filter(|newest| newest.has_failed) {
+            Arc::make_mut(newest).has_failed = false;
         }
     }
 
@@ -140,14 +151,20 @@ impl Stack {
         let spec = self.current_spec(job)?.clone();
         if !spec.is_global {
             let service = self.service_mut(job)?;
-            service.add_replicas(number);
             // After a restore, the tasks of this run may be running already.
             let adopted = service.instances.values_mut().filter(|instance| {
-                instance.slot.run == 0 && instance.fingerprint == spec.template.fingerprint
+                scheduled.is_none()
+                    && instance.slot.run == 0
+                    && instance.fingerprint == spec.template.fingerprint
             });
-            adopted
-                .filter(|_| scheduled.is_none())
-                .for_each(|instance| Arc::make_mut(instance).slot.run = number);
+            for instance in adopted.map(Arc::make_mut) {
+                instance.slot.run = number;
+                service.slots.entry(instance.slot).or_default();
+            }
+            // The other slots of such a run may have succeeded. Only a rollout has to be sure.
+            if service.rollout.phase.is_active() || service.slots.keys().all(|slot| slot.run != number) {
+                service.add_replicas(number);
+            }
         }
         self.record_progress(at, job, &format!("run {number} started"));
         Some(number)
@@ -166,11 +183,20 @@ impl Stack {
         let run =
             service.runs.iter_mut().find(|run| run.number == number && run.state == RunState::Running)?;
         (run.state, run.reason, run.end_time) = (state, reason.to_owned(), Some(at.wall));
+        let mut unfinished = service.slots.iter().filter(|(id, slot)| id.run == number && !slot.is_complete);
+        if let Some(end) = unfinished.next().and_then(|(_, slot)| slot.last_end.as_ref()) {
+            run.last_task = Some(end.task.clone());
+        }
+        let revision = run.revision;
         service.slots.retain(|slot, _| slot.run != number);
         if service.runs.len() - service.active_runs().count() > RUNS_KEPT {
             let oldest =
                 service.runs.iter().position(|run| run.state != RunState::Running && run.number != number)?;
             service.runs.remove(oldest);
+        }
+        if state == RunState::Succeeded {
+            let template = self.spec(job, revision)?.template.fingerprint;
+            self.service_mut(job)?.record_success(template);
         }
         let separator = if reason.is_empty() { "" } else { ": " };
         self.record_progress(at, job, &format!("run {number} {state}{separator}{reason}"));
@@ -194,6 +220,12 @@ impl Service {
     /// Asks for the rollout of a revision. The deadline for its dependencies starts now.
     fn request_rollout(&mut self, at: CommandStamp, revision: u32) {
         (self.next, self.rollout.progress_at) = (Some(revision), at.now);
+    }
+
+    fn record_success(&mut self, template: Fingerprint) {
+        self.succeeded.retain(|earlier| *earlier != template);
+        self.succeeded.push(template);
+        self.succeeded.drain(..self.succeeded.len().saturating_sub(RUNS_KEPT));
     }
 
     fn add_replicas(&mut self, run: u32) {

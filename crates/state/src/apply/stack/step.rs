@@ -248,6 +248,7 @@ impl ApplyContext<'_> {
             is_healthy: info.health_check.is_none().then_some(true),
             ready_since: None,
             retirement: None,
+            launched_at: self.at.now,
         };
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
         service.slot_mut(slot).ok_or(UNKNOWN)?.wait = None;
@@ -342,7 +343,7 @@ impl Stack {
         // These slots have an equal template, and no longer need their older revision.
         service.slots_mut().for_each(|slot| slot.revision = slot.revision.and(Some(revision)));
         if self.services.values().all(|service| service.rollout.failure.is_none()) {
-            self.set_failed(revision, false);
+            self.clear_failure();
         }
         self.record_progress(at, name, &text);
         Some(())
@@ -350,7 +351,7 @@ impl Stack {
 
     /// Marks a revision as failed, and undoes its change of a service's replicas.
     fn give_up(&mut self, name: &str, revision: u32) {
-        self.set_failed(revision, true);
+        self.mark_failed(name, revision);
         if let Some(service) = self.service_mut(name).filter(|service| service.next.is_none()) {
             service.replicas = service.earlier_replicas.take().unwrap_or(service.replicas);
         }
@@ -358,7 +359,17 @@ impl Stack {
     }
 
     fn roll_back(&mut self, at: CommandStamp, name: &str, reason: String) -> Option<()> {
+        let earlier = self.spec(name, self.services.get(name)?.completed?)?.template.fingerprint;
         let service = self.service_mut(name)?;
+        // The rollback must not wait until an unreachable instance of the earlier template is stable.
+        let in_service = service.instances.values().filter(|instance| instance.retirement.is_none());
+        for instance in
+            in_service.filter(|instance| instance.fingerprint == earlier && !instance.is_reachable)
+        {
+            if let Some(slot) = service.slots.get_mut(&instance.slot) {
+                Arc::make_mut(slot).is_updating = false;
+            }
+        }
         let (failed, completed) = (service.revision?, service.completed?);
         let text = format!("revision {failed} failed: {reason}; rolling back to revision {completed}");
         service.revision = Some(completed);
@@ -376,7 +387,7 @@ impl Stack {
         };
         let text = format!("revision {failed} failed: {reason}");
         service.enter(at, Phase::Failed, Some((failed, reason)));
-        self.set_failed(failed, true);
+        self.mark_failed(name, failed);
         self.record_progress(at, name, &text);
         Some(())
     }

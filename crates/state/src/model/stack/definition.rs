@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use mesarch_proto::{fields, mesos::v1::TaskInfo};
-use mesarch_types::{Constraint, Millis, Quantities, WallMillis, cbor};
+use mesarch_types::{Constraint, Millis, Quantities, Role, WallMillis, cbor};
 use minicbor::{Decode, Encode};
 use prost::Message;
 use serde::Serialize;
@@ -32,9 +32,12 @@ pub struct Revision {
     /// The stored secrets whose values the revision has copied.
     #[n(4)]
     pub secrets: BTreeSet<String>,
-    /// True if the last rollout of one of its services has failed.
+    /// True if the last rollout of one of its definitions has failed, also under an earlier revision.
     #[n(5)]
     pub has_failed: bool,
+    /// True if the revision returns to an earlier one. Jobs that have succeeded with its templates then do not run again.
+    #[n(6)]
+    pub is_rollback: bool,
 }
 
 /// Definition of a service or job.
@@ -70,6 +73,9 @@ pub struct ServiceSpec {
     /// Labels of the service itself.
     #[n(9)]
     pub labels: BTreeMap<String, String>,
+    /// The ports on every agent, each with the target of one of the template's TCP ports.
+    #[cbor(n(10), default, skip_if = "cbor::is_default")]
+    pub published: BTreeMap<u16, u16>,
 }
 
 /// Everything that an instance runs. Each change replaces the instances.
@@ -103,6 +109,20 @@ pub struct Template {
     /// Equal in templates that use the same digest. Otherwise any change could return to an old image that some agent still has.
     #[n(8)]
     pub image_key: Fingerprint,
+    /// The services of other stacks that instances may reach, by their host name. [`Self::fingerprint`] includes them.
+    #[cbor(n(9), default, skip_if = "cbor::is_default")]
+    pub links: BTreeMap<String, ServiceLink>,
+}
+
+/// A service of another stack.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct ServiceLink {
+    /// `STACK/SERVICE`.
+    #[n(0)]
+    pub service: String,
+    /// The role of that stack at the time of the deploy. The link does not lead to a later stack of another role.
+    #[n(1)]
+    pub role: Role,
 }
 
 /// Hash of a [`Template`]. Task ids contain it, so that restored masters recognize what a task runs.
@@ -130,11 +150,12 @@ impl Template {
 
     /// Returns true if the templates are equal except for restarts.
     pub fn runs_like(&self, other: &Self) -> bool {
-        (&self.task, &self.resources, &self.ports, self.pulled_in)
-            == (&other.task, &other.resources, &other.ports, other.pulled_in)
+        (&self.task, &self.resources, &self.ports, &self.links, self.pulled_in)
+            == (&other.task, &other.resources, &other.ports, &other.links, other.pulled_in)
     }
 
-    fn always_pulls(&self) -> bool {
+    /// Returns true for `pull_policy: always`.
+    pub fn always_pulls(&self) -> bool {
         let container =
             TaskInfo::decode(self.task.clone()).ok().and_then(|task| task.container).unwrap_or_default();
         container.docker.is_some_and(|docker| docker.force_pull_image())

@@ -7,15 +7,18 @@
 mod definition;
 mod service;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, Role, TaskId, WallMillis, cbor};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
 pub use definition::{
-    Condition, Fingerprint, JobSpec, Overlap, Placement, Port, RestartPolicy, Revision, ServiceSpec,
-    Template, UpdatePolicy,
+    Condition, Fingerprint, JobSpec, Overlap, Placement, Port, RestartPolicy, Revision, ServiceLink,
+    ServiceSpec, Template, UpdatePolicy,
 };
 pub use service::{
     Instance, InstanceEnd, Phase, Rollout, Run, RunState, Service, Slot, SlotId, StopReason, WaitReason,
@@ -195,6 +198,30 @@ impl Stack {
     /// The definition in force, or else the newest one.
     pub fn current_spec(&self, service: &str) -> Option<&Arc<ServiceSpec>> {
         self.spec(service, self.services.get(service)?.revision.unwrap_or_else(|| self.revision()))
+    }
+
+    /// The definition that applies to the instances of a revision. It is the one in force if that would not replace them, or if
+    /// their revision is unknown.
+    pub fn effective_spec(&self, service: &str, revision: Option<u32>) -> Option<&Arc<ServiceSpec>> {
+        let current = self.current_spec(service);
+        let is_replaced = |own: &&Arc<ServiceSpec>| {
+            current.is_none_or(|current| current.template.fingerprint != own.template.fingerprint)
+        };
+        revision.and_then(|revision| self.spec(service, revision)).filter(is_replaced).or(current)
+    }
+
+    /// The published ports that the stack has, or would have after a rollout or a rollback.
+    pub fn claimed_ports(&self) -> BTreeSet<u16> {
+        let mut ports = BTreeSet::new();
+        for (name, service) in &self.services {
+            let planned = [Some(self.revision()), service.next, service.completed].into_iter().flatten();
+            let in_use = BTreeSet::from_iter(service.revisions_in_use()).into_iter();
+            let specs = planned
+                .filter_map(|revision| self.spec(name, revision))
+                .chain(in_use.filter_map(|revision| self.effective_spec(name, Some(revision))));
+            ports.extend(specs.flat_map(|spec| spec.published.keys()));
+        }
+        ports
     }
 
     /// Returns true if the service's instances are being stopped for good.

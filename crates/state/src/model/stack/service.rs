@@ -41,6 +41,9 @@ pub struct Service {
     /// The number of replicas to which a failure of the present rollout returns.
     #[n(9)]
     pub earlier_replicas: Option<u32>,
+    /// The newest templates with which a run has succeeded. The last one needs no further run.
+    #[n(10)]
+    pub succeeded: Vec<Fingerprint>,
 }
 
 impl Service {
@@ -158,6 +161,9 @@ pub struct Instance {
     /// The decision to stop the instance, and the cluster time from which it may be killed.
     #[n(8)]
     pub retirement: Option<(StopReason, Millis)>,
+    /// Cluster time of the launch or of the adoption.
+    #[n(9)]
+    pub launched_at: Millis,
 }
 
 impl Instance {
@@ -249,7 +255,7 @@ pub struct Run {
     /// Time of the end, for display.
     #[n(7)]
     pub end_time: Option<WallMillis>,
-    /// The instance that has ended last.
+    /// The instance that has failed the run, or else the one that has ended last.
     #[n(8)]
     pub last_task: Option<TaskId>,
 }
@@ -319,6 +325,9 @@ pub enum StopReason {
     #[error("the service was removed")]
     #[n(9)]
     Removed,
+    #[error("its program has not started within the deadline; a download or the pull of its image may hang")]
+    #[n(10)]
+    StartDeadline,
 }
 
 /// Reason why a slot gets no new instance, or keeps an old one. It has no numbers, because each change is a log entry. Later
@@ -360,6 +369,9 @@ pub enum WaitReason {
     #[error("the agent of its volume is not active, or does not match the placement")]
     #[n(10)]
     Volume,
+    #[error("its volumes are on different agents; move the data, and use `mesarch stack volume assign`")]
+    #[n(16)]
+    VolumesApart,
     #[error("every matching agent has as many instances as `max_replicas_per_node` or a host port allows")]
     #[n(11)]
     LimitPerAgent,

@@ -1,0 +1,77 @@
+//! Gets the routes of this agent's forwarder from the leader, and reports the forwarder's faults.
+
+use std::{convert::Infallible, time::Duration};
+
+use bytes::Bytes;
+use mesarch_client::backoff::Backoff;
+use mesarch_forwarder::control::FRAME_BYTES_MAX;
+use mesarch_proto::forwarder::{Faults, WatchRequest, routes_client::RoutesClient};
+use mesarch_routes::Table;
+use tokio::{sync::watch, time::sleep};
+use tonic::{Status, transport::Channel};
+
+/// Longest pause before the next call. The leader refuses calls until the agent has registered.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Longest delay of the first call at a new leader, which should serve the links of all agents first.
+const FAILOVER_DELAY: Duration = Duration::from_millis(500);
+
+/// The agent's copy of its table. It stays as it is while no master leads.
+pub(crate) struct RouteWatch {
+    /// `None` until a leader has sent a table.
+    pub(crate) table: watch::Sender<Option<Table>>,
+    pub(crate) faults: watch::Receiver<Faults>,
+    pub(crate) nonce: [u8; 16],
+}
+
+impl RouteWatch {
+    /// Follows the table of one leader.
+    pub(super) async fn follow(&mut self, leader: &Channel) -> Infallible {
+        if self.table.borrow().is_some() {
+            sleep(FAILOVER_DELAY.mul_f32(0.5 + rand::random::<f32>() / 2.0)).await;
+        }
+        let mut backoff = Backoff::up_to(PAUSE_MAX);
+        loop {
+            let faults = Some(self.faults.borrow_and_update().clone());
+            tokio::select! {
+                ended = receive(leader, &self.table, self.nonce, faults) => {
+                    tracing::debug!(?ended, "the stream of routes has ended");
+                    sleep(backoff.next()).await;
+                }
+                Ok(()) = self.faults.changed() => {}
+            }
+        }
+    }
+}
+
+async fn receive(
+    leader: &Channel,
+    table: &watch::Sender<Option<Table>>,
+    nonce: [u8; 16],
+    faults: Option<Faults>,
+) -> Result<(), Status> {
+    let limits = tokio::task::spawn_blocking(|| (mesarch_forwarder::names_unavailable(), port_min()));
+    let (names_unavailable, port_min) = limits.await.unwrap_or_default();
+    let request = WatchRequest {
+        nonce: Bytes::copy_from_slice(&nonce),
+        digests: table.borrow().as_ref().map(Table::digests).unwrap_or_default(),
+        faults,
+        names_unavailable: names_unavailable.unwrap_or_default().to_owned(),
+        port_min,
+    };
+    let mut client = RoutesClient::new(leader.clone()).max_decoding_message_size(FRAME_BYTES_MAX);
+    let mut updates = client.watch(request).await?.into_inner();
+    while let Some(update) = updates.message().await? {
+        table.send_modify(|table| table.get_or_insert_default().apply(update));
+    }
+    Ok(())
+}
+
+/// The lowest port on which this process may listen.
+fn port_min() -> u32 {
+    const KERNEL_DEFAULT: u32 = 1024;
+    if rustix::process::geteuid().is_root() {
+        return 0;
+    }
+    let setting = std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start");
+    setting.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(KERNEL_DEFAULT)
+}

@@ -1,0 +1,164 @@
+//! The container of an app, with its Docker parameters and volumes.
+
+use serde_json::{Value, json};
+
+use super::app::App;
+use super::input::{Field, Object};
+use super::{dns_label, push};
+pub(super) use crate::container::Runtime;
+
+const SANDBOX: &str = "/mnt/mesos/sandbox";
+
+impl<'a> App<'a, '_> {
+    pub(super) fn container(&mut self) {
+        let container = self.fields.take("container").object();
+        let (engine, docker) = (container.take("type"), container.take("docker").object());
+        let is_mesos = engine.choice(&["DOCKER", "MESOS"]) == Some("MESOS");
+        let image = if docker.field.is_set() { docker.require("image") } else { None };
+        self.network(&container, &docker, image.is_some());
+        self.runtime = match image {
+            None => Runtime::Command,
+            Some(_) if is_mesos && !self.is_on_bridge => Runtime::Runc,
+            Some(_) => Runtime::Docker,
+        };
+        self.service["image"] = image.into();
+        self.service["pull_policy"] = docker.take("forcePullImage").is_true().then_some("always").into();
+        if self.runtime == Runtime::Runc {
+            self.service["x-mesarch"]["runtime"] = "runc".into();
+        }
+        self.volumes(&container.take("volumes").items());
+        let (privileged, parameters) = (docker.take("privileged"), docker.take("parameters"));
+        if self.runtime != Runtime::Docker {
+            if privileged.is_true() {
+                privileged.dropped("it needs Docker")
+            } else {
+                privileged.omit()
+            }
+            return parameters.dropped("they need Docker");
+        }
+        if is_mesos {
+            engine.note("the service runs in Docker, because only Docker has a bridge");
+        }
+        self.service["network_mode"] = (!self.is_on_bridge).then_some("host").into();
+        self.service["privileged"] = privileged.is_true().then_some(true).into();
+        for item in parameters.items() {
+            let fields = item.object();
+            let (key, value) = (fields.require("key"), fields.take("value").scalar());
+            if let Some((key, value)) = key.zip(value)
+                && parameter(&mut self.service, key, &value).is_none()
+            {
+                item.dropped(format!("the Compose file has no field for this use of --{key}"));
+            }
+        }
+    }
+
+    fn volumes(&mut self, items: &[Field<'a>]) {
+        // In Docker, a second volume mounts a persistent one from the sandbox to its real path.
+        let is_persistent = |item: &Field| item.child("persistent").is_set();
+        let mounts = |item: &Field, other: &Field| {
+            is_persistent(other) && item.value["hostPath"] == other.value["containerPath"]
+        };
+        for item in items {
+            let fields = item.object();
+            let Some(path) = fields.require("containerPath") else { continue };
+            let suffix = if fields.take("mode").choice(&["RW", "RO"]) == Some("RO") { ":ro" } else { "" };
+            let (host_path, external) = (fields.take("hostPath").text(), fields.take("external"));
+            let source = match host_path {
+                _ if item.child("secret").is_set() => {
+                    self.secret_file(&fields, path);
+                    None
+                }
+                Some(host_path) if host_path.starts_with('/') => Some(host_path.to_owned()),
+                _ if self.runtime != Runtime::Docker => {
+                    fields.take("persistent");
+                    item.dropped(
+                        "named volumes need Docker; use an absolute path of the agent, and a constraint",
+                    );
+                    None
+                }
+                _ if external.is_set() => self.external_volume(&external.object()),
+                _ if is_persistent(item) => {
+                    fields.take("persistent").note(
+                        "becomes a named volume without a size or constraints; all instances share it on one agent, so \
+                         write one service for each instance, and copy the data",
+                    );
+                    (!items.iter().any(|other| mounts(other, item))).then(|| self.local_volume(path))
+                }
+                Some(host_path) if items.iter().any(|other| mounts(item, other)) => {
+                    Some(self.local_volume(host_path))
+                }
+                _ => {
+                    item.dropped(
+                        "`hostPath` is not absolute; use a named volume, or the file in $MESOS_SANDBOX",
+                    );
+                    None
+                }
+            };
+            let is_in_sandbox = self.runtime != Runtime::Command && !path.starts_with('/');
+            let target = if is_in_sandbox { format!("{SANDBOX}/{path}") } else { path.to_owned() };
+            if let Some(source) = source {
+                push(&mut self.service["volumes"], format!("{source}:{target}{suffix}"));
+            }
+        }
+    }
+
+    fn local_volume(&mut self, path: &str) -> String {
+        let key = format!("{}-{}", self.name, dns_label(&[path]));
+        self.stack["volumes"][&key] = json!({ "driver": "local" });
+        key
+    }
+
+    fn external_volume(&mut self, external: &Object) -> Option<String> {
+        let (name, options) = (external.require("name")?, external.take("options").object());
+        let (key, driver) = (format!("external-{}", dns_label(&[name])), options.take("dvdi/driver").text());
+        external.take("provider").omit();
+        external.field.note("becomes a Docker volume; install its driver on the agents");
+        self.stack["volumes"][&key] = json!({ "name": name, "external": true, "driver": driver });
+        Some(key)
+    }
+
+    fn secret_file(&mut self, volume: &Object, path: &str) {
+        let reference = volume.take("secret");
+        let Some((name, key)) = self.stored_secret(&reference).zip(reference.value.as_str()) else { return };
+        if self.runtime != Runtime::Command && !path.starts_with('/') {
+            volume.field.note(format!("the file moves from the sandbox to /run/secrets/{path}"));
+        }
+        let key = format!("{}-{key}", self.name);
+        self.stack["secrets"][&key] = json!({ "name": name, "external": true });
+        push(&mut self.service["secrets"], json!({ "source": key, "target": path }));
+    }
+}
+
+/// Adds a Docker parameter to a service. Returns `None` if it has no equivalent.
+fn parameter(service: &mut Value, key: &str, value: &str) -> Option<()> {
+    let (field, pair) = (key.replace('-', "_"), value.split_once('='));
+    match key {
+        "hostname" | "shm-size" | "stop-signal" | "user" => service[field] = value.into(),
+        "init" | "privileged" | "read-only" => {
+            service[field] = match value {
+                "1" | "t" | "T" | "true" | "True" | "TRUE" => true.into(),
+                "0" | "f" | "F" | "false" | "False" | "FALSE" => false.into(),
+                _ => return None,
+            }
+        }
+        "cap-add" | "cap-drop" | "dns" | "security-opt" | "tmpfs" => push(&mut service[field], value),
+        "add-host" => push(&mut service["extra_hosts"], value),
+        "device" => push(&mut service["devices"], value),
+        "entrypoint" => service[field] = json!([value]),
+        "env" => service["environment"][pair?.0] = pair?.1.into(),
+        "label" => push(&mut service["labels"], value),
+        "log-driver" => service["logging"]["driver"] = value.into(),
+        "log-opt" => service["logging"]["options"][pair?.0] = pair?.1.into(),
+        "sysctl" => push(&mut service["sysctls"], value),
+        "ulimit" => {
+            let (name, limits) = pair?;
+            let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
+            service["ulimits"][name] =
+                json!({ "soft": soft.parse::<i64>().ok()?, "hard": hard.parse::<i64>().ok()? });
+        }
+        "volume" if value.starts_with('/') && value.contains(':') => push(&mut service["volumes"], value),
+        "workdir" => service["working_dir"] = value.into(),
+        _ => return None,
+    }
+    Some(())
+}

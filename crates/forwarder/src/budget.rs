@@ -1,0 +1,201 @@
+//! Limits on connections that no single party can use up.
+//!
+//! At a limit, the source with the most connections loses its oldest one. Refusing all new connections would let one stranger
+//! keep everybody out.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, HashMap},
+    net::{IpAddr, Ipv6Addr},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+/// A holder may have this many times as many permits as are free. Alone, it gets three quarters.
+const HELD_PER_FREE: usize = 3;
+/// Number of connections that a source gets even at the cost of a larger holder. One client may fill several ports.
+const SOURCE_MIN: usize = 16;
+/// Time for which a holder that has reached its share counts as full.
+const FULL_FOR: Duration = Duration::from_secs(60);
+
+/// A limit on connections. A holder is a port or a team, and a source is a client or an instance.
+pub(crate) struct Budget {
+    limit: usize,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    next: u64,
+    total: usize,
+    by_holder: HashMap<String, Share>,
+    /// The last holder that has reached its share.
+    full: Option<(String, Instant)>,
+}
+
+#[derive(Default)]
+struct Share {
+    total: usize,
+    /// The connections by age. Dropping a sender closes its connection.
+    by_source: HashMap<String, BTreeMap<u64, oneshot::Sender<()>>>,
+}
+
+/// One connection in a [`Budget`].
+pub(crate) struct Permit<'a> {
+    budget: &'a Budget,
+    holder: String,
+    source: String,
+    number: u64,
+    evicted: oneshot::Receiver<()>,
+}
+
+/// Returns the source for a client's address. One machine can have a whole /64 of IPv6.
+pub(crate) fn source_of(address: IpAddr) -> String {
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.to_string(),
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).to_string(),
+    }
+}
+
+impl Counts {
+    fn remove(&mut self, holder: &str, source: &str, number: u64) -> Option<()> {
+        let share = self.by_holder.get_mut(holder)?;
+        let connections = share.by_source.get_mut(source)?;
+        connections.remove(&number)?;
+        (share.total, self.total) = (share.total - 1, self.total - 1);
+        if connections.is_empty() {
+            share.by_source.remove(source);
+        }
+        if share.total == 0 {
+            self.by_holder.remove(holder);
+        }
+        Some(())
+    }
+
+    /// Closes the oldest connection of the holder's busiest source, if that has at least `least` connections.
+    fn evict(&mut self, holder: &str, least: usize) -> Option<()> {
+        let sources = self.by_holder.get(holder)?.by_source.iter();
+        let busy = sources.filter(|(_, connections)| connections.len() >= least);
+        let oldest = busy.filter_map(|(source, all)| Some((all.len(), Reverse(*all.keys().next()?), source)));
+        let (source, number) = oldest.max().map(|(_, Reverse(number), source)| (source.clone(), number))?;
+        self.remove(holder, &source, number)
+    }
+}
+
+impl Budget {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self { limit, counts: Mutex::default() }
+    }
+
+    /// Counts an established connection. It displaces only one of a source that then still has as many as its own.
+    pub(crate) fn acquire(&self, holder: &str, source: &str) -> Result<Permit<'_>, String> {
+        self.insert(holder, source, |own| own + 2).ok_or_else(|| {
+            format!("{holder} has reached its share of the limit of {} connections", self.limit)
+        })
+    }
+
+    /// Counts a connection whose sender is still unknown. It always gets room, because it may be the only genuine one.
+    pub(crate) fn acquire_unidentified(&self, source: IpAddr) -> Option<Permit<'_>> {
+        self.insert("", &source_of(source), |_| 0)
+    }
+
+    /// `least` gets the number of the source's connections, and returns how many a source must have to lose one.
+    fn insert(&self, holder: &str, source: &str, least: impl Fn(usize) -> usize) -> Option<Permit<'_>> {
+        let mut counts = self.counts.lock();
+        let share = counts.by_holder.get(holder);
+        let own = share.and_then(|share| share.by_source.get(source)).map_or(0, BTreeMap::len);
+        let held = share.map_or(0, |share| share.total);
+        if held >= HELD_PER_FREE * (self.limit - counts.total) {
+            let larger =
+                counts.by_holder.iter().filter(|(_, share)| own < SOURCE_MIN && share.total > held + 1);
+            let largest = larger.max_by_key(|(_, share)| share.total).map(|(name, _)| name.clone());
+            let loser = largest.filter(|largest| counts.evict(largest, least(own)).is_some());
+            counts.full = Some((loser.as_deref().unwrap_or(holder).to_owned(), Instant::now()));
+            loser.map(drop).or_else(|| counts.evict(holder, least(own)))?;
+        }
+        let (number, (sender, evicted)) = (counts.next, oneshot::channel());
+        (counts.next, counts.total) = (number + 1, counts.total + 1);
+        let share = counts.by_holder.entry(holder.to_owned()).or_default();
+        share.total += 1;
+        share.by_source.entry(source.to_owned()).or_default().insert(number, sender);
+        Some(Permit { budget: self, holder: holder.to_owned(), source: source.to_owned(), number, evicted })
+    }
+
+    pub(crate) fn is_unused(&self) -> bool {
+        self.counts.lock().total == 0
+    }
+
+    /// The holder that has recently reached its share.
+    pub(crate) fn full_holder(&self) -> Option<String> {
+        self.counts.lock().full.clone().filter(|(_, at)| at.elapsed() < FULL_FOR).map(|(holder, _)| holder)
+    }
+}
+
+impl Permit<'_> {
+    /// Runs the work of the connection. Returns `None` if the connection must make room for another one.
+    pub(crate) async fn run<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            _ = &mut self.evicted => None,
+            result = work => Some(result),
+        }
+    }
+}
+
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        self.budget.counts.lock().remove(&self.holder, &self.source, self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    fn are_open(permits: Vec<Permit<'_>>) -> Vec<bool> {
+        permits.into_iter().map(|permit| permit.run(async {}).now_or_never().flatten().is_some()).collect()
+    }
+
+    #[test]
+    fn a_holder_leaves_room_for_others() {
+        let budget = Budget::new(100);
+        let take_all = |holder| Vec::from_iter(std::iter::from_fn(|| budget.acquire(holder, "client").ok()));
+        let permits = ["a", "b", "c"].map(take_all);
+        assert_eq!(permits.each_ref().map(Vec::len), [75, 19, SOURCE_MIN]);
+        assert_eq!(budget.full_holder().as_deref(), Some("c"));
+        drop(permits);
+        assert!(budget.is_unused() && budget.counts.lock().by_holder.is_empty());
+    }
+
+    #[test]
+    fn a_client_that_holds_all_connections_of_a_port_makes_room_for_others() {
+        let budget = Budget::new(8);
+        let take_all = |source| Vec::from_iter(std::iter::from_fn(|| budget.acquire("port", source).ok()));
+        let (first, second) = (take_all("a"), take_all("b"));
+        assert_eq!(are_open(first), [false, false, false, true, true, true]);
+        assert_eq!(are_open(second), [true; 3]);
+    }
+
+    #[test]
+    fn a_client_that_fills_several_ports_closes_no_other_one() {
+        let budget = Budget::new(1000);
+        let take_all = |port| Vec::from_iter(std::iter::from_fn(|| budget.acquire(port, "stranger").ok()));
+        let _held = ["1", "2", "3", "4", "5", "6", "7"].map(take_all);
+        let others = (0..100).map(|client| budget.acquire("8", &client.to_string()).unwrap()).collect();
+        assert_eq!(are_open(others), [true; 100]);
+        assert_eq!(budget.full_holder().as_deref(), Some("1"));
+    }
+
+    #[test]
+    fn a_flood_of_strangers_closes_only_its_own_connections() {
+        let budget = Budget::new(5);
+        let of_one_machine = (0..10).map(|last| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, last]));
+        let sources = [[10, 0, 0, 1].into()].into_iter().chain(of_one_machine);
+        let permits = sources.map(|source| budget.acquire_unidentified(source).unwrap()).collect();
+        assert_eq!(are_open(permits), [vec![true], vec![false; 7], vec![true; 3]].concat());
+    }
+}

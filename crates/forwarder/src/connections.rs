@@ -1,0 +1,303 @@
+//! The three ways in which a connection arrives, and the choice of its instance.
+
+use std::{
+    hash::{BuildHasher, RandomState},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use mesarch_proto::forwarder::{ConnectReply, ConnectRequest, Instance, InstanceName, instance::State};
+use mesarch_routes::{Route, Table};
+use mesarch_security::{Fingerprint, MachineRole, Peer, Stream};
+use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
+use tokio::{
+    io::AsyncWriteExt,
+    net::{TcpSocket, TcpStream},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use crate::{
+    budget::{Permit, source_of},
+    containers::Registration,
+    control::{read_frame, write_frame},
+    copy::{End, Socket, copy_both},
+    peers::{self, PEER_FRAME_BYTES_MAX},
+    redirect,
+    shared::{Config, Shared},
+};
+
+/// Time in which the sender of a connection must be identified. A container can connect before its executor has registered it.
+const IDENTIFY_WITHIN: Duration = Duration::from_secs(10);
+/// Time for which a connection waits for an instance that accepts it. It bridges the restart of a single instance.
+const INSTANCE_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum number of instances that are tried before the table is read again.
+const ATTEMPTS_MAX: usize = 8;
+/// First and longest pause between two such rounds.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// Maximum time until a local instance accepts a connection. It is shorter than the time for which peers wait.
+const ACCEPT_WITHIN: Duration = Duration::from_secs(2);
+/// Interval between two checks that both instances of a connection are still in the table.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Serves a client of a published port.
+pub(crate) async fn from_client(
+    shared: &Shared,
+    stream: TcpStream,
+    source: IpAddr,
+    port: u16,
+) -> Result<(), String> {
+    let Ok(client) = Socket::new(stream) else { return Ok(()) };
+    let request =
+        ConnectRequest { port: port.into(), client: source_of(source), ..ConnectRequest::default() };
+    let permit = shared.published.acquire(&port_holder(request.port), &request.client)?;
+    let forwarded = permit.run(forward(shared, client, request, None)).await;
+    forwarded.unwrap_or(Ok(())).map_err(|error| format!("port {port}: {error}"))
+}
+
+fn port_holder(port: u32) -> String {
+    format!("port {port}")
+}
+
+fn team_holder(route: &Route) -> String {
+    format!("role {}", route.team())
+}
+
+async fn forward(
+    shared: &Shared,
+    client: Socket,
+    request: ConnectRequest,
+    host: Option<&str>,
+) -> Result<(), String> {
+    let (server, target) = open(shared, request, host).await?;
+    tokio::select! {
+        () = copy_both(client.clone().into(), server) => {}
+        // A slow client still gets what an instance has sent before its end.
+        () = revocation(shared, |table| table.instance(&target).is_some() || client.is_congested()) => {}
+    }
+    Ok(())
+}
+
+/// Runs the first step of a connection whose sender is unknown.
+async fn identify<T>(shared: &Shared, source: IpAddr, step: impl Future<Output = Option<T>>) -> Option<T> {
+    shared.unidentified.acquire_unidentified(source)?.run(timeout(IDENTIFY_WITHIN, step)).await?.ok()?
+}
+
+/// Serves a container that has dialed one of its names.
+pub(crate) async fn from_container(shared: &Shared, stream: TcpStream, source: IpAddr) -> Result<(), String> {
+    let dialed = rustix::net::sockopt::ip_original_dst(&stream).ok();
+    let dialed = dialed.and_then(|dialed| Some((redirect::position(*dialed.ip())?, dialed.port())));
+    let (Ok(client), Some((position, port))) = (Socket::new(stream), dialed) else { return Ok(()) };
+    shared.redirected.fetch_add(1, Relaxed);
+    let Some(container) = identify(shared, source, container_at(shared, source)).await else { return Ok(()) };
+    let caller = &container.instance;
+    let holder = shared.table().service_of(&container.framework, caller).map(team_holder);
+    let Some((holder, host)) = holder.zip(container.names.get(position)) else { return Ok(()) };
+    let failed = |error: String| format!("{} to {host}:{port}: {error}", caller.service);
+    let permit = shared.internal.acquire(&holder, &caller.task).map_err(failed)?;
+    let request =
+        ConnectRequest { caller: Some(caller.clone()), port: port.into(), ..ConnectRequest::default() };
+    permit.run(forward(shared, client, request, Some(host))).await.unwrap_or(Ok(())).map_err(failed)
+}
+
+/// Waits until a container is registered with this address.
+async fn container_at(shared: &Shared, ip: IpAddr) -> Option<Arc<Registration>> {
+    let mut containers = shared.containers.subscribe();
+    loop {
+        if let Some(container) = containers.borrow_and_update().at(ip) {
+            return Some(container);
+        }
+        containers.changed().await.ok()?;
+    }
+}
+
+/// Serves the forwarder of another agent.
+pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr) {
+    let (Some(config), Ok(socket)) = (shared.config(), Socket::new(stream)) else { return };
+    let Some((mut stream, key, request)) = identify(shared, source, read_request(&config, &socket)).await
+    else {
+        return;
+    };
+    let (key, requires_key) = (key.as_ref().map(|key| &key.0[..]), config.settings.requires_tls);
+    let opened = async {
+        let permit = admit(shared, &request, key, requires_key)?;
+        Ok::<_, String>((permit, open_local(shared, &request).await?))
+    };
+    let opened = opened.await;
+    let is_admitted = |table: &Table| {
+        let names = request.caller.as_ref().zip(request.target.as_ref());
+        names
+            .is_none_or(|(caller, target)| table.admits(caller, key, &target.service, requires_key).is_some())
+    };
+    let reply = ConnectReply { error: opened.as_ref().err().cloned().unwrap_or_default() };
+    match (write_frame(&mut stream, &reply).await, opened) {
+        (Ok(()), Ok((permit, server))) => tokio::select! {
+            _ = permit.run(copy_both(End { stream, socket }, server.into())) => {}
+            () = revocation(shared, is_admitted) => {}
+        },
+        // A reset could overtake the reply.
+        _ => drop(stream.shutdown().await),
+    }
+}
+
+/// Accepts the TLS handshake of an agent. Returns its key and its request.
+async fn read_request(
+    config: &Config,
+    socket: &Socket,
+) -> Option<(Stream, Option<Fingerprint>, ConnectRequest)> {
+    let (mut stream, peer) = match &config.identity {
+        Some(identity) => identity.accept(peers::buffered(socket), None).await.ok()?,
+        None => (peers::buffered(socket), Peer::default()),
+    };
+    let is_agent = config.identities().any(|own| own.has_certified(&peer, MachineRole::Agent));
+    if config.settings.requires_tls && !is_agent {
+        return None;
+    }
+    let request = read_frame(&mut stream, PEER_FRAME_BYTES_MAX).await.ok()?;
+    Some((stream, peer.fingerprint(), request))
+}
+
+/// Checks the request of a peer, and counts it. Every agent may use a published port, like any client.
+fn admit<'a>(
+    shared: &'a Shared,
+    request: &ConnectRequest,
+    key: Option<&[u8]>,
+    requires_key: bool,
+) -> Result<Permit<'a>, String> {
+    let (table, refusal) = (shared.table(), || {
+        "the forwarder of the instance has no such route; its agent may be away".to_owned()
+    });
+    let target = request.target.as_ref().ok_or_else(refusal)?;
+    match &request.caller {
+        Some(caller) => {
+            let route = table.admits(caller, key, &target.service, requires_key).ok_or_else(refusal)?;
+            shared.internal.acquire(&team_holder(route), &caller.task)
+        }
+        None if table.instance(target).is_some_and(|(_, it)| it.published.contains_key(&request.port)) => {
+            shared.published.acquire(&port_holder(request.port), &request.client)
+        }
+        None => Err(refusal()),
+    }
+}
+
+/// Completes after the second failed check in a row. An instance that has just ended may still have data on the way.
+async fn revocation(shared: &Shared, is_allowed: impl Fn(&Table) -> bool) {
+    let mut failed_checks = 0;
+    while failed_checks < 2 {
+        sleep(RECHECK_INTERVAL).await;
+        failed_checks = if is_allowed(&shared.table()) { 0 } else { failed_checks + 1 };
+    }
+}
+
+/// Connects to an instance of the service that the caller knows as `host`, or else to one with the published port.
+async fn open(
+    shared: &Shared,
+    mut request: ConnectRequest,
+    host: Option<&str>,
+) -> Result<(End, InstanceName), String> {
+    let (deadline, mut pause) = (Instant::now() + INSTANCE_WITHIN, PAUSES.0);
+    let (mut error, mut is_retry) = ("no instance runs".to_owned(), false);
+    loop {
+        let table = shared.table();
+        for (name, instance) in candidates(shared, &table, &request, host) {
+            request.target = Some(name.clone());
+            if std::mem::replace(&mut is_retry, true) && !shared.refusals.take_turn(&request) {
+                continue;
+            }
+            let opened = if table.is_local(&instance) {
+                open_local(shared, &request).await.map(End::from)
+            } else {
+                Box::pin(peers::connect(shared, &instance, &request)).await
+            };
+            shared.refusals.record(&request, opened.is_ok());
+            match opened {
+                Ok(server) => return Ok((server, name)),
+                Err(failure) if Instant::now() >= deadline => return Err(failure),
+                Err(failure) => error = failure,
+            }
+        }
+        if Instant::now() >= deadline {
+            return Err(error);
+        }
+        sleep(pause).await;
+        pause = (2 * pause).min(PAUSES.1);
+    }
+}
+
+/// Returns the instances to try: ready ones first, and among them those whose agent answers. Otherwise the order is random.
+fn candidates(
+    shared: &Shared,
+    table: &Table,
+    request: &ConnectRequest,
+    host: Option<&str>,
+) -> Vec<(InstanceName, Arc<Instance>)> {
+    let named = request.caller.as_ref().zip(host).map(|(caller, host)| table.resolve(&caller.service, host));
+    let routes: Vec<_> = match &named {
+        Some(name) => name.iter().filter_map(|name| table.services.get_key_value(name.as_str())).collect(),
+        None => table
+            .services
+            .iter()
+            .filter(|(_, route)| route.service.published.contains(&request.port))
+            .collect(),
+    };
+    let all =
+        routes.into_iter().flat_map(|(service, route)| route.instances.iter().map(move |it| (service, it)));
+    let mut usable = Vec::from_iter(all.filter(|(_, (_, instance))| {
+        instance.state() != State::Caller
+            && (named.is_some() || instance.published.contains_key(&request.port))
+    }));
+    let random = RandomState::new();
+    usable.sort_by_cached_key(|(_, (task, instance))| {
+        (instance.state() != State::Ready, shared.peers.is_down(&instance.agent), random.hash_one(task))
+    });
+    let owned = |(service, (task, instance)): (&Arc<str>, (&Arc<str>, &Arc<Instance>))| {
+        (InstanceName { service: service.to_string(), task: task.to_string() }, instance.clone())
+    };
+    usable.into_iter().take(ATTEMPTS_MAX).map(owned).collect()
+}
+
+/// Connects to the target of a request, which must run on this agent.
+async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket, String> {
+    let (table, gone) = (shared.table(), || "the instance does not run".to_owned());
+    let name = request.target.as_ref().ok_or_else(gone)?;
+    let (route, instance) = table.instance(name).filter(|(_, it)| table.is_local(it)).ok_or_else(gone)?;
+    let target = match request.caller {
+        Some(_) => request.port,
+        None => *instance.published.get(&request.port).ok_or_else(gone)?,
+    };
+    let deadline = Instant::now() + ACCEPT_WITHIN;
+    if instance.has_own_network {
+        let container =
+            shared.containers.borrow().of_task(&route.service.framework, &name.task).ok_or_else(gone)?;
+        let socket = dial(None, container.ip, target, deadline).await?;
+        return if container.is_running() { Ok(socket) } else { Err(gone()) };
+    }
+    // Any other port belongs to another program on the agent.
+    let port =
+        *instance.host_ports.get(&target).ok_or_else(|| format!("the service has no port {target}"))?;
+    // Many programs trust connections from the loopback address, so the source is always the machine's own.
+    let own = shared.config().ok_or_else(gone)?.own_ip;
+    match dial(Some(own), own, port, deadline).await {
+        Err(first) if own.is_ipv4() => {
+            dial(Some(own), Ipv4Addr::LOCALHOST.into(), port, deadline).await.or(Err(first))
+        }
+        result => result,
+    }
+}
+
+async fn dial(source: Option<IpAddr>, ip: IpAddr, port: u32, deadline: Instant) -> Result<Socket, String> {
+    let address = SocketAddr::new(ip, u16::try_from(port).map_err(|error| error.to_string())?);
+    let connect = async {
+        let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        // The kernel chooses this source for its own address, and then also chooses the port faster.
+        if let Some(source) = source.filter(|source| *source != ip) {
+            // A port that `bind` chooses is lost for all other connections of the machine.
+            setsockopt(&socket, IpBindAddressNoPort, &true)?;
+            socket.bind((source, 0).into())?;
+        }
+        Socket::new(timeout_at(deadline, socket.connect(address)).await??)
+    };
+    connect
+        .await
+        .map_err(|error| format!("the instance at {address} does not accept the connection: {error}"))
+}

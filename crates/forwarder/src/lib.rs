@@ -1,0 +1,76 @@
+//! The forwarder: a process on each agent that copies TCP streams to the instances of services. It serves the names in
+//! containers, the ports that are published on every agent, and the forwarders of other agents.
+//!
+//! It is a process of its own, so that connections outlive the agent. The agent starts it when there are routes, and sends them
+//! over a Unix socket ([`control`]). Executors register their containers there.
+//!
+//! Each name in a container has an address in the agent's part of 198.18.0.0/16, and one nftables rule redirects that part to
+//! the forwarder. The source address identifies the container, and the last byte of the destination is the position in its list
+//! of names. No address is therefore allocated, and a stranger's connection means nothing. An overlay network would need root on
+//! every agent, kernel modules, and a plan for addresses.
+//!
+//! Start reading at `process.rs`, then `connections.rs`.
+//!
+//! # Invariants
+//!
+//! - A connection goes only to an instance in the table, and only if [`mesarch_routes`] allows it. Both forwarders check that.
+//! - Connections whose sender is still unknown have a budget of their own, and so have those to published ports.
+//! - A stream ends in order only if its sender has ended it. Every failure becomes a reset.
+//! - Without routes, the process removes its rule and its socket, and exits.
+
+mod budget;
+mod connections;
+mod containers;
+pub mod control;
+mod copy;
+mod listeners;
+mod peers;
+mod process;
+mod redirect;
+mod refusals;
+mod shared;
+
+use std::{
+    io,
+    os::{fd::AsFd, unix::net::UnixListener},
+    path::Path,
+    process::ExitCode,
+};
+
+pub use process::serve;
+pub use redirect::names_unavailable;
+
+/// The hidden subcommand that runs a forwarder. Its standard input is the listener from [`control::listen`].
+pub const SUBCOMMAND: &str = "forwarder";
+/// Variable with the work directory of the agent.
+pub const WORK_DIR: &str = "MESARCH_FORWARDER_OF";
+
+/// Maximum number of threads that copy streams.
+const THREADS_MAX: usize = 4;
+
+/// Runs the subcommand. The forwarder has no log of its own: it reports to the agent.
+pub fn main() -> ExitCode {
+    if run().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn run() -> io::Result<()> {
+    use tokio::signal::unix::{SignalKind, signal};
+
+    let work_dir = std::env::var_os(WORK_DIR).ok_or(io::ErrorKind::InvalidInput)?;
+    let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+    // Ctrl-C in the terminal of the agent must not end connections.
+    rustix::process::setsid()?;
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
+    let ended = runtime.block_on(async {
+        // Scripts that reload or retire an agent by the name of its program also reach this process.
+        let _ignored = (signal(SignalKind::hangup())?, signal(SignalKind::user_defined1())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        serve(Path::new(&work_dir), listener, async {
+            terminate.recv().await;
+        })
+        .await
+    });
+    runtime.shutdown_background();
+    ended
+}

@@ -1,0 +1,208 @@
+//! Keeps the listeners and the nftables rule in line with the table. Whatever fails is reported, and tried again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use mesarch_proto::forwarder::Faults;
+use mesarch_routes::Table;
+use tokio::{
+    net::{TcpListener, TcpSocket},
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    connections,
+    redirect::Redirect,
+    shared::{Config, Shared},
+};
+
+/// Maximum number of connections that wait to be accepted.
+const BACKLOG: u32 = 4096;
+/// Pause after a listener could not be opened, or the rule could not be added.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Pause after a connection could not be accepted, for example for lack of file descriptors.
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Interval between two checks of the rule.
+const RULE_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of checks for which a connection that has not arrived is reported. A port scan causes one too.
+const MISSING_CHECKS_MAX: u32 = 12;
+/// Time for which the port of another program must be free until it is published. That program may only be restarting.
+const FREE_FOR: Duration = Duration::from_secs(60);
+
+/// The clients of a listener.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Clients {
+    Peers,
+    Containers,
+    Public,
+}
+
+fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address).map(|()| socket)
+}
+
+/// Fails if another program has listened on the address within [`FREE_FOR`]. `last_use` has the times at which one was seen.
+fn check_free(address: SocketAddr, last_use: &mut BTreeMap<SocketAddr, Instant>) -> io::Result<()> {
+    last_use.retain(|_, at| at.elapsed() < FREE_FOR);
+    if bind(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+        last_use.insert(address, Instant::now());
+    }
+    if last_use.contains_key(&address) { Err(rustix::io::Errno::ADDRINUSE.into()) } else { Ok(()) }
+}
+
+/// Returns the port, and the task that accepts its connections. These outlast the task, and end with the process.
+fn listen(
+    shared: &Arc<Shared>,
+    address: SocketAddr,
+    clients: Clients,
+) -> io::Result<(u16, AbortOnDropHandle<()>)> {
+    let listener = bind(address)?.listen(BACKLOG)?;
+    let port = listener.local_addr()?.port();
+    Ok((port, AbortOnDropHandle::new(tokio::spawn(accept(shared.clone(), listener, port, clients)))))
+}
+
+async fn accept(shared: Arc<Shared>, listener: TcpListener, port: u16, clients: Clients) {
+    loop {
+        let Ok((stream, source)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let shared = shared.clone();
+        tokio::spawn(async move {
+            let served = match clients {
+                Clients::Public => connections::from_client(&shared, stream, source.ip(), port).await,
+                Clients::Containers => connections::from_container(&shared, stream, source.ip()).await,
+                Clients::Peers => {
+                    return Box::pin(connections::from_peer(&shared, stream, source.ip())).await;
+                }
+            };
+            served.unwrap_or_else(|failure| shared.record_failure(failure));
+        });
+    }
+}
+
+/// Keeps the port for other forwarders and the published ports open.
+pub(crate) async fn keep_ports(shared: &Arc<Shared>) -> Infallible {
+    let (mut tables, mut open, mut last_use) = (shared.table.subscribe(), BTreeMap::new(), BTreeMap::new());
+    loop {
+        let table = tables.borrow_and_update().clone().unwrap_or_default();
+        let (wanted, mut faults) =
+            shared.config().map(|config| wanted_ports(&config, &table)).unwrap_or_default();
+        for (_, task) in Vec::from_iter(open.extract_if(.., |key, _| !wanted.contains(key))) {
+            // The port may be published again at once, and must not look like that of another program.
+            AbortOnDropHandle::abort(&task);
+            let _ = task.await;
+        }
+        for key @ (address, clients) in wanted {
+            if open.contains_key(&key) {
+                continue;
+            }
+            let is_free =
+                if clients == Clients::Public { check_free(address, &mut last_use) } else { Ok(()) };
+            match is_free.and_then(|()| listen(shared, address, clients)) {
+                Ok((_, task)) => drop(open.insert(key, task)),
+                Err(error) if clients == Clients::Peers => {
+                    faults.general.push(format!("cannot listen on {address} (--forwarder-port): {error}"));
+                }
+                Err(error) => {
+                    let port = address.port();
+                    faults
+                        .ports
+                        .insert(port.into(), format!("cannot listen on the published port {port}: {error}"));
+                }
+            }
+        }
+        *shared.faults.lock() = faults;
+        let _ = timeout(RETRY_PAUSE, tables.changed()).await;
+    }
+}
+
+fn wanted_ports(config: &Config, table: &Table) -> (BTreeSet<(SocketAddr, Clients)>, Faults) {
+    let (mut wanted, mut faults) = (BTreeSet::new(), Faults::default());
+    let address = |port: u32| SocketAddr::new(config.ip, port as u16);
+    wanted.extend((!table.services.is_empty()).then(|| (address(config.settings.port), Clients::Peers)));
+    for port in table.services.values().flat_map(|route| &route.service.published) {
+        // The agent may have joined after the deploy.
+        if config.settings.offered_ports.iter().any(|(first, last)| (first..=last).contains(&port)) {
+            faults
+                .ports
+                .insert(*port, format!("does not publish the port {port}, which the agent offers to tasks"));
+        } else {
+            wanted.insert((address(*port), Clients::Public));
+        }
+    }
+    (wanted, faults)
+}
+
+fn has_local_caller(table: &Option<Table>) -> bool {
+    table.as_ref().is_some_and(|table| {
+        let callers = table.services.values().filter(|route| route.service.is_caller);
+        callers.flat_map(|route| route.instances.values()).any(|instance| table.is_local(instance))
+    })
+}
+
+/// Serves the names from the first container that needs them on.
+pub(crate) async fn keep_names(shared: &Arc<Shared>) -> Infallible {
+    let mut tables = shared.table.subscribe();
+    drop(tables.wait_for(has_local_caller).await);
+    let mut redirect = Redirect::new(shared.config().map_or(0, |config| config.settings.owner));
+    // The rule redirects to the address of the bridge, whichever that is.
+    let (port, _accepting) = loop {
+        match listen(shared, (Ipv4Addr::UNSPECIFIED, 0).into(), Clients::Containers) {
+            Ok(listener) => break listener,
+            Err(error) => report_names_fault(shared, error.to_string()),
+        }
+        sleep(RETRY_PAUSE).await;
+    };
+    let mut failures = 0_u32;
+    loop {
+        match redirect.install(port).await {
+            Ok(subnet) => {
+                failures = 0;
+                shared.subnet.send_replace(Some(Some(subnet)));
+                *shared.names_fault.lock() = None;
+                watch_rule(shared, &redirect).await;
+            }
+            // A container that starts without names never gets them, so a single failure does not count.
+            Err(_) if failures == 0 => failures += 1,
+            Err(error) => {
+                report_names_fault(shared, error);
+                sleep(RULE_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// New containers still get an earlier subnet. Its rule may be intact, and will be installed again.
+fn report_names_fault(shared: &Shared, reason: String) {
+    *shared.names_fault.lock() = Some(reason);
+    shared.subnet.send_modify(|subnet| *subnet = Some(subnet.flatten()));
+}
+
+/// Compares the connections that match the rule with those that arrive. Returns when the rule is gone.
+async fn watch_rule(shared: &Shared, redirect: &Redirect) {
+    // The counters at the last check, and the checks since a connection has matched, unless one has arrived meanwhile.
+    let (mut last, mut missing_for) = ((0, shared.redirected.load(Relaxed)), None);
+    loop {
+        sleep(RULE_INTERVAL).await;
+        let Some(matched) = redirect.count().await else { return };
+        let arrived = shared.redirected.load(Relaxed);
+        missing_for = missing_for
+            .filter(|checks| arrived == last.1 && *checks < MISSING_CHECKS_MAX)
+            .map(|checks| checks + 1);
+        shared.is_firewalled.store(missing_for.is_some(), Relaxed);
+        if arrived == last.1 && matched > last.0 {
+            missing_for = Some(0);
+        }
+        last = (matched, arrived);
+    }
+}

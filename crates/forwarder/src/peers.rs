@@ -1,0 +1,153 @@
+//! Connections to the forwarders of other agents, and the record of those that do not answer.
+//!
+//! Each peer is probed when it appears in the table, so that operators learn of a firewall before a client does.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    convert::Infallible,
+    io,
+    time::Duration,
+};
+
+use futures::future::join_all;
+use mesarch_proto::forwarder::{ConnectReply, ConnectRequest, Instance, instance::State};
+use mesarch_security::{Connector, Fingerprint, MachineRole, SecurityMode, Stream, is_untrusted, resolve};
+use parking_lot::Mutex;
+use tokio::{
+    io::BufReader,
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    control::{read_frame, write_frame},
+    copy::{End, Socket},
+    shared::Shared,
+};
+
+/// Maximum size of the frames between forwarders, in bytes.
+pub(crate) const PEER_FRAME_BYTES_MAX: usize = 2048;
+/// Maximum time until a peer has answered. It covers three round trips over a long distance, and a lost packet.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// rustls alone would read 4 KiB at a time.
+const READ_BUFFER_BYTES: usize = 32 << 10;
+/// Interval between two rounds of probes, and the maximum number of probes in each.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const PROBES_MAX: usize = 16;
+/// Time after which a peer that has answered is probed again.
+const ANSWER_LIFETIME: Duration = Duration::from_secs(600);
+/// Time for which a peer must fail until it is reported. The leader notices a dead agent earlier.
+const REPORT_AFTER: Duration = Duration::from_secs(15);
+
+/// The last result for each agent, by its id.
+#[derive(Default)]
+pub(crate) struct Peers(Mutex<HashMap<String, Contact>>);
+
+struct Contact {
+    at: Instant,
+    /// The time of the first failure in a row, and the last error.
+    failure: Option<(Instant, String)>,
+}
+
+impl Peers {
+    pub(crate) fn is_down(&self, agent: &str) -> bool {
+        self.0.lock().get(agent).is_some_and(|contact| contact.failure.is_some())
+    }
+
+    /// Describes the peers that have failed for long.
+    pub(crate) fn faults(&self) -> BTreeMap<String, String> {
+        let fault = |(agent, contact): (&String, &Contact)| {
+            let (since, error) = contact.failure.as_ref()?;
+            (contact.at - *since >= REPORT_AFTER).then(|| (agent.clone(), error.clone()))
+        };
+        self.0.lock().iter().filter_map(fault).collect()
+    }
+
+    fn record(&self, agent: &str, error: Option<String>) {
+        let (mut contacts, at) = (self.0.lock(), Instant::now());
+        let since =
+            contacts.get(agent).and_then(|contact| contact.failure.as_ref()).map_or(at, |(since, _)| *since);
+        contacts.insert(agent.to_owned(), Contact { at, failure: error.map(|error| (since, error)) });
+    }
+}
+
+pub(crate) fn buffered(socket: &Socket) -> Stream {
+    Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, socket.clone()))
+}
+
+/// Sends a request to the forwarder of an instance, and returns the stream if it is granted.
+pub(crate) async fn connect(
+    shared: &Shared,
+    instance: &Instance,
+    request: &ConnectRequest,
+) -> Result<End, String> {
+    let answer = timeout(ANSWER_WITHIN, exchange(shared, instance, request)).await;
+    let answer = answer.unwrap_or_else(|_| Err(io::Error::other("no answer")));
+    let answer =
+        answer.map_err(|error| format!("cannot reach the forwarder at {}: {error}", instance.address));
+    shared.peers.record(&instance.agent, answer.as_ref().err().cloned());
+    let (stream, reply) = answer?;
+    if reply.error.is_empty() { Ok(stream) } else { Err(reply.error) }
+}
+
+async fn exchange(
+    shared: &Shared,
+    instance: &Instance,
+    request: &ConnectRequest,
+) -> io::Result<(End, ConnectReply)> {
+    let config = shared.config().ok_or(io::ErrorKind::NotConnected)?;
+    let key = instance.key[..].try_into().ok().map(Fingerprint);
+    let with_tls = |identity| {
+        Some(Connector::of_machine(identity, SecurityMode::Required).to(MachineRole::Agent).to_key(key?))
+    };
+    let mut connectors = Vec::from_iter(config.identities().filter_map(with_tls));
+    if connectors.is_empty() && !config.settings.requires_tls {
+        connectors.push(Connector::default());
+    }
+    let mut result = Err(io::Error::other("its agent has no valid key"));
+    for connector in connectors {
+        result = exchange_with(&connector, instance, request).await;
+        if !result.as_ref().is_err_and(|error| is_untrusted(error)) {
+            break;
+        }
+    }
+    result
+}
+
+async fn exchange_with(
+    connector: &Connector,
+    instance: &Instance,
+    request: &ConnectRequest,
+) -> io::Result<(End, ConnectReply)> {
+    let socket = Socket::new(TcpStream::connect(&resolve(&instance.address).await?[..]).await?)?;
+    let socket = if connector.uses_tls() { socket.closing_last() } else { socket };
+    let (mut stream, _) = connector.connect_over(buffered(&socket)).await?;
+    write_frame(&mut stream, request).await?;
+    let reply = read_frame(&mut stream, PEER_FRAME_BYTES_MAX).await?;
+    Ok((End { stream, socket }, reply))
+}
+
+/// Probes the peers that are new or have failed, those with the oldest result first.
+pub(crate) async fn probe(shared: &Shared) -> Infallible {
+    let request = ConnectRequest::default();
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        let table = shared.table();
+        let instances = table.services.values().flat_map(|route| route.instances.values());
+        let remote =
+            instances.filter(|instance| instance.state() != State::Caller && !table.is_local(instance));
+        let by_agent: BTreeMap<_, _> = remote.map(|instance| (instance.agent.as_str(), instance)).collect();
+        let mut due = {
+            let mut contacts = shared.peers.0.lock();
+            contacts.retain(|agent, _| by_agent.contains_key(agent.as_str()));
+            let is_fresh =
+                |contact: &Contact| contact.failure.is_none() && contact.at.elapsed() < ANSWER_LIFETIME;
+            let due = by_agent.iter().filter(|(agent, _)| !contacts.get(**agent).is_some_and(is_fresh));
+            Vec::from_iter(
+                due.map(|(agent, instance)| (contacts.get(*agent).map(|contact| contact.at), *instance)),
+            )
+        };
+        due.sort_by_key(|(at, _)| *at);
+        join_all(due.iter().take(PROBES_MAX).map(|(_, instance)| connect(shared, instance, &request))).await;
+    }
+}

@@ -1,0 +1,201 @@
+//! The life of the forwarder, and its side of the Unix socket.
+
+use std::{
+    convert::Infallible,
+    io,
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use mesarch_proto::forwarder::{Container, Control, InstanceName, Settings, Status, Subnet, control::Kind};
+use mesarch_routes::Table;
+use tokio::{
+    io::AsyncReadExt,
+    net::{UnixListener, UnixStream},
+    task::{JoinSet, spawn_blocking},
+    time::{sleep, timeout},
+};
+
+use crate::{
+    budget::Budget,
+    containers::Registration,
+    control::{FRAME_BYTES_MAX, read_frame, socket_path, write_frame},
+    listeners::{ACCEPT_PAUSE, keep_names, keep_ports},
+    peers,
+    redirect::Redirect,
+    shared::{Config, Shared},
+};
+
+/// Interval between two statuses for the agent, and between two checks of the work directory.
+const TICK: Duration = Duration::from_secs(1);
+/// Time for which connections may continue after the last route is gone.
+const DRAIN_WITHIN: Duration = Duration::from_secs(10);
+const DRAIN_POLL: Duration = Duration::from_millis(50);
+/// Time for which a new forwarder waits for its agent.
+const FIRST_AGENT_WITHIN: Duration = Duration::from_secs(60);
+
+/// Runs a forwarder until `stop` completes, its table is empty, or its agent is gone for good.
+///
+/// # Errors
+/// Fails if `listener` is no Unix socket.
+pub async fn serve(
+    work_dir: &Path,
+    listener: std::os::unix::net::UnixListener,
+    stop: impl Future<Output = ()>,
+) -> io::Result<()> {
+    listener.set_nonblocking(true)?;
+    let (listener, shared, socket) =
+        (UnixListener::from_std(listener)?, Arc::new(Shared::new()), socket_path(work_dir));
+    tokio::select! {
+        () = stop => {}
+        () = drained(&shared) => {}
+        () = abandoned(&shared, &socket) => {}
+        never = accept(&shared, &listener) => match never {},
+        never = keep_ports(&shared) => match never {},
+        never = keep_names(&shared) => match never {},
+        never = peers::probe(&shared) => match never {},
+    }
+    // The agent starts no successor while the listener is open. Without `nft`, there is no rule.
+    if let Some(config) = shared.config() {
+        let _ = Redirect::new(config.settings.owner).remove().await;
+    }
+    let _ = tokio::fs::remove_file(socket).await;
+    Ok(())
+}
+
+/// Completes when the table is empty, and the connections have ended or had their time.
+async fn drained(shared: &Shared) {
+    let mut tables = shared.table.subscribe();
+    let is_empty = |table: &Option<Table>| table.as_ref().is_some_and(|table| table.services.is_empty());
+    loop {
+        drop(tables.wait_for(is_empty).await);
+        let idle = async {
+            while !(shared.published.is_unused() && shared.internal.is_unused()) {
+                sleep(DRAIN_POLL).await;
+            }
+        };
+        let _ = timeout(DRAIN_WITHIN, idle).await;
+        if is_empty(&tables.borrow()) {
+            return;
+        }
+    }
+}
+
+/// Completes when the work directory was emptied, or the agent has been absent for as long as executors wait for it.
+async fn abandoned(shared: &Shared, socket: &Path) {
+    // Counting ticks leaves out the time in which the whole machine was frozen.
+    let mut absent = Duration::ZERO;
+    loop {
+        sleep(TICK).await;
+        absent = if shared.agents.load(Relaxed) > 0 { Duration::ZERO } else { absent + TICK };
+        let limit = shared.config().map(|config| Duration::from_millis(config.settings.recovery_timeout_ms));
+        if absent > limit.unwrap_or(FIRST_AGENT_WITHIN)
+            || tokio::fs::try_exists(socket).await.is_ok_and(|is| !is)
+        {
+            return;
+        }
+    }
+}
+
+async fn accept(shared: &Arc<Shared>, listener: &UnixListener) -> Infallible {
+    let (mut sessions, own_user) = (JoinSet::new(), rustix::process::geteuid().as_raw());
+    loop {
+        let Ok((mut stream, _)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        while sessions.try_join_next().is_some() {}
+        if !stream.peer_cred().is_ok_and(|peer| peer.uid() == own_user) {
+            continue;
+        }
+        let shared = shared.clone();
+        sessions.spawn(async move {
+            match read_frame::<Control>(&mut stream, FRAME_BYTES_MAX).await?.kind {
+                Some(Kind::Settings(settings)) => serve_agent(&shared, stream, settings).await,
+                Some(Kind::Prepare(instance)) => prepare(&shared, stream, &instance).await,
+                Some(Kind::Container(container)) => register(&shared, stream, container).await,
+                Some(Kind::Update(_)) | None => Ok(()),
+            }
+        });
+    }
+}
+
+async fn configure(shared: &Shared, settings: Settings) -> io::Result<()> {
+    let earlier = shared.config();
+    let config = spawn_blocking(move || Config::load(settings, earlier.as_deref())).await??;
+    shared.config.send_replace(Some(Arc::new(config)));
+    Ok(())
+}
+
+async fn serve_agent(shared: &Shared, mut stream: UnixStream, settings: Settings) -> io::Result<()> {
+    configure(shared, settings).await?;
+    let (mut reader, mut writer) = stream.split();
+    let read = async {
+        let mut table = Table::default();
+        loop {
+            match read_frame::<Control>(&mut reader, FRAME_BYTES_MAX).await?.kind {
+                Some(Kind::Settings(settings)) => configure(shared, settings).await?,
+                Some(Kind::Update(update)) => {
+                    table.apply(update);
+                    shared.table.send_replace(Some(table.clone()));
+                }
+                _ => return Ok(()),
+            }
+        }
+    };
+    let write = async {
+        loop {
+            sleep(TICK).await;
+            write_frame(&mut writer, &status(shared)).await?;
+        }
+    };
+    shared.agents.fetch_add(1, Relaxed);
+    let ended = tokio::select! {
+        ended = read => ended,
+        ended = write => ended,
+    };
+    shared.agents.fetch_sub(1, Relaxed);
+    ended
+}
+
+fn status(shared: &Shared) -> Status {
+    let mut faults = shared.faults.lock().clone();
+    faults.peers = shared.peers.faults();
+    if let Some(reason) = &*shared.names_fault.lock() {
+        faults.general.push(format!("gives containers no names, because {reason}"));
+    }
+    if shared.is_firewalled.load(Relaxed) {
+        faults
+            .general
+            .push("gets no connections from containers; allow input from Docker's bridge".to_owned());
+    }
+    let full = [&shared.published, &shared.internal].into_iter().filter_map(Budget::full_holder);
+    faults.general.extend(full.map(|holder| format!("has reached its limit of connections for {holder}")));
+    Status { faults: Some(faults), failures: shared.take_failures() }
+}
+
+/// Sends the subnet when the table has the instance.
+async fn prepare(shared: &Shared, mut stream: UnixStream, instance: &InstanceName) -> io::Result<()> {
+    let (mut tables, mut subnets) = (shared.table.subscribe(), shared.subnet.subscribe());
+    let subnet = async {
+        let is_caller = |table: &Table| table.instance(instance).map(|(route, _)| route.service.is_caller);
+        let table =
+            tables.wait_for(|table| table.as_ref().and_then(is_caller).is_some()).await.ok()?.clone()?;
+        is_caller(&table)?.then_some(())?;
+        subnets.wait_for(Option::is_some).await.ok()?.flatten()
+    };
+    let number = tokio::select! {
+        subnet = subnet => subnet.map(u32::from),
+        _ = stream.read_u8() => return Ok(()),
+    };
+    write_frame(&mut stream, &Subnet { number }).await
+}
+
+async fn register(shared: &Shared, mut stream: UnixStream, container: Container) -> io::Result<()> {
+    let Some(container) = Registration::new(container).map(Arc::new) else { return Ok(()) };
+    shared.containers.send_modify(|containers| containers.insert(container.clone()));
+    let ended = stream.read_u8().await;
+    shared.containers.send_modify(|containers| containers.remove(&container));
+    ended.map(drop)
+}

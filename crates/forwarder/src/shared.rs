@@ -1,0 +1,146 @@
+//! The state that all tasks of the forwarder share.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, UdpSocket},
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize},
+    },
+};
+
+use mesarch_proto::forwarder::{Faults, Settings};
+use mesarch_routes::Table;
+use mesarch_security::{Identity, MachineRole};
+use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::watch;
+
+use crate::{budget::Budget, containers::Containers, peers::Peers, refusals::Refusals};
+
+/// Maximum number of connections to published ports, and of all others.
+const CONNECTIONS_MAX: u64 = 5000;
+/// The budget for connections whose sender is unknown. As its only holder, they get three quarters: 510.
+const UNIDENTIFIED_MAX: u64 = 680;
+/// Maximum number of different failures that wait for the agent's log.
+const FAILURES_MAX: usize = 10;
+
+/// The settings of the agent, with its key.
+pub(crate) struct Config {
+    pub(crate) settings: Settings,
+    /// The address of the listeners, which may be unspecified.
+    pub(crate) ip: IpAddr,
+    /// The address under which this machine appears to others.
+    pub(crate) own_ip: IpAddr,
+    /// `None` if security is off.
+    pub(crate) identity: Option<Identity>,
+    /// The first certificates of this process, if they were replaced. An agent that is away during a rotation of the CA keeps
+    /// its old ones. Trusting them costs nothing, because the table decides which key gets what.
+    first_identity: Option<Identity>,
+}
+
+impl Config {
+    /// The identities with certificates, the present one first.
+    pub(crate) fn identities(&self) -> impl Iterator<Item = &Identity> {
+        self.identity.iter().chain(&self.first_identity).filter(|identity| identity.generation() > 0)
+    }
+
+    /// Reads the key and the certificates. Blocking.
+    pub(crate) fn load(settings: Settings, earlier: Option<&Self>) -> std::io::Result<Self> {
+        let folder = Some(Path::new(&settings.security_dir)).filter(|folder| !folder.as_os_str().is_empty());
+        let identity = folder.map(|folder| Identity::open(folder, MachineRole::Agent)).transpose();
+        let parse = |text: &str| text.parse::<IpAddr>().map_err(std::io::Error::other);
+        let (ip, advertised) = (parse(&settings.ip)?, parse(&settings.advertised_ip)?);
+        // Behind NAT, the machine does not have the advertised address. Connecting a UDP socket sends nothing.
+        let routed = || {
+            let socket = UdpSocket::bind((ip, 0))?;
+            socket.connect((advertised, 1))?;
+            socket.local_addr()
+        };
+        let identity = identity.map_err(std::io::Error::other)?;
+        let first = earlier.and_then(|earlier| earlier.identities().last());
+        let is_replaced =
+            |first: &&Identity| identity.as_ref().is_some_and(|now| now.generation() > first.generation());
+        Ok(Self {
+            first_identity: first.filter(is_replaced).cloned(),
+            ip,
+            own_ip: routed().map_or(advertised, |local| local.ip().to_canonical()),
+            identity,
+            settings,
+        })
+    }
+}
+
+/// The subnet of the names; `None` if the rule could never be installed.
+pub(crate) type NamesSubnet = Option<u8>;
+
+pub(crate) struct Shared {
+    pub(crate) config: watch::Sender<Option<Arc<Config>>>,
+    /// `None` until the agent has sent one.
+    pub(crate) table: watch::Sender<Option<Table>>,
+    pub(crate) containers: watch::Sender<Containers>,
+    /// `None` until a container needs names.
+    pub(crate) subnet: watch::Sender<Option<NamesSubnet>>,
+    /// The reason why the rule cannot be installed now.
+    pub(crate) names_fault: Mutex<Option<String>>,
+    /// Number of connected agents.
+    pub(crate) agents: AtomicUsize,
+    pub(crate) published: Budget,
+    pub(crate) internal: Budget,
+    pub(crate) unidentified: Budget,
+    pub(crate) peers: Peers,
+    pub(crate) refusals: Refusals,
+    /// Number of connections that have arrived by the rule.
+    pub(crate) redirected: AtomicU64,
+    /// The faults of the listeners.
+    pub(crate) faults: Mutex<Faults>,
+    /// True if connections match the rule, but do not arrive.
+    pub(crate) is_firewalled: std::sync::atomic::AtomicBool,
+    failures: Mutex<BTreeSet<String>>,
+}
+
+impl Shared {
+    pub(crate) fn new() -> Self {
+        // Each connection needs two files. A fifth stays for everything else.
+        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let budget = || Budget::new(CONNECTIONS_MAX.min(files / 5) as usize);
+        Self {
+            config: Default::default(),
+            table: Default::default(),
+            containers: Default::default(),
+            subnet: Default::default(),
+            names_fault: Default::default(),
+            agents: Default::default(),
+            published: budget(),
+            internal: budget(),
+            unidentified: Budget::new(UNIDENTIFIED_MAX.min(files / 16) as usize),
+            peers: Default::default(),
+            refusals: Default::default(),
+            redirected: Default::default(),
+            faults: Default::default(),
+            is_firewalled: Default::default(),
+            failures: Default::default(),
+        }
+    }
+
+    pub(crate) fn table(&self) -> Table {
+        self.table.borrow().clone().unwrap_or_default()
+    }
+
+    pub(crate) fn config(&self) -> Option<Arc<Config>> {
+        self.config.borrow().clone()
+    }
+
+    /// Keeps the reason of a failed connection for the agent's log.
+    pub(crate) fn record_failure(&self, text: String) {
+        let mut failures = self.failures.lock();
+        if failures.len() < FAILURES_MAX {
+            failures.insert(text);
+        }
+    }
+
+    pub(crate) fn take_failures(&self) -> Vec<String> {
+        Vec::from_iter(std::mem::take(&mut *self.failures.lock()))
+    }
+}

@@ -1,0 +1,458 @@
+//! Forwarders in one process, with real sockets and TLS. `tests/networks/services.sh` covers containers and nftables.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
+
+use std::{
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use mesarch_forwarder::control::{self, FRAME_BYTES_MAX, read_frame, send};
+use mesarch_proto::forwarder::{
+    ConnectReply, ConnectRequest, Instance, InstanceName, Service, ServiceUpdate, Settings, Status,
+    TableUpdate, control::Kind, instance::State,
+};
+use mesarch_security::{Authority, Certificates, Connector, Identity, MachineRole, SecurityMode, Stream};
+use mesarch_testkit::{free_address, wait_for};
+use prost::Message;
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream, UnixStream},
+    task::JoinHandle,
+    time::timeout,
+};
+
+const WITHIN: Duration = Duration::from_secs(60);
+const TARGET: u32 = 3000;
+/// The address of all agents. The instances listen on 127.0.0.1.
+const AGENT_IP: [u8; 4] = [127, 0, 0, 7];
+
+fn on_agent() -> SocketAddr {
+    (AGENT_IP, free_address().unwrap().port()).into()
+}
+
+/// A forwarder, with the test as its agent.
+struct Agent {
+    id: &'static str,
+    dir: TempDir,
+    identity: Identity,
+    address: SocketAddr,
+    control: UnixStream,
+    settings: Settings,
+    process: JoinHandle<io::Result<()>>,
+}
+
+impl Agent {
+    async fn start(id: &'static str, authority: &Authority) -> Self {
+        let (dir, address) = (tempfile::tempdir().unwrap(), on_agent());
+        let identity = Identity::open(dir.path(), MachineRole::Agent).unwrap();
+        let chain = authority.issue(MachineRole::Agent, &identity.as_peer(), &[]).unwrap();
+        identity
+            .install(&Certificates { generation: 1, chain, roots: authority.certify(authority).unwrap() })
+            .unwrap();
+        let (listener, path) = (control::listen(dir.path()).unwrap(), dir.path().to_owned());
+        let process =
+            tokio::spawn(
+                async move { mesarch_forwarder::serve(&path, listener, std::future::pending()).await },
+            );
+        let mut control = control::connect(dir.path()).await.unwrap();
+        let settings = Settings {
+            ip: address.ip().to_string(),
+            advertised_ip: address.ip().to_string(),
+            port: address.port().into(),
+            security_dir: dir.path().display().to_string(),
+            requires_tls: true,
+            owner: 1,
+            recovery_timeout_ms: 1000,
+            offered_ports: [(40_000, 40_010)].into(),
+        };
+        send(&mut control, Kind::Settings(settings.clone())).await.unwrap();
+        Self { id, dir, identity, address, control, settings, process }
+    }
+
+    /// Replaces the certificates, as after a rotation in which the old CA has certified the new one.
+    async fn rotate(&mut self, old: &Authority, new: &Authority) {
+        let chain = new.issue(MachineRole::Agent, &self.identity.as_peer(), &[]).unwrap()
+            + &old.certify(new).unwrap();
+        self.identity
+            .install(&Certificates { generation: 3, chain, roots: new.certify(new).unwrap() })
+            .unwrap();
+        send(&mut self.control, Kind::Settings(self.settings.clone())).await.unwrap();
+    }
+
+    /// An instance on this agent whose port [`TARGET`] is that of `server`.
+    fn instance(&self, state: State, server: SocketAddr, published: &[u32]) -> Instance {
+        Instance {
+            state: state.into(),
+            agent: self.id.into(),
+            address: self.address.to_string(),
+            key: self.identity.fingerprint().0.to_vec().into(),
+            has_own_network: false,
+            host_ports: [(TARGET, server.port().into())].into(),
+            published: published.iter().map(|port| (*port, TARGET)).collect(),
+        }
+    }
+
+    /// Replaces a service of the stack `shop`, whose instances get their positions as task ids.
+    async fn route(&mut self, name: &str, service: Service, instances: &[Instance]) {
+        let instances =
+            instances.iter().enumerate().map(|(task, it)| (task.to_string(), it.clone())).collect();
+        let update =
+            ServiceUpdate { service: Some(service), is_complete: true, instances, removed: Vec::new() };
+        let update = TableUpdate {
+            agent: self.id.into(),
+            services: [(format!("shop/{name}"), update)].into(),
+            removed: Vec::new(),
+        };
+        send(&mut self.control, Kind::Update(update)).await.unwrap();
+        drop(connect(self.address).await);
+    }
+
+    /// Asks another forwarder for the instance `0` of `shop/db`, as the instance `0` of `shop/web`.
+    async fn call(&self, other: &Self, port: u32) -> io::Result<Stream> {
+        call(&Connector::of_machine(&self.identity, SecurityMode::Required), other, true, port).await
+    }
+}
+
+async fn call(connector: &Connector, agent: &Agent, has_caller: bool, port: u32) -> io::Result<Stream> {
+    let (mut stream, _) =
+        connector.clone().to(MachineRole::Agent).connect(&agent.address.to_string()).await?;
+    let name = |service: &str| InstanceName { service: service.into(), task: "0".into() };
+    let request = ConnectRequest {
+        caller: has_caller.then(|| name("shop/web")),
+        target: Some(name("shop/db")),
+        port,
+        client: String::new(),
+    };
+    stream.write_u32(request.encoded_len() as u32).await?;
+    stream.write_all(&request.encode_to_vec()).await?;
+    stream.flush().await?;
+    let reply: ConnectReply = read_frame(&mut stream, FRAME_BYTES_MAX).await?;
+    if reply.error.is_empty() { Ok(stream) } else { Err(io::Error::other(reply.error)) }
+}
+
+async fn connect(address: SocketAddr) -> TcpStream {
+    wait_for("the listener", async || TcpStream::connect(address).await.ok()).await.unwrap()
+}
+
+async fn server() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
+
+async fn accept(listener: &TcpListener) -> TcpStream {
+    timeout(WITHIN, listener.accept()).await.unwrap().unwrap().0
+}
+
+async fn read_to_end(stream: &mut (impl AsyncReadExt + Unpin)) -> Result<Vec<u8>, ErrorKind> {
+    let mut data = Vec::new();
+    timeout(WITHIN, stream.read_to_end(&mut data)).await.unwrap().map(|_| data).map_err(|error| error.kind())
+}
+
+/// Two agents. The first one publishes a port, whose instances run on the second one with these states and ports.
+async fn publish(instances: &[(State, SocketAddr)]) -> (SocketAddr, [Agent; 2]) {
+    let (authority, public) = (Authority::generate().unwrap(), on_agent());
+    let (mut first, mut second) = (Agent::start("a", &authority).await, Agent::start("b", &authority).await);
+    let published = vec![public.port().into()];
+    let instances =
+        Vec::from_iter(instances.iter().map(|(state, at)| second.instance(*state, *at, &published)));
+    second.route("web", Service::default(), &instances).await;
+    first.route("web", Service { published, ..Service::default() }, &instances).await;
+    (public, [first, second])
+}
+
+#[tokio::test]
+async fn a_half_closed_connection_delivers_all_data_in_both_directions() {
+    let (listener, address) = server().await;
+    let (public, _agents) = publish(&[(State::Ready, address)]).await;
+    let data = Vec::from_iter((0..1_000_000_u32).map(|number| (number % 251) as u8));
+    let (mut client, mut server) = (connect(public).await, accept(&listener).await);
+    for (from, to) in [(0, 1), (1, 0)] {
+        let mut ends = [&mut client, &mut server];
+        let [from, to] = ends.get_disjoint_mut([from, to]).unwrap();
+        let write = async {
+            from.write_all(&data).await.unwrap();
+            from.shutdown().await.unwrap();
+        };
+        assert!(tokio::join!(write, read_to_end(to)).1.unwrap() == data);
+    }
+}
+
+#[tokio::test]
+async fn an_instance_does_not_take_its_clients_for_local_ones() {
+    let (listener, address) = server().await;
+    let (public, _agents) = publish(&[(State::Ready, address)]).await;
+    let _client = connect(public).await;
+    assert_eq!(accept(&listener).await.peer_addr().unwrap().ip(), std::net::IpAddr::from(AGENT_IP));
+}
+
+#[tokio::test]
+async fn a_silent_client_does_not_keep_a_connection_that_the_server_has_lost() {
+    let (listener, address) = server().await;
+    let (public, mut agent) = (on_agent(), Agent::start("a", &Authority::generate().unwrap()).await);
+    let published = vec![public.port().into()];
+    let instance = agent.instance(State::Ready, address, &published);
+    agent.route("web", Service { published, ..Service::default() }, &[instance]).await;
+    let (mut client, mut server) = (connect(public).await, accept(&listener).await);
+    server.shutdown().await.unwrap();
+    assert_eq!(read_to_end(&mut client).await, Ok(Vec::new()));
+    // After an ordinary close, the reset answers the first keep-alive probe.
+    rustix::net::sockopt::set_socket_linger(&server, Some(Duration::ZERO)).unwrap();
+    drop(server);
+    // The forwarder checks every five seconds, and sends a status every second.
+    for _ in 0..10 {
+        read_frame::<Status>(&mut agent.control, FRAME_BYTES_MAX).await.unwrap();
+    }
+    client.write_u8(1).await.unwrap();
+    // A forwarder that still had the connection would need a second to end it.
+    let is_reset = async || client.peer_addr().is_err().then_some(());
+    timeout(Duration::from_millis(500), wait_for("the reset", is_reset)).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn ended_connections_keep_no_ports_of_the_calling_agent() {
+    let (listener, address) = server().await;
+    let (public, agents) = publish(&[(State::Ready, address)]).await;
+    // The address, as /proc/net/tcp writes it, and the state TIME_WAIT.
+    let waiting = format!(" {:08X}:{:04X} 06 ", u32::from_ne_bytes(AGENT_IP), agents[1].address.port());
+    let count = || std::fs::read_to_string("/proc/net/tcp").unwrap().matches(&waiting).count();
+    let before = count();
+    for _ in 0..20 {
+        let (mut client, mut server) = (connect(public).await, accept(&listener).await);
+        client.shutdown().await.unwrap();
+        read_to_end(&mut server).await.unwrap();
+        drop(server);
+        read_to_end(&mut client).await.unwrap();
+    }
+    assert!(count() < before + 5, "{before}, then {}", count());
+}
+
+#[tokio::test]
+async fn a_reset_stays_a_reset() {
+    let (listener, address) = server().await;
+    let (public, _agents) = publish(&[(State::Ready, address)]).await;
+    for is_client_first in [false, true] {
+        let (client, server) = (connect(public).await, accept(&listener).await);
+        let (mut failing, mut other) = if is_client_first { (client, server) } else { (server, client) };
+        failing.write_u8(1).await.unwrap();
+        assert_eq!(other.read_u8().await.unwrap(), 1);
+        rustix::net::sockopt::set_socket_linger(&failing, Some(Duration::ZERO)).unwrap();
+        drop(failing);
+        assert_eq!(read_to_end(&mut other).await, Err(ErrorKind::ConnectionReset));
+    }
+}
+
+#[tokio::test]
+async fn a_connection_goes_to_a_ready_instance_that_accepts_it_or_else_to_a_running_one() {
+    let [(ready, of_ready), (running, of_running), (_caller, of_caller)] =
+        [server().await, server().await, server().await];
+    let instances = [
+        (State::Ready, free_address().unwrap()),
+        (State::Ready, of_ready),
+        (State::Running, of_running),
+        (State::Caller, of_caller),
+    ];
+    let (public, _agents) = publish(&instances).await;
+    for listener in [ready, running] {
+        for _ in 0..10 {
+            let _connection = (connect(public).await, accept(&listener).await);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_connection_waits_for_an_instance_that_restarts() {
+    let address = free_address().unwrap();
+    let (public, _agents) = publish(&[(State::Ready, address)]).await;
+    let mut client = connect(public).await;
+    assert!(timeout(Duration::from_millis(300), client.read_u8()).await.is_err());
+    accept(&TcpListener::bind(address).await.unwrap()).await.write_u8(7).await.unwrap();
+    assert_eq!(client.read_u8().await.unwrap(), 7);
+}
+
+#[tokio::test]
+async fn connections_that_wait_for_an_instance_take_turns() {
+    const CLIENTS: usize = 50;
+    let ((listener, address), (failing_peer, of_peer)) = (server().await, server().await);
+    let (public, mut agent) = (on_agent(), Agent::start("a", &Authority::generate().unwrap()).await);
+    let service = Service { published: vec![public.port().into()], ..Service::default() };
+    let local = agent.instance(State::Ready, address, &service.published);
+    let remote = Instance { agent: "b".into(), address: of_peer.to_string(), ..local.clone() };
+    agent.route("web", service.clone(), &[remote]).await;
+    let _clients = futures::future::join_all([public; CLIENTS].map(connect)).await;
+    let mut attempts = 0;
+    let refuse = async {
+        while failing_peer.accept().await.is_ok() {
+            attempts += 1;
+        }
+    };
+    timeout(Duration::from_secs(2), refuse).await.unwrap_err();
+    assert!(attempts < 2 * CLIENTS, "{attempts}");
+
+    agent.route("web", service, &[local]).await;
+    for _ in 0..CLIENTS {
+        accept(&listener).await;
+    }
+}
+
+/// Three agents of one cluster. `shop/web` runs on the first one, and may call `shop/db` on the second one.
+async fn internal(database: SocketAddr) -> [Agent; 3] {
+    let authority = Authority::generate().unwrap();
+    let [web, mut db, other] = [
+        Agent::start("a", &authority).await,
+        Agent::start("b", &authority).await,
+        Agent::start("c", &authority).await,
+    ];
+    let caller = Service { is_caller: true, ..Service::default() };
+    db.route("web", caller, &[web.instance(State::Caller, database, &[])]).await;
+    db.route("db", Service::default(), &[db.instance(State::Ready, database, &[80])]).await;
+    wait_for("the routes", async || web.call(&db, TARGET).await.ok()).await.unwrap();
+    [web, db, other]
+}
+
+#[tokio::test]
+async fn only_the_agent_of_a_caller_reaches_an_instance_and_only_at_its_ports() {
+    let (_listener, address) = server().await;
+    let [web, db, other] = internal(address).await;
+    let refusal = |result: io::Result<Stream>| result.unwrap_err().to_string();
+    assert!(refusal(other.call(&db, TARGET).await).contains("no such route"));
+    assert!(refusal(web.call(&db, address.port().into()).await).contains("has no port"));
+
+    let of_other = Connector::of_machine(&other.identity, SecurityMode::Required);
+    assert!(call(&of_other, &db, false, 80).await.is_ok());
+    assert!(refusal(call(&of_other, &db, false, TARGET).await).contains("no such route"));
+    let roots = std::fs::read_to_string(db.dir.path().join("ca.pem")).unwrap();
+    let trust = mesarch_security::Trust::from_pem(&roots).unwrap();
+    let uncertified = Connector::joining(&Identity::in_memory(MachineRole::Agent).unwrap(), trust.clone());
+    for stranger in [Connector::default(), Connector::trusting(&trust), uncertified] {
+        assert!(call(&stranger, &db, false, 80).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn a_forwarder_talks_only_to_the_agent_with_the_key_of_the_instance() {
+    let (listener, address) = server().await;
+    let (public, [mut first, second]) = publish(&[(State::Ready, address)]).await;
+    let published = vec![public.port().into()];
+    let moved = Instance { key: vec![1; 32].into(), ..second.instance(State::Ready, address, &published) };
+    first.route("web", Service { published, ..Service::default() }, &[moved]).await;
+    // The second status follows the update.
+    for _ in 0..2 {
+        read_frame::<Status>(&mut first.control, FRAME_BYTES_MAX).await.unwrap();
+    }
+    assert_eq!(read_to_end(&mut connect(public).await).await, Err(ErrorKind::ConnectionReset));
+    assert!(timeout(Duration::ZERO, listener.accept()).await.is_err());
+}
+
+#[tokio::test]
+async fn the_connections_of_a_revoked_agent_end() {
+    let (_listener, address) = server().await;
+    let [web, mut db, _] = internal(address).await;
+    let mut stream = web.call(&db, TARGET).await.unwrap();
+    db.route("web", Service { is_caller: true, ..Service::default() }, &[]).await;
+    assert!(read_to_end(&mut stream).await.is_err());
+    assert!(web.call(&db, TARGET).await.is_err());
+}
+
+#[tokio::test]
+async fn the_connections_to_a_revoked_agent_end() {
+    let (listener, address) = server().await;
+    let (public, [mut first, _second]) = publish(&[(State::Ready, address)]).await;
+    let (mut client, _server) = (connect(public).await, accept(&listener).await);
+    first.route("web", Service { published: vec![public.port().into()], ..Service::default() }, &[]).await;
+    assert_eq!(read_to_end(&mut client).await, Err(ErrorKind::ConnectionReset));
+}
+
+#[tokio::test]
+async fn a_slow_client_gets_all_data_of_an_instance_that_has_ended() {
+    let (listener, address) = server().await;
+    let (public, [mut first, _second]) = publish(&[(State::Ready, address)]).await;
+    let (mut client, mut server) = (connect(public).await, accept(&listener).await);
+    first.route("web", Service { published: vec![public.port().into()], ..Service::default() }, &[]).await;
+    let data = vec![0; 16 << 20];
+    let send = async { server.write_all(&data).await.and(server.shutdown().await) };
+    let receive = async {
+        // The forwarder checks twice in ten seconds, and sends a status every second.
+        for _ in 0..13 {
+            read_frame::<Status>(&mut first.control, FRAME_BYTES_MAX).await.unwrap();
+        }
+        read_to_end(&mut client).await.map(|data| data.len())
+    };
+    assert_eq!(tokio::join!(send, receive).1, Ok(data.len()));
+}
+
+#[tokio::test]
+async fn an_agent_that_has_missed_a_rotation_of_the_ca_still_connects_in_both_directions() {
+    let (listener, address) = server().await;
+    for is_caller_away in [false, true] {
+        let ([old, new], public) = ([(); 2].map(|()| Authority::generate().unwrap()), on_agent());
+        let (mut first, mut second) = (Agent::start("a", &old).await, Agent::start("b", &old).await);
+        let published = vec![public.port().into()];
+        let instances = [second.instance(State::Ready, address, &published)];
+        // The forwarder has read its first certificates when it listens.
+        let present = if is_caller_away { &mut second } else { &mut first };
+        present.route("web", Service::default(), &[]).await;
+        present.rotate(&old, &new).await;
+        second.route("web", Service::default(), &instances).await;
+        first.route("web", Service { published, ..Service::default() }, &instances).await;
+        let _connection = (connect(public).await, accept(&listener).await);
+    }
+}
+
+#[tokio::test]
+async fn strangers_cannot_keep_an_agent_out() {
+    let (_listener, address) = server().await;
+    let [web, db, _] = internal(address).await;
+    let (mut first, mut strangers) = (connect(db.address).await, Vec::new());
+    for _ in 0..520 {
+        strangers.extend(TcpStream::connect(db.address).await);
+        strangers
+            .retain(|it| it.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
+    }
+    assert!(timeout(Duration::from_secs(5), first.read_u8()).await.is_ok(), "the oldest one has made room");
+    assert!(web.call(&db, TARGET).await.is_ok());
+}
+
+#[tokio::test]
+async fn ports_that_cannot_be_published_are_reported() {
+    let address = on_agent();
+    let owner = TcpListener::bind(address).await.unwrap();
+    let mut agent = Agent::start("a", &Authority::generate().unwrap()).await;
+    let taken = u32::from(address.port());
+    agent.route("web", Service { published: vec![taken, 40_005], ..Service::default() }, &[]).await;
+    let faults = loop {
+        let status: Status =
+            timeout(WITHIN, read_frame(&mut agent.control, FRAME_BYTES_MAX)).await.unwrap().unwrap();
+        if let Some(faults) = status.faults.filter(|faults| !faults.ports.is_empty()) {
+            break faults.ports;
+        }
+    };
+    assert!(faults.contains_key(&taken) && faults[&40_005].contains("offers"), "{faults:?}");
+
+    drop(owner);
+    for _ in 0..3 {
+        read_frame::<Status>(&mut agent.control, FRAME_BYTES_MAX).await.unwrap();
+    }
+    assert!(TcpListener::bind(address).await.is_ok(), "the owner of a port can restart");
+}
+
+#[tokio::test]
+async fn a_forwarder_exits_without_routes_without_its_agent_and_without_its_socket() {
+    for cause in 0..3 {
+        let mut agent = Agent::start("a", &Authority::generate().unwrap()).await;
+        agent.route("web", Service::default(), &[]).await;
+        let (socket, removed) = (control::socket_path(agent.dir.path()), vec!["shop/web".into()]);
+        match cause {
+            0 => send(&mut agent.control, Kind::Update(TableUpdate { removed, ..Default::default() }))
+                .await
+                .unwrap(),
+            1 => agent.control.shutdown().await.unwrap(),
+            _ => std::fs::remove_file(&socket).unwrap(),
+        }
+        timeout(WITHIN, agent.process).await.unwrap().unwrap().unwrap();
+        assert!(!socket.exists());
+    }
+}

@@ -1,0 +1,38 @@
+//! Keeps the tables of the forwarders up to date while this master leads.
+
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
+
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+
+use crate::{context::ServerContext, leader::LeaderHandle};
+
+/// The least pause between two passes. Changes during it share one message.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+/// Further pause for each agent that a pass has woken.
+const PAUSE_PER_AGENT: Duration = Duration::from_micros(100);
+/// A pass may take one part in this many of the time.
+const TIME_SHARE_DIVISOR: u32 = 10;
+/// The longest pause. It is far below the default `shutdown_delay`.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Time at the start of a term that belongs to the links of the agents.
+const START_DELAY: Duration = Duration::from_millis(200);
+
+pub(super) async fn run(server: &ServerContext, leader: &Arc<LeaderHandle>) -> Infallible {
+    sleep(START_DELAY).await;
+    // A restored state lacks the newer instances until their agents have reported them.
+    while server.newest().state.awaits_unknown_agents_at(server.clock.now()) {
+        sleep(START_DELAY).await;
+    }
+    let mut stacks = BTreeSet::from_iter(server.newest().state.stacks().map(|stack| stack.name.clone()));
+    loop {
+        let (began, published, owned) = (Instant::now(), server.newest(), leader.clone());
+        let woken =
+            spawn_blocking(move || owned.router.refresh(&published.state, stacks)).await.unwrap_or_default();
+        let pause = PAUSE_PER_AGENT * woken as u32 + began.elapsed() * TIME_SHARE_DIVISOR;
+        sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        stacks = leader.router.changed_stacks.take().await;
+    }
+}

@@ -1,0 +1,374 @@
+//! Answers DNS queries for the ready instances of stacks. There is no recursion.
+//!
+//! | name | records |
+//! |---|---|
+//! | `SERVICE.STACK.mesarch` | A and AAAA: the agents of the instances |
+//! | `_PORT._tcp.SERVICE.STACK.mesarch`, also `_udp` | SRV: each instance with the port on its agent |
+//! | `10-0-0-7.SERVICE.STACK.mesarch` | A or AAAA: the target of an SRV record |
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::{FutureExt, StreamExt, future::abortable, stream::FuturesUnordered};
+use mesarch_services_core::{Endpoint, ready_instances};
+use mesarch_state::State;
+use simple_dns::{
+    CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, RCODE, ResourceRecord, TYPE,
+    rdata::{OPT, RData, SOA, SRV},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream, UdpSocket},
+    time::{sleep, timeout},
+};
+
+use crate::{context::ServerContext, operator::discovery::current_state};
+
+const ZONE: &str = "mesarch";
+const TTL_SECONDS: u32 = 1;
+/// Maximum size of a query, in bytes.
+const QUERY_BYTES_MAX: usize = 1024;
+/// Size of a UDP answer that every client accepts, and the maximum with EDNS, in bytes.
+const UDP_BYTES: (u16, u16) = (512, 8192);
+/// Maximum number of records in an answer.
+const RECORDS_MAX: usize = 500;
+/// Maximum number of TCP connections. A further one closes the oldest.
+const CONNECTIONS_MAX: usize = 32;
+/// Maximum time for a query and its answer over TCP.
+const EXCHANGE_WITHIN: Duration = Duration::from_secs(10);
+/// Pause after a socket has failed, for example for lack of file descriptors.
+const FAILURE_PAUSE: Duration = Duration::from_millis(100);
+
+/// The bound sockets.
+pub(crate) struct Sockets {
+    udp: UdpSocket,
+    tcp: TcpListener,
+}
+
+impl Sockets {
+    pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
+        let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
+        udp.set_nonblocking(true)?;
+        tcp.set_nonblocking(true)?;
+        Ok(Self { udp: UdpSocket::from_std(udp)?, tcp: TcpListener::from_std(tcp)? })
+    }
+
+    /// Never returns. All queries share this task, so a flood takes at most one thread.
+    pub(crate) async fn serve(self, server: Arc<ServerContext>) {
+        tokio::join!(serve_udp(&self.udp, &server), serve_tcp(&self.tcp, &server));
+    }
+}
+
+async fn serve_udp(socket: &UdpSocket, server: &ServerContext) {
+    let mut query = [0; QUERY_BYTES_MAX];
+    loop {
+        let Ok((length, client)) = socket.recv_from(&mut query).await else {
+            sleep(FAILURE_PAUSE).await;
+            continue;
+        };
+        if let Some(reply) = respond_now(server, &query[..length], true) {
+            // The client asks again.
+            let _ = socket.try_send_to(&reply, client);
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+async fn serve_tcp(listener: &TcpListener, server: &ServerContext) {
+    let (mut connections, mut handles) = (FuturesUnordered::new(), VecDeque::new());
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            Some(_) = connections.next() => continue,
+        };
+        let Ok((mut stream, _)) = accepted else {
+            sleep(FAILURE_PAUSE).await;
+            continue;
+        };
+        let (connection, handle) = abortable(async move {
+            while timeout(EXCHANGE_WITHIN, exchange(&mut stream, server)).await.ok().flatten().is_some() {
+                tokio::task::yield_now().await;
+            }
+        });
+        connections.push(connection);
+        handles.push_back(handle);
+        handles.drain(..handles.len().saturating_sub(CONNECTIONS_MAX)).for_each(|oldest| oldest.abort());
+        // A closed connection keeps its file until it is polled.
+        while connections.next().now_or_never().flatten().is_some() {}
+    }
+}
+
+async fn exchange(stream: &mut TcpStream, server: &ServerContext) -> Option<()> {
+    let mut buffer = [0; QUERY_BYTES_MAX];
+    let query = buffer.get_mut(..stream.read_u16().await.ok()?.into())?;
+    stream.read_exact(query).await.ok()?;
+    let reply = respond_now(server, query, false)?;
+    stream.write_all(&[&u16::try_from(reply.len()).ok()?.to_be_bytes()[..], &reply].concat()).await.ok()
+}
+
+fn respond_now(server: &ServerContext, query: &[u8], is_udp: bool) -> Option<Vec<u8>> {
+    let published = current_state(server).ok();
+    let respond = || respond(published.as_ref().map(|published| &published.state), query, is_udp);
+    // A fault in the parser must not end the server.
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(respond)).ok().flatten()
+}
+
+/// Returns the reply to a query, or `None` if it is none. Without a state, the reply is SERVFAIL.
+fn respond(state: Option<&State>, query: &[u8], is_udp: bool) -> Option<Vec<u8>> {
+    // One question, and at most the record of EDNS. The parser would trust larger counts.
+    let [0, 1, 0, 0, 0, 0, 0, 0 | 1] = query.get(4..12)? else { return None };
+    let Ok(query) = Packet::parse(query) else { return not_implemented(query) };
+    if query.has_flags(PacketFlag::RESPONSE) {
+        return None;
+    }
+    let (question, mut reply) = (query.questions.first()?, Packet::new_reply(query.id()));
+    reply.questions.push(question.clone());
+    if query.has_flags(PacketFlag::RECURSION_DESIRED) {
+        reply.set_flags(PacketFlag::RECURSION_DESIRED);
+    }
+    *reply.opt_mut() =
+        query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES.1, version: 0 });
+    let labels =
+        Vec::from_iter(question.qname.as_bytes().map(|label| String::from_utf8_lossy(label).to_lowercase()));
+    let labels = Vec::from_iter(labels.iter().map(String::as_str));
+    *reply.rcode_mut() = match (labels.split_last(), state) {
+        _ if query.opcode() != OPCODE::StandardQuery => RCODE::NotImplemented,
+        _ if question.qclass != QCLASS::CLASS(CLASS::IN) => RCODE::Refused,
+        (Some((&ZONE, _)), None) => RCODE::ServerFailure,
+        (Some((&ZONE, inner)), Some(state)) => add_records(&mut reply, lookup(state, inner), question),
+        _ => RCODE::Refused,
+    };
+    let udp_bytes = query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES.0, UDP_BYTES.1);
+    loop {
+        let bytes = reply.build_bytes_vec_compressed().ok()?;
+        if bytes.len() <= if is_udp { udp_bytes } else { u16::MAX }.into() || reply.answers.is_empty() {
+            return Some(bytes);
+        }
+        // HAProxy does not ask again over TCP, but uses the part that it gets.
+        if std::mem::take(&mut reply.additional_records).is_empty() {
+            reply.answers.truncate(reply.answers.len() * 3 / 4);
+            reply.set_flags(PacketFlag::TRUNCATION);
+        }
+    }
+}
+
+/// Answers a query that the parser rejects, usually for its type. Without an answer, resolvers would count this master as dead.
+fn not_implemented(query: &[u8]) -> Option<Vec<u8>> {
+    const IS_RESPONSE: u8 = 0x80;
+    let [id_high, id_low, flags, ..] = *query else { return None };
+    let mut reply = Packet::new_reply(u16::from_be_bytes([id_high, id_low]));
+    *reply.rcode_mut() = RCODE::NotImplemented;
+    reply.build_bytes_vec().ok().filter(|_| flags & IS_RESPONSE == 0)
+}
+
+/// The data at a name.
+#[derive(Default)]
+struct Records {
+    addresses: BTreeSet<IpAddr>,
+    /// The targets of SRV records with their ports and, if it is known, their address.
+    targets: Vec<(String, u16, Option<IpAddr>)>,
+}
+
+fn address_label(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => address.to_string().replace('.', "-"),
+        IpAddr::V6(address) => format!("{:032x}", u128::from(address)),
+    }
+}
+
+/// Returns `None` if the name does not exist. `labels` lack the zone.
+fn lookup(state: &State, labels: &[&str]) -> Option<Records> {
+    let Some((stack, labels)) = labels.split_last() else { return Some(Records::default()) };
+    let stack = state.stack(stack)?;
+    let Some((label, labels)) = labels.split_last() else { return Some(Records::default()) };
+    let service = stack.services.keys().find(|service| service.eq_ignore_ascii_case(label))?;
+    let address = |endpoint: &Endpoint<'_>| endpoint.agent.host().parse::<IpAddr>().ok();
+    let (ready, mut records) = (ready_instances(state, stack, service), Records::default());
+    let mut addresses = ready_instances(state, stack, service).filter_map(|endpoint| address(&endpoint));
+    match labels {
+        [] => records.addresses.extend(addresses.take(RECORDS_MAX)),
+        ["_tcp" | "_udp"] => {}
+        [host] => _ = records.addresses.insert(addresses.find(|address| address_label(*address) == *host)?),
+        [port, protocol @ ("_tcp" | "_udp")] => {
+            let target = port.strip_prefix('_')?.parse().ok()?;
+            let record = |endpoint: Endpoint<'_>| {
+                let own = address(&endpoint)
+                    .map(|ip| format!("{}.{label}.{}.{ZONE}", address_label(ip), stack.name));
+                let name = own.unwrap_or_else(|| endpoint.agent.hostname.to_string());
+                Some((name, endpoint.host_port(target, *protocol == "_udp")?, address(&endpoint)))
+            };
+            records.targets.extend(ready.filter_map(record).take(RECORDS_MAX));
+        }
+        _ => return None,
+    }
+    Some(records)
+}
+
+fn add_records<'a>(
+    reply: &mut Packet<'a>,
+    records: Option<Records>,
+    question: &simple_dns::Question<'a>,
+) -> RCODE {
+    let record = |name: Name<'a>, data| ResourceRecord::new(name, CLASS::IN, TTL_SECONDS, data);
+    let owned = |name: &str| Name::new_unchecked(name).into_owned();
+    let of_address = |address| match address {
+        IpAddr::V4(address) => RData::A(address.into()),
+        IpAddr::V6(address) => RData::AAAA(address.into()),
+    };
+    let code = if records.is_some() { RCODE::NoError } else { RCODE::NameError };
+    let Records { addresses, targets } = records.unwrap_or_default();
+    let wanted =
+        addresses.into_iter().map(of_address).filter(|data| question.qtype == QTYPE::TYPE(data.type_code()));
+    reply.answers.extend(wanted.map(|data| record(question.qname.clone(), data)));
+    // Most clients take the first address.
+    let first = usize::from(reply.id()).checked_rem(reply.answers.len()).unwrap_or_default();
+    reply.answers.rotate_left(first);
+    if question.qtype == QTYPE::TYPE(TYPE::SRV) {
+        let srv = |(name, port, _): &(String, u16, _)| {
+            RData::SRV(SRV { priority: 0, weight: 1, port: *port, target: owned(name) })
+        };
+        reply.answers.extend(targets.iter().map(|target| record(question.qname.clone(), srv(target))));
+        let known =
+            BTreeSet::from_iter(targets.iter().filter_map(|(name, _, address)| Some((name, (*address)?))));
+        reply
+            .additional_records
+            .extend(known.into_iter().map(|(name, ip)| record(owned(name), of_address(ip))));
+    }
+    if reply.answers.is_empty() {
+        // Resolvers keep the absence for `minimum` seconds.
+        let (mname, rname) = (owned(ZONE), owned(ZONE));
+        let start = SOA { mname, rname, serial: 1, refresh: 1, retry: 1, expire: 1, minimum: TTL_SECONDS };
+        reply.name_servers.push(record(owned(ZONE), RData::SOA(start)));
+    }
+    reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+    code
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::stack::{Port, Service};
+    use mesarch_services_core::{Simulation, compile, framework_spec};
+    use mesarch_state::{
+        Command,
+        command::{AgentSpec, BeginTerm, ChangeStack, RegisterAgent, StackChange},
+        model::stack::Revision,
+    };
+    use mesarch_types::{ClusterId, Role, parse_resources};
+    use simple_dns::Question;
+
+    use super::*;
+
+    /// A cluster in which `shop/Web` has these ready instances on the agent at 10.0.0.7.
+    fn state(replicas: u32) -> State {
+        let (now, wall) = Default::default();
+        let mut cluster = Simulation { state: State::new(), index: 0, full: Default::default(), now, wall };
+        let cluster_id = ClusterId([1; 16]);
+        cluster.apply(Command::BeginTerm(BeginTerm {
+            cluster: cluster_id,
+            incarnation: 1,
+            level: 1,
+            policy: None,
+        }));
+        let (info, attributes, version) = Default::default();
+        let spec = AgentSpec {
+            info,
+            hostname: "node".into(),
+            port: 1,
+            total: parse_resources("cpus:99;mem:99999;ports:[31000-32000]", &Role::any()).unwrap(),
+            attributes,
+            capabilities: Default::default(),
+            version,
+            ip: Some("10.0.0.7".into()),
+            forwarder_port: 2,
+        };
+        cluster.apply(Command::RegisterAgent(RegisterAgent {
+            nonce: [1; 16],
+            spec,
+            link: Default::default(),
+        }));
+        let task = Some(mesarch_proto::mesos::v1::TaskInfo {
+            command: Some(Default::default()),
+            ..Default::default()
+        });
+        let ports = vec![Port { target: 3000, ..Port::default() }];
+        let web = Service { name: "Web".into(), task, ports, replicas: Some(replicas), ..Service::default() };
+        let revision = Revision { services: compile(&[web], |_, _| Ok(())).unwrap(), ..Revision::default() };
+        cluster.apply(Command::ChangeStack(ChangeStack {
+            stack: "shop".into(),
+            framework: "f".into(),
+            base: 0,
+            idempotency_key: String::new(),
+            change: StackChange::Create {
+                framework: framework_spec("shop", &Role::any(), ""),
+                revision,
+                is_run: false,
+            },
+        }));
+        while cluster.step("shop").1 || cluster.run_programs("shop") {}
+        cluster.state
+    }
+
+    fn query(name: &str, kind: TYPE) -> Vec<u8> {
+        let mut packet = Packet::new_query(7);
+        packet.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
+        packet.build_bytes_vec().unwrap()
+    }
+
+    #[test]
+    fn names_have_the_records_of_the_ready_instances() {
+        let state = state(2);
+        for (name, kind, code, answers) in [
+            ("web.shop.mesarch", TYPE::A, RCODE::NoError, 1),
+            ("WEB.Shop.MESARCH", TYPE::A, RCODE::NoError, 1),
+            ("web.shop.mesarch", TYPE::AAAA, RCODE::NoError, 0),
+            ("_3000._tcp.web.shop.mesarch", TYPE::SRV, RCODE::NoError, 2),
+            ("_3000._udp.web.shop.mesarch", TYPE::SRV, RCODE::NoError, 0),
+            ("10-0-0-7.web.shop.mesarch", TYPE::A, RCODE::NoError, 1),
+            ("10-0-0-8.web.shop.mesarch", TYPE::A, RCODE::NameError, 0),
+            ("shop.mesarch", TYPE::A, RCODE::NoError, 0),
+            ("db.shop.mesarch", TYPE::A, RCODE::NameError, 0),
+            ("example.org", TYPE::A, RCODE::Refused, 0),
+        ] {
+            let reply = respond(Some(&state), &query(name, kind), true).unwrap();
+            let reply = Packet::parse(&reply).unwrap();
+            assert_eq!((reply.id(), reply.rcode(), reply.answers.len()), (7, code, answers), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_master_that_does_not_know_fails_the_query() {
+        let reply = respond(None, &query("web.shop.mesarch", TYPE::A), true).unwrap();
+        assert_eq!(Packet::parse(&reply).unwrap().rcode(), RCODE::ServerFailure);
+    }
+
+    #[test]
+    fn a_query_of_an_unknown_type_gets_an_answer() {
+        assert!(respond(None, &query("web.shop.mesarch", TYPE::Unknown(999)), true).is_some());
+    }
+
+    #[test]
+    fn a_long_answer_is_truncated_only_for_udp() {
+        let (state, query) = (state(40), query("_3000._tcp.web.shop.mesarch", TYPE::SRV));
+        let [udp, tcp] = [true, false].map(|is_udp| respond(Some(&state), &query, is_udp).unwrap());
+        let [short, whole] = [&udp, &tcp].map(|reply| Packet::parse(reply).unwrap());
+        assert!(udp.len() <= 512 && short.has_flags(PacketFlag::TRUNCATION) && !short.answers.is_empty());
+        assert!(whole.answers.len() == 40 && !whole.has_flags(PacketFlag::TRUNCATION));
+    }
+
+    #[test]
+    fn damaged_queries_cause_no_panic_and_replies_get_no_reply() {
+        let (state, query) = (state(1), query("_3000._tcp.web.shop.mesarch", TYPE::SRV));
+        for position in 0..query.len() {
+            respond(Some(&state), &query[..position], true);
+            for byte in [0, 1, 12, 63, 64, 0xc0, 0xff] {
+                respond(Some(&state), &[&query[..position], &[byte], &query[position + 1..]].concat(), true);
+            }
+        }
+        assert_eq!(respond(Some(&state), &respond(None, &query, true).unwrap(), true), None);
+    }
+}

@@ -1,0 +1,105 @@
+//! The gRPC service that sends agents the routes of their forwarders.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, stream};
+use mesarch_http_server::grpc::{BytesService, Method};
+use mesarch_proto::forwarder::{WatchRequest, routes_server::SERVICE_NAME};
+use mesarch_services_core::RouteFeed;
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::{Outgoing, context};
+use crate::{
+    context::ServerContext,
+    leader::{
+        LeaderHandle,
+        leadership::Leadership,
+        router::{Report, Subscription},
+    },
+    security::machines::agent_of_call,
+};
+
+/// Maximum size of a request, in bytes: the digests of more than 10,000 services.
+pub(super) const REQUEST_BYTES_MAX: usize = 2 << 20;
+/// Interval between two checks of routes that are newer than a restored backup.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug)]
+pub(super) struct Service {
+    pub(super) server: Arc<ServerContext>,
+}
+
+impl BytesService for Service {
+    const NAME: &'static str = SERVICE_NAME;
+
+    fn method(name: &str) -> Option<Method<Self>> {
+        let watch =
+            Method::Streaming(|service: Self, request| async move { service.watch(request).await }.boxed());
+        (name == "Watch").then_some(watch)
+    }
+}
+
+impl Service {
+    async fn watch(self, request: Request<Bytes>) -> Result<Response<Outgoing<Bytes>>, Status> {
+        let (server, key) = (self.server, context(&request)?.client.peer.fingerprint());
+        let refused = || Status::unauthenticated("only the key of a registered agent gets routes");
+        let identify = |nonce: &[u8]| {
+            let state = &server.newest().state;
+            let nonce = agent_of_call(state.security(), server.keys.mode, key, nonce).ok_or_else(refused)?;
+            Ok::<_, Status>(state.agent_with_nonce(&nonce).and_then(|id| state.agent(id)).cloned())
+        };
+        // The request of a stranger is not decoded.
+        identify(&[0; 16])?;
+        let request = WatchRequest::decode(request.into_inner())
+            .map_err(|it| Status::invalid_argument(it.to_string()))?;
+        let agent =
+            identify(&request.nonce)?.ok_or_else(|| Status::unavailable("the agent is not registered"))?;
+        let Leadership::Leading(leader) = server.leadership.borrow().clone() else {
+            return Err(Status::failed_precondition("this master does not lead"));
+        };
+        let subscription =
+            leader.router.subscribe(agent.id.as_str(), Report::new(agent.spec.host(), &request));
+        let subscription =
+            subscription.ok_or_else(|| Status::resource_exhausted("this agent has too many streams"))?;
+        let table = tokio::select! {
+            table = leader.router.table(agent.id.as_str()) => table,
+            () = leader.ended() => return Err(Status::failed_precondition("this master does not lead any more")),
+        };
+        let (feed, first) = RouteFeed::start(&server.newest().state, table, request.digests);
+        let watch = Watch { server: server.clone(), leader, subscription, agent: agent.id.to_string(), feed };
+        let nonce = Bytes::copy_from_slice(&request.nonce[..request.nonce.len().min(16)]);
+        let is_allowed =
+            move || agent_of_call(server.newest().state.security(), server.keys.mode, key, &nonce).is_some();
+        let later = stream::unfold(watch, Watch::next);
+        let later = later.take_while(move |_| std::future::ready(is_allowed()));
+        Ok(Response::new(stream::iter([first.encode_to_vec().into()]).chain(later).map(Ok).boxed()))
+    }
+}
+
+/// The state of a stream. It has no queue: a slow agent gets several changes in one message.
+struct Watch {
+    server: Arc<ServerContext>,
+    leader: Arc<LeaderHandle>,
+    subscription: Subscription,
+    agent: String,
+    feed: RouteFeed,
+}
+
+impl Watch {
+    async fn next(mut self) -> Option<(Bytes, Self)> {
+        loop {
+            tokio::select! {
+                changed = self.subscription.changed.changed() => changed.ok()?,
+                () = tokio::time::sleep(RECHECK_INTERVAL), if self.feed.is_waiting() => {}
+                () = self.leader.ended() => return None,
+            }
+            let table = self.leader.router.table(&self.agent).await;
+            let update = self.feed.next(&self.server.newest().state, table);
+            if !update.services.is_empty() || !update.removed.is_empty() {
+                return Some((update.encode_to_vec().into(), self));
+            }
+        }
+    }
+}

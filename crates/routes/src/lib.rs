@@ -1,0 +1,178 @@
+//! The table by which a forwarder routes connections to the instances of services, and the rules for who may reach whom. The
+//! leader computes a table for each agent, and sends only its changes. The agent passes them on to its forwarder.
+//!
+//! - [`Table::changes_since`] and [`Table::apply`] keep two copies equal.
+//! - [`Table::resolve`] decides at the caller's forwarder, and [`Table::admits`] at the target's.
+//!
+//! # Invariants
+//!
+//! - No I/O, no clock, no randomness.
+//! - A clone is cheap, and the cost of a difference between related tables grows only with its size.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use imbl::{OrdMap, ordmap::DiffItem};
+use mesarch_proto::forwarder::{Instance, InstanceName, Service, ServiceUpdate, TableUpdate};
+
+/// The routes of one agent.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Table {
+    /// Id of the agent.
+    pub agent: Arc<str>,
+    /// Services by their names, which have the form `STACK/SERVICE`.
+    pub services: OrdMap<Arc<str>, Arc<Route>>,
+}
+
+/// A service with its instances.
+#[derive(Clone, Debug, Default)]
+pub struct Route {
+    /// The fields that all instances share.
+    pub service: Service,
+    /// Instances by task id.
+    pub instances: OrdMap<Arc<str>, Arc<Instance>>,
+}
+
+/// The digest covers everything else.
+impl PartialEq for Route {
+    fn eq(&self, other: &Self) -> bool {
+        self.service.digest == other.service.digest
+    }
+}
+
+impl Route {
+    /// Returns true if the instances of this service may connect to those of the service `name`.
+    pub fn may_reach(&self, name: &str, target: &Self) -> bool {
+        let is_linked =
+            self.service.links.values().any(|link| link.service == name && link.role == target.service.role);
+        self.service.is_caller && (self.service.framework == target.service.framework || is_linked)
+    }
+
+    /// The top-level role, for whose share the connections of the service count.
+    pub fn team(&self) -> &str {
+        self.service.role.split('/').next().unwrap_or_default()
+    }
+
+    fn changes_since(&self, old: Option<&Self>) -> ServiceUpdate {
+        let (service, empty) = (Some(self.service.clone()), OrdMap::new());
+        let mut update = ServiceUpdate { service, is_complete: old.is_none(), ..ServiceUpdate::default() };
+        for item in old.map_or(&empty, |old| &old.instances).diff(&self.instances) {
+            match item {
+                DiffItem::Add(task, instance) | DiffItem::Update { new: (task, instance), .. } => {
+                    update.instances.insert(task.to_string(), Instance::clone(instance));
+                }
+                DiffItem::Remove(task, _) => update.removed.push(task.to_string()),
+            }
+        }
+        update
+    }
+}
+
+impl Table {
+    /// Returns the update that turns `old` into this table.
+    pub fn changes_since(&self, old: &Self) -> TableUpdate {
+        let mut update = TableUpdate { agent: self.agent.to_string(), ..TableUpdate::default() };
+        for item in old.services.diff(&self.services) {
+            match item {
+                DiffItem::Add(name, route) => {
+                    update.services.insert(name.to_string(), route.changes_since(None));
+                }
+                DiffItem::Update { old: (_, old), new: (name, route) } => {
+                    update.services.insert(name.to_string(), route.changes_since(Some(old)));
+                }
+                DiffItem::Remove(name, _) => update.removed.push(name.to_string()),
+            }
+        }
+        update
+    }
+
+    /// The digest of each service.
+    pub fn digests(&self) -> BTreeMap<String, u64> {
+        self.services.iter().map(|(name, route)| (name.to_string(), route.service.digest)).collect()
+    }
+
+    /// Returns the update for a table of which only the [digests](Self::digests) are known.
+    pub fn changes_since_digests(&self, digests: &BTreeMap<String, u64>) -> TableUpdate {
+        let changed =
+            self.services.iter().filter(|(name, route)| digests.get(&***name) != Some(&route.service.digest));
+        TableUpdate {
+            agent: self.agent.to_string(),
+            services: changed.map(|(name, route)| (name.to_string(), route.changes_since(None))).collect(),
+            removed: digests.keys().filter(|name| self.route(name).is_none()).cloned().collect(),
+        }
+    }
+
+    /// Applies an update.
+    pub fn apply(&mut self, update: TableUpdate) {
+        self.agent = update.agent.into();
+        for name in update.removed {
+            self.services.remove(name.as_str());
+        }
+        for (name, update) in update.services {
+            let known = self.route(&name).filter(|_| !update.is_complete);
+            let mut instances = known.map(|route| route.instances.clone()).unwrap_or_default();
+            for task in update.removed {
+                instances.remove(task.as_str());
+            }
+            for (task, instance) in update.instances {
+                instances.insert(task.into(), Arc::new(instance));
+            }
+            let service = update.service.unwrap_or_default();
+            self.services.insert(name.into(), Arc::new(Route { service, instances }));
+        }
+    }
+
+    /// The service with this name.
+    pub fn route(&self, service: &str) -> Option<&Route> {
+        self.services.get(service).map(|route| &**route)
+    }
+
+    /// An instance with its service.
+    pub fn instance(&self, name: &InstanceName) -> Option<(&Route, &Instance)> {
+        let route = self.route(&name.service)?;
+        Some((route, route.instances.get(name.task.as_str())?))
+    }
+
+    /// Returns true if the instance runs on this table's agent.
+    pub fn is_local(&self, instance: &Instance) -> bool {
+        instance.agent == *self.agent
+    }
+
+    /// Returns the service of a task on this agent. Any framework can give its task the id and the labels of an instance.
+    pub fn service_of(&self, framework: &str, task: &InstanceName) -> Option<&Route> {
+        let (route, instance) = self.instance(task)?;
+        (route.service.framework == framework && self.is_local(instance)).then_some(route)
+    }
+
+    /// Returns the service that a host name means in the containers of the service `caller`, if they may reach it.
+    pub fn resolve(&self, caller: &str, host: &str) -> Option<String> {
+        let (route, (stack, _)) = (self.route(caller)?, caller.split_once('/')?);
+        let link = route.service.links.get(host);
+        let name = link.map_or_else(|| format!("{stack}/{host}"), |link| link.service.clone());
+        route.may_reach(&name, self.route(&name)?).then_some(name)
+    }
+
+    /// Returns the service of `caller` if the forwarder that has proved `key` may connect it to the service `target`. An agent
+    /// thus gets only the connections that its own instances may have.
+    ///
+    /// Any instance of the service on that agent counts. While this agent is away, its table lacks the successors of instances.
+    pub fn admits(
+        &self,
+        caller: &InstanceName,
+        key: Option<&[u8]>,
+        target: &str,
+        requires_key: bool,
+    ) -> Option<&Route> {
+        let route = self
+            .route(&caller.service)
+            .filter(|route| self.route(target).is_some_and(|it| route.may_reach(target, it)))?;
+        let mut instances =
+            route.instances.get(caller.task.as_str()).into_iter().chain(route.instances.values());
+        let has_key = |instance: &Arc<Instance>| {
+            if instance.key.is_empty() { !requires_key } else { key == Some(&instance.key) }
+        };
+        instances.any(has_key).then_some(route)
+    }
+}
+
+#[cfg(test)]
+mod tests;

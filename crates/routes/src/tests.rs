@@ -1,0 +1,118 @@
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use mesarch_proto::forwarder::Link;
+use proptest::prelude::*;
+
+use super::*;
+
+/// Has the stacks `shop`, `blog` and `data`, each with an instance `t` of `web` on the agent `a`. Only `shop` links to `data`.
+fn table() -> Table {
+    let route = |stack: &str| {
+        let link = ("db".to_owned(), Link { service: "data/web".into(), role: "data".into() });
+        let service = Service {
+            framework: format!("f-{stack}"),
+            role: stack.into(),
+            links: (stack == "shop").then_some(link).into_iter().collect(),
+            is_caller: true,
+            ..Service::default()
+        };
+        let instance = Instance { agent: "a".into(), key: "key".into(), ..Instance::default() };
+        let instances = OrdMap::unit("t".into(), Arc::new(instance));
+        (Arc::<str>::from(format!("{stack}/web")), Arc::new(Route { service, instances }))
+    };
+    Table { agent: "a".into(), services: ["shop", "blog", "data"].into_iter().map(route).collect() }
+}
+
+fn changed(service: &str, change: impl FnOnce(&mut Route)) -> Table {
+    let mut table = table();
+    change(Arc::make_mut(table.services.get_mut(service).unwrap()));
+    table
+}
+
+fn name(service: &str, task: &str) -> InstanceName {
+    InstanceName { service: service.into(), task: task.into() }
+}
+
+#[test]
+fn a_host_name_means_a_service_of_the_own_stack_or_a_link() {
+    assert_eq!(table().resolve("shop/web", "web").as_deref(), Some("shop/web"));
+    assert_eq!(table().resolve("shop/web", "db").as_deref(), Some("data/web"));
+    assert_eq!(table().resolve("blog/web", "db"), None);
+    assert_eq!(changed("shop/web", |route| route.service.is_caller = false).resolve("shop/web", "web"), None);
+}
+
+#[test]
+fn a_link_does_not_follow_its_name_to_another_team() {
+    assert_eq!(
+        changed("data/web", |route| route.service.role = "eve".into()).resolve("shop/web", "db"),
+        None
+    );
+}
+
+#[test]
+fn only_the_framework_of_a_stack_has_its_instances() {
+    let instance = name("shop/web", "t");
+    assert!(table().service_of("f-shop", &instance).is_some());
+    assert!(table().service_of("f-blog", &instance).is_none());
+    assert!(table().service_of("f-shop", &name("shop/web", "other")).is_none());
+    assert!(Table { agent: "b".into(), ..table() }.service_of("f-shop", &instance).is_none());
+}
+
+#[test]
+fn an_agent_connects_only_its_own_instances_to_what_they_may_reach() {
+    let admits = |caller, key: Option<&str>, target| {
+        table().admits(&caller, key.map(str::as_bytes), target, true).is_some()
+    };
+    assert!(admits(name("shop/web", "t"), Some("key"), "shop/web"));
+    assert!(admits(name("shop/web", "t"), Some("key"), "data/web"));
+    assert!(!admits(name("shop/web", "t"), Some("key"), "blog/web"));
+    assert!(!admits(name("data/web", "t"), Some("key"), "shop/web"));
+    assert!(admits(name("shop/web", "successor"), Some("key"), "shop/web"));
+    assert!(!admits(name("shop/web", "successor"), Some("other"), "shop/web"));
+    assert!(!admits(name("shop/web", "t"), Some("other"), "shop/web"));
+    assert!(!admits(name("shop/web", "t"), None, "shop/web"));
+}
+
+#[test]
+fn an_agent_without_a_valid_key_is_admitted_only_while_security_is_not_required() {
+    let keyless = changed("shop/web", |route| drop(route.instances.insert("t".into(), Arc::default())));
+    let admits =
+        |requires_key| keyless.admits(&name("shop/web", "t"), Some(b"old"), "shop/web", requires_key);
+    assert!(admits(false).is_some() && admits(true).is_none());
+}
+
+/// Sets or removes an instance, or removes its service.
+fn edit(table: &mut Table, (service, task, state): (u8, u16, i32)) {
+    let (name, task) = (Arc::<str>::from(service.to_string()), Arc::<str>::from(task.to_string()));
+    let mut route = table.route(&name).cloned().unwrap_or_default();
+    match state {
+        0 => return drop(table.services.remove(&name)),
+        1..100 => route.instances.remove(&task),
+        _ => route.instances.insert(task, Arc::new(Instance { state, ..Instance::default() })),
+    };
+    let mut hasher = DefaultHasher::new();
+    route.instances.iter().for_each(|(task, instance)| (task, instance.state).hash(&mut hasher));
+    route.service.digest = hasher.finish();
+    table.services.insert(name, Arc::new(route));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn updates_keep_a_copy_equal(
+        batches in prop::collection::vec(prop::collection::vec((0..3_u8, 0..300_u16, 0..400_i32), 0..80), 1..20),
+    ) {
+        let (mut original, mut copy) = (Table::default(), Table::default());
+        for (number, batch) in batches.into_iter().enumerate() {
+            let old = original.clone();
+            batch.into_iter().for_each(|change| edit(&mut original, change));
+            let is_new_leader = number % 5 == 4;
+            copy.apply(match is_new_leader {
+                true => original.changes_since_digests(&copy.digests()),
+                false => original.changes_since(&old),
+            });
+            prop_assert_eq!(format!("{copy:?}"), format!("{original:?}"));
+        }
+    }
+}

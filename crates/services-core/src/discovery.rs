@@ -1,0 +1,70 @@
+//! The instances to which proxies and other programs outside of the cluster may send requests.
+
+use mesarch_state::{
+    State,
+    command::AgentSpec,
+    model::stack::{Instance, ServiceSpec, Stack},
+};
+use mesarch_types::TaskId;
+
+/// A ready instance with ports on its agent.
+#[derive(Clone, Copy, Debug)]
+pub struct Endpoint<'a> {
+    /// Id of the task.
+    pub task: &'a TaskId,
+    /// The record of the instance.
+    pub instance: &'a Instance,
+    /// The definition that applies to it.
+    pub spec: &'a ServiceSpec,
+    /// Its agent.
+    pub agent: &'a AgentSpec,
+}
+
+impl Endpoint<'_> {
+    /// The targets of the TCP or UDP ports, each with its port on the agent.
+    pub fn ports(&self, is_udp: bool) -> impl Iterator<Item = (u16, u16)> {
+        let ports = self.spec.template.ports.iter().zip(&self.instance.ports);
+        ports
+            .filter(move |(port, _)| port.is_udp == is_udp)
+            .map(|(port, host)| (port.target.unwrap_or(*host), *host))
+    }
+
+    /// The port on the agent that leads to a target.
+    pub fn host_port(&self, target: u16, is_udp: bool) -> Option<u16> {
+        self.ports(is_udp).find(|(own, _)| *own == target).map(|(_, host)| host)
+    }
+}
+
+/// The ready instances of a service or job that have ports.
+pub fn ready_instances<'a>(
+    state: &'a State,
+    stack: &'a Stack,
+    service: &'a str,
+) -> impl Iterator<Item = Endpoint<'a>> {
+    let instances = stack.services.get(service).into_iter().flat_map(|service| &service.instances);
+    instances.filter(|(_, instance)| instance.is_ready() && !instance.ports.is_empty()).filter_map(
+        move |(task, instance)| {
+            let (spec, agent) =
+                (stack.effective_spec(service, instance.revision)?, state.agent(&instance.agent)?);
+            is_plain_host(agent.spec.host()).then_some(Endpoint { task, instance, spec, agent: &agent.spec })
+        },
+    )
+}
+
+/// Returns true for an IP address or a DNS name. An agent chooses its own host name, and could break the documents of all.
+fn is_plain_host(host: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    host.parse::<std::net::IpAddr>().is_ok() || (host.len() <= 253 && host.split('.').all(is_label))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_host_is_an_address_or_a_dns_name() {
+        let hosts = ["10.0.0.7", "::1", "node-1.example.org", "a@b", "n\u{fffe}x", "a..b", &"a".repeat(64)];
+        assert_eq!(hosts.map(super::is_plain_host), [true, true, true, false, false, false, false]);
+    }
+}

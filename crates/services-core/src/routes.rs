@@ -1,0 +1,317 @@
+//! Derives the tables of the forwarders from the stacks.
+//!
+//! An agent gets the services that publish ports, and those that its own instances call or are called by. A change of one
+//! instance thus concerns all agents only if its service is published, and they get only that instance.
+
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mesarch_mesos_api::url::authority;
+use mesarch_proto::forwarder::{self as pb, instance::State as InstanceState};
+use mesarch_routes::{Route, Table};
+use mesarch_state::{
+    State,
+    model::stack::{Instance, PRINCIPAL_PREFIX, Pause, ServiceSpec, Stack},
+};
+use mesarch_types::{TaskId, TaskState};
+use prost::Message;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::task::{has_own_network, template_task};
+
+/// Maximum number of names of a container: the addresses of a /24.
+const NAMES_MAX: usize = 254;
+
+type Name = Arc<str>;
+
+/// Returns the host names that an instance of the service needs, or nothing if it is no container with its own network.
+pub fn host_names<'a>(stack: &'a Stack, service: &str, spec: &'a ServiceSpec) -> Vec<&'a str> {
+    if !has_own_network(&template_task(&spec.template)) {
+        return Vec::new();
+    }
+    // With its own name, each instance of a log shipper would need the routes to all others.
+    let is_target = |name: &&String| {
+        !(spec.is_global && *name == service)
+            && stack.current_spec(name).is_some_and(|spec| spec.job.is_none())
+    };
+    let services =
+        stack.services.keys().filter(|name| !spec.template.links.contains_key(*name)).filter(is_target);
+    spec.template.links.keys().chain(services).map(String::as_str).take(NAMES_MAX).collect()
+}
+
+/// The routes of one stack, by `STACK/SERVICE`.
+#[derive(Clone, Debug, Default)]
+pub struct StackRoutes(BTreeMap<Name, Arc<Route>>);
+
+impl StackRoutes {
+    /// Computes the routes of a stack, which may not exist. They share what has not changed with `old`.
+    pub fn of(state: &State, stack: &str, old: &Self) -> Self {
+        let Some(stack) = state.stack(stack) else { return Self::default() };
+        let with_name = |service: &String| {
+            let name = Name::from(format!("{}/{service}", stack.name));
+            let route = route(state, stack, service, old.0.get(&name))?;
+            Some((name, route))
+        };
+        Self(stack.services.keys().filter_map(with_name).collect())
+    }
+
+    fn has_callers(&self) -> bool {
+        self.0.values().any(|route| route.service.is_caller)
+    }
+}
+
+/// Returns `None` for a job that calls nothing.
+fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> Option<Arc<Route>> {
+    let (record, current) = (stack.services.get(name)?, stack.current_spec(name)?);
+    let revisions = BTreeSet::from_iter(record.instances.values().map(|instance| instance.revision));
+    let with_spec = |revision| {
+        let spec = stack.effective_spec(name, revision)?;
+        Some((revision, (&**spec, has_own_network(&template_task(&spec.template)))))
+    };
+    let specs: BTreeMap<_, _> = revisions.into_iter().filter_map(with_spec).collect();
+    // The definition in force comes last, and so decides the meaning of an alias.
+    let all = || specs.values().map(|(spec, _)| *spec).chain([&**current]);
+    let links = all().flat_map(|spec| &spec.template.links).map(|(alias, link)| {
+        (alias.clone(), pb::Link { service: link.service.clone(), role: link.role.to_string() })
+    });
+    let published = BTreeSet::from_iter(all().flat_map(|spec| spec.published.keys()));
+    let mut service = pb::Service {
+        framework: stack.framework.to_string(),
+        role: stack.role.to_string(),
+        links: links.collect(),
+        published: published.into_iter().map(|port| u32::from(*port)).collect(),
+        is_caller: all().any(|spec| !host_names(stack, name, spec).is_empty()),
+        digest: 0,
+    };
+    if current.job.is_some() && !service.is_caller {
+        return None;
+    }
+    let mut instances = old.map(|old| old.instances.clone()).unwrap_or_default();
+    let mut ended = BTreeSet::from_iter(instances.keys().cloned());
+    service.digest = xxh3_64(&service.encode_to_vec());
+    for (id, record) in &record.instances {
+        let Some((spec, has_own_network)) = specs.get(&record.revision) else { continue };
+        let Some(instance) = instance(state, stack, (id, record), [spec, current]) else { continue };
+        let instance = pb::Instance { has_own_network: *has_own_network, ..instance };
+        let hash = xxh3_64_with_seed(&instance.encode_to_vec(), xxh3_64(id.as_str().as_bytes()));
+        service.digest = service.digest.wrapping_add(hash);
+        ended.remove(id.as_str());
+        if instances.get(id.as_str()).is_none_or(|known| **known != instance) {
+            instances.insert(id.as_str().into(), Arc::new(instance));
+        }
+    }
+    ended.iter().for_each(|id| drop(instances.remove(id)));
+    let route = Route { service, instances };
+    Some(old.filter(|old| ***old == route).cloned().unwrap_or_else(|| Arc::new(route)))
+}
+
+fn instance(
+    state: &State,
+    stack: &Stack,
+    (id, record): (&TaskId, &Instance),
+    [own, current]: [&ServiceSpec; 2],
+) -> Option<pb::Instance> {
+    let agent = state.remembered_agent(&record.agent)?;
+    // An agent that has only lost the masters still runs its instances.
+    let may_run = state.task(&stack.framework, id).is_none_or(|task| task.state == TaskState::Running);
+    let instance_state = match record.is_ready() {
+        _ if own.job.is_some() || !may_run => InstanceState::Caller,
+        true => InstanceState::Ready,
+        false => InstanceState::Running,
+    };
+    // Of two ports with one target, the first one counts.
+    let tcp = own.template.ports.iter().zip(&record.ports).filter(|(port, _)| !port.is_udp).rev();
+    let host_ports: BTreeMap<u32, u32> =
+        tcp.map(|(port, host)| (port.target.unwrap_or(*host).into(), (*host).into())).collect();
+    let still_possible =
+        current.published.iter().filter(|(_, target)| host_ports.contains_key(&(**target).into()));
+    let published =
+        still_possible.chain(&own.published).map(|(port, target)| ((*port).into(), (*target).into()));
+    Some(pb::Instance {
+        state: instance_state.into(),
+        agent: agent.id.to_string(),
+        address: authority(agent.spec.host(), agent.spec.forwarder_port),
+        key: state.security().key_of(agent).map(|key| key.to_vec()).unwrap_or_default().into(),
+        has_own_network: false,
+        published: published.collect(),
+        host_ports,
+    })
+}
+
+/// Computes the updates for one agent.
+///
+/// After a restore, the agent may have routes to instances that are newer than the backup. These routes stay as they are until a
+/// deploy adopts the instances, or they end.
+#[derive(Debug)]
+pub struct RouteFeed {
+    /// The agent's table without the services in `newer`.
+    sent: Table,
+    newer: BTreeSet<String>,
+}
+
+impl RouteFeed {
+    /// Returns the feed and its first update, which brings a table with these `digests` to `table`.
+    pub fn start(
+        state: &State,
+        mut table: Table,
+        mut digests: BTreeMap<String, u64>,
+    ) -> (Self, pb::TableUpdate) {
+        let newer = newer_than_backup(state, digests.keys());
+        for name in &newer {
+            table.services.remove(name.as_str());
+            digests.remove(name);
+        }
+        let update = table.changes_since_digests(&digests);
+        (Self { sent: table, newer }, update)
+    }
+
+    /// Returns the update that brings the agent to `table`.
+    pub fn next(&mut self, state: &State, mut table: Table) -> pb::TableUpdate {
+        let newer = newer_than_backup(state, &self.newer);
+        newer.iter().for_each(|name| drop(table.services.remove(name.as_str())));
+        let mut update = table.changes_since(&self.sent);
+        update
+            .removed
+            .extend(self.newer.difference(&newer).filter(|name| table.route(name).is_none()).cloned());
+        *self = Self { sent: table, newer };
+        update
+    }
+
+    /// Returns true if [`next`](Self::next) may have an update although the table has not changed.
+    pub fn is_waiting(&self) -> bool {
+        !self.newer.is_empty()
+    }
+}
+
+/// Returns those of the services, named `STACK/SERVICE`, for whose instances a restored state has no definition.
+fn newer_than_backup<'a>(state: &State, services: impl IntoIterator<Item = &'a String>) -> BTreeSet<String> {
+    let orphans = LazyCell::new(|| {
+        let frameworks = state.frameworks().filter(|framework| !framework.is_built_in());
+        let names = frameworks.filter_map(|it| it.spec.principal.as_deref()?.strip_prefix(PRINCIPAL_PREFIX));
+        BTreeSet::from_iter(names.filter(|name| state.orphaned_stack(name).is_some()))
+    });
+    let is_newer = |name: &&String| {
+        let (stack, service) = name.split_once('/').unwrap_or_default();
+        let Some(stack) = state.stack(stack) else { return orphans.contains(stack) };
+        let is_unknown = |instance: &Arc<Instance>| instance.revision.is_none();
+        stack.pause == Some(Pause::Restore)
+            && stack.services.get(service).is_none_or(|known| known.instances.values().any(is_unknown))
+    };
+    services.into_iter().filter(is_newer).cloned().collect()
+}
+
+/// The agents whose tables may have changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Affected {
+    /// True if a published service has changed.
+    pub is_everybody: bool,
+    /// Ids of agents.
+    pub agents: BTreeSet<String>,
+}
+
+/// The routes of all stacks, from which the table of an agent follows without a search.
+#[derive(Debug, Default)]
+pub struct RouteIndex {
+    stacks: BTreeMap<Name, StackRoutes>,
+    /// The part that all tables have.
+    published: Table,
+    /// The services with instances on each agent.
+    by_agent: BTreeSet<(String, Name)>,
+    /// The services that link to each service.
+    by_link: BTreeSet<(String, Name)>,
+}
+
+fn stack_of(service: &str) -> &str {
+    service.split('/').next().unwrap_or_default()
+}
+
+fn agents_of(route: &Route) -> impl Iterator<Item = String> {
+    route.instances.values().map(|instance| instance.agent.clone())
+}
+
+fn lookup<'a>(index: &'a BTreeSet<(String, Name)>, key: &'a str) -> impl Iterator<Item = &'a Name> {
+    index
+        .range((key.to_owned(), Name::default())..)
+        .take_while(move |(own, _)| own == key)
+        .map(|(_, name)| name)
+}
+
+impl RouteIndex {
+    /// The present routes of a stack.
+    pub fn stack(&self, stack: &str) -> StackRoutes {
+        self.stacks.get(stack).cloned().unwrap_or_default()
+    }
+
+    fn route(&self, service: &str) -> Option<(&Name, &Arc<Route>)> {
+        self.stacks.get(stack_of(service))?.0.get_key_value(service)
+    }
+
+    /// The services of other stacks that a service may call, or that may call it.
+    fn linked<'a>(
+        &'a self,
+        name: &'a str,
+        route: &'a Route,
+    ) -> impl Iterator<Item = (&'a Name, &'a Arc<Route>)> {
+        let targets = route.service.links.values().filter_map(|link| self.route(&link.service));
+        let callers = lookup(&self.by_link, name).filter_map(|caller| self.route(caller));
+        let targets = targets.filter(|(name, target)| route.may_reach(name, target));
+        targets.chain(callers.filter(move |(_, caller)| caller.may_reach(name, route)))
+    }
+
+    /// Replaces the routes of a stack, and adds the agents that this concerns to `affected`.
+    pub fn set(&mut self, stack: &Name, new: StackRoutes, affected: &mut Affected) {
+        let old = self.stack(stack);
+        let has_changed = |(name, _): &(&Name, &Arc<Route>)| old.0.get(*name) != new.0.get(*name);
+        if !old.0.iter().chain(&new.0).any(|item| has_changed(&item)) {
+            return;
+        }
+        let is_shared = old.has_callers() || new.has_callers();
+        for (_, route) in old.0.iter().chain(&new.0).filter(|item| is_shared || has_changed(item)) {
+            affected.agents.extend(agents_of(route));
+        }
+        for (name, route) in old.0.iter().chain(&new.0).filter(has_changed) {
+            affected.is_everybody |= !route.service.published.is_empty();
+            affected.agents.extend(self.linked(name, route).flat_map(|(_, other)| agents_of(other)));
+        }
+        for (name, route) in old.0.iter().filter(has_changed) {
+            self.published.services.remove(name);
+            agents_of(route).for_each(|agent| _ = self.by_agent.remove(&(agent, name.clone())));
+            route
+                .service
+                .links
+                .values()
+                .for_each(|link| _ = self.by_link.remove(&(link.service.clone(), name.clone())));
+        }
+        for (name, route) in new.0.iter().filter(has_changed) {
+            if !route.service.published.is_empty() {
+                self.published.services.insert(name.clone(), route.clone());
+            }
+            self.by_agent.extend(agents_of(route).map(|agent| (agent, name.clone())));
+            self.by_link
+                .extend(route.service.links.values().map(|link| (link.service.clone(), name.clone())));
+        }
+        if new.0.is_empty() {
+            self.stacks.remove(stack);
+        } else {
+            self.stacks.insert(stack.clone(), new);
+        }
+    }
+
+    /// The table of an agent.
+    pub fn table(&self, agent: &str) -> Table {
+        let (mut table, mut stacks) =
+            (Table { agent: agent.into(), ..self.published.clone() }, BTreeSet::new());
+        let mut add =
+            |(name, route): (&Name, &Arc<Route>)| drop(table.services.insert(name.clone(), route.clone()));
+        for (name, route) in lookup(&self.by_agent, agent).filter_map(|name| self.route(name)) {
+            stacks.insert(stack_of(name));
+            self.linked(name, route).flat_map(|other| [other, (name, route)]).for_each(&mut add);
+        }
+        let stacks = stacks.into_iter().filter_map(|stack| self.stacks.get(stack));
+        stacks.filter(|routes| routes.has_callers()).flat_map(|routes| &routes.0).for_each(add);
+        table
+    }
+}

@@ -1,0 +1,299 @@
+//! The tables of the forwarders, published ports, and the document for Traefik.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesarch_proto::{forwarder::instance::State as InstanceState, stack as pb};
+use mesarch_routes::Table;
+use mesarch_services_core::{Affected, RouteFeed, RouteIndex, StackRoutes, compile, framework_spec, traefik};
+use mesarch_state::{Command, Outcome, command::StackChange, model::stack::Revision};
+use serde_json::{Value, json};
+
+use crate::{
+    agents::restore,
+    cluster::{Cluster, SHOP, global, in_docker, info, job, service, web},
+};
+
+fn container(name: &str, replicas: u32) -> pb::Service {
+    in_docker(service(name, "run", replicas), json!([]))
+}
+
+fn published(service: pb::Service, published: u32, target: u32) -> pb::Service {
+    pb::Service { ports: vec![pb::Port { published, target, ..Default::default() }], ..service }
+}
+
+fn labelled(service: pb::Service, labels: &str) -> pb::Service {
+    let pair = |line: &str| {
+        line.split_once('=').map(|(key, value)| (format!("traefik.{}", key.trim()), value.to_owned()))
+    };
+    pb::Service { labels: labels.lines().filter_map(pair).collect(), ..service }
+}
+
+/// Creates another stack in the role of [`SHOP`], and rolls it out.
+fn create(cluster: &mut Cluster, name: &str, services: &[pb::Service]) -> Outcome {
+    let mut services = compile(services, |_, _| Ok(())).unwrap();
+    for spec in services.values_mut() {
+        std::sync::Arc::make_mut(spec).template.links.values_mut().for_each(|link| link.role = SHOP.into());
+    }
+    let revision = Revision { services, ..Revision::default() };
+    let change = StackChange::Create {
+        framework: framework_spec(name, &SHOP.into(), "nobody"),
+        revision,
+        is_run: false,
+    };
+    let outcome = cluster.apply(Command::ChangeStack(cluster.command(name, change)));
+    while cluster.simulation.step(name).1 || cluster.simulation.run_programs(name) {}
+    outcome
+}
+
+/// The leader's index, with the table that each agent has got.
+#[derive(Default)]
+struct Router {
+    index: RouteIndex,
+    tables: BTreeMap<String, Table>,
+}
+
+impl Router {
+    /// Sends the changes to the affected agents, and checks that no other one misses any. Returns the number of instances in
+    /// each message.
+    fn refresh(&mut self, cluster: &Cluster) -> Vec<usize> {
+        let (mut affected, mut sent) = (Affected::default(), Vec::new());
+        for name in [SHOP, "blog"] {
+            let routes = StackRoutes::of(cluster.state(), name, &self.index.stack(name));
+            self.index.set(&name.into(), routes, &mut affected);
+        }
+        for agent in cluster.state().agents().map(|agent| agent.id.to_string()) {
+            let (new, table) = (self.index.table(&agent), self.tables.entry(agent.clone()).or_default());
+            if affected.is_everybody || affected.agents.contains(&agent) {
+                let update = new.changes_since(table);
+                sent.push(update.services.values().map(|it| it.instances.len() + it.removed.len()).sum());
+                table.apply(update);
+            }
+            assert_eq!(format!("{:?}", table.services), format!("{:?}", new.services));
+        }
+        sent
+    }
+
+    /// The services in the table of each agent, sorted.
+    fn services(&self) -> Vec<String> {
+        let mut all = Vec::from_iter(
+            self.tables.values().map(|it| Vec::from_iter(it.services.keys().cloned()).join(" ")),
+        );
+        all.sort();
+        all
+    }
+}
+
+#[test]
+fn an_agent_gets_only_the_routes_that_it_needs() {
+    for (services, expected) in [
+        (vec![web("run")], ["", "", ""]),
+        (vec![global(container("logs", 1))], ["", "", ""]),
+        (vec![container("web", 1)], ["", "", "shop/web"]),
+        (vec![container("web", 1), service("db", "run", 0)], ["", "", "shop/db shop/web"]),
+        (vec![published(service("web", "run", 1), 80, 3000), service("db", "run", 1)], ["shop/web"; 3]),
+    ] {
+        let mut router = Router::default();
+        router.refresh(&Cluster::with(&services));
+        assert_eq!(router.services(), expected);
+    }
+}
+
+#[test]
+fn routes_that_are_newer_than_a_backup_stay_until_a_deploy() {
+    let table = |cluster: &Cluster| {
+        let mut router = Router::default();
+        router.refresh(cluster);
+        router.tables.into_values().next().unwrap()
+    };
+    let mut present = Cluster::new(3);
+    let without_stack = present.clone();
+    present.deploy(&[published(service("web", "v1", 2), 80, 3000)]).run(60);
+    let with_v1 = present.clone();
+    let newest = [published(service("web", "v2", 2), 80, 3000), published(service("db", "v1", 1), 81, 5432)];
+    present.deploy(&newest).run(60);
+    for backup in [without_stack, with_v1] {
+        let (mut cluster, mut of_agent) = (restore(backup, &present), table(&present));
+        let (mut feed, first) = RouteFeed::start(cluster.state(), table(&cluster), of_agent.digests());
+        of_agent.apply(first);
+        of_agent.apply(feed.next(cluster.state(), table(&cluster)));
+        assert_eq!(of_agent.services, table(&present).services);
+        assert!(feed.is_waiting());
+
+        cluster.deploy(&newest[..1]).run(60);
+        of_agent.apply(feed.next(cluster.state(), table(&cluster)));
+        assert_eq!(of_agent.services, table(&cluster).services);
+        assert!(!feed.is_waiting());
+    }
+}
+
+#[test]
+fn a_change_of_one_instance_sends_only_that_instance() {
+    let (mut cluster, mut router) =
+        (Cluster::with(&[published(service("web", "run", 6), 80, 3000)]), Router::default());
+    assert_eq!(router.refresh(&cluster), [6; 3]);
+    assert_eq!(router.refresh(&cluster), [0; 0]);
+    cluster.crash("web.1");
+    assert_eq!(router.refresh(&cluster), [1; 3]);
+
+    let mut cluster = Cluster::with(&[container("web", 1)]);
+    let mut router = Router::default();
+    router.refresh(&cluster);
+    cluster.crash("web.1");
+    assert_eq!(router.refresh(&cluster).len(), 1, "only its own agent is woken");
+}
+
+#[test]
+fn both_ends_of_a_link_know_each_other_until_one_is_removed() {
+    let (mut cluster, mut router) = (Cluster::with(&[global(service("db", "run", 1))]), Router::default());
+    router.refresh(&cluster);
+    let links = [("db".to_owned(), "shop/db".to_owned())].into();
+    create(&mut cluster, "blog", &[pb::Service { links, ..container("site", 1) }]);
+    router.refresh(&cluster);
+    assert_eq!(router.services(), ["blog/site shop/db"; 3]);
+    cluster.change(StackChange::Remove).run(60);
+    router.refresh(&cluster);
+    assert_eq!(router.services(), ["", "", "blog/site"]);
+}
+
+#[test]
+fn a_published_port_has_ready_instances_while_its_target_changes() {
+    let (mut cluster, mut router) = (Cluster::with(&[published(web("run"), 80, 3000)]), Router::default());
+    cluster.deploy(&[published(web("run"), 80, 4000)]);
+    let mut targets = BTreeSet::new();
+    for _ in 0..100 {
+        cluster.run(1);
+        router.refresh(&cluster);
+        let route = router.tables.values().next().unwrap().route("shop/web").unwrap();
+        let ready = route.instances.values().filter(|instance| instance.state() == InstanceState::Ready);
+        let ready = Vec::from_iter(ready.filter(|it| it.host_ports.contains_key(&it.published[&80])));
+        assert!(ready.len() >= 3);
+        targets.extend(ready.iter().map(|instance| instance.published[&80]));
+    }
+    assert_eq!(targets, [3000, 4000].into());
+}
+
+#[test]
+fn a_container_gets_the_names_of_services_but_not_of_jobs() {
+    let report = job("report", "exit", pb::Job { schedule: "@daily".into(), ..Default::default() });
+    let cluster = Cluster::with(&[container("web", 1), service("db", "run", 1), report]);
+    let label = |prefix| {
+        info(&cluster.task(prefix)).labels.unwrap().labels.into_iter().find(|it| it.key == "mesarch.service")
+    };
+    assert_eq!(label("web").unwrap().value(), "shop/web db web");
+    assert_eq!(label("db"), None);
+}
+
+#[test]
+fn a_port_belongs_to_one_stack_until_that_has_left_it() {
+    let mut cluster = Cluster::with(&[published(web("run"), 80, 3000)]);
+    let other = [published(service("site", "run", 0), 80, 1)];
+    assert!(matches!(create(&mut cluster, "blog", &other), Outcome::Denied(_)));
+    let before = cluster.tasks("");
+    cluster.deploy(&[published(web("run"), 81, 3000)]).run(60);
+    assert_eq!(cluster.tasks("").len(), 3);
+    assert!(cluster.tasks("").iter().zip(before).all(|(now, before)| now.spec.id == before.spec.id));
+    assert!(matches!(create(&mut cluster, "blog", &other), Outcome::StackChanged(_)));
+}
+
+#[test]
+fn invalid_ports_links_and_labels_are_refused() {
+    let with_port = |port| pb::Service { ports: vec![port], ..web("run") };
+    let with_link =
+        |base, alias: &str, to: &str| pb::Service { links: [(alias.into(), to.into())].into(), ..base };
+    let many =
+        String::from_iter((0..1001).map(|number| format!("http.middlewares.m{number}.compress=true\n")));
+    let repeated = format!("http.routers.a.middlewares={}", "a,".repeat(17));
+    let with_labels = |labels| vec![labelled(published(web("run"), 0, 3000), labels)];
+    let router = |name| labelled(published(service(name, "run", 1), 0, 1), "http.routers.a.rule=x");
+    for (services, expected) in [
+        (vec![published(web("run"), 80, 1), published(service("db", "run", 1), 80, 1)], "publishes 80 too"),
+        (vec![published(web("run"), 80, 0)], "from 1 to 65535"),
+        (vec![published(web("run"), 70_000, 1)], "from 1 to 65535"),
+        (vec![published(job("a", "exit", Default::default()), 80, 1)], "in a job"),
+        (vec![with_port(pb::Port { published: 53, target: 53, is_udp: true, host: 0 })], "only with TCP"),
+        (vec![with_link(web("run"), "db", "a/db")], "only Docker containers"),
+        (vec![with_link(container("web", 1), "d b", "a/db")], "STACK/SERVICE"),
+        (vec![with_link(container("web", 1), "db", "a")], "STACK/SERVICE"),
+        (with_labels("http.routers.a.rules=x"), "traefik.http.routers.a.rules: unknown"),
+        (with_labels("http.routers.a.entrypoints=web"), "traefik.http.routers.a.rule: is missing"),
+        (with_labels("http.middlewares.a.basicauth.realm=x"), "basicauth.users: is missing"),
+        (vec![service("web", "run", 1), service("Web", "run", 1)], "used twice"),
+        (with_labels("enable=0"), "traefik.enable: expected true or false"),
+        (with_labels("http.middlewares.a.chain.middlewares=a"), "unknown"),
+        (with_labels("http.services.a.loadbalancer.server.scheme=http://other/#"), "http, https or h2c"),
+        (with_labels(&many), "1001 labels"),
+        (with_labels(&repeated), "at most 16 names"),
+        (with_labels("http.routers.a.priority=high"), "expected a number"),
+        (with_labels("http.routers.a.tls=yes"), "true or false"),
+        (with_labels("http.routers.a.rule=\u{1}"), "one line"),
+        (with_labels("http.routers.a.tls.domains[99].main=x"), "unknown"),
+        (with_labels("http.middlewares.a.ratelimit.period=soon"), "a time"),
+        (with_labels("http.services.a.loadbalancer.server.port=0"), "from 1 to 65535"),
+        (vec![labelled(web("run"), "http.routers.a.rule=x")], "needs a port"),
+        (vec![router("a"), router("b")], "a defines traefik.http.routers.a too"),
+    ] {
+        let errors = compile(&services, |_, _| Ok(())).err().unwrap_or_default();
+        assert!(matches!(&errors[..], [error] if error.contains(expected)), "{expected}: {errors:?}");
+    }
+}
+
+fn document(cluster: &Cluster) -> Value {
+    traefik::document(cluster.state(), cluster.state().stacks().map(|stack| &**stack))
+}
+
+#[test]
+fn labels_become_the_document_for_traefik() {
+    let labels = "enable=true
+        docker.network=proxy
+        http.routers.Web.rule=Host(`a`)
+        http.routers.Web.entryPoints=web, secure
+        http.routers.Web.middlewares=zip@docker,auth@file
+        http.routers.Web.tls=true
+        http.routers.Web.tls.domains[0].main=a
+        http.middlewares.zip.compress=true
+        http.services.app.loadbalancer.server.port=3000";
+    let cluster = Cluster::with(&[labelled(service("web", "run", 1), labels)]);
+    let (document, instance) =
+        (document(&cluster), cluster.stack().services["web"].instances.values().next().unwrap());
+    let url = format!("http://{}:{}", cluster.state().host_of(&instance.agent), instance.ports[0]);
+    assert_eq!(
+        document["http"]["services"],
+        json!({"shop_app": {"loadbalancer": {"servers": [{"url": url}]}}})
+    );
+    let router = json!({
+        "rule": "Host(`a`)", "entrypoints": ["web", "secure"], "middlewares": ["shop_zip", "auth@file"],
+        "service": "shop_app", "tls": {"domains": [{"main": "a"}]},
+    });
+    assert_eq!(document["http"]["routers"], json!({"shop_Web": router}));
+    assert_eq!(document["http"]["middlewares"]["shop_zip"], json!({"compress": {}}));
+
+    let disabled = Cluster::with(&[labelled(web("run"), "enable=false\nhttp.routers.a.rule=x")]);
+    assert_eq!(self::document(&disabled)["http"]["routers"], Value::Null);
+}
+
+#[test]
+fn traefik_gets_only_ready_instances_also_while_the_port_changes() {
+    let version = |port| labelled(web("run"), &format!("http.services.a.loadbalancer.server.port={port}"));
+    let mut cluster = Cluster::with(&[version(3000)]);
+    cluster.deploy(&[version(4000)]);
+    for _ in 0..100 {
+        cluster.run(1);
+        let servers = document(&cluster)["http"]["services"]["shop_a"]["loadbalancer"]["servers"].take();
+        assert_eq!(servers.as_array().unwrap().len(), cluster.stack().services["web"].ready());
+    }
+}
+
+#[test]
+fn traefik_gets_the_new_instances_while_a_service_is_renamed() {
+    let version = |name| labelled(service(name, "run", 2), "http.services.a.loadbalancer.server.port=3000");
+    for [old, new] in [["web", "app"], ["app", "web"]] {
+        let mut cluster = Cluster::with(&[version(old)]);
+        cluster.deploy(&[version(new)]);
+        for _ in 0..30 {
+            cluster.run(1);
+            let servers = document(&cluster)["http"]["services"]["shop_a"]["loadbalancer"]["servers"].take();
+            let ready: usize = cluster.stack().services.values().map(|service| service.ready()).sum();
+            assert_eq!(servers.as_array().unwrap().len(), ready);
+        }
+    }
+}

@@ -1,0 +1,292 @@
+#!/usr/bin/env bash
+# Runs the stacks of ops/examples under load, on three agents in network namespaces, with security and default settings.
+#
+#   services.sh PROGRAMS without_docker TRAEFIK          commands behind the forwarder, HAProxy and Traefik
+#   services.sh PROGRAMS with_docker TRAEFIK POSTGRES    containers, with a Docker Engine on each agent
+#   services.sh PROGRAMS benchmark                       two forwarders against two HAProxies; needs wrk and nginx
+#
+# PROGRAMS has `mesarch`. TRAEFIK and POSTGRES are from setup.sh in tests/clients.
+set -euo pipefail
+
+# The kernel ends all processes of these namespaces when the first process ends.
+if [[ $$ != 1 ]]; then
+  work=$(mktemp --directory)
+  export work
+  trap 'rm -rf "$work"' EXIT
+  unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
+  exit
+fi
+
+repository=$(realpath "$(dirname "$0")/../..")
+scenario=$2 traefik=${3:-}/bin/traefik postgres=${4:-}
+export PATH=$1:/usr/bin:/usr/sbin:/bin HOME=$work
+unset "${!MESARCH_@}" "${!XDG_@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
+chmod 755 "$work"
+cd "$work"
+cp -r "$repository/ops/examples" .
+trap 'tail --lines=6 ./*.log | cut -c 1-300; grep -s failed requests.load | head' ERR
+PS4='+ $SECONDS s, $LINENO: '
+exec 9>&2
+BASH_XTRACEFD=9
+set -Ex
+source "$repository/tests/networks/functions.sh"
+
+# This namespace has the masters and the proxies.
+mount -t tmpfs run /run
+printf '127.0.0.1 localhost\n10.0.0.1 masters\n10.0.0.2 masters\n10.0.0.3 masters\n' >hosts && mount --bind hosts /etc/hosts
+echo nameserver 127.0.0.1 >resolv.conf && mount --bind resolv.conf /etc/resolv.conf
+ip link set lo up
+ip link add lan up type bridge
+for node in 1 2 3; do
+  ip address add "10.0.0.$node/24" dev lan
+  machine "a$node" "10.0.0.1$node/24"
+  ip link set "to-a$node" master lan
+done
+
+declare -A pids
+# Unlike `ip netns exec`, this keeps the mounts of the control groups.
+at() { nsenter "--net=/run/netns/a$1" "${@:2}"; }
+start_master() {
+  mesarch master --node-id="$1" --listen="10.0.0.$1:5050" --dns-listen="10.0.0.$1:8600" --data-dir="m$1" --allowed-host=masters \
+    --election-min=2s --election-max=3s "${@:2}" 2>>"m$1.log" &
+  pids[m$1]=$!
+}
+start_agent() {
+  nsenter "--net=/run/netns/a$1" mesarch agent --listen="10.0.0.1$1:5051" --hostname="node$1" --work-dir="a$1" --no-limits \
+    --resources='cpus:4;mem:4096' --docker-socket="$work/docker$1.sock" "${@:2}" 2>>"a$1.log" &
+  pids[a$1]=$!
+}
+stop() { kill -KILL "${pids[$1]}" && { wait "${pids[$1]}" || true; }; }
+# Prints the result of a Python expression about the JSON `it` that a command prints.
+pick() { "${@:2}" | python3 -c "import json, sys; it = json.load(sys.stdin); print($1)"; }
+leader() { pick "[master['node'] for master in it if master['state'] == 'leader'][0]" mesarch get masters -o json; }
+# Prints the numbers of the agents with a ready instance of a service.
+agents_of() {
+  pick "*[slot['host'][-1] for service in it['services'] if service['name'] == '$2' for slot in service['slots'] if slot['state'] == 'ready']" \
+    mesarch stack status "$1" -o json
+}
+get() { curl --silent --show-error --fail --insecure --max-time 20 "$@"; }
+start_load() {
+  python3 "$repository/tests/networks/load.py" "$@" >requests.load &
+  pids[load]=$!
+}
+stop_load() {
+  kill -TERM "${pids[load]}" && wait "${pids[load]}"
+  cut -d' ' -f1,2 requests.load | sort | uniq --count
+  if grep --quiet failed requests.load; then false; fi
+  (($(wc -l <requests.load) > 100))
+}
+forwarders() { grep --files-with-matches mesarch-forward /proc/[0-9]*/comm 2>/dev/null | cut -d/ -f3 || true; }
+is_clean() {
+  [[ -z $(forwarders) ]] || return
+  for node in 1 2 3; do [[ $(at $node nft list tables) != *mesarch* && ! -e a$node/forwarder.socket ]] || return; done
+}
+
+start_master 1 --bootstrap --bootstrap-wait=0s
+export MESARCH_CONFIG=$work/admin.toml
+eventually test -e m1/security/ca.pem
+cp m1/security/admin.toml admin.toml
+for node in 2 3; do start_master $node --join="$(mesarch token create master)"; done
+eventually prints '"failures_tolerated": 1' mesarch members list -o json
+for node in 1 2 3; do start_agent $node --join="$(mesarch token create agent)"; done
+for node in 1 2 3; do eventually prints "node$node .*active" mesarch get agents; done
+mesarch ca show >examples/traefik/ca.pem
+token=$(mesarch user add traefik --metrics-only)
+mesarch team add blog
+mesarch user add bob --team blog --config >bob.toml
+bob() { MESARCH_CONFIG=$work/bob.toml mesarch "$@"; }
+discover() { get --header "Authorization: Bearer ${3:-$token}" "https://10.0.0.$1:5050/v1/discovery/$2"; }
+
+without_docker() {
+  local file=examples/command/compose.yml
+  prints 'publish_services' bob stack deploy $file
+  mesarch team add blog --publish
+  bob stack deploy $file
+  prints 'another stack publishes 8080' mesarch stack deploy --name other $file
+  for node in 1 2 3; do prints 'version 1' get "http://10.0.0.1$node:8080"; done
+
+  : Discovery shows only what the caller may see.
+  [[ $(pick 'len(it)' discover 2 prometheus) == 2 ]]
+  [[ $(discover 3 prometheus "$(mesarch user add nobody)") == '[]' ]]
+
+  block haproxy service-network.md | sed 's/shop/hello/g; s/_3000/_8000/' >haproxy.cfg
+  haproxy -db -f haproxy.cfg 2>>haproxy.log &
+  "$traefik" --entrypoints.web.address=:81 --providers.http.endpoint=https://masters:5050/v1/discovery/traefik \
+    --providers.http.tls.ca=examples/traefik/ca.pem "--providers.http.headers.Authorization=Bearer $token" \
+    --global.checknewversion=false >>traefik.log 2>&1 &
+  for port in 80 81; do eventually get --header 'Host: hello.example.org' "http://127.0.0.1:$port"; done
+
+  : Traefik accepts every key that a deploy accepts.
+  python3 "$repository/tests/networks/traefik_keys.py" "$repository/crates/services-core/src/traefik/keys.txt" >keys.yml
+  bob stack deploy keys.yml
+  eventually prints 418 get --header 'Host: last' http://127.0.0.1:81
+  if grep -i panic traefik.log; then false; fi
+  bob stack rm keys --yes
+
+  : No request fails during an update, a failover and a drain.
+  PAUSE=0.1 start_load GET hello.example.org http://10.0.0.1{1,2,3}:8080 http://127.0.0.1:{80,81}
+  VERSION=2 bob stack deploy --detach $file
+  eventually prints 'stopping' bob stack status hello
+  lost=$(leader)
+  stop "m$lost"
+  VERSION=2 bob stack deploy $file
+  start_master "$lost"
+  read -r drained _ <<<"$(agents_of hello web)"
+  mesarch drain "node$drained" --yes --wait
+  stop_load
+  mesarch reactivate "node$drained"
+  prints 'version 2' get http://127.0.0.1 --header 'Host: hello.example.org'
+
+  : A connection outlives the agents and all masters, and a master without a leader gives no list.
+  exec 8<>"/dev/tcp/10.0.0.1$drained/8080"
+  for process in m1 m2 a1 a2 a3; do stop $process; done
+  for node in 1 2 3; do start_agent $node; done
+  eventually prints 503 discover 3 traefik
+  stop m3
+  printf 'GET / HTTP/1.0\r\n\r\n' >&8
+  prints 'version 2' cat <&8
+  prints 'version 2' get "http://10.0.0.1$drained:8080"
+  for node in 1 2 3; do start_master $node; done
+  eventually prints 'No problems' mesarch status
+
+  : A forwarder that crashes is replaced, and one that cannot listen or is not reached says so.
+  forwarders | xargs kill -KILL
+  for node in 1 2 3; do eventually prints 'version 2' get "http://10.0.0.1$node:8080"; done
+  nsenter --net=/run/netns/a1 python3 -m http.server 9000 2>/dev/null &
+  eventually get http://10.0.0.11:9000 >/dev/null
+  sed --in-place s/8080:/9000:/ $file
+  VERSION=2 bob stack deploy $file
+  eventually prints 'forwarder of node1 .* port 9000: Address already in use' mesarch doctor
+  prints 'version 2' get http://10.0.0.12:9000
+
+  bob stack rm hello --yes
+  eventually is_clean
+  eventually prints 404 get --header 'Host: hello.example.org' http://127.0.0.1:81
+}
+
+docker() { DOCKER_HOST=unix://$work/docker$1.sock command docker "${@:2}"; }
+import() { tar -C "$2" -c . | docker "$1" import "${@:3}" >/dev/null; }
+
+with_docker() {
+  for node in 1 2 3; do
+    nsenter "--net=/run/netns/a$node" dockerd "--data-root=$work/docker$node" "--exec-root=/run/docker$node" "--pidfile=/run/docker$node.pid" \
+      "--host=unix://$work/docker$node.sock" --iptables=false --ip6tables=false >>"docker$node.out" 2>&1 &
+    at $node nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; }; add rule nat out oif eth0 masquerade'
+  done
+  # The program needs only the dynamic loader.
+  mkdir proxy && cp -a "$traefik" "$postgres"/root/lib* proxy
+  for node in 1 2 3; do
+    eventually docker $node version >/dev/null
+    import $node "$postgres/root" --change 'ENV PATH=/bin:/usr/bin' --change 'USER postgres' --change 'ENTRYPOINT ["entrypoint"]' \
+      --change 'CMD ["postgres"]' - postgres:17
+    docker $node create --name base postgres:17 >/dev/null
+    docker $node cp examples/shop/web/shop.py base:/
+    for version in 1 2; do docker $node commit --change 'CMD ["python3", "/shop.py"]' base shop:$version >/dev/null; done
+  done
+  import 1 proxy --change 'ENTRYPOINT ["/traefik"]' - traefik:v3
+
+  local file=examples/shop/compose.yml
+  openssl rand -hex 16 | mesarch secret set shop/db-password -
+  sed -i 's/replicas: 2/placement: { constraints: [node.hostname == node1] }/' examples/traefik/compose.yml
+  printf '    extra_hosts: [masters=10.0.0.1, masters=10.0.0.2, masters=10.0.0.3]\n' >>examples/traefik/compose.yml
+  MASTERS=masters TOKEN=$token mesarch stack deploy --detach examples/traefik/compose.yml
+  IMAGE=shop:1 mesarch stack deploy $file
+  eventually get --header 'Host: shop.example.org' https://10.0.0.12
+  database=$(agents_of shop db)
+
+  : No order is lost, and no request fails.
+  PAUSE=0.5 start_load POST shop.example.org http://10.0.0.1{1,2,3}:8000 https://10.0.0.13
+  IMAGE=shop:2 mesarch stack deploy $file
+  drained=$(agents_of shop web | tr ' ' '\n' | grep -v "$database" | tail -n 1)
+  mesarch drain "node$drained" --yes
+  eventually prints "^[^$drained]*$" agents_of shop web
+  eventually prints "web.* on node$drained: stopped" mesarch stack status shop
+  mesarch reactivate "node$drained"
+  for node in 1 2 3; do
+    stop "a$node" && sleep 1 && start_agent $node
+    eventually prints "node$node .*active" mesarch get agents
+  done
+  stop "m$(leader)"
+
+  : Links need the right to change the other stack, and the names of another team lead nowhere.
+  mesarch stack deploy examples/nightly/compose.yml
+  prints '1 row' mesarch job run nightly/report
+  sed 's/^name: .*/name: theft/; /secret_env/d' examples/nightly/compose.yml >theft.yml
+  prints 'may not change its stack' bob stack deploy theft.yml
+  cat >blog.yml <<'END'
+name: blog
+services:
+  site: { image: shop:1, command: httpd -f -p 8080 -h /www, init: true, deploy: { update_config: { monitor: 1s } } }
+  reader: { image: shop:1, command: wget -q -O - site:8080, restart: "no", depends_on: [site] }
+END
+  bob stack deploy blog.yml
+  prints 'a page' bob service logs blog/reader
+  for node in 1 2 3; do
+    for subnet in $(at $node nft list tables | sed -n 's/.*mesarch_//p'); do
+      docker $node run --rm shop:1 sh -c "for last in 1 2; do pg_isready -t 2 -h 198.18.$subnet.\$last; done" >>stranger.out || true
+    done
+    [[ $(at $node ss --listening --tcp --numeric) != *:5432* ]]
+  done
+  grep --quiet 'no response' stranger.out
+  if grep accepting stranger.out; then false; fi
+
+  : The rule comes back after a firewall has deleted it, containers get names while nft fails, and a firewall between agents is reported.
+  stop_load
+  read -r web _ <<<"$(agents_of shop web)"
+  at "$web" nft list tables | grep mesarch | xargs nsenter "--net=/run/netns/a$web" nft delete
+  eventually prints mesarch at "$web" nft list tables
+  mount --bind /bin/false /usr/sbin/nft
+  eventually prints 'gives containers no names' mesarch doctor
+  bob service restart blog/site
+  prints 198.18 bob exec blog_site.1 cat /etc/hosts
+  umount /usr/sbin/nft
+  get http://10.0.0.11:8000 | sort >stored
+  [[ -z $(cut -d' ' -f3 requests.load | sort | comm -23 - stored) ]]
+  at "$database" nft 'add table t; add chain t in { type filter hook input priority 0; }; add rule t in tcp dport 5053 drop'
+  forwarders | xargs kill -KILL
+  eventually prints "cannot reach the forwarder at 10.0.0.1$database:5053" mesarch doctor
+  at "$database" nft 'flush chain t in; add rule t in iif docker0 ct state new drop'
+  prints 'no response' mesarch exec shop_db.1 pg_isready -t 1 -h web
+  eventually prints 'gets no connections from containers' mesarch doctor
+  at "$database" nft 'flush chain t in'
+  for node in 1 2 3; do eventually get "http://10.0.0.1$node:8000" >/dev/null; done
+
+  for stack in nightly blog traefik shop; do mesarch stack rm $stack --yes --detach; done
+  eventually is_clean
+}
+
+# Both paths lead from this namespace to node1, with mutual TLS to node2, and there to nginx. No TLS session is resumed.
+benchmark() {
+  cat >bench.yml <<'END'
+name: bench
+services:
+  web:
+    command: |
+      head -c 10000000 /dev/zero >large && echo ok >small
+      echo "daemon off; master_process off; pid pid; events {} http { access_log off; sendfile on; server { listen $$PORT0; root .; }
+        $$(printf '%s_temp_path .; ' client_body proxy fastcgi uwsgi scgi) }" >nginx.conf
+      exec /usr/sbin/nginx -p . -e stderr -c nginx.conf
+    ports: ["8080:80"]
+    deploy: { placement: { constraints: [node.hostname == node2] }, update_config: { monitor: 0s } }
+END
+  mesarch stack deploy bench.yml
+  port=$(pick "it['services'][0]['slots'][0]['ports'][0]" mesarch stack status bench -o json)
+  for node in 1 2; do cat "a$node"/security/{certificate,key}.pem >"a$node.pem"; done
+  local tls='ssl ssl-min-ver TLSv1.3 ciphersuites TLS_AES_256_GCM_SHA384 verify required ca-file a1/security/ca.pem no-tls-tickets'
+  local head=$'global\n maxconn 1000\n tune.ssl.cachesize 0\ndefaults\n mode tcp\n timeout connect 2s\n timeout client 1m\n timeout server 1m\nlisten it'
+  printf '%s\n bind :8081\n server next 10.0.0.12:8082 %s crt a1.pem no-ssl-reuse\n' "$head" "$tls" >1.cfg
+  printf '%s\n bind :8082 %s crt a2.pem\n server next 127.0.0.1:%s\n' "$head" "$tls" "$port" >2.cfg
+  for node in 1 2; do at $node haproxy -db -f $node.cfg & done
+  for port in 8080 8081; do eventually prints ok get http://10.0.0.11:$port/small; done
+  set +x
+  for process in $(forwarders); do grep VmRSS "/proc/$process/status"; done
+  for _ in 1 2 3 4 5; do
+    for path in forwarder=8080 haproxy=8081; do
+      local url=http://10.0.0.11:${path#*=}
+      echo "${path%=*}" "$(wrk -t1 -c4 -d3s "$url/large" | grep 'Transfer/sec\|errors')" \
+        "$(wrk -t1 -c32 -d3s -H 'Connection: close' "$url/small" | grep 'Requests/sec\|errors')"
+    done
+  done
+}
+
+"$scenario"
