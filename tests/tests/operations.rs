@@ -191,17 +191,26 @@ async fn keep_a_volume() -> Result<()> {
     cluster.agents[0].start()?;
     cluster.masters[dead].start()?;
     cluster.wait_until_joined(dead).await?;
-    let offer = owner.offer(has_volume).await?;
-    ensure!(offer.agent_id == agent, "another agent: {offer:?}");
     // As in Mesos, a task chooses the path and the mode. Only root can make the volume read-only.
     let command = "grep -q kept other/marker-of-this-test && { test $(id -u) != 0 || ! touch other/new; }";
-    let mut reads = task("reads", command, &offer.agent_id);
+    let mut reads = task("reads", command, &agent);
     for disk in reads.resources.iter_mut().filter_map(|resource| resource.disk.as_mut()) {
         disk.volume =
             Some(Volume { container_path: "other".to_owned(), mode: Mode::Ro as i32, ..Volume::default() });
     }
-    owner.scheduler.calls().accept([offer.id], [launch(reads)], None).await?;
-    owner.ended("reads").await?;
+    // The first offer may be older than the agent's restart, which has rescinded it.
+    for is_first in [true, false] {
+        let offer = owner.offer(has_volume).await?;
+        ensure!(offer.agent_id == agent, "another agent: {offer:?}");
+        owner.scheduler.calls().accept([offer.id], [launch(reads.clone())], None).await?;
+        match owner.ended("reads").await {
+            Err(error) if is_first && error.to_string().contains("is no longer valid") => {}
+            ended => {
+                ended?;
+                break;
+            }
+        }
+    }
 
     let offer = owner.offer(has_volume).await?;
     ensure!(!files_named(cluster.dir(), "marker-of-this-test").is_empty(), "the volume is not on disk");
