@@ -95,6 +95,8 @@ async fn a_node_whose_addition_was_not_committed_is_not_removed() {
 async fn a_node_removed_while_down_learns_it_at_its_next_start() {
     let mut cluster = Cluster::start(3, plain).await;
     cluster.commit(1).await;
+    // A commit needs only two nodes, and a node that has never seen its membership committed does not ask.
+    cluster.all_settled(&[1]).await;
     let (leader, term) = cluster.leader().await;
     let away = leader % 3 + 1;
     cluster.halt(away).await;
