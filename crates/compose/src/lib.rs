@@ -81,6 +81,11 @@ pub fn read(
 }
 
 impl ComposeFile {
+    /// Returns true if the file itself names its stack.
+    pub fn has_name(&self) -> bool {
+        self.lines.contains_key("name")
+    }
+
     /// Adds the file and the line to an error of the masters, which has the form `services.NAME: FIELD: message`.
     pub fn locate(&self, error: &str) -> Diagnostic {
         let mut parts = error.split(": ");

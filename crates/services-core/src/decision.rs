@@ -60,6 +60,11 @@ pub fn decide(
     let cluster = Cluster::new(state, stack);
     let mut context =
         Context { state, stack, full, now, wall, cluster, step: empty.clone(), timer: None, poll: None };
+    for (name, service) in stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name)) {
+        if let Some(mut reconciler) = Reconciler::new(&mut context, name, service) {
+            reconciler.renew_claims();
+        }
+    }
     for (name, service) in &stack.services {
         Reconciler::run(&mut context, name, service);
     }

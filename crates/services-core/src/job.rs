@@ -138,10 +138,15 @@ impl<'a> Reconciler<'a, '_> {
         let Some(end) = &slot.last_end else {
             return "a slot has not run: its agent has left, or the cluster was restored".to_owned();
         };
-        if self.slots_of(run).nth(1).is_none() {
-            return end.message.clone();
+        let host = self.context.state.host_of(&end.agent);
+        if self.slots_of(run).nth(1).is_some() {
+            format!("slot {} on {host}: {}", id.number, end.message)
+        } else if slot.failures > slot.attempts {
+            // An agent could not start an instance, which may hide the cause of the other failures.
+            format!("last of {} starts, on {host}: {}", slot.failures, end.message)
+        } else {
+            end.message.clone()
         }
-        format!("slot {} on {}: {}", id.number, self.context.state.host_of(&end.agent), end.message)
     }
 
     /// The rollout of a job without a schedule is one successful run of its template.

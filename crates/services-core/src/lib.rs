@@ -15,6 +15,7 @@
 //! - The scheduler has no memory. Each decision follows from the replicated state and the time, so a failover changes none.
 //! - A stack with nothing to do returns no step, and so writes nothing to the log.
 
+mod claims;
 mod decision;
 mod definition;
 mod diff;

@@ -214,6 +214,7 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
             order(spec, course)
         ));
     }
+    notes.extend(competition(state, stack).filter(|_| course.has_stopped_first).map(str::to_owned));
     for volume in template.volumes.iter().filter(|_| !spec.is_global) {
         let host = state
             .volume_pin(volume)
@@ -230,6 +231,35 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
     }
     notes.extend(next_run(spec, simulation.wall).map(|(_, time)| format!("next run at {time}")));
     notes
+}
+
+/// Warns if another stack waits for something that the instances of this one release.
+fn competition(state: &State, stack: &Stack) -> Option<&'static str> {
+    let unreserved = state
+        .tasks_of(&stack.framework)
+        .filter(|task| task.spec.resources.unreserved().size_of("cpus").0 > 0);
+    let agents: BTreeSet<_> = unreserved.map(|task| &task.agent).collect();
+    let sizes =
+        Vec::from_iter(agents.into_iter().filter_map(|id| Some(state.agent(id)?.total().quantities())));
+    let warning = |other: &Stack, name: &str, service: &Service| {
+        let waits_for =
+            |reason| service.slots.values().any(|slot| slot.wait.is_some_and(|(own, _)| own == reason));
+        let needed = &other.current_spec(name)?.template.resources;
+        if waits_for(WaitReason::Quota)
+            && other.role.top_level() == stack.role.top_level()
+            && !sizes.is_empty()
+        {
+            Some("another stack of the team waits for quota, and may get that of a stopped instance")
+        } else if waits_for(WaitReason::Resources) && sizes.iter().any(|size| size.contains(needed)) {
+            Some(
+                "another stack waits for resources, and may get those of a stopped instance; `mesarch reserve` keeps them from other roles",
+            )
+        } else {
+            None
+        }
+    };
+    let mut others = state.stacks().filter(|other| other.name != stack.name);
+    others.find_map(|other| other.services.iter().find_map(|(name, service)| warning(other, name, service)))
 }
 
 fn order(spec: &ServiceSpec, course: &Course) -> &'static str {

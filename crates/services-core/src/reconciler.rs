@@ -50,18 +50,15 @@ pub fn restart_time(policy: &RestartPolicy, slot: &Slot) -> Millis {
 }
 
 impl<'a, 'c> Reconciler<'a, 'c> {
-    pub(crate) fn run(context: &'c mut Context<'a>, name: &'a str, service: &'a Service) {
-        let stack = context.stack;
-        let Some(spec) = stack.current_spec(name) else {
-            // The service was removed before its first rollout.
-            return context.step.actions.push((name.to_owned(), ServiceAction::Remove));
-        };
+    /// Returns `None` for a service that was removed before its first rollout.
+    pub(crate) fn new(context: &'c mut Context<'a>, name: &'a str, service: &'a Service) -> Option<Self> {
+        let spec = context.stack.current_spec(name)?;
         let (mut by_slot, mut per_agent) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
         for (id, instance) in &service.instances {
             by_slot.entry(instance.slot).or_default().push((id, &**instance));
             *per_agent.entry(&instance.agent).or_default() += 1;
         }
-        let mut this = Self {
+        Some(Self {
             context,
             name,
             service,
@@ -70,6 +67,13 @@ impl<'a, 'c> Reconciler<'a, 'c> {
             waits: BTreeMap::new(),
             per_agent,
             eligible_cache: BTreeMap::new(),
+        })
+    }
+
+    pub(crate) fn run(context: &'c mut Context<'a>, name: &'a str, service: &'a Service) {
+        let stack = context.stack;
+        let Some(mut this) = Reconciler::new(context, name, service) else {
+            return context.step.actions.push((name.to_owned(), ServiceAction::Remove));
         };
         if this.retire_overdue() || this.retire_without_slot() || this.context.is_paused() {
             return;
@@ -83,7 +87,7 @@ impl<'a, 'c> Reconciler<'a, 'c> {
         if this.retire_hanging() {
             return;
         }
-        match (service.revision, &spec.job) {
+        match (service.revision, &this.spec.job) {
             (None, _) => {}
             (Some(revision), None) => this.reconcile_service(revision),
             (Some(_), Some(job)) => this.reconcile_job(job),

@@ -10,12 +10,9 @@ use std::{
 
 use mesarch_state::{
     command::ServiceAction,
-    model::{
-        Agent,
-        stack::{Instance, Phase, ServiceSpec, Slot, SlotId, StopReason, WaitReason},
-    },
+    model::stack::{Instance, Phase, ServiceSpec, Slot, SlotId, StopReason, WaitReason},
 };
-use mesarch_types::{AgentId, Millis, Resources};
+use mesarch_types::{AgentId, Millis};
 
 use crate::{
     decision::ACTIONS_MAX,
@@ -54,12 +51,10 @@ impl<'a> Reconciler<'a, '_> {
             ready: service.ready(),
             parallelism: self.spec.update.parallelism as usize,
         };
-        let for_new_slots =
-            service.completed.filter(|_| service.rollout.phase == Phase::Failed).unwrap_or(revision);
         let mut openings = Vec::new();
         for (id, slot) in service.slots.iter().filter(|(id, slot)| !slot.is_complete && !reached.contains(id))
         {
-            let wanted = slot.revision.filter(|_| !slot.is_updating).unwrap_or(for_new_slots);
+            let wanted = self.wanted_revision(slot, revision);
             if self.needs_instance(*id, slot, self.spec_in(wanted), &mut budget)
                 && self.may_restart(*id, slot)
             {
@@ -69,6 +64,12 @@ impl<'a> Reconciler<'a, '_> {
         let openings = self.limit_surge(openings);
         self.place(openings);
         self.record_waits();
+    }
+
+    /// The revision of a slot's next instance, while the service has `revision`.
+    pub(crate) fn wanted_revision(&self, slot: &Slot, revision: u32) -> u32 {
+        let after_failure = self.service.completed.filter(|_| self.service.rollout.phase == Phase::Failed);
+        slot.revision.filter(|_| !slot.is_updating).or(after_failure).unwrap_or(revision)
     }
 
     /// Gives a global service one slot on each matching agent. Returns true if slots change.
@@ -187,13 +188,7 @@ impl<'a> Reconciler<'a, '_> {
                 self.wait(id, WaitReason::Unreachable);
                 return false;
             }
-            let has_room = self.has_room(id, &reachable, wanted);
-            if let Some(stopping) = reachable.first().filter(|_| !has_room)
-                && let Ok(Some((agent, released))) = self.check_successor(slot, *stopping, wanted)
-            {
-                self.context.cluster.set_aside(agent, &wanted.template, &released);
-            }
-            return has_room;
+            return self.has_room(id, &reachable, wanted);
         };
         for (defect, other) in others {
             // Two instances that write to one volume must not run together longer than necessary.
@@ -205,7 +200,7 @@ impl<'a> Reconciler<'a, '_> {
         let Some(defect) = defect.filter(|_| others.is_empty()) else { return false };
         // Without room elsewhere, the successor would start on the same machine.
         if defect == StopReason::Maintenance
-            && let Err(reason) = self.agent_with_room(slot, wanted, true)
+            && let Err(reason) = self.spare_room(slot, wanted, &self.release_of(*best), true)
         {
             self.wait(id, reason);
             return false;
@@ -218,41 +213,13 @@ impl<'a> Reconciler<'a, '_> {
             Err(reason) if best.1.is_ready() => self.wait(id, reason),
             room => {
                 if self.retire(*best, defect, Order::StopFirst, budget)
-                    && let Ok(Some((agent, released))) = room
+                    && let Ok(Some(room)) = room
                 {
-                    self.context.cluster.set_aside(agent, &wanted.template, &released);
+                    self.claim(id, slot, room);
                 }
             }
         }
         false
-    }
-
-    /// Checks that an instance of `wanted` could start after the old one has ended. Returns the agent, unless it need not have room
-    /// now, and the resources that the old instance releases there.
-    fn check_successor(
-        &mut self,
-        slot: &Slot,
-        (id, old): Member<'_>,
-        wanted: &'a ServiceSpec,
-    ) -> Result<Option<(&'a Agent, Resources)>, WaitReason> {
-        let (agents, template) = (self.eligible(slot, wanted)?, &wanted.template);
-        let own = agents.iter().copied().find(|agent| agent.id == old.agent);
-        if own.is_none() && wanted.is_bound_to_agent() {
-            // Its volume has moved, and it must not write to the old copy any longer.
-            return self.context.cluster.check_size(&agents, template).map(|()| None);
-        }
-        let task = self.context.state.task(&self.context.stack.framework, id);
-        let released = task.map(|task| task.spec.resources.without_allocation()).unwrap_or_default();
-        let agent = match own.map(|agent| self.context.cluster.check_fit(agent, template, &released)) {
-            Some(Ok(agent)) => agent,
-            Some(Err(reason)) => self.agent_with_room(slot, wanted, false).map_err(|_| reason)?,
-            None => self.agent_with_room(slot, wanted, false)?,
-        };
-        if self.context.cluster.exceeds_quota(agent, template, &released) {
-            Err(WaitReason::Quota)
-        } else {
-            Ok(Some((agent, if agent.id == old.agent { released } else { Resources::default() })))
-        }
     }
 
     /// Returns the reason why an instance needs a successor.

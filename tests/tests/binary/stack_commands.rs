@@ -37,6 +37,10 @@ async fn life_of_a_stack() -> Result<()> {
     prints(0, "service logs shop/web", "[web.1] serving 1\n").await?;
     std::fs::write(&path, "{ name: shop, services: { blog: { command: sleep 600 } } }")?;
     prints(2, &deploy, "removes all services of the stack shop").await?;
+    let unnamed = path.with_file_name("shop").join("blog.yml");
+    std::fs::create_dir(path.with_file_name("shop"))?;
+    std::fs::write(&unnamed, "services: { web: { command: sleep 600 }, blog: { command: sleep 600 } }")?;
+    prints(2, &format!("stack deploy {}", unnamed.display()), "removes services of the stack shop").await?;
 
     std::fs::write(&path, FILE.replace("THEN", "echo no database >&2; exit 1"))?;
     prints(1, &deploy, "  | no database\n").await?;

@@ -243,7 +243,7 @@ impl View {
             return is_crashing && age_ms(since) < policy.monitor.0;
         }
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
-            Unreachable | NoAgent | Constraints | Volume | VolumesApart | TeamShare => true,
+            Unreachable | NoAgent | Constraints | Volume | Full | VolumesApart | TeamShare => true,
             LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
             Offer | RestartDelay => age_ms(since) > OFFER_WAIT_MS,
             OtherSlots | Predecessor | Digest | Availability | DrainOrder => {

@@ -8,6 +8,7 @@ use mesarch_state::model::{
 };
 use mesarch_types::{AgentId, Attribute, AttributeValue, Millis, WallMillis};
 
+use super::{Release, Room};
 use crate::reconciler::{AGENTS_POLL, Reconciler};
 
 /// Time before a maintenance window from which instances leave its machines.
@@ -58,9 +59,9 @@ impl<'a> Reconciler<'a, '_> {
         agent.is_active() && has_cpus && self.context.state.is_whitelisted(agent)
     }
 
-    /// A full agent keeps its global slots, which then wait.
-    fn takes_launches(&self, agent: &Agent) -> bool {
-        self.is_usable(agent) && !self.context.full.contains(agent.id.as_str())
+    /// Keeps the agents that accept launches. A full agent keeps its global slots, which then wait.
+    fn without_full(&self, agents: Vec<&'a Agent>) -> Result<Vec<&'a Agent>, WaitReason> {
+        narrow(agents, WaitReason::Full, |agent| !self.context.full.contains(agent.id.as_str()))
     }
 
     /// The agents of those volumes of a definition that have one.
@@ -135,17 +136,18 @@ impl<'a> Reconciler<'a, '_> {
             })
     }
 
-    /// Returns a spare agent that has room for an instance now. With `must_stay`, those that go down soon do not count.
-    pub(crate) fn agent_with_room(
+    /// Returns the room for an instance on a spare agent. With `must_stay`, those that go down soon do not count.
+    pub(crate) fn spare_room(
         &mut self,
         slot: &Slot,
         spec: &'a ServiceSpec,
+        release: &Release<'_>,
         must_stay: bool,
-    ) -> Result<&'a Agent, WaitReason> {
+    ) -> Result<Room<'a>, WaitReason> {
         let agents = narrow(self.spare_agents(slot, spec)?, WaitReason::LimitPerAgent, |agent| {
             !(must_stay && self.is_going_down(agent))
         })?;
-        self.context.cluster.first_with_room(&agents, &spec.template)
+        self.context.cluster.first_room(&agents, &spec.template, release)
     }
 
     /// The active agents that match and have the volumes; at least one. Those that go down soon come last.
@@ -165,17 +167,17 @@ impl<'a> Reconciler<'a, '_> {
                 return Err(WaitReason::VolumesApart);
             }
             let reason = if spec.is_global { WaitReason::Constraints } else { WaitReason::Volume };
-            let fits = |agent: &Agent| self.takes_launches(agent) && self.matches(agent, spec);
-            return narrow(Vec::from_iter(state.agent(only)), reason, fits).map(Rc::from);
+            let fits = |agent: &Agent| self.is_usable(agent) && self.matches(agent, spec);
+            let matching = narrow(Vec::from_iter(state.agent(only)), reason, fits)?;
+            return self.without_full(matching).map(Rc::from);
         }
         if let Some(known) = self.eligible_cache.get(&spec.template.fingerprint) {
             return known.clone();
         }
-        let active =
-            narrow(state.agents().collect(), WaitReason::NoAgent, |agent| self.takes_launches(agent));
+        let active = narrow(state.agents().collect(), WaitReason::NoAgent, |agent| self.is_usable(agent));
         let matching = active
             .and_then(|agents| narrow(agents, WaitReason::Constraints, |agent| self.matches(agent, spec)));
-        let sorted = matching.map(|agents| {
+        let sorted = matching.and_then(|agents| self.without_full(agents)).map(|agents| {
             // The first user of a volume chooses the agent for the others too.
             let suits_all = |agent| group.iter().all(|member| self.matches(agent, member));
             let mut agents = narrow(agents.clone(), WaitReason::Constraints, suits_all).unwrap_or(agents);
@@ -191,9 +193,11 @@ impl<'a> Reconciler<'a, '_> {
         slot: &Slot,
         spec: &'a ServiceSpec,
     ) -> Result<Vec<&'a Agent>, WaitReason> {
-        let (agents, limit) = (self.eligible(slot, spec)?.to_vec(), self.spec.limit_per_agent());
+        let agents = self.eligible(slot, spec)?.to_vec();
+        let Some(limit) = self.spec.limit_per_agent() else { return Ok(agents) };
+        let claimed = self.context.cluster.claims_per_agent(self.name);
         narrow(agents, WaitReason::LimitPerAgent, |agent| {
-            limit.is_none_or(|limit| self.per_agent.get(&agent.id) < Some(&limit))
+            self.per_agent.get(&agent.id).unwrap_or(&0) + claimed.get(&agent.id).unwrap_or(&0) < limit
         })
     }
 

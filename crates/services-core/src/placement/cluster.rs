@@ -36,6 +36,22 @@ pub(super) struct Allocation {
     pub(super) ports: Vec<u16>,
 }
 
+/// The resources that an instance releases at its end. The default is for a successor that cannot wait for that.
+#[derive(Default)]
+pub(crate) struct Release<'a> {
+    pub(crate) agent: Option<&'a AgentId>,
+    pub(crate) resources: Resources,
+}
+
+/// The resources and the quota that an instance needs on an agent, besides those that its predecessor releases.
+pub(crate) struct Room<'a> {
+    pub(crate) agent: &'a Agent,
+    resources: Resources,
+    quota: Quantities,
+    /// True if the predecessor still runs on this agent.
+    is_occupied: bool,
+}
+
 /// The cluster as all services of one decision see it.
 pub(crate) struct Cluster<'a> {
     state: &'a State,
@@ -47,6 +63,10 @@ pub(crate) struct Cluster<'a> {
     /// Cache of the resources that neither tasks nor the choices of this decision use.
     unused: BTreeMap<&'a AgentId, Resources>,
     quota_used: OnceCell<Quantities>,
+    /// The quota that the choices of this decision need besides `quota_used`.
+    quota_chosen: Quantities,
+    /// The room that slots without an instance in service keep, by service and slot. It counts as used.
+    claims: BTreeMap<&'a str, BTreeMap<SlotId, Room<'a>>>,
     free_task_bytes: usize,
     pub(super) patterns: PatternCache,
     /// The agents that this decision has chosen for volumes.
@@ -75,6 +95,8 @@ impl<'a> Cluster<'a> {
             offered,
             unused: BTreeMap::new(),
             quota_used: OnceCell::new(),
+            quota_chosen: Quantities::default(),
+            claims: BTreeMap::new(),
             free_task_bytes: state.free_task_bytes(&stack.role),
             patterns: PatternCache::default(),
             new_pins: BTreeMap::new(),
@@ -104,16 +126,41 @@ impl<'a> Cluster<'a> {
         self.unused.entry(&agent.id).or_insert_with(|| usable(&all(), self.role))
     }
 
-    /// Returns the first agent whose unused resources are enough, even if they are offered to others.
-    pub(super) fn first_with_room(
+    /// Returns the room for an instance among the unused resources of an agent, even if they are offered to others.
+    pub(crate) fn room_on(
+        &mut self,
+        agent: &'a Agent,
+        template: &Template,
+        release: &Release<'_>,
+    ) -> Result<Room<'a>, WaitReason> {
+        let (is_occupied, nothing) = (release.agent == Some(&agent.id), Resources::default());
+        let released = if is_occupied { &release.resources } else { &nothing };
+        let resources =
+            allocate(self.port_seed(agent), &self.unused(agent).saturating_add(released), template)?
+                .resources;
+        let (needed, freed) = (quota_of(&resources), quota_of(&release.resources));
+        if self.exceeds_quota(&needed, &freed) {
+            return Err(WaitReason::Quota);
+        }
+        Ok(Room {
+            agent,
+            resources: resources.saturating_sub(released),
+            quota: needed.saturating_sub(&freed),
+            is_occupied,
+        })
+    }
+
+    /// Returns the room on the first agent that has some.
+    pub(super) fn first_room(
         &mut self,
         agents: &[&'a Agent],
         template: &Template,
-    ) -> Result<&'a Agent, WaitReason> {
+        release: &Release<'_>,
+    ) -> Result<Room<'a>, WaitReason> {
         let mut nearest = WaitReason::Resources;
         for agent in agents {
-            match allocate(self.port_seed(agent), self.unused(agent), template) {
-                Ok(_) => return Ok(agent),
+            match self.room_on(agent, template, release) {
+                Ok(room) => return Ok(room),
                 Err(reason) => nearest = nearest.max(reason),
             }
         }
@@ -128,16 +175,6 @@ impl<'a> Cluster<'a> {
         first.or_else(|reason| results.find(Result::is_ok).unwrap_or(Err(reason)))
     }
 
-    /// Returns the agent if an instance fits into its unused resources and the `released` ones.
-    pub(crate) fn check_fit(
-        &mut self,
-        agent: &'a Agent,
-        template: &Template,
-        released: &Resources,
-    ) -> Result<&'a Agent, WaitReason> {
-        allocate(0, &self.unused(agent).saturating_add(released), template).map(|_| agent)
-    }
-
     /// Returns true if an agent is large enough for an instance, and has its fixed ports free or among `released`.
     pub(crate) fn has_ports_for(&mut self, agent: &'a Agent, template: &Template, released: &[u16]) -> bool {
         let mut needed =
@@ -146,67 +183,82 @@ impl<'a> Cluster<'a> {
             && self.check_size(&[agent], template).is_ok()
     }
 
-    /// Takes the resources of an instance out of the offers of an agent.
+    /// Takes the resources of an instance out of the offers of an agent, unless other slots have claimed them.
     pub(super) fn take_offered(&mut self, agent: &'a Agent, template: &Template) -> Option<Allocation> {
-        let seed = self.port_seed(agent);
+        let allocation = allocate(self.port_seed(agent), self.offered.get(&agent.id)?, template).ok()?;
+        self.room_on(agent, template, &Release::default()).ok()?;
         let offered = self.offered.get_mut(&agent.id)?;
-        let allocation = allocate(seed, offered, template).ok()?;
         *offered = offered.saturating_sub(&allocation.resources);
-        self.use_up(agent, &allocation.resources);
+        self.use_up(agent, &allocation.resources, &quota_of(&allocation.resources));
         Some(allocation)
     }
 
-    /// Sets resources aside for an instance that waits for their offer.
-    pub(super) fn expect(&mut self, agent: &'a Agent, template: &Template) {
-        if let Ok(Allocation { resources, .. }) =
-            allocate(self.port_seed(agent), self.unused(agent), template)
-        {
-            self.use_up(agent, &resources);
-            self.wanted.push((agent.id.clone(), resources));
-        }
+    /// Sets room aside for an instance that waits for its offer.
+    pub(super) fn expect(&mut self, room: Room<'a>) {
+        self.use_up(room.agent, &room.resources, &room.quota);
+        self.wanted.push((room.agent.id.clone(), room.resources));
     }
 
-    /// Sets aside what the successor of a stopping instance needs besides the resources that this one releases.
-    pub(crate) fn set_aside(&mut self, agent: &'a Agent, template: &Template, released: &Resources) {
-        if let Ok(allocation) = allocate(0, &self.unused(agent).saturating_add(released), template) {
-            self.use_up(agent, &allocation.resources.saturating_sub(released));
-        }
+    /// Keeps room from all other slots.
+    pub(crate) fn claim(&mut self, service: &'a str, slot: SlotId, room: Room<'a>) {
+        self.use_up(room.agent, &room.resources, &room.quota);
+        self.claims.entry(service).or_default().insert(slot, room);
     }
 
-    fn use_up(&mut self, agent: &'a Agent, resources: &Resources) {
+    /// Makes the room that a slot has claimed available again, and returns it.
+    pub(super) fn unclaim(&mut self, service: &str, slot: SlotId) -> Option<Room<'a>> {
+        let room = self.claims.get_mut(service)?.remove(&slot)?;
+        let unused = self.unused(room.agent);
+        *unused = unused.saturating_add(&room.resources);
+        self.quota_chosen = self.quota_chosen.saturating_sub(&room.quota);
+        Some(room)
+    }
+
+    pub(super) fn has_claim(&self, service: &str, slot: SlotId) -> bool {
+        self.claims.get(service).is_some_and(|claims| claims.contains_key(&slot))
+    }
+
+    /// The number of instances of a service that claims will add to each agent.
+    pub(super) fn claims_per_agent(&self, service: &str) -> BTreeMap<&'a AgentId, u32> {
+        let mut counts = BTreeMap::new();
+        for room in self.claims.get(service).into_iter().flat_map(BTreeMap::values) {
+            *counts.entry(&room.agent.id).or_default() += u32::from(!room.is_occupied);
+        }
+        counts
+    }
+
+    fn use_up(&mut self, agent: &'a Agent, resources: &Resources, quota: &Quantities) {
         let unused = self.unused(agent);
         *unused = unused.saturating_sub(resources);
+        self.quota_chosen = self.quota_chosen.saturating_add(quota);
     }
 
-    /// Returns true if the role's tasks and reservations, except `released`, leave too little quota for an instance on this agent.
-    pub(crate) fn exceeds_quota(
-        &mut self,
-        agent: &'a Agent,
-        template: &Template,
-        released: &Resources,
-    ) -> bool {
-        // Reservations count against the quota already.
-        let reserved = self.unused(agent).filter(|resource| resource.reserved_role().is_some());
-        let added = template.resources.saturating_sub(&reserved.quantities());
+    /// Returns true if the team's tasks and reservations and the choices so far, except `freed`, leave less quota than `needed`.
+    fn exceeds_quota(&self, needed: &Quantities, freed: &Quantities) -> bool {
         let team = Role::from(self.role.top_level());
         let Some((quota, consumed)) = self.state.quota(&team).zip(self.state.consumed(&team)) else {
             return false;
         };
         let used = self.quota_used.get_or_init(|| {
             let offers = self.state.offers().filter(|offer| offer.role.top_level() == team.as_str());
-            offers.fold(consumed.clone(), |used, offer| {
-                used.saturating_sub(&offer.resources.filter(Resource::counts_in_quota).quantities())
-            })
+            offers.fold(consumed.clone(), |used, offer| used.saturating_sub(&quota_of(&offer.resources)))
         });
-        let needed = used.saturating_sub(&released.quantities()).saturating_add(&added);
-        added
+        let total = used.saturating_add(&self.quota_chosen).saturating_sub(freed).saturating_add(needed);
+        needed
             .iter()
-            .any(|(name, _)| quota.limits().get_exact(name).is_some_and(|limit| needed.get(name) > limit))
+            .any(|(name, _)| quota.limits().get_exact(name).is_some_and(|limit| total.get(name) > limit))
     }
 
-    /// Asks for offers of these agents for a slot.
-    pub(super) fn ask(&mut self, service: &str, slot: SlotId, template: &Template, agents: &[&'a Agent]) {
-        let seed = xxh3_64(format!("{service} {slot:?} {:?}", template.fingerprint).as_bytes());
+    /// Asks for offers of these agents for a slot. A slot without room declines them, and so must ask again when it has some.
+    pub(super) fn ask(
+        &mut self,
+        service: &str,
+        slot: SlotId,
+        template: &Template,
+        agents: &[&'a Agent],
+        has_room: bool,
+    ) {
+        let seed = xxh3_64(format!("{service} {slot:?} {:?} {has_room}", template.fingerprint).as_bytes());
         for agent in agents {
             // A sum does not depend on the ranking, which changes with the tasks of other frameworks.
             self.key = self.key.wrapping_add(xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed));
@@ -252,6 +304,11 @@ impl<'a> Cluster<'a> {
     pub(crate) fn into_wanted(self) -> Vec<(AgentId, Resources)> {
         self.wanted
     }
+}
+
+/// The quota that a task with these resources uses. Reservations count against the quota with or without a task.
+fn quota_of(resources: &Resources) -> Quantities {
+    resources.filter(Resource::counts_in_quota).quantities()
 }
 
 /// Instances use neither revocable resources nor the volumes and disks of other frameworks.

@@ -16,10 +16,10 @@ use mesarch_state::{
         stack::{ServiceSpec, Slot, SlotId, WaitReason},
     },
 };
-use mesarch_types::{AgentId, AttributeValue, Millis, Resources, TaskState};
+use mesarch_types::{AgentId, AttributeValue, Millis, TaskState};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub(crate) use cluster::Cluster;
+pub(crate) use cluster::{Cluster, Release, Room};
 
 use crate::{reconciler::Reconciler, task};
 
@@ -71,7 +71,7 @@ impl<'a> Spread<'a> {
 
 impl<'a> Reconciler<'a, '_> {
     /// Launches an instance in each opening, or records why that is not possible yet.
-    pub(crate) fn place(&mut self, openings: Vec<Opening<'a>>) {
+    pub(crate) fn place(&mut self, mut openings: Vec<Opening<'a>>) {
         if openings.is_empty() {
             return;
         }
@@ -88,6 +88,7 @@ impl<'a> Reconciler<'a, '_> {
             .filter_map(|(_, instance)| self.context.state.agent(&instance.agent))
             .for_each(|agent| spread.add(agent));
 
+        openings.sort_by_key(|opening| !self.context.cluster.has_claim(self.name, opening.id));
         // A reason that holds for all further slots of a revision.
         let mut blocked = self.revisions_resolving_image();
         let mut choices = 0;
@@ -97,6 +98,7 @@ impl<'a> Reconciler<'a, '_> {
                 self.wait(opening.id, reason);
                 continue;
             }
+            let claim = self.context.cluster.unclaim(self.name, opening.id);
             match self.place_one(&opening, &spread) {
                 Ok(agent) => {
                     spread.add(agent);
@@ -108,7 +110,12 @@ impl<'a> Reconciler<'a, '_> {
                 }
                 Err(reason) => {
                     self.wait(opening.id, reason);
-                    blocked.extend((!self.spec.is_global).then_some((opening.revision, reason)));
+                    if let Some(room) = claim {
+                        self.context.cluster.claim(self.name, opening.id, room);
+                        choices += 1;
+                    } else if !self.spec.is_global {
+                        blocked.insert(opening.revision, reason);
+                    }
                 }
             }
         }
@@ -150,7 +157,7 @@ impl<'a> Reconciler<'a, '_> {
 
     /// Returns true if the slot has waited long enough for its best agent.
     fn takes_any_offer(&mut self, slot: &Slot) -> bool {
-        matches!(slot.wait, Some((WaitReason::Offer | WaitReason::Quota, since)) if self.context.is_due(since.saturating_add(BEST_AGENT_WAIT)))
+        matches!(slot.wait, Some((WaitReason::Offer, since)) if self.context.is_due(since.saturating_add(BEST_AGENT_WAIT)))
     }
 
     fn is_stuck(&mut self, opening: &Opening<'_>) -> bool {
@@ -176,9 +183,10 @@ impl<'a> Reconciler<'a, '_> {
         let staying = agents.partition_point(|agent| !self.is_going_down(agent));
         let cluster = &mut self.context.cluster;
         // The stack asks for offers even if nothing is free, so that it gets its share of what becomes free.
-        let best = cluster
-            .first_with_room(&agents, template)
-            .inspect_err(|_| cluster.ask(name, opening.id, template, &agents))?;
+        let room = cluster
+            .first_room(&agents, template, &Release::default())
+            .inspect_err(|_| cluster.ask(name, opening.id, template, &agents, false))?;
+        let best = room.agent;
         // Machines that go down soon are only the last resort.
         if agents[..staying].iter().any(|agent| agent.id == best.id) {
             agents.truncate(staying);
@@ -189,12 +197,10 @@ impl<'a> Reconciler<'a, '_> {
             .filter(|_| may_launch)
             .find_map(|agent| Some((*agent, cluster.take_offered(agent, template)?)));
         let Some((agent, allocation)) = offered else {
-            cluster.ask(name, opening.id, template, acceptable);
-            let exceeds_quota = cluster.exceeds_quota(best, template, &Resources::default());
-            let reason = if exceeds_quota { WaitReason::Quota } else { WaitReason::Offer };
-            cluster.expect(best, template);
+            cluster.ask(name, opening.id, template, acceptable, true);
+            cluster.expect(room);
             self.occupy(best, spec);
-            self.wait(opening.id, reason);
+            self.wait(opening.id, WaitReason::Offer);
             return Ok(best);
         };
         self.occupy(agent, spec);
@@ -224,11 +230,15 @@ impl<'a> Reconciler<'a, '_> {
             let shuffled = ignores_spread
                 .then(|| xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed ^ u64::from(slot.failures)));
             let quality = (has_failed && slot.failures > 1, shuffled, spread.crowding(agent), has_failed);
+            let has_reservation = agent.total().iter().any(|resource| {
+                resource.reserved_role().is_some() && resource.is_allocatable_to(&self.context.stack.role)
+            });
             let is_scarce = agent.spec.total.size_of("gpus").0 > 0;
             let load = (is_scarce, agent.tasks.len().checked_ilog2(), !agent.offers.is_empty());
             (
                 self.is_going_down(agent),
                 quality,
+                !has_reservation,
                 !self.context.cluster.has_offer(agent),
                 load,
                 xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed),

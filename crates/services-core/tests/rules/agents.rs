@@ -19,7 +19,7 @@ fn per_agent(cluster: &Cluster, service: &str) -> Vec<usize> {
         .collect()
 }
 
-fn in_rack(rack: &str, service: pb::Service) -> pb::Service {
+pub(crate) fn in_rack(rack: &str, service: pb::Service) -> pb::Service {
     let constraint =
         json!({"selector": {"attribute_name": "rack"}, "predicate": {"text_equals": {"value": rack}}});
     pb::Service { constraints: vec![serde_json::from_value(constraint).unwrap()], ..service }
@@ -239,13 +239,18 @@ fn a_quota_limits_instances_and_their_memory_even_if_it_is_newer_than_the_revisi
 }
 
 /// Restores `backup`, and attaches the agents with what they run in `present`.
-pub(crate) fn restore(mut backup: Cluster, present: &Cluster) -> Cluster {
+pub(crate) fn restore(backup: Cluster, present: &Cluster) -> Cluster {
+    let mut restored = restore_without_agents(backup, present);
+    present.agents.iter().for_each(|agent| restored.attach(agent, present.inventory(agent)));
+    restored
+}
+
+pub(crate) fn restore_without_agents(mut backup: Cluster, present: &Cluster) -> Cluster {
     backup.simulation.state.forget_streams();
     backup.simulation.state.drop_outdated_requests();
     (backup.simulation.index, backup.simulation.wall) =
         (present.simulation.index + 100, present.simulation.wall);
     backup.begin_term(2);
-    present.agents.iter().for_each(|agent| backup.attach(agent, present.inventory(agent)));
     backup
 }
 
@@ -653,7 +658,9 @@ fn rule_4_nothing_stops_first_on_an_agent_that_is_full() {
     let db = |program| [with_volume(service("db", program, 1))];
     let mut cluster = Cluster::with(&db("v1"));
     cluster.simulation.full = [cluster.task("db").agent.to_string()].into();
-    assert_eq!(cluster.deploy(&db("v2")).run(700), [""; 0]);
+    assert_eq!(cluster.deploy(&db("v2")).run(60), [""; 0]);
+    assert_eq!(cluster.waits("db"), [WaitReason::Full]);
+    assert_eq!(cluster.run(700), [""; 0]);
 }
 
 #[test]
@@ -679,22 +686,7 @@ fn global_instances_and_runs_wait_for_an_agent_that_is_full() {
     cluster.simulation.full = [cluster.agents[0].to_string()].into();
     let services = [global(service("log", "v1", 1)), global(job("clean", "exit", pb::Job::default()))];
     cluster.deploy(&services).run(60);
-    assert_eq!([cluster.waits("log").len(), cluster.waits("clean").len()], [1, 1]);
+    assert_eq!([cluster.waits("log"), cluster.waits("clean")], [[WaitReason::Full]; 2]);
     cluster.simulation.full.clear();
     assert_eq!(cluster.run(60).len(), 2);
-}
-
-#[test]
-fn rule_16_two_instances_do_not_count_on_the_same_room() {
-    let stopping_first = |name| {
-        let update = Some(pb::Update { stop_first: true, ..Default::default() });
-        pb::Service { update, shutdown_delay_ms: Some(8000), ..service(name, "v1", 1) }
-    };
-    let mut cluster = Cluster::new(1);
-    cluster.deploy(&["a", "b"].map(stopping_first)).run(60);
-    let (agent, needed) = (cluster.agents[0].clone(), cluster.task("a").spec.resources.quantities());
-    cluster.add_agent_with(&format!("cpus:{};mem:4096", needed.get("cpus")));
-    cluster.drain(&agent).run(60);
-    assert_eq!(cluster.programs(""), ["v1"; 2]);
-    assert_eq!(cluster.task("b").agent, agent);
 }

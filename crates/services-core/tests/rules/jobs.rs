@@ -224,6 +224,8 @@ fn a_program_that_could_not_be_started_gets_two_free_attempts_on_other_agents() 
         assert!(cluster.tasks("report").iter().all(|next| next.agent != task.agent));
     }
     assert_eq!(runs(&cluster), [Failed]);
+    let reason = &cluster.stack().services["report"].runs[0].reason;
+    assert!(reason.starts_with("last of 3 starts, on node"), "{reason}");
 }
 
 #[test]

@@ -11,3 +11,4 @@ mod network;
 mod properties;
 mod rollouts;
 mod stale_steps;
+mod stop_first;

@@ -29,7 +29,7 @@ fn labelled(service: pb::Service, labels: &str) -> pb::Service {
 }
 
 /// Creates another stack in the role of [`SHOP`], and rolls it out.
-fn create(cluster: &mut Cluster, name: &str, services: &[pb::Service]) -> Outcome {
+pub(crate) fn create(cluster: &mut Cluster, name: &str, services: &[pb::Service]) -> Outcome {
     let mut services = compile(services, |_, _| Ok(())).unwrap();
     for spec in services.values_mut() {
         std::sync::Arc::make_mut(spec).template.links.values_mut().for_each(|link| link.role = SHOP.into());

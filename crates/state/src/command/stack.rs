@@ -177,6 +177,9 @@ pub enum ServiceAction {
     /// Drops the records of a removed service. A stack that is being removed ends with its last service.
     #[n(15)]
     Remove,
+    /// Chooses the agent on which a slot keeps room for its next instance.
+    #[n(16)]
+    Claim(#[n(0)] SlotId, #[n(1)] AgentId),
 }
 
 /// The launch of one instance.

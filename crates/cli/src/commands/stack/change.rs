@@ -37,12 +37,14 @@ pub(super) struct Request {
     stack: String,
     change: Change,
     file: Option<ComposeFile>,
+    /// True if the name of the stack is that of the file's folder.
+    is_name_implicit: bool,
     confirmation: Confirmation,
 }
 
 impl Request {
     pub(super) fn new(stack: String, change: Change) -> Self {
-        Self { stack, change, file: None, confirmation: Confirmation::default() }
+        Self { stack, change, file: None, is_name_implicit: false, confirmation: Confirmation::default() }
     }
 
     /// Reads a Compose file, and prints its errors or warnings.
@@ -56,27 +58,28 @@ impl Request {
         definition.pull = flags.pull;
         definition.role = flags.team.clone().unwrap_or(definition.role);
         let request = Self::new(file.name.clone(), Change::Deploy(definition));
-        Ok(Self { file: Some(file), ..request })
+        Ok(Self { is_name_implicit: flags.name.is_none() && !file.has_name(), file: Some(file), ..request })
     }
 
     pub(super) fn with_confirmation(self, confirmation: Confirmation) -> Self {
         Self { confirmation, ..self }
     }
 
-    /// Asks before a file replaces all services of its stack. It is probably another application from the same folder.
+    /// Asks before a file replaces all services of its stack, or some if only the folder names the stack. The file is then
+    /// probably another application.
     fn confirm_replacement(&self, target: &Target, plan: &StackPlan) -> Result<()> {
         let Change::Deploy(definition) = &self.change else { return Ok(()) };
         let with = |change| plan.services.iter().filter(move |service| service.change() == change);
         let removed = first_few(with(service_plan::Change::Removed).map(|service| &service.name));
-        if removed.is_empty() || with(service_plan::Change::Added).count() < definition.services.len() {
+        let added = with(service_plan::Change::Added).count();
+        let replaces_all = added >= definition.services.len();
+        if removed.is_empty() || !(replaces_all || self.is_name_implicit && added > 0) {
             return Ok(());
         }
-        let stack = &self.stack;
+        let (stack, which) = (&self.stack, if replaces_all { "all services" } else { "services" });
         self.confirmation.ask(
             target,
-            &format!(
-                "removes all services of the stack {stack} ({removed}), unless you choose another --name"
-            ),
+            &format!("removes {which} of the stack {stack} ({removed}), unless you choose another --name"),
         )
     }
 

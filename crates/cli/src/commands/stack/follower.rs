@@ -287,7 +287,11 @@ fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
         && reachable.iter().all(|state| matches!(state, Ready | Succeeded));
     // A caller who may not see tasks gets no slots.
     let is_done = is_done || service.slots.is_empty() && service.ready == replicas;
-    is_done.then(|| format!("{}: {} of {replicas} ready", service.name, service.ready))
+    let succeeded = match reachable.iter().filter(|state| **state == Succeeded).count() {
+        0 => String::new(),
+        count => format!(", {count} ended with success; `mesarch service restart` starts all again"),
+    };
+    is_done.then(|| format!("{}: {} of {replicas} ready{succeeded}", service.name, service.ready))
 }
 
 #[cfg(test)]
@@ -335,10 +339,9 @@ mod tests {
         ] {
             let slots =
                 [Ready, second].map(|state| StackSlot { state: state.into(), ..Default::default() }).into();
-            assert_eq!(
-                scaling_result(&StackService { slots, ..Default::default() }, replicas).is_some(),
-                is_done
-            );
+            let result = scaling_result(&StackService { slots, ..Default::default() }, replicas);
+            assert_eq!(result.is_some(), is_done);
+            assert_eq!(result.is_some_and(|text| text.contains("service restart")), second == Succeeded);
         }
     }
 

@@ -96,6 +96,7 @@ impl ApplyContext<'_> {
             ServiceAction::SetWait(id, reason) => {
                 service.slot_mut(id).map(|slot| slot.wait = reason.map(|reason| (reason, at.now)))
             }
+            ServiceAction::Claim(id, agent) => service.slot_mut(id).map(|slot| slot.claim = Some(agent)),
             ServiceAction::Retire(task, reason) => return self.retire(stack, &task, reason),
             ServiceAction::StartRun(scheduled) => {
                 scheduled.map_or(Ok(()), is_new_time)?;
@@ -251,7 +252,8 @@ impl ApplyContext<'_> {
             launched_at: self.at.now,
         };
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
-        service.slot_mut(slot).ok_or(UNKNOWN)?.wait = None;
+        let slot = service.slot_mut(slot).ok_or(UNKNOWN)?;
+        (slot.wait, slot.claim) = (None, Some(instance.agent.clone()));
         service.instances.insert(id.clone(), Arc::new(instance));
         Ok(TaskSpec { id, info: info.encode_to_vec().into(), resources, executor: None })
     }

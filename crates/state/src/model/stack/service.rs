@@ -109,6 +109,10 @@ pub struct Slot {
     /// The reason why the slot cannot proceed, and the cluster time since which it applies.
     #[n(7)]
     pub wait: Option<(WaitReason, Millis)>,
+    /// The agent on which the other slots leave room while this one has no instance in service: that of its newest instance, or the
+    /// one that was chosen for the successor.
+    #[n(8)]
+    pub claim: Option<AgentId>,
 }
 
 /// The end of an instance.
@@ -369,6 +373,9 @@ pub enum WaitReason {
     #[error("the agent of its volume is not active, or does not match the placement")]
     #[n(10)]
     Volume,
+    #[error("its agents refuse launches; `mesarch status` names them and the cause")]
+    #[n(17)]
+    Full,
     #[error("its volumes are on different agents; move the data, and use `mesarch stack volume assign`")]
     #[n(16)]
     VolumesApart,

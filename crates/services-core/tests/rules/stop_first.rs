@@ -1,0 +1,166 @@
+//! A slot keeps the room for the successor of an instance that has ended, or that stops first.
+
+use mesarch_proto::stack as pb;
+use mesarch_services_core::plan;
+use mesarch_state::{
+    Command,
+    command::{SetQuota, StackChange},
+};
+use mesarch_types::{Quantities, Quota};
+
+use crate::{agents::in_rack, cluster::*, network::create};
+
+/// A service whose instances may all stop at once. Each needs `cpus`, and takes `delay_ms` to stop.
+fn stopping_first(name: &str, replicas: u32, cpus: f64, delay_ms: u64) -> pb::Service {
+    let update = Some(pb::Update { stop_first: true, parallelism: Some(replicas), ..Default::default() });
+    let mut service =
+        pb::Service { update, shutdown_delay_ms: Some(delay_ms), ..service(name, "v1", replicas) };
+    service.task.as_mut().unwrap().resources[0].scalar.as_mut().unwrap().value = cpus;
+    service
+}
+
+fn with_quota(agents: u8, limit: &str) -> Cluster {
+    let mut cluster = Cluster::new(agents);
+    let quota = Quota::stored(SHOP.into(), &Quantities::default(), limit.parse().unwrap());
+    cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+    cluster
+}
+
+/// Returns the least number of instances that the stack has in the next two minutes, at the end of any second.
+fn least_instances(cluster: &mut Cluster) -> usize {
+    let after_a_second = |_| {
+        cluster.run(1);
+        cluster.tasks("").len()
+    };
+    (0..120).map(after_a_second).min().unwrap()
+}
+
+#[test]
+fn rule_16_instances_do_not_count_on_the_same_free_resources() {
+    let two_services =
+        |delay_ms| vec![stopping_first("a", 1, 1.0, delay_ms), stopping_first("b", 1, 1.0, delay_ms)];
+    for services in [two_services(8000), two_services(0), vec![stopping_first("a", 2, 1.0, 8000)]] {
+        let mut cluster = Cluster::new(1);
+        cluster.deploy(&services).run(60);
+        cluster.add_agent_with("cpus:1;mem:4096");
+        cluster.drain(&cluster.agents[0].clone());
+        assert_eq!(least_instances(&mut cluster), 2);
+        assert_eq!(cluster.tasks("").iter().filter(|task| task.agent == cluster.agents[1]).count(), 1);
+    }
+}
+
+#[test]
+fn rule_4_an_instance_that_is_stopping_keeps_its_room_from_all_other_services() {
+    for [first, second] in [["a", "b"], ["b", "a"]] {
+        let services = |[early, late]: [f64; 2]| {
+            [stopping_first(first, 1, early, 8000), stopping_first(second, 1, late, 8000)]
+        };
+        let mut cluster = Cluster::new(1);
+        cluster.deploy(&services([1.0, 1.0])).run(60);
+        cluster.deploy(&services([3.0, 1.0])).run(2);
+        cluster.deploy(&services([3.0, 3.0]));
+        assert_eq!(least_instances(&mut cluster), 2, "{first} grows first");
+    }
+}
+
+#[test]
+fn rule_4_instances_do_not_count_on_the_same_quota() {
+    let mut cluster = with_quota(3, "cpus:3");
+    cluster.deploy(&[stopping_first("a", 2, 1.0, 8000)]).run(60);
+    let events = cluster.deploy(&[stopping_first("a", 2, 2.0, 8000)]).run(120);
+    assert_eq!(events.len(), 2, "one instance is replaced: {events:?}");
+}
+
+#[test]
+fn rule_16_instances_do_not_count_on_the_same_spare_agent() {
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[pb::Service { max_replicas_per_node: 1, ..stopping_first("a", 2, 1.0, 8000) }]).run(60);
+    for agent in cluster.agents.clone() {
+        cluster.drain(&agent);
+    }
+    cluster.add_agent();
+    assert_eq!(least_instances(&mut cluster), 2);
+}
+
+#[test]
+fn rule_4_a_successor_leaves_the_agent_of_another_slot_free() {
+    // The names decide which of the empty agents a service prefers.
+    for name in ('a'..='p').map(|letter| format!("a{letter}")) {
+        let services =
+            |cpus| [in_rack("1", stopping_first("db", 1, cpus, 0)), stopping_first(&name, 1, cpus, 0)];
+        let mut cluster = Cluster::new(3);
+        cluster.deploy(&services(3.0)[..1]).run(60);
+        cluster.deploy(&services(3.0)).run(60);
+        cluster.deploy(&services(2.5));
+        assert_eq!(least_instances(&mut cluster), 2, "{name}");
+    }
+}
+
+#[test]
+fn rule_4_waiting_slots_do_not_take_the_room_of_an_instance_that_stops_or_crashes() {
+    for mut cluster in [with_quota(3, "cpus:4"), Cluster::new(1)] {
+        let services = |cpus| [service("app", "v1", 2), stopping_first("db", 1, cpus, 0)];
+        cluster.deploy(&services(2.0)).run(60);
+        cluster.change(StackChange::Scale("app".into(), 4)).run(60);
+        assert_eq!(cluster.crash("db").run(60).len(), 1);
+        assert_eq!(cluster.tasks("db").len(), 1);
+        assert_eq!(cluster.deploy(&services(1.5)).run(60), ["0 -db.1 v1", "0 +db.1 v1"]);
+    }
+}
+
+#[test]
+fn rule_16_slots_that_wait_for_quota_occupy_no_agent() {
+    let mut cluster = with_quota(1, "cpus:3");
+    cluster.deploy(&[service("app", "v1", 2), stopping_first("db", 1, 1.0, 0)]).run(60);
+    cluster.add_agent();
+    cluster.change(StackChange::Scale("app".into(), 12)).run(60);
+    cluster.drain(&cluster.agents[0].clone()).run(60);
+    assert_eq!(cluster.task("db").agent, cluster.agents[1]);
+}
+
+#[test]
+fn rule_4_instances_that_a_limit_stops_first_do_not_count_on_the_same_room() {
+    let services = |cpus| {
+        ["a", "b"].map(|name| pb::Service {
+            update: None,
+            max_replicas_per_node: 1,
+            ..stopping_first(name, 1, cpus, 8000)
+        })
+    };
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&services(1.0)).run(60);
+    cluster.deploy(&services(3.0));
+    assert_eq!(least_instances(&mut cluster), 2);
+}
+
+#[test]
+fn an_instance_prefers_a_reservation_and_leaves_it_only_with_enough_quota() {
+    for (limit, moves) in [("cpus:3", false), ("cpus:4", true)] {
+        let mut cluster = with_quota(5, limit);
+        cluster.add_agent_with("cpus(shop):2;mem:4096");
+        let reserved = cluster.agents[5].clone();
+        cluster.deploy(&[stopping_first("db", 1, 2.0, 0)]).run(60);
+        assert_eq!(cluster.task("db").agent, reserved);
+        cluster.drain(&reserved).run(60);
+        assert_eq!(cluster.task("db").agent != reserved, moves);
+    }
+}
+
+#[test]
+fn the_plan_warns_if_another_stack_waits_for_what_an_instance_releases() {
+    for (limit, cpus, warning) in [
+        ("cpus:9", 1.0, None),
+        ("cpus:9", 2.0, Some("resources")),
+        ("cpus:9", 5.0, None),
+        ("cpus:3", 1.0, Some("quota")),
+    ] {
+        let mut cluster = with_quota(1, limit);
+        cluster.deploy(&[stopping_first("db", 1, 3.0, 0)]).run(60);
+        create(&mut cluster, "blog", &[stopping_first("site", 1, cpus, 0)]);
+        let before = cluster.stack().clone();
+        cluster.deploy(&[stopping_first("db", 1, 2.5, 0)]);
+        let notes = plan(Some(&before), cluster.simulation.clone(), SHOP).services.remove(0).notes;
+        let waits_for = notes.iter().find_map(|note| note.split_once("waits for ")?.1.split(',').next());
+        assert_eq!(waits_for, warning, "{limit}, {cpus}");
+    }
+}
