@@ -5,7 +5,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::{IpAddr, Ipv6Addr},
     time::{Duration, Instant},
 };
@@ -15,8 +15,6 @@ use tokio::sync::oneshot;
 
 /// A holder may have this many times as many permits as are free. Alone, it gets three quarters.
 const HELD_PER_FREE: usize = 3;
-/// Number of connections that a source gets even at the cost of a larger holder. One client may fill several ports.
-const SOURCE_MIN: usize = 16;
 /// Time for which a holder that has reached its share counts as full.
 const FULL_FOR: Duration = Duration::from_secs(60);
 
@@ -82,6 +80,14 @@ impl Counts {
         let (source, number) = oldest.max().map(|(_, Reverse(number), source)| (source.clone(), number))?;
         self.remove(holder, &source, number)
     }
+
+    /// Evicts from the largest holder that has a source with `least` connections and would still have more than `held`. Returns
+    /// that holder.
+    fn evict_from_larger(&mut self, held: usize, least: usize) -> Option<String> {
+        let larger = self.by_holder.iter().filter(|(_, share)| share.total > held + 1);
+        let by_size = BTreeSet::from_iter(larger.map(|(name, share)| (Reverse(share.total), name.clone())));
+        by_size.into_iter().map(|(_, name)| name).find(|name| self.evict(name, least).is_some())
+    }
 }
 
 impl Budget {
@@ -97,8 +103,8 @@ impl Budget {
     }
 
     /// Counts a connection whose sender is still unknown. It always gets room, because it may be the only genuine one.
-    pub(crate) fn acquire_unidentified(&self, source: IpAddr) -> Option<Permit<'_>> {
-        self.insert("", &source_of(source), |_| 0)
+    pub(crate) fn acquire_unidentified(&self, holder: &str, source: IpAddr) -> Option<Permit<'_>> {
+        self.insert(holder, &source_of(source), |_| 0)
     }
 
     /// `least` gets the number of the source's connections, and returns how many a source must have to lose one.
@@ -108,10 +114,10 @@ impl Budget {
         let own = share.and_then(|share| share.by_source.get(source)).map_or(0, BTreeMap::len);
         let held = share.map_or(0, |share| share.total);
         if held >= HELD_PER_FREE * (self.limit - counts.total) {
-            let larger =
-                counts.by_holder.iter().filter(|(_, share)| own < SOURCE_MIN && share.total > held + 1);
-            let largest = larger.max_by_key(|(_, share)| share.total).map(|(name, _)| name.clone());
-            let loser = largest.filter(|largest| counts.evict(largest, least(own)).is_some());
+            // A client with many addresses has no busy source. A holder therefore gets half of an equal share in any case.
+            let is_starving = 2 * held * counts.by_holder.len() < self.limit;
+            let loser = counts.evict_from_larger(held, least(own));
+            let loser = loser.or_else(|| is_starving.then(|| counts.evict_from_larger(held, 1))?);
             counts.full = Some((loser.as_deref().unwrap_or(holder).to_owned(), Instant::now()));
             loser.map(drop).or_else(|| counts.evict(holder, least(own)))?;
         }
@@ -165,7 +171,7 @@ mod tests {
         let budget = Budget::new(100);
         let take_all = |holder| Vec::from_iter(std::iter::from_fn(|| budget.acquire(holder, "client").ok()));
         let permits = ["a", "b", "c"].map(take_all);
-        assert_eq!(permits.each_ref().map(Vec::len), [75, 19, SOURCE_MIN]);
+        assert_eq!(permits.each_ref().map(Vec::len), [75, 47, 31]);
         assert_eq!(budget.full_holder().as_deref(), Some("c"));
         drop(permits);
         assert!(budget.is_unused() && budget.counts.lock().by_holder.is_empty());
@@ -182,12 +188,17 @@ mod tests {
 
     #[test]
     fn a_client_that_fills_several_ports_closes_no_other_one() {
-        let budget = Budget::new(1000);
-        let take_all = |port| Vec::from_iter(std::iter::from_fn(|| budget.acquire(port, "stranger").ok()));
-        let _held = ["1", "2", "3", "4", "5", "6", "7"].map(take_all);
-        let others = (0..100).map(|client| budget.acquire("8", &client.to_string()).unwrap()).collect();
-        assert_eq!(are_open(others), [true; 100]);
-        assert_eq!(budget.full_holder().as_deref(), Some("1"));
+        for (stranger_addresses, client_addresses) in [(1, 50), (1, 1), (1000, 50), (1000, 1)] {
+            let budget = Budget::new(1000);
+            let take = |port: u32, count: u32, addresses: u32| {
+                let acquire =
+                    |number| budget.acquire(&port.to_string(), &format!("{}", number % addresses)).ok();
+                Vec::from_iter((0..count).map_while(acquire))
+            };
+            let _held = Vec::from_iter((1..8).map(|port| take(port, 1000, stranger_addresses)));
+            assert_eq!(are_open(take(8, 50, client_addresses)), [true; 50]);
+            assert_ne!(budget.full_holder().as_deref(), Some("8"));
+        }
     }
 
     #[test]
@@ -195,7 +206,7 @@ mod tests {
         let budget = Budget::new(5);
         let of_one_machine = (0..10).map(|last| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, last]));
         let sources = [[10, 0, 0, 1].into()].into_iter().chain(of_one_machine);
-        let permits = sources.map(|source| budget.acquire_unidentified(source).unwrap()).collect();
+        let permits = sources.map(|source| budget.acquire_unidentified("", source).unwrap()).collect();
         assert_eq!(are_open(permits), [vec![true], vec![false; 7], vec![true; 3]].concat());
     }
 }

@@ -24,6 +24,7 @@ use crate::{
     copy::{End, Socket, copy_both},
     peers::{self, PEER_FRAME_BYTES_MAX},
     redirect,
+    revocation::{Routing, revocation},
     shared::{Config, Shared},
 };
 
@@ -37,8 +38,6 @@ const ATTEMPTS_MAX: usize = 8;
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 /// Maximum time until a local instance accepts a connection. It is shorter than the time for which peers wait.
 const ACCEPT_WITHIN: Duration = Duration::from_secs(2);
-/// Interval between two checks that both instances of a connection are still in the table.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves a client of a published port.
 pub(crate) async fn from_client(
@@ -69,18 +68,38 @@ async fn forward(
     request: ConnectRequest,
     host: Option<&str>,
 ) -> Result<(), String> {
-    let (server, target) = open(shared, request, host).await?;
+    let caller = request.caller.clone();
+    let Opened { server, target, is_local } = open(shared, request, host).await?;
+    let routing = |table: &Table| {
+        if table.instance(&target).is_some() {
+            Routing::Complete
+        } else if is_local || caller.as_ref().is_some_and(|caller| table.instance(caller).is_none()) {
+            Routing::LocalEnded
+        } else {
+            Routing::RemoteMissing
+        }
+    };
+    let socket = server.socket.clone();
     tokio::select! {
         () = copy_both(client.clone().into(), server) => {}
-        // A slow client still gets what an instance has sent before its end.
-        () = revocation(shared, |table| table.instance(&target).is_some() || client.is_congested()) => {}
+        () = revocation(shared, &client, &socket, routing) => {}
     }
     Ok(())
 }
 
 /// Runs the first step of a connection whose sender is unknown.
-async fn identify<T>(shared: &Shared, source: IpAddr, step: impl Future<Output = Option<T>>) -> Option<T> {
-    shared.unidentified.acquire_unidentified(source)?.run(timeout(IDENTIFY_WITHIN, step)).await?.ok()?
+async fn identify<T>(
+    shared: &Shared,
+    holder: &str,
+    source: IpAddr,
+    step: impl Future<Output = Option<T>>,
+) -> Option<T> {
+    shared
+        .unidentified
+        .acquire_unidentified(holder, source)?
+        .run(timeout(IDENTIFY_WITHIN, step))
+        .await?
+        .ok()?
 }
 
 /// Serves a container that has dialed one of its names.
@@ -89,7 +108,9 @@ pub(crate) async fn from_container(shared: &Shared, stream: TcpStream, source: I
     let dialed = dialed.and_then(|dialed| Some((redirect::position(*dialed.ip())?, dialed.port())));
     let (Ok(client), Some((position, port))) = (Socket::new(stream), dialed) else { return Ok(()) };
     shared.redirected.fetch_add(1, Relaxed);
-    let Some(container) = identify(shared, source, container_at(shared, source)).await else { return Ok(()) };
+    let Some(container) = identify(shared, "containers", source, container_at(shared, source)).await else {
+        return Ok(());
+    };
     let caller = &container.instance;
     let holder = shared.table().service_of(&container.framework, caller).map(team_holder);
     let Some((holder, host)) = holder.zip(container.names.get(position)) else { return Ok(()) };
@@ -114,26 +135,32 @@ async fn container_at(shared: &Shared, ip: IpAddr) -> Option<Arc<Registration>> 
 /// Serves the forwarder of another agent.
 pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr) {
     let (Some(config), Ok(socket)) = (shared.config(), Socket::new(stream)) else { return };
-    let Some((mut stream, key, request)) = identify(shared, source, read_request(&config, &socket)).await
-    else {
-        return;
-    };
+    // Among strangers with many addresses, an agent with two handshakes at once would be the busiest source.
+    let holder = if shared.peers.has_called_from(source) { "agents" } else { "strangers" };
+    let identified = identify(shared, holder, source, read_request(&config, &socket)).await;
+    let Some((mut stream, key, request)) = identified else { return };
+    shared.peers.record_call(source);
     let (key, requires_key) = (key.as_ref().map(|key| &key.0[..]), config.settings.requires_tls);
     let opened = async {
         let permit = admit(shared, &request, key, requires_key)?;
         Ok::<_, String>((permit, open_local(shared, &request).await?))
     };
     let opened = opened.await;
-    let is_admitted = |table: &Table| {
-        let names = request.caller.as_ref().zip(request.target.as_ref());
-        names
-            .is_none_or(|(caller, target)| table.admits(caller, key, &target.service, requires_key).is_some())
+    let routing = |table: &Table| match (&request.caller, &request.target) {
+        (Some(caller), Some(target))
+            if table.admits(caller, key, &target.service, requires_key).is_some() =>
+        {
+            Routing::Complete
+        }
+        (_, Some(target)) if table.instance(target).is_none() => Routing::LocalEnded,
+        (Some(_), _) => Routing::RemoteMissing,
+        (None, _) => Routing::Complete,
     };
     let reply = ConnectReply { error: opened.as_ref().err().cloned().unwrap_or_default() };
     match (write_frame(&mut stream, &reply).await, opened) {
         (Ok(()), Ok((permit, server))) => tokio::select! {
-            _ = permit.run(copy_both(End { stream, socket }, server.into())) => {}
-            () = revocation(shared, is_admitted) => {}
+            _ = permit.run(copy_both(End { stream, socket: socket.clone() }, server.clone().into())) => {}
+            () = revocation(shared, &server, &socket, routing) => {}
         },
         // A reset could overtake the reply.
         _ => drop(stream.shutdown().await),
@@ -180,38 +207,34 @@ fn admit<'a>(
     }
 }
 
-/// Completes after the second failed check in a row. An instance that has just ended may still have data on the way.
-async fn revocation(shared: &Shared, is_allowed: impl Fn(&Table) -> bool) {
-    let mut failed_checks = 0;
-    while failed_checks < 2 {
-        sleep(RECHECK_INTERVAL).await;
-        failed_checks = if is_allowed(&shared.table()) { 0 } else { failed_checks + 1 };
-    }
+/// A connection to an instance.
+struct Opened {
+    server: End,
+    target: InstanceName,
+    is_local: bool,
 }
 
 /// Connects to an instance of the service that the caller knows as `host`, or else to one with the published port.
-async fn open(
-    shared: &Shared,
-    mut request: ConnectRequest,
-    host: Option<&str>,
-) -> Result<(End, InstanceName), String> {
+async fn open(shared: &Shared, mut request: ConnectRequest, host: Option<&str>) -> Result<Opened, String> {
     let (deadline, mut pause) = (Instant::now() + INSTANCE_WITHIN, PAUSES.0);
     let (mut error, mut is_retry) = ("no instance runs".to_owned(), false);
     loop {
         let table = shared.table();
         for (name, instance) in candidates(shared, &table, &request, host) {
             request.target = Some(name.clone());
-            if std::mem::replace(&mut is_retry, true) && !shared.refusals.take_turn(&request) {
+            if std::mem::replace(&mut is_retry, true) && !shared.refusals.take_turn(&request, Instant::now())
+            {
                 continue;
             }
-            let opened = if table.is_local(&instance) {
+            let is_local = table.is_local(&instance);
+            let opened = if is_local {
                 open_local(shared, &request).await.map(End::from)
             } else {
                 Box::pin(peers::connect(shared, &instance, &request)).await
             };
-            shared.refusals.record(&request, opened.is_ok());
+            shared.refusals.record(&request, opened.is_ok(), Instant::now());
             match opened {
-                Ok(server) => return Ok((server, name)),
+                Ok(server) => return Ok(Opened { server, target: name, is_local }),
                 Err(failure) if Instant::now() >= deadline => return Err(failure),
                 Err(failure) => error = failure,
             }

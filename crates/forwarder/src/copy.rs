@@ -3,7 +3,10 @@
 use std::{
     io::{self, IoSlice},
     pin::{Pin, pin},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -40,6 +43,7 @@ pub(crate) struct Socket {
     stream: Arc<TcpStream>,
     /// Linux reports a reset only once. If a write gets it, a later read sees an ordinary end of the stream.
     write_error: Arc<OnceLock<io::ErrorKind>>,
+    received: Arc<AtomicU64>,
     /// See [`Socket::closing_last`].
     closes_last: bool,
 }
@@ -51,13 +55,23 @@ impl Socket {
         sockopt::set_socket_keepalive(&stream, true)?;
         sockopt::set_tcp_keepidle(&stream, KEEP_ALIVE.0)?;
         sockopt::set_tcp_keepintvl(&stream, KEEP_ALIVE.1)?;
-        Ok(Self { stream: Arc::new(stream), write_error: Arc::default(), closes_last: false })
+        Ok(Self {
+            stream: Arc::new(stream),
+            write_error: Arc::default(),
+            received: Arc::default(),
+            closes_last: false,
+        })
     }
 
     /// Sends no FIN before the other side has, because TLS marks the end of the stream. The side that closes first keeps its
     /// port for a minute, which would limit all connections from one agent to another to about 470 per second.
     pub(crate) fn closing_last(self) -> Self {
         Self { closes_last: true, ..self }
+    }
+
+    /// The number of bytes that were read so far.
+    pub(crate) fn received(&self) -> u64 {
+        self.received.load(Relaxed)
     }
 
     /// Returns true if the other side reads more slowly than data arrives for it.
@@ -122,7 +136,10 @@ impl AsyncRead for Socket {
         self.poll_io(cx, TcpStream::poll_read_ready, |stream| {
             match (stream.try_read_buf(buffer)?, self.write_error.get()) {
                 (0, Some(kind)) => Err((*kind).into()),
-                _ => Ok(()),
+                (length, _) => {
+                    self.received.fetch_add(length as u64, Relaxed);
+                    Ok(())
+                }
             }
         })
     }

@@ -28,6 +28,7 @@ mod peers;
 mod process;
 mod redirect;
 mod refusals;
+mod revocation;
 mod shared;
 
 use std::{
@@ -37,7 +38,7 @@ use std::{
     process::ExitCode,
 };
 
-pub use process::serve;
+pub use process::{clean_up, serve};
 pub use redirect::names_unavailable;
 
 /// The hidden subcommand that runs a forwarder. Its standard input is the listener from [`control::listen`].

@@ -3,9 +3,11 @@
 //! Each peer is probed when it appears in the table, so that operators learn of a firewall before a client does.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     convert::Infallible,
+    hash::{BuildHasher, RandomState},
     io,
+    net::IpAddr,
     time::Duration,
 };
 
@@ -34,14 +36,22 @@ const READ_BUFFER_BYTES: usize = 32 << 10;
 /// Interval between two rounds of probes, and the maximum number of probes in each.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const PROBES_MAX: usize = 16;
+/// Longest pause between two probes of a peer that fails. All agents probe it, and it may only be overloaded.
+const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Time after which a peer that has answered is probed again.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(600);
 /// Time for which a peer must fail until it is reported. The leader notices a dead agent earlier.
 const REPORT_AFTER: Duration = Duration::from_secs(15);
+/// Maximum number of remembered addresses of calling agents. With more, all are forgotten.
+const CALLERS_MAX: usize = 20_000;
 
-/// The last result for each agent, by its id.
 #[derive(Default)]
-pub(crate) struct Peers(Mutex<HashMap<String, Contact>>);
+pub(crate) struct Peers {
+    /// The last result for each agent, by its id.
+    contacts: Mutex<HashMap<String, Contact>>,
+    /// The addresses from which agents have connected.
+    callers: Mutex<HashSet<IpAddr>>,
+}
 
 struct Contact {
     at: Instant,
@@ -49,9 +59,29 @@ struct Contact {
     failure: Option<(Instant, String)>,
 }
 
+impl Contact {
+    /// The time of the next probe. A failing peer gets a pause as long as it has failed so far.
+    fn next_probe(&self) -> Instant {
+        self.at
+            + self.failure.as_ref().map_or(ANSWER_LIFETIME, |(since, _)| (self.at - *since).min(BACKOFF_MAX))
+    }
+}
+
 impl Peers {
     pub(crate) fn is_down(&self, agent: &str) -> bool {
-        self.0.lock().get(agent).is_some_and(|contact| contact.failure.is_some())
+        self.contacts.lock().get(agent).is_some_and(|contact| contact.failure.is_some())
+    }
+
+    pub(crate) fn has_called_from(&self, address: IpAddr) -> bool {
+        self.callers.lock().contains(&address)
+    }
+
+    pub(crate) fn record_call(&self, address: IpAddr) {
+        let mut callers = self.callers.lock();
+        if callers.len() >= CALLERS_MAX {
+            callers.clear();
+        }
+        callers.insert(address);
     }
 
     /// Describes the peers that have failed for long.
@@ -60,11 +90,11 @@ impl Peers {
             let (since, error) = contact.failure.as_ref()?;
             (contact.at - *since >= REPORT_AFTER).then(|| (agent.clone(), error.clone()))
         };
-        self.0.lock().iter().filter_map(fault).collect()
+        self.contacts.lock().iter().filter_map(fault).collect()
     }
 
     fn record(&self, agent: &str, error: Option<String>) {
-        let (mut contacts, at) = (self.0.lock(), Instant::now());
+        let (mut contacts, at) = (self.contacts.lock(), Instant::now());
         let since =
             contacts.get(agent).and_then(|contact| contact.failure.as_ref()).map_or(at, |(since, _)| *since);
         contacts.insert(agent.to_owned(), Contact { at, failure: error.map(|error| (since, error)) });
@@ -138,16 +168,32 @@ pub(crate) async fn probe(shared: &Shared) -> Infallible {
             instances.filter(|instance| instance.state() != State::Caller && !table.is_local(instance));
         let by_agent: BTreeMap<_, _> = remote.map(|instance| (instance.agent.as_str(), instance)).collect();
         let mut due = {
-            let mut contacts = shared.peers.0.lock();
+            let mut contacts = shared.peers.contacts.lock();
             contacts.retain(|agent, _| by_agent.contains_key(agent.as_str()));
-            let is_fresh =
-                |contact: &Contact| contact.failure.is_none() && contact.at.elapsed() < ANSWER_LIFETIME;
+            let is_fresh = |contact: &Contact| contact.next_probe() > Instant::now();
             let due = by_agent.iter().filter(|(agent, _)| !contacts.get(**agent).is_some_and(is_fresh));
             Vec::from_iter(
                 due.map(|(agent, instance)| (contacts.get(*agent).map(|contact| contact.at), *instance)),
             )
         };
-        due.sort_by_key(|(at, _)| *at);
+        // In a fixed order, all agents would probe the same new peer at the same time.
+        let random = RandomState::new();
+        due.sort_by_cached_key(|(at, instance)| (*at, random.hash_one(&instance.agent)));
         join_all(due.iter().take(PROBES_MAX).map(|(_, instance)| connect(shared, instance, &request))).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_between_probes_grows_while_a_peer_fails() {
+        let pause_after = |seconds: Option<u64>| {
+            let since = Instant::now();
+            let at = since + Duration::from_secs(seconds.unwrap_or_default());
+            (Contact { at, failure: seconds.map(|_| (since, String::new())) }.next_probe() - at).as_secs()
+        };
+        assert_eq!([Some(0), Some(4), Some(3600), None].map(pause_after), [0, 4, 15, 600]);
     }
 }

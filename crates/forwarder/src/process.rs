@@ -24,12 +24,13 @@ use crate::{
     listeners::{ACCEPT_PAUSE, keep_names, keep_ports},
     peers,
     redirect::Redirect,
+    revocation::DELIVER_WITHIN,
     shared::{Config, Shared},
 };
 
 /// Interval between two statuses for the agent, and between two checks of the work directory.
 const TICK: Duration = Duration::from_secs(1);
-/// Time for which connections may continue after the last route is gone.
+/// Time for which connections may continue after the agent has left the cluster.
 const DRAIN_WITHIN: Duration = Duration::from_secs(10);
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 /// Time for which a new forwarder waits for its agent.
@@ -56,12 +57,18 @@ pub async fn serve(
         never = keep_names(&shared) => match never {},
         never = peers::probe(&shared) => match never {},
     }
-    // The agent starts no successor while the listener is open. Without `nft`, there is no rule.
-    if let Some(config) = shared.config() {
-        let _ = Redirect::new(config.settings.owner).remove().await;
-    }
-    let _ = tokio::fs::remove_file(socket).await;
+    // The agent starts no successor while the listener is open.
+    clean_up(work_dir, shared.config().map(|config| config.settings.owner)).await;
     Ok(())
+}
+
+/// Removes the socket of a forwarder that has ended, and its rule if the `owner` of its settings is known.
+pub async fn clean_up(work_dir: &Path, owner: Option<u64>) {
+    // Without `nft`, there is no rule.
+    if let Some(owner) = owner {
+        let _ = Redirect::new(owner).remove().await;
+    }
+    let _ = tokio::fs::remove_file(socket_path(work_dir)).await;
 }
 
 /// Completes when the table is empty, and the connections have ended or had their time.
@@ -75,7 +82,12 @@ async fn drained(shared: &Shared) {
                 sleep(DRAIN_POLL).await;
             }
         };
-        let _ = timeout(DRAIN_WITHIN, idle).await;
+        // Only the table of an agent that leaves has no owner.
+        let has_left = tables.borrow().as_ref().is_some_and(|table| table.agent.is_empty());
+        tokio::select! {
+            _ = timeout(if has_left { DRAIN_WITHIN } else { DELIVER_WITHIN }, idle) => {}
+            _ = tables.changed() => continue,
+        }
         if is_empty(&tables.borrow()) {
             return;
         }

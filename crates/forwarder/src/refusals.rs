@@ -14,36 +14,77 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which an instance that nobody tries is forgotten.
 const LIFETIME: Duration = Duration::from_secs(10);
 
+/// Number of ports of one instance for which a caller has turns of their own. All further ports share theirs.
+const PORTS_MAX: usize = 8;
+
 /// The task of the target, and the calling service or else the published port. One caller's refusals delay no other caller.
 type Key = (String, Result<String, u32>);
+/// The time of the last attempt at each port that has refused, and has accepted nothing since. `None` is for all further ports.
+type Attempts = HashMap<Option<u32>, Instant>;
 
-/// The time of the last attempt at each instance that has refused, and has accepted nothing since.
 #[derive(Default)]
-pub(crate) struct Refusals(Mutex<HashMap<Key, Instant>>);
+pub(crate) struct Refusals(Mutex<HashMap<Key, Attempts>>);
 
 fn key(request: &ConnectRequest) -> Key {
     let task = request.target.as_ref().map(|target| target.task.clone()).unwrap_or_default();
     (task, request.caller.as_ref().map(|caller| caller.service.clone()).ok_or(request.port))
 }
 
+fn port_key(attempts: &Attempts, port: u32) -> Option<u32> {
+    Some(port).filter(|port| attempts.len() < PORTS_MAX || attempts.contains_key(&Some(*port)))
+}
+
 impl Refusals {
     /// Returns true if the request may be repeated now, and counts that as an attempt.
-    pub(crate) fn take_turn(&self, request: &ConnectRequest) -> bool {
-        let mut attempts = self.0.lock();
-        let Some(last) = attempts.get_mut(&key(request)) else { return true };
-        let is_due = last.elapsed() >= RETRY_INTERVAL;
+    pub(crate) fn take_turn(&self, request: &ConnectRequest, now: Instant) -> bool {
+        let mut all = self.0.lock();
+        let last = all
+            .get_mut(&key(request))
+            .and_then(|attempts| attempts.get_mut(&port_key(attempts, request.port)));
+        let Some(last) = last else { return true };
+        let is_due = now - *last >= RETRY_INTERVAL;
         if is_due {
-            *last = Instant::now();
+            *last = now;
         }
         is_due
     }
 
-    pub(crate) fn record(&self, request: &ConnectRequest, is_accepted: bool) {
-        let mut attempts = self.0.lock();
+    pub(crate) fn record(&self, request: &ConnectRequest, is_accepted: bool, now: Instant) {
+        let mut all = self.0.lock();
         if is_accepted {
-            attempts.remove(&key(request));
-        } else if attempts.insert(key(request), Instant::now()).is_none() {
-            attempts.retain(|_, last| last.elapsed() < LIFETIME);
+            if let Some(attempts) = all.get_mut(&key(request)) {
+                attempts.remove(&Some(request.port));
+            }
+            return;
         }
+        let attempts = all.entry(key(request)).or_default();
+        if attempts.insert(port_key(attempts, request.port), now).is_none() {
+            all.retain(|_, attempts| {
+                attempts.retain(|_, last| now - *last < LIFETIME);
+                !attempts.is_empty()
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::forwarder::InstanceName;
+
+    use super::*;
+
+    #[test]
+    fn a_closed_port_takes_no_turns_from_an_open_one_but_many_ports_share_theirs() {
+        let request =
+            |port| ConnectRequest { caller: Some(InstanceName::default()), port, ..Default::default() };
+        let (refusals, now) = (Refusals::default(), Instant::now());
+        refusals.record(&request(1), false, now);
+        assert_eq!([1, 5432].map(|port| refusals.take_turn(&request(port), now)), [false, true]);
+
+        (2..100).for_each(|port| refusals.record(&request(port), false, now));
+        assert_eq!(
+            (1..100).filter(|port| refusals.take_turn(&request(*port), now + RETRY_INTERVAL)).count(),
+            PORTS_MAX + 1
+        );
     }
 }

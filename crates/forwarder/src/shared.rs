@@ -21,7 +21,7 @@ use crate::{budget::Budget, containers::Containers, peers::Peers, refusals::Refu
 
 /// Maximum number of connections to published ports, and of all others.
 const CONNECTIONS_MAX: u64 = 5000;
-/// The budget for connections whose sender is unknown. As its only holder, they get three quarters: 510.
+/// The budget for connections whose sender is unknown. Strangers alone get three quarters: 510.
 const UNIDENTIFIED_MAX: u64 = 680;
 /// Maximum number of different failures that wait for the agent's log.
 const FAILURES_MAX: usize = 10;

@@ -4,7 +4,7 @@
 
 use std::{
     io::{self, ErrorKind},
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     time::Duration,
 };
 
@@ -19,7 +19,7 @@ use prost::Message;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream, UnixStream},
+    net::{TcpListener, TcpSocket, TcpStream, UnixStream},
     task::JoinHandle,
     time::timeout,
 };
@@ -104,7 +104,7 @@ impl Agent {
         let update = TableUpdate {
             agent: self.id.into(),
             services: [(format!("shop/{name}"), update)].into(),
-            removed: Vec::new(),
+            ..TableUpdate::default()
         };
         send(&mut self.control, Kind::Update(update)).await.unwrap();
         drop(connect(self.address).await);
@@ -385,6 +385,25 @@ async fn a_slow_client_gets_all_data_of_an_instance_that_has_ended() {
 }
 
 #[tokio::test]
+async fn a_slow_instance_gets_all_data_of_a_caller_that_has_ended() {
+    let (listener, address) = server().await;
+    let [web, mut db, _] = internal(address).await;
+    // The first connection has only waited for the routes.
+    drop(accept(&listener).await);
+    let (mut caller, mut server) = (web.call(&db, TARGET).await.unwrap(), accept(&listener).await);
+    db.route("web", Service { is_caller: true, ..Service::default() }, &[]).await;
+    let data = vec![0; 16 << 20];
+    let send = async { caller.write_all(&data).await.and(caller.shutdown().await) };
+    let receive = async {
+        for _ in 0..13 {
+            read_frame::<Status>(&mut db.control, FRAME_BYTES_MAX).await.unwrap();
+        }
+        read_to_end(&mut server).await.map(|data| data.len())
+    };
+    assert_eq!(tokio::join!(send, receive).1, Ok(data.len()));
+}
+
+#[tokio::test]
 async fn an_agent_that_has_missed_a_rotation_of_the_ca_still_connects_in_both_directions() {
     let (listener, address) = server().await;
     for is_caller_away in [false, true] {
@@ -406,13 +425,23 @@ async fn an_agent_that_has_missed_a_rotation_of_the_ca_still_connects_in_both_di
 async fn strangers_cannot_keep_an_agent_out() {
     let (_listener, address) = server().await;
     let [web, db, _] = internal(address).await;
-    let (mut first, mut strangers) = (connect(db.address).await, Vec::new());
-    for _ in 0..520 {
-        strangers.extend(TcpStream::connect(db.address).await);
+    let from = async |number: u16| {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((Ipv4Addr::from_bits(0x7f01_0000 + u32::from(number)), 0).into())?;
+        socket.connect(db.address).await
+    };
+    // Two unfinished handshakes make the agent the source with the most.
+    let began = std::time::Instant::now();
+    let slow = [connect(db.address).await, connect(db.address).await];
+    let (mut first, mut strangers) = (from(0).await.unwrap(), Vec::new());
+    for number in 1..520 {
+        strangers.extend(from(number).await);
         strangers
             .retain(|it| it.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
     }
     assert!(timeout(Duration::from_secs(5), first.read_u8()).await.is_ok(), "the oldest one has made room");
+    let are_open = slow.iter().all(|stream| stream.peer_addr().is_ok());
+    assert!(are_open || began.elapsed() >= Duration::from_secs(10), "only their deadline ends them");
     assert!(web.call(&db, TARGET).await.is_ok());
 }
 

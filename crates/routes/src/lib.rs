@@ -9,10 +9,13 @@
 //! - No I/O, no clock, no randomness.
 //! - A clone is cheap, and the cost of a difference between related tables grows only with its size.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use imbl::{OrdMap, ordmap::DiffItem};
-use mesarch_proto::forwarder::{Instance, InstanceName, Service, ServiceUpdate, TableUpdate};
+use mesarch_proto::forwarder::{Instance, InstanceName, KeptServices, Service, ServiceUpdate, TableUpdate};
 
 /// The routes of one agent.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -98,6 +101,7 @@ impl Table {
             agent: self.agent.to_string(),
             services: changed.map(|(name, route)| (name.to_string(), route.changes_since(None))).collect(),
             removed: digests.keys().filter(|name| self.route(name).is_none()).cloned().collect(),
+            kept: None,
         }
     }
 
@@ -118,6 +122,25 @@ impl Table {
             }
             let service = update.service.unwrap_or_default();
             self.services.insert(name.into(), Arc::new(Route { service, instances }));
+        }
+        if let Some(kept) = update.kept {
+            self.remove_ended_instances(&kept);
+        }
+    }
+
+    fn remove_ended_instances(&mut self, kept: &KeptServices) {
+        let running = BTreeSet::from_iter(&kept.tasks);
+        for name in &kept.services {
+            let Some(mut route) = self.route(name).cloned() else { continue };
+            for (task, instance) in route.instances.clone() {
+                if self.is_local(&instance)
+                    && !running.contains(&format!("{}/{task}", route.service.framework))
+                {
+                    route.instances.remove(&task);
+                    route.service.digest = route.service.digest.wrapping_add(1);
+                }
+            }
+            self.services.insert(name.as_str().into(), Arc::new(route));
         }
     }
 

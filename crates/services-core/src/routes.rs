@@ -16,7 +16,7 @@ use mesarch_state::{
     State,
     model::stack::{Instance, PRINCIPAL_PREFIX, Pause, ServiceSpec, Stack},
 };
-use mesarch_types::{TaskId, TaskState};
+use mesarch_types::{AgentId, TaskId, TaskState};
 use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -143,13 +143,15 @@ fn instance(
 
 /// Computes the updates for one agent.
 ///
-/// After a restore, the agent may have routes to instances that are newer than the backup. These routes stay as they are until a
-/// deploy adopts the instances, or they end.
+/// After a restore, the agent may have routes to instances that are newer than the backup. It keeps these routes until a deploy
+/// adopts the instances, or they end.
 #[derive(Debug)]
 pub struct RouteFeed {
     /// The agent's table without the services in `newer`.
     sent: Table,
-    newer: BTreeSet<String>,
+    /// For each of these services, true if the state has known its stack.
+    newer: BTreeMap<String, bool>,
+    sent_kept: Option<pb::KeptServices>,
 }
 
 impl RouteFeed {
@@ -159,48 +161,76 @@ impl RouteFeed {
         mut table: Table,
         mut digests: BTreeMap<String, u64>,
     ) -> (Self, pb::TableUpdate) {
-        let newer = newer_than_backup(state, digests.keys());
-        for name in &newer {
+        let newer = newer_than_backup(state, digests.keys().map(|name| (name, false)));
+        for name in newer.keys() {
             table.services.remove(name.as_str());
             digests.remove(name);
         }
         let update = table.changes_since_digests(&digests);
-        (Self { sent: table, newer }, update)
+        let mut feed = Self { sent: table, newer, sent_kept: None };
+        let kept = feed.changed_kept(state);
+        (feed, pb::TableUpdate { kept, ..update })
     }
 
     /// Returns the update that brings the agent to `table`.
     pub fn next(&mut self, state: &State, mut table: Table) -> pb::TableUpdate {
-        let newer = newer_than_backup(state, &self.newer);
-        newer.iter().for_each(|name| drop(table.services.remove(name.as_str())));
+        let newer = newer_than_backup(state, self.newer.iter().map(|(name, was_known)| (name, *was_known)));
+        newer.keys().for_each(|name| drop(table.services.remove(name.as_str())));
         let mut update = table.changes_since(&self.sent);
-        update
-            .removed
-            .extend(self.newer.difference(&newer).filter(|name| table.route(name).is_none()).cloned());
-        *self = Self { sent: table, newer };
-        update
+        let released = self.newer.keys().filter(|name| !newer.contains_key(*name));
+        update.removed.extend(released.filter(|name| table.route(name).is_none()).cloned());
+        (self.sent, self.newer) = (table, newer);
+        pb::TableUpdate { kept: self.changed_kept(state), ..update }
     }
 
     /// Returns true if [`next`](Self::next) may have an update although the table has not changed.
     pub fn is_waiting(&self) -> bool {
         !self.newer.is_empty()
     }
+
+    /// Returns the services that the agent keeps, with its tasks, unless it has got them already.
+    fn changed_kept(&mut self, state: &State) -> Option<pb::KeptServices> {
+        let agent = state.agent(&AgentId::from(&*self.sent.agent));
+        let agent = agent.filter(|agent| self.is_waiting() && !state.is_unheard(agent))?;
+        let tasks = agent.tasks.iter().filter_map(|(framework, id)| state.task(framework, id));
+        let running = tasks.filter(|task| !task.state.is_terminal());
+        let kept = Some(pb::KeptServices {
+            services: self.newer.keys().cloned().collect(),
+            tasks: running.map(|task| format!("{}/{}", task.framework, task.spec.id)).collect(),
+        });
+        let earlier = std::mem::replace(&mut self.sent_kept, kept.clone());
+        kept.filter(|kept| earlier.as_ref() != Some(kept))
+    }
 }
 
-/// Returns those of the services, named `STACK/SERVICE`, for whose instances a restored state has no definition.
-fn newer_than_backup<'a>(state: &State, services: impl IntoIterator<Item = &'a String>) -> BTreeSet<String> {
+/// Returns those of the services, named `STACK/SERVICE`, for whose instances a restored state may have no definition. Each has a
+/// flag that is true if the state knows its stack, or has known it.
+fn newer_than_backup<'a>(
+    state: &State,
+    services: impl Iterator<Item = (&'a String, bool)>,
+) -> BTreeMap<String, bool> {
     let orphans = LazyCell::new(|| {
         let frameworks = state.frameworks().filter(|framework| !framework.is_built_in());
         let names = frameworks.filter_map(|it| it.spec.principal.as_deref()?.strip_prefix(PRINCIPAL_PREFIX));
         BTreeSet::from_iter(names.filter(|name| state.orphaned_stack(name).is_some()))
     });
-    let is_newer = |name: &&String| {
+    // An agent that has not returned may run an instance of any service.
+    let lacks_agent = LazyCell::new(|| state.agents().any(|agent| state.is_unheard(agent)));
+    let with_flag = |(name, was_known): (&String, bool)| {
         let (stack, service) = name.split_once('/').unwrap_or_default();
-        let Some(stack) = state.stack(stack) else { return orphans.contains(stack) };
         let is_unknown = |instance: &Arc<Instance>| instance.revision.is_none();
-        stack.pause == Some(Pause::Restore)
-            && stack.services.get(service).is_none_or(|known| known.instances.values().any(is_unknown))
+        let (is_newer, is_known) = match state.stack(stack) {
+            Some(stack) if stack.pause == Some(Pause::Restore) => {
+                let known = stack.services.get(service);
+                (known.is_none_or(|known| known.instances.values().any(is_unknown)) || *lacks_agent, true)
+            }
+            Some(_) => (false, true),
+            None if orphans.contains(stack) => (true, true),
+            None => (!was_known && *lacks_agent, false),
+        };
+        is_newer.then(|| (name.clone(), is_known))
     };
-    services.into_iter().filter(is_newer).cloned().collect()
+    services.filter_map(with_flag).collect()
 }
 
 /// The agents whose tables may have changed.

@@ -178,6 +178,7 @@ impl Supervisor {
 
 /// Makes the forwarder exit, because its agent leaves the cluster.
 pub(crate) async fn stop(work_dir: &Path, settings: Settings) {
+    let owner = settings.owner;
     let stopped = async {
         let mut stream = control::connect(work_dir).await?;
         send(&mut stream, Kind::Settings(settings)).await?;
@@ -185,5 +186,23 @@ pub(crate) async fn stop(work_dir: &Path, settings: Settings) {
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
     // Usually none runs. One that misses this exits after the recovery timeout.
-    let _ = timeout(STOP_WITHIN, stopped).await;
+    if let Ok(Err(error)) = timeout(STOP_WITHIN, stopped).await
+        && error.kind() == ErrorKind::ConnectionRefused
+    {
+        mesarch_forwarder::clean_up(work_dir, Some(owner)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_agent_that_leaves_removes_what_a_crashed_forwarder_has_left() {
+        let dir = tempfile::tempdir().unwrap();
+        // A file refuses connections like a closed socket, and no child of another test can inherit it.
+        std::fs::write(control::socket_path(dir.path()), "").unwrap();
+        stop(dir.path(), Settings::default()).await;
+        assert!(!control::socket_path(dir.path()).exists());
+    }
 }

@@ -9,7 +9,7 @@ use mesarch_state::{Command, Outcome, command::StackChange, model::stack::Revisi
 use serde_json::{Value, json};
 
 use crate::{
-    agents::restore,
+    agents::restore_without_agents,
     cluster::{Cluster, SHOP, global, in_docker, info, job, service, web},
 };
 
@@ -112,11 +112,15 @@ fn routes_that_are_newer_than_a_backup_stay_until_a_deploy() {
     let newest = [published(service("web", "v2", 2), 80, 3000), published(service("db", "v1", 1), 81, 5432)];
     present.deploy(&newest).run(60);
     for backup in [without_stack, with_v1] {
-        let (mut cluster, mut of_agent) = (restore(backup, &present), table(&present));
+        let (mut cluster, mut of_agent) = (restore_without_agents(backup, &present), table(&present));
         let (mut feed, first) = RouteFeed::start(cluster.state(), table(&cluster), of_agent.digests());
         of_agent.apply(first);
-        of_agent.apply(feed.next(cluster.state(), table(&cluster)));
-        assert_eq!(of_agent.services, table(&present).services);
+        // The masters learn of the newer instances only when their agents return.
+        for agent in &present.agents {
+            cluster.attach(agent, present.inventory(agent));
+            of_agent.apply(feed.next(cluster.state(), table(&cluster)));
+            assert_eq!(of_agent.services, table(&present).services);
+        }
         assert!(feed.is_waiting());
 
         cluster.deploy(&newest[..1]).run(60);
@@ -124,6 +128,34 @@ fn routes_that_are_newer_than_a_backup_stay_until_a_deploy() {
         assert_eq!(of_agent.services, table(&cluster).services);
         assert!(!feed.is_waiting());
     }
+}
+
+#[test]
+fn kept_routes_end_with_their_instances_and_their_stack_although_an_agent_is_missing() {
+    let mut present = Cluster::new(1);
+    present.deploy(&[published(service("web", "v1", 2), 80, 3000)]).run(60);
+    present.add_agent();
+    let (own, mut router) = (present.agents[0].clone(), Router::default());
+    router.refresh(&present);
+    let mut of_agent = router.index.table(own.as_str());
+
+    let mut cluster = restore_without_agents(present.clone(), &present);
+    let (mut feed, first) = RouteFeed::start(cluster.state(), of_agent.clone(), of_agent.digests());
+    of_agent.apply(first);
+    let mut instances = |cluster: &Cluster| {
+        router.refresh(cluster);
+        let earlier = of_agent.clone();
+        of_agent.apply(feed.next(cluster.state(), router.index.table(own.as_str())));
+        // The forwarder gets only the difference.
+        let mut of_forwarder = earlier.clone();
+        of_forwarder.apply(of_agent.changes_since(&earlier));
+        of_forwarder.route("shop/web").map(|route| route.instances.len())
+    };
+    cluster.attach(&own, present.inventory(&own));
+    assert_eq!(instances(&cluster), Some(2));
+    assert_eq!(instances(cluster.crash("web.1")), Some(1));
+    cluster.change(StackChange::Remove).run(60);
+    assert_eq!(instances(&cluster), None);
 }
 
 #[test]

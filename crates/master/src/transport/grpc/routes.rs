@@ -97,7 +97,7 @@ impl Watch {
             }
             let table = self.leader.router.table(&self.agent).await;
             let update = self.feed.next(&self.server.newest().state, table);
-            if !update.services.is_empty() || !update.removed.is_empty() {
+            if !update.services.is_empty() || !update.removed.is_empty() || update.kept.is_some() {
                 return Some((update.encode_to_vec().into(), self));
             }
         }
