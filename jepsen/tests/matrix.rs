@@ -1,6 +1,6 @@
 //! Runs the chaos suite: short runs for most workloads, and ignored runs for all other faults.
 //!
-//! `cargo xtask verify --full` includes the ignored runs. `ops/chaos.md` describes runs that take hours.
+//! `cargo xtask verify --full` includes the ignored runs. `ops/docs/how-to/chaos.md` describes runs that take hours.
 
 use std::process::Command;
 

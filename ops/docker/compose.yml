@@ -1,4 +1,4 @@
-# A cluster on one machine, to try Mesarch with its alerts and dashboards. ops/docs/docker.md has the commands.
+# A cluster on one machine, to try Mesarch with its alerts and dashboards. ops/docs/how-to/docker.md has the commands.
 # It has no security, so its ports are published on loopback only.
 
 x-node: &node

@@ -30,7 +30,7 @@ install_files() {
   gzip --best --no-name "$share"/man/man1/*
   cp -r "$source"/{grafana,ops/prometheus,ops/package/mesarch.toml} "$share/mesarch"
   rm "$share/mesarch/prometheus/alerts_test.yml"
-  cp -r "$source"/ops/{docs,images,*.md} "$share/doc/mesarch/ops"
+  cp -r "$source"/ops/{docs,images} "$share/doc/mesarch/ops"
   cp "$source/README.md" "$share/doc/mesarch"
   ln -s ../../mesarch/grafana "$share/doc/mesarch"
   ln -s ../../../mesarch/prometheus "$share/doc/mesarch/ops"

@@ -18,7 +18,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'Prometheus knows no master of {{ or $labels.job "Mesarch" }}'
-          runbook: ops/docs/alerts.md#mesarchnotdiscovered
+          runbook: ops/docs/reference/alerts.md#mesarchnotdiscovered
 
       - alert: MesarchNoLeader
         expr: count by (job) (up{mesarch_component="master"}) unless on (job) mesarch_master_leading == 1
@@ -26,7 +26,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'No master of {{ $labels.job }} leads'
-          runbook: ops/docs/alerts.md#mesarchnoleader
+          runbook: ops/docs/reference/alerts.md#mesarchnoleader
 
       - alert: MesarchQuorumAtRisk
         expr: |
@@ -36,7 +36,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.job }} loses its quorum with the next master'
-          runbook: ops/docs/alerts.md#mesarchquorumatrisk
+          runbook: ops/docs/reference/alerts.md#mesarchquorumatrisk
 
       - alert: MesarchMasterDown
         expr: up{mesarch_component="master"} == 0
@@ -44,7 +44,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The master {{ $labels.instance }} does not answer Prometheus'
-          runbook: ops/docs/alerts.md#mesarchmasterdown
+          runbook: ops/docs/reference/alerts.md#mesarchmasterdown
 
       - alert: MesarchMasterUnhealthy
         expr: last_over_time(job_node:mesarch_raft_member_healthy:min[1m]) == 0
@@ -52,7 +52,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Master {{ $labels.node }} of {{ $labels.job }} is silent, lags behind the leader, or has a disk that hangs'
-          runbook: ops/docs/alerts.md#mesarchmasterunhealthy
+          runbook: ops/docs/reference/alerts.md#mesarchmasterunhealthy
 
       - alert: MesarchMasterFull
         expr: mesarch_raft_full == 1
@@ -60,7 +60,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'The master {{ $labels.instance }} lacks disk space, memory or file descriptors'
-          runbook: ops/docs/alerts.md#mesarchmasterfull
+          runbook: ops/docs/reference/alerts.md#mesarchmasterfull
 
       - alert: MesarchMasterDiskLow
         expr: mesarch_disk_free_bytes{mesarch_component="master"} / mesarch_disk_size_bytes < 0.15
@@ -68,21 +68,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The master {{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left'
-          runbook: ops/docs/alerts.md#mesarchmasterdisklow
+          runbook: ops/docs/reference/alerts.md#mesarchmasterdisklow
 
       - alert: MesarchStateDiverged
         expr: sum by (job) (increase(mesarch_state_digest_checks_total{result=~"other_differed|split"}[1h])) > 0
         labels: {severity: critical}
         annotations:
           summary: 'The masters of {{ $labels.job }} have different states'
-          runbook: ops/docs/alerts.md#mesarchstatediverged
+          runbook: ops/docs/reference/alerts.md#mesarchstatediverged
 
       - alert: MesarchLeaderChanges
         expr: sum by (job) (increase(mesarch_master_terms_begun_total[15m])) >= 5
         labels: {severity: warning}
         annotations:
           summary: 'The leader of {{ $labels.job }} has changed {{ $value | printf "%.0f" }} times in 15 minutes'
-          runbook: ops/docs/alerts.md#mesarchleaderchanges
+          runbook: ops/docs/reference/alerts.md#mesarchleaderchanges
 
       - alert: MesarchSlowDisk
         expr: histogram_quantile(0.99, rate(mesarch_raft_log_sync_seconds_bucket[5m])) > 0.5
@@ -90,7 +90,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The master {{ $labels.instance }} needs {{ $value | humanizeDuration }} to sync its log'
-          runbook: ops/docs/alerts.md#mesarchslowdisk
+          runbook: ops/docs/reference/alerts.md#mesarchslowdisk
 
       - alert: MesarchSlowCommits
         expr: histogram_quantile(0.99, sum by (job, le) (rate(mesarch_raft_commit_seconds_bucket[5m]))) > 0.5
@@ -98,7 +98,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Changes in {{ $labels.job }} take {{ $value | humanizeDuration }}'
-          runbook: ops/docs/alerts.md#mesarchslowcommits
+          runbook: ops/docs/reference/alerts.md#mesarchslowcommits
 
       - alert: MesarchCommitsStalled
         expr: min_over_time(mesarch_raft_commands_open[1m]) > 0 and changes(mesarch_raft_applied_index[1m]) == 0 and mesarch_master_leading == 1
@@ -106,7 +106,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'The leader {{ $labels.instance }} commits nothing'
-          runbook: ops/docs/alerts.md#mesarchcommitsstalled
+          runbook: ops/docs/reference/alerts.md#mesarchcommitsstalled
 
       - alert: MesarchCallsRejected
         expr: sum by (job) (rate(mesarch_scheduler_calls_busy_total[5m])) > 0
@@ -114,14 +114,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The leader of {{ $labels.job }} rejects calls'
-          runbook: ops/docs/alerts.md#mesarchcallsrejected
+          runbook: ops/docs/reference/alerts.md#mesarchcallsrejected
 
       - alert: MesarchBackupsStopped
         expr: time() - max by (job) (max_over_time(mesarch_cluster_backup_time_seconds[7d])) > 25 * 3600
         labels: {severity: warning}
         annotations:
           summary: 'The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old'
-          runbook: ops/docs/alerts.md#mesarchbackupsstopped
+          runbook: ops/docs/reference/alerts.md#mesarchbackupsstopped
 
   - name: mesarch-processes
     rules:
@@ -130,7 +130,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes'
-          runbook: ops/docs/alerts.md#mesarchrestarting
+          runbook: ops/docs/reference/alerts.md#mesarchrestarting
 
       - alert: MesarchDescriptorsLow
         expr: mesarch_process_open_fds / mesarch_process_max_fds > 0.8
@@ -138,7 +138,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors'
-          runbook: ops/docs/alerts.md#mesarchdescriptorslow
+          runbook: ops/docs/reference/alerts.md#mesarchdescriptorslow
 
       - alert: MesarchClockSkew
         expr: abs(mesarch_process_time_seconds - timestamp(mesarch_process_time_seconds)) > 10
@@ -146,7 +146,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The clock of {{ $labels.instance }} differs from that of Prometheus by {{ $value | humanizeDuration }}'
-          runbook: ops/docs/alerts.md#mesarchclockskew
+          runbook: ops/docs/reference/alerts.md#mesarchclockskew
 
   - name: mesarch-agents
     rules:
@@ -170,7 +170,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'No agent of {{ $labels.job }} can start tasks'
-          runbook: ops/docs/alerts.md#mesarchnoactiveagents
+          runbook: ops/docs/reference/alerts.md#mesarchnoactiveagents
 
       - alert: MesarchManyAgentsMissing
         expr: |
@@ -180,7 +180,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $value }} agents of {{ $labels.job }} have become disconnected or unreachable'
-          runbook: ops/docs/alerts.md#mesarchmanyagentsmissing
+          runbook: ops/docs/reference/alerts.md#mesarchmanyagentsmissing
 
       - alert: MesarchAgentMissing
         expr: max by (job, agent, hostname) (max_over_time(mesarch_cluster_agent_missing[1m]))
@@ -188,7 +188,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The agent on {{ $labels.hostname }} is disconnected or unreachable'
-          runbook: ops/docs/alerts.md#mesarchagentmissing
+          runbook: ops/docs/reference/alerts.md#mesarchagentmissing
 
       - alert: MesarchDrainStuck
         expr: max by (job) (max_over_time(mesarch_cluster_problems{code="drain_stuck"}[1m])) > 0
@@ -196,7 +196,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A drain in {{ $labels.job }} waits for a framework'
-          runbook: ops/docs/alerts.md#mesarchdrainstuck
+          runbook: ops/docs/reference/alerts.md#mesarchdrainstuck
 
       - alert: MesarchAgentNotScraped
         expr: up{mesarch_component="agent"} == 0 and on (job) max_over_time(mesarch_master_leading[1m]) == 1
@@ -204,7 +204,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The agent {{ $labels.instance }} does not answer Prometheus'
-          runbook: ops/docs/alerts.md#mesarchagentnotscraped
+          runbook: ops/docs/reference/alerts.md#mesarchagentnotscraped
 
       - alert: MesarchAgentStuck
         # The agent soon becomes unreachable, and is then no longer scraped.
@@ -213,7 +213,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The disk of the agent {{ $labels.instance }} hangs'
-          runbook: ops/docs/alerts.md#mesarchagentstuck
+          runbook: ops/docs/reference/alerts.md#mesarchagentstuck
 
       - alert: MesarchAgentRefusesTasks
         expr: mesarch_agent_refuses_launches == 1
@@ -221,7 +221,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The agent {{ $labels.instance }} starts no tasks'
-          runbook: ops/docs/alerts.md#mesarchagentrefusestasks
+          runbook: ops/docs/reference/alerts.md#mesarchagentrefusestasks
 
       - alert: MesarchAgentDiskLow
         expr: mesarch_disk_free_bytes{mesarch_component="agent"} / mesarch_disk_size_bytes < 0.05
@@ -229,7 +229,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The agent {{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left'
-          runbook: ops/docs/alerts.md#mesarchagentdisklow
+          runbook: ops/docs/reference/alerts.md#mesarchagentdisklow
 
       - alert: MesarchAgentFailsTasks
         expr: |
@@ -244,7 +244,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Nearly all tasks fail on the agent {{ $labels.instance }}'
-          runbook: ops/docs/alerts.md#mesarchagentfailstasks
+          runbook: ops/docs/reference/alerts.md#mesarchagentfailstasks
 
   - name: mesarch-work
     rules:
@@ -259,14 +259,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | printf "%.0f" }} tasks of {{ $labels.job }} failed in 10 minutes, over three times as many as usual'
-          runbook: ops/docs/alerts.md#mesarchtasksfailing
+          runbook: ops/docs/reference/alerts.md#mesarchtasksfailing
 
       - alert: MesarchTasksLost
         expr: sum by (job) (increase(mesarch_task_outcomes_total{state=~"TASK_LOST|TASK_GONE|TASK_UNREACHABLE"}[10m])) >= 10
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | printf "%.0f" }} tasks of {{ $labels.job }} were lost in 10 minutes'
-          runbook: ops/docs/alerts.md#mesarchtaskslost
+          runbook: ops/docs/reference/alerts.md#mesarchtaskslost
 
       - alert: MesarchClusterFull
         expr: max by (job, resource) (last_over_time(mesarch_cluster_allocated[1m]) / last_over_time(mesarch_cluster_capacity[1m])) > 0.9
@@ -274,7 +274,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of the {{ $labels.resource }} of {{ $labels.job }} are allocated'
-          runbook: ops/docs/alerts.md#mesarchclusterfull
+          runbook: ops/docs/reference/alerts.md#mesarchclusterfull
 
       - alert: MesarchRoleStarving
         expr: max by (job, role) (max_over_time(mesarch_role_starving_frameworks[1m]))
@@ -282,7 +282,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A framework of the role {{ $labels.role }} gets no offers'
-          runbook: ops/docs/alerts.md#mesarchrolestarving
+          runbook: ops/docs/reference/alerts.md#mesarchrolestarving
 
       - alert: MesarchRoleAtLimit
         expr: |
@@ -293,7 +293,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: 'The role {{ $labels.role }} uses {{ $value | humanizePercentage }} of its limit of {{ $labels.resource }}'
-          runbook: ops/docs/alerts.md#mesarchroleatlimit
+          runbook: ops/docs/reference/alerts.md#mesarchroleatlimit
 
       - alert: MesarchFrameworkMissing
         expr: max by (job, framework, name) (max_over_time(mesarch_cluster_framework_missing[1m]))
@@ -301,7 +301,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The framework {{ $labels.name }} is disconnected'
-          runbook: ops/docs/alerts.md#mesarchframeworkmissing
+          runbook: ops/docs/reference/alerts.md#mesarchframeworkmissing
 
   - name: mesarch-stacks
     rules:
@@ -311,7 +311,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A service of the stack {{ $labels.stack }} lacks instances'
-          runbook: ops/docs/alerts.md#mesarchinstancesmissing
+          runbook: ops/docs/reference/alerts.md#mesarchinstancesmissing
 
       - alert: MesarchRolloutFailed
         expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="rollout_failed"}[1m]))
@@ -319,21 +319,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A rollout of the stack {{ $labels.stack }} has failed'
-          runbook: ops/docs/alerts.md#mesarchrolloutfailed
+          runbook: ops/docs/reference/alerts.md#mesarchrolloutfailed
 
       - alert: MesarchRunFailed
         expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="run_failed"}[1m]))
         labels: {severity: warning}
         annotations:
           summary: 'A job of the stack {{ $labels.stack }} has failed'
-          runbook: ops/docs/alerts.md#mesarchrunfailed
+          runbook: ops/docs/reference/alerts.md#mesarchrunfailed
 
       - alert: MesarchRunMissed
         expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="run_missed"}[1m]))
         labels: {severity: warning}
         annotations:
           summary: 'A job of the stack {{ $labels.stack }} did not start at its scheduled time'
-          runbook: ops/docs/alerts.md#mesarchrunmissed
+          runbook: ops/docs/reference/alerts.md#mesarchrunmissed
 
       - alert: MesarchForwarderFault
         expr: max by (job) (max_over_time(mesarch_cluster_problems{code="forwarder_fault"}[1m])) > 0
@@ -341,7 +341,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Some connections to services in {{ $labels.job }} fail'
-          runbook: ops/docs/alerts.md#mesarchforwarderfault
+          runbook: ops/docs/reference/alerts.md#mesarchforwarderfault
 
       - alert: MesarchStackPaused
         expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="stack_paused"}[1m]))
@@ -349,4 +349,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The stack {{ $labels.stack }} is paused, and replaces no instances'
-          runbook: ops/docs/alerts.md#mesarchstackpaused
+          runbook: ops/docs/reference/alerts.md#mesarchstackpaused

@@ -1,4 +1,4 @@
-# Scrapes one Mesarch cluster. Replace the addresses of the masters; ops/docs/monitoring.md explains the token and the CA.
+# Scrapes one Mesarch cluster. Replace the addresses of the masters; ops/docs/how-to/monitoring.md explains the token and the CA.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

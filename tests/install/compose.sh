@@ -48,7 +48,7 @@ check_monitoring() {
     shows 5050/ agent1 && shows 5150/ agent2 && shows 5250/ agent1
 }
 
-blocks <ops/docs/docker.md >"$work/page"
+blocks <ops/docs/how-to/docker.md >"$work/page"
 trap '[[ $? = 0 ]] || docker-compose logs --tail 15' EXIT
 set -x
 # shellcheck source=/dev/null

@@ -20,7 +20,7 @@ dpkg-deb -Znone --build package root/root/new.deb
 chroot root apt-get -qq install --yes --no-install-recommends ca-certificates curl >/dev/null
 
 cp "$here"/{functions.sh,package_inside.sh} root/root/
-blocks <"$repository/ops/RUNBOOK.md" >root/root/restore.sh
+blocks <"$repository/ops/docs/how-to/runbook.md" >root/root/restore.sh
 echo vm >root/etc/hostname
 cat >root/etc/systemd/system/check.service <<'EOF'
 [Unit]

@@ -9,7 +9,7 @@ if [[ ${3:-} != inside ]]; then
   exec bash "$here/machines.sh" "$1" m1=1 m2=2 m3=3 a1=4 a2=5 mesos1=11 node7=17 -- bash "$0" "$@" inside
 fi
 dist=$2
-install=$repository/ops/docs/install.md moving=$repository/ops/docs/moving-from-mesos.md
+install=$repository/ops/docs/how-to/install.md moving=$repository/ops/docs/how-to/moving-from-mesos.md
 trap '[[ $? = 0 ]] || for host in m1 m2 m3 a1 a2 mesos1 node7; do ssh -n $host journalctl -n 15 -t mesarch -t prometheus; done' EXIT
 
 # Runs the script on standard input on the machine $1.

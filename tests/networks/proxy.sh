@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs a cluster in network namespaces, of which a workstation reaches only a proxy. Then moves its masters to new addresses.
-# The settings of HAProxy and nginx are those of ops/docs/networks.md.
+# The settings of HAProxy and nginx are those of ops/docs/how-to/networks.md.
 #
 #   proxy.sh PROGRAMS MODULES     PROGRAMS has `mesarch`; MODULES is from tests/clients/web-ui/setup.sh
 set -euo pipefail
@@ -57,10 +57,10 @@ stop() { kill -KILL "${pids[$1]}" && { wait "${pids[$1]}" || true; }; }
 readdress() { ip -n "$1" address flush dev eth0 && ip -n "$1" address add "$2/16" dev eth0; }
 # The port 6000 stands for a tunnel to one master.
 start_proxies() {
-  { block haproxy networks.md; printf 'listen tunnel\n bind :6000\n server m2 10.0.0.2:5050\n'; } | sed "s/10\.0\.0\./$1./" >haproxy.cfg
+  { block haproxy how-to/networks.md; printf 'listen tunnel\n bind :6000\n server m2 10.0.0.2:5050\n'; } | sed "s/10\.0\.0\./$1./" >haproxy.cfg
   haproxy -db -f haproxy.cfg 2>>haproxy.log &
   pids[haproxy]=$!
-  { echo "master_process off; daemon off; pid $work/nginx.pid; events {} http { access_log off;"; block nginx networks.md; echo "}"; } |
+  { echo "master_process off; daemon off; pid $work/nginx.pid; events {} http { access_log off;"; block nginx how-to/networks.md; echo "}"; } |
     sed "s/10\.0\.0\./$1./; s|/etc/nginx|$work|" >nginx.conf
   nginx -e "$work/nginx.log" -c "$work/nginx.conf" &
   pids[nginx]=$!
@@ -266,12 +266,12 @@ readdress m3 10.0.1.3
 start_master 3 10.0.1.3
 eventually grep --quiet 'mesarch members update 3=10.0.1.3:5052/5050' m3.log
 prints 'is for node 2\|does not answer' mesarch members update 2=10.0.1.3:5052/5050
-eval "$(grep '^mesarch members update' "$repository/ops/RUNBOOK.md")"
+eval "$(grep '^mesarch members update' "$repository/ops/docs/how-to/runbook.md")"
 mesarch weights set moved=2
 eventually are_healthy
 
 : All masters move.
-moved=$(grep '^--moved-masters' "$repository/ops/RUNBOOK.md")
+moved=$(grep '^--moved-masters' "$repository/ops/docs/how-to/runbook.md")
 for process in m1 m2 m3 haproxy nginx; do stop $process; done
 for node in 1 2 3; do
   readdress m$node 10.0.2.$node

@@ -109,7 +109,7 @@ without_docker() {
   [[ $(pick 'len(it)' discover 2 prometheus) == 2 ]]
   [[ $(discover 3 prometheus "$(mesarch user add nobody)") == '[]' ]]
 
-  block haproxy service-network.md | sed 's/shop/hello/g; s/_3000/_8000/' >haproxy.cfg
+  block haproxy how-to/service-network.md | sed 's/shop/hello/g; s/_3000/_8000/' >haproxy.cfg
   haproxy -db -f haproxy.cfg 2>>haproxy.log &
   "$traefik" --entrypoints.web.address=:81 --providers.http.endpoint=https://masters:5050/v1/discovery/traefik \
     --providers.http.tls.ca=examples/traefik/ca.pem "--providers.http.headers.Authorization=Bearer $token" \

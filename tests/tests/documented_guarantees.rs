@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 
 const PAGES: [(&str, &str, usize); 2] = [
-    ("failover.md", include_str!("../../ops/failover.md"), 22),
-    ("fault-matrix.md", include_str!("../../ops/fault-matrix.md"), 17),
+    ("failover.md", include_str!("../../ops/docs/reference/failover.md"), 22),
+    ("fault-matrix.md", include_str!("../../ops/docs/reference/fault-matrix.md"), 17),
 ];
 
 /// The tests in the last cell of a table row, as file and name; `None` if the line is not a table row.

@@ -66,7 +66,7 @@ fn the_call_table_matches_the_schema() {
 /// Checks that the documentation names everything in the tables.
 #[test]
 fn all_calls_and_endpoints_are_documented() {
-    let page = std::fs::read_to_string(folder().join("../../ops/docs/compatibility.md")).unwrap();
+    let page = std::fs::read_to_string(folder().join("../../ops/docs/reference/compatibility.md")).unwrap();
     let names: BTreeSet<&str> =
         page.split(|c: char| !(c.is_ascii_alphanumeric() || "/_-().".contains(c))).collect();
     let calls =

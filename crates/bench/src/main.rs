@@ -11,7 +11,7 @@
 //! - Every result is reported with its conditions and its number of values. Rates have one value per run.
 //! - A failed or timed-out attempt is counted and sets exit status 1. It is never left out.
 //! - The benchmarks do not evaluate results. Targets are in the design, and results with their conditions in
-//!   `ops/benchmarks.md`.
+//!   `ops/docs/reference/benchmarks.md`.
 
 mod agent;
 mod allocate;

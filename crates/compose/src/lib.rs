@@ -1,4 +1,4 @@
-//! Reads a Compose file, and the files that it names, as the definition of a stack. `ops/docs/compose.md` lists the fields.
+//! Reads a Compose file, and the files that it names, as the definition of a stack. `ops/docs/reference/compose.md` lists the fields.
 //!
 //! Start reading at [`read`], then at `field.rs` and `service.rs`. [`marathon`] writes a Compose file for Marathon's apps.
 //!

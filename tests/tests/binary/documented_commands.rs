@@ -15,7 +15,7 @@ use mesarch_testkit::cluster::binary;
 use mesarch_testkit::{Cluster, Settings, skip_part};
 use tokio::process::Command;
 
-use super::command::{Ended, finish};
+use super::command::{Ended, files_below, finish};
 
 /// First line of each script. It prints the page and the line number before each command.
 const TRACE: &str = "PS4='+ $0:$LINENO: '; set -ex; ";
@@ -42,7 +42,7 @@ impl Script {
                 _ => {}
             }
             script.text.push('\n');
-            above = line;
+            above = line.trim_start();
         }
         script
     }
@@ -74,8 +74,10 @@ impl Script {
 /// Paths of the pages, relative to `root`.
 fn pages(root: &Path) -> Result<Vec<PathBuf>> {
     let mut pages = vec![PathBuf::from("README.md")];
-    for entry in std::fs::read_dir(root.join("ops/docs"))? {
-        pages.push(Path::new("ops/docs").join(entry?.file_name()));
+    for file in files_below(&root.join("ops/docs")) {
+        if file.extension().is_some_and(|extension| extension == "md") {
+            pages.push(file.strip_prefix(root)?.to_owned());
+        }
     }
     Ok(pages)
 }

@@ -8,7 +8,7 @@ use super::command::{Ended, run};
 use crate::support::admin::{metric, set_weight};
 use crate::support::long_running_task::LongRunningTask;
 
-const RUNBOOK: &str = include_str!("../../../ops/RUNBOOK.md");
+const RUNBOOK: &str = include_str!("../../../ops/docs/how-to/runbook.md");
 
 /// The commands in a section of the runbook, without comments.
 pub(super) fn commands(section: &str) -> Result<Vec<String>> {

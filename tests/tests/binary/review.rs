@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::command::{Ended, run};
 
-const RUNBOOK: &str = include_str!("../../../ops/RUNBOOK.md");
+const RUNBOOK: &str = include_str!("../../../ops/docs/how-to/runbook.md");
 const SECTION: &str = "## Look back at an incident";
 
 async fn good(arguments: &[&str]) -> Result<String> {

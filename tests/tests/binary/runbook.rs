@@ -11,8 +11,8 @@ use tokio::process::Command;
 
 use super::command::{Ended, finish, mesarch};
 
-const RUNBOOK: &str = include_str!("../../../ops/RUNBOOK.md");
-const SETUP: &str = include_str!("../../../ops/docs/setup.md");
+const RUNBOOK: &str = include_str!("../../../ops/docs/how-to/runbook.md");
+const SETUP: &str = include_str!("../../../ops/docs/how-to/setup.md");
 const MASTER: &str = include_str!("../../../ops/systemd/mesarch-master.service");
 const AGENT: &str = include_str!("../../../ops/systemd/mesarch-agent.service");
 

@@ -127,7 +127,7 @@ async fn errors_name_the_setting_and_its_place() {
 }
 
 async fn flags_of_the_page() -> Result<()> {
-    let page = include_str!("../../../ops/docs/moving-from-mesos.md");
+    let page = include_str!("../../../ops/docs/how-to/moving-from-mesos.md");
     for (command, title) in [("master", "### Masters\n"), ("agent", "### Agents\n")] {
         let section = page.split(title).nth(1).and_then(|rest| rest.split("\n#").next()).context(title)?;
         let help = run("", &[command, "--help"]).await?.out;

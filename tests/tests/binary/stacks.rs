@@ -1,4 +1,4 @@
-//! Runs the commands of `ops/docs/stacks.md`: as they are, and with containers as the member of a team.
+//! Runs the commands of `ops/docs/how-to/stacks.md`: as they are, and with containers as the member of a team.
 
 use std::{os::unix::fs::PermissionsExt, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::{process::Command, time::timeout};
 
 use crate::security::{administer, secure};
 
-const PAGE: &str = include_str!("../../../ops/docs/stacks.md");
+const PAGE: &str = include_str!("../../../ops/docs/how-to/stacks.md");
 /// Maximum duration of all commands of the page.
 const WITHIN: Duration = Duration::from_secs(180);
 

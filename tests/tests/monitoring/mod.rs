@@ -28,7 +28,7 @@ async fn each_rule_fires_for_its_samples_and_not_before() {
 
 #[test]
 fn each_alert_has_a_severity_a_summary_a_runbook_and_both_tests() {
-    let runbook = include_str!("../../../ops/docs/alerts.md");
+    let runbook = include_str!("../../../ops/docs/reference/alerts.md");
     let cases = include_str!("../../../ops/prometheus/alerts_test.yml");
     let causes = concat!(include_str!("machines.rs"), include_str!("stacks.rs"), include_str!("work.rs"));
     let rules: Vec<&str> = RULES.split("- alert: ").skip(1).collect();
@@ -38,7 +38,7 @@ fn each_alert_has_a_severity_a_summary_a_runbook_and_both_tests() {
         let section =
             runbook.split(&format!("\n## {name}\n")).nth(1).expect(name).split("\n## ").next().unwrap();
         let severity = section.split("**").nth(1).expect(name).trim_end_matches('.').to_lowercase();
-        let link = format!("runbook: ops/docs/alerts.md#{}\n", name.to_lowercase());
+        let link = format!("runbook: ops/docs/reference/alerts.md#{}\n", name.to_lowercase());
         for (text, part) in [
             (rule, &*format!("severity: {severity}}}")),
             (rule, "summary: "),

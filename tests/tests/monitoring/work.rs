@@ -14,7 +14,7 @@ use crate::binary::command::{Running, finish, mesarch};
 use crate::security::{administer, secure};
 use crate::support::long_running_task::LongRunningTask;
 
-const PAGE: &str = include_str!("../../../ops/docs/monitoring.md");
+const PAGE: &str = include_str!("../../../ops/docs/how-to/monitoring.md");
 
 fn command(cluster: &Cluster, line: &str) -> Result<Command> {
     let mut command = mesarch(&cluster.addresses().join(","), &line.split(' ').collect::<Vec<_>>())?;

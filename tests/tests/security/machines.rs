@@ -516,7 +516,7 @@ async fn restart(node: &mut Node, flag: Option<&str>) -> Result<()> {
     node.start()
 }
 
-/// Follows "Move a running cluster to security" in `ops/docs/security.md`.
+/// Follows "Move a running cluster to security" in `ops/docs/how-to/security.md`.
 async fn migration() -> Result<()> {
     let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
     let task = LongRunningTask::start(cluster.addresses(), "moved", 600.0, cluster.dir()).await?;

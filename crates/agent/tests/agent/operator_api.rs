@@ -346,7 +346,7 @@ async fn reservations_of_operators_are_shown() {
 /// All metric names of Mesos, with variable parts in `<>`, and the component that provides each of them.
 const MESOS: &str = include_str!("../../../../tests/metrics_of_mesos.tsv");
 /// The metrics that Mesarch does not provide, with the reasons.
-const NOT_HERE: &str = include_str!("../../../../ops/metrics-of-mesos.md");
+const NOT_HERE: &str = include_str!("../../../../ops/docs/reference/metrics-of-mesos.md");
 
 #[tokio::test]
 async fn every_metric_of_mesos_agents_is_served_or_documented() {

@@ -12,7 +12,7 @@ use crate::report::Report;
 
 use super::Args;
 
-/// A cluster shape with the result of Apache Mesos (see `ops/benchmarks.md`) and the targets.
+/// A cluster shape with the result of Apache Mesos (see `ops/docs/reference/benchmarks.md`) and the targets.
 struct Row {
     name: &'static str,
     arguments: &'static str,

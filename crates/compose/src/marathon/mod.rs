@@ -1,4 +1,4 @@
-//! Converts Marathon's apps and groups to a Compose file. `ops/docs/moving-from-mesos.md` lists the fields.
+//! Converts Marathon's apps and groups to a Compose file. `ops/docs/how-to/moving-from-mesos.md` lists the fields.
 //!
 //! As in the Compose reader, an object reports every key that no code has taken. The Compose reader checks the result, so
 //! its rules and limits are not repeated here.

@@ -1,7 +1,7 @@
 //! Disk and network faults: disks that fail, hang, are full or return wrong data, and networks that lose packets or
 //! reject connections.
 //!
-//! `ops/fault-matrix.md` lists the guarantees that these tests check.
+//! `ops/docs/reference/fault-matrix.md` lists the guarantees that these tests check.
 
 use std::fs;
 use std::io::{ErrorKind, Write};

@@ -70,7 +70,7 @@ pub enum SecurityError {
     /// The master requires TLS, but its cluster has run without security.
     #[error(
         "this master has no certificate, because its cluster has run without security; start it with --insecure, or with \
-         --accept-insecure to turn security on (\"Move a running cluster to security\" in ops/docs/security.md)"
+         --accept-insecure to turn security on (\"Move a running cluster to security\" in ops/docs/how-to/security.md)"
     )]
     NotMoved,
     /// The file with the cluster key is missing.

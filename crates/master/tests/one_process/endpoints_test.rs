@@ -92,9 +92,9 @@ async fn every_endpoint_is_served_or_rejected_with_a_reason() {
     }
 }
 
-/// Returns the available and the missing endpoints of masters, according to `ops/docs/compatibility.md`.
+/// Returns the available and the missing endpoints of masters, according to `ops/docs/reference/compatibility.md`.
 fn documented() -> (&'static str, &'static str) {
-    let page = include_str!("../../../../ops/docs/compatibility.md");
+    let page = include_str!("../../../../ops/docs/reference/compatibility.md");
     let (_, section) = page.split_once("\n## Endpoints of masters\n").expect("a section about masters");
     let section = section.split("\n## ").next().unwrap_or(section);
     section.split_once("\nNot available:\n").expect("a list of what is missing")

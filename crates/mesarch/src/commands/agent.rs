@@ -27,7 +27,7 @@ Examples:
 
 `mesarch token create agent` prints a token. Tasks continue to run while the agent restarts. Restart it with the same --work-dir.
 After SIGUSR1, the agent unregisters, ends its tasks and exits. After SIGHUP, it reads --tls-cert again.
-ops/docs/moving-from-mesos.md translates the flags of Mesos.";
+ops/docs/how-to/moving-from-mesos.md translates the flags of Mesos.";
 
 /// Runs an agent, which offers this machine's resources and runs tasks
 #[derive(clap::Args)]

@@ -29,7 +29,7 @@ Examples:
     mesarch master --insecure --node-id 1 --listen 10.0.0.1:5050 \\
       --initial-masters '1=10.0.0.1:5052/5050,2=10.0.0.2:5052/5050,3=10.0.0.3:5052/5050'
 
-ops/docs/moving-from-mesos.md translates the flags of Mesos.";
+ops/docs/how-to/moving-from-mesos.md translates the flags of Mesos.";
 
 /// Runs a master, which serves agents, frameworks and operators while it leads, and otherwise redirects them to the
 /// leader

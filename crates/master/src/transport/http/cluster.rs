@@ -1,4 +1,4 @@
-//! The model of the cluster as JSON below `/v1/`. `ops/docs/api.md` describes the paths.
+//! The model of the cluster as JSON below `/v1/`. `ops/docs/reference/api.md` describes the paths.
 
 use std::{collections::BTreeSet, str::FromStr};
 
