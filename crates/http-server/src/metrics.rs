@@ -1,7 +1,5 @@
 //! Metrics of the HTTP server.
 
-use metrics::{Unit, describe_counter, describe_gauge};
-
 /// Gauge: number of open connections.
 pub const CONNECTIONS: &str = "mesarch_http_connections";
 /// Counter: connections that were rejected because the connection limit was reached or no file descriptor was left.
@@ -66,27 +64,6 @@ impl RejectReason {
 
 /// Registers all metrics with the value 0. An alert on a missing metric would never fire.
 pub(crate) fn begin() {
-    describe_gauge!(CONNECTIONS, Unit::Count, "Open connections.");
-    describe_gauge!(
-        BODY_BYTES,
-        Unit::Bytes,
-        "Memory of large request bodies that are being received or processed."
-    );
-    describe_counter!(
-        CONNECTIONS_REFUSED,
-        Unit::Count,
-        "Connections rejected because of the connection limit or missing file descriptors."
-    );
-    describe_counter!(
-        REQUESTS_REFUSED,
-        Unit::Count,
-        "Requests rejected before their handler ran, by reason."
-    );
-    describe_counter!(
-        ANONYMOUS_REQUESTS,
-        Unit::Count,
-        "Requests without credentials, accepted because of --accept-insecure."
-    );
     metrics::counter!(ANONYMOUS_REQUESTS).increment(0);
     metrics::gauge!(CONNECTIONS).set(0.0);
     metrics::gauge!(BODY_BYTES).set(0.0);

@@ -377,6 +377,31 @@ pub const METRICS: &[Metric] = &[
 
 /// Further metrics for troubleshooting. Some of them appear only after their event has occurred once.
 pub const FURTHER: &[Metric] = &[
+    metric("mesarch_http_connections", Kind::Gauge, Unit::Count, "Open connections."),
+    metric(
+        "mesarch_http_body_bytes",
+        Kind::Gauge,
+        Unit::Bytes,
+        "Memory of large request bodies that are being received or processed.",
+    ),
+    metric(
+        "mesarch_http_connections_refused_total",
+        Kind::Counter,
+        Unit::Count,
+        "Connections rejected because of the connection limit or missing file descriptors.",
+    ),
+    metric(
+        "mesarch_http_requests_refused_total",
+        Kind::Counter,
+        Unit::Count,
+        "Requests rejected before their handler ran, by reason.",
+    ),
+    metric(
+        "mesarch_http_anonymous_requests_total",
+        Kind::Counter,
+        Unit::Count,
+        "Requests without credentials, accepted because of --accept-insecure.",
+    ),
     metric(
         TIME_SECONDS,
         Kind::Gauge,
