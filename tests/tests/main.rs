@@ -23,6 +23,7 @@ mod monitoring;
 mod networks;
 mod operations;
 mod protocol;
+mod reference;
 mod repeated_leader_kill;
 mod security;
 mod silent_leader;

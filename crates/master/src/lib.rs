@@ -48,3 +48,4 @@ pub use mesarch_web_ui::BarColor;
 pub use options::{Options, OptionsError, SNAPSHOT_ENTRIES, STATE_DIGEST_INTERVAL_MS};
 pub use security::{ADMIN_CONFIG_FILE, CLUSTER_KEY_FILE, SecurityError};
 pub use start::{Deps, Master, Running, StartError, StopError};
+pub use transport::protocol::codes as error_statuses;

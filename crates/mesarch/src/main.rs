@@ -8,6 +8,8 @@ mod arguments;
 mod cluster;
 mod commands;
 mod exit_status;
+#[cfg(test)]
+mod reference;
 mod security_flags;
 mod settings;
 mod systemd;

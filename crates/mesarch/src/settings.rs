@@ -124,7 +124,7 @@ impl SettingsFile {
 }
 
 /// The flags that can be set, with their names.
-fn flags(service: &Command) -> impl Iterator<Item = (&str, &Arg)> {
+pub(crate) fn flags(service: &Command) -> impl Iterator<Item = (&str, &Arg)> {
     let visible = service.get_arguments().filter(|argument| !argument.is_hide_set());
     visible.filter_map(|argument| {
         Some((argument.get_long().filter(|flag| ![FILE_FLAG, "help"].contains(flag))?, argument))

@@ -44,6 +44,8 @@ enum Command {
     },
     /// Formats the code and applies the suggestions of clippy.
     Fix,
+    /// Generates the reference pages in `ops/docs/reference` again, after a change of flags, metrics or APIs.
+    Reference,
     /// Builds the release programs, and writes an archive and a Debian package to `target/dist`.
     Dist,
     /// Tests parsers and servers with random input.
@@ -128,6 +130,7 @@ fn main() -> anyhow::Result<ExitCode> {
     match Arguments::parse().command {
         Command::Verify { full } => verify::verify(full),
         Command::Fix => steps::fix(),
+        Command::Reference => steps::reference(),
         Command::Dist => steps::dist(),
         Command::Fuzz { seconds, minutes: None, seed } => steps::fuzz(seconds, seed),
         Command::Fuzz { minutes: Some(minutes), seed, .. } => steps::fuzz_all(minutes, seed),

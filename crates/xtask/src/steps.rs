@@ -22,6 +22,13 @@ pub(crate) fn fix() -> Result<ExitCode> {
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Rewrites the generated pages. Their test does that, in `crates/mesarch/src/reference`.
+pub(crate) fn reference() -> Result<ExitCode> {
+    let mut cargo = cargo(&["test", "--workspace", "--bin", "mesarch", "reference::"])?;
+    cargo.env("MESARCH_UPDATE_REFERENCE", "1");
+    finish(cargo)
+}
+
 /// Builds the release programs and packs them.
 pub(crate) fn dist() -> Result<ExitCode> {
     let built = finish(cargo(&["build", "--release", "--locked"])?)?;

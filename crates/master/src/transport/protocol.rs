@@ -11,7 +11,7 @@ use crate::operator::{ErrorCode, reads::ReadSource};
 pub(crate) const FRESHNESS: [&str; 2] = ["mesarch-applied-index", "mesarch-staleness-ms"];
 
 /// Returns the codes of an error in HTTP and in gRPC.
-pub(crate) const fn codes(code: ErrorCode) -> (StatusCode, Code) {
+pub const fn codes(code: ErrorCode) -> (StatusCode, Code) {
     match code {
         ErrorCode::Invalid | ErrorCode::Ambiguous => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
         ErrorCode::UnknownFramework => (StatusCode::BAD_REQUEST, Code::NotFound),
