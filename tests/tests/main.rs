@@ -8,6 +8,7 @@ mod all_masters;
 mod binary;
 mod blocked_log;
 mod clients;
+mod dependencies;
 mod documented_guarantees;
 mod drains;
 mod duplicate_accept;
