@@ -1,4 +1,5 @@
-//! Consistency of the documentation: every guarantee in the pages for operators names existing tests, and links work.
+//! Consistency of the documentation: every guarantee in the pages for operators names existing tests, links work, and quoted code
+//! is current.
 
 use std::path::{Path, PathBuf};
 
@@ -9,12 +10,9 @@ const PAGES: [(&str, &str, usize); 2] = [
     ("fault-matrix.md", include_str!("../../ops/docs/reference/fault-matrix.md"), 17),
 ];
 
-/// The tests in the last cell of a table row, as file and name; `None` if the line is not a table row.
-fn named(line: &str) -> Option<Vec<(&str, &str)>> {
-    let cells: Vec<&str> = line.strip_prefix("| ")?.strip_suffix(" |")?.split(" | ").collect();
-    let is_row = cells.len() > 2 && cells[0] != "#";
-    let last = cells.last()?;
-    is_row.then(|| last.split('`').filter_map(|word| word.split_once("::")).collect())
+/// The tests that a section lists, as file and name.
+fn named(section: &str) -> Vec<(&str, &str)> {
+    section.lines().filter_map(|line| line.strip_prefix("- `")?.strip_suffix('`')?.split_once("::")).collect()
 }
 
 /// Returns true if the file contains a test with this name.
@@ -29,13 +27,14 @@ fn has_test(source: &str, name: &str) -> bool {
     })
 }
 
-fn check(page: &str, text: &str, rows_min: usize) -> Result<()> {
+fn check(page: &str, text: &str, sections_min: usize) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the crate has a folder")?;
-    let rows: Vec<_> = text.lines().filter_map(named).collect();
-    ensure!(rows.len() >= rows_min, "{page}: {} rows", rows.len());
-    for row in rows {
-        ensure!(!row.is_empty(), "{page}: a row names no test");
-        for (file, name) in row {
+    let sections: Vec<_> = text.split("\n### ").skip(1).collect();
+    ensure!(sections.len() >= sections_min, "{page}: {} sections", sections.len());
+    for section in sections {
+        let tests = named(section);
+        ensure!(!tests.is_empty(), "{page}: this section names no test: {section}");
+        for (file, name) in tests {
             let source = std::fs::read_to_string(root.join(file))
                 .with_context(|| format!("{page}: {file} cannot be read"))?;
             ensure!(has_test(&source, name), "{page}: there is no test {name} in {file}");
@@ -46,8 +45,8 @@ fn check(page: &str, text: &str, rows_min: usize) -> Result<()> {
 
 #[test]
 fn every_documented_guarantee_has_a_test() {
-    for (page, text, rows_min) in PAGES {
-        check(page, text, rows_min).unwrap();
+    for (page, text, sections_min) in PAGES {
+        check(page, text, sections_min).unwrap();
     }
 }
 
@@ -104,13 +103,43 @@ fn links_between_pages_are_valid() {
 
 #[test]
 fn guarantees_without_a_test_are_detected() {
-    let row = |tests: &str| format!("| 1 | it breaks | it mends | {tests} |");
+    let section = |tests: &str| format!("\n### It breaks\n\nIt mends.\n\n- {tests}");
     let this = "tests/tests/documented_guarantees.rs::guarantees_without_a_test_are_detected";
-    assert!(check("page", &row(&format!("`{this}`")), 1).is_ok());
+    assert!(check("page", &section(&format!("`{this}`")), 1).is_ok());
     for wrong in
         ["nothing", "`tests/tests/documented_guarantees.rs::has_test`", "`tests/tests/nowhere.rs::name`"]
     {
-        assert!(check("page", &row(wrong), 1).is_err(), "{wrong}");
+        assert!(check("page", &section(wrong), 1).is_err(), "{wrong}");
     }
-    assert!(check("page", "| # | what | how | shown by |", 1).is_err(), "a table without rows");
+    assert!(check("page", "# Title", 1).is_err(), "a page without sections");
+}
+
+#[test]
+fn the_index_links_to_every_page() {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/docs");
+    let (index, mut all) = (std::fs::read_to_string(docs.join("README.md")).unwrap(), Vec::new());
+    pages(&docs, &mut all).unwrap();
+    for page in all.iter().map(|page| page.strip_prefix(&docs).unwrap().display().to_string()) {
+        assert!(
+            page == "README.md" || index.contains(&format!("]({page})")),
+            "{page} is not in ops/docs/README.md"
+        );
+    }
+}
+
+#[test]
+fn quoted_code_is_a_part_of_its_file() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let (mut all, mut quotes) = (Vec::new(), 0);
+    pages(&root.join("ops/docs"), &mut all).unwrap();
+    for page in all {
+        for rest in std::fs::read_to_string(&page).unwrap().split("\n<!-- from ").skip(1) {
+            let (file, block) = rest.split_once(" -->\n```").unwrap();
+            let (_language, code) = block.split("```").next().unwrap().split_once('\n').unwrap();
+            let source = std::fs::read_to_string(root.join(file)).unwrap();
+            assert!(source.contains(code), "{} quotes an old version of {file}", page.display());
+            quotes += 1;
+        }
+    }
+    assert!(quotes >= 3, "{quotes} quotes");
 }

@@ -20,10 +20,10 @@ use super::command::{Ended, Running, WITHIN, files_below, finish, is_alive, mesa
 const LEFTOVER_ROUNDS_MAX: usize = 10;
 
 /// A running `mesarch dev` whose files are all in a folder of the test.
-struct Dev {
+pub(super) struct Dev {
     running: Option<Running>,
-    ready: Value,
-    place: Arc<TempDir>,
+    pub(super) ready: Value,
+    pub(super) place: Arc<TempDir>,
 }
 
 impl Dev {
@@ -34,7 +34,11 @@ impl Dev {
 
     /// Starts `mesarch dev` with all its files below `place`.
     async fn start_in(place: Arc<TempDir>, arguments: &[&str]) -> Result<Self> {
-        let mut command = mesarch("", &[&["dev"], arguments].concat())?;
+        Self::spawn(place, mesarch("", &[&["dev"], arguments].concat())?).await
+    }
+
+    /// Same as [`Dev::start_in`], with a prepared command.
+    pub(super) async fn spawn(place: Arc<TempDir>, mut command: tokio::process::Command) -> Result<Self> {
         command.env("TMPDIR", place.path()).env("XDG_RUNTIME_DIR", place.path()).stderr(Stdio::null());
         let mut running = Running::start(command)?;
         let ready = serde_json::from_str(&running.line().await?).context("the first line is JSON")?;

@@ -98,7 +98,7 @@ async fn run_all() -> Result<()> {
             continue;
         }
         let cluster = Cluster::start(3, 1, Settings::default()).await?;
-        let ended = script.run(&name, &cluster.addresses().join(",")).await?;
+        let ended = script.run(&name, &cluster.addresses().join(",")).await.with_context(|| name.clone())?;
         ensure!(ended.status == 0, "{name} ended with {}:\n{}{}", ended.status, ended.out, ended.err);
         ran += 1;
     }

@@ -9,6 +9,7 @@ mod demo;
 mod dev;
 mod docker;
 mod documented_commands;
+mod first_hour;
 mod hardened;
 mod members;
 mod no_faults;
