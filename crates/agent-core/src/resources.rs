@@ -3,6 +3,9 @@
 //! The masters' log is authoritative, so the agent replaces its stored version whenever the leader sends a different
 //! one. The received version is never older than the stored one, because links keep the order and the fence excludes
 //! former leaders. A cluster that was restored from a backup adopts the stored version before it changes anything.
+//!
+//! What an agent reports about its resources is never changed. Reservations and volumes are stored beside it, before the agent
+//! answers and before any launch that uses them.
 
 use std::collections::BTreeSet;
 

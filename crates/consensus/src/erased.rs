@@ -3,6 +3,8 @@
 //!
 //! A crate that starts a node compiles only the queue, the pending proposals and the wrappers in this file for its own
 //! types.
+//!
+//! Only `Consensus::start` and `Handle` may be generic over the machine or its outcomes.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;

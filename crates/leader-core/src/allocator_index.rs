@@ -2,6 +2,8 @@
 //!
 //! A new leader rebuilds the index from the state. Both ways give the same result, except for short offer filters and
 //! the order of turns. A test compares them.
+//!
+//! The planner and `apply` both count what an offer may take of a role's limit, and must agree.
 
 use std::collections::BTreeSet;
 

@@ -4,6 +4,9 @@
 //! The new directory has a snapshot of the state and an empty log that starts after the snapshot. The only voter is the
 //! node that owns the directory. The identity is written last, so a master does not start in an incomplete directory.
 //! A restore that was interrupted can be repeated.
+//!
+//! The restored cluster has a higher incarnation, and continues with higher terms and log indexes than the old one can have used.
+//! No launch id and no other id is therefore used twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

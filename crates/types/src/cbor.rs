@@ -12,6 +12,9 @@
 //! - New fields and variants are written only from a new feature level on, which older versions refuse.
 //! - [`from_slice`] accepts only bytes that this version would write for the same value. An older version therefore
 //!   never ignores a field that it does not know.
+//!
+//! Limits and syntax are checked when a request arrives, and not again when an entry is read. A stricter version, or a new
+//! version of a third-party parser, therefore still reads every stored entry.
 
 use std::{
     any::type_name,

@@ -6,6 +6,14 @@
 //! - `machines`: decides whether a master or agent may join, and whether the key of an agent is valid
 //! - `secrets`: seals the secrets of tasks, and opens them for agents
 //! - `joining`: joins this master to a cluster
+//!
+//! # Invariants
+//!
+//! - A master forwards a form of the web UI with the user's credential, and limits a read of a sandbox to the Unix user that it
+//!   has checked. Its own identity thus adds no rights.
+//! - The leader sends an agent only descriptions of tasks that a framework has written, never those that an agent has reported.
+//! - The state retires a node id before Raft removes its member. A master adds itself only under an id that is not retired, and
+//!   only while the token that admitted it is valid.
 
 mod authenticator;
 #[cfg(test)]

@@ -1,4 +1,8 @@
 //! Subscription, update and disconnection of frameworks, and suppressing and reviving their offers.
+//!
+//! The newest subscription of a framework wins. A scheduler that tries to resume a stream that another scheduler has replaced
+//! gets the error that the framework failed over. A scheduler that repeats a SUBSCRIBE because it got no answer names the stream
+//! that it requested, so that the repetition creates no second framework.
 
 use std::{collections::BTreeSet, sync::Arc};
 

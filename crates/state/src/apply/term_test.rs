@@ -180,7 +180,7 @@ fn a_subscribed_framework_receives_all_updates_of_an_agent_with_many_tasks() {
     assert_eq!((gone.count(), running.count()), (TASKS, TASKS - 1));
 }
 
-/// `ARCHITECTURE.md` states this guarantee: undelivered RESCIND and FAILURE events survive streams and leaders.
+/// `effect.rs` states this guarantee: undelivered RESCIND and FAILURE events survive streams and leaders.
 #[test]
 fn undelivered_events_are_sent_to_the_next_stream_in_any_term() {
     let mut world = World::new();
