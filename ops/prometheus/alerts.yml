@@ -126,14 +126,14 @@ groups:
   - name: mesarch-processes
     rules:
       - alert: MesarchRestarting
-        expr: changes(mesarch_process_start_time_seconds[30m]) >= 3
+        expr: changes(process_start_time_seconds[30m]) >= 3
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes'
           runbook: ops/docs/reference/alerts.md#mesarchrestarting
 
       - alert: MesarchDescriptorsLow
-        expr: mesarch_process_open_fds / mesarch_process_max_fds > 0.8
+        expr: process_open_fds / process_max_fds > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:

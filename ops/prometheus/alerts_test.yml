@@ -114,7 +114,7 @@ tests:
   - name: MesarchRestarting
     interval: 1m
     input_series:
-      - {series: 'mesarch_process_start_time_seconds{job="m",instance="a",mesarch_component="master"}', values: 1x49 2x4 3x4 4+1x120}
+      - {series: 'process_start_time_seconds{job="m",instance="a",mesarch_component="master"}', values: 1x49 2x4 3x4 4+1x120}
     alert_rule_test: [{alertname: MesarchRestarting, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchRestarting",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
@@ -122,8 +122,8 @@ tests:
   - name: MesarchDescriptorsLow
     interval: 1m
     input_series:
-      - {series: 'mesarch_process_open_fds{job="m",instance="a",mesarch_component="master"}', values: 79x59 81x120}
-      - {series: 'mesarch_process_max_fds{job="m",instance="a",mesarch_component="master"}', values: 100x180}
+      - {series: 'process_open_fds{job="m",instance="a",mesarch_component="master"}', values: 79x59 81x120}
+      - {series: 'process_max_fds{job="m",instance="a",mesarch_component="master"}', values: 100x180}
     alert_rule_test: [{alertname: MesarchDescriptorsLow, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchDescriptorsLow",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}

@@ -22,6 +22,10 @@ pub const STUCK: &str = "mesarch_agent_stuck";
 pub const REFUSES_LAUNCHES: &str = "mesarch_agent_refuses_launches";
 /// Counter: links opened to a leader.
 pub const LINKS: &str = "mesarch_agent_links_total";
+/// Histogram: seconds until a master answers a check-in.
+pub const MASTER_ROUND_TRIP: &str = "mesarch_agent_master_round_trip_seconds";
+/// Counter: connections to a master that ended or could not be opened.
+pub const MASTER_FAILURES: &str = "mesarch_agent_master_failures_total";
 /// Histogram: seconds from the loss of a leader, or from the start, until the agent is attached.
 pub const ATTACH_SECONDS: &str = "mesarch_agent_attach_seconds";
 /// Histogram: seconds to write and sync one batch of checkpoint records.

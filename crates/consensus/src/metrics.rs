@@ -29,6 +29,10 @@ pub const CRASH_ELECTIONS: &str = "mesarch_raft_crash_elections_total";
 pub const HANDOVERS: &str = "mesarch_raft_handovers_total";
 /// Counter: refused requests from a different cluster, incarnation, node or disk.
 pub const REFUSED_PEERS: &str = "mesarch_raft_refused_peers_total";
+/// Histogram by `node`, in seconds: time until the member answers a heartbeat.
+pub const PEER_ROUND_TRIP: &str = "mesarch_raft_peer_round_trip_seconds";
+/// Counter by `node`: streams of heartbeats to the member that broke or could not be opened.
+pub const PEER_FAILURES: &str = "mesarch_raft_peer_failures_total";
 /// Gauge, 0 or 1: proposals are refused because a resource is nearly exhausted.
 pub const FULL: &str = "mesarch_raft_full";
 

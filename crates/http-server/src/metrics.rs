@@ -1,11 +1,18 @@
 //! Metrics of the HTTP server.
 
+use http::Response;
+use tonic::{Code, Status};
+
+use crate::grpc::{LEADER, NO_LEADER};
+
 /// Gauge: number of open connections.
 pub const CONNECTIONS: &str = "mesarch_http_connections";
 /// Counter: connections that were rejected because the connection limit was reached or no file descriptor was left.
 pub const CONNECTIONS_REFUSED: &str = "mesarch_http_connections_refused_total";
 /// Counter, by `reason`: requests that were rejected before their handler ran.
 pub const REQUESTS_REFUSED: &str = "mesarch_http_requests_refused_total";
+/// Counter, by `result`: responses to HTTP requests and gRPC calls.
+const RESPONSES: &str = "mesarch_http_responses_total";
 /// Counter: requests without credentials that were accepted because security is optional.
 pub const ANONYMOUS_REQUESTS: &str = "mesarch_http_anonymous_requests_total";
 /// Gauge: memory of large request bodies that are being received or processed, in bytes.
@@ -62,6 +69,54 @@ impl RejectReason {
     }
 }
 
+/// The class of a response, for HTTP and gRPC alike.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ResponseClass {
+    Ok,
+    Redirect,
+    ClientError,
+    ServerError,
+}
+
+impl ResponseClass {
+    const ALL: [Self; 4] = [Self::Ok, Self::Redirect, Self::ClientError, Self::ServerError];
+
+    /// A gRPC call that fails before its first message has its code in the headers, and the HTTP status 200.
+    fn of<B>(response: &Response<B>) -> Self {
+        let Some(code) = response.headers().get(Status::GRPC_STATUS) else {
+            return match response.status().as_u16() {
+                ..300 | 304 => Self::Ok,
+                300..400 => Self::Redirect,
+                400..500 => Self::ClientError,
+                500.. => Self::ServerError,
+            };
+        };
+        match Code::from_bytes(code.as_bytes()) {
+            Code::Ok => Self::Ok,
+            _ if response.headers().contains_key(LEADER) => Self::Redirect,
+            _ if response.headers().contains_key(NO_LEADER) => Self::ServerError,
+            Code::Unknown
+            | Code::DeadlineExceeded
+            | Code::ResourceExhausted
+            | Code::Unimplemented
+            | Code::Internal
+            | Code::Unavailable
+            | Code::DataLoss => Self::ServerError,
+            _ => Self::ClientError,
+        }
+    }
+
+    fn counter(self) -> metrics::Counter {
+        // Literal labels need no allocation.
+        match self {
+            Self::Ok => metrics::counter!(RESPONSES, "result" => "ok"),
+            Self::Redirect => metrics::counter!(RESPONSES, "result" => "redirect"),
+            Self::ClientError => metrics::counter!(RESPONSES, "result" => "client_error"),
+            Self::ServerError => metrics::counter!(RESPONSES, "result" => "server_error"),
+        }
+    }
+}
+
 /// Registers all metrics with the value 0. An alert on a missing metric would never fire.
 pub(crate) fn begin() {
     metrics::counter!(ANONYMOUS_REQUESTS).increment(0);
@@ -71,6 +126,13 @@ pub(crate) fn begin() {
     for reason in RejectReason::ALL {
         metrics::counter!(REQUESTS_REFUSED, "reason" => reason.label()).increment(0);
     }
+    for class in ResponseClass::ALL {
+        class.counter().increment(0);
+    }
+}
+
+pub(crate) fn responded<B>(response: &Response<B>) {
+    ResponseClass::of(response).counter().increment(1);
 }
 
 pub(crate) fn refused(reason: RejectReason) {
@@ -95,4 +157,33 @@ pub(crate) fn connection_refused() {
 
 pub(crate) fn body_bytes() -> metrics::Gauge {
     metrics::gauge!(BODY_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ResponseClass::{ClientError, Ok, Redirect, ServerError};
+    use super::*;
+
+    #[test]
+    fn http_responses_are_classified_by_their_status() {
+        let class = |status: u16| ResponseClass::of(&Response::builder().status(status).body(()).unwrap());
+        assert_eq!([202, 304, 307, 404, 503].map(class), [Ok, Ok, Redirect, ClientError, ServerError]);
+    }
+
+    #[test]
+    fn grpc_responses_are_classified_by_their_code() {
+        let class = |code| ResponseClass::of(&Status::new(code, "").into_http::<()>());
+        let codes = [Code::Ok, Code::FailedPrecondition, Code::ResourceExhausted];
+        assert_eq!(codes.map(class), [Ok, ClientError, ServerError]);
+    }
+
+    #[test]
+    fn a_master_that_does_not_lead_is_classified_as_with_http() {
+        let class = |key: &'static str| {
+            let mut status = Status::failed_precondition("");
+            status.metadata_mut().insert(key, "any".parse().unwrap());
+            ResponseClass::of(&status.into_http::<()>())
+        };
+        assert_eq!([LEADER, NO_LEADER].map(class), [Redirect, ServerError]);
+    }
 }

@@ -21,6 +21,7 @@ use hyper_util::{
     server::conn::auto::Builder,
 };
 use mesarch_security::{MachineRole, Peer, SecurityMode, Stream};
+use mesarch_telemetry::TrafficChannel;
 use mesarch_types::ContainerId;
 use rustix::net::sockopt;
 use tokio::{
@@ -397,7 +398,7 @@ async fn serve_requests<S: ConnectionService>(
     // Box the future, so that a connection with a long event stream does not keep the memory that the handler needed to
     // build the response.
     let service = service_fn(move |request| handler.clone().pass(request, request_timeouts.clone()).boxed());
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
+    let connection = builder.serve_connection(TokioIo::new(TrafficChannel::Api.meter(stream)), service);
     tokio::pin!(connection);
     let finished = tokio::select! {
         finished = connection.as_mut() => finished,
@@ -518,6 +519,7 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         let (service, stranger) = (self.service.clone(), self.stranger.clone());
         let (mut response, mut sender) =
             self.answer(request, connection.clone(), id.clone()).instrument(span).await;
+        metrics::responded(&response);
         if response.extensions().get::<OutlastsCredential>().is_some() {
             sender.caller = None;
         }

@@ -16,7 +16,10 @@ pub mod host;
 pub mod logs;
 pub mod metrics;
 pub mod names;
+mod process;
 pub mod stderr;
+mod traffic;
 
 pub use crate::host::Host;
 pub use crate::metrics::{Exporter, install};
+pub use crate::traffic::TrafficChannel;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::task::JoinHandle;
 
-use crate::{host::Descriptors, names, stderr};
+use crate::{names, process, stderr};
 
 /// Upper bounds of histograms whose name ends in `_seconds`: 50 µs to 30 s.
 pub const SECONDS_BUCKETS: [f64; 18] = [
@@ -46,7 +46,7 @@ impl Exporter {
     /// wait for a disk.
     pub fn render(&self) -> String {
         record_process();
-        self.handle.render()
+        self.handle.render() + &process::render_cpu_time()
     }
 
     /// Starts a task that merges old histogram samples every [`UPKEEP_INTERVAL`], until the task is aborted. Must be
@@ -68,10 +68,7 @@ fn record_process() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     metrics::gauge!(names::TIME_SECONDS).set(now.as_secs_f64());
     metrics::counter!(names::LOG_LINES_DROPPED).absolute(stderr::dropped_lines());
-    if let Some(descriptors) = Descriptors::read() {
-        metrics::gauge!(names::OPEN_FDS).set(descriptors.open as f64);
-        metrics::gauge!(names::MAX_FDS).set(descriptors.limit as f64);
-    }
+    process::record();
 }
 
 /// Updates the gauges of the file system that has the data directory or the work directory. Waits for the disk.

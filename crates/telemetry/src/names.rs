@@ -32,19 +32,34 @@ pub struct Metric {
 /// Gauge, always 1. The labels `version` and `role` (`master` or `agent`) describe the process.
 pub const BUILD_INFO: &str = "mesarch_build_info";
 /// Gauge: start time of the process, in seconds since the Unix epoch.
-pub const START_SECONDS: &str = "mesarch_process_start_time_seconds";
+pub const START_SECONDS: &str = "process_start_time_seconds";
 /// Gauge: time of this machine when the metrics were rendered, in seconds since the Unix epoch.
 pub const TIME_SECONDS: &str = "mesarch_process_time_seconds";
 /// Gauge: number of open file descriptors.
-pub const OPEN_FDS: &str = "mesarch_process_open_fds";
+pub const OPEN_FDS: &str = "process_open_fds";
 /// Gauge: limit of open file descriptors.
-pub const MAX_FDS: &str = "mesarch_process_max_fds";
+pub const MAX_FDS: &str = "process_max_fds";
+/// Gauge: resident memory of the process, in bytes.
+pub const RESIDENT_MEMORY_BYTES: &str = "process_resident_memory_bytes";
+/// Gauge: size of the address space of the process, in bytes.
+pub const VIRTUAL_MEMORY_BYTES: &str = "process_virtual_memory_bytes";
+/// Counter by `channel`: bytes sent on connections.
+pub const SENT_BYTES: &str = "mesarch_network_sent_bytes_total";
+/// Counter by `channel`: bytes received on connections.
+pub const RECEIVED_BYTES: &str = "mesarch_network_received_bytes_total";
 /// Counter: log lines that standard error did not accept.
 pub const LOG_LINES_DROPPED: &str = "mesarch_log_lines_dropped_total";
 /// Gauge: free space on the file system of the data directory or work directory, in bytes.
 pub const DISK_FREE_BYTES: &str = "mesarch_disk_free_bytes";
 /// Gauge: size of that file system, in bytes.
 pub const DISK_SIZE_BYTES: &str = "mesarch_disk_size_bytes";
+
+pub(crate) const CPU_SECONDS: Metric = metric(
+    "process_cpu_seconds_total",
+    Kind::Counter,
+    Unit::Seconds,
+    "User and system CPU time of this process, without that of tasks.",
+);
 
 /// Metrics for dashboards and alerts. Names without a constant belong to the crates that write them.
 pub const METRICS: &[Metric] = &[
@@ -59,6 +74,51 @@ pub const METRICS: &[Metric] = &[
         Kind::Gauge,
         Unit::Seconds,
         "Start time of this process, in seconds since the Unix epoch.",
+    ),
+    CPU_SECONDS,
+    metric(RESIDENT_MEMORY_BYTES, Kind::Gauge, Unit::Bytes, "Resident memory of this process."),
+    metric(VIRTUAL_MEMORY_BYTES, Kind::Gauge, Unit::Bytes, "Size of the address space of this process."),
+    metric(
+        SENT_BYTES,
+        Kind::Counter,
+        Unit::Bytes,
+        "Bytes sent, without the overhead of TLS, by channel: api (the API port), raft (between masters) or link (from this agent to masters).",
+    ),
+    metric(
+        RECEIVED_BYTES,
+        Kind::Counter,
+        Unit::Bytes,
+        "Bytes received, without the overhead of TLS, by channel: api, raft or link.",
+    ),
+    metric(
+        "mesarch_http_responses_total",
+        Kind::Counter,
+        Unit::Count,
+        "Responses to HTTP requests and gRPC calls, by result: ok, redirect, client_error or server_error. A stream counts when it begins.",
+    ),
+    metric(
+        "mesarch_raft_peer_round_trip_seconds",
+        Kind::Histogram,
+        Unit::Seconds,
+        "Time until another master answers a heartbeat, by its node id.",
+    ),
+    metric(
+        "mesarch_raft_peer_failures_total",
+        Kind::Counter,
+        Unit::Count,
+        "Streams of heartbeats to another master that broke or could not be opened, by its node id.",
+    ),
+    metric(
+        "mesarch_agent_master_round_trip_seconds",
+        Kind::Histogram,
+        Unit::Seconds,
+        "Time until a master answers a check-in of this agent.",
+    ),
+    metric(
+        "mesarch_agent_master_failures_total",
+        Kind::Counter,
+        Unit::Count,
+        "Connections of this agent to a master that ended or could not be opened.",
     ),
     metric(
         LOG_LINES_DROPPED,
@@ -328,13 +388,13 @@ pub const METRICS: &[Metric] = &[
         "mesarch_cluster_instances_desired",
         Kind::Gauge,
         Unit::Count,
-        "Slots of all services that should have an instance.",
+        "Slots of services that should have an instance, by stack and role.",
     ),
     metric(
         "mesarch_cluster_instances_ready",
         Kind::Gauge,
         Unit::Count,
-        "Slots of all services that have a ready instance.",
+        "Slots of services that have a ready instance, by stack and role.",
     ),
     metric("mesarch_cluster_tasks", Kind::Gauge, Unit::Count, "Tasks that have not ended, by state."),
     metric(
@@ -642,7 +702,11 @@ mod tests {
         names.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));
         for metric in METRICS.iter().chain(FURTHER) {
-            assert!(metric.name.starts_with("mesarch_"), "{}", metric.name);
+            assert!(
+                matches!(metric.name.split_once('_'), Some(("mesarch" | "process", _))),
+                "{}",
+                metric.name
+            );
             assert_eq!(metric.kind == Kind::Counter, metric.name.ends_with("_total"), "{}", metric.name);
             let quantity = metric.name.trim_end_matches("_total");
             assert_eq!(metric.unit == Unit::Seconds, quantity.ends_with("_seconds"), "{}", metric.name);

@@ -21,7 +21,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("agent-core", &["fault-injection", "types"]),
     ("consensus-core", &["types"]),
     ("telemetry", &[]),
-    ("http-server", &["types", "security"]),
+    ("http-server", &["types", "security", "telemetry"]),
     ("mesos-api", &["types", "proto"]),
     ("services-core", &["types", "proto", "routes", "state", "mesos-api"]),
     ("node-api", &["types", "proto", "telemetry", "http-server", "mesos-api"]),

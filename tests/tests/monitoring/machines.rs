@@ -32,8 +32,7 @@ async fn faulty_hosts() -> Result<()> {
     let agent =
         cluster.agents[0].pid().and_then(|pid| Pid::from_raw(pid.cast_signed())).context("it runs")?;
     // A single sample may include a descriptor that is open only for a moment.
-    let open =
-        prometheus.query(r#"min_over_time(mesarch_process_open_fds{mesarch_component="agent"}[1m])"#).await?;
+    let open = prometheus.query(r#"min_over_time(process_open_fds{mesarch_component="agent"}[1m])"#).await?;
     let usual = getrlimit(Resource::Nofile);
     let low = Rlimit { current: Some(*open.first().context("a value")? as u64 + 3), ..usual };
     let lower = async { Ok(prlimit(Some(agent), Resource::Nofile, low)?) };

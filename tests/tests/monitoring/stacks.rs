@@ -54,7 +54,10 @@ async fn alerts_name_the_stacks_that_fail_miss_a_run_or_were_restored() -> Resul
     };
     prometheus.expect(&alerts, causes).await?;
     prometheus.shows("count(mesarch_cluster_stack_problem)", 4.0).await?;
-    prometheus.shows("mesarch_cluster_instances_ready / mesarch_cluster_instances_desired", 0.5).await?;
+    for (stack, share) in [("good", 1.0), ("crash", 0.0)] {
+        let ready = format!(r#"mesarch_cluster_instances_ready{{stack="{stack}"}}"#);
+        prometheus.shows(&format!("{ready} / mesarch_cluster_instances_desired"), share).await?;
+    }
 
     // Tools for Mesos must not take a stack for a framework that has lost its scheduler.
     let operator = cluster.operator();

@@ -24,19 +24,24 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use hyper_util::rt::TokioIo;
 use mesarch_client::{backoff::Backoff, with_causes};
 use mesarch_proto::link::{
     CheckInRequest, LeaderChange, WatchLeaderRequest, agent_link_client::AgentLinkClient,
 };
 use mesarch_security::Connector;
+use mesarch_telemetry::TrafficChannel;
 use tokio::{
     sync::{Notify, watch},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tonic::{
     Streaming,
     transport::{Channel, Endpoint},
 };
+use tower::ServiceExt;
+
+use crate::metrics::{MASTER_FAILURES, MASTER_ROUND_TRIP};
 
 /// First and longest pause between attempts to reach a master that is down.
 ///
@@ -238,6 +243,9 @@ async fn follow_for_ever(
 ) {
     // The first pauses are short, because the master may be starting at the same time as this agent.
     let mut backoff = Backoff::up_to(RECONNECT_PAUSES.1);
+    let connector =
+        connector.map_response(|stream| TokioIo::new(TrafficChannel::Link.meter(stream.into_inner())));
+    let failures = metrics::counter!(MASTER_FAILURES);
     loop {
         let watched = async {
             let channel = endpoint(master)?.connect_with_connector(connector.clone()).await?;
@@ -247,6 +255,7 @@ async fn follow_for_ever(
             }
         };
         let Err(ended) = watched.await;
+        failures.increment(1);
         let error = with_causes(&*ended);
         tracing::debug!(%master, %error, "the watch on a master ended");
         blank.connection += 1;
@@ -314,7 +323,11 @@ async fn check_in(channel: Channel) -> Infallible {
     let mut client = AgentLinkClient::new(channel);
     loop {
         let request = CheckInRequest { process: *PROCESS, padding: Bytes::from_static(&CHECK_IN_PADDING) };
+        let sent = Instant::now();
         let reply = client.check_in(request).await;
+        if reply.is_ok() {
+            metrics::histogram!(MASTER_ROUND_TRIP).record(sent.elapsed());
+        }
         sleep(reply.map_or(CHECK_IN_RETRY, |reply| Duration::from_millis(reply.get_ref().next_ms))).await;
     }
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::state::{ElectionState, Heartbeat};
 use super::{Election, crash_detector};
+use crate::metrics::{PEER_FAILURES, PEER_ROUND_TRIP};
 use crate::network::client::{CallError, Dialer};
 use crate::status::Members;
 
@@ -62,8 +63,10 @@ impl Heartbeats {
 
     async fn keep_stream(&self, node: NodeId, info: &NodeInfo) {
         let (began, mut warned_for) = (Instant::now(), None);
+        let failures = metrics::counter!(PEER_FAILURES, "node" => node.to_string());
         loop {
             let Err(error) = self.exchange(node, info).await;
+            failures.increment(1);
             let answered = self.election.borrow().peers.answer(node.0).map_or(began, |answer| answer.at);
             if answered.elapsed() > WARN_AFTER && warned_for.replace(answered) != Some(answered) {
                 tracing::warn!(%node, address = self.dialer.dialed(node, info), %error, "cannot reach a master");
@@ -78,10 +81,12 @@ impl Heartbeats {
         let heartbeats =
             self.heartbeats().take_while(move |_| future::ready(sent.try_send(Instant::now()).is_ok()));
         let mut answers = std::pin::pin!(self.dialer.peer(node, info).heartbeats(heartbeats).await?);
+        let round_trip = metrics::histogram!(PEER_ROUND_TRIP, "node" => node.to_string());
         let receive = async {
             loop {
                 let answer = answers.next().await.ok_or(CallError::Ended)??;
                 let sent = unanswered.try_recv().map_err(|_| CallError::Ended)?;
+                round_trip.record(sent.elapsed());
                 self.election
                     .send_modify(|state| state.peers.answered(node.0, &answer, sent, Instant::now()));
             }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use mesarch_security::{Fingerprint, Stream};
+use mesarch_telemetry::TrafficChannel;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
@@ -34,7 +35,7 @@ impl Connection {
             stop.run_until_cancelled(distrusted).await;
             tokio::time::sleep(DRAIN).await;
         });
-        Self { stream, key, ended }
+        Self { stream: Box::new(TrafficChannel::Raft.meter(stream)), key, ended }
     }
 }
 

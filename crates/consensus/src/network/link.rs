@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use mesarch_telemetry::TrafficChannel;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
@@ -86,7 +87,9 @@ fn channel(name: &Address, transport: &Transport) -> Channel {
     let (name, transport) = (name.clone(), transport.clone());
     let connect = move |_| {
         let (name, transport) = (name.lock().clone(), transport.clone());
-        async move { transport.connect(&name).await.map(TokioIo::new) }
+        async move {
+            transport.connect(&name).await.map(|stream| TokioIo::new(TrafficChannel::Raft.meter(stream)))
+        }
     };
     Endpoint::from_static("http://master")
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)

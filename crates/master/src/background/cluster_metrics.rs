@@ -129,15 +129,14 @@ fn record_stacks(view: &View) {
         let found = stacks().filter(|row| row.state == *state).count();
         gauge!("mesarch_cluster_stacks", "state" => state.to_string()).set(found as f64);
     }
-    let all_ready = gauge!("mesarch_cluster_instances_ready");
-    let all_desired = gauge!("mesarch_cluster_instances_desired");
     for row in stacks() {
         let (ready, desired) = row.ready_and_desired();
-        all_ready.increment(ready as f64);
-        all_desired.increment(desired as f64);
+        let labels = [("stack", label(&row.stack.name)), ("role", label(row.stack.role.as_str()))];
+        gauge!("mesarch_cluster_instances_ready", &labels).set(ready as f64);
+        gauge!("mesarch_cluster_instances_desired", &labels).set(desired as f64);
         for code in row.problems().map(<&str>::from) {
-            let (stack, role) = (label(&row.stack.name), label(row.stack.role.as_str()));
-            gauge!("mesarch_cluster_stack_problem", "stack" => stack, "role" => role, "code" => code).set(1);
+            let labels = [&labels[..], &[("code", code.to_owned())]].concat();
+            gauge!("mesarch_cluster_stack_problem", &labels).set(1);
         }
     }
 }

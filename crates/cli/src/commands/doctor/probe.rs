@@ -59,7 +59,7 @@ fn parse(page: &str, (earliest, latest): (f64, f64)) -> Figures {
         clock_ahead: value("mesarch_process_time_seconds").map(|time| time - time.clamp(earliest, latest)),
         sync_seconds: mean("mesarch_raft_log_sync_seconds")
             .or_else(|| mean("mesarch_agent_checkpoint_seconds")),
-        descriptors: value("mesarch_process_open_fds").zip(value("mesarch_process_max_fds")),
+        descriptors: value("process_open_fds").zip(value("process_max_fds")),
         is_full: value("mesarch_raft_full") == Some(1.0),
         is_stuck: value("mesarch_agent_stuck") == Some(1.0),
     }
