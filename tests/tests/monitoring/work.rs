@@ -1,14 +1,14 @@
 //! One Prometheus watches a secure cluster while it fills up and loses masters and agents. The dashboards then show all this.
 
 use std::fs;
-use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use mesarch_client::MachineRole;
-use mesarch_testkit::{Cluster, Settings, skip_part, wait_for};
+use mesarch_testkit::{Cluster, Settings, wait_for};
 use serde_json::Value;
 use tokio::process::Command;
 
+use super::dashboards;
 use super::prometheus::{Prometheus, program};
 use crate::binary::command::{Running, finish, mesarch};
 use crate::security::{administer, secure};
@@ -81,6 +81,12 @@ async fn check_metrics(cluster: &Cluster, prometheus: &Prometheus) -> Result<()>
         ("sum(mesarch_agent_tasks)", 16.0),
         (r#"mesarch_cluster_capacity{resource="mem"}"#, f64::from(4096) * f64::from(1 << 20)),
         (r#"mesarch_role_allocated{role="eng",resource="cpus"}"#, 3.0),
+        ("count(process_cpu_seconds_total > 0 and process_resident_memory_bytes > 0)", 5.0),
+        // Each node has two channels.
+        ("count(mesarch_network_sent_bytes_total > 0 and mesarch_network_received_bytes_total > 0)", 10.0),
+        (r#"count(mesarch_http_responses_total{result="ok"} > 0)"#, 5.0),
+        ("count(mesarch_raft_peer_round_trip_seconds_sum > 0)", 6.0),
+        ("count(mesarch_agent_master_round_trip_seconds_sum > 0)", 2.0),
     ] {
         prometheus.shows(query, value).await?;
     }
@@ -98,6 +104,10 @@ async fn check_metrics(cluster: &Cluster, prometheus: &Prometheus) -> Result<()>
 async fn lose_masters(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<()> {
     let alerts = ["MesarchMasterDown", "MesarchMasterUnhealthy", "MesarchQuorumAtRisk"];
     let first = prometheus.expect(&alerts, cluster.kill_leader()).await?;
+    prometheus
+        .shows("count(sum by (instance) (increase(mesarch_raft_peer_failures_total[5s])) > 0)", 2.0)
+        .await?;
+    prometheus.shows("count(increase(mesarch_agent_master_failures_total[1m]) > 0)", 2.0).await?;
     let second = (0..3).find(|index| *index != first).context("three masters")?;
     prometheus.expect(&["MesarchNoLeader"], async { cluster.masters[second].kill() }).await?;
     cluster.masters[second].start()?;
@@ -106,7 +116,7 @@ async fn lose_masters(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<
         for restarts in 1..=3 {
             cluster.masters[first].kill()?;
             cluster.masters[first].start()?;
-            let seen = format!("changes(mesarch_process_start_time_seconds{{{of_first}}}[1h])");
+            let seen = format!("changes(process_start_time_seconds{{{of_first}}}[1h])");
             prometheus.shows(&seen, f64::from(restarts)).await?;
         }
         Ok(())
@@ -137,33 +147,6 @@ async fn lose_agents(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<(
     prometheus.expect(&alerts, async { cluster.agents.iter_mut().try_for_each(|agent| agent.kill()) }).await
 }
 
-/// Runs each query of each panel over the time of the test.
-async fn check_dashboards(prometheus: &Prometheus, has_control_groups: bool) -> Result<()> {
-    let mut queries = 0;
-    for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../grafana/dashboards"))? {
-        let dashboard: Value = serde_json::from_slice(&fs::read(file?.path())?)?;
-        for panel in dashboard["panels"].as_array().context("panels")? {
-            let name = format!("{} {}", dashboard["title"], panel["title"]);
-            ensure!(
-                panel["fieldConfig"]["overrides"].is_array(),
-                "{name}: Grafana 12 fails without overrides"
-            );
-            for target in panel["targets"].as_array().with_context(|| format!("{name} has no query"))? {
-                let query = target["expr"].as_str().context("a query")?;
-                let query = query.replace("$job", "mesarch").replace("$__rate_interval", "1m");
-                if !has_control_groups && ["tasks_cpu", "tasks_memory"].iter().any(|it| query.contains(it)) {
-                    skip_part(&name, "only agents with control groups measure their tasks");
-                    continue;
-                }
-                ensure!(prometheus.has_had_values(&query).await?, "{name} is empty: {query}");
-                queries += 1;
-            }
-        }
-    }
-    ensure!(queries > 50, "only {queries} queries");
-    Ok(())
-}
-
 async fn watch_a_cluster() -> Result<()> {
     let flags = |flags: &[&str]| flags.iter().map(ToString::to_string).collect();
     let settings = Settings {
@@ -185,7 +168,7 @@ async fn watch_a_cluster() -> Result<()> {
     check_metrics(&cluster, &prometheus).await?;
     lose_masters(&mut cluster, &prometheus).await?;
     lose_agents(&mut cluster, &prometheus).await?;
-    check_dashboards(&prometheus, agents[0]["has_limits"] == true).await
+    dashboards::check_queries(&prometheus, agents[0]["has_limits"] == true).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
