@@ -11,7 +11,7 @@ cmp --silent "$0" "$folder/created-by" && exit
 rm -rf "$folder"
 mkdir -p "$folder"
 
-tools=(mmdebstrap systemd-container qemu-system-x86 e2fsprogs dpkg-dev xz-utils openssh-client docker.io docker-compose)
+tools=(mmdebstrap systemd-container qemu-system-x86 e2fsprogs dpkg-dev lintian xz-utils openssh-client docker.io docker-compose)
 install_tools() { DEBIAN_FRONTEND=noninteractive apt-get -q -o DPkg::Lock::Timeout=300 install -y --no-install-recommends "${tools[@]}"; }
 dpkg --status "${tools[@]}" >/dev/null 2>&1 || install_tools || { apt-get -q update && install_tools; }
 

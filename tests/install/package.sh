@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Boots Debian in a virtual machine with control groups of version 2, and runs `package_inside.sh` there.
+# Checks the packages with lintian. Then boots Debian in a virtual machine with control groups of version 2, and runs
+# `package_inside.sh` there.
 #
 #   package.sh ROOT DIST     ROOT is from debian.sh, DIST from ops/package/pack.sh
 set -euo pipefail
 source "$(dirname "$0")/functions.sh"
 
 root=$1 dist=$2
+lintian --fail-on error "$dist"/*.deb
 work=$(mktemp --directory)
 trap 'rm -rf "$work"' EXIT
 cd "$work"

@@ -102,6 +102,27 @@ fn links_between_pages_are_valid() {
 }
 
 #[test]
+fn the_package_has_no_dead_links_and_all_files_that_compose_mounts() -> Result<()> {
+    let share = tempfile::tempdir()?;
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/package/share.sh");
+    ensure!(std::process::Command::new("bash").arg(script).arg(share.path()).status()?.success());
+    let mut all = Vec::new();
+    pages(share.path(), &mut all)?;
+    ensure!(all.len() > 10, "{all:?}");
+    for page in all {
+        let broken = broken_links(&page, &std::fs::read_to_string(&page)?);
+        ensure!(broken.is_empty(), "share.sh lacks {broken:?} for {}", page.display());
+    }
+
+    let docker = share.path().join("doc/mesarch/ops/docker");
+    let compose = std::fs::read_to_string(docker.join("compose.yml"))?;
+    let volumes = compose.lines().filter_map(|line| line.trim().strip_prefix("- ")?.split(':').next());
+    let mounted: Vec<_> = volumes.filter(|source| source.starts_with('.')).collect();
+    ensure!(!mounted.is_empty() && mounted.iter().all(|file| docker.join(file).exists()), "{mounted:?}");
+    Ok(())
+}
+
+#[test]
 fn guarantees_without_a_test_are_detected() {
     let section = |tests: &str| format!("\n### It breaks\n\nIt mends.\n\n- {tests}");
     let this = "tests/tests/documented_guarantees.rs::guarantees_without_a_test_are_detected";
