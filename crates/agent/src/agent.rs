@@ -596,9 +596,13 @@ fn can_switch_user(work_dir: &Path) -> bool {
     }
     match users::open_path(work_dir) {
         Ok(closed) if closed.is_empty() => {}
-        closed => tracing::warn!(
-            ?closed,
+        Ok(closed) => tracing::warn!(
+            closed = closed.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(", "),
             "tasks of other users cannot reach their sandboxes: these directories need the permission o+x"
+        ),
+        Err(error) => tracing::warn!(
+            %error,
+            "tasks of other users may not reach their sandboxes: cannot give the work directory the permission o+x"
         ),
     }
     true

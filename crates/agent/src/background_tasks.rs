@@ -48,7 +48,7 @@ impl Tasks {
         };
         if timeout(END_WITHIN, all).await.is_err() {
             let names: Vec<&str> = inner.names.values().copied().collect();
-            tracing::warn!(?names, "background tasks did not end in time");
+            tracing::warn!(names = names.join(", "), "background tasks did not end in time");
         }
     }
 }

@@ -45,13 +45,15 @@ pub fn status(error: &anyhow::Error) -> u8 {
     if is_usage { STATUS_USAGE } else { STATUS_FAILED }
 }
 
+/// Formats an error in one line, with each of its causes once.
+pub fn causes(error: &anyhow::Error) -> String {
+    mesarch_types::with_causes(error.as_ref()).replace('\n', " ")
+}
+
 /// Formats an error with its causes, and with a hint if there is one.
 pub fn line(error: &anyhow::Error) -> String {
-    let mut parts: Vec<_> = error.chain().map(|cause| cause.to_string().replace('\n', " ")).collect();
-    // Some errors of tonic have the text of their cause.
-    parts.dedup();
-    parts.extend(has_no_leader(error).then(|| NO_LEADER_HINT.to_owned()));
-    let line = parts.join(": ");
+    let hint = if has_no_leader(error) { format!(": {NO_LEADER_HINT}") } else { String::new() };
+    let line = causes(error) + &hint;
     // Raft and sled pass errors on only as text.
     if line.contains("Input/output error") { format!("{line}; {IO_ERROR_HINT}") } else { line }
 }
@@ -72,7 +74,7 @@ mod tests {
 
     #[test]
     fn causes_follow_on_the_same_line() {
-        let error = anyhow::anyhow!("no such\nfile").context("no such file").context("cannot start");
+        let error = anyhow::anyhow!("no such\nfile").context("cannot start: no such\nfile");
         assert_eq!(line(&error), "cannot start: no such file");
     }
 

@@ -8,6 +8,7 @@ use mesarch_proto::cluster::{Freshness, Source};
 use tokio::time::{Instant, sleep_until};
 use unicode_width::UnicodeWidthStr;
 
+use crate::exit_status::causes;
 use crate::format::{now, printable, utc_seconds};
 use crate::messages::eprint;
 use crate::model::not_older_than;
@@ -31,8 +32,8 @@ pub(super) async fn watch(
         let began = Instant::now();
         match (page(freshness).await, &shown) {
             (Err(error), None) => return Err(error),
-            (Err(error), Some(old)) if is_terminal => draw(old, &format!("no update: {error:#}"))?,
-            (Err(error), Some(_)) => eprint(&format!("no update: {error:#}")),
+            (Err(error), Some(old)) if is_terminal => draw(old, &format!("no update: {}", causes(&error)))?,
+            (Err(error), Some(_)) => eprint(&format!("no update: {}", causes(&error))),
             (Ok((new, source)), old) => {
                 freshness = not_older_than(source.as_ref());
                 if is_terminal {

@@ -7,17 +7,6 @@ use mesarch_proto::cluster::ErrorCode;
 
 use crate::master_discovery::Masters;
 
-/// Formats an error with all its causes, because the outermost error alone says little.
-pub fn with_causes(error: &dyn std::error::Error) -> String {
-    let (mut texts, mut next) = (Vec::new(), Some(error));
-    while let Some(cause) = next {
-        texts.push(cause.to_string());
-        next = cause.source();
-    }
-    texts.dedup();
-    texts.join(": ")
-}
-
 /// Says whether a retry of a failed request can succeed, and at which node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {

@@ -8,7 +8,7 @@ use mesarch_security::{Certificates, Connector, Identity, JoinToken, Trust, is_u
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use crate::{backoff::Backoff, error::with_causes};
+use crate::{backoff::Backoff, with_causes};
 
 /// Timeout for one attempt. Thousands of agents may join at once.
 const ATTEMPT_WITHIN: Duration = Duration::from_secs(30);

@@ -44,7 +44,8 @@ mod relay;
 pub mod scheduler;
 
 pub use access::{Access, AddCredential, AgentChannel, GrpcChannel, dial, endpoint, resolve_ahead};
-pub use error::{CallError, Ended, OperatorError, ResolveError, Retry, with_causes};
+pub use error::{CallError, Ended, OperatorError, ResolveError, Retry};
 pub use mesarch_mesos_api::ContentType;
 pub use mesarch_proto::mesos::v1;
 pub use mesarch_security::{Credential, MachineRole, Trust};
+pub use mesarch_types::with_causes;

@@ -121,9 +121,11 @@ fn publish(leadership: &watch::Sender<RaftLeadership>, now: RaftLeadership) {
         if *current == now {
             return false;
         }
-        if current.leader != now.leader && now.leader.is_some() {
+        if current.leader != now.leader
+            && let Some((leader, addresses)) = &now.leader
+        {
             metrics::counter!(LEADER_CHANGES).increment(1);
-            tracing::info!(term = now.term, leader = ?now.leader, is_self = now.is_self, "the leader changed");
+            tracing::info!(term = now.term, %leader, address = %addresses.client, is_self = now.is_self, "the leader changed");
         }
         metrics::gauge!(TERM).set(now.term as f64);
         metrics::gauge!(IS_LEADER).set(f64::from(u8::from(now.is_self)));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesarch_storage::{DataDir, Fatal, Log};
+use mesarch_types::with_causes;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -170,7 +171,11 @@ async fn guard_listener(
             // The task is cancelled only when the runtime shuts down, which also ends Raft.
             let runtime_ends = ended.as_ref().is_err_and(tokio::task::JoinError::is_cancelled);
             if !runtime_ends && !stop_serving.is_cancelled() {
-                tracing::error!(?ended, "the Raft listener ended while the node runs: aborting");
+                let error = match ended {
+                    Ok(served) => served.err().map(|error| with_causes(&error)),
+                    Err(panic) => Some(panic.to_string()),
+                };
+                tracing::error!(error, "the Raft listener ended while the node runs: aborting");
                 std::process::abort();
             }
         }

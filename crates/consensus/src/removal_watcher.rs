@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use mesarch_storage::{DataDir, Fatal, RemovalMarker};
 use mesarch_types::NodeId;
+use mesarch_types::with_causes;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::run_blocking;
@@ -116,8 +117,12 @@ impl RemovalWatcher {
     async fn leave(&self, decided: u64) {
         let dir = self.dir.clone();
         let kept = run_blocking(move || dir.record_removal(RemovalMarker { decided })).await;
-        if !matches!(kept, Ok(Ok(()))) {
-            tracing::error!(?kept, "cannot store that this master was removed");
+        let error = match kept {
+            Ok(stored) => stored.err().map(|error| with_causes(&error)),
+            Err(error) => Some(error.to_string()),
+        };
+        if error.is_some() {
+            tracing::error!(error, "cannot store that this master was removed");
         }
         self.fatal.report(format_args!("log entry {decided} removed this master from the cluster"));
     }

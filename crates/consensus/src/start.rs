@@ -8,9 +8,10 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, FutureExt};
 use mesarch_storage::{
     DataDir, DataDirError, DiskError, Fatal, Log, LogBackend, NodeInfo, RemovalMarker, SledLog,
-    SnapshotStore, unique_bytes, with_causes,
+    SnapshotStore, unique_bytes,
 };
 use mesarch_types::NodeId;
+use mesarch_types::with_causes;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;

@@ -173,7 +173,7 @@ pub(crate) fn refuse_damage(dir: &DataDir, snapshots: &SnapshotStore) -> Result<
         return Err(StartError::Damaged { path, differs, covered });
     }
     tracing::warn!(
-        ?damage,
+        differs = damage.differs,
         covered,
         "the last process ended because its state differed; replaying the log from before the difference"
     );

@@ -6,8 +6,9 @@ use std::io;
 use futures::{Stream, StreamExt};
 use mesarch_consensus_core::digest_comparison::Voters;
 use mesarch_storage::types::{Entry, LogId, SnapshotMeta, StoredMembership};
-use mesarch_storage::{Fatal, SnapshotFile, SnapshotStore, Types, with_causes};
+use mesarch_storage::{Fatal, SnapshotFile, SnapshotStore, Types};
 use mesarch_types::NodeId;
+use mesarch_types::with_causes;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -61,8 +62,8 @@ impl Applier {
 
     async fn apply_one(&mut self, entry: Entry) -> Result<(), Corrupt> {
         let id = entry.log_id;
-        if self.last.is_some_and(|last| id.index <= last.index) {
-            return Err(Corrupt::new(format!("entry {id} was delivered after {:?}", self.last)));
+        if let Some(last) = self.last.filter(|last| id.index <= last.index) {
+            return Err(Corrupt::new(format!("entry {id} was delivered after {last}")));
         }
         match entry.payload {
             EntryPayload::Blank => {}

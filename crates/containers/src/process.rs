@@ -310,9 +310,11 @@ pub async fn end_run(session: Option<i32>, group: Option<Cgroup>) {
         }
         if began.elapsed() >= warn_at {
             let seconds = began.elapsed().as_secs();
+            let pids = left.iter().flatten().map(i32::to_string).collect::<Vec<_>>().join(",");
             tracing::error!(
                 session,
-                ?left,
+                %pids,
+                error = left.as_ref().err().map(tracing::field::display),
                 seconds,
                 "the processes of an executor do not end; their resources stay in use"
             );

@@ -68,7 +68,7 @@ pub fn raise_open_files() -> Option<u64> {
 pub fn connection_capacity(reserve: u64) -> usize {
     let limit = raise_open_files();
     let capacity = capacity(limit, reserve);
-    tracing::debug!(?limit, capacity, "determined the connection limit");
+    tracing::debug!(limit, capacity, "determined the connection limit");
     capacity
 }
 

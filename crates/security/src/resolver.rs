@@ -139,7 +139,8 @@ impl Name {
                     failed.map_or_else(|error| error.to_string(), |_| "the name has no address".to_owned());
                 // Without known addresses, the caller gets the error.
                 if self.error.is_none() && !self.addresses.is_empty() {
-                    tracing::warn!(name, error, known = ?self.addresses, "DNS cannot resolve a name");
+                    let known = self.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+                    tracing::warn!(name, error, %known, "DNS cannot resolve a name");
                 }
                 self.error = Some(error);
             }

@@ -99,12 +99,6 @@ impl DiskError {
     }
 }
 
-/// Formats an error with its causes, such as the error of the operating system.
-pub fn with_causes(error: &dyn std::error::Error) -> String {
-    let chain = std::iter::successors(Some(error), |error| error.source());
-    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
-}
-
 /// Returns a function for `map_err` that adds the failed action and its path to an error.
 pub(crate) fn cannot(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
     move |source| DiskError::io(path, action, source)

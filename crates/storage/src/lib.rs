@@ -47,7 +47,7 @@ mod removal_marker;
 
 pub use backend::LogBackend;
 pub use data_dir::{DataDir, DataDirError, SECURITY_FOLDER, belongs_to_cluster};
-pub use disk::{DiskError, with_causes};
+pub use disk::DiskError;
 pub use divergence_marker::DivergenceMarker;
 pub use fatal::Fatal;
 pub use identity::{DiskId, Identity, unique_bytes};

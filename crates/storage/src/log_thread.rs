@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use mesarch_fault_injection::{Fault, on};
+use mesarch_types::with_causes;
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -17,7 +18,7 @@ use crate::backend::{LogBackend, MetaKey, Record};
 use crate::codec::{encode_entry, entry_bytes};
 use crate::metrics::LogMetrics;
 use crate::types::{Entry, Types};
-use crate::{DiskError, Fatal, with_causes};
+use crate::{DiskError, Fatal};
 
 /// Maximum number of operations in the queue of the storage thread. Further operations wait in Raft.
 pub(crate) const QUEUE_OPS: usize = 1024;

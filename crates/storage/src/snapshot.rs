@@ -13,11 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
+use mesarch_types::with_causes;
 use parking_lot::Mutex;
 
 use crate::DiskError;
 use crate::codec::{from_bytes, to_bytes};
-use crate::disk::{cannot, create_dir, sync_dir, with_causes};
+use crate::disk::{cannot, create_dir, sync_dir};
 use crate::metrics::{SNAPSHOT_BYTES, SNAPSHOT_SECONDS};
 use crate::types::SnapshotMeta;
 

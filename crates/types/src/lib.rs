@@ -19,6 +19,7 @@ pub mod constraint;
 pub mod digest;
 pub mod domain;
 pub mod duration;
+mod error;
 pub mod file_targets;
 pub mod filter;
 pub mod id;
@@ -37,6 +38,7 @@ pub use constraint::{
     BoundedRegex, Constraint, Constraints, ConstraintsError, PatternCache, PatternError, Predicate, Selector,
 };
 pub use domain::{FaultDomain, FaultDomainTextError};
+pub use error::with_causes;
 pub use filter::{FILTERS_MAX, REFUSE_DEFAULT, REFUSE_MAX, RefuseFilter, refuse_duration};
 pub use id::*;
 pub use quota::{Priority, PriorityError, Quota, QuotaError, QuotaField, Weight, WeightError};

@@ -409,7 +409,7 @@ impl AgentLoop {
         let attached = self.core.attached();
         if attached && let Some(since) = self.detached.take() {
             ::metrics::histogram!(metrics::ATTACH_SECONDS).record(since.elapsed().as_secs_f64());
-            tracing::info!(agent = ?self.core.id(), "attached to the leader");
+            tracing::info!(agent = self.core.id().map(tracing::field::display), "attached to the leader");
             self.encoder.process.has_moved = false;
             self.origin.store();
             self.containerizer.accept();

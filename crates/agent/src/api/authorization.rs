@@ -106,7 +106,7 @@ impl HandlerContext {
             .map_err(forbidden)?;
         if !matches!(self.caller.kind, CallerKind::Executor(_)) {
             let principal = self.caller.name();
-            tracing::info!(principal, %container, user, command = ?command.value(), "starting a command in the container of a task");
+            tracing::info!(principal, %container, user, command = command.value(), "starting a command in the container of a task");
             let (request_id, address) =
                 self.origin.as_ref().map(|(id, address)| (id.to_string(), address.to_string())).unzip();
             self.authenticator.record(RecordRequest {

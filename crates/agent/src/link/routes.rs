@@ -34,7 +34,7 @@ impl RouteWatch {
             let faults = Some(self.faults.borrow_and_update().clone());
             tokio::select! {
                 ended = receive(leader, &self.table, self.nonce, faults) => {
-                    tracing::debug!(?ended, "the stream of routes has ended");
+                    tracing::debug!(error = ended.as_ref().err().map(Status::message), "the stream of routes has ended");
                     sleep(backoff.next()).await;
                 }
                 Ok(()) = self.faults.changed() => {}

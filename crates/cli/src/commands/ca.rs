@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin_request::{Target, ask, ask_security, change_security};
 use crate::commands::context;
-use crate::exit_status::usage;
+use crate::exit_status::{causes, usage};
 use crate::messages::eprint;
 use crate::process::{command_runtime, print};
 
@@ -95,7 +95,7 @@ async fn rotate(target: &Target, replace_cluster_key: bool) -> Result<()> {
         "the cluster trusts only the new CA; run `mesarch ca update` on all other clients, and take a new backup\n",
     )?;
     if let Err(error) = update(target).await {
-        eprint(&format!("the configuration of this client is not updated: {error:#}"));
+        eprint(&format!("the configuration of this client is not updated: {}", causes(&error)));
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin_request::{Output, Target, ask, ask_any_master, ask_within, change, table};
 use crate::duration::Span;
-use crate::exit_status::usage;
+use crate::exit_status::{causes, usage};
 use crate::messages::eprint;
 use crate::process::{command_runtime, print};
 
@@ -127,7 +127,8 @@ pub(super) async fn members_of_any_master(target: &Target) -> Result<MembersRepl
                 return Err(error);
             };
             eprint(&format!(
-                "{error:#}; this list comes from a master that is not the leader and may be out of date"
+                "{}; this list comes from a master that is not the leader and may be out of date",
+                causes(&error)
             ));
             Ok(reply)
         }
@@ -200,7 +201,7 @@ impl std::fmt::Display for Progress {
 async fn progress(target: &Target, node: u64) -> Progress {
     match members(target).await {
         Ok(reply) => progress_in(&reply, node),
-        Err(error) => Progress::Unknown(format!("{error:#}")),
+        Err(error) => Progress::Unknown(causes(&error)),
     }
 }
 

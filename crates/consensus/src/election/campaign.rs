@@ -106,7 +106,7 @@ impl Campaign {
             (state.raft().term + 1, state.round(Instant::now()), state.crashed_term().is_some());
         drop(state);
         metrics::counter!(CRASH_ELECTIONS).increment(u64::from(has_leader_crashed));
-        tracing::info!(term, has_leader_crashed, ?round, "starting an election");
+        tracing::info!(term, has_leader_crashed, round_ms = round.as_millis(), "starting an election");
     }
 }
 

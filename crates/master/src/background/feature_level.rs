@@ -31,10 +31,14 @@ pub(super) async fn raise(
     if let Some(next) = next_level(level, known.values().copied()) {
         set(leader, next).await;
     } else if std::mem::replace(&mut *logged.lock(), known.clone()) != known {
+        let supported = known.iter().map(|(node, level)| match level {
+            Some(level) => format!("node {node}: {level}"),
+            None => format!("node {node}: no answer"),
+        });
         tracing::info!(
             level,
             highest,
-            ?known,
+            supported = supported.collect::<Vec<_>>().join(", "),
             "the feature level stays unchanged until every master responds and supports a higher one"
         );
     }

@@ -146,7 +146,7 @@ impl Links {
             let _ = known.queue.try_send(Box::new(Ok(message)));
             return;
         }
-        tracing::warn!(?link, "the agent reads too slowly: its link is closed");
+        tracing::warn!(link = link.serial, "the agent reads too slowly: its link is closed");
         metrics::link_overflowed();
         end(open.remove(&link), Status::unavailable("messages were not read in time"));
         metrics::links_open(open.len());

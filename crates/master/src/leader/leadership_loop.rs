@@ -123,7 +123,7 @@ async fn lead(
         () = stop.cancelled() => None,
     };
     let Some(first) = begun else { return };
-    tracing::info!(term, index = first.index, took = ?elected.elapsed(), "this master leads");
+    tracing::info!(term, index = first.index, took_ms = elected.elapsed().as_millis(), "this master leads");
     metrics::term_begun(elected.elapsed());
     metrics::leading(true);
     // Clients get responses from here on. Ignore earlier losses: they belong to handles whose clients already know.
@@ -204,7 +204,11 @@ async fn begin(
     };
     let answer = proposed.resolved().await.ok()?;
     if answer.outcome != mesarch_state::Outcome::TermBegun {
-        tracing::error!(outcome = ?answer.outcome, "cannot begin the term: the data directory may belong to another cluster");
+        let reason = match &answer.outcome {
+            mesarch_state::Outcome::Refused(refusal) => Some(refusal.to_string()),
+            _ => None,
+        };
+        tracing::error!(reason, "cannot begin the term: the data directory may belong to another cluster");
         tokio::time::sleep(REFUSED_PAUSE).await;
         return None;
     }

@@ -228,13 +228,13 @@ impl Term {
             // The proposal was dropped because a later entry was queued first or Raft rejected the proposal for too
             // long. The term may continue.
             Event::Answered(id, Err(ProposalError::NotCommitted)) => {
-                tracing::debug!(?id, "a proposal of the leader was not committed");
+                tracing::debug!(id = id.0, "a proposal of the leader was not committed");
                 self.step(Input::Lost { id, why: ProposalFailure::QueueFull }, None);
             }
             // The result will never be known here: this node is stopping, or it installed a snapshot that contains the
             // entry.
             Event::Answered(id, Err(error @ ProposalError::Unknown)) => {
-                tracing::debug!(?id, %error, "the outcome of a proposal is unknown")
+                tracing::debug!(id = id.0, %error, "the outcome of a proposal is unknown")
             }
             Event::Proposed(id, proposed) => self.proposed(id, proposed),
             Event::Input(LeaderInput::Input(input)) => {
@@ -311,12 +311,12 @@ impl Term {
                 self.open.push(async move { (id, proposed.resolved().await) }.boxed());
             }
             Err(error @ (EnqueueError::TooLarge { .. } | EnqueueError::Unreadable)) => {
-                tracing::error!(?id, %error, "a proposal of the leader does not fit into the log");
+                tracing::error!(id = id.0, %error, "a proposal of the leader does not fit into the log");
                 crate::metrics::too_large();
                 self.step(Input::Lost { id, why: ProposalFailure::TooLarge }, None);
             }
             Err(error) => {
-                tracing::debug!(?id, %error, "a proposal of the leader could not be queued");
+                tracing::debug!(id = id.0, %error, "a proposal of the leader could not be queued");
                 self.step(Input::Lost { id, why: ProposalFailure::QueueFull }, None);
             }
         }

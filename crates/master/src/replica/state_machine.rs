@@ -171,7 +171,7 @@ impl MasterStateMachine {
 fn log_audit(record: &AuditRecord) {
     let AuditRecord { origin, action, object, before, after, .. } = record;
     let (principal, address, request) = (&origin.principal, &origin.address, &origin.request);
-    tracing::info!(?principal, %address, %request, %action, ?object, ?before, ?after, "audit");
+    tracing::info!(principal, %address, %request, %action, object, before, after, "audit");
 }
 
 impl Machine for MasterStateMachine {

@@ -29,7 +29,7 @@ Examples:
 After SIGUSR1, the agent unregisters, ends its tasks and exits. After SIGHUP, it reads --tls-cert again.
 ops/docs/how-to/moving-from-mesos.md translates the flags of Mesos.";
 
-/// Runs an agent, which offers this machine's resources and runs tasks
+/// Runs an agent, which runs tasks on this machine
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
@@ -91,7 +91,7 @@ async fn serve(options: Options) -> Result<ExitCode> {
                 signals.next().await;
             }
             signal = signals.next() => {
-                tracing::info!(?signal, "received a signal; stopping, tasks continue to run");
+                tracing::info!(signal = signal.as_raw(), "received a signal; stopping, tasks continue to run");
                 drop(stop);
             }
         }

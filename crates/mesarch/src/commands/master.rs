@@ -31,8 +31,7 @@ Examples:
 
 ops/docs/how-to/moving-from-mesos.md translates the flags of Mesos.";
 
-/// Runs a master, which serves agents, frameworks and operators while it leads, and otherwise redirects them to the
-/// leader
+/// Runs a master, which stores the state and assigns resources
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
@@ -78,7 +77,7 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
     let mut master = tokio::select! {
         started = Master::start(options, exporter) => started.context("cannot start the master")?,
         signal = signals.next() => {
-            tracing::info!(?signal, "received a signal during startup; stopping");
+            tracing::info!(signal = signal.as_raw(), "received a signal during startup; stopping");
             return Ok(ExitCode::SUCCESS);
         }
     };
@@ -86,7 +85,7 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
     tokio::select! {
         ended = master.wait() => ended.context("the master failed")?,
         signal = signals.next() => {
-            tracing::info!(?signal, "received a signal; stopping");
+            tracing::info!(signal = signal.as_raw(), "received a signal; stopping");
             unless_repeated(&mut signals, master.shutdown()).await;
         }
     }

@@ -18,7 +18,7 @@ use super::{Arguments, Placement, outcome};
 use crate::commands::stack::follower::{Follower, check_active};
 use crate::commands::stack::lookup::{is_ended_run, service_and_slot, service_of};
 use crate::commands::stack::progress::Reasons;
-use crate::exit_status::status_of_signal;
+use crate::exit_status::{causes, status_of_signal};
 use crate::messages::eprint;
 use crate::model::has_ended;
 use crate::process::print_line;
@@ -95,7 +95,7 @@ pub(super) async fn start(
         },
     };
     if let Err(error) = stop(&operator, &name).await {
-        eprint(&format!("{error:#}; if tasks still run, `mesarch stack rm {name}` ends them"));
+        eprint(&format!("{}; if tasks still run, `mesarch stack rm {name}` ends them", causes(&error)));
     }
     result
 }

@@ -312,7 +312,7 @@ impl Reader {
         };
         match end {
             End::Closed(reason) => {
-                tracing::debug!(link = ?self.link, %reason, "an agent's link ends");
+                tracing::debug!(link = self.link.serial, %reason, "an agent's link ends");
                 self.server.links.close(self.link, &reason);
             }
             End::Refused(reason) => self.server.links.refuse(self.link, &reason),

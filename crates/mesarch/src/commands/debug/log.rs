@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::format::FormattedCommand;
 use super::{open, scratch};
 use mesarch_cli::admin_request::Output;
-use mesarch_cli::exit_status::usage;
+use mesarch_cli::exit_status::{causes, usage};
 use mesarch_cli::format::utc;
 use mesarch_cli::messages::eprint;
 
@@ -105,7 +105,7 @@ impl<W: Write> Listing<W> {
         self.damaged = true;
         // Flush first, so that the message appears between the right lines if both outputs go to one terminal.
         let _ = self.out.flush();
-        eprint(&format!("{error:#}"));
+        eprint(&causes(error));
     }
 
     fn entry(&mut self, entry: &Entry) -> io::Result<()> {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::commands::debug;
 use mesarch_cli::admin_request::Output;
-use mesarch_cli::exit_status::usage;
+use mesarch_cli::exit_status::{causes, usage};
 use mesarch_cli::messages::eprint;
 use mesarch_cli::process::print;
 
@@ -80,7 +80,7 @@ fn inspect_all(file: Option<PathBuf>, data_dir: Option<PathBuf>, output: Output)
             Ok(properties) => print(&shown(&properties, output)?)?,
             Err(error) => {
                 intact = false;
-                eprint(&format!("{error:#}"));
+                eprint(&causes(&error));
             }
         }
     }
