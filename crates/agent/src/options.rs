@@ -30,6 +30,13 @@ pub const REREGISTRATION_TIMEOUT_MS_MAX: u64 = 15_000;
 
 const TIMES: &str = "Times, such as 500ms, 5secs or 10mins";
 
+fn output_size(text: &str) -> Result<u64, String> {
+    match mesos_flags::megabytes(text)? {
+        0 => Err("must be at least 1M".to_owned()),
+        megabytes => Ok(megabytes),
+    }
+}
+
 /// Options of an agent, and their flags. Durations are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Parser)]
 #[command(
@@ -91,8 +98,8 @@ pub struct Options {
     /// Do not limit the memory, the CPU time and the number of processes of tasks
     #[arg(long)]
     pub no_limits: bool,
-    /// Size of a task's output file, in MB, at which it is rotated; one older file is kept
-    #[arg(long = "max-output-size", default_value_t = mesarch_executor::OUTPUT_MB_DEFAULT, value_name = "MB", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Size of a task's output file at which it is rotated, in MB or with a unit; one older file is kept
+    #[arg(long = "max-output-size", default_value_t = mesarch_executor::OUTPUT_MB_DEFAULT, value_name = "SIZE", value_parser = output_size)]
     pub output_mb_max: u64,
     /// Socket of the Docker Engine, for tasks with Docker containers
     #[arg(long, default_value = "/var/run/docker.sock", value_name = "PATH")]
@@ -108,8 +115,8 @@ pub struct Options {
     /// Those on this machine are always among them
     #[arg(long = "insecure-registry", value_delimiter = ',', value_name = "HOST[:PORT]")]
     pub insecure_registries: Vec<String>,
-    /// Size of the cache for files that tasks fetch, in MB for each user; 0 turns it off
-    #[arg(long = "fetcher-cache-size", default_value_t = 2048, value_parser = mesos_flags::megabytes, value_name = "MB")]
+    /// Size of the cache for files that tasks fetch, for each user, in MB or with a unit; 0 turns it off
+    #[arg(long = "fetcher-cache-size", default_value_t = 2048, value_parser = mesos_flags::megabytes, value_name = "SIZE")]
     pub fetch_cache_mb: u64,
     /// Kill executors whose sandbox uses more disk space than requested
     #[arg(long)]

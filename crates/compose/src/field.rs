@@ -251,12 +251,7 @@ impl<'a> Field<'a> {
 
     pub(crate) fn bytes(&self) -> Option<u64> {
         self.parse("a size such as 512M or 1.5G", |text| {
-            let text = text.to_lowercase();
-            let text = text.strip_suffix("ib").or(text.strip_suffix('b')).unwrap_or(&text);
-            let mut units = [("k", 10), ("m", 20), ("g", 30), ("t", 40), ("", 0)].into_iter();
-            let (number, bits) = units.find_map(|(unit, bits)| Some((text.strip_suffix(unit)?, bits)))?;
-            let bytes = number.trim().parse::<f64>().ok()? * 2f64.powi(bits);
-            (1.0..=1e15).contains(&bytes).then_some(bytes as u64)
+            mesarch_types::size::parse_bytes(text).ok().filter(|bytes| (1..=10u64.pow(15)).contains(bytes))
         })
     }
 }

@@ -4,7 +4,7 @@ use std::{ops::RangeInclusive, time::Duration};
 
 use clap::Parser;
 use mesarch_security::HttpsCertificate;
-use mesarch_types::duration::parse_ms;
+use mesarch_types::{duration::parse_ms, size::parse_bytes};
 
 use crate::{BodyLimits, CrossOriginPolicy, Limits};
 
@@ -21,14 +21,14 @@ pub struct PortOptions {
     /// Timeout for idle connections between two requests, 1secs to 1days
     #[arg(long = "idle-timeout", default_value = "75secs", value_name = "TIME", value_parser = parse_ms)]
     pub idle_timeout_ms: u64,
-    /// Maximum total size of a request's headers, 4096 to 1048576
-    #[arg(long, default_value_t = 64 << 10, value_name = "BYTES")]
+    /// Maximum total size of a request's headers, 4K to 1M
+    #[arg(long, default_value = "64K", value_name = "SIZE", value_parser = parse_bytes)]
     pub headers_bytes_max: u64,
-    /// Maximum size of a request's body, 65536 to 8388608
-    #[arg(long, default_value_t = 8 << 20, value_name = "BYTES")]
+    /// Maximum size of a request's body, 64K to 8M
+    #[arg(long, default_value = "8M", value_name = "SIZE", value_parser = parse_bytes)]
     pub body_bytes_max: u64,
-    /// Maximum memory for the bodies of all concurrent requests, 8388608 to 68719476736
-    #[arg(long, default_value_t = 256 << 20, value_name = "BYTES")]
+    /// Maximum memory for the bodies of all concurrent requests, 8M to 64G
+    #[arg(long, default_value = "256M", value_name = "SIZE", value_parser = parse_bytes)]
     pub bodies_bytes_max: u64,
     /// Maximum number of requests per second of one user or agent, 1 to 10000000
     #[arg(long, default_value_t = 50_000, value_name = "N")]

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::path::PathBuf;
 
-use mesarch_types::FaultDomain;
+use mesarch_types::{FaultDomain, size};
 use serde_json::Value;
 
 /// Parses a text. `file:///PATH` stands for the content of the file.
@@ -47,23 +47,12 @@ pub fn allocator(value: &str) -> Result<String, Infallible> {
     Ok(if ["hierarchical", "HierarchicalDRF"].contains(&value) { "drf" } else { value }.to_owned())
 }
 
-/// Parses a size, such as `512MB` or `2GB`, and returns it in MB. A number without a unit is in MB. Rounds down, but not to 0.
+/// Parses a size, such as `512MB` or `2G`, and returns it in MB. A number without a unit is in MB. Rounds down, but not to 0.
 pub fn megabytes(value: &str) -> Result<u64, String> {
-    let value = value.trim();
-    let (number, unit) = value.split_at(value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len()));
-    let invalid = || "expected 0 or a size of at least 1MB, such as 512MB or 2GB".to_owned();
-    let number: u64 = number.parse().map_err(|_| invalid())?;
-    let bytes = match unit.to_ascii_uppercase().as_str() {
-        "" | "MB" => 1 << 20,
-        "B" => 1,
-        "KB" => 1 << 10,
-        "GB" => 1 << 30,
-        "TB" => 1 << 40,
-        _ => return Err(invalid()),
-    };
-    let bytes =
-        number.checked_mul(bytes).filter(|bytes| *bytes == 0 || *bytes >= 1 << 20).ok_or_else(invalid)?;
-    Ok(bytes >> 20)
+    match size::parse_megabytes(value).map_err(|error| error.to_string())?.thousandths() {
+        1..1000 => Err("a size above 0 must be at least 1M".to_owned()),
+        thousandths => Ok(thousandths.unsigned_abs() / 1000),
+    }
 }
 
 /// The path in `file:///PATH` or `file://localhost/PATH`.

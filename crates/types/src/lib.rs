@@ -26,6 +26,7 @@ pub mod id;
 pub mod quota;
 pub mod resource;
 pub mod role;
+pub mod size;
 pub mod task;
 pub mod team;
 pub mod time;

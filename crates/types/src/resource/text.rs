@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{
     Ranges, Reservation, ReservationKind, Resource, ResourceError, Resources, ScalarTextError, Set, Value,
 };
-use crate::{InvalidRole, Role};
+use crate::{InvalidRole, Role, size::parse_megabytes};
 
 /// Reason why a text does not describe resources. Each error contains the invalid part.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,6 +24,12 @@ pub enum ResourceTextError {
         /// Error of the amount.
         #[source]
         source: ScalarTextError,
+    },
+    /// The amount of `mem` or `disk` has a unit, and is not a valid size.
+    #[error("the value in {piece:?} is not a size such as 512M or 1.5G")]
+    Size {
+        /// The text between two semicolons.
+        piece: String,
     },
     /// An amount above zero is less than 0.0005 and would be rounded to zero.
     #[error("the value in {piece:?} rounds to zero")]
@@ -74,7 +80,7 @@ pub enum ResourceTextError {
 ///
 /// `name(role)` is a static reservation and `name(role,principal)` a dynamic one, whose principal may be empty. Further
 /// groups in parentheses are refinements. `{REV}` marks revocable resources. Spaces are ignored. Resources are
-/// separated by semicolons or line breaks.
+/// separated by semicolons or line breaks. Amounts of `mem` and `disk` are in MB, unless they have a unit.
 pub fn parse_resources(text: &str, default_role: &Role) -> Result<Resources, ResourceTextError> {
     Ok(Resources::new(parse_list(text, default_role)?)?)
 }
@@ -101,7 +107,7 @@ fn parse_resource(piece: &str, default_role: &Role) -> Result<Resource, Resource
     }
     let revocable = rest.starts_with("{REV}");
     rest = rest.strip_prefix("{REV}").unwrap_or(rest);
-    let value = parse_value(rest.strip_prefix(':').ok_or_else(syntax)?, piece)?;
+    let value = parse_value(name, rest.strip_prefix(':').ok_or_else(syntax)?, piece)?;
     if piece[name_end..].starts_with([':', '{']) && default_role.as_str() != "*" {
         reservations.push(static_to(default_role.clone()));
     }
@@ -143,7 +149,7 @@ fn check_refinement(reservations: &[Reservation], piece: &str) -> Result<(), Res
     }
 }
 
-fn parse_value(text: &str, piece: &str) -> Result<Value, ResourceTextError> {
+fn parse_value(name: &str, text: &str, piece: &str) -> Result<Value, ResourceTextError> {
     let piece = || piece.to_owned();
     match text.bytes().next() {
         Some(b'[') => {
@@ -151,6 +157,9 @@ fn parse_value(text: &str, piece: &str) -> Result<Value, ResourceTextError> {
         }
         Some(b'{') => {
             parse_set(text).map(Value::Set).ok_or_else(|| ResourceTextError::Set { piece: piece() })
+        }
+        _ if matches!(name, "mem" | "disk") && text.ends_with(char::is_alphabetic) => {
+            parse_megabytes(text).map(Value::Scalar).map_err(|_| ResourceTextError::Size { piece: piece() })
         }
         _ => {
             let amount: super::Scalar =

@@ -18,6 +18,7 @@ fn resource_texts_are_printed_in_canonical_form() {
         ("cpus(eng){REV}:4", "cpus(eng){REV}:4"),
         ("cpus:0;ports:[];set:{};;\nmem:1", "mem:1"),
         ("cpus:0.1234", "cpus:0.123"),
+        ("mem:1.5G;disk(eng,ops):64MB", "disk(eng,ops):64;mem:1536"),
         ("", ""),
     ];
     for (text, expect) in table {
@@ -46,6 +47,8 @@ fn errors_name_the_piece() {
         ("disk[vol]:1", "\"disk[vol]:1\" is not of the form name:value"),
         ("cpus{SHARED}:1", "\"cpus{SHARED}:1\" is not of the form name:value"),
         ("cpus:many", "the value in \"cpus:many\" is not a valid number"),
+        ("cpus:1G", "the value in \"cpus:1G\" is not a valid number"),
+        ("mem:1X", "the value in \"mem:1X\" is not a size such as 512M or 1.5G"),
         ("cpus:0.0001", "the value in \"cpus:0.0001\" rounds to zero"),
         ("ports:[9-1]", "\"ports:[9-1]\" does not contain valid ranges"),
         ("ports:[1-2", "\"ports:[1-2\" does not contain valid ranges"),
