@@ -14,6 +14,7 @@
 //! - No answer takes more than a few passes over the rows, and every answer has a size limit.
 
 pub mod amounts;
+mod command_line;
 mod events;
 pub mod explanation;
 pub mod format;
@@ -24,6 +25,7 @@ mod messages;
 mod problems;
 pub mod reports;
 mod stacks;
+mod suggestion;
 mod summary;
 mod view;
 

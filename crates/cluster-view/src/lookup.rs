@@ -6,12 +6,14 @@ use std::collections::{BTreeSet, HashSet};
 
 use foldhash::fast::FixedState;
 use mesarch_proto::cluster::{Kind, NameRequest, Names, Objects};
+use mesarch_types::host_name;
 
 use crate::{
-    AgentRow, AgentState, FrameworkRow, FrameworkState, Health, TaskRow, View,
+    AgentRow, AgentState, FrameworkRow, FrameworkState, Health, TaskRow, View, command_line,
     format::{first_few, shortened},
     list::PAGE_MAX,
     messages::task_state,
+    suggestion::closest,
     view::prefix_hash,
 };
 
@@ -26,12 +28,19 @@ pub enum QueryError {
     /// A field of the request is wrong.
     #[error("{0}")]
     Invalid(String),
-    /// No object has the name.
-    #[error("there is no {0} {1:?}; `mesarch get {0}s --all` lists those that the ACLs let you see")]
-    NotFound(Kind, String),
+    /// No object has the name. The last field is a similar name that exists.
+    #[error("there is no {} {:?}; {}", .0, .1, advice(*.0, .2.as_deref()))]
+    NotFound(Kind, String, Option<String>),
     /// Several objects have the name.
     #[error("{0}")]
     Ambiguous(String),
+}
+
+fn advice(kind: Kind, similar: Option<&str>) -> String {
+    match similar {
+        Some(name) => format!("did you mean {name:?}?"),
+        None => format!("`mesarch get {kind}s --all` lists those that the ACLs let you see"),
+    }
 }
 
 /// Returns the rows that pass the first test that any row passes.
@@ -40,49 +49,79 @@ fn first_matches<'a, T>(rows: &'a [T], tests: &[&dyn Fn(&T) -> bool]) -> Vec<&'a
     matches.find(|found| !found.is_empty()).unwrap_or_default()
 }
 
-fn only<'a, T>(
-    kind: Kind,
-    name: &str,
-    found: &[&'a T],
-    label: impl Fn(&T) -> String,
-) -> Result<&'a T, QueryError> {
-    match found {
-        [one] => Ok(one),
-        [] => Err(QueryError::NotFound(kind, shortened(name))),
-        several => Err(QueryError::Ambiguous(format!(
-            "{:?} matches {} {kind}s; use one of their ids: {}",
-            shortened(name),
-            several.len(),
-            first_few(several.iter().map(|row| label(row)))
-        ))),
-    }
-}
-
 fn unnamed_kind() -> QueryError {
     QueryError::Invalid("kind: must be agent, framework, task, role or stack".to_owned())
 }
 
 impl View {
+    fn only<'a, T>(
+        &self,
+        kind: Kind,
+        name: &str,
+        found: &[&'a T],
+        label: impl Fn(&T) -> String,
+    ) -> Result<&'a T, QueryError> {
+        match found {
+            [one] => Ok(one),
+            [] => Err(self.not_found(kind, name)),
+            several => Err(QueryError::Ambiguous(format!(
+                "{:?} matches {} {kind}s; use one of their ids: {}",
+                shortened(name),
+                several.len(),
+                first_few(several.iter().map(|row| label(row)))
+            ))),
+        }
+    }
+
+    /// Returns the error for an unknown name, with a similar name if there is one.
+    pub(crate) fn not_found(&self, kind: Kind, name: &str) -> QueryError {
+        let roles = if kind == Kind::Role { self.role_messages() } else { Default::default() };
+        let similar = match kind {
+            Kind::Agent => {
+                let hosts = self.agents.iter().map(|row| &*row.agent.spec.hostname);
+                closest(
+                    name,
+                    hosts.map(|host| if name.contains('.') { host } else { host_name::short(host) }),
+                )
+            }
+            Kind::Framework => closest(name, self.frameworks.iter().map(|row| &*row.framework.spec.name)),
+            Kind::Task => closest(name, self.tasks.iter().map(TaskRow::name)),
+            Kind::Stack => closest(name, self.stacks().iter().map(|row| &*row.stack.name)),
+            Kind::Role => closest(name, roles.keys().map(String::as_str)),
+            Kind::Unspecified | Kind::Master | Kind::Offer => None,
+        };
+        // The name exists if only a filter of the request has excluded its object.
+        let similar = similar.filter(|similar| *similar != name);
+        QueryError::NotFound(kind, shortened(name), similar.map(str::to_owned))
+    }
+
     fn agents_named(&self, name: &str) -> Vec<&AgentRow> {
         if let Some(row) = self.agent(name).or_else(|| self.agent(&self.full_id(name))) {
             return vec![row];
         }
         let has_port = name.contains(':');
-        let is_named = |row: &&AgentRow| {
+        let is_named = |row: &AgentRow| {
             let spec = &row.agent.spec;
             spec.hostname.eq_ignore_ascii_case(name)
                 || has_port && (row.address() == name || format!("{}:{}", spec.hostname, spec.port) == name)
         };
-        self.agents.iter().filter(is_named).collect()
+        first_matches(
+            &self.agents,
+            &[&is_named, &|row| host_name::is_short_for(name, &row.agent.spec.hostname)],
+        )
     }
 
-    /// Finds an agent by its id, short id, host name or address. The last two do not mean an agent that was replaced.
+    /// Finds an agent by its id, short id, address, or host name with or without its domain. Only an id means an agent that was
+    /// replaced.
     pub fn find_agent(&self, name: &str) -> Result<&AgentRow, QueryError> {
         let mut found = self.agents_named(name);
         if found.len() > 1 {
             found.retain(|row| row.state != AgentState::Replaced);
         }
-        only(Kind::Agent, name, &found, |row| format!("{} ({})", self.short(&row.agent.id), row.state))
+        let label = |row: &AgentRow| {
+            format!("{} ({}, {})", self.short(&row.agent.id), row.agent.spec.hostname, row.state)
+        };
+        self.only(Kind::Agent, name, &found, label)
     }
 
     fn frameworks_named(&self, name: &str) -> Vec<&FrameworkRow> {
@@ -97,7 +136,7 @@ impl View {
     /// Finds a framework by its id, short id or name. A name means an ended framework only if no other one has it.
     pub fn find_framework(&self, name: &str) -> Result<&FrameworkRow, QueryError> {
         let label = |row: &FrameworkRow| format!("{} ({})", self.short(&row.framework.id), row.state);
-        only(Kind::Framework, name, &self.frameworks_named(name), label)
+        self.only(Kind::Framework, name, &self.frameworks_named(name), label)
     }
 
     /// Returns the tasks with this id or name, or else with this prefix of their id. Oldest first. An id hides equal names only
@@ -151,7 +190,7 @@ impl View {
                 shortened(name)
             )));
         }
-        only(Kind::Task, name, &found, |row| format!("{} ({})", row.id(), task_state(row.state)))
+        self.only(Kind::Task, name, &found, |row| format!("{} ({})", row.id(), task_state(row.state)))
     }
 
     /// Returns the one object that a name means, with its problems.
@@ -160,7 +199,11 @@ impl View {
         match request.kind() {
             Kind::Agent => objects.agents.push(self.agent_message(self.find_agent(name)?)),
             Kind::Framework => objects.frameworks.push(self.framework_message(self.find_framework(name)?)),
-            Kind::Task => objects.tasks = self.task_messages(&[self.find_task(request)?]),
+            Kind::Task => {
+                let row = self.find_task(request)?;
+                objects.tasks = self.task_messages(&[row]);
+                objects.tasks[0].command = command_line::of_task(&row.task.spec.info);
+            }
             Kind::Stack => {
                 let row = self.find_stack(name)?;
                 objects.stacks.push(self.stack_details(row));
@@ -171,7 +214,7 @@ impl View {
             }
             Kind::Role => {
                 let role = self.role_messages().remove(name);
-                objects.roles.push(role.ok_or_else(|| QueryError::NotFound(Kind::Role, shortened(name)))?);
+                objects.roles.push(role.ok_or_else(|| self.not_found(Kind::Role, name))?);
             }
             Kind::Unspecified | Kind::Master | Kind::Offer => return Err(unnamed_kind()),
         }

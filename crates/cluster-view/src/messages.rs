@@ -159,6 +159,7 @@ impl View {
                 .map(|range| cluster::PortRange { begin: range.begin, end: range.end })
                 .collect(),
             image: shortened(info.image().unwrap_or_default()),
+            command: String::new(),
             labels: info
                 .labels()
                 .take(ITEMS_MAX)

@@ -22,6 +22,7 @@ pub mod duration;
 mod error;
 pub mod file_targets;
 pub mod filter;
+pub mod host_name;
 pub mod id;
 pub mod quota;
 pub mod resource;

@@ -18,6 +18,7 @@ use crate::duration::{FutureTime, Span};
 use crate::exit_status::usage;
 use crate::format::{count, first_few, utc_seconds};
 use crate::messages::eprint;
+use crate::model::full_hosts;
 use crate::process::{command_runtime, print};
 
 const EXAMPLES: &str = "\
@@ -52,6 +53,12 @@ struct Hosts {
     /// Host names, as `mesarch get agents` shows them
     #[arg(required = true, value_name = "HOST", add = completion::agents())]
     hosts: Vec<String>,
+}
+
+impl Hosts {
+    fn with_domains<'a>(&self, known: impl Iterator<Item = &'a str>) -> Result<Self> {
+        Ok(Self { hosts: full_hosts(&self.hosts, known)? })
+    }
 }
 
 #[derive(clap::Subcommand)]
@@ -95,10 +102,16 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 async fn execute(target: &Target, action: &Action) -> Result<String> {
     let response = call_operator(target, empty_call(Type::GetMaintenanceSchedule)).await?;
     let schedule = response.get_maintenance_schedule.unwrap_or_default().schedule;
+    let in_schedule = |hosts: &Hosts| {
+        let machines = schedule.windows.iter().flat_map(|window| &window.machine_ids);
+        hosts.with_domains(machines.map(MachineId::hostname))
+    };
     let (hosts, call, result) = match action {
         Action::List { output } => return list(target, &schedule, *output).await,
         Action::Schedule { hosts, start, duration } => {
-            check_hosts(&all_agents(target).await?, hosts)?;
+            let all = all_agents(target).await?;
+            let hosts = &hosts.with_domains(all.iter().map(|agent| &*agent.hostname))?;
+            check_hosts(&all, hosts)?;
             edit(target, window(hosts, *start, *duration)?).await?;
             if start.0 < crate::format::now() - PAST_SECONDS_MIN {
                 eprint("warning: the window starts in the past");
@@ -106,6 +119,7 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             return Ok(format!("{}: scheduled for {}\n", first_few(&hosts.hosts), utc_seconds(start.0)));
         }
         Action::Cancel(hosts) => {
+            let hosts = &in_schedule(hosts)?;
             if still_scheduled(&schedule, hosts).is_empty() {
                 return Ok(NO_CHANGE.to_owned());
             }
@@ -113,7 +127,8 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             return Ok(format!("{}: no longer scheduled\n", first_few(&hosts.hosts)));
         }
         Action::Down { hosts, confirmation } => {
-            let (mut machines, down) = (scheduled(&schedule, hosts)?, down_machines(target).await?);
+            let hosts = in_schedule(hosts)?;
+            let (mut machines, down) = (scheduled(&schedule, &hosts)?, down_machines(target).await?);
             machines.retain(|machine| !down.contains(machine));
             if machines.is_empty() {
                 return Ok(format!("{}: already down\n", first_few(&hosts.hosts)));
@@ -129,7 +144,8 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             (hosts, Call { start_maintenance, ..empty_call(Type::StartMaintenance) }, "down".to_owned())
         }
         Action::Up(hosts) => {
-            let machines = still_scheduled(&schedule, hosts);
+            let hosts = in_schedule(hosts)?;
+            let machines = still_scheduled(&schedule, &hosts);
             if machines.is_empty() {
                 return Ok(NO_CHANGE.to_owned());
             }

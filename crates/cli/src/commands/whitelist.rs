@@ -7,6 +7,7 @@ use mesarch_proto::admin::{GetWhitelistRequest, Hosts, SetWhitelistRequest};
 use serde_json::json;
 
 use crate::admin_request::{Output, Target, ask, change};
+use crate::model::full_hosts;
 use crate::process::{command_runtime, print};
 
 const EXAMPLES: &str = "\
@@ -38,7 +39,7 @@ enum Action {
     },
     /// Restricts offers to the agents on these hosts
     Set {
-        /// Host names as reported by the agents
+        /// Host names. That of a registered agent needs no domain
         hosts: Vec<String>,
     },
     /// Removes the restriction
@@ -57,10 +58,14 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 }
 
 async fn set(target: &Target, hosts: Option<Vec<String>>) -> Result<()> {
+    // Without the right to list agents, the names are used as they are.
+    let agents = super::maintenance::all_agents(target).await;
+    let known = agents.iter().flatten().map(|agent| &*agent.hostname);
+    let hosts = hosts.map(|names| full_hosts(&names, known)).transpose()?;
     let text = describe(hosts.as_deref());
     let request = SetWhitelistRequest { hosts: hosts.clone().map(|names| Hosts { names }) };
     change(target, async |mut client| client.set_whitelist(request.clone()).await).await?;
-    if let (Some(mut unknown), Ok(agents)) = (hosts, super::maintenance::all_agents(target).await) {
+    if let (Some(mut unknown), Ok(agents)) = (hosts, agents) {
         let known: std::collections::BTreeSet<_> = agents.iter().map(|agent| &agent.hostname).collect();
         unknown.retain(|host| !known.contains(host));
         if !unknown.is_empty() {

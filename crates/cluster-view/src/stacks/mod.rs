@@ -19,10 +19,7 @@ use mesarch_types::{
     acl::{Action, effective_user},
 };
 
-use crate::{
-    QueryError, StackState, View,
-    format::{MINUTE_MS, shortened},
-};
+use crate::{QueryError, StackState, View, format::MINUTE_MS};
 
 /// Number of failures in a row from which a slot is in a crash loop.
 const CRASH_LOOP_FAILURES: u32 = 2;
@@ -151,9 +148,7 @@ impl View {
     /// Finds a stack by its exact name.
     pub fn find_stack(&self, name: &str) -> Result<&StackRow, QueryError> {
         let position = self.stacks().binary_search_by_key(&name, |row| &row.stack.name);
-        position
-            .map(|position| &self.stacks()[position])
-            .map_err(|_| QueryError::NotFound(Kind::Stack, shortened(name)))
+        position.map(|position| &self.stacks()[position]).map_err(|_| self.not_found(Kind::Stack, name))
     }
 
     fn stack_row(&self, stack: &Arc<Stack>) -> StackRow {

@@ -55,6 +55,28 @@ fn ids(names: &[&str]) -> Vec<String> {
 }
 
 #[test]
+fn a_host_is_found_without_its_domain_and_a_near_miss_gets_a_suggestion() {
+    let mut cluster = Cluster::new();
+    for host in
+        ["worker-02.example.com", "db.fra1.example.com", "db.ams1.example.com", "web.example.com", "web"]
+    {
+        cluster.agent(host, "z", "cpus:1");
+    }
+    let view = view(&cluster);
+    let find = |name| {
+        view.find_agent(name)
+            .map_or_else(|error| error.to_string(), |row| row.agent.spec.hostname.to_string())
+    };
+    assert_eq!(
+        ["worker-02", "db.ams1", "web"].map(find),
+        ["worker-02.example.com", "db.ams1.example.com", "web"]
+    );
+    assert!(find("db").contains("matches 2 agents") && find("db").contains("db.fra1.example.com"));
+    assert_eq!(find("worker-2"), r#"there is no agent "worker-2"; did you mean "worker-02"?"#);
+    assert!(find("printer").contains("`mesarch get agents --all`"));
+}
+
+#[test]
 fn a_reinstalled_machine_is_found_and_is_no_problem_but_a_full_or_unresponsive_one_is() {
     let mut cluster = Cluster::new();
     let old = cluster.agent("host", "z", "cpus:1");

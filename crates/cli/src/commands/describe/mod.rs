@@ -19,6 +19,7 @@ use crate::admin_request::{Output, Target, ask};
 use crate::commands::completion;
 use crate::commands::get::usage::{self, MeasuredTask};
 use crate::commands::status::sentence;
+use crate::exit_status::causes;
 use crate::format::{Amounts, all_amounts, amount_of, duration, moment, now};
 use crate::messages::eprint;
 use crate::model::{self, FAILED, first, named, not_older_than, without_cluster};
@@ -39,7 +40,7 @@ const AGENT_WITHIN: Duration = Duration::from_secs(5);
 /// Number of lines of output that are shown for a failed task.
 const OUTPUT_LINES: u64 = 5;
 
-/// Shows one agent, framework, task or role, with its history and reasons
+/// Shows one task, agent, framework or role with its history
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
@@ -225,7 +226,7 @@ async fn framework(target: &Target, details: Details<'_>, framework: &Framework)
                 let reasons: Vec<String> = reply.why.into_iter().map(|why| why.text).collect();
                 page.lines("Why it gets no more offers", "why_no_offers", &reasons)?;
             }
-            Err(error) => eprint(&format!("cannot explain its offers: {error:#}")),
+            Err(error) => eprint(&format!("cannot explain its offers: {}", causes(&error))),
         }
     }
     let tasks = ListRequest { framework: Some(framework.id.clone()), ..ListRequest::default() };
@@ -249,6 +250,7 @@ async fn task(details: Details<'_>, task: Task) -> Result<Page> {
     let since = since.map(|status| format!(" since {}", moment(status.time, now())));
     page.state(task.state().into(), &since.unwrap_or_default());
     page.fact("Reason", &task.reason);
+    page.fact("Command", &task.command);
     page.fact("Framework", format!("{} ({})", task.framework_name, without_cluster(&task.framework_id)));
     page.fact("Agent", format!("{} ({})", task.host, without_cluster(&task.agent_id)));
     page.fact("Requests", all_amounts(&task.resources));
@@ -272,7 +274,8 @@ async fn task(details: Details<'_>, task: Task) -> Result<Page> {
         for stream in [Stream::Stdout, Stream::Stderr] {
             let excerpt = async { Sandbox::of_task(access, &task)?.excerpt(stream, OUTPUT_LINES).await };
             let excerpt = timeout(AGENT_WITHIN, excerpt).await.context("the agent does not answer").flatten();
-            let Ok(excerpt) = excerpt.inspect_err(|error| eprint(&format!("without the output: {error:#}")))
+            let Ok(excerpt) =
+                excerpt.inspect_err(|error| eprint(&format!("without the output: {}", causes(error))))
             else {
                 break;
             };
