@@ -230,24 +230,11 @@ pub(super) async fn ask_master<T>(
     Some(answer.into_inner())
 }
 
-/// Converts an amount of memory or disk with the unit M, G or T to megabytes. Returns other pieces unchanged.
-fn in_megabytes(piece: &str) -> String {
-    let convert = || {
-        let (name, amount) =
-            piece.split_once(':').filter(|(name, _)| matches!(name.trim(), "mem" | "disk"))?;
-        let amount = amount.trim().trim_end_matches("iB").trim_end_matches('B');
-        let mut units = [('M', 1.0), ('G', 1024.0), ('T', 1024.0 * 1024.0)].into_iter();
-        let (number, factor) = units.find_map(|(unit, factor)| Some((amount.strip_suffix(unit)?, factor)))?;
-        Some(format!("{name}:{}", number.parse::<f64>().ok()? * factor))
-    };
-    convert().unwrap_or_else(|| piece.to_owned())
-}
-
 /// Parses amounts such as `cpus:4;mem:1024` or `mem:32G`. `field` is the flag's name for errors.
 pub(super) fn amounts(field: &str, text: Option<&str>) -> Result<Vec<Quantity>> {
     let Some(text) = text else { return Ok(Vec::new()) };
-    let quantities = Quantities::from_str(&text.split(';').map(in_megabytes).collect::<Vec<_>>().join(";"))
-        .map_err(|error| usage(format!("{field}: {text:?}: {error}")))?;
+    let quantities =
+        Quantities::from_str(text).map_err(|error| usage(format!("{field}: {text:?}: {error}")))?;
     let amounts = quantities.iter();
     Ok(amounts.map(|(name, amount)| Quantity { name: name.to_string(), thousandths: amount.0 }).collect())
 }
@@ -286,9 +273,14 @@ where
 
 /// Formats a table without lines. The columns in `numbers` are aligned to the right.
 pub fn table(titles: &[&str], numbers: &[usize], rows: &[Vec<String>]) -> String {
-    let style = |column| if numbers.contains(&column) { Style::Number } else { Style::Exact };
-    let columns: Vec<_> = titles.iter().enumerate().map(|(column, title)| (*title, style(column))).collect();
-    render(Screen::PLAIN, &columns, rows)
+    let style = |column, title| match title {
+        _ if numbers.contains(&column) => Style::Number,
+        "HOST" => Style::Host,
+        _ => Style::Exact,
+    };
+    let columns: Vec<_> =
+        titles.iter().enumerate().map(|(column, &title)| (title, style(column, title))).collect();
+    render(Screen::of_stdout(), &columns, rows)
 }
 
 /// Formats JSON objects as a list, or as a table with these fields.

@@ -12,7 +12,7 @@ use crate::commands::get::masters;
 use crate::format::{amount, count, printable};
 use crate::model::{acl_note, staleness};
 use crate::process::{command_runtime, print};
-use crate::table::{Screen, Style, render};
+use crate::table::{Screen, Style, render, render_with_expendable};
 use crate::watch::watch;
 
 const EXAMPLES: &str = "\
@@ -121,10 +121,8 @@ impl Status {
         if !summary.resources.is_empty() {
             let titles = ["USED", "OFFERED", "TOTAL", "LARGEST FREE"].map(|title| (title, Style::Number));
             let columns = [&[("RESOURCE", Style::Exact), ("LOAD", Style::Exact)], &titles[..]].concat();
-            text += &format!(
-                "\n{}",
-                render(screen, &columns, &summary.resources.iter().map(row).collect::<Vec<_>>())
-            );
+            let rows: Vec<_> = summary.resources.iter().map(row).collect();
+            text += &format!("\n{}", render_with_expendable(screen, &columns, &rows, &["LOAD"]));
         }
         if !summary.failures.is_empty() {
             let columns =

@@ -7,8 +7,8 @@ use serde::Serialize;
 use super::{Format, usage, usage::MeasuredTask};
 use crate::commands::stack::lookup::{author, revision};
 use crate::format::{Amounts, age, amount_of, or_dash, printable};
-use crate::table::Style::{self, Exact, Flexible, Number, State};
-use crate::table::{Screen, render};
+use crate::table::Style::{self, Exact, Flexible, Host, Number, State};
+use crate::table::{Screen, render_with_expendable};
 
 /// A column of the table of `T`.
 pub(crate) struct Column<T> {
@@ -30,6 +30,9 @@ fn wide<T>(title: &'static str, style: Style, cell: fn(&T, f64) -> String) -> Co
 
 /// An object that `mesarch get` lists.
 pub(crate) trait Row: Serialize + Sized {
+    /// The titles of the columns that a narrow terminal leaves out, the least important first.
+    const EXPENDABLE: &[&str] = &[];
+
     /// The full id, for `-o name` and as the first column of `-o wide`.
     fn key(&self) -> &str;
     fn columns() -> Vec<Column<Self>>;
@@ -55,7 +58,7 @@ pub(crate) fn show<T: Row>(rows: &[T], format: Format, screen: Screen, now: f64)
     });
     let cells = |row: &T| columns.iter().map(|column| (column.cell)(row, now)).collect();
     let titles: Vec<_> = columns.iter().map(|column| (column.title, column.style)).collect();
-    Ok(render(screen, &titles, &rows.iter().map(cells).collect::<Vec<_>>()))
+    Ok(render_with_expendable(screen, &titles, &rows.iter().map(cells).collect::<Vec<_>>(), T::EXPENDABLE))
 }
 
 /// Formats the objects of an answer. Tasks have no measured usage.
@@ -102,6 +105,8 @@ impl Row for Master {
 }
 
 impl Row for Agent {
+    const EXPENDABLE: &[&str] = &["AGE", "LIMITS", "DISK"];
+
     fn key(&self) -> &str {
         &self.id
     }
@@ -109,7 +114,7 @@ impl Row for Agent {
     fn columns() -> Vec<Column<Self>> {
         vec![
             column("ID", Exact, |it: &Self, _| it.short_id.clone()),
-            column("HOST", Flexible, |it, _| it.hostname.clone()),
+            column("HOST", Host, |it, _| it.hostname.clone()),
             column("STATE", State, |it, _| it.state().to_string()),
             column("CPUS", Number, |it, _| load(it, "cpus")),
             column("MEM", Number, |it, _| load(it, "mem")),
@@ -136,6 +141,8 @@ impl Row for Agent {
 }
 
 impl Row for Framework {
+    const EXPENDABLE: &[&str] = &["AGE", "CPUS", "MEM"];
+
     fn key(&self) -> &str {
         &self.id
     }
@@ -157,6 +164,8 @@ impl Row for Framework {
 }
 
 impl Row for MeasuredTask {
+    const EXPENDABLE: &[&str] = &["FRAMEWORK", "CPUS", "MEM", "AGE", "HOST", "ID"];
+
     fn key(&self) -> &str {
         &self.task.id
     }
@@ -167,7 +176,7 @@ impl Row for MeasuredTask {
             column("NAME", Flexible, |it, _| or_dash(it.task.name.clone())),
             column("FRAMEWORK", Flexible, |it, _| or_dash(it.task.framework_name.clone())),
             column("STATE", State, |it, _| it.task.state().to_string()),
-            column("HOST", Flexible, |it, _| it.task.host.clone()),
+            column("HOST", Host, |it, _| it.task.host.clone()),
             column("CPUS", Number, |it, _| amount_of(&it.task.resources, "cpus")),
             wide("CPU TIME", Number, |it, _| usage::cpu_time(it)),
             column("MEM", Number, |it, _| usage::memory(it)),
@@ -179,6 +188,8 @@ impl Row for MeasuredTask {
 }
 
 impl Row for Offer {
+    const EXPENDABLE: &[&str] = &["ROLE"];
+
     fn key(&self) -> &str {
         &self.id
     }
@@ -188,7 +199,7 @@ impl Row for Offer {
             column("ID", Exact, |it: &Self, _| it.short_id.clone()),
             column("FRAMEWORK", Flexible, |it, _| or_dash(it.framework_name.clone())),
             column("ROLE", Flexible, |it, _| it.role.clone()),
-            column("HOST", Flexible, |it, _| it.hostname.clone()),
+            column("HOST", Host, |it, _| it.hostname.clone()),
             column("CPUS", Number, |it, _| amount_of(&it.resources, "cpus")),
             column("MEM", Number, |it, _| amount_of(&it.resources, "mem")),
             wide("AGENT", Exact, |it, _| it.agent_id.clone()),
@@ -197,6 +208,8 @@ impl Row for Offer {
 }
 
 impl Row for Role {
+    const EXPENDABLE: &[&str] = &["FRAMEWORKS", "WEIGHT"];
+
     fn key(&self) -> &str {
         &self.name
     }
@@ -215,6 +228,8 @@ impl Row for Role {
 }
 
 impl Row for Stack {
+    const EXPENDABLE: &[&str] = &["SERVICES", "CHANGED", "REVISION", "ROLE"];
+
     fn key(&self) -> &str {
         &self.name
     }
@@ -248,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_with_long_names_fit_into_120_columns() {
+    fn tasks_with_long_names_fit_and_ids_are_never_shortened() {
         let long = || "x".repeat(200);
         let task = Task {
             short_id: "i".repeat(24),
@@ -258,12 +273,12 @@ mod tests {
             reason: long(),
             ..Task::default()
         };
-        let table =
-            show(&[MeasuredTask::from(task)], Format::Table, Screen { width: 120, ..Screen::PLAIN }, 0.0)
-                .unwrap();
-        assert!(
-            table.lines().all(|line| line.chars().count() <= 120) && table.contains(&"i".repeat(24)),
-            "{table}"
-        );
+        let tasks = [MeasuredTask::from(task)];
+        for (width, is_terminal, has_id) in [(120, false, true), (80, true, true), (60, true, false)] {
+            let table =
+                show(&tasks, Format::Table, Screen { width, has_colors: false, is_terminal }, 0.0).unwrap();
+            assert!(table.lines().all(|line| line.chars().count() <= width), "{table}");
+            assert!(table.lines().count() == 2 && table.contains(&"i".repeat(24)) == has_id, "{table}");
+        }
     }
 }

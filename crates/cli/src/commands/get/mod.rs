@@ -35,7 +35,8 @@ Examples:
   mesarch get tasks -o json | jq '.[].id'
   mesarch get masters --master m1,m2,m3   also works without a leader
 
-Every command accepts the short ids of these tables. `-o wide` has full ids and more columns, and shortens nothing.
+Every command accepts the short ids and host names of these tables. A narrow terminal gets fewer columns.
+`-o wide` has full ids and more columns, and shortens nothing.
 AGE is the time since the start of a live task, and since the end of an ended one.
 LIMITS says whether an agent limits what its tasks use. If not, the log of the agent has the reason.
 The CPU time and the used memory of a task are those of its executor, with all tasks that the executor runs.

@@ -11,8 +11,8 @@ use super::lookup::{label, revision};
 use crate::admin_request::Output;
 use crate::format::{duration, now, or_dash, printable, utc_seconds};
 use crate::process::print;
-use crate::table::Style::{self, Exact, Number, State};
-use crate::table::{Screen, render};
+use crate::table::Style::{self, Exact, Host, Number, State};
+use crate::table::{Screen, render_with_expendable};
 
 /// Numbers of the instances of each service, and of the events, that `status` shows without `--all`.
 const SLOTS_MAX: usize = 10;
@@ -30,7 +30,8 @@ pub(super) fn print_list<T: Serialize>(rows: &[T], output: Output, table: fn(&[T
 }
 
 fn table<const N: usize>(columns: [(&str, Style); N], rows: impl IntoIterator<Item = [String; N]>) -> String {
-    render(Screen::of_stdout(), &columns, &rows.into_iter().map(Vec::from).collect::<Vec<_>>())
+    let rows: Vec<_> = rows.into_iter().map(Vec::from).collect();
+    render_with_expendable(Screen::of_stdout(), &columns, &rows, &["TASK"])
 }
 
 pub(super) fn plan(plan: &StackPlan) -> String {
@@ -115,7 +116,7 @@ fn instances(stack: &Stack, limit: usize) -> String {
     let columns = [
         ("INSTANCE", Exact),
         ("STATE", State),
-        ("HOST", Exact),
+        ("HOST", Host),
         ("PORTS", Exact),
         ("TASK", Exact),
         ("REASON", Exact),
