@@ -10,21 +10,21 @@ use mesarch_cli::exit_status::{STATUS_RUN, STATUS_USAGE};
 /// Text at the end of `mesarch --help`.
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  mesarch dev                                  start three masters and an agent on this machine
-  mesarch run --cpus 0.5 --mem 64 make -j2     run a command on the cluster and print its output
-  mesarch stack deploy shop.yml                keep the services and jobs of a Compose file running
-  mesarch status                               is the cluster well, and how full is it?
-  mesarch get tasks                            list the running tasks
-  mesarch logs -f TASK                         print the output of a task until it ends
-  mesarch describe task TASK                   why did a task die?
-  mesarch describe framework NAME              why does a framework get no offers?
-  mesarch drain HOST --wait                    move the work off a machine
-  mesarch quota set eng --limit cpus:16        limit the resources of a role
+  mesarch dev                       start a cluster on this machine
+  mesarch run --mem 512M make -j2   run a command and print its output
+  mesarch stack deploy shop.yml     keep the services of a Compose file running
+  mesarch status                    is the cluster well, and how full is it?
+  mesarch get tasks                 list the running tasks
+  mesarch logs -f TASK              print the output of a task until it ends
+  mesarch describe task TASK        why did a task die?
+  mesarch COMMAND --help            flags and more examples
 
-Commands look for the masters in this order: --master a,b,c, --context NAME, $MESARCH_MASTER, master = \"a,b,c\" in
-$MESARCH_CONFIG or ~/.config/mesarch/config.toml, the only running `mesarch dev`, 127.0.0.1:5050.
-That file also has the cluster's CA and your token. The first master writes it as security/admin.toml in its data directory.
-$MESARCH_CA_FILE and $MESARCH_SECRET override it.";
+Commands look for the masters in this order: --master a,b,c, --context NAME,
+$MESARCH_MASTER, master = \"a,b,c\" in $MESARCH_CONFIG or
+~/.config/mesarch/config.toml, the only running `mesarch dev`, 127.0.0.1:5050.
+That file also has the cluster's CA and your token, which $MESARCH_CA_FILE and
+$MESARCH_SECRET override. The first master writes it as security/admin.toml in
+its data directory.";
 
 /// Replaces underscores in the flag names of masters and agents by dashes, because Mesos writes `--work_dir`.
 pub(crate) fn normalized(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {

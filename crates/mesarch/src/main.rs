@@ -8,6 +8,7 @@ mod arguments;
 mod cluster;
 mod commands;
 mod exit_status;
+mod help;
 #[cfg(test)]
 mod reference;
 mod security_flags;
@@ -16,13 +17,13 @@ mod systemd;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 // Masters allocate and free many small objects on several threads. The system allocator is slow at that.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A highly available cluster manager: masters offer the resources of agents to frameworks, which run tasks on them.
+/// Runs services, jobs and commands on a cluster of machines
 #[derive(Parser)]
 #[command(name = "mesarch", version, arg_required_else_help = true, after_help = arguments::EXAMPLES)]
 struct Cli {
@@ -78,7 +79,8 @@ fn parse_and_run() -> ExitCode {
         Ok(words) => words,
         Err(error) => return exit_status::report(&error, false),
     };
-    let cli = match Cli::try_parse_from(words) {
+    let matches = help::grouped(Cli::command()).try_get_matches_from(words);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return arguments::report(&error),
     };

@@ -53,7 +53,7 @@ pub struct AgentArguments {
     target: Target,
 }
 
-/// Moves the services off an agent, kills its other tasks, and starts no new ones there
+/// Moves services off an agent, and kills its other tasks
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct DrainArguments {
@@ -78,7 +78,7 @@ pub struct DrainArguments {
     confirmation: Confirmation,
 }
 
-/// Removes an agent for good, and tells the frameworks that its tasks are gone
+/// Removes an agent for good, and reports its tasks as gone
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct GoneArguments {

@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Each request repeats this time before the newest known event, in seconds. The clocks of two leaders can differ.
 const OVERLAP_SECONDS: f64 = 10.0;
 
-/// Lists what has happened to tasks, agents and frameworks, and what operators have changed
+/// Lists what has happened, and what operators have changed
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {

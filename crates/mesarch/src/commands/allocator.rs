@@ -24,7 +24,7 @@ Examples:
 
 simulate exits with 0 if all scenarios pass, 1 if one fails, 2 if a file is not a valid scenario.";
 
-/// Simulates allocation scenarios, and explains why a framework receives no offers
+/// Simulates allocation, and explains missing offers
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {

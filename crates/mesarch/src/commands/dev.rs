@@ -32,7 +32,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Number of polls between two counts of the agents, which are more expensive.
 const LOOKS_PER_COUNT: u32 = 10;
 
-/// Runs a cluster of masters and agents on this machine until Ctrl-C
+/// Runs a whole cluster on this machine until Ctrl-C
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {

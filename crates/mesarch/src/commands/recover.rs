@@ -20,8 +20,7 @@ Examples:
 
 If a majority of the masters can be restarted with their disks, do that instead, because it loses no data.";
 
-/// Restarts a cluster after the permanent loss of a majority: creates a new data directory from the data of a remaining
-/// master
+/// Restarts a cluster that has lost most of its masters for good
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {

@@ -42,7 +42,7 @@ const DESCRIPTORS_SHARE_MAX: f64 = 0.8;
 /// Maximum number of findings of one check in the text.
 const FINDINGS_MAX: usize = 10;
 
-/// Checks reachability, versions, clocks, disks and file descriptors of all masters and agents
+/// Checks the network, clocks and disks of all machines
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {

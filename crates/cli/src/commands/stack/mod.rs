@@ -60,7 +60,7 @@ A first file, which needs no Docker:
 An equal file changes nothing, and a failed update rolls back by itself. The exit status is 0 if every rollout is done, 2 if
 the file is invalid, and else 1. Ctrl-C ends only the waiting.";
 
-/// Deploys Compose files, whose services and jobs the cluster keeps running
+/// Deploys Compose files, and keeps their services running
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {

@@ -22,7 +22,7 @@ Examples:
   mesarch demo                run the demo; the exit status is 1 if a check fails
   mesarch demo > demo.txt     save the output";
 
-/// Runs a worked example with a leader failure, and checks every step
+/// Runs a worked example in which the leader fails
 #[derive(clap::Args)]
 #[command(long_about = ABOUT, after_help = EXAMPLES)]
 pub(crate) struct Arguments {}
