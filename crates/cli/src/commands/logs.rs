@@ -1,10 +1,11 @@
-//! `mesarch logs`: prints the output of a task.
+//! `mesarch logs`: prints the output of the tasks that a name means.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{ErrorCode, Kind, NameRequest, Task, task::State};
 use tokio::sync::watch;
@@ -13,9 +14,10 @@ use tokio::time::sleep;
 use crate::admin_request::Target;
 use crate::commands::completion;
 use crate::duration::PastTime;
-use crate::exit_status::usage;
+use crate::exit_status::{causes, usage};
+use crate::format::printable;
 use crate::messages::eprint;
-use crate::model::{self, has_ended, named, newer_than};
+use crate::model::{self, has_ended, named, newer_than, staleness};
 use crate::process::{command_runtime, is_stdout_closed};
 use crate::task_output::{Copier, Sandbox, Start, Stream, is_broken_pipe};
 
@@ -25,15 +27,19 @@ Examples:
   mesarch logs -f build                 print new output until the task ends
   mesarch logs --tail 20 --stderr build
   mesarch logs --since 10m web          also --since 2026-01-31T08:00:00Z
+  mesarch logs --timestamps web
 
 The task's standard output goes to the standard output, and its standard error to the standard error.
-A name means the live task, or else the newest one. The output of an ended task is available until the agent deletes its
+A name means all live tasks that have it, or else the newest one, and the other tasks of their `mesarch run`. With several
+tasks, each line begins with the id of its task. The output of an ended task is available until the agent deletes its
 sandbox; `mesarch get tasks --all` lists such tasks.";
 
 /// Minimum pause between two questions whether the task has ended.
 const END_POLL: Duration = Duration::from_millis(500);
+/// Maximum number of tasks whose output is printed. Older ones are left out.
+const TASKS_MAX: usize = 100;
 
-/// Prints the output of a live or ended task
+/// Prints the output of live or ended tasks
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
@@ -61,6 +67,9 @@ pub(super) struct Selection {
     /// Print only output since this time, or of this duration until now. Exact to a second
     #[arg(long, value_name = "TIME")]
     since: Option<PastTime>,
+    /// Print before each line the second in which it was written, by the agent's clock
+    #[arg(long, short)]
+    timestamps: bool,
     /// Print only the standard output
     #[arg(long, conflicts_with = "stderr")]
     stdout: bool,
@@ -79,10 +88,25 @@ impl Selection {
         }
     }
 
+    pub(super) fn copier(
+        &self,
+        sandbox: &Sandbox,
+        (from, to): (Stream, Stream),
+        prefix: Option<String>,
+        start: Start,
+    ) -> Copier {
+        let mut copier = Copier::new(sandbox, from, to, prefix);
+        if self.timestamps {
+            copier.add_timestamps(start.task_started);
+        }
+        copier
+    }
+
     pub(super) fn start(&self, task: &Task) -> Result<Start> {
-        if self.since.is_some() && !task.executor_id.is_empty() && task.nested_container_id.is_empty() {
+        let needs_times = self.since.is_some() || self.timestamps;
+        if needs_times && !task.executor_id.is_empty() && task.nested_container_id.is_empty() {
             return Err(usage(
-                "--since: the task has a custom executor, whose output has no times; use --tail",
+                "--since and --timestamps: the task has a custom executor, whose output has no times; use --tail",
             ));
         }
         let started = task.statuses.iter().find(|status| status.state() != State::Starting);
@@ -97,20 +121,77 @@ impl Selection {
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     match command_runtime()?.block_on(copy(&arguments)) {
         Err(error) if is_broken_pipe(&error) => Ok(ExitCode::SUCCESS),
-        copied => copied.map(|()| ExitCode::SUCCESS),
+        copied => copied,
     }
 }
 
-async fn copy(arguments: &Arguments) -> Result<()> {
+async fn copy(arguments: &Arguments) -> Result<ExitCode> {
     let operator = arguments.target.viewer()?;
-    let task = &model::task(&operator, &arguments.task, arguments.framework.as_deref()).await?;
-    if task.id != arguments.task && has_ended(task) {
-        eprint(&format!("task {} on {}: {}", task.short_id, task.host, task.state()));
+    let tasks = select(&operator, arguments).await?;
+    if let [task] = &tasks[..] {
+        if task.id != arguments.task && has_ended(task) {
+            eprint(&format!("task {} on {}: {}", task.short_id, task.host, task.state()));
+        }
+        return copy_task(&operator, arguments, task, None).await.map(|()| ExitCode::SUCCESS);
     }
+    // One agent that does not answer must not hide the output of the others.
+    let copies = tasks.iter().map(async |task| {
+        let prefix = format!("[{}] ", printable(&task.short_id));
+        match copy_task(&operator, arguments, task, Some(prefix.clone())).await {
+            Err(error) if !is_broken_pipe(&error) => {
+                eprint(&(prefix + &causes(&error)));
+                Ok(false)
+            }
+            copied => copied.map(|()| true),
+        }
+    });
+    let at_once = if arguments.follow { TASKS_MAX } else { 1 };
+    let complete: Vec<bool> = stream::iter(copies).buffer_unordered(at_once).try_collect().await?;
+    Ok(if complete.contains(&false) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Returns the tasks that the argument means, oldest first.
+async fn select(operator: &Operator, arguments: &Arguments) -> Result<Vec<Task>> {
+    let (name, framework) = (&arguments.task, arguments.framework.as_deref());
+    let found = operator.resolve(&named(Kind::Task, name, framework)).await?;
+    let is_name = found.tasks.iter().all(|task| task.name == *name && task.id != *name);
+    let mut tasks = if is_name { current(operator, found.tasks).await } else { Vec::new() };
+    if tasks.len() < 2 {
+        return Ok(vec![model::task(operator, name, framework).await?]);
+    }
+    staleness(found.source.as_ref()).iter().for_each(|text| eprint(text));
+    if tasks.len() > TASKS_MAX {
+        eprint(&format!("printing only the newest {TASKS_MAX} of {} tasks", tasks.len()));
+        tasks.drain(..tasks.len() - TASKS_MAX);
+    }
+    Ok(tasks)
+}
+
+/// Keeps the live tasks, and the ended ones of the same runs or else of the newest run. Ended tasks of other frameworks are
+/// predecessors of the live ones.
+async fn current(operator: &Operator, tasks: Vec<Task>) -> Vec<Task> {
+    let (live, ended): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| !has_ended(task));
+    let newest = ended.last().filter(|_| live.is_empty());
+    let frameworks: BTreeSet<&String> = live.iter().chain(newest).map(|task| &task.framework_id).collect();
+    let mut runs = BTreeSet::new();
+    for id in frameworks.into_iter().filter(|id| ended.iter().any(|task| task.framework_id == **id)) {
+        if model::framework(operator, id).await.is_ok_and(|framework| framework.is_run) {
+            runs.insert(id.clone());
+        }
+    }
+    tasks.into_iter().filter(|task| !has_ended(task) || runs.contains(&task.framework_id)).collect()
+}
+
+async fn copy_task(
+    operator: &Operator,
+    arguments: &Arguments,
+    task: &Task,
+    prefix: Option<String>,
+) -> Result<()> {
     let sandbox = Sandbox::of_task(operator.access(), task)?;
     let (start, mut copiers) = (arguments.selection.start(task)?, Vec::new());
-    for (from, to) in arguments.selection.streams() {
-        let mut copier = Copier::new(&sandbox, *from, *to, None);
+    for streams in arguments.selection.streams() {
+        let mut copier = arguments.selection.copier(&sandbox, *streams, prefix.clone(), start);
         match copier.seek(start).await? {
             Some(end) => copier.copy_until(end).await?,
             None if has_ended(task) => bail!(
@@ -123,7 +204,10 @@ async fn copy(arguments: &Arguments) -> Result<()> {
         copiers.push(copier);
     }
     if arguments.follow && !has_ended(task) {
-        follow(&arguments.target.operator()?, task, copiers).await?;
+        return follow(&arguments.target.operator()?, task, copiers).await;
+    }
+    for copier in &mut copiers {
+        copier.flush().await?;
     }
     Ok(())
 }

@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use mesarch_client::{Access, AgentChannel};
+use mesarch_mesos_api::output_index::Entry;
 use mesarch_proto::cluster::Task;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
+use crate::format::utc_seconds;
 use crate::messages::eprint;
 use crate::model;
-use reader::Reader;
+use reader::{Chunk, Reader};
 
 /// Pause before the next poll for output. The pause doubles while no output arrives.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -141,6 +143,8 @@ pub(crate) struct Copier {
     /// True if the file did not exist at the last read.
     is_missing: bool,
     lines: Option<PrefixedLines>,
+    /// The time of output without an index, in seconds since 1970; `None` unless lines get timestamps.
+    unindexed_time: Option<u64>,
 }
 
 impl Copier {
@@ -154,8 +158,15 @@ impl Copier {
             has_gap: false,
             known_end: None,
             is_missing: false,
-            lines: prefix.map(|prefix| PrefixedLines { prefix, unfinished: Vec::new() }),
+            lines: prefix.map(|prefix| PrefixedLines { prefix, ..PrefixedLines::default() }),
+            unindexed_time: None,
         }
+    }
+
+    /// Puts the time before each line. Output without an index was written when the task started.
+    pub(crate) fn add_timestamps(&mut self, task_started: u64) {
+        self.lines.get_or_insert_default();
+        self.unindexed_time = Some(task_started);
     }
 
     /// Treats a missing file as deleted if the task has started.
@@ -190,6 +201,14 @@ impl Copier {
             bail!("the rest of {} is missing, because the file was deleted", self.reader.name);
         }
         Ok(())
+    }
+
+    /// Writes the last line if it has no line break yet.
+    pub(crate) async fn flush(&mut self) -> Result<()> {
+        match &mut self.lines {
+            Some(lines) => self.to.write(lines.finish()).await,
+            None => Ok(()),
+        }
     }
 
     /// Copies the output until `has_ended` is true and everything is copied. Waits for an agent that does not answer.
@@ -228,9 +247,7 @@ impl Copier {
                 Ok(()) = has_ended.changed() => {}
             }
         }
-        if let Some(lines) = &mut self.lines {
-            self.to.write(lines.finish()).await?;
-        }
+        self.flush().await?;
         let is_deleted = self.known_end.is_some() && self.is_missing;
         if is_deleted {
             eprint(&format!("the end of {} may be missing, because the file was deleted", self.reader.name));
@@ -241,8 +258,8 @@ impl Copier {
 
     /// Copies the next part. Returns false at the end of the output. The outer error is that of writing.
     async fn copy_chunk(&mut self) -> Result<Result<bool, Status>> {
-        let chunk = match self.reader.read(self.position).await {
-            Ok(chunk) => chunk,
+        let (chunk, entries) = match self.read().await {
+            Ok(read) => read,
             Err(status) => return Ok(Err(status)),
         };
         self.is_missing = chunk.file_end.is_none();
@@ -250,31 +267,65 @@ impl Copier {
         if chunk.position > self.position {
             self.has_gap = true;
             let missing = chunk.position - self.position;
+            let prefix = self.lines.as_ref().map_or("", |lines| &lines.prefix);
             eprint(&format!(
-                "{missing} bytes of output are missing here, because they were rotated away or deleted"
+                "{prefix}{missing} bytes of output are missing here, because they were rotated away or deleted"
             ));
         }
         self.position = chunk.position.saturating_add(chunk.data.len() as u64);
         if !chunk.data.is_empty() {
-            let data =
-                self.lines.as_mut().map_or_else(|| chunk.data.to_vec(), |lines| lines.push(&chunk.data));
+            let data = match (&mut self.lines, self.unindexed_time) {
+                (None, _) => chunk.data.to_vec(),
+                (Some(lines), None) => lines.push(&chunk.data, None),
+                (Some(lines), Some(second)) => {
+                    let parts = split_by_second(&chunk, &entries, second);
+                    parts.into_iter().flat_map(|(second, part)| lines.push(part, Some(second))).collect()
+                }
+            };
             self.to.write(data).await?;
         }
         Ok(Ok(!chunk.data.is_empty()))
     }
+
+    /// Reads the next part and, for timestamps, its entries of the index.
+    async fn read(&mut self) -> Result<(Chunk, Vec<Entry>), Status> {
+        let chunk = self.reader.read(self.position).await?;
+        let needs_times = self.unindexed_time.is_some() && !chunk.data.is_empty();
+        let entries = if needs_times { self.reader.entries_of(&chunk).await? } else { Vec::new() };
+        Ok((chunk, entries))
+    }
+}
+
+/// Splits a chunk into the parts that were written in one second each. Bytes before the first entry have the time `second`.
+fn split_by_second<'a>(chunk: &'a Chunk, entries: &[Entry], mut second: u64) -> Vec<(u64, &'a [u8])> {
+    let (mut parts, mut start) = (Vec::new(), 0);
+    for entry in entries {
+        let end = entry.position.saturating_sub(chunk.position).clamp(start as u64, chunk.data.len() as u64)
+            as usize;
+        parts.push((second, &chunk.data[start..end]));
+        (start, second) = (end, entry.second);
+    }
+    parts.push((second, &chunk.data[start..]));
+    parts
 }
 
 /// Splits output into lines with a prefix.
+#[derive(Default)]
 struct PrefixedLines {
     prefix: String,
     unfinished: Vec<u8>,
+    /// The time of the unfinished line's first byte; `None` without timestamps.
+    second: Option<u64>,
 }
 
 impl PrefixedLines {
-    /// Returns the lines that `data` completes.
-    fn push(&mut self, data: &[u8]) -> Vec<u8> {
+    /// Returns the lines that `data` completes. `second` is the time of `data`.
+    fn push(&mut self, data: &[u8], second: Option<u64>) -> Vec<u8> {
         let mut lines = Vec::new();
         for piece in data.split_inclusive(|byte| *byte == b'\n') {
+            if self.unfinished.is_empty() {
+                self.second = second;
+            }
             self.unfinished.extend(piece);
             if piece.ends_with(b"\n") || self.unfinished.len() >= LINE_BYTES_MAX {
                 lines.extend(self.finish());
@@ -286,11 +337,11 @@ impl PrefixedLines {
     /// Returns the unfinished line, if any.
     fn finish(&mut self) -> Vec<u8> {
         let line = std::mem::take(&mut self.unfinished);
-        match line.last() {
-            None => line,
-            Some(b'\n') => [self.prefix.as_bytes(), &line].concat(),
-            Some(_) => [self.prefix.as_bytes(), &line, b"\n"].concat(),
+        if line.is_empty() {
+            return line;
         }
+        let time = self.second.map(|second| utc_seconds(second as f64) + " ").unwrap_or_default();
+        [self.prefix.as_bytes(), time.as_bytes(), line.strip_suffix(b"\n").unwrap_or(&line), b"\n"].concat()
     }
 }
 
@@ -300,10 +351,22 @@ mod tests {
 
     #[test]
     fn only_whole_lines_get_a_prefix() {
-        let mut lines = PrefixedLines { prefix: "[1] ".to_owned(), unfinished: Vec::new() };
-        assert_eq!(lines.push(b"a\n\nb"), b"[1] a\n[1] \n");
-        assert_eq!(lines.push(b"c"), b"");
+        let mut lines = PrefixedLines { prefix: "[1] ".to_owned(), ..PrefixedLines::default() };
+        assert_eq!(lines.push(b"a\n\nb", None), b"[1] a\n[1] \n");
+        assert_eq!(lines.push(b"c", None), b"");
         assert_eq!((lines.finish(), lines.finish()), (b"[1] bc\n".to_vec(), Vec::new()));
-        assert_eq!(lines.push(&[b'x'; LINE_BYTES_MAX]).len(), LINE_BYTES_MAX + 5);
+        assert_eq!(lines.push(&[b'x'; LINE_BYTES_MAX], None).len(), LINE_BYTES_MAX + 5);
+    }
+
+    #[test]
+    fn a_line_has_the_time_of_its_first_byte() {
+        let chunk = Chunk { position: 100, data: "a\nbb\nc\n".into(), file_end: None };
+        let entries = [(0, 1), (90, 2), (102, 3), (103, 4), (5, 5), (900, 6)];
+        let entries = entries.map(|(position, second)| Entry { position, second });
+        let mut lines = PrefixedLines::default();
+        let parts = split_by_second(&chunk, &entries, 0).into_iter();
+        let text: Vec<u8> = parts.flat_map(|(second, part)| lines.push(part, Some(second))).collect();
+        assert_eq!(text, b"1970-01-01T00:00:02Z a\n1970-01-01T00:00:03Z bb\n1970-01-01T00:00:05Z c\n");
+        assert_eq!(split_by_second(&chunk, &[], 7), [(7, &chunk.data[..])]);
     }
 }

@@ -15,6 +15,8 @@ use tonic::{Code, Status};
 const PART_BYTES: u64 = 64 * 1024;
 /// Number of parts that are requested at once while the reader is behind.
 const PARTS_AT_ONCE: usize = 8;
+/// Number of entries of an index that are read at once.
+const ENTRIES_AT_ONCE: u64 = 1024;
 /// Timeout for one response. Keep-alive detects a dead connection earlier, and gives up on links below about 25 KB/s.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
@@ -96,7 +98,7 @@ impl Reader {
         }
     }
 
-    /// The position at which the last `lines` lines before `end` begin.
+    /// The position at which the last `lines` lines before `end` begin; 0 if some of them were rotated away.
     pub(super) async fn tail(&mut self, lines: u64, end: u64) -> Result<u64, Status> {
         // The last line may end with a line break or without.
         let (mut missing, mut until) = (lines, end.saturating_sub(1));
@@ -117,7 +119,10 @@ impl Reader {
                     return Ok(position + 1);
                 }
             }
-            if chunk.position > from || chunk.data.is_empty() {
+            if chunk.position > from {
+                break;
+            }
+            if chunk.data.is_empty() {
                 return Ok(chunk.position);
             }
             until = from;
@@ -125,12 +130,13 @@ impl Reader {
         Ok(0)
     }
 
-    /// The position of the first byte that was written in `second` or later, or `end` if there is none. `None` if the output
-    /// has no index.
+    /// The position of the first byte that was written in `second` or later, or `end` if there is none; 0 if that byte
+    /// may have been rotated away. `None` if the output has no index.
     pub(super) async fn since(&self, second: u64, end: u64) -> Result<Option<u64>, Status> {
         let mut has_index = false;
-        for index in [self.older(), self.name.to_owned()].map(|name| output_index::name_of(&name)) {
-            let entries = self.part(&index, 0, 0).await?.map_or(0, |it| it.file_bytes / Entry::BYTES as u64);
+        for name in [self.older(), self.name.to_owned()] {
+            let index = output_index::name_of(&name);
+            let entries = self.entry_count(&index).await?;
             has_index |= entries > 0;
             let (mut low, mut high, mut found) = (0, entries, None);
             while low < high {
@@ -141,10 +147,49 @@ impl Reader {
                 }
             }
             if let Some(position) = found {
-                return Ok(Some(position.min(end)));
+                let is_oldest_entry = name != self.name && high == 0;
+                return Ok(Some(if is_oldest_entry { 0 } else { position.min(end) }));
             }
         }
         Ok(has_index.then_some(end))
+    }
+
+    /// Returns the entries that date the bytes of a chunk, and possibly some before and after them. Empty without an index.
+    pub(super) async fn entries_of(&self, chunk: &Chunk) -> Result<Vec<Entry>, Status> {
+        // The file may have been rotated since the chunk was read.
+        for index in [self.name.to_owned(), self.older()].map(|name| output_index::name_of(&name)) {
+            if self.entry(&index, 0).await?.is_some_and(|first| first.position <= chunk.position) {
+                return self.entries_in(&index, chunk).await;
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    async fn entries_in(&self, index: &str, chunk: &Chunk) -> Result<Vec<Entry>, Status> {
+        let (count, bytes) = (self.entry_count(index).await?, chunk.data.len() as u64);
+        let (mut low, mut high) = (0, count);
+        while high - low > ENTRIES_AT_ONCE {
+            let middle = low.midpoint(high);
+            match self.entry(index, middle).await? {
+                Some(entry) if entry.position <= chunk.position => low = middle,
+                _ => high = middle,
+            }
+        }
+        let mut entries = Vec::new();
+        // Each entry has at least one byte. The bound also holds if the task has replaced its index.
+        for first in (low..count.min(high + bytes)).step_by(ENTRIES_AT_ONCE as usize) {
+            let [offset, length] = [first, ENTRIES_AT_ONCE].map(|number| number * Entry::BYTES as u64);
+            let part = self.part(index, offset, length).await?.unwrap_or_default();
+            entries.extend(part.data.chunks(Entry::BYTES).filter_map(Entry::decode));
+            if entries.last().is_none_or(|last| last.position.saturating_sub(chunk.position) >= bytes) {
+                break;
+            }
+        }
+        Ok(entries)
+    }
+
+    async fn entry_count(&self, index: &str) -> Result<u64, Status> {
+        Ok(self.part(index, 0, 0).await?.map_or(0, |part| part.file_bytes / Entry::BYTES as u64))
     }
 
     fn older(&self) -> String {

@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::commands::logs::Selection;
+use crate::exit_status::causes;
 use crate::messages::eprint;
 use crate::model;
 use crate::task_output::{Copier, Sandbox, Stream, is_broken_pipe};
@@ -32,7 +33,7 @@ pub(super) async fn last_lines(operator: &Operator, stack: &Stack, task_id: &str
     match timeout(LAST_LINES_WITHIN, read).await.unwrap_or_else(|_| Err(anyhow!("the agent does not answer")))
     {
         Ok(texts) => texts.iter().flat_map(|text| text.lines()).map(|line| format!("  | {line}")).collect(),
-        Err(error) => vec![format!("  (no output: {error:#})")],
+        Err(error) => vec![format!("  (no output: {})", causes(&error))],
     }
 }
 
@@ -120,7 +121,7 @@ impl Copies {
         let prefix = self.has_prefix.then(|| format!("[{}] ", crate::format::printable(name)));
         let (start, mut copiers) = (self.selection.start(&task)?, Vec::new());
         for (from, to) in self.selection.streams() {
-            let mut copier = Copier::new(&sandbox, *from, *to, prefix.clone());
+            let mut copier = self.selection.copier(&sandbox, (*from, *to), prefix.clone(), start);
             if start.tail.is_some() || start.since.is_some() {
                 copier.seek(start).await?;
             }
@@ -141,5 +142,5 @@ async fn copy(task_id: String, copiers: Result<Vec<Copier>>, has_ended: watch::R
     let copied =
         async { try_join_all(copiers?.into_iter().map(|copier| copier.follow(has_ended.clone()))).await };
     let error = copied.await.err().filter(|error| !is_broken_pipe(error));
-    error.inspect(|error| eprint(&format!("{task_id}: {error:#}"))).is_none()
+    error.inspect(|error| eprint(&format!("{task_id}: {}", causes(error)))).is_none()
 }
