@@ -58,7 +58,8 @@ pub fn carve(offered: &[Resource], cpus: f64, mem_mb: f64) -> Option<Vec<Resourc
     Some(taken)
 }
 
-fn take_scalar(offered: &[Resource], name: &str, amount: f64) -> Option<Vec<Resource>> {
+/// Like [`carve`], for one scalar resource such as `disk` or `gpus`. Volumes and separate disks are not taken.
+pub fn take_scalar(offered: &[Resource], name: &str, amount: f64) -> Option<Vec<Resource>> {
     let mut missing = thousandths(amount);
     let mut taken = Vec::new();
     for resource in offered.iter().filter(|resource| resource.name == name && resource.disk.is_none()) {

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::{Cluster, Settings, wait_for};
 use rustix::process::Signal;
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
@@ -79,7 +80,9 @@ async fn run_and_describe() -> Result<()> {
     let ended = shell.exits(0, "logs broken", "").await?;
     ensure!(ended.out == "out\n" && ended.err.ends_with("\nerr\n"), "{ended:?}");
     let reason = "Command exited with status 3";
-    shell.shows("describe task broken", &["failed since", reason, "End of stderr\n  err\n"]).await?;
+    let command = "sh -c 'echo out; echo err >&2; exit 3'";
+    shell.shows("describe task broken", &["failed since", reason, command, "End of stderr\n  err\n"]).await?;
+    ensure!(shell.exits(1, "logs borken", "").await?.err.contains(r#"did you mean "broken"?"#));
     shell.shows("get tasks --state failed", &["broken", reason]).await?;
     shell.shows("status", &["1 failed", reason]).await?;
     shell.shows("events broken", &["running", reason]).await?;
@@ -93,6 +96,11 @@ async fn run_and_describe() -> Result<()> {
     let mut lines: Vec<&str> = out.lines().collect();
     lines.sort_unstable();
     ensure!(lines == ["[0] 31000", "[1] 31001", "[2] 31002"], "{out}");
+    shell.out("run --tasks 2 --name pair printf unfinished").await?;
+    let ids = shell.out("get tasks pair --all -o name").await?;
+    let expected: Vec<_> = ids.lines().map(|id| format!("[{id}] unfinished")).collect();
+    let out = shell.out("logs pair").await?;
+    ensure!(expected.len() == 2 && expected.iter().all(|line| out.lines().any(|own| own == line)), "{out}");
     shell.exits(125, "run --constraint rack!=b2 --launch-timeout 1s true", "").await?;
 
     // A reader that has seen enough ends the task.
@@ -147,6 +155,11 @@ async fn parts_of_the_output() -> Result<()> {
     let all = numbers(1..=600_000);
     let missing = format!("{} bytes of output are missing", all.len() - ended.out.len());
     ensure!(all.ends_with(&ended.out) && ended.err.contains(&missing), "{}", ended.err);
+    for part in ["--tail 600000", "--since 1h"] {
+        let ended = shell.exits(0, &format!("logs many {part}"), "").await?;
+        ensure!(ended.err.contains(&missing), "{part}: {}", ended.err);
+    }
+    ensure!(!shell.exits(0, "logs many --tail 9", "").await?.err.contains("missing"));
 
     let go = cluster.dir().join("go");
     let script = format!("echo early; until [ -e {} ]; do sleep 0.05; done; echo late", go.display());
@@ -162,9 +175,13 @@ async fn parts_of_the_output() -> Result<()> {
         followed.line().await.is_err_and(|error| error.to_string().contains("ended")),
         "-f ends with the task"
     );
+    let between = String::from_utf8(between.stdout)?.trim().to_owned();
+    ensure!(shell.out(&format!("logs timed --since {between}")).await? == "late\n");
+    let out = shell.out("logs timed --timestamps").await?;
+    let lines: Vec<_> = out.lines().filter_map(|line| line.split_once(' ')).collect();
     ensure!(
-        shell.out(&format!("logs timed --since {}", String::from_utf8(between.stdout)?.trim())).await?
-            == "late\n"
+        matches!(lines[..], [(early, "early"), (late, "late")] if early < &*between && &*between <= late),
+        "{out}"
     );
     ensure!(shell.out("logs timed --since 1h").await? == "early\nlate\n");
     ensure!(shell.out("logs timed --since 2200-01-01T00:00:00Z").await?.is_empty());
@@ -213,12 +230,56 @@ async fn stopping() -> Result<()> {
     ensure!(shell.exits(2, &teardown, "").await?.err.contains("(you see 1); confirm with --yes"));
     shell.out(&format!("{teardown} --yes")).await?;
     ensure!(shell.out("get tasks -o name").await?.is_empty());
+
+    for log in cluster.masters.iter().chain(&cluster.agents).map(|node| node.log()) {
+        ensure!(
+            !["=Some(", "=None", "=Ok("].iter().any(|text| log.contains(text)),
+            "Rust's debug output in {log}"
+        );
+    }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stop_ends_attached_and_detached_runs_after_a_failover() {
     stopping().await.unwrap();
+}
+
+async fn resources_and_input() -> Result<()> {
+    let agent_flags = vec!["--resources=cpus:1;mem:2G;disk:1.5G;gpus:1".to_owned()];
+    let cluster = Cluster::start(1, 1, Settings { secure: true, agent_flags, ..Settings::default() }).await?;
+    let shell = Shell::of(&cluster);
+    for mode in ["--name=attached", "--name=detached --detach"] {
+        shell.out(&format!("run {mode} --mem 1.5G --disk 512M --gpus 1 true")).await?;
+    }
+    let tasks = shell.json("get tasks --all").await?;
+    let expected = json!({ "cpus": 0.1, "mem": 1536.0, "disk": 512.0, "gpus": 1.0 });
+    ensure!(tasks[0]["resources"] == expected && tasks[1]["resources"] == expected, "{tasks}");
+
+    let input = cluster.dir().join("input");
+    std::fs::write(&input, "b\na\n")?;
+    let mut sort = shell.command("run -i --quiet --gpus 1 --env STATUS=3", "sort; exit $STATUS")?;
+    sort.stdin(std::fs::File::open(&input)?);
+    let ended = finish(sort).await?;
+    ensure!((ended.status, &*ended.out, &*ended.err) == (3, "a\nb\n", ""), "{ended:?}");
+    shell.exits(127, "run -i --gpus 1 no-such-program", "").await?;
+    shell.exits(125, "run -it true", "").await?;
+
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let controller = openpt(flags)?;
+    unlockpt(&controller)?;
+    let terminal = ioctl_tiocgptpeer(&controller, flags)?;
+    let mut interactive = shell.command("run -it --gpus 1", "")?;
+    let mut interactive = interactive.stdin(terminal.try_clone()?).stdout(terminal).spawn()?;
+    rustix::io::write(&controller, b"test -t 0 && exit 7\n")?;
+    ensure!(timeout(WITHIN, interactive.wait()).await??.code() == Some(7));
+    ensure!(shell.out("get tasks -o name").await?.is_empty(), "the idle tasks have ended");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn run_gets_sizes_with_units_gpus_input_and_a_terminal() {
+    resources_and_input().await.unwrap();
 }
 
 async fn killed_client() -> Result<()> {

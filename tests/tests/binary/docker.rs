@@ -319,6 +319,9 @@ async fn containers_run_and_end() -> Result<()> {
 
     let ended = super::command::run(&masters, &["run", "--docker", "box", "--", "--words"]).await?;
     ensure!(ended.status == 0 && ended.out.contains("--words"), "{ended:?}");
+    let ended =
+        super::command::run(&masters, &["run", "-i", "--docker", "box", "sh", "-c", "cat; exit 3"]).await?;
+    ensure!(ended.status == 3, "{ended:?}");
 
     both_runtimes_have_files_and_digests(&mut test).await?;
     a_paused_container_can_be_killed(&mut test).await?;
@@ -561,6 +564,9 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
     let id = ended.err.split_whitespace().find(|word| word.starts_with("run-")).context("no task")?;
     let logs = super::command::run(&masters, &["logs", id]).await?;
     ensure!(logs.out == "the image got: its own command\n", "{ended:?}, {logs:?}");
+
+    let ended = run(&["-i", "sh", "-c", "cat; exit 3"]).await?;
+    ensure!(ended.status == 3, "{ended:?}");
 
     let shared = tempfile::tempdir()?;
     std::fs::write(shared.path().join("file"), "shared")?;

@@ -35,7 +35,7 @@ async fn errors() -> Result<()> {
     let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join("letter"), "other data")?;
     let foreign = folder.path().display().to_string();
-    let table: [(&[&str], i32); 29] = [
+    let table: [(&[&str], i32); 31] = [
         (&["frobnicate"], STATUS_USAGE),
         (&["get", "nothing"], STATUS_USAGE),
         (&["get", "tasks", "--master", "a:b:c"], STATUS_USAGE),
@@ -62,6 +62,8 @@ async fn errors() -> Result<()> {
         (&["run", "--port", "any:80", "true"], STATUS_RUN),
         (&["run", "--tasks", "0", "true"], STATUS_RUN),
         (&["run"], STATUS_RUN),
+        (&["run", "--mem", "1X", "true"], STATUS_RUN),
+        (&["run", "-i", "--detach", "true"], STATUS_RUN),
         (&["run", "--cpus", "-1", "--", "true"], STATUS_RUN),
         (&["run", "--role", "a//b", "--", "true"], STATUS_RUN),
         (&["run", "--cpus", "0", "--", "true"], STATUS_RUN),

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail};
 use mesarch_client::{
-    OperatorError,
+    Access, OperatorError,
     exec::{Input, Output, Session},
     v1::{CommandInfo, ContainerId, Environment, environment::Variable, tty_info::WindowSize},
 };
@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::mpsc,
+    sync::{mpsc, oneshot},
 };
 
 use crate::admin_request::Target;
@@ -27,6 +27,7 @@ use crate::exit_status::status_of_signal;
 use crate::messages::eprint;
 use crate::model;
 use crate::process::{StopSignals, command_runtime};
+use crate::task_output::is_broken_pipe;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,7 +41,7 @@ with the task. The exit status is that of the command, 128+n if signal n ended t
 usage was wrong.";
 
 /// The command without arguments.
-const SHELL: &str = "/bin/sh";
+pub(super) const SHELL: &str = "/bin/sh";
 /// Maximum number of bytes that are read from the standard input at once.
 const INPUT_BYTES: usize = 16 * 1024;
 
@@ -83,71 +84,102 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 async fn execute(arguments: &Arguments) -> Result<ExitCode> {
     let operator = arguments.target.viewer()?;
     let task = &model::task(&operator, &arguments.task, arguments.framework.as_deref()).await?;
-    let (access, container, agent) =
-        (operator.access().to_agent_of(task), container(task)?, model::agent_address(task)?);
-    let has_terminal =
-        !arguments.no_tty && !arguments.no_stdin && io::stdin().is_terminal() && io::stdout().is_terminal();
-    let size = has_terminal.then(terminal_size).transpose()?;
-    let started = Session::start(&access, agent, container, command(arguments, has_terminal), size).await;
-    let mut session = started.map_err(|error| match error {
-        OperatorError::Status { reason, .. } => anyhow!(reason),
-        other => other.into(),
-    })?;
-    let (inputs, mut refusal) = session.attach_input().await?;
-    let terminal = if has_terminal { Some(RawTerminal::new()?) } else { None };
-    if has_terminal {
-        tokio::spawn(report_size(inputs.clone()));
-    }
-    match arguments.no_stdin {
-        // Fails only if the command has ended.
-        true => drop(inputs.send(Input::End).await),
-        false => drop(std::thread::spawn(move || copy_input(&inputs))),
-    }
+    let command = RemoteCommand {
+        access: operator.access().to_agent_of(task),
+        container: container(task)?,
+        agent: model::agent_address(task)?.to_owned(),
+        words: arguments.command.clone(),
+        has_input: !arguments.no_stdin,
+        has_terminal: !arguments.no_tty && !arguments.no_stdin && is_on_terminal(),
+    };
     let mut signals = StopSignals::new()?;
+    Ok(ExitCode::from(tokio::select! {
+        status = command.run() => status?,
+        signal = signals.next() => status_of_signal(signal),
+    }))
+}
+
+pub(super) fn is_on_terminal() -> bool {
+    io::stdin().is_terminal() && io::stdout().is_terminal()
+}
+
+/// A command in the container of a task, which is connected to the standard streams of this process.
+pub(super) struct RemoteCommand {
+    pub(super) access: Access,
+    /// `host:port` of the agent.
+    pub(super) agent: String,
+    pub(super) container: ContainerId,
+    /// The program and its arguments; empty for a shell.
+    pub(super) words: Vec<String>,
+    pub(super) has_input: bool,
+    pub(super) has_terminal: bool,
+}
+
+impl RemoteCommand {
+    /// Runs the command, and returns its exit status. If the future is dropped, the agent kills the command.
+    pub(super) async fn run(self) -> Result<u8> {
+        let Self { access, agent, container, words, has_input, has_terminal } = self;
+        let size = has_terminal.then(terminal_size).transpose()?;
+        let started = Session::start(&access, &agent, container, command(words, has_terminal), size).await;
+        let mut session = started.map_err(|error| match error {
+            OperatorError::Status { reason, .. } => anyhow!(reason),
+            other => other.into(),
+        })?;
+        let (inputs, refusal) = session.attach_input().await?;
+        let terminal = has_terminal.then(RawTerminal::new).transpose()?;
+        if has_terminal {
+            tokio::spawn(report_size(inputs.clone()));
+        }
+        if has_input {
+            std::thread::spawn(move || copy_input(&inputs));
+        } else {
+            // Fails only if the command has ended.
+            let _ = inputs.send(Input::End).await;
+        }
+        match copy_output(&mut session, refusal, has_input).await {
+            Err(error) if is_broken_pipe(&error) => return Ok(status_of_signal(Signal::PIPE)),
+            copied => copied?,
+        }
+        let status = session.wait().await?;
+        drop(terminal);
+        if has_terminal && status == Signal::KILL.as_raw() {
+            eprint("the command was killed; its task may have ended");
+        }
+        let exit = CommandExit::of(ExitStatus::from_raw(status));
+        Ok(match exit.context("the exit status of the command is unknown")? {
+            CommandExit::Exited(status) => u8::try_from(status).unwrap_or(u8::MAX),
+            CommandExit::Signalled(number) => {
+                u8::try_from(number).map_or(u8::MAX, |number| number.saturating_add(128))
+            }
+        })
+    }
+}
+
+/// Copies the output of a session to its end. `refusal` receives the reason if the agent refuses the input.
+async fn copy_output(
+    session: &mut Session,
+    mut refusal: oneshot::Receiver<String>,
+    has_input: bool,
+) -> Result<()> {
     loop {
         let output = tokio::select! {
             output = session.next() => output.context("the session has ended; its agent or a master that relayed it may have restarted, or your rights have ended")?,
             Ok(reason) = &mut refusal, if !refusal.is_terminated() => {
-                if !arguments.no_stdin {
+                if has_input {
                     bail!("the agent refuses the input of the command: {reason}");
                 }
                 eprint(&format!("the input of the command stays open: {reason}"));
                 continue;
             }
-            // The agent kills the command, because the connection ends.
-            signal = signals.next() => return Ok(ExitCode::from(status_of_signal(signal))),
         };
-        let Some(output) = output else { break };
+        let Some(output) = output else { return Ok(()) };
         // The reader may be slow, and a signal must still end this process.
         let written = tokio::task::spawn_blocking(move || match output {
             Output::Stdout(data) => write(io::stdout().lock(), &data),
             Output::Stderr(data) => write(io::stderr().lock(), &data),
         });
-        let written = tokio::select! {
-            written = written => written?,
-            signal = signals.next() => return Ok(ExitCode::from(status_of_signal(signal))),
-        };
-        match written {
-            // The reader of the output, such as `head`, has seen enough.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                return Ok(ExitCode::from(status_of_signal(Signal::PIPE)));
-            }
-            written => written.context("cannot write the output")?,
-        }
+        written.await?.context("cannot write the output")?;
     }
-    let status = session.wait().await?;
-    drop(terminal);
-    if has_terminal && status == Signal::KILL.as_raw() {
-        eprint("the command was killed; its task may have ended");
-    }
-    let exit =
-        CommandExit::of(ExitStatus::from_raw(status)).context("the exit status of the command is unknown")?;
-    Ok(ExitCode::from(match exit {
-        CommandExit::Exited(status) => u8::try_from(status).unwrap_or(u8::MAX),
-        CommandExit::Signalled(number) => {
-            u8::try_from(number).map_or(u8::MAX, |number| number.saturating_add(128))
-        }
-    }))
 }
 
 fn write(mut output: impl Write, data: &[u8]) -> io::Result<()> {
@@ -172,11 +204,8 @@ fn container(task: &Task) -> Result<ContainerId> {
     }
 }
 
-fn command(arguments: &Arguments, has_terminal: bool) -> CommandInfo {
-    let words = match arguments.command.is_empty() {
-        true => vec![SHELL.to_owned()],
-        false => arguments.command.clone(),
-    };
+fn command(words: Vec<String>, has_terminal: bool) -> CommandInfo {
+    let words = if words.is_empty() { vec![SHELL.to_owned()] } else { words };
     // Programs need the type of the terminal to control it.
     let term = std::env::var("TERM").ok().filter(|_| has_terminal);
     let term = term.map(|term| Variable { name: "TERM".to_owned(), value: Some(term), ..Default::default() });

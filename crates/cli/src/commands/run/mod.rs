@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::Result;
 use mesarch_client::builders::framework;
 use mesarch_client::scheduler::Options;
+use mesarch_client::v1::framework_info::{Capability, capability};
 use mesarch_client::v1::scheduler::OfferConstraints;
 use mesarch_client::v1::scheduler::offer_constraints::{RoleConstraints, role_constraints::Group};
 use mesarch_client::v1::{FrameworkInfo, Label, Labels, OfferFilters, offer_filters, value};
@@ -24,6 +25,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::admin_request::Target;
+use crate::commands::exec::is_on_terminal;
 use crate::duration::Span;
 use crate::exit_status::{status_of_signal, usage};
 use crate::messages::BackgroundWriter;
@@ -36,16 +38,21 @@ use task::{Constraint, TaskArguments};
 const EXAMPLES: &str = "\
 Examples:
   mesarch run echo hello
-  mesarch run --cpus 2 --mem 512 --name build make -j2
+  mesarch run --cpus 2 --mem 512M --name build make -j2
   mesarch run --docker alpine:3 cat /etc/os-release
   mesarch run --image alpine:3 cat /etc/os-release      without a Docker Engine
+  mesarch run -it --image alpine:3                      a shell in a new container
+  mesarch run -i wc -l < orders.csv
+  mesarch run --gpus 1 --disk 20G python3 train.py
   mesarch run --tasks 3 sh -c 'echo $MESARCH_TASK_INDEX on $(hostname)'
   mesarch run --constraint rack=b2 --volume /srv/data:data:ro ls data
   mesarch run --detach --name web --port any sh -c 'python3 -m http.server $PORT0'
 
 The exit status is that of the command, 128+n if signal n ended the command, 127 if there is no such command, 126 if it
 cannot be executed, or 125 if Mesarch failed or the usage was wrong. Of several tasks, the first failed one counts.
-Ctrl-C kills the tasks, and a second Ctrl-C does not wait for their end. The command has no standard input.
+Ctrl-C kills the tasks, and a second Ctrl-C does not wait for their end.
+With -i or -t, the task only sleeps, and the command runs next to it as with `mesarch exec`. So an image needs /bin/sh and sleep,
+its entry point is not used, `mesarch logs` does not have the output, and the task is killed when the command has ended.
 `mesarch logs` and `mesarch stop` accept the name or id of a task. Nothing restarts a task; `mesarch stack` does that.";
 
 /// Failover timeout of the framework. If this process dies, its tasks are killed after this time.
@@ -60,13 +67,13 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
     /// Print the ids of the tasks when they run, and leave them running
-    #[arg(long, short)]
+    #[arg(long, short, conflicts_with_all = ["interactive", "tty"])]
     detach: bool,
     /// Print only the output of the command, and errors
     #[arg(long, short)]
     quiet: bool,
     /// Number of tasks, at most 1000. Each has its number in $MESARCH_TASK_INDEX, and before each line of its output
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000), conflicts_with_all = ["interactive", "tty"])]
     tasks: u16,
     /// Condition for agents: NAME=VALUE, NAME!=VALUE, NAME~REGEX, NAME!~REGEX, NAME or !NAME. NAME is an attribute, hostname,
     /// @region or @zone. May be repeated
@@ -96,6 +103,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         .map_err(|error| usage(format!("--role: {error}")))?;
     if arguments.launch_timeout.is_some_and(|timeout| timeout.0.is_zero()) {
         return Err(usage("--launch-timeout: must be above 0"));
+    }
+    if arguments.task.tty && !is_on_terminal() {
+        return Err(usage(
+            "--tty: the standard input and output must be a terminal; use only -i for a pipe or a file",
+        ));
     }
     let runtime = command_runtime()?;
     let status = runtime.block_on(launch_and_wait(arguments));
@@ -168,10 +180,13 @@ impl Arguments {
     }
 
     fn framework_info(&self, placement: &Placement) -> FrameworkInfo {
-        let usual = framework(&framework_name(self.task.name()));
-        let least = [("cpus", self.task.cpus), ("mem", self.task.mem)];
-        let least = least.map(|(name, value)| (name.to_owned(), value::Scalar { value }));
-        let least = offer_filters::ResourceQuantities { quantities: least.into() };
+        let mut usual = framework(&framework_name(self.task.name()));
+        // Agents with GPUs are kept for the frameworks that ask for them.
+        if self.task.gpus.is_some() {
+            usual.capabilities.push(Capability { r#type: Some(capability::Type::GpuResources as i32) });
+        }
+        let least = self.task.amounts().into_iter().map(|(name, value)| (name, value::Scalar { value }));
+        let least = offer_filters::ResourceQuantities { quantities: least.collect() };
         let filters = OfferFilters {
             min_allocatable_resources: Some(offer_filters::MinAllocatableResources {
                 quantities: vec![least],

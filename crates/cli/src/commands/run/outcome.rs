@@ -57,12 +57,16 @@ fn own_status(message: &str) -> Option<u8> {
     }
 }
 
-/// Recognizes the messages of the launcher and of runc about a program that cannot be started. Other files, such as those of
-/// volumes, can be missing as well.
-fn start_status(message: &str, program: &str) -> Option<u8> {
-    let (launcher, runc) = (format!("cannot be started: {program}: "), format!("exec: \"{program}\": "));
+/// Recognizes the messages of the launcher, of sessions and of runc about a program that cannot be started. Other files, such as
+/// those of volumes, can be missing as well.
+pub(super) fn start_status(message: &str, program: &str) -> Option<u8> {
+    let prefixes = [
+        format!("cannot be started: {program}: "),
+        format!("cannot start the command: {program}: "),
+        format!("exec: \"{program}\": "),
+    ];
     let message = message.replace("\\\"", "\"");
-    let (_, cause) = message.split_once(&launcher).or_else(|| message.split_once(&runc))?;
+    let (_, cause) = prefixes.iter().find_map(|prefix| message.split_once(prefix))?;
     let is_missing =
         ["no such file", "not found", "not a directory"].iter().any(|it| cause.to_lowercase().contains(it));
     Some(if is_missing { STATUS_NOT_FOUND } else { STATUS_NOT_EXECUTABLE })

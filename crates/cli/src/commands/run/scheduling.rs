@@ -17,8 +17,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Arguments, Placement, outcome, waiting};
+use crate::commands::exec::RemoteCommand;
 use crate::duration::Span;
-use crate::exit_status::status_of_signal;
+use crate::exit_status::{causes, status_of_signal};
+use crate::format::all_amounts;
 use crate::messages::eprint;
 use crate::task_output::{Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
 
@@ -92,6 +94,10 @@ pub(super) struct Run<'a> {
     copiers: JoinSet<(usize, Result<bool>)>,
     /// By address of the agent.
     channels: HashMap<String, AgentChannel>,
+    /// The command of an interactive run, while it runs.
+    session: JoinSet<Result<u8>>,
+    /// The exit status of that command.
+    session_status: Option<u8>,
 }
 
 impl<'a> Run<'a> {
@@ -120,6 +126,8 @@ impl<'a> Run<'a> {
             has_reported_ports: false,
             copiers: JoinSet::new(),
             channels: HashMap::new(),
+            session: JoinSet::new(),
+            session_status: None,
         })
     }
 
@@ -128,7 +136,12 @@ impl<'a> Run<'a> {
         let handled = self.handle_events(interrupted).await;
         // If this fails, the failover timeout ends the tasks.
         let _ = timeout(TEARDOWN_TIMEOUT, self.scheduler.calls().teardown()).await;
+        // This restores the terminal.
+        self.session.shutdown().await;
         handled?;
+        if let Some(status) = self.session_status {
+            return Ok(status);
+        }
         if self.has_lost_output {
             bail!("the output is incomplete");
         }
@@ -147,6 +160,11 @@ impl<'a> Run<'a> {
         self.interrupted.is_none() && !self.is_stopped && self.tasks.iter().any(|task| task.launch.is_none())
     }
 
+    /// Returns true if all live tasks are to be killed.
+    fn is_ending(&self) -> bool {
+        self.interrupted.is_some() || self.session_status.is_some()
+    }
+
     /// The place of a task that is launched and has not started yet.
     fn starting_task(&self) -> Option<&Launch> {
         let live = self.tasks.iter().filter(|task| task.is_live() && self.interrupted.is_none());
@@ -155,12 +173,14 @@ impl<'a> Run<'a> {
 
     fn is_over(&self) -> bool {
         // The TEARDOWN ends such a task when its agent returns.
-        let may_leave =
-            |task: &Task| self.interrupted.is_some() && task.state() == Some(TaskState::TaskUnreachable);
+        let may_leave = |task: &Task| self.is_ending() && task.state() == Some(TaskState::TaskUnreachable);
         let is_unreachable = |task: &Task| task.is_live() && may_leave(task);
         let is_copied =
             self.copiers.is_empty() || self.interrupted.is_some() && self.tasks.iter().any(is_unreachable);
-        !self.wants_offers() && is_copied && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
+        !self.wants_offers()
+            && is_copied
+            && self.session.is_empty()
+            && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
     }
 
     async fn handle_events(&mut self, mut interrupted: oneshot::Receiver<Signal>) -> Result<()> {
@@ -176,6 +196,10 @@ impl<'a> Run<'a> {
                     Ok(())
                 }
                 Some(copied) = self.copiers.join_next() => self.end_copying(copied?).await,
+                Some(status) = self.session.join_next() => {
+                    self.session_status = Some(status?.or_else(|error| self.status_of_failed_start(error))?);
+                    self.kill().await
+                }
                 signal = &mut interrupted, if self.interrupted.is_none() => self.interrupt(signal?).await,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                     if let Some(launch) = self.starting_task().filter(|_| !self.wants_offers()) {
@@ -184,7 +208,7 @@ impl<'a> Run<'a> {
                     let task = &self.arguments.task;
                     let ports = if task.port.is_empty() { "" } else { " with the ports" };
                     let agent = if self.arguments.constraint.is_empty() { "agent" } else { "agent that meets --constraint" };
-                    bail!("no {agent} offered {} cpus and {} MB of memory{ports} within --launch-timeout", task.cpus, task.mem);
+                    bail!("no {agent} offered {}{ports} within --launch-timeout", all_amounts(&task.amounts()));
                 }
             };
             match handled {
@@ -221,7 +245,8 @@ impl<'a> Run<'a> {
                 let _ = self.scheduler.calls().acknowledge(&status).await;
                 Ok(())
             }
-            Event::Disconnected { reason } => {
+            // A message would disturb the screen of an interactive command, which does not need the leader.
+            Event::Disconnected { reason } if self.session.is_empty() => {
                 self.arguments
                     .report(&format!("lost the connection to the leader ({reason}); searching for a leader"));
                 Ok(())
@@ -235,7 +260,7 @@ impl<'a> Run<'a> {
                     self.scheduler.calls().revive(&[]).await?;
                 }
                 self.reconcile().await?;
-                if self.interrupted.is_some() { self.kill().await } else { Ok(()) }
+                if self.is_ending() { self.kill().await } else { Ok(()) }
             }
             _ => Ok(()),
         }
@@ -279,7 +304,7 @@ impl<'a> Run<'a> {
         if unused.is_empty() { Ok(()) } else { calls.decline_all(&unused, Some(REFUSE)).await }
     }
 
-    /// Explains the first declined offer. The masters only offer enough CPUs and memory, so ports are the cause.
+    /// Explains the first declined offer. The masters only offer enough of the other resources, so ports are the cause.
     fn report_missing_ports(&mut self, offer: &Offer) {
         if !self.arguments.task.port.is_empty() && !std::mem::replace(&mut self.has_reported_ports, true) {
             // The masters would only name the filter of the declined offer.
@@ -364,11 +389,13 @@ impl<'a> Run<'a> {
             }
             (self.is_stopped, self.explanation) = (true, pending().boxed_local());
         }
-        let task = &mut self.tasks[index];
-        if let Some(launch) = &mut task.launch {
-            launch.has_started |= status.state() == TaskState::TaskRunning;
-        }
-        if matches!(
+        let launch = self.tasks[index].launch.as_mut().filter(|_| status.state() == TaskState::TaskRunning);
+        let has_just_started = launch.is_some_and(|launch| !std::mem::replace(&mut launch.has_started, true));
+        if self.arguments.task.is_interactive() {
+            if has_just_started && self.interrupted.is_none() {
+                self.start_session(index, status);
+            }
+        } else if matches!(
             status.state(),
             TaskState::TaskRunning | TaskState::TaskFinished | TaskState::TaskFailed | TaskState::TaskKilled
         ) {
@@ -380,7 +407,7 @@ impl<'a> Run<'a> {
             _ => self.report_state(index),
         }
         // The masters drop the kill of a task whose agent is unreachable.
-        if self.interrupted.is_some() && status.reason() == Reason::AgentReregistered {
+        if self.is_ending() && status.reason() == Reason::AgentReregistered {
             self.kill().await
         } else {
             Ok(())
@@ -389,6 +416,12 @@ impl<'a> Run<'a> {
 
     fn report_state(&self, index: usize) {
         let Task { launch: Some(launch), status: Some(status), .. } = &self.tasks[index] else { return };
+        // This process has killed the idle task of an interactive run.
+        if self.session_status.is_some()
+            && matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled)
+        {
+            return;
+        }
         let line = outcome::describe(status, &launch.host, &launch.ports);
         if outcome::needs_explanation(status)
             || status.state() == TaskState::TaskKilled && self.interrupted.is_none()
@@ -397,6 +430,29 @@ impl<'a> Run<'a> {
         } else if status.state() != TaskState::TaskStarting {
             self.arguments.report(&line);
         }
+    }
+
+    fn start_session(&mut self, index: usize, status: &TaskStatus) {
+        let Some(launch) = &self.tasks[index].launch else { return };
+        let container = status.container_status.as_ref().and_then(|status| status.container_id.clone());
+        let command = container.map(|container| RemoteCommand {
+            access: self.options.access.clone(),
+            agent: launch.address.clone(),
+            container,
+            words: self.arguments.task.command.clone(),
+            has_input: true,
+            has_terminal: self.arguments.task.tty,
+        });
+        self.session
+            .spawn(async { command.context("the agent has not reported the task's container")?.run().await });
+    }
+
+    /// Prints the error of a session whose program cannot be started, and returns its exit status. Passes other errors on.
+    fn status_of_failed_start(&self, error: anyhow::Error) -> Result<u8> {
+        let (message, program) = (causes(&error), self.arguments.task.command.first());
+        let status = program.and_then(|program| outcome::start_status(&message, program)).ok_or(error)?;
+        eprint(&message);
+        Ok(status)
     }
 
     fn start_copying(&mut self, index: usize) {
@@ -430,7 +486,7 @@ impl<'a> Run<'a> {
         self.has_lost_output |= matches!(copied, Ok(false));
         let Err(error) = copied else { return Ok(()) };
         if !is_broken_pipe(&error) {
-            eprint(&format!("{error:#}"));
+            eprint(&causes(&error));
             // A user may be allowed to run commands but not to read sandboxes.
             self.has_lost_output |= !error.is::<Forbidden>();
         }
@@ -441,6 +497,7 @@ impl<'a> Run<'a> {
     /// Kills the launched tasks, and launches no further ones.
     async fn interrupt(&mut self, signal: Signal) -> Result<(), CallError> {
         self.interrupted = Some(signal);
+        self.session.shutdown().await;
         if self.tasks.iter().any(Task::is_live) {
             self.arguments.report(if self.tasks.len() == 1 {
                 "killing the task"
@@ -453,8 +510,10 @@ impl<'a> Run<'a> {
 
     async fn kill(&self) -> Result<(), CallError> {
         let calls = self.scheduler.calls();
+        // The idle program ignores SIGTERM if it is the first process of a container.
+        let grace = self.session_status.map(|_| Duration::ZERO);
         let kill =
-            async |(task, agent): (TaskId, Option<AgentId>)| calls.kill(&task, agent.as_ref(), None).await;
+            async |(task, agent): (TaskId, Option<AgentId>)| calls.kill(&task, agent.as_ref(), grace).await;
         stream::iter(self.live_tasks()).map(kill).buffer_unordered(KILLS_AT_ONCE).try_collect().await
     }
 }

@@ -4,25 +4,43 @@ use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::Result;
-use mesarch_client::builders::{TaskBuilder, carve};
+use mesarch_client::builders::{TaskBuilder, scalar, take_scalar};
 use mesarch_client::v1::container_info::{self, docker_info};
 use mesarch_client::v1::scheduler::{AttributeConstraint, attribute_constraint};
-use mesarch_client::v1::{self, AgentId, ContainerInfo, Resource, TaskInfo, value, volume};
+use mesarch_client::v1::{self, AgentId, CommandInfo, ContainerInfo, Resource, TaskInfo, value, volume};
+use mesarch_types::Scalar;
+use mesarch_types::size::parse_megabytes;
 
+use crate::commands::exec::SHELL;
 use crate::exit_status::usage;
+use crate::format::Amounts;
 
 /// Maximum number of cores and of megabytes.
 const AMOUNT_MAX: f64 = 1e9;
+/// The program of an interactive task. Tasks have no input, so the command runs next to this script, as with `mesarch exec`.
+const IDLE_SCRIPT: &str = "exec sleep 2147483647";
 
 /// Description of each task of a run.
 #[derive(clap::Args)]
 pub(super) struct TaskArguments {
     /// Number of CPU cores
     #[arg(long, default_value_t = 0.1, value_name = "CORES", allow_negative_numbers = true)]
-    pub(super) cpus: f64,
-    /// Memory in MB. A command that uses more fails
-    #[arg(long, default_value_t = 128.0, value_name = "MB", allow_negative_numbers = true)]
-    pub(super) mem: f64,
+    cpus: f64,
+    /// Memory, such as 512M or 2G; a plain number is in MB. A command that uses more fails
+    #[arg(long, alias = "memory", default_value = "128M", value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
+    mem: Scalar,
+    /// Disk space for the task's files, such as 10G. Only agents with --enforce-container-disk-quota enforce it
+    #[arg(long, value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
+    disk: Option<Scalar>,
+    /// Number of GPUs
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) gpus: Option<u16>,
+    /// Pass the standard input to the command
+    #[arg(long, short)]
+    interactive: bool,
+    /// Like --interactive, and give the command a terminal
+    #[arg(long, short)]
+    pub(super) tty: bool,
     /// Name of the task [default: the name of the command]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -44,23 +62,38 @@ pub(super) struct TaskArguments {
     /// Run the command in a container with this Docker image. The agent needs runc and skopeo, but no Docker Engine
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
-    /// Command and its arguments [default with --docker and --image: those of the image]
-    #[arg(trailing_var_arg = true, required_unless_present_any = ["docker", "image"], value_name = "COMMAND")]
+    /// Command and its arguments [default: with -i or -t a shell, with --docker or --image those of the image]
+    #[arg(trailing_var_arg = true, required_unless_present_any = ["docker", "image", "interactive", "tty"], value_name = "COMMAND")]
     pub(super) command: Vec<String>,
 }
 
 impl TaskArguments {
-    /// The value of `--name`, or else the program or the image.
+    /// The value of `--name`, or else the program, the image or the shell.
     pub(super) fn name(&self) -> &str {
         let names = self.name.iter().chain(self.command.first()).chain(&self.docker).chain(&self.image);
-        names.map(String::as_str).next().unwrap_or_default()
+        names.map(String::as_str).next().unwrap_or("sh")
+    }
+
+    pub(super) fn is_interactive(&self) -> bool {
+        self.interactive || self.tty
+    }
+
+    /// The scalar resources of a task. Each has the name of its flag.
+    pub(super) fn amounts(&self) -> Amounts {
+        let amounts = [
+            ("cpus", Some(self.cpus)),
+            ("mem", Some(self.mem.to_f64())),
+            ("disk", self.disk.map(Scalar::to_f64)),
+            ("gpus", self.gpus.map(f64::from)),
+        ];
+        amounts.into_iter().filter_map(|(name, amount)| Some((name.to_owned(), amount?))).collect()
     }
 
     /// Builds a task without its agent and resources.
     pub(super) fn builder(&self, id: &str) -> Result<TaskBuilder> {
-        for (flag, amount) in [("--cpus", self.cpus), ("--mem", self.mem)] {
+        for (name, amount) in self.amounts() {
             if !(0.001..=AMOUNT_MAX).contains(&amount) {
-                return Err(usage(format!("{flag} {amount}: must be from 0.001 to {AMOUNT_MAX}")));
+                return Err(usage(format!("--{name} {amount}: must be from 0.001 to {AMOUNT_MAX}")));
             }
         }
         self.check_ports()?;
@@ -74,7 +107,7 @@ impl TaskArguments {
                 build(id, image, command)
             }
             (None, Some(program)) => TaskBuilder::program(id, program, command),
-            (None, None) => return Err(usage("missing command")),
+            (None, None) => TaskBuilder::program(id, SHELL, &[SHELL.to_owned()]),
         };
         let mut task = task.name(self.name());
         for variable in &self.env {
@@ -115,7 +148,10 @@ impl TaskArguments {
         needs_own_network: bool,
     ) -> Option<TaskInfo> {
         let mut rest = offered.clone();
-        let mut resources = carve(&rest, self.cpus, self.mem)?;
+        let mut resources = Vec::new();
+        for (name, amount) in self.amounts() {
+            resources.extend(take_scalar(&rest, &name, amount)?);
+        }
         resources.iter().for_each(|taken| subtract(&mut rest, taken));
         let mut numbers = vec![0; self.port.len()];
         let mut ports: Vec<(usize, &Port)> = self.port.iter().enumerate().collect();
@@ -132,13 +168,23 @@ impl TaskArguments {
             .fold(task.clone(), |task, (index, it)| task.variable(&format!("PORT{index}"), &it.to_string()));
         let mut task = task.resources(resources).on(agent);
         self.complete_container(&mut task.container, &numbers, needs_own_network);
+        if self.is_interactive() {
+            // A script also replaces the entry point of an image.
+            task.command = task.command.map(|command| CommandInfo {
+                shell: Some(true),
+                value: Some(IDLE_SCRIPT.to_owned()),
+                arguments: Vec::new(),
+                ..command
+            });
+        }
         Some(task)
     }
 
     /// Completes a task as the template of a job. The masters add the ports.
     pub(super) fn template(&self, task: TaskBuilder, needs_own_network: bool) -> TaskInfo {
-        let mut task = task.cpus(self.cpus).mem_mb(self.mem).on(&AgentId::default());
-        task.limits.insert("mem".to_owned(), value::Scalar { value: self.mem });
+        let resources = self.amounts().iter().map(|(name, amount)| scalar(name, *amount)).collect();
+        let mut task = task.resources(resources).on(&AgentId::default());
+        task.limits.insert("mem".to_owned(), value::Scalar { value: self.mem.to_f64() });
         self.complete_container(&mut task.container, &[], needs_own_network);
         task
     }
@@ -293,7 +339,7 @@ impl FromStr for Constraint {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mesarch_client::builders::{scalar, total};
+    use mesarch_client::builders::total;
 
     use super::*;
 
