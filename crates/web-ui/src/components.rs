@@ -8,6 +8,7 @@ use crate::{
     Action, PageContext, Section,
     amounts::{Amounts, Kind},
     format::{self, TimeForm, counted, percent, share},
+    names::TaskLabel,
     route::with_parameters,
     view::{AgentRow, state_label, state_tone},
 };
@@ -80,6 +81,16 @@ pub(crate) fn page_head(title: &str, sentence: &str, buttons: Markup) -> Markup 
     html! { div.head { div { h1 { (title) } @if !sentence.is_empty() { p { (sentence) } } } div.acts { (buttons) } } }
 }
 
+/// Writes the present status as the title of a page. The script replaces it when the master stops answering.
+pub(crate) fn status_head(title: &str, sentence: &str, buttons: Markup) -> Markup {
+    html! {
+        div.head {
+            div { h1 data-offline="Status unknown" { (title) } p data-offline="" { (sentence) } }
+            div.acts { (buttons) }
+        }
+    }
+}
+
 /// Writes the title of an object's page.
 pub(crate) fn object_head(section: Section, title: Markup, buttons: Markup) -> Markup {
     html! {
@@ -147,7 +158,7 @@ pub(crate) fn capacity_table(
                 td { (kind.label()) }
                 td.n.strong { (percent(share(used, total))) }
                 td.wide { (bar("", &label, &parts.map(|(class, part)| (class, share(part, total))), None)) }
-                @for (class, amount) in [("n p2", used), ("n p2", offered), ("n", free), ("n", total)] {
+                @for (class, amount) in [("n", used), ("n p2", offered), ("n p2", free), ("n", total)] {
                     td class=(class) { (kind.text_like(amount, total)) }
                 }
             }
@@ -157,9 +168,9 @@ pub(crate) fn capacity_table(
         ("Resource", ""),
         ("In use", "n"),
         ("", "wide"),
-        ("Used", "n p2"),
+        ("Used", "n"),
         ("Offered", "n p2"),
-        ("Free", "n"),
+        ("Free", "n p2"),
         ("Total", "n"),
     ];
     table("", headings(&columns), html! { @for kind in total.kinds() { (row(kind)) } })
@@ -182,16 +193,38 @@ impl PageContext {
         }
     }
 
+    /// Writes the short name of a host, with the full one as its tooltip.
+    pub(crate) fn host(&self, name: &str) -> Markup {
+        html! { span.host title=(name) { (self.view.short_hosts().of(name)) } }
+    }
+
+    /// Writes the name of a task as a link, and then its short id.
+    pub(crate) fn task_link(&self, task: &Task) -> Markup {
+        let label = TaskLabel::of(task);
+        html! {
+            a href=(self.task_url(task)) title=(task.spec.id.as_str()) { (label.name) }
+            @if !label.id.is_empty() { " " small.mono { (label.id) } }
+        }
+    }
+
+    /// Writes an empty list with its next step. `title` would be wrong if the ACLs hide some of the `objects`.
+    pub(crate) fn empty_list(&self, objects: &str, title: &str, next_step: Markup) -> Markup {
+        let restricted = format!("No {objects} are visible to you");
+        empty(if self.view.is_restricted { &restricted } else { title }, next_step)
+    }
+
     pub(crate) fn agent_link(&self, id: &AgentId) -> Markup {
         match self.view.agent(id.as_str()) {
-            Some(row) => html! { a href=(self.view.agent_path(id)) { (&*row.agent.spec.hostname) } },
+            Some(row) => {
+                html! { a href=(self.view.agent_path(id)) { (self.host(&row.agent.spec.hostname)) } }
+            }
             None => html! { span.soft { (self.view.short(id)) } },
         }
     }
 
     pub(crate) fn framework_link(&self, id: &FrameworkId) -> Markup {
         match self.view.framework(id.as_str()) {
-            Some(row) => html! { a href=(self.view.framework_path(id)) { (row.name) } },
+            Some(row) => html! { a href=(self.view.framework_path(id)) title=(row.name) { (row.name) } },
             None => html! { span.soft { (self.view.short(id)) } },
         }
     }

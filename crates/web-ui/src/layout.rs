@@ -73,6 +73,7 @@ impl PageContext {
                     a.skip href="#main" { "Skip to content" }
                     (self.top_bar(document))
                     div #banner role="status" { (self.banner()) }
+                    (self.offline_banner())
                     main #main {
                         (document.main)
                         @if self.view.shows_hidden_load() {
@@ -159,6 +160,24 @@ impl PageContext {
                     span aria-live="off" { "The data of this page is from " (self.ago(known)) ". " }
                     a href=(Section::Masters.path()) { "Show the masters" }
                 }
+            }
+        }
+    }
+
+    /// Writes the banner that the script shows when this master stops answering.
+    fn offline_banner(&self) -> Markup {
+        let others =
+            Vec::from_iter(self.masters.members.iter().filter(|member| member.node != self.own_node));
+        html! {
+            p.banner #offline role="alert" hidden {
+                b { "This page is out of date." }
+                " Master " (self.own_node) " does not answer. "
+                span aria-live="off" { "Its last answer was " (self.ago(self.now)) "." }
+                @for (position, member) in others.iter().enumerate() {
+                    (if position == 0 { " Open this page on " } else { " or " })
+                    a href={ "//" (member.client) "/" } { "master " (member.node) }
+                }
+                @if !others.is_empty() { "." }
             }
         }
     }

@@ -22,6 +22,7 @@ mod context;
 mod format;
 mod layout;
 mod list;
+mod names;
 mod pages;
 mod route;
 mod sandbox;
@@ -39,6 +40,6 @@ pub use route::{
     Route, Section, TaskAddress, explanation_path, is_public_path, is_ui_path, relative_url,
     with_relative_links,
 };
-pub use sandbox::{FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, SandboxContent, TaskSandbox};
+pub use sandbox::{FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, SandboxContent, TaskSandbox, UsageSample};
 pub use sign_in::SignIn;
 pub use view::{OverviewCache, View};

@@ -23,6 +23,8 @@ pub enum Route {
     Task(TaskAddress),
     /// A file in the sandbox of a task.
     File(TaskAddress),
+    /// The [`UsageSample`](crate::UsageSample) of a task as JSON, for the script.
+    Usage(TaskAddress),
     /// A confirmation page, and the target of its form.
     Action(Action),
     /// The asset with this file name.
@@ -105,12 +107,13 @@ impl Section {
 
     /// Returns the path of an object of this section.
     pub(crate) fn object_path(self, name: &str) -> String {
-        // Proxies decode `%2F`. Only roles contain slashes, and no role contains a space.
-        format!(
-            "{}/{}",
-            self.path(),
-            encode(&if self == Self::Roles { name.replace('/', " ") } else { name.to_owned() })
-        )
+        let segments = match (self, name.split_once('/')) {
+            (Self::Tasks, Some((framework, task))) => format!("{}/{}", encode(framework), encode(task)),
+            // Proxies decode `%2F`, and no role contains a space.
+            (Self::Roles, _) => encode(&name.replace('/', " ")),
+            _ => encode(name),
+        };
+        format!("{}/{segments}", self.path())
     }
 
     /// Returns the URL of this section with these parameters.
@@ -147,7 +150,9 @@ pub fn with_relative_links(page: &str, html: &str) -> String {
     let mut relative = String::with_capacity(html.len() + html.len() / 16);
     relative.extend(parts.next());
     for rest in parts {
-        let is_link = [" href", " src", " action", " data-log"].iter().any(|name| relative.ends_with(name));
+        let is_link = [" href", " src", " action", " data-log", " data-usage"]
+            .iter()
+            .any(|name| relative.ends_with(name));
         relative.extend(["=\"", if is_link && !rest.starts_with('/') { &root } else { "/" }, rest]);
     }
     relative
@@ -180,6 +185,10 @@ impl Route {
             ["ui", "frameworks", id] => Self::Framework(id.to_owned()),
             ["ui", "tasks", framework, task] => Self::Task(address(framework, task)),
             ["ui", "tasks", framework, task, "log"] => Self::File(address(framework, task)),
+            ["ui", "tasks", framework, task, "usage"] => Self::Usage(address(framework, task)),
+            ["ui", "tasks", framework, task, verb] => {
+                action("tasks", &format!("{framework}/{task}"), verb).map_or(Self::Unknown, Self::Action)
+            }
             ["ui", name] if name.contains('.') => Self::Asset(name.to_owned()),
             ["ui", name] => section(name).map_or(Self::Unknown, Self::Section),
             ["ui", name, verb] => action(name, "", verb).map_or(Self::Unknown, Self::Action),

@@ -1,8 +1,9 @@
-//! The files of tasks. The master reads them from the agent, because a browser often cannot reach agents.
+//! The files and the measurements of tasks. The master reads them from the agent, because a browser often cannot reach agents.
 
 use std::sync::Arc;
 
 use mesarch_cluster_view::framework_in_path;
+use mesarch_proto::mesos::v1::agent::response::get_containers::Container;
 use mesarch_state::{
     State, Viewer,
     command::AgentSpec,
@@ -27,7 +28,7 @@ pub struct TaskSandbox {
     pub(crate) task: Task,
     /// `None` if the agent was removed.
     agent: Option<Arc<AgentSpec>>,
-    /// The Unix user of the task's executor, which is the object of the ACL `access_sandboxes`.
+    /// The Unix user of the task's executor, which is the object of the ACLs `access_sandboxes` and `view_containers`.
     pub user: String,
 }
 
@@ -64,6 +65,18 @@ pub struct SandboxContent {
     pub entries: Result<Vec<FileEntry>, Problem>,
 }
 
+/// One measurement of a task's executor. The script derives the use of CPUs from two of them.
+#[derive(Clone, Debug, PartialEq, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct UsageSample {
+    /// The agent's time, in seconds since 1970.
+    pub time: f64,
+    /// CPU time since the start of the executor.
+    pub cpu_seconds: f64,
+    /// Resident memory.
+    pub memory_bytes: u64,
+}
+
 impl TaskSandbox {
     /// Finds a task that the user may see. Without the parameter `launch`, this is the newest task with the id.
     ///
@@ -92,14 +105,40 @@ impl TaskSandbox {
     /// Returns the description of the agent.
     ///
     /// # Errors
-    /// Fails if the user may not read the sandbox, or if the agent was removed.
-    pub fn agent(&self, permissions: &Permissions) -> Result<&AgentSpec, Problem> {
-        let allowed =
-            permissions.check_in(Action::AccessSandbox, Some(&self.user), [self.task.role.as_str()]);
+    /// Fails if the user may not do `action` with the task's executor, or if the agent was removed.
+    pub fn agent(&self, permissions: &Permissions, action: Action) -> Result<&AgentSpec, Problem> {
+        let allowed = permissions.check_in(action, Some(&self.user), [self.task.role.as_str()]);
         allowed.map_err(|denied| Problem::new(ProblemKind::NotAllowed, denied))?;
         let removed =
             || Problem::new(ProblemKind::NotFound, "The agent of this task was removed from the cluster");
         self.agent.as_deref().ok_or_else(removed)
+    }
+
+    fn executor(&self) -> &str {
+        let spec = &self.task.spec;
+        spec.executor.as_ref().map_or(spec.id.as_str(), |executor| executor.id.as_str())
+    }
+
+    /// Picks the task's measurement from all containers of its agent.
+    ///
+    /// # Errors
+    /// Fails if the task has not started, or if its executor has ended.
+    pub fn usage(&self, containers: &[Container]) -> Result<UsageSample, Problem> {
+        // A later executor can have the same id and another user, but never the same container.
+        let own = reports::containers(&self.task).map(|(container, _)| container);
+        let is_own = |container: &&Container| {
+            own == Some(&container.container_id.value)
+                && container.framework_id.as_ref().is_some_and(|id| id.value == self.task.framework.as_str())
+                && container.executor_id.as_ref().is_some_and(|id| id.value == self.executor())
+        };
+        let statistics = containers.iter().find(is_own).and_then(|own| own.resource_statistics.as_ref());
+        let statistics = statistics
+            .ok_or_else(|| Problem::new(ProblemKind::NotFound, "The agent has no process of this task"))?;
+        Ok(UsageSample {
+            time: statistics.timestamp,
+            cpu_seconds: statistics.cpus_user_time_secs() + statistics.cpus_system_time_secs(),
+            memory_bytes: statistics.mem_rss_bytes(),
+        })
     }
 
     /// Returns the agent's path for a path in the sandbox.
@@ -107,9 +146,7 @@ impl TaskSandbox {
     /// # Errors
     /// Fails if the path could lead out of the sandbox.
     pub fn path(&self, relative: &str) -> Result<String, Problem> {
-        let task = &self.task;
-        let executor =
-            task.spec.executor.as_ref().map_or(task.spec.id.as_str(), |executor| executor.id.as_str());
+        let (task, executor) = (&self.task, self.executor());
         let (container, nested) = reports::containers(task).unwrap_or(("latest", None));
         // Executors and agents choose these ids.
         let are_ids_valid =

@@ -9,33 +9,34 @@ pub(crate) use mesarch_cluster_view::{AgentRow, AgentState, FrameworkRow, TaskRo
 use mesarch_state::model::Task;
 use mesarch_types::{AgentId, FrameworkId, TaskState};
 
-use crate::{
-    components::Tone,
-    format::words,
-    pages::OverviewData,
-    route::{Section, encode},
-};
+use crate::{components::Tone, format::words, names::ShortHosts, pages::OverviewData, route::Section};
 
 /// A view of the cluster, with the parts of pages that are computed once for it.
 #[derive(Debug)]
 pub struct View {
     model: Arc<mesarch_cluster_view::View>,
-    overview: Arc<OnceLock<OverviewData>>,
+    derived: Arc<Derived>,
+}
+
+#[derive(Debug, Default)]
+struct Derived {
+    overview: OnceLock<OverviewData>,
+    hosts: OnceLock<ShortHosts>,
 }
 
 /// Keeps the computed parts of pages for as long as their view exists.
 #[derive(Debug, Default)]
-pub struct OverviewCache(Vec<(Weak<mesarch_cluster_view::View>, Arc<OnceLock<OverviewData>>)>);
+pub struct OverviewCache(Vec<(Weak<mesarch_cluster_view::View>, Arc<Derived>)>);
 
 impl OverviewCache {
     /// Wraps a view.
     pub fn wrap(&mut self, model: Arc<mesarch_cluster_view::View>) -> View {
         self.0.retain(|(known, _)| known.strong_count() > 0);
-        if let Some((_, overview)) = self.0.iter().find(|(known, _)| known.as_ptr() == Arc::as_ptr(&model)) {
-            return View { model, overview: overview.clone() };
+        if let Some((_, derived)) = self.0.iter().find(|(known, _)| known.as_ptr() == Arc::as_ptr(&model)) {
+            return View { model, derived: derived.clone() };
         }
-        let view = View { model, overview: Arc::default() };
-        self.0.push((Arc::downgrade(&view.model), view.overview.clone()));
+        let view = View { model, derived: Arc::default() };
+        self.0.push((Arc::downgrade(&view.model), view.derived.clone()));
         view
     }
 }
@@ -50,7 +51,13 @@ impl Deref for View {
 
 impl View {
     pub(crate) fn overview(&self) -> &OverviewData {
-        self.overview.get_or_init(|| OverviewData::new(self))
+        self.derived.overview.get_or_init(|| OverviewData::new(self))
+    }
+
+    pub(crate) fn short_hosts(&self) -> &ShortHosts {
+        let scheduled = self.state.machines().map(|(machine, _)| &*machine.hostname);
+        let hosts = self.agents.iter().map(|row| &*row.agent.spec.hostname).chain(scheduled);
+        self.derived.hosts.get_or_init(|| ShortHosts::new(hosts))
     }
 
     pub(crate) fn agent_path(&self, id: &AgentId) -> String {
@@ -62,11 +69,18 @@ impl View {
     }
 
     pub(crate) fn task_path(&self, task: &Task) -> String {
-        format!(
-            "{}/{}",
-            Section::Tasks.object_path(self.short(&task.framework)),
-            encode(task.spec.id.as_str())
-        )
+        Section::Tasks.object_path(&self.task_object(task))
+    }
+
+    /// Returns the name of a task in paths and actions: `FRAMEWORK/TASK`. No id contains a slash.
+    pub(crate) fn task_object(&self, task: &Task) -> String {
+        format!("{}/{}", self.short(&task.framework), task.spec.id)
+    }
+
+    /// The inverse of [`Self::task_object`]. Prefers a live task to ended ones with its id.
+    pub(crate) fn find_task_object(&self, object: &str) -> Option<&TaskRow> {
+        let (framework, task) = object.split_once('/')?;
+        self.task_of(self.framework(&self.full_id(framework))?, task)
     }
 }
 

@@ -11,7 +11,7 @@ const leader = node => eventually(async () => {
 // A follower serves all pages, so the actions are forwarded.
 const own = await leader(1) % 3 + 1;
 const profile = await openProfile({ baseURL: origin(own) }), page = await profile.newPage();
-const TALKING = "/ui/tasks/1-0000/talking";
+const TALKING = "/ui/tasks/1-0000/talking", ETL = "/ui/tasks/1-0000/etl.947beaf6-e367-4c8d-8eeb-203d77758816";
 
 async function checkAppearance(path) {
   await checkAccessibility(page);
@@ -20,6 +20,11 @@ async function checkAppearance(path) {
   await page.emulateMedia({ colorScheme: "light" });
   await page.setViewportSize({ width: 320, height: 700 });
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth), 0, path);
+  const cutOff = await page.evaluate(() => [...document.querySelectorAll(".btn, td.key a")].filter(element => {
+    const cell = element.closest("td") ?? element;
+    return element.getBoundingClientRect().right > innerWidth || cell.scrollWidth > cell.clientWidth;
+  }).map(element => element.textContent));
+  assert.deepEqual(cutOff, [], `${path} cuts names or buttons off`);
   await page.setViewportSize({ width: 1440, height: 900 });
 }
 
@@ -51,14 +56,17 @@ async function checkPages(rows) {
 }
 
 async function objects() {
-  await act("/ui/maintenance", "Plan a window", { machines: "spare-2\nother" });
+  // By default, the window would start at the next full hour, which can be during this scenario.
+  const start = new Date(Date.now() + 6 * 3600_000).toISOString();
+  await act("/ui/maintenance", "Plan a window", { machines: "spare-2\nother.fra1.prod.example.com", start });
   await checkPages([
-    ["/", /All 3 masters are healthy[^]*3 agents[^]*1 task of web-shop failed/],
+    ["/", /All 3 masters are healthy[^]*4 agents[^]*1 task of web-shop failed/],
     ["/ui/agents", /spare-1/],
     ["/ui/agents/127.0.0.1", /talking[^]*broken/],
     ["/ui/frameworks", /web-shop/],
     ["/ui/frameworks/1-0001", /Role batch is at its limit of cpus:0;mem:0/],
-    ["/ui/tasks", /talking/],
+    ["/ui/tasks", /etl 947beaf6\s+Running\s+web-shop\s+worker-01\s/],
+    [ETL, /^etl\s+Running[^]*Command\s+sleep 1234[^]*CPUs \d\.\d\d of 0\.1 requested[^]*Memory [\d.]+ MB of 64 MB/m],
     ["/ui/tasks/1-0000/broken", /exited with status 3[^]*no such table/],
   ]);
 }
@@ -96,7 +104,7 @@ async function confirmations() {
   await plain.getByRole("link", { name: "Mark gone…" }).click();
   await plain.fill("[name=confirm]", "spare-2");
   await plain.press("[name=confirm]", "Enter");
-  assert.match(await plain.innerText("[role=alert]"), /Type “spare-1” to confirm/);
+  assert.match(await plain.innerText("main [role=alert]"), /Type “spare-1” to confirm/);
   await plain.context().close();
 }
 
@@ -105,23 +113,23 @@ async function lists() {
   const listed = expected => eventually(async () => assert.deepEqual(await keys(), expected));
   await page.goto("/ui/tasks");
   await page.click("th.key a");
-  await listed(["broken", "sleeping", "talking"]);
+  await listed(["broken", "etl", "sleeping", "talking"]);
   await page.click("th.key a");
-  await listed(["talking", "sleeping", "broken"]);
+  await listed(["talking", "sleeping", "etl", "broken"]);
   await page.fill(".filter [name=q]", "STATUS 3");
   await listed(["broken"]);
-  assert.equal(new URL(page.url()).search, "?sort=-id&q=STATUS+3");
+  assert.equal(new URL(page.url()).search, "?sort=-name&q=STATUS+3");
   await page.locator(".filter [name=q]").blur();
   await page.goBack();
-  await listed(["broken", "sleeping", "talking"]);
+  await listed(["broken", "etl", "sleeping", "talking"]);
   assert.equal(await page.inputValue(".filter [name=q]"), "");
-  for (const key of ["j", "j", "Enter"]) await page.keyboard.press(key);
+  for (const key of ["j", "j", "j", "Enter"]) await page.keyboard.press(key);
   await page.waitForURL("**/sleeping");
   // The host name of its agent does not resolve.
   await shows(page, /Whole file/);
   await page.keyboard.press("/");
   await page.keyboard.type("spare-2");
-  await page.click(".found a[href^='/ui/agents/']:text-is('spare-2')");
+  await page.click(".found a[href^='/ui/agents/'] :text-is('spare-2')");
   await page.waitForURL("**/ui/agents/*");
   await page.keyboard.press("g");
   await page.keyboard.press("r");
@@ -174,6 +182,7 @@ async function actions() {
     await shows(page, pattern);
     return command;
   };
+  assert.match(await check(/etl\s+Killed/, ETL, "Stop"), /^mesarch stop --framework 1-0000 etl\.947beaf6-/);
   await check(/spare-2\s+Active/, "/ui/agents/spare-2", "Reactivate");
   await check(/Release…/, "/ui/agents/spare-2", "Reserve", { resources: "cpus(db,):1;mem(db,):256" });
   await check(/Every role can use/, "/ui/agents/spare-2", "Release");
@@ -182,14 +191,14 @@ async function actions() {
 
   await ask("/ui/roles", "Set a quota", { role: "db", limit: "cpus:many" });
   await submit();
-  assert.match(await textOf(page, "[role=alert]"), /Limit:/);
+  assert.match(await textOf(page, "main [role=alert]"), /Limit:/);
   assert.equal(await page.inputValue("[name=limit]"), "cpus:many");
   const command = await check(/CPUs: 0 of 2/, "/ui/roles", "Set a quota", { role: "db", limit: "cpus:2;mem:512" });
   assert.equal(command, "mesarch quota set db --limit 'cpus:2;mem:512'");
   assert.equal(await check(/web\s+2\.5/, "/ui/roles", "Weight", { weight: "2.5" }, "#role-web"), "mesarch weights set web=2.5");
   await check(/Policy priority/, "/ui/roles", "Change policy", { policy: "priority" });
 
-  await check(/spare-2\s+Planned/, "/ui/maintenance", "Cancel", { machines: "other" });
+  await check(/spare-2\s+Planned/, "/ui/maintenance", "Cancel", { machines: "other.fra1.prod.example.com" });
   assert.equal(await check(/spare-2\s+Down/, "/ui/maintenance", "Take down", { confirm: "down" }), "mesarch maintenance down spare-2");
   await check(/No maintenance is planned/, "/ui/maintenance", "Bring up");
   await check(/reports\s+Removed/, "/ui/frameworks/1-0001", "Tear down", { confirm: "reports" });
@@ -213,6 +222,12 @@ async function failover() {
   const first = await leader(own), [serving, second] = [1, 2, 3].filter(node => node !== first);
   await page.goto(`${origin(serving)}/`);
   await page.evaluate(() => window.isSamePage = true);
+  await page.route("**", route => route.abort());
+  await shows(page, /out of date/, "#offline:not([hidden])");
+  assert.equal((await textOf(page, ".head")).trim(), "Status unknown");
+  await page.unroute("**");
+  await shows(page, /masters are healthy/);
+  assert.ok(await page.isHidden("#offline"));
   process.kill(settings.masters[first - 1].pid, "SIGKILL");
   await shows(page, new RegExp(`Master [^${first}] has led[^]*Master ${first} \\S+ is unreachable`));
   process.kill(settings.masters[second - 1].pid, "SIGKILL");
@@ -225,6 +240,9 @@ async function failover() {
   await other.close();
   process.kill(settings.masters[serving - 1].pid, "SIGKILL");
   await shows(page, /No answer for/, "#live");
+  await shows(page, new RegExp(`out of date. Master ${serving} does not answer`), "#offline:not([hidden])");
+  assert.equal(await page.locator("#offline").getByRole("link", { name: `master ${first}` }).getAttribute("href"), `${origin(first)}/`);
+  await checkAccessibility(page);
   assert.ok(await page.evaluate(() => window.isSamePage));
   assert.match(await textOf(page), /Capacity/);
 }

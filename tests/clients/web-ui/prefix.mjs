@@ -13,7 +13,7 @@ await page.click("#list tr:has-text('Running') td.key a");
 await shows(page, /line 3/);
 
 await page.fill(".find input", "node1");
-await page.click(".found a:text-is('node1')");
+await page.click(".found a :text-is('node1')");
 await page.waitForURL(`${settings.url}ui/agents/*`);
 await page.keyboard.type("gr");
 await page.waitForURL(`${settings.url}ui/roles`);

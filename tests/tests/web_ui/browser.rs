@@ -12,15 +12,22 @@ use crate::binary::command::{finish, mesarch};
 const TALKING: &str = "mkdir logs; echo '<script>document.title = 1</script>' > 'logs/a b.html'; seq 100000 > numbers; \
                        i=0; while true; do i=$((i + 1)); echo \"line $i <b>ü</b>\"; sleep 0.2; done";
 
+const LONG_HOST: &str = "worker-01.fra1.prod.example.com";
+const LONG_TASK: &str = "etl.947beaf6-e367-4c8d-8eeb-203d77758816";
+
 async fn browse() -> Result<()> {
     let flag = |node: &str, flag: &str| (node.to_owned(), flag.to_owned());
     let settings = Settings {
         master_flags: [patient_masters(), vec!["--ui-color=#7a1f2b".into()]].concat(),
         agent_flags: vec!["--resources=cpus:4;mem:4096;disk:10240".into()],
-        node_flags: vec![flag("agent-2", "--hostname=spare-1"), flag("agent-3", "--hostname=spare-2")],
+        node_flags: vec![
+            flag("agent-2", "--hostname=spare-1"),
+            flag("agent-3", "--hostname=spare-2"),
+            flag("agent-4", &format!("--hostname={LONG_HOST}")),
+        ],
         ..Settings::default()
     };
-    let mut cluster = Cluster::start(3, 3, settings).await?;
+    let mut cluster = Cluster::start(3, 4, settings).await?;
     let quota = finish(mesarch(
         &cluster.addresses().join(","),
         &["quota", "set", "batch", "--limit", "cpus:0;mem:0"],
@@ -31,10 +38,11 @@ async fn browse() -> Result<()> {
         Job::new("talking", TALKING),
         Job::new("broken", "echo 'no such table' >&2; exit 3"),
         Job { host: "spare-1".into(), ..Job::new("sleeping", "sleep 3600") },
+        Job { host: LONG_HOST.into(), ..Job::new(LONG_TASK, "sleep 1234") },
     ];
     let _web = Workload::start(&cluster, "web-shop", "web", jobs).await?;
     let _batch = Workload::start(&cluster, "reports", "batch", vec![Job::new("never", "true")]).await?;
-    wait_for_tasks(&cluster, 2, 1).await?;
+    wait_for_tasks(&cluster, 3, 1).await?;
     let spare = cluster.add_master(&[])?;
     let script = in_chromium("operate.mjs", &cluster, json!({"newMember": cluster.member(spare)})).await?;
     script

@@ -48,6 +48,7 @@ async fn check() -> Result<()> {
         "view_frameworks": rule("users", json!({"type": "ANY"})),
         "view_tasks": rule("users", json!({"values": ["ann", "bob"]})),
         "access_sandboxes": rule("users", json!({"values": ["ann"]})),
+        "view_containers": rule("users", json!({"values": ["bob"]})),
         "update_weights": rule("roles", json!({"values": ["web"]})),
     });
     administer_with(&cluster, &["acl", "set", "--yes"], &acls.to_string()).await?;
@@ -65,7 +66,8 @@ async fn check() -> Result<()> {
     wait_for("the output on a follower", async || {
         let (tasks, task) =
             (as_ann("/ui/tasks", None).await.ok()?, as_ann("/ui/tasks/1-0000/of-ann", None).await.ok()?);
-        (tasks.1.contains("of-bob") && task.1.contains("output of ann")).then_some(())
+        let is_measured = as_ann("/ui/tasks/1-0000/of-bob/usage", None).await.ok()?.1.contains("memoryBytes");
+        (tasks.1.contains("of-bob") && is_measured && task.1.contains("output of ann")).then_some(())
     })
     .await?;
     for path in ["/", "/ui/tasks", "/ui/leader/report"] {
@@ -79,6 +81,8 @@ async fn check() -> Result<()> {
         ("/ui/tasks/1-0000/of-bob/log?file=stdout", 403, "access_sandboxes"),
         ("/ui/tasks/1-0000/of-bob/log?file=stdout&download=1", 403, "access_sandboxes"),
         ("/ui/tasks/1-0000/of-eve/log?file=stdout", 404, "Task not found"),
+        ("/ui/tasks/1-0000/of-ann/usage", 403, "view_containers"),
+        ("/ui/tasks/1-0000/of-eve/usage", 404, "ACLs may hide it"),
         ("/ui/frameworks/1-0000", 200, "for users who may see the whole cluster"),
         ("/ui/leader/explanation/x", 403, "administrators"),
         ("/ui/leader/report", 403, "administrators"),
@@ -89,6 +93,7 @@ async fn check() -> Result<()> {
     for (path, form, status, part) in [
         ("/ui/agents/1-S0/drain", "", 403, "drain_agents"),
         ("/ui/frameworks/1-0000/teardown", "confirm=shop", 403, "teardown_frameworks"),
+        ("/ui/tasks/1-0000/of-ann/stop", "", 403, "teardown_frameworks"),
         ("/ui/masters/1/lead", "", 403, "administrators"),
         ("/ui/maintenance/x/cancel", "machines=x", 403, "update_maintenance_schedules"),
         ("/ui/roles/weight", "role=batch&weight=2", 403, "update_weights"),

@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 /// A task to start.
 #[derive(Clone)]
 pub(super) struct Job {
+    /// The id of the task. Its part before the first dot is the name.
     pub(super) id: String,
     pub(super) command: String,
     pub(super) cpus: f64,
@@ -68,13 +69,16 @@ async fn run(mut scheduler: Scheduler, mut jobs: Vec<Job>) {
 
 async fn answer(scheduler: &Scheduler, offer: Offer, jobs: &mut Vec<Job>) -> Result<()> {
     let calls = scheduler.calls();
-    let fitting =
-        |job: &Job| carve(&offer.resources, job.cpus, job.mem_mb).filter(|_| job.host == offer.hostname);
+    let fitting = |job: &Job| {
+        carve(&offer.resources, job.cpus, job.mem_mb)
+            .filter(|_| job.host == offer.hostname)
+    };
     match jobs.iter().enumerate().find_map(|(position, job)| Some((position, fitting(job)?))) {
         Some((position, resources)) => {
             let job = &jobs[position];
             let mut task =
                 TaskBuilder::command(&job.id, &job.command).resources(resources).on(&offer.agent_id);
+            task.name = job.id.split('.').next().unwrap_or_default().to_owned();
             task.command.iter_mut().for_each(|command| command.user = job.user.map(str::to_owned));
             calls.launch([offer.id], [task]).await?;
             jobs.remove(position);

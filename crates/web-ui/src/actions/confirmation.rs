@@ -13,8 +13,9 @@ use crate::{
     PageContext, Parameters, Problem, ProblemKind, Section,
     format::{HOUR_MS, counted, shortened, utc},
     layout::Document,
+    names::TaskLabel,
     pages::releasable,
-    view::AgentRow,
+    view::{AgentRow, TaskRow},
 };
 
 const GRACE_PERIODS: [(&str, &str); 4] = [
@@ -106,6 +107,7 @@ impl PageContext {
             ActionKind::Reserve => self.ask_reserve(agent()?, form),
             ActionKind::Unreserve => self.ask_unreserve(agent()?, form)?,
             ActionKind::Teardown => self.ask_teardown(object)?,
+            ActionKind::StopTask => self.ask_stop(object, form)?,
             ActionKind::SetQuota => self.ask_quota(object, form),
             ActionKind::SetWeight => self.ask_weight(object, form),
             ActionKind::SetPolicy => self.ask_policy(form),
@@ -248,6 +250,47 @@ impl PageContext {
             button: "Tear down",
             command: html! { "teardown " (last_argument(row.framework.id.as_str())) },
             ..Question::default()
+        })
+    }
+
+    fn ask_stop(&self, object: &str, form: Form<'_>) -> Result<Question, Problem> {
+        let row = self.view.find_task_object(object);
+        let row =
+            row.ok_or_else(|| Problem::not_found("Task", object.rsplit('/').next().unwrap_or(object)))?;
+        if row.state.is_terminal() {
+            return Err(Problem::new(ProblemKind::Invalid, "This task has already ended"));
+        }
+        let task = &row.task;
+        let place =
+            html! { "It runs on " (self.agent_link(&task.agent)) " with the ID " span.mono { (row.id()) } };
+        Ok(Question {
+            title: format!("Stop {}?", TaskLabel::of(task).name),
+            explanation: "The task is asked to end, and is killed after its grace period.",
+            consequences: [place].into_iter().chain(self.restart_warning(row)).collect(),
+            fields: form.field("launch", task.launch.to_string()).hidden(),
+            button: "Stop task",
+            command: html! { "stop --framework " (shell_word(self.view.short(&task.framework))) " " (last_argument(row.id())) },
+        })
+    }
+
+    /// Says whether a stopped task comes back, and how to prevent this.
+    fn restart_warning(&self, row: &TaskRow) -> Option<Markup> {
+        let Some(stack) = self.view.state.stack_of(&row.task.framework) else {
+            return Some(
+                html! { "Its framework " (self.framework_link(&row.task.framework)) " may start it again" },
+            );
+        };
+        let (name, ..) = stack.parse_task_id(&row.task.spec.id).filter(|_| !stack.is_run)?;
+        let details = self.view.stack_details(self.view.find_stack(&stack.name).ok()?);
+        let service = details.services.iter().find(|service| service.name == name)?;
+        Some(html! {
+            @if service.is_job {
+                b { "The job may repeat the attempt. " } span.mono { "mesarch job stop " (details.name) "/" (name) } " ends the run"
+            } @else if service.is_global {
+                b { "The stack starts a new instance. " } "To stop the service, deploy the file without it"
+            } @else {
+                b { "The stack starts a new instance. " } span.mono { "mesarch service scale " (details.name) "/" (name) " 0" } " stops the service"
+            }
         })
     }
 

@@ -4,19 +4,19 @@ mod confirmation;
 mod form;
 mod operation;
 
-use mesarch_types::acl::Action as Permission;
+use mesarch_types::{Role, acl::Action as Permission};
 
-pub(crate) use form::last_argument;
+pub(crate) use form::{last_argument, shell_word};
 pub use operation::{FormError, Operation};
 
-use crate::{PageContext, Problem, ProblemKind, Section};
+use crate::{PageContext, Problem, ProblemKind, Section, view::TaskRow};
 
 /// A change that an operator can make in the browser.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Action {
     /// The kind of the change.
     pub kind: ActionKind,
-    /// The agent, framework, role, machine or master, as named in the path. Empty if the form names the object.
+    /// The agent, framework, task, role, machine or master, as named in the path. Empty if the form names the object.
     pub object: String,
 }
 
@@ -31,6 +31,7 @@ pub enum ActionKind {
     Reserve,
     Unreserve,
     Teardown,
+    StopTask,
     SetQuota,
     SetWeight,
     SetPolicy,
@@ -46,7 +47,7 @@ pub enum ActionKind {
 
 impl ActionKind {
     /// All kinds.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Drain,
         Self::Deactivate,
         Self::Reactivate,
@@ -54,6 +55,7 @@ impl ActionKind {
         Self::Reserve,
         Self::Unreserve,
         Self::Teardown,
+        Self::StopTask,
         Self::SetQuota,
         Self::SetWeight,
         Self::SetPolicy,
@@ -82,6 +84,7 @@ impl ActionKind {
             Self::Reserve => (Section::Agents, "reserve"),
             Self::Unreserve => (Section::Agents, "unreserve"),
             Self::Teardown => (Section::Frameworks, "teardown"),
+            Self::StopTask => (Section::Tasks, "stop"),
             Self::SetQuota => (Section::Roles, "quota"),
             Self::SetWeight => (Section::Roles, "weight"),
             Self::SetPolicy => (Section::Roles, "policy"),
@@ -110,7 +113,9 @@ impl Action {
     /// The path of the page that shows the effect.
     pub fn result_path(&self) -> String {
         match self.kind.section_and_verb().0 {
-            section @ (Section::Agents | Section::Frameworks) => section.object_path(&self.object),
+            section @ (Section::Agents | Section::Frameworks | Section::Tasks) => {
+                section.object_path(&self.object)
+            }
             section => section.path().to_owned(),
         }
     }
@@ -125,11 +130,15 @@ impl Action {
             ActionKind::Reactivate => (Permission::ReactivateAgent, None),
             ActionKind::MarkGone => (Permission::MarkAgentGone, None),
             ActionKind::Teardown => {
-                let framework = context.view.find_framework(&self.object).ok();
-                (
-                    Permission::TeardownFramework,
-                    framework.and_then(|row| row.framework.spec.principal.as_deref()),
-                )
+                let row = context.view.find_framework(&self.object).ok();
+                let Some(spec) = row.map(|row| &row.framework.spec) else { return Ok(()) };
+                return context.check_teardown(spec.principal.as_deref(), &spec.roles);
+            }
+            ActionKind::StopTask => {
+                return context
+                    .view
+                    .find_task_object(&self.object)
+                    .map_or(Ok(()), |row| context.check_stop(row));
             }
             ActionKind::SetQuota if role.is_some() => (Permission::UpdateQuota, role),
             ActionKind::SetWeight if role.is_some() => (Permission::UpdateWeight, role),
@@ -171,6 +180,30 @@ impl Action {
             ActionKind::TakeDown => Some("down".to_owned()),
             ActionKind::RemoveMaster => Some(format!("master {}", self.object)),
             _ => None,
+        }
+    }
+}
+
+impl PageContext {
+    fn check_teardown<'a>(
+        &self,
+        owner: Option<&str>,
+        roles: impl IntoIterator<Item = &'a Role>,
+    ) -> Result<(), Problem> {
+        let roles = roles.into_iter().map(Role::as_str);
+        let allowed = self.visitor.permissions.check_in(Permission::TeardownFramework, owner, roles);
+        allowed.map_err(|denied| Problem::new(ProblemKind::NotAllowed, denied))
+    }
+
+    /// A task may be stopped by its owner, and by users who may tear its framework down.
+    fn check_stop(&self, row: &TaskRow) -> Result<(), Problem> {
+        let framework = &self.view.frameworks[row.framework].framework;
+        let run = self.view.state.stack_of(&framework.id).filter(|stack| stack.is_run);
+        let owner = run.map(|run| run.creator.as_str()).or(framework.spec.principal.as_deref());
+        if owner == Some(&self.visitor.name) {
+            Ok(())
+        } else {
+            self.check_teardown(owner, &framework.spec.roles)
         }
     }
 }

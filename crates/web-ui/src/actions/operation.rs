@@ -6,6 +6,7 @@ use std::{
 };
 
 use chrono::DateTime;
+use mesarch_proto::cluster::{KillTasksRequest, TaskLaunch};
 use mesarch_state::{
     command::{DrainAgent, Window},
     model::MachineId,
@@ -29,6 +30,7 @@ pub enum Operation {
     Reserve(AgentId, Resources),
     Unreserve(AgentId, Resources),
     Teardown(FrameworkId),
+    KillTasks(KillTasksRequest),
     SetQuota { quota: Quota, force: bool },
     SetWeight(Role, Weight),
     SetPolicy(String),
@@ -98,6 +100,17 @@ impl Action {
             ActionKind::Teardown => Operation::Teardown(
                 view.present_framework(&self.object).ok_or_else(|| missing("framework"))?.id.clone(),
             ),
+            ActionKind::StopTask => {
+                let task = &view.find_task_object(&self.object).ok_or_else(|| missing("task"))?.task;
+                // The form names the launch that the user has seen, because a successor can have the same id.
+                let launch =
+                    TaskLaunch { id: task.spec.id.to_string(), launch: form.get("launch").to_owned() };
+                Operation::KillTasks(KillTasksRequest {
+                    framework: task.framework.to_string(),
+                    tasks: vec![launch],
+                    grace_period_ms: None,
+                })
+            }
             ActionKind::SetQuota => {
                 let quota = quota(role()?, form)?;
                 let present = quota_text(view, quota.role());

@@ -36,7 +36,9 @@ impl PageContext {
     pub(super) fn agent_page(&self, name: &str) -> Result<Document, Problem> {
         let Some(row) = self.view.find_agent(name).ok() else { return self.gone_agent_page(name) };
         let (agent, usage) = (&row.agent, row.usage);
-        let title = html! { (&*agent.spec.hostname) " " (self.agent_status(row)) };
+        let (host, domain) =
+            agent.spec.hostname.split_at(self.view.short_hosts().of(&agent.spec.hostname).len());
+        let title = html! { span.name { (host) } span.soft { (domain) } " " (self.agent_status(row)) };
         let resources = capacity_table(row.total, usage.used, usage.offered, row.out_of_service());
         let offers: Vec<_> = self.view.state.offers().filter(|offer| offer.agent == agent.id).collect();
         let main = html! {

@@ -145,12 +145,13 @@ impl PageContext {
     fn audit_table(&self, records: &[&AuditRecord]) -> Markup {
         let rows = html! {
             @for record in records {
-                @let (url, object) = self.audit_object(record);
+                @let (url, whole) = self.audit_object(record);
+                @let object = self.view.short_hosts().in_text(whole);
                 tr id={ "change-" (record.epoch.0) } {
                     td.when { (self.ago(record.at)) }
                     td { (author(record)) }
                     td { (words(&record.action)) }
-                    td.text.strong { @if let Some(url) = url { a href=(url) { (object) } } @else { (object) } }
+                    td.text.strong title=(whole) { @if let Some(url) = url { a href=(url) { (object) } } @else { (object) } }
                     td.text { (difference(record)) }
                     td.addr.p2 title={ "Request " (record.origin.request) } { (record.origin.address) }
                 }

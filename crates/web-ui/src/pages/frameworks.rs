@@ -11,8 +11,8 @@ use crate::{
     ActionKind, PageContext, Problem, Section,
     amounts::Kind,
     components::{
-        SIDE_ROWS_MAX, Tone, bar, command, empty, fact, few, headings, id_fact, mini_bar, object_head,
-        page_head, role_link, section, status, table,
+        SIDE_ROWS_MAX, Tone, bar, command, fact, few, headings, id_fact, mini_bar, object_head, page_head,
+        role_link, section, status, table,
     },
     format::{count, duration, percent, share, shortened},
     layout::Document,
@@ -64,7 +64,7 @@ impl PageContext {
                 @if !page.rows.is_empty() {
                     (self.framework_table(&page.rows, list)) (list.pager(&page, "framework"))
                 } @else if state.is_empty() && search.0.is_empty() {
-                    (empty("No framework is subscribed", html! { "A framework takes offers and starts tasks. This command is one:" }))
+                    (self.empty_list("frameworks", "No framework is subscribed", html! { "A framework takes offers and starts tasks. This command is one:" }))
                     (command("mesarch run -- echo hello"))
                 } @else {
                     (list.no_match("frameworks"))

@@ -85,7 +85,7 @@ impl PageContext {
         let columns = html! {
             (headings(&[("Machines", "key"), ("State", "")]))
             th.wide.p3 scope="col" { span.axis { @for label in ["6 h ago", "in 6 h", "in 18 h", "in 30 h", "in 42 h"] { span { (label) } } } }
-            (headings(&[("Start", "n p2"), ("Length", "n p2"), ("Progress", "p2"), ("", "n")]))
+            (headings(&[("Start", "n"), ("Length", "n p2"), ("Progress", "p2"), ("", "n")]))
         };
         let rows = html! { @for (window, mode, machines) in &page.rows { (self.window_row(window, *mode, machines, &hosts)) } };
         let sentence = "Frameworks are asked to leave before a window starts. A machine goes down only when you take it down.";
@@ -97,7 +97,7 @@ impl PageContext {
                     (empty("No maintenance is planned", html! { "To move the tasks off one machine now, drain its agent:" }))
                     (command("mesarch drain HOST --wait"))
                 } @else {
-                    (table("list", columns, rows)) (list.pager(&page, "window"))
+                    (table("list cards windows", columns, rows)) (list.pager(&page, "window"))
                 }
             }
             @if draining > 0 {
@@ -130,7 +130,7 @@ impl PageContext {
         let button = |kind: ActionKind, label| self.button(&kind.on(&first), label, "");
         html! {
             tr {
-                td.key { (few(machines.iter().map(|machine| html! { (shortened(&machine.to_string())) }))) }
+                td.key { (few(machines.iter().map(|machine| self.host(&shortened(&machine.to_string()))))) }
                 td { (status(tone, label)) }
                 td.wide.p3 {
                     svg.gantt aria-hidden="true" {
@@ -138,7 +138,7 @@ impl PageContext {
                         rect.now x="12.5%" width="1" height="100%" {}
                     }
                 }
-                td.n.p2 { (self.start_time(start)) }
+                td.n { (self.start_time(start)) }
                 td.n.p2 { (length.map_or("open".to_owned(), duration)) }
                 td.p2 { @if mode == MachineMode::Draining { (self.progress(&hosts.agents_on(machines))) } }
                 td.n.do {

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 
 use crate::{
     ActionKind, Member, PageContext,
-    components::{Tone, fact, headings, page_head, status, table},
+    components::{Tone, fact, headings, status, status_head, table},
     format::{count, counted, duration},
 };
 
@@ -55,7 +55,7 @@ impl PageContext {
             ("", "n"),
         ]);
         html! {
-            (page_head(&title, &self.health_summary(), self.button(&ActionKind::AddMaster.on(""), "Add a master", "")))
+            (status_head(&title, &self.health_summary(), self.button(&ActionKind::AddMaster.on(""), "Add a master", "")))
             dl.facts {
                 (fact("Term", count(masters.term)))
                 @if masters.leader.is_some() && state.term() == masters.term {
@@ -79,7 +79,7 @@ impl PageContext {
             tr id={ "master-" (node) } {
                 td.key { "Master " (node) @if member.node == self.own_node { " " small.p2 { "serves this page" } } }
                 td.p2 { @if is_leader { b { "Leader" } } @else if member.is_voter { "Voter" } @else { "Learner" } }
-                td {
+                td data-offline="Unknown" {
                     @match member.is_healthy {
                         Some(true) => (status(Tone::Run, "Healthy")),
                         Some(false) => (status(Tone::Bad, "Not healthy")),

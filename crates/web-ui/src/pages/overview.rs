@@ -12,9 +12,10 @@ use super::{
 };
 use crate::{
     PageContext, Section, View,
+    actions::last_argument,
     amounts::Amounts,
     components::{
-        capacity_legend, capacity_table, command, headings, page_head, section, table, task_status,
+        capacity_legend, capacity_table, command, empty, headings, section, status_head, table, task_status,
     },
     format::count,
     view::{TaskRow, state_parameter},
@@ -111,6 +112,8 @@ impl PageContext {
         let title = match problems.len() {
             _ if self.masters.leader.is_none() => "No master leads".to_owned(),
             0 if self.view.agents.is_empty() => "No agents yet".to_owned(),
+            0 if self.sees_no_work() => "No work is visible to you".to_owned(),
+            0 if self.view.is_restricted => "Nothing that you may see needs attention".to_owned(),
             0 => "Nothing needs attention".to_owned(),
             1 => "One thing needs attention".to_owned(),
             number @ 2..=5 => {
@@ -122,10 +125,12 @@ impl PageContext {
             capacity_table(totals.capacity, totals.usage.used, totals.usage.offered, Amounts::default());
         let failed = html! { a href=(Section::Tasks.url(&[("state", "failed")])) { "Show failed tasks" } };
         html! {
-            (page_head(&title, &self.leadership_summary(), html! {}))
+            (status_head(&title, &self.leadership_summary(), html! {}))
             (self.attention_list(&problems))
             @if self.view.agents.is_empty() {
                 (self.first_agent_hint())
+            } @else if self.sees_no_work() {
+                (self.team_hint())
             } @else {
                 (self.agent_map())
                 div.cols {
@@ -140,6 +145,18 @@ impl PageContext {
                 }
             }
         }
+    }
+
+    /// Returns true if the ACLs may hide all work. The cluster would then look idle, whatever its load.
+    fn sees_no_work(&self) -> bool {
+        self.view.is_restricted && !self.view.shows_hidden_load() && self.view.frameworks.is_empty()
+    }
+
+    fn team_hint(&self) -> Markup {
+        let user =
+            if self.visitor.name.is_empty() { "USER".to_owned() } else { last_argument(&self.visitor.name) };
+        let next_step = html! { "This page cannot tell you how full the cluster is, or whether tasks fail. An administrator can add you to a team:" };
+        html! { (empty("You are in no team", next_step)) (command(&format!("mesarch team join TEAM {user}"))) }
     }
 
     pub(super) fn first_agent_hint(&self) -> Markup {

@@ -9,7 +9,7 @@ use mesarch_types::{FrameworkId, Quantities, Quota, Role, Scalar};
 use crate::{
     ActionKind, PageContext, Section,
     amounts::{Kind, Usage},
-    components::{Tone, bar, command, empty, few, headings, legend, page_head, status, table},
+    components::{Tone, bar, command, few, headings, legend, page_head, status, table},
     format::{decimal, percent, share, shortened},
     list::List,
 };
@@ -110,7 +110,6 @@ impl PageContext {
             ("CPUs", "n p3"),
             ("Memory", "n p3"),
             ("Quota", ""),
-            ("", "p2"),
             ("Frameworks", "p3"),
             ("", "n"),
         ]);
@@ -118,11 +117,11 @@ impl PageContext {
             (page_head("Roles", &policy, buttons)) (list.filter("Name", html! {}))
             div #list {
                 @if !page.rows.is_empty() {
-                    (table("list", columns, html! { @for (name, row) in &page.rows { (self.role_row(&Role::from(*name), row)) } }))
+                    (table("list cards", columns, html! { @for (name, row) in &page.rows { (self.role_row(&Role::from(*name), row)) } }))
                     (legend(&[("used", "used or reserved"), ("tick", "guarantee"), ("warn", "at the limit")]))
                     (list.pager(&page, "role"))
                 } @else if search.0.is_empty() {
-                    (empty("No roles yet", html! { "A role appears when a framework subscribes with it, or when it gets a quota:" }))
+                    (self.empty_list("roles", "No roles yet", html! { "A role appears when a framework subscribes with it, or when it gets a quota:" }))
                     (command("mesarch quota set batch --limit cpus:8"))
                 } @else {
                     (list.no_match("roles"))
@@ -141,8 +140,7 @@ impl PageContext {
                 td.n.p2 { (decimal(view.state.weight(role).thousandths() as f64 / 1000.0)) }
                 td.n.p2 { @if largest > 0.0 { (percent(largest)) " " small { (kind.label()) } } }
                 @for kind in [Kind::Cpus, Kind::Memory] { td.n.p3 { (kind.text(used[kind])) } }
-                td { @if let Some((quota, consumed)) = &quota { (quota_lines(quota, consumed)) } }
-                td.p2 { @if let Some((quota, consumed)) = &quota { (quota_status(quota, consumed)) } }
+                td.quotas { @if let Some((quota, consumed)) = &quota { (quota_status(quota, consumed)) (quota_lines(quota, consumed)) } }
                 td.p3 { (few(row.frameworks.iter().map(|id| self.framework_link(id)))) }
                 td.n.do {
                     // Only top-level roles can have a quota.

@@ -11,9 +11,8 @@ use super::{
 use crate::{
     PageContext, Section,
     components::{empty, headings, page_head, role_link, table, task_status},
-    format::{counted, first_few, shortened},
+    format::{counted, first_few},
     list::{Search, first_by_key},
-    reports,
 };
 
 /// Maximum number of results of each kind. A link leads to the others.
@@ -116,8 +115,11 @@ impl PageContext {
             view.tasks.iter().filter(|row| task_matches(row, search)),
             |row| (row.task.spec.id.as_str() != search.0, Reverse(row.task.launch)),
             |row| {
-                let link = html! { a href=(self.task_url(&row.task)) { (row.task.spec.id.as_str()) } };
-                (link, shortened(reports::task_name(&row.task)), task_status(row.state))
+                (
+                    self.task_link(&row.task),
+                    view.frameworks[row.framework].name.clone(),
+                    task_status(row.state),
+                )
             },
         );
         html! { (agents) (stacks) (frameworks) (roles) (tasks) }

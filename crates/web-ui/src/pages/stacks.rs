@@ -12,9 +12,7 @@ use mesarch_types::WallMillis;
 
 use crate::{
     PageContext, Problem, Section,
-    components::{
-        Tone, command, empty, fact, headings, object_head, page_head, role_link, section, status, table,
-    },
+    components::{Tone, command, fact, headings, object_head, page_head, role_link, section, status, table},
     format::{count, first_few, shortened, words},
     layout::Document,
     list::{List, PAGE_ROWS, Search, first_by_key},
@@ -73,7 +71,7 @@ fn run_status(state: RunState) -> Markup {
 /// Writes a section with a table of `shown` out of `all` rows, or nothing if there are none.
 fn table_section(title: &str, [shown, all]: [usize; 2], columns: &[(&str, &str)], rows: Markup) -> Markup {
     let aside = html! { @if shown < all { small { (count(shown)) " of " (count(all)) } } };
-    html! { @if all > 0 { (section(title, aside, table("explained", headings(columns), rows))) } }
+    html! { @if all > 0 { (section(title, aside, table("cards", headings(columns), rows))) } }
 }
 
 impl PageContext {
@@ -104,7 +102,7 @@ impl PageContext {
                 @if !page.rows.is_empty() {
                     (self.stack_table(&page.rows, list)) (list.pager(&page, "stack"))
                 } @else if state.is_empty() && search.0.is_empty() {
-                    (empty("No stack is deployed", html! { "A stack keeps the services and jobs of a Compose file running:" }))
+                    (self.empty_list("stacks", "No stack is deployed", html! { "A stack keeps the services and jobs of a Compose file running:" }))
                     (command("mesarch stack deploy compose.yml"))
                 } @else {
                     (list.no_match("stacks"))
@@ -132,7 +130,7 @@ impl PageContext {
                 }
             }
         };
-        table("list explained", columns, rows)
+        table("list cards", columns, rows)
     }
 
     pub(super) fn stack_page(&self, name: &str) -> Result<Document, Problem> {
@@ -153,7 +151,7 @@ impl PageContext {
             div #problems {
                 @for problem in view.stack_problems(std::slice::from_ref(row)) {
                     p.note.warn {
-                        b { (problem.cause) ". " } (problem.consequence.trim_end_matches('.')) ". "
+                        b { (problem.cause) } br; (problem.consequence) br;
                         @for (position, part) in problem.remedy.split('`').enumerate() {
                             @if position % 2 == 1 { span.mono { (part) } } @else { (part) }
                         }
@@ -202,7 +200,7 @@ impl PageContext {
                         @if slot.run > 0 { " " small { "run " (slot.run) } }
                     }
                     td { (slot_status(slot.state())) }
-                    td.reason { (slot.reason) }
+                    td.reason { (self.view.short_hosts().in_text(&slot.reason)) }
                     td.p2 { @if !slot.agent_id.is_empty() { (self.agent_link(&slot.agent_id.as_str().into())) } }
                     td.p3 { (first_few(&slot.ports)) }
                     td.n.p2 { @if slot.revision > 0 { (slot.revision) } }
@@ -291,7 +289,7 @@ impl PageContext {
                     @let tone = if event.r#type() == stack_event::Type::Failed { Tone::Bad } else { Tone::Plain };
                     li id={ "event-" (event.number) } {
                         (self.since(wall(event.time)))
-                        (status(tone, self.instance_link(stack, &event.task_id, &event.message)))
+                        (status(tone, self.instance_link(stack, &event.task_id, &self.view.short_hosts().in_text(&event.message))))
                     }
                 }
             }
@@ -316,6 +314,6 @@ fn services(stack: &Stack) -> Markup {
         }
     };
     let columns =
-        [("Service", "key"), ("Ready", "n"), ("State", "reason"), ("Image", "p3"), ("Revision", "n p2")];
+        [("Service", "key"), ("Ready", "n"), ("Details", "reason"), ("Image", "p3"), ("Revision", "n p2")];
     table_section("Services and jobs", [stack.services.len(); 2], &columns, rows)
 }

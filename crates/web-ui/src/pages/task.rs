@@ -1,18 +1,25 @@
 //! The page of one task, and the page of a file in its sandbox.
 
 use maud::{Markup, html};
+use mesarch_proto::{
+    fields,
+    mesos::v1::{CommandInfo, TaskInfo},
+};
 use mesarch_state::model::Task;
 use mesarch_types::{Reason, TaskState};
+use prost::Message;
 
+use super::stacks::stack_link;
 use crate::{
-    FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, PageContext, Problem, ProblemKind, SandboxContent,
-    Section, TaskSandbox,
-    actions::last_argument,
-    amounts::Kind,
-    components::{command, fact, headings, object_head, role_link, section, table, task_status},
+    ActionKind, FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, PageContext, Problem, ProblemKind,
+    SandboxContent, Section, TaskSandbox,
+    actions::{last_argument, shell_word},
+    amounts::{Amounts, Kind},
+    components::{command, fact, headings, id_fact, object_head, role_link, section, table, task_status},
     format::{self, TimeForm, count, file_size, precise_duration, shortened},
     layout::Document,
     list::{first_by_key, step},
+    names::TaskLabel,
     reports,
     route::with_parameters,
     view::state_label,
@@ -20,6 +27,8 @@ use crate::{
 
 /// Maximum number of entries of a directory that are shown.
 const ENTRIES_MAX: usize = 200;
+/// Maximum length of a command that is shown, in bytes.
+const COMMAND_BYTES_MAX: usize = 8192;
 /// Maximum number of resources of a task that are shown.
 const RESOURCES_MAX: usize = 20;
 
@@ -54,8 +63,44 @@ fn outcome(task: &Task) -> Markup {
     html! {
         @if !is_normal {
             p.note.bad[task.state != TaskState::Killed] { b { (message.trim_end_matches('.')) "." } " " (hint(last.reason, &message)) }
+        } @else if task.kill.is_some() && !task.state.is_terminal() {
+            p.note.warn { b { "This task was asked to end." } " It is killed after its grace period." }
         } @else if reports::is_healthy(task) == Some(false) {
             p.note.warn { b { "The health check of this task fails." } }
+        }
+    }
+}
+
+/// Returns a command as one would type it in a shell.
+fn command_line(command: &CommandInfo, is_in_docker: bool) -> String {
+    if command.shell() {
+        return command.value().to_owned();
+    }
+    // Except in Docker, the first argument repeats the name of the program.
+    let repeated = usize::from(command.value.is_some() && !is_in_docker);
+    let words = command.value.iter().chain(command.arguments.iter().skip(repeated));
+    Vec::from_iter(words.map(|word| shell_word(word))).join(" ")
+}
+
+/// Writes the command and the image of a task. Omits its variables, which may contain secrets.
+fn program(task: &Task) -> Markup {
+    let info = TaskInfo::decode(task.spec.info.clone()).unwrap_or_default();
+    let (title, command, container) = match (info.command, info.executor) {
+        (None, Some(executor)) => ("Command of its executor", executor.command, executor.container),
+        (command, _) => ("Command", command, info.container),
+    };
+    let is_in_docker = container.is_some_and(|container| container.docker.is_some());
+    let line = command.map(|command| command_line(&command, is_in_docker)).unwrap_or_default();
+    let (shown, cut) = line.split_at(line.floor_char_boundary(COMMAND_BYTES_MAX));
+    let image = fields::TaskInfo(&task.spec.info).image();
+    html! {
+        @if !line.is_empty() || image.is_some() {
+            section #command {
+                header { h2 { (title) " " @if let Some(image) = image { b { "in " span.mono { (shortened(image)) } } } } }
+                @if line.is_empty() { p.soft { "The default command of the image" } } @else {
+                    pre.cmd tabindex="0" role="region" aria-label=(title) { (shown) @if !cut.is_empty() { "…" } }
+                }
+            }
         }
     }
 }
@@ -100,21 +145,57 @@ impl PageContext {
                 }
             }
         };
+        let (name, stop) = (TaskLabel::of(task).name, ActionKind::StopTask.on(&self.view.task_object(task)));
+        let buttons = html! { @if !task.state.is_terminal() { (self.button(&stop, "Stop", "danger")) } };
         let main = html! {
-            (object_head(Section::Tasks, html! { (task.spec.id.as_str()) " " (task_status(task.state)) }, html! {}))
+            (object_head(Section::Tasks, html! { (name) " " (task_status(task.state)) }, buttons))
             (self.task_facts(sandbox))
-            (outcome(task))
+            div #outcome { (outcome(task)) }
+            (program(task))
+            @if !task.state.is_terminal() { (self.usage_graphs(task)) }
             div.cols.flip #details { div { (self.history(task)) (resources(task)) } div { (files) } }
         };
-        Document::live(Section::Tasks, task.spec.id.as_str(), main)
+        Document::live(Section::Tasks, name, main)
+    }
+
+    /// Writes the empty graphs. The script fills them, because agents keep no history of their measurements.
+    fn usage_graphs(&self, task: &Task) -> Markup {
+        let launch = task.launch.to_string();
+        let url = with_parameters(&format!("{}/usage", self.view.task_path(task)), [("launch", &*launch)]);
+        // Agents measure executors, and only that of a command has exactly one task.
+        let request = task.spec.executor.is_none().then(|| Amounts::of(&task.spec.resources));
+        html! {
+            section.usage id={ "usage-" (launch) } data-usage=(url) hidden {
+                header { h2 { "Measured use " @if request.is_none() { b { "of its executor, with all tasks in it" } } } }
+                div.pair {
+                    @for kind in [Kind::Cpus, Kind::Memory] {
+                        @let requested = request.map(|amounts| amounts[kind]).filter(|amount| *amount > 0.0);
+                        figure.chart data-kind=(kind.name()) data-requested=[requested] {
+                            p {
+                                (kind.label()) " " b { "…" }
+                                @if let Some(amount) = requested { " " span.soft { "of " (kind.text(amount)) " requested" } }
+                            }
+                            svg viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true" {
+                                path.area {} path.curve {} path.usual {}
+                            }
+                            figcaption { span {} span {} span { "now" } }
+                        }
+                    }
+                }
+                p.soft hidden {}
+            }
+        }
     }
 
     fn task_facts(&self, sandbox: &TaskSandbox) -> Markup {
-        let (task, name) = (&sandbox.task, reports::task_name(&sandbox.task));
+        let task = &sandbox.task;
         html! {
             dl.facts {
-                @if !name.is_empty() && name != task.spec.id.as_str() { (fact("Name", shortened(name))) }
-                (fact("Framework", self.framework_link(&task.framework)))
+                (id_fact(task.spec.id.as_str()))
+                @match self.view.state.stack_of(&task.framework) {
+                    Some(stack) => (fact("Stack", stack_link(&stack.name))),
+                    None => (fact("Framework", self.framework_link(&task.framework))),
+                }
                 (fact("Agent", self.agent_link(&task.agent)))
                 (fact("Role", role_link(&task.role)))
                 (fact("User", shortened(reports::task_user(task).unwrap_or(&sandbox.user))))
@@ -213,10 +294,11 @@ impl PageContext {
 
     pub(super) fn file_page(&self, sandbox: &TaskSandbox, part: &FilePart) -> Document {
         let (task, file) = (&sandbox.task, self.parameters.get("file"));
+        let name = TaskLabel::of(task).name;
         let at = |offset: u64| self.file_url(task, file, &[("offset", &offset.to_string())]);
         let (has_earlier, has_later) = (part.offset > 0, part.offset.saturating_add(PART_BYTES) < part.size);
         let main = html! {
-            div.head { div { p.crumb { a href=(self.task_url(task)) { (task.spec.id.as_str()) } } h1 { (file) } } }
+            div.head { div { p.crumb { a href=(self.task_url(task)) { (name) } } h1 { (file) } } }
             nav.pager aria-label="Parts of the file" {
                 span { "Bytes " (count(part.offset)) " to " (count(part.end())) " of " (count(part.size)) }
                 (step("First", has_earlier.then(|| at(0))))
@@ -227,9 +309,26 @@ impl PageContext {
             }
             div.log.whole { pre { "\n" (part.text()) } }
         };
-        Document {
-            is_live: false,
-            ..Document::live(Section::Tasks, format!("{file} of {}", task.spec.id), main)
+        Document { is_live: false, ..Document::live(Section::Tasks, format!("{file} of {name}"), main) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_is_shown_as_it_runs() {
+        for (shell, value, is_in_docker, expected) in [
+            (true, Some("a | b"), false, "a | b"),
+            (false, Some("/bin/p"), false, "/bin/p 'x y'"),
+            (false, Some("/bin/p"), true, "/bin/p p 'x y'"),
+            (false, None, false, "p 'x y'"),
+        ] {
+            let (shell, value) = (Some(shell), value.map(str::to_owned));
+            let command =
+                CommandInfo { shell, value, arguments: vec!["p".into(), "x y".into()], ..Default::default() };
+            assert_eq!(command_line(&command, is_in_docker), expected);
         }
     }
 }

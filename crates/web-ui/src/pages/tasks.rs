@@ -13,9 +13,10 @@ use super::overview::TaskCounts;
 use crate::{
     PageContext, Section,
     amounts::{Amounts, Kind},
-    components::{bar, command, empty, headings, page_head, section, table, task_status},
+    components::{bar, command, headings, page_head, section, table, task_status},
     format::{count, precise_duration, share, shortened},
     list::{List, Search, first_by_key},
+    names::name_or_id,
     reports,
     view::{TaskRow, state_label, state_parameter},
 };
@@ -48,7 +49,11 @@ impl PageContext {
     pub(super) fn tasks_page(&self) -> Markup {
         let head = page_head("Tasks", "", html! { a.btn href="/tasks?consistency=stale" { "As JSON" } });
         if self.view.tasks.is_empty() {
-            let hint = empty("No tasks yet", html! { "Frameworks start tasks. This command starts one:" });
+            let hint = self.empty_list(
+                "tasks",
+                "No tasks yet",
+                html! { "Frameworks start tasks. This command starts one:" },
+            );
             return html! { (head) (hint) (command("mesarch run -- echo hello")) };
         }
         let list = List { section: Section::Tasks, parameters: &self.parameters, default_sort: "-started" };
@@ -66,7 +71,7 @@ impl PageContext {
         let (column, _) = list.sort();
         let page = list.sorted_page(rows, |one, other| self.compare_tasks(column, one, other));
         html! {
-            (head) (tabs) (list.filter("ID, name or reason", self.task_filters(list)))
+            (head) (tabs) (list.filter("Name, ID or reason", self.task_filters(list)))
             div #list {
                 @if page.rows.is_empty() { (list.no_match("tasks")) } @else {
                     @if let Some(reasons) = reasons { (reasons) h2.next { "Failed tasks" } }
@@ -107,8 +112,8 @@ impl PageContext {
         });
         let roles = view.role_usage.keys().map(|role| (role.to_string(), role.to_string()));
         let agent = self.parameters.get("agent");
-        let agent =
-            view.find_agent(agent).ok().map(|row| (agent.to_owned(), row.agent.spec.hostname.to_string()));
+        let host = view.find_agent(agent).ok().map(|row| view.short_hosts().of(&row.agent.spec.hostname));
+        let agent = host.map(|host| (agent.to_owned(), host.to_owned()));
         html! {
             (list.choice("Framework", "fw", frameworks))
             (list.choice("Role", "role", roles))
@@ -122,7 +127,7 @@ impl PageContext {
         let amount = |row: &TaskRow, kind| Amounts::of(&row.task.spec.resources)[kind];
         let first = match column {
             "started" => Ordering::Equal,
-            "id" => one.task.spec.id.cmp(&other.task.spec.id),
+            "name" => name_or_id(&one.task).cmp(name_or_id(&other.task)),
             "state" => one.state.name().cmp(other.state.name()),
             "fw" => framework(one).cmp(framework(other)),
             "agent" => host(one).cmp(&host(other)),
@@ -174,7 +179,7 @@ impl PageContext {
         let (has_framework, has_agent) =
             (columns != TaskColumns::OfFramework, columns != TaskColumns::OfAgent);
         let columns = html! {
-            (heading("Task", "key", "id")) (heading("State", "", "state"))
+            (heading("Task", "key", "name")) (heading("State", "", "state"))
             @if has_framework { (heading("Framework", "p2", "fw")) }
             @if has_agent { (heading("Agent", "p2", "agent")) }
             (heading("CPUs", "n p3", "-cpus")) (heading("Memory", "n p3", "-mem"))
@@ -184,15 +189,12 @@ impl PageContext {
             @for row in rows {
                 @let (task, amounts) = (&row.task, Amounts::of(&row.task.spec.resources));
                 tr {
-                    td.key {
-                        a href=(self.task_url(task)) { (task.spec.id.as_str()) }
-                        @let name = reports::task_name(task);
-                        @if !task.spec.id.as_str().contains(name) { " " small.name.p2 { (shortened(name)) } }
-                    }
+                    td.key { (self.task_link(task)) }
                     td {
                         (task_status(row.state))
                         @if row.state.is_terminal() && row.state != TaskState::Finished {
-                            " " small.why { (shortened(&reports::last_message(task))) }
+                            @let reason = shortened(&reports::last_message(task));
+                            " " small.why title=(reason) { (reason) }
                         } @else if reports::is_healthy(task) == Some(false) {
                             " " small.why { "Health check fails" }
                         }
@@ -205,6 +207,6 @@ impl PageContext {
                 }
             }
         };
-        table("list", columns, rows)
+        table("list tasks", columns, rows)
     }
 }

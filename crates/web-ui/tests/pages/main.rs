@@ -7,11 +7,11 @@ mod stacks;
 use std::time::Instant;
 
 use cluster::{Cluster, resources};
-use mesarch_proto::mesos::v1;
+use mesarch_proto::mesos::v1::{self, agent::response::get_containers::Container};
 use mesarch_state::{Command, command::*, model::MachineId};
 use mesarch_types::{
     Conversion, Quota, TaskState, Unavailability,
-    acl::{Acls, Entity, Permissions, Rule},
+    acl::{Acls, Action, Entity, Permissions, Rule},
 };
 use mesarch_web_ui::{ActionKind, Operation, Parameters, ProblemKind, Section, TaskAddress, TaskSandbox};
 
@@ -116,6 +116,7 @@ fn no_page_shows_what_the_acls_hide() {
         "/ui/frameworks/1-0002",
         "/ui/frameworks/1-0002/teardown",
         "/ui/tasks/1-0001/hidden-1",
+        "/ui/tasks/1-0001/hidden-1/stop",
         "/ui/tasks/1-0002/hidden-3",
     ] {
         assert_eq!(browser.open(url).problem, Some(ProblemKind::NotFound), "{url}");
@@ -126,6 +127,34 @@ fn no_page_shows_what_the_acls_hide() {
     assert!(!browser.open("/ui/roles/role/quota").html.contains("cpus:8"));
     let drain = browser.open("/ui/agents/host1/drain").html;
     assert!(drain.contains("drain_agents") && !drain.contains("Drain agent</button>"), "{drain}");
+}
+
+#[test]
+fn a_restricted_user_is_not_told_that_all_is_well() {
+    let mut cluster = Cluster::new();
+    let (agent, framework) =
+        (cluster.agent("host", "a", "cpus:4;mem:1024"), cluster.framework("f", "bob", "web"));
+    cluster.launch(&framework, &agent, &["task".into()], None);
+    let open = |lists, url| cluster.browser(Some(allowing(lists))).open(url).html;
+    let overview = open(&[], "/");
+    assert!(overview.contains("No work is visible to you") && !overview.contains("Capacity"), "{overview}");
+    assert!(open(&[], "/ui/tasks").contains("No tasks are visible to you"));
+    assert!(open(&[("view_frameworks", "bob")], "/").contains("Nothing that you may see needs attention"));
+    assert!(cluster.browser(None).open("/").html.contains("Nothing needs attention"));
+}
+
+#[test]
+fn the_owner_and_users_who_may_tear_down_can_stop_a_task() {
+    for (owner, teardown_of, may_stop) in [("ann", "eve", true), ("bob", "bob", true), ("bob", "eve", false)]
+    {
+        let mut cluster = Cluster::new();
+        let (agent, framework) =
+            (cluster.agent("host", "a", "cpus:4;mem:1024"), cluster.framework(owner, "u", "web"));
+        cluster.launch(&framework, &agent, &["task".into()], None);
+        let lists = [("view_frameworks", "u"), ("view_tasks", "u"), ("teardown_frameworks", teardown_of)];
+        let html = cluster.browser(Some(allowing(&lists))).open("/ui/tasks/1-0000/task/stop").html;
+        assert_eq!(html.contains("Stop task</button>"), may_stop, "{html}");
+    }
 }
 
 #[test]
@@ -184,6 +213,8 @@ fn forms_are_checked() {
         drain,
         Ok(Operation::DrainAgent(DrainAgent { max_grace_ns: Some(300_000_000_000), .. }))
     ));
+    let stop = submit(ActionKind::StopTask, "1-0000/task7", "launch=3.0");
+    assert!(matches!(stop, Ok(Operation::KillTasks(kill)) if kill.tasks[0].launch == "3.0"));
     let weight = submit(ActionKind::SetWeight, "a\u{a0}", "role=a%C2%A0&weight=2");
     assert!(matches!(weight, Ok(Operation::SetWeight(role, _)) if role.as_str() == "a\u{a0}"));
     for (kind, object, form, expect) in [
@@ -199,6 +230,7 @@ fn forms_are_checked() {
             "now has the guarantee “” and the limit “cpus:8”",
         ),
         (ActionKind::MarkGone, "1-S9", "", "There is no agent"),
+        (ActionKind::StopTask, "1-0000/other", "", "There is no task"),
         (ActionKind::Drain, "1-S0", "grace=-1s", "Grace period"),
         (ActionKind::Reserve, "1-S0", "resources=cpus:1", "Resources"),
         (ActionKind::Reserve, "1-S0", "resources=", "Resources"),
@@ -238,8 +270,29 @@ fn a_sandbox_needs_the_permission_for_its_user_and_has_no_way_out() {
             .expect("launched")
     };
     let of_ann = allowing(&[("access_sandboxes", "ann")]);
-    assert_eq!(find("own").agent(&of_ann).map(|agent| agent.port), Ok(5051));
-    assert_eq!(find("of-root").agent(&of_ann).map_err(|problem| problem.kind), Err(ProblemKind::NotAllowed));
+    let port = |task, action| {
+        find(task).agent(&of_ann, action).map(|agent| agent.port).map_err(|problem| problem.kind)
+    };
+    assert_eq!(port("own", Action::AccessSandbox), Ok(5051));
+    assert_eq!(port("of-root", Action::AccessSandbox), Err(ProblemKind::NotAllowed));
+    assert_eq!(port("own", Action::ViewContainer), Err(ProblemKind::NotAllowed));
+    let is_measured = |framework: &str, executor: &str, container: &str| {
+        let container = Container {
+            framework_id: Some(v1::FrameworkId { value: framework.into() }),
+            executor_id: Some(v1::ExecutorId { value: executor.into() }),
+            container_id: v1::ContainerId { value: container.into(), parent: None },
+            resource_statistics: Some(Default::default()),
+            ..Default::default()
+        };
+        find("own").usage(&[container]).is_ok()
+    };
+    let id = framework.as_str();
+    assert!(is_measured(id, "own", "c1"));
+    assert!(
+        !is_measured("other", "own", "c1")
+            && !is_measured(id, "other", "c1")
+            && !is_measured(id, "own", "c2")
+    );
     assert_eq!(find("own").path("a/b"), Ok(format!("/frameworks/{framework}/executors/own/runs/c1/a/b")));
     for (task, path) in [("own", ".."), ("own", "a/../../b"), ("own", "/etc/passwd"), ("forged", "stdout")] {
         assert!(find(task).path(path).is_err(), "{task}: {path}");

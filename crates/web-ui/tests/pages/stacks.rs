@@ -432,6 +432,12 @@ fn broken_shop() -> Shop {
 }
 
 #[test]
+fn the_confirmation_says_that_a_stopped_instance_comes_back() {
+    let pages = Shop::running().0.cluster.browser(None).crawl();
+    assert!(pages.iter().any(|(_, page)| page.html.contains("mesarch service scale shop/web 0")));
+}
+
+#[test]
 fn the_pages_link_a_stack_with_its_problems_tasks_and_framework() {
     let browser = broken_shop().cluster.browser(None);
     for (url, page) in browser.crawl() {

@@ -227,6 +227,7 @@ async fn execute(operator: &Operator<'_>, operation: Operation) -> Result<(), Ap
             operator.convert_resources(agent, Conversion::Unreserve(resources), "resources").await.map(drop)
         }
         Operation::Teardown(framework) => operator.teardown(framework).await,
+        Operation::KillTasks(request) => operator.kill_tasks(request).await,
         Operation::SetQuota { quota, force } => operator.set_quotas(vec![quota], force).await.map(drop),
         Operation::SetWeight(role, weight) => operator.set_weights(vec![(role, weight)]).await,
         Operation::SetPolicy(name) => operator.set_policy(&name).await,

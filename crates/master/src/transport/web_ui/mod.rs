@@ -2,7 +2,7 @@
 //!
 //! - `leader_reports`: the allocator's reasons, which only the leader knows
 //! - `actions`: executes a form at the leader
-//! - `sandboxes`: reads the files of tasks from agents
+//! - `sandboxes`: reads the files and the measurements of tasks from agents
 //! - `sign_in`: the sessions of browsers
 
 mod actions;
@@ -141,6 +141,7 @@ impl UiRequest<'_> {
             Route::LeaderReport => return Ok(json(self.report_for_follower().await)),
             Route::Explanation(id) => return Ok(json(self.explain_as_leader(&id.into()).await)),
             Route::File(address) => return self.file(&address).await,
+            Route::Usage(address) => return Ok(json(self.usage(&address).await)),
             Route::Section(section) => Content::Section(section),
             Route::Agent(name) => Content::Agent(name),
             Route::Stack(name) => Content::Stack(name),

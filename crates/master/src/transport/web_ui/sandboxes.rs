@@ -1,8 +1,10 @@
-//! Reads the files of tasks from their agents.
+//! Reads the files and the measurements of tasks from their agents.
 //!
 //! An agent must not see the user's token, so the master sends its own certificate. It checks the ACL `access_sandboxes`
 //! first, and limits the request to the Unix user that it has checked. The agent then refuses the sandboxes of other
 //! users, for example that of a later task with the same id.
+//!
+//! For a measurement, the master checks `view_containers`, and passes on only the figures of the task's own container.
 
 use std::{io, time::Duration};
 
@@ -19,7 +21,7 @@ use mesarch_security::{MachineRole, SandboxUser};
 use mesarch_types::{WallMillis, acl::Action};
 use mesarch_web_ui::{
     Content, FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, Problem, ProblemKind, SandboxContent,
-    TaskAddress, TaskSandbox,
+    TaskAddress, TaskSandbox, UsageSample,
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use prost::Message;
@@ -71,6 +73,8 @@ enum Purpose {
     Read,
     /// Lasts as long as the user wants.
     Download,
+    /// Like `Read`, for the measurements of containers.
+    Measure,
 }
 
 /// A connection to the agent of one task.
@@ -192,21 +196,25 @@ impl SandboxReader<'_> {
 }
 
 impl UiRequest<'_> {
-    /// Connects to the agent of a task, if the caller may read its sandbox.
+    /// Connects to the agent of a task, if the caller has the permission for the purpose.
     async fn open<'a>(
         &self,
         sandbox: &'a TaskSandbox,
         purpose: Purpose,
     ) -> Result<SandboxReader<'a>, Problem> {
         let permissions = &self.context.caller.permissions;
-        let (limits, agent) = (&self.ui.agent_requests, sandbox.agent(permissions)?);
+        let action = match purpose {
+            Purpose::Read | Purpose::Download => Action::AccessSandbox,
+            Purpose::Measure => Action::ViewContainer,
+        };
+        let (limits, agent) = (&self.ui.agent_requests, sandbox.agent(permissions, action)?);
         let address = mesarch_mesos_api::url::authority(agent.host(), agent.port);
         let user = self.context.caller.name();
         let permits = match purpose {
-            Purpose::Read if permissions.allows_all(Action::AccessSandbox) => {
+            Purpose::Read | Purpose::Measure if permissions.allows_all(action) => {
                 vec![limits.reads.try_acquire(&address)]
             }
-            Purpose::Read => {
+            Purpose::Read | Purpose::Measure => {
                 vec![limits.reads_of_users.try_acquire(user), limits.reads.try_acquire(&address)]
             }
             Purpose::Download => vec![limits.downloads.try_acquire(user)],
@@ -216,7 +224,7 @@ impl UiRequest<'_> {
         })?;
         let connection =
             Connection::open(&self.server.keys, MachineRole::Agent, &address).await.map_err(silent)?;
-        let restriction = (!permissions.allows_all(Action::AccessSandbox))
+        let restriction = (action == Action::AccessSandbox && !permissions.allows_all(action))
             .then(|| SandboxUser(sandbox.user.clone()).header());
         let headers = restriction.map(|value| (header::AUTHORIZATION, value)).into_iter().collect();
         Ok(SandboxReader { sandbox, connection, headers, permit })
@@ -241,6 +249,16 @@ impl UiRequest<'_> {
                 Err(problem) if missing.len() == OUTPUT_FILES.len() => Err(problem),
                 entries => Ok(SandboxContent { output, entries }),
             }
+        })
+        .await
+    }
+
+    pub(super) async fn usage(&self, address: &TaskAddress) -> Result<UsageSample, Problem> {
+        let sandbox = self.find_task(address)?;
+        in_time(async {
+            let mut reader = self.open(&sandbox, Purpose::Measure).await?;
+            let response = reader.call(call::Type::GetContainers, Call::default()).await?;
+            sandbox.usage(&response.get_containers.unwrap_or_default().containers)
         })
         .await
     }
