@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Starts a cluster on this machine, and replaces the screenshots in ops/images. Needs chromium and npm.
+# Starts a cluster on this machine, and replaces the screenshots in ops/images. Needs chromium, npm, python3 and fonts-inter.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."

@@ -7,26 +7,41 @@ const page = await profile.newPage();
 // The default font of Debian is wider than those of desktops. The package fonts-inter has this one.
 const useFont = () => page.evaluate(() => document.documentElement.style.setProperty("--font", "Inter, system-ui"));
 
-async function take(name, path, pattern, colorScheme = "light") {
+async function take(name, pattern, colorScheme = "light") {
   await page.emulateMedia({ colorScheme });
-  if (path) await page.goto(path);
   await shows(page, pattern, "body");
   await useFont();
   await page.screenshot({ path: `${settings.directory}/${name}.png`, fullPage: true });
 }
 
-await page.goto("/ui/agents/node-07");
+async function openTask(name) {
+  await page.goto(`/ui/tasks?q=${name}`);
+  await page.click("td.key a");
+  await page.waitForSelector("#output");
+}
+
+await page.goto("/ui/stacks");
+await shows(page, /search\s+Running\s+15\/15[^]*shop\s+Running\s+32\/32/);
+await openTask("indexer");
+await take("running-task", /([4-9]\d s|min) ago\s+peak/);
+await openTask("import-orders");
+await take("task", /is missing/, "dark");
+await page.goto("/ui/frameworks/training");
+await take("framework", /Role ml is at its limit/);
+
+await page.goto("/ui/agents/worker-07.fra1.prod.example.com");
 await useFont();
 await page.getByRole("link", { name: "Drain…" }).click();
 await page.waitForSelector("dialog[open]");
 await page.screenshot({ path: `${settings.directory}/drain.png` });
 await Promise.all([page.waitForEvent("load"), page.click("dialog button")]);
-await take("agent", null, /node-07\s+Drained/);
-await take("overview", "/", /node-04 \S+ is[^]*ml-train gets no offers/);
+await take("agent", /example.com\s+Drained/);
+
+process.kill(settings.failingAgentPid, "SIGKILL");
+await page.goto("/");
+await take("overview", /worker-05 \S+ is[^]*training gets no offers/);
 // Only this cluster is large enough for the map. Its first cell is the agent with the most urgent status.
-await page.click(".zone:has-text('eu-west/b') svg", { position: { x: 5, y: 5 } });
+await page.click(".zone:has-text('fra1/b') svg", { position: { x: 5, y: 5 } });
 await page.waitForURL("**#here");
-await shows(page, /node-04/, "#here");
-await take("framework", "/ui/frameworks/1-0003", /Role ml is at its limit/);
-await take("task", "/ui/tasks/1-0001/import-orders-7", /is missing/, "dark");
+await shows(page, /worker-05/, "#here");
 await finish();

@@ -37,8 +37,8 @@ async fn browse() -> Result<()> {
     let jobs = vec![
         Job::new("talking", TALKING),
         Job::new("broken", "echo 'no such table' >&2; exit 3"),
-        Job { host: "spare-1".into(), ..Job::new("sleeping", "sleep 3600") },
-        Job { host: LONG_HOST.into(), ..Job::new(LONG_TASK, "sleep 1234") },
+        Job { host: Some("spare-1"), ..Job::new("sleeping", "sleep 3600") },
+        Job { host: Some(LONG_HOST), ..Job::new(LONG_TASK, "sleep 1234") },
     ];
     let _web = Workload::start(&cluster, "web-shop", "web", jobs).await?;
     let _batch = Workload::start(&cluster, "reports", "batch", vec![Job::new("never", "true")]).await?;

@@ -17,8 +17,8 @@ pub(super) struct Job {
     pub(super) command: String,
     pub(super) cpus: f64,
     pub(super) mem_mb: f64,
-    /// Host name of the agent.
-    pub(super) host: String,
+    /// Host name of the agent; `None` for any agent.
+    pub(super) host: Option<&'static str>,
     /// The Unix user, if it is not that of the framework.
     pub(super) user: Option<&'static str>,
 }
@@ -31,7 +31,7 @@ impl Job {
             command: command.into(),
             cpus: 0.1,
             mem_mb: 64.0,
-            host: "127.0.0.1".into(),
+            host: Some("127.0.0.1"),
             user: None,
         }
     }
@@ -71,7 +71,7 @@ async fn answer(scheduler: &Scheduler, offer: Offer, jobs: &mut Vec<Job>) -> Res
     let calls = scheduler.calls();
     let fitting = |job: &Job| {
         carve(&offer.resources, job.cpus, job.mem_mb)
-            .filter(|_| job.host == offer.hostname)
+            .filter(|_| job.host.is_none_or(|host| host == offer.hostname))
     };
     match jobs.iter().enumerate().find_map(|(position, job)| Some((position, fitting(job)?))) {
         Some((position, resources)) => {
