@@ -2,21 +2,25 @@
 
 use std::borrow::Cow;
 
-use mesarch_proto::mesos::v1::TaskInfo;
+use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo};
 use prost::Message;
 
 /// Maximum length of a formatted command, in bytes. The rest is cut.
 const BYTES_MAX: usize = 4096;
 
-/// Returns the command of an encoded `TaskInfo` as one would type it in a shell. Omits the variables, which may contain secrets.
+/// Returns the [`command_line`] of an encoded `TaskInfo`, or nothing if the task has an executor of its own.
 pub(crate) fn of_task(info: &[u8]) -> String {
     let info = TaskInfo::decode(info).unwrap_or_default();
-    let Some(command) = info.command else { return String::new() };
+    info.command.map(|command| command_line(&command, info.container.as_ref())).unwrap_or_default()
+}
+
+/// Returns a command as one would type it in a shell, cut after 4 KiB. Omits the variables, which may contain secrets.
+pub fn command_line(command: &CommandInfo, container: Option<&ContainerInfo>) -> String {
     let line = if command.shell() {
         command.value().to_owned()
     } else {
         // Except with Docker, the first argument is the name of the program.
-        let is_docker = info.container.is_some_and(|container| container.docker.is_some());
+        let is_docker = container.is_some_and(|container| container.docker.is_some());
         let arguments = command.arguments.iter().skip(usize::from(command.value.is_some() && !is_docker));
         let words = command.value.iter().chain(arguments);
         words.map(|word| shlex::try_quote(word).unwrap_or(Cow::Borrowed(word))).collect::<Vec<_>>().join(" ")
@@ -26,8 +30,6 @@ pub(crate) fn of_task(info: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo};
-
     use super::*;
 
     #[test]

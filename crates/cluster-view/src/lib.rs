@@ -29,6 +29,7 @@ mod suggestion;
 mod summary;
 mod view;
 
+pub use command_line::command_line;
 pub use health::{AgentHealth, AllocationHealth, ForwarderFault, Health, Member, MemberVitals};
 pub use lookup::QueryError;
 pub use mesarch_proto::cluster::{

@@ -6,7 +6,7 @@ mod operation;
 
 use mesarch_types::{Role, acl::Action as Permission};
 
-pub(crate) use form::{last_argument, shell_word};
+pub(crate) use form::last_argument;
 pub use operation::{FormError, Operation};
 
 use crate::{PageContext, Problem, ProblemKind, Section, view::TaskRow};

@@ -1,10 +1,8 @@
 //! The page of one task, and the page of a file in its sandbox.
 
 use maud::{Markup, html};
-use mesarch_proto::{
-    fields,
-    mesos::v1::{CommandInfo, TaskInfo},
-};
+use mesarch_cluster_view::command_line;
+use mesarch_proto::{fields, mesos::v1::TaskInfo};
 use mesarch_state::model::Task;
 use mesarch_types::{Reason, TaskState};
 use prost::Message;
@@ -13,7 +11,7 @@ use super::stacks::stack_link;
 use crate::{
     ActionKind, FileEntry, FilePart, OUTPUT_FILES, PART_BYTES, PageContext, Problem, ProblemKind,
     SandboxContent, Section, TaskSandbox,
-    actions::{last_argument, shell_word},
+    actions::last_argument,
     amounts::{Amounts, Kind},
     components::{command, fact, headings, id_fact, object_head, role_link, section, table, task_status},
     format::{self, TimeForm, count, file_size, precise_duration, shortened},
@@ -27,8 +25,6 @@ use crate::{
 
 /// Maximum number of entries of a directory that are shown.
 const ENTRIES_MAX: usize = 200;
-/// Maximum length of a command that is shown, in bytes.
-const COMMAND_BYTES_MAX: usize = 8192;
 /// Maximum number of resources of a task that are shown.
 const RESOURCES_MAX: usize = 20;
 
@@ -71,17 +67,6 @@ fn outcome(task: &Task) -> Markup {
     }
 }
 
-/// Returns a command as one would type it in a shell.
-fn command_line(command: &CommandInfo, is_in_docker: bool) -> String {
-    if command.shell() {
-        return command.value().to_owned();
-    }
-    // Except in Docker, the first argument repeats the name of the program.
-    let repeated = usize::from(command.value.is_some() && !is_in_docker);
-    let words = command.value.iter().chain(command.arguments.iter().skip(repeated));
-    Vec::from_iter(words.map(|word| shell_word(word))).join(" ")
-}
-
 /// Writes the command and the image of a task. Omits its variables, which may contain secrets.
 fn program(task: &Task) -> Markup {
     let info = TaskInfo::decode(task.spec.info.clone()).unwrap_or_default();
@@ -89,16 +74,14 @@ fn program(task: &Task) -> Markup {
         (None, Some(executor)) => ("Command of its executor", executor.command, executor.container),
         (command, _) => ("Command", command, info.container),
     };
-    let is_in_docker = container.is_some_and(|container| container.docker.is_some());
-    let line = command.map(|command| command_line(&command, is_in_docker)).unwrap_or_default();
-    let (shown, cut) = line.split_at(line.floor_char_boundary(COMMAND_BYTES_MAX));
+    let line = command.map(|command| command_line(&command, container.as_ref())).unwrap_or_default();
     let image = fields::TaskInfo(&task.spec.info).image();
     html! {
         @if !line.is_empty() || image.is_some() {
             section #command {
                 header { h2 { (title) " " @if let Some(image) = image { b { "in " span.mono { (shortened(image)) } } } } }
                 @if line.is_empty() { p.soft { "The default command of the image" } } @else {
-                    pre.cmd tabindex="0" role="region" aria-label=(title) { (shown) @if !cut.is_empty() { "…" } }
+                    pre.cmd tabindex="0" role="region" aria-label=(title) { (line) }
                 }
             }
         }
@@ -310,25 +293,5 @@ impl PageContext {
             div.log.whole { pre { "\n" (part.text()) } }
         };
         Document { is_live: false, ..Document::live(Section::Tasks, format!("{file} of {name}"), main) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_command_is_shown_as_it_runs() {
-        for (shell, value, is_in_docker, expected) in [
-            (true, Some("a | b"), false, "a | b"),
-            (false, Some("/bin/p"), false, "/bin/p 'x y'"),
-            (false, Some("/bin/p"), true, "/bin/p p 'x y'"),
-            (false, None, false, "p 'x y'"),
-        ] {
-            let (shell, value) = (Some(shell), value.map(str::to_owned));
-            let command =
-                CommandInfo { shell, value, arguments: vec!["p".into(), "x y".into()], ..Default::default() };
-            assert_eq!(command_line(&command, is_in_docker), expected);
-        }
     }
 }
