@@ -2,41 +2,74 @@
 //!
 //! Resources return to the allocator when an instance ends. The stack's other slots would then take them, for example for a
 //! further replica that has waited for quota, and a database would stay down after its update. Each slot therefore has a claim to
-//! room on one agent. Every decision begins by setting this room aside, and only the slot itself may use it. A claim binds only
-//! the stack: the allocator knows nothing of it.
+//! room on one agent. Every decision begins by setting this room aside, and only the slot itself may use it. While that agent has
+//! no room, the slot keeps its quota. A claim binds only the stack: the allocator knows nothing of it.
 
 use mesarch_state::{
     command::ServiceAction,
     model::stack::{ServiceSpec, Slot, SlotId, WaitReason},
 };
+use mesarch_types::AgentId;
 
 use crate::{
-    placement::{Release, Room},
+    decision::Context,
+    placement::{Claim, Release, Room},
     reconciler::{Member, Reconciler},
 };
 
+/// Sets aside the room that the slots of a stack have claimed. Slots that have already lost theirs come last, so that they do not
+/// take that of an instance which has just stopped.
+pub(crate) fn renew_claims(context: &mut Context<'_>) {
+    let stack = context.stack;
+    for lacks_room in [false, true] {
+        for (name, service) in stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name)) {
+            if let Some(mut reconciler) = Reconciler::new(context, name, service) {
+                reconciler.renew_claims(lacks_room);
+            }
+        }
+    }
+}
+
 impl<'a> Reconciler<'a, '_> {
-    /// Sets aside the claimed room of each slot without an instance in service, if that room still exists.
-    pub(crate) fn renew_claims(&mut self) {
+    /// Sets aside the claimed room of the slots without an instance in service: of those that lack room already, or of the others.
+    fn renew_claims(&mut self, lacks_room: bool) {
+        use WaitReason::{Ports, Quota, Resources};
         let Some(revision) = self.service.revision.filter(|_| self.spec.job.is_none()) else { return };
         for (id, slot) in self.service.slots.iter().filter(|(_, slot)| !slot.is_complete) {
             let reachable = || self.members(*id).filter(|(_, instance)| instance.is_reachable);
-            if reachable().any(|(_, instance)| instance.retirement.is_none()) {
+            let Some(agent) = &slot.claim else { continue };
+            if lacks_room != matches!(slot.wait, Some((Resources | Ports | Quota, _)))
+                || reachable().any(|(_, instance)| instance.retirement.is_none())
+            {
                 continue;
             }
-            let Some(agent) = slot.claim.as_ref().and_then(|agent| self.context.state.agent(agent)) else {
-                continue;
-            };
-            let stopping = reachable().max_by_key(|(_, instance)| instance.agent == agent.id);
+            let stopping = reachable().max_by_key(|(_, instance)| instance.agent == *agent);
             let release = stopping.map(|member| self.release_of(member)).unwrap_or_default();
             let wanted = self.spec_in(self.wanted_revision(slot, revision));
-            if self.is_usable(agent)
-                && self.matches(agent, wanted)
-                && let Ok(room) = self.context.cluster.room_on(agent, &wanted.template, &release)
-            {
-                self.context.cluster.claim(self.name, *id, room);
+            let room = self.claimed_room(agent, wanted, &release).map(Claim::Room);
+            if let Some(claim) = room.or_else(|| self.context.cluster.quota_for(&wanted.template, &release)) {
+                self.context.cluster.claim(self.name, *id, claim);
             }
         }
+    }
+
+    /// Returns the room on a claimed agent, if an instance could start there after its predecessor has ended.
+    fn claimed_room(
+        &mut self,
+        id: &AgentId,
+        wanted: &ServiceSpec,
+        release: &Release<'_>,
+    ) -> Option<Room<'a>> {
+        let agent = self.context.state.agent(id)?;
+        let is_at_limit = self.spec.limit_per_agent().is_some_and(|limit| {
+            let claimed = self.context.cluster.claims_per_agent(self.name);
+            let count = self.per_agent.get(id).unwrap_or(&0) + claimed.get(id).unwrap_or(&0);
+            count >= limit + u32::from(release.agent == Some(id))
+        });
+        if is_at_limit || !self.is_usable(agent) || !self.matches(agent, wanted) {
+            return None;
+        }
+        self.context.cluster.room_on(agent, &wanted.template, release).ok()
     }
 
     /// Claims the room for the successor of an instance that this step retires.
@@ -44,7 +77,7 @@ impl<'a> Reconciler<'a, '_> {
         if slot.claim.as_ref() != Some(&room.agent.id) {
             self.act(ServiceAction::Claim(id, room.agent.id.clone()));
         }
-        self.context.cluster.claim(self.name, id, room);
+        self.context.cluster.claim(self.name, id, Claim::Room(room));
     }
 
     /// Checks that an instance of `wanted` could start after `old` has ended. Returns `None` if it need not have room now.

@@ -9,7 +9,7 @@ use mesarch_state::{
 };
 use mesarch_types::{AgentId, Millis, Resources, WallMillis};
 
-use crate::{placement::Cluster, reconciler::Reconciler};
+use crate::{claims::renew_claims, placement::Cluster, reconciler::Reconciler};
 
 /// Maximum number of actions, and of kills, in one step. The others follow in the next one.
 pub(crate) const ACTIONS_MAX: usize = 500;
@@ -60,12 +60,13 @@ pub fn decide(
     let cluster = Cluster::new(state, stack);
     let mut context =
         Context { state, stack, full, now, wall, cluster, step: empty.clone(), timer: None, poll: None };
-    for (name, service) in stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name)) {
-        if let Some(mut reconciler) = Reconciler::new(&mut context, name, service) {
-            reconciler.renew_claims();
-        }
-    }
-    for (name, service) in &stack.services {
+    renew_claims(&mut context);
+    // A service that may run anywhere must not take the only agent of another one.
+    let mut services = Vec::from_iter(&stack.services);
+    services.sort_by_key(|(name, _)| {
+        stack.current_spec(name).is_some_and(|spec| spec.placement.constraints.is_empty())
+    });
+    for (name, service) in services {
         Reconciler::run(&mut context, name, service);
     }
     context.kill_retired();

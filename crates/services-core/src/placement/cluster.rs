@@ -52,6 +52,13 @@ pub(crate) struct Room<'a> {
     is_occupied: bool,
 }
 
+/// The room that a slot keeps from all others.
+pub(crate) enum Claim<'a> {
+    Room(Room<'a>),
+    /// Only the quota, while the slot's agent cannot take an instance.
+    Quota(Quantities),
+}
+
 /// The cluster as all services of one decision see it.
 pub(crate) struct Cluster<'a> {
     state: &'a State,
@@ -66,7 +73,7 @@ pub(crate) struct Cluster<'a> {
     /// The quota that the choices of this decision need besides `quota_used`.
     quota_chosen: Quantities,
     /// The room that slots without an instance in service keep, by service and slot. It counts as used.
-    claims: BTreeMap<&'a str, BTreeMap<SlotId, Room<'a>>>,
+    claims: BTreeMap<&'a str, BTreeMap<SlotId, Claim<'a>>>,
     free_task_bytes: usize,
     pub(super) patterns: PatternCache,
     /// The agents that this decision has chosen for volumes.
@@ -199,30 +206,46 @@ impl<'a> Cluster<'a> {
         self.wanted.push((room.agent.id.clone(), room.resources));
     }
 
-    /// Keeps room from all other slots.
-    pub(crate) fn claim(&mut self, service: &'a str, slot: SlotId, room: Room<'a>) {
-        self.use_up(room.agent, &room.resources, &room.quota);
-        self.claims.entry(service).or_default().insert(slot, room);
+    /// Returns a claim to the quota of an instance on any agent, if that much is left.
+    pub(crate) fn quota_for(&self, template: &Template, release: &Release<'_>) -> Option<Claim<'a>> {
+        let (needed, freed) = (&template.resources, quota_of(&release.resources));
+        (!self.exceeds_quota(needed, &freed)).then(|| Claim::Quota(needed.saturating_sub(&freed)))
     }
 
-    /// Makes the room that a slot has claimed available again, and returns it.
-    pub(super) fn unclaim(&mut self, service: &str, slot: SlotId) -> Option<Room<'a>> {
-        let room = self.claims.get_mut(service)?.remove(&slot)?;
-        let unused = self.unused(room.agent);
-        *unused = unused.saturating_add(&room.resources);
-        self.quota_chosen = self.quota_chosen.saturating_sub(&room.quota);
-        Some(room)
+    pub(crate) fn claim(&mut self, service: &'a str, slot: SlotId, claim: Claim<'a>) {
+        match &claim {
+            Claim::Room(room) => self.use_up(room.agent, &room.resources, &room.quota),
+            Claim::Quota(quota) => self.quota_chosen = self.quota_chosen.saturating_add(quota),
+        }
+        self.claims.entry(service).or_default().insert(slot, claim);
     }
 
-    pub(super) fn has_claim(&self, service: &str, slot: SlotId) -> bool {
-        self.claims.get(service).is_some_and(|claims| claims.contains_key(&slot))
+    /// Makes the room that a slot has claimed available again, and returns the claim.
+    pub(super) fn unclaim(&mut self, service: &str, slot: SlotId) -> Option<Claim<'a>> {
+        let claim = self.claims.get_mut(service)?.remove(&slot)?;
+        let quota = match &claim {
+            Claim::Room(room) => {
+                let unused = self.unused(room.agent);
+                *unused = unused.saturating_add(&room.resources);
+                &room.quota
+            }
+            Claim::Quota(quota) => quota,
+        };
+        self.quota_chosen = self.quota_chosen.saturating_sub(quota);
+        Some(claim)
+    }
+
+    pub(super) fn claim_of(&self, service: &str, slot: SlotId) -> Option<&Claim<'a>> {
+        self.claims.get(service)?.get(&slot)
     }
 
     /// The number of instances of a service that claims will add to each agent.
-    pub(super) fn claims_per_agent(&self, service: &str) -> BTreeMap<&'a AgentId, u32> {
+    pub(crate) fn claims_per_agent(&self, service: &str) -> BTreeMap<&'a AgentId, u32> {
         let mut counts = BTreeMap::new();
-        for room in self.claims.get(service).into_iter().flat_map(BTreeMap::values) {
-            *counts.entry(&room.agent.id).or_default() += u32::from(!room.is_occupied);
+        for claim in self.claims.get(service).into_iter().flat_map(BTreeMap::values) {
+            if let Claim::Room(room) = claim {
+                *counts.entry(&room.agent.id).or_default() += u32::from(!room.is_occupied);
+            }
         }
         counts
     }

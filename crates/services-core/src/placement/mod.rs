@@ -19,7 +19,7 @@ use mesarch_state::{
 use mesarch_types::{AgentId, AttributeValue, Millis, TaskState};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub(crate) use cluster::{Cluster, Release, Room};
+pub(crate) use cluster::{Claim, Cluster, Release, Room};
 
 use crate::{reconciler::Reconciler, task};
 
@@ -88,7 +88,11 @@ impl<'a> Reconciler<'a, '_> {
             .filter_map(|(_, instance)| self.context.state.agent(&instance.agent))
             .for_each(|agent| spread.add(agent));
 
-        openings.sort_by_key(|opening| !self.context.cluster.has_claim(self.name, opening.id));
+        openings.sort_by_key(|opening| match self.context.cluster.claim_of(self.name, opening.id) {
+            Some(Claim::Room(_)) => 0,
+            Some(Claim::Quota(_)) => 1,
+            None => 2,
+        });
         // A reason that holds for all further slots of a revision.
         let mut blocked = self.revisions_resolving_image();
         let mut choices = 0;
@@ -110,12 +114,15 @@ impl<'a> Reconciler<'a, '_> {
                 }
                 Err(reason) => {
                     self.wait(opening.id, reason);
-                    if let Some(room) = claim {
-                        self.context.cluster.claim(self.name, opening.id, room);
+                    // Each slot with room of its own may be able to start although this one is not.
+                    if matches!(claim, Some(Claim::Room(_))) {
                         choices += 1;
                     } else if !self.spec.is_global {
                         blocked.insert(opening.revision, reason);
                     }
+                    claim
+                        .into_iter()
+                        .for_each(|claim| self.context.cluster.claim(self.name, opening.id, claim));
                 }
             }
         }
@@ -230,9 +237,11 @@ impl<'a> Reconciler<'a, '_> {
             let shuffled = ignores_spread
                 .then(|| xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed ^ u64::from(slot.failures)));
             let quality = (has_failed && slot.failures > 1, shuffled, spread.crowding(agent), has_failed);
-            let has_reservation = agent.total().iter().any(|resource| {
-                resource.reserved_role().is_some() && resource.is_allocatable_to(&self.context.stack.role)
-            });
+            // An instance stays on its reservation, but does not take the one that is meant for another service.
+            let has_reservation = slot.claim.as_ref() == Some(&agent.id)
+                && agent.total().iter().any(|resource| {
+                    resource.reserved_role().is_some() && resource.is_allocatable_to(&self.context.stack.role)
+                });
             let is_scarce = agent.spec.total.size_of("gpus").0 > 0;
             let load = (is_scarce, agent.tasks.len().checked_ilog2(), !agent.offers.is_empty());
             (

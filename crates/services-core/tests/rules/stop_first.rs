@@ -6,7 +6,7 @@ use mesarch_state::{
     Command,
     command::{SetQuota, StackChange},
 };
-use mesarch_types::{Quantities, Quota};
+use mesarch_types::{Quantities, Quota, TaskState};
 
 use crate::{agents::in_rack, cluster::*, network::create};
 
@@ -21,9 +21,13 @@ fn stopping_first(name: &str, replicas: u32, cpus: f64, delay_ms: u64) -> pb::Se
 
 fn with_quota(agents: u8, limit: &str) -> Cluster {
     let mut cluster = Cluster::new(agents);
+    set_quota(&mut cluster, limit);
+    cluster
+}
+
+fn set_quota(cluster: &mut Cluster, limit: &str) {
     let quota = Quota::stored(SHOP.into(), &Quantities::default(), limit.parse().unwrap());
     cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
-    cluster
 }
 
 /// Returns the least number of instances that the stack has in the next two minutes, at the end of any second.
@@ -134,15 +138,74 @@ fn rule_4_instances_that_a_limit_stops_first_do_not_count_on_the_same_room() {
 }
 
 #[test]
-fn an_instance_prefers_a_reservation_and_leaves_it_only_with_enough_quota() {
+fn an_instance_stays_on_its_reservation_and_leaves_it_only_with_enough_quota() {
     for (limit, moves) in [("cpus:3", false), ("cpus:4", true)] {
-        let mut cluster = with_quota(5, limit);
+        let mut cluster = with_quota(0, limit);
         cluster.add_agent_with("cpus(shop):2;mem:4096");
-        let reserved = cluster.agents[5].clone();
+        let reserved = cluster.agents[0].clone();
+        cluster.deploy(&[stopping_first("db", 1, 1.0, 0)]).run(60);
+        (0..9).for_each(|_| cluster.add_agent());
         cluster.deploy(&[stopping_first("db", 1, 2.0, 0)]).run(60);
         assert_eq!(cluster.task("db").agent, reserved);
         cluster.drain(&reserved).run(60);
         assert_eq!(cluster.task("db").agent != reserved, moves);
+    }
+}
+
+#[test]
+fn claims_do_not_exceed_the_limit_per_agent() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[service("a", "v1", 2)]).run(60);
+    cluster.deploy(&[pb::Service { max_replicas_per_node: 1, ..service("a", "v1", 2) }]).run(60);
+    cluster.crash("a.1").run(60);
+    assert!(!cluster.tasks("a").is_empty());
+    cluster.tasks("a").iter().for_each(|task| _ = cluster.report(task, TaskState::Failed, None));
+    cluster.run(60);
+    assert_eq!(cluster.tasks("a").len(), 1);
+}
+
+#[test]
+fn rule_4_a_slot_keeps_its_quota_while_its_agent_is_lost() {
+    let mut cluster = with_quota(3, "cpus:4");
+    cluster
+        .deploy(&[in_rack("2", service("app", "v1", 2)), in_rack("1", stopping_first("db", 1, 2.0, 0))])
+        .run(60);
+    cluster.change(StackChange::Scale("app".into(), 4)).run(60);
+    let agent = cluster.agents[0].clone();
+    cluster.crash("db");
+    let inventory = cluster.lose(&agent);
+    cluster.run(600);
+    cluster.attach(&agent, inventory);
+    cluster.run(60);
+    assert_eq!(cluster.tasks("db").len(), 1);
+}
+
+#[test]
+fn rule_4_a_slot_that_has_lost_its_room_does_not_take_that_of_another() {
+    let services = |program| [service("app", "v1", 2), with_volume(service("db", program, 1))];
+    let mut cluster = with_quota(3, "cpus:3");
+    cluster.deploy(&services("v1")).run(60);
+    set_quota(&mut cluster, "cpus:2");
+    cluster.crash("app.1").run(60);
+    assert_eq!(cluster.deploy(&services("v2")).run(60), ["0 -db.1 v1", "0 +db.1 v2"]);
+}
+
+#[test]
+fn the_claim_returns_to_the_instance_that_outlives_its_successor() {
+    let mut cluster = Cluster::with(&[in_rack("1", service("db", "v1", 1))]);
+    cluster.deploy(&[in_rack("2", service("db", "crash", 1))]).run(120);
+    let claims = cluster.stack().services["db"].slots.values().map(|slot| slot.claim.clone());
+    assert_eq!(Vec::from_iter(claims), [Some(cluster.agents[0].clone())]);
+}
+
+#[test]
+fn a_service_with_constraints_chooses_its_agent_first() {
+    for name in ('a'..='p').map(|letter| format!("a{letter}")) {
+        let mut cluster = Cluster::new(3);
+        cluster
+            .deploy(&[stopping_first(&name, 1, 3.0, 0), in_rack("1", stopping_first("db", 1, 3.0, 0))])
+            .run(60);
+        assert_eq!(cluster.tasks("").len(), 2, "{name}");
     }
 }
 

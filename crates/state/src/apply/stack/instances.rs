@@ -253,6 +253,15 @@ impl Stack {
         let has_unknown_result = self.pause == Some(Pause::Restore) && task.state == TaskState::Gone;
         let service = self.service_mut(name)?;
         service.instances.remove(id);
+        // The slot needs its room where an instance remains, for example after its successor has failed.
+        let mut in_service =
+            service.instances.values().filter(|other| other.retirement.is_none() && other.is_reachable);
+        if let Some(agent) =
+            in_service.find(|other| other.slot == instance.slot).map(|other| other.agent.clone())
+            && let Some(slot) = service.slot_mut(instance.slot)
+        {
+            slot.claim = Some(agent);
+        }
         service.reset_backoff(at, &instance);
         if let Some(run) = service.runs.iter_mut().find(|run| run.number == instance.slot.run) {
             run.last_task = Some(id.clone());
