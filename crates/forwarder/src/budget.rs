@@ -110,13 +110,15 @@ impl Budget {
     /// `least` gets the number of the source's connections, and returns how many a source must have to lose one.
     fn insert(&self, holder: &str, source: &str, least: impl Fn(usize) -> usize) -> Option<Permit<'_>> {
         let mut counts = self.counts.lock();
-        let share = counts.by_holder.get(holder);
-        let own = share.and_then(|share| share.by_source.get(source)).map_or(0, BTreeMap::len);
-        let held = share.map_or(0, |share| share.total);
+        let of_source = |share: &Share| share.by_source.get(source).map_or(0, BTreeMap::len);
+        let (own, held) =
+            counts.by_holder.get(holder).map_or((0, 0), |share| (of_source(share), share.total));
         if held >= HELD_PER_FREE * (self.limit - counts.total) {
+            // A client must not get one share for each port.
+            let everywhere: usize = counts.by_holder.values().map(of_source).sum();
             // A client with many addresses has no busy source. A holder therefore gets half of an equal share in any case.
-            let is_starving = 2 * held * counts.by_holder.len() < self.limit;
-            let loser = counts.evict_from_larger(held, least(own));
+            let is_starving = 2 * held.max(everywhere) * counts.by_holder.len() < self.limit;
+            let loser = counts.evict_from_larger(held, least(everywhere));
             let loser = loser.or_else(|| is_starving.then(|| counts.evict_from_larger(held, 1))?);
             counts.full = Some((loser.as_deref().unwrap_or(holder).to_owned(), Instant::now()));
             loser.map(drop).or_else(|| counts.evict(holder, least(own)))?;
@@ -171,7 +173,7 @@ mod tests {
         let budget = Budget::new(100);
         let take_all = |holder| Vec::from_iter(std::iter::from_fn(|| budget.acquire(holder, "client").ok()));
         let permits = ["a", "b", "c"].map(take_all);
-        assert_eq!(permits.each_ref().map(Vec::len), [75, 47, 31]);
+        assert_eq!(permits.each_ref().map(Vec::len), [75, 19, 5]);
         assert_eq!(budget.full_holder().as_deref(), Some("c"));
         drop(permits);
         assert!(budget.is_unused() && budget.counts.lock().by_holder.is_empty());
@@ -199,6 +201,16 @@ mod tests {
             assert_eq!(are_open(take(8, 50, client_addresses)), [true; 50]);
             assert_ne!(budget.full_holder().as_deref(), Some("8"));
         }
+    }
+
+    #[test]
+    fn a_client_that_fills_several_ports_displaces_no_smaller_client() {
+        let budget = Budget::new(1000);
+        let balancer = Vec::from_iter((0..500).map(|_| budget.acquire("0", "balancer").unwrap()));
+        let take_all = |port| Vec::from_iter(std::iter::from_fn(|| budget.acquire(port, "stranger").ok()));
+        let _held = ["1", "2", "3", "4", "5", "6", "7"].map(take_all);
+        let remaining = are_open(balancer).into_iter().filter(|is_open| *is_open).count();
+        assert!(remaining > 480, "{remaining}");
     }
 
     #[test]

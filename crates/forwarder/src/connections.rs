@@ -24,7 +24,7 @@ use crate::{
     copy::{End, Socket, copy_both},
     peers::{self, PEER_FRAME_BYTES_MAX},
     redirect,
-    revocation::{Routing, revocation},
+    revocation::revocation,
     shared::{Config, Shared},
 };
 
@@ -68,21 +68,11 @@ async fn forward(
     request: ConnectRequest,
     host: Option<&str>,
 ) -> Result<(), String> {
-    let caller = request.caller.clone();
-    let Opened { server, target, is_local } = open(shared, request, host).await?;
-    let routing = |table: &Table| {
-        if table.instance(&target).is_some() {
-            Routing::Complete
-        } else if is_local || caller.as_ref().is_some_and(|caller| table.instance(caller).is_none()) {
-            Routing::LocalEnded
-        } else {
-            Routing::RemoteMissing
-        }
-    };
+    let Opened { server, target, agent } = open(shared, request, host).await?;
     let socket = server.socket.clone();
     tokio::select! {
         () = copy_both(client.clone().into(), server) => {}
-        () = revocation(shared, &client, &socket, routing) => {}
+        () = revocation(shared, [&client, &socket], Some(&agent), |table| table.instance(&target).is_some()) => {}
     }
     Ok(())
 }
@@ -142,25 +132,21 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
     shared.peers.record_call(source);
     let (key, requires_key) = (key.as_ref().map(|key| &key.0[..]), config.settings.requires_tls);
     let opened = async {
-        let permit = admit(shared, &request, key, requires_key)?;
-        Ok::<_, String>((permit, open_local(shared, &request).await?))
+        let (permit, agent) = admit(shared, &request, key, requires_key)?;
+        Ok::<_, String>((permit, agent, open_local(shared, &request).await?))
     };
     let opened = opened.await;
-    let routing = |table: &Table| match (&request.caller, &request.target) {
-        (Some(caller), Some(target))
-            if table.admits(caller, key, &target.service, requires_key).is_some() =>
-        {
-            Routing::Complete
-        }
-        (_, Some(target)) if table.instance(target).is_none() => Routing::LocalEnded,
-        (Some(_), _) => Routing::RemoteMissing,
-        (None, _) => Routing::Complete,
+    let has_route = |table: &Table| {
+        request.target.as_ref().is_some_and(|target| match &request.caller {
+            Some(caller) => table.admits(caller, key, &target.service, requires_key).is_some(),
+            None => table.instance(target).is_some(),
+        })
     };
     let reply = ConnectReply { error: opened.as_ref().err().cloned().unwrap_or_default() };
     match (write_frame(&mut stream, &reply).await, opened) {
-        (Ok(()), Ok((permit, server))) => tokio::select! {
+        (Ok(()), Ok((permit, agent, server))) => tokio::select! {
             _ = permit.run(copy_both(End { stream, socket: socket.clone() }, server.clone().into())) => {}
-            () = revocation(shared, &server, &socket, routing) => {}
+            () = revocation(shared, [&server, &socket], agent.as_ref(), has_route) => {}
         },
         // A reset could overtake the reply.
         _ => drop(stream.shutdown().await),
@@ -184,24 +170,26 @@ async fn read_request(
     Some((stream, peer.fingerprint(), request))
 }
 
-/// Checks the request of a peer, and counts it. Every agent may use a published port, like any client.
+/// Checks the request of a peer, and counts it. Also returns the id of the caller's agent. Every agent may use a published
+/// port, like any client.
 fn admit<'a>(
     shared: &'a Shared,
     request: &ConnectRequest,
     key: Option<&[u8]>,
     requires_key: bool,
-) -> Result<Permit<'a>, String> {
+) -> Result<(Permit<'a>, Option<String>), String> {
     let (table, refusal) = (shared.table(), || {
         "the forwarder of the instance has no such route; its agent may be away".to_owned()
     });
     let target = request.target.as_ref().ok_or_else(refusal)?;
     match &request.caller {
         Some(caller) => {
-            let route = table.admits(caller, key, &target.service, requires_key).ok_or_else(refusal)?;
-            shared.internal.acquire(&team_holder(route), &caller.task)
+            let (route, agent) =
+                table.admits(caller, key, &target.service, requires_key).ok_or_else(refusal)?;
+            Ok((shared.internal.acquire(&team_holder(route), &caller.task)?, Some(agent.to_owned())))
         }
         None if table.instance(target).is_some_and(|(_, it)| it.published.contains_key(&request.port)) => {
-            shared.published.acquire(&port_holder(request.port), &request.client)
+            Ok((shared.published.acquire(&port_holder(request.port), &request.client)?, None))
         }
         None => Err(refusal()),
     }
@@ -211,7 +199,7 @@ fn admit<'a>(
 struct Opened {
     server: End,
     target: InstanceName,
-    is_local: bool,
+    agent: String,
 }
 
 /// Connects to an instance of the service that the caller knows as `host`, or else to one with the published port.
@@ -226,15 +214,14 @@ async fn open(shared: &Shared, mut request: ConnectRequest, host: Option<&str>) 
             {
                 continue;
             }
-            let is_local = table.is_local(&instance);
-            let opened = if is_local {
+            let opened = if table.is_local(&instance) {
                 open_local(shared, &request).await.map(End::from)
             } else {
                 Box::pin(peers::connect(shared, &instance, &request)).await
             };
             shared.refusals.record(&request, opened.is_ok(), Instant::now());
             match opened {
-                Ok(server) => return Ok(Opened { server, target: name, is_local }),
+                Ok(server) => return Ok(Opened { server, target: name, agent: instance.agent.clone() }),
                 Err(failure) if Instant::now() >= deadline => return Err(failure),
                 Err(failure) => error = failure,
             }
@@ -267,6 +254,7 @@ fn candidates(
         routes.into_iter().flat_map(|(service, route)| route.instances.iter().map(move |it| (service, it)));
     let mut usable = Vec::from_iter(all.filter(|(_, (_, instance))| {
         instance.state() != State::Caller
+            && !table.gone_agents.contains(&instance.agent)
             && (named.is_some() || instance.published.contains_key(&request.port))
     }));
     let random = RandomState::new();

@@ -110,6 +110,12 @@ impl Agent {
         drop(connect(self.address).await);
     }
 
+    async fn mark_gone(&mut self, agent: &str) {
+        let update =
+            TableUpdate { agent: self.id.into(), gone_agents: vec![agent.into()], ..TableUpdate::default() };
+        send(&mut self.control, Kind::Update(update)).await.unwrap();
+    }
+
     /// Asks another forwarder for the instance `0` of `shop/db`, as the instance `0` of `shop/web`.
     async fn call(&self, other: &Self, port: u32) -> io::Result<Stream> {
         call(&Connector::of_machine(&self.identity, SecurityMode::Required), other, true, port).await
@@ -347,18 +353,39 @@ async fn a_forwarder_talks_only_to_the_agent_with_the_key_of_the_instance() {
     assert!(timeout(Duration::ZERO, listener.accept()).await.is_err());
 }
 
+/// Writes until the connection ends.
+async fn keep_busy(stream: &mut (impl AsyncWriteExt + Unpin)) {
+    let write = async {
+        while stream.write_u8(0).await.and(stream.flush().await).is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(WITHIN, write).await.unwrap();
+}
+
 #[tokio::test]
-async fn the_connections_of_a_revoked_agent_end() {
+async fn the_busy_connections_of_a_gone_agent_end() {
     let (_listener, address) = server().await;
     let [web, mut db, _] = internal(address).await;
     let mut stream = web.call(&db, TARGET).await.unwrap();
-    db.route("web", Service { is_caller: true, ..Service::default() }, &[]).await;
-    assert!(read_to_end(&mut stream).await.is_err());
+    db.mark_gone(web.id).await;
+    keep_busy(&mut stream).await;
     assert!(web.call(&db, TARGET).await.is_err());
 }
 
 #[tokio::test]
-async fn the_connections_to_a_revoked_agent_end() {
+async fn the_busy_connections_to_a_gone_agent_end() {
+    let (listener, address) = server().await;
+    let (public, [mut first, second]) = publish(&[(State::Ready, address)]).await;
+    let (mut client, _server) = (connect(public).await, accept(&listener).await);
+    first.mark_gone(second.id).await;
+    keep_busy(&mut client).await;
+    let _later = connect(public).await;
+    assert!(timeout(Duration::from_secs(1), listener.accept()).await.is_err());
+}
+
+#[tokio::test]
+async fn an_idle_connection_ends_without_its_route() {
     let (listener, address) = server().await;
     let (public, [mut first, _second]) = publish(&[(State::Ready, address)]).await;
     let (mut client, _server) = (connect(public).await, accept(&listener).await);

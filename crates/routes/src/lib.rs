@@ -17,6 +17,9 @@ use std::{
 use imbl::{OrdMap, ordmap::DiffItem};
 use mesarch_proto::forwarder::{Instance, InstanceName, KeptServices, Service, ServiceUpdate, TableUpdate};
 
+/// Number of gone agents that a table remembers.
+pub const GONE_AGENTS_MAX: usize = 64;
+
 /// The routes of one agent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Table {
@@ -24,6 +27,8 @@ pub struct Table {
     pub agent: Arc<str>,
     /// Services by their names, which have the form `STACK/SERVICE`.
     pub services: OrdMap<Arc<str>, Arc<Route>>,
+    /// Ids of the agents that were marked gone last, the newest one last. Their open connections must end.
+    pub gone_agents: Arc<[String]>,
 }
 
 /// A service with its instances.
@@ -74,6 +79,8 @@ impl Table {
     /// Returns the update that turns `old` into this table.
     pub fn changes_since(&self, old: &Self) -> TableUpdate {
         let mut update = TableUpdate { agent: self.agent.to_string(), ..TableUpdate::default() };
+        update.gone_agents =
+            self.gone_agents.iter().filter(|agent| !old.gone_agents.contains(agent)).cloned().collect();
         for item in old.services.diff(&self.services) {
             match item {
                 DiffItem::Add(name, route) => {
@@ -102,12 +109,18 @@ impl Table {
             services: changed.map(|(name, route)| (name.to_string(), route.changes_since(None))).collect(),
             removed: digests.keys().filter(|name| self.route(name).is_none()).cloned().collect(),
             kept: None,
+            gone_agents: self.gone_agents.to_vec(),
         }
     }
 
     /// Applies an update.
     pub fn apply(&mut self, update: TableUpdate) {
         self.agent = update.agent.into();
+        if !update.gone_agents.is_empty() {
+            let earlier = self.gone_agents.iter().filter(|agent| !update.gone_agents.contains(agent));
+            let all = Vec::from_iter(earlier.chain(&update.gone_agents).cloned());
+            self.gone_agents = all[all.len().saturating_sub(GONE_AGENTS_MAX)..].into();
+        }
         for name in update.removed {
             self.services.remove(name.as_str());
         }
@@ -174,8 +187,8 @@ impl Table {
         route.may_reach(&name, self.route(&name)?).then_some(name)
     }
 
-    /// Returns the service of `caller` if the forwarder that has proved `key` may connect it to the service `target`. An agent
-    /// thus gets only the connections that its own instances may have.
+    /// Returns the service of `caller` and the id of its agent, if the forwarder that has proved `key` may connect it to the
+    /// service `target`. An agent thus gets only the connections that its own instances may have.
     ///
     /// Any instance of the service on that agent counts. While this agent is away, its table lacks the successors of instances.
     pub fn admits(
@@ -184,16 +197,17 @@ impl Table {
         key: Option<&[u8]>,
         target: &str,
         requires_key: bool,
-    ) -> Option<&Route> {
+    ) -> Option<(&Route, &str)> {
         let route = self
             .route(&caller.service)
             .filter(|route| self.route(target).is_some_and(|it| route.may_reach(target, it)))?;
         let mut instances =
             route.instances.get(caller.task.as_str()).into_iter().chain(route.instances.values());
-        let has_key = |instance: &Arc<Instance>| {
+        let has_key = |instance: &&Arc<Instance>| {
             if instance.key.is_empty() { !requires_key } else { key == Some(&instance.key) }
         };
-        instances.any(has_key).then_some(route)
+        let agent = &instances.find(has_key)?.agent;
+        (!self.gone_agents.contains(agent)).then_some((route, agent))
     }
 }
 

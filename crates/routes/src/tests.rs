@@ -20,7 +20,11 @@ fn table() -> Table {
         let instances = OrdMap::unit("t".into(), Arc::new(instance));
         (Arc::<str>::from(format!("{stack}/web")), Arc::new(Route { service, instances }))
     };
-    Table { agent: "a".into(), services: ["shop", "blog", "data"].into_iter().map(route).collect() }
+    Table {
+        agent: "a".into(),
+        services: ["shop", "blog", "data"].into_iter().map(route).collect(),
+        ..Table::default()
+    }
 }
 
 fn changed(service: &str, change: impl FnOnce(&mut Route)) -> Table {

@@ -11,10 +11,13 @@ use std::{
 
 use mesarch_mesos_api::url::authority;
 use mesarch_proto::forwarder::{self as pb, instance::State as InstanceState};
-use mesarch_routes::{Route, Table};
+use mesarch_routes::{GONE_AGENTS_MAX, Route, Table};
 use mesarch_state::{
     State,
-    model::stack::{Instance, PRINCIPAL_PREFIX, Pause, ServiceSpec, Stack},
+    model::{
+        Framework,
+        stack::{Instance, PRINCIPAL_PREFIX, Pause, ServiceSpec, Stack},
+    },
 };
 use mesarch_types::{AgentId, TaskId, TaskState};
 use prost::Message;
@@ -210,9 +213,13 @@ fn newer_than_backup<'a>(
     services: impl Iterator<Item = (&'a String, bool)>,
 ) -> BTreeMap<String, bool> {
     let orphans = LazyCell::new(|| {
+        // Nobody acknowledges the last update of such a task, so it stays after its end.
+        let may_run = |orphan: &Framework| {
+            !orphan.unreachable.is_empty() || state.tasks_of(&orphan.id).any(|task| !task.state.is_terminal())
+        };
         let frameworks = state.frameworks().filter(|framework| !framework.is_built_in());
         let names = frameworks.filter_map(|it| it.spec.principal.as_deref()?.strip_prefix(PRINCIPAL_PREFIX));
-        BTreeSet::from_iter(names.filter(|name| state.orphaned_stack(name).is_some()))
+        BTreeSet::from_iter(names.filter(|name| state.orphaned_stack(name).is_some_and(may_run)))
     });
     // An agent that has not returned may run an instance of any service.
     let lacks_agent = LazyCell::new(|| state.agents().any(|agent| state.is_unheard(agent)));
@@ -236,7 +243,7 @@ fn newer_than_backup<'a>(
 /// The agents whose tables may have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Affected {
-    /// True if a published service has changed.
+    /// True if a published service has changed, or an agent is gone.
     pub is_everybody: bool,
     /// Ids of agents.
     pub agents: BTreeSet<String>,
@@ -328,6 +335,15 @@ impl RouteIndex {
         } else {
             self.stacks.insert(stack.clone(), new);
         }
+    }
+
+    /// Updates the gone agents of all tables.
+    pub fn set_gone_agents(&mut self, state: &State, affected: &mut Affected) {
+        let mut gone =
+            Vec::from_iter(state.newest_gone_agents().take(GONE_AGENTS_MAX).map(AgentId::to_string));
+        gone.reverse();
+        affected.is_everybody |= *self.published.gone_agents != gone;
+        self.published.gone_agents = gone.into();
     }
 
     /// The table of an agent.

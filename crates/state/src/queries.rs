@@ -213,6 +213,11 @@ impl State {
         self.gone.get(id)
     }
 
+    /// The ids of the remembered gone agents, the newest one first.
+    pub fn newest_gone_agents(&self) -> impl Iterator<Item = &AgentId> {
+        self.gone_by_age.iter().rev().map(|(_, id)| id)
+    }
+
     /// All remembered gone agents, by id.
     pub fn gone_agents(&self) -> impl Iterator<Item = (&AgentId, &GoneAgent)> {
         self.gone.iter()

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration}
 
 use tokio::{
     task::spawn_blocking,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{context::ServerContext, leader::LeaderHandle};
@@ -17,6 +17,8 @@ const PAUSE_PER_AGENT: Duration = Duration::from_micros(100);
 const TIME_SHARE_DIVISOR: u32 = 10;
 /// The longest pause. It is far below the default `shutdown_delay`.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Interval between two passes while no stack changes. An agent without instances may still have open connections when it is gone.
+const GONE_AGENTS_POLL: Duration = Duration::from_secs(2);
 /// Time at the start of a term that belongs to the links of the agents.
 const START_DELAY: Duration = Duration::from_millis(200);
 
@@ -33,6 +35,6 @@ pub(super) async fn run(server: &ServerContext, leader: &Arc<LeaderHandle>) -> I
             spawn_blocking(move || owned.router.refresh(&published.state, stacks)).await.unwrap_or_default();
         let pause = PAUSE_PER_AGENT * woken as u32 + began.elapsed() * TIME_SHARE_DIVISOR;
         sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
-        stacks = leader.router.changed_stacks.take().await;
+        stacks = timeout(GONE_AGENTS_POLL, leader.router.changed_stacks.take()).await.unwrap_or_default();
     }
 }

@@ -97,6 +97,7 @@ impl Router {
         let (computed, mut affected) = (Vec::from_iter(stacks.into_iter().map(compute)), Affected::default());
         let mut index = self.index.write();
         computed.into_iter().for_each(|(routes, name)| index.set(&name, routes, &mut affected));
+        index.set_gone_agents(state, &mut affected);
         drop(index);
         self.is_ready.send_if_modified(|is_ready| !std::mem::replace(is_ready, true));
 

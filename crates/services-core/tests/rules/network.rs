@@ -3,13 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::{forwarder::instance::State as InstanceState, stack as pb};
-use mesarch_routes::Table;
+use mesarch_routes::{GONE_AGENTS_MAX, Table};
 use mesarch_services_core::{Affected, RouteFeed, RouteIndex, StackRoutes, compile, framework_spec, traefik};
-use mesarch_state::{Command, Outcome, command::StackChange, model::stack::Revision};
+use mesarch_state::{
+    Command, Outcome,
+    command::{MarkAgentGone, StackChange},
+    model::stack::Revision,
+};
 use serde_json::{Value, json};
 
 use crate::{
-    agents::restore_without_agents,
+    agents::{restore, restore_without_agents},
     cluster::{Cluster, SHOP, global, in_docker, info, job, service, web},
 };
 
@@ -61,6 +65,7 @@ impl Router {
             let routes = StackRoutes::of(cluster.state(), name, &self.index.stack(name));
             self.index.set(&name.into(), routes, &mut affected);
         }
+        self.index.set_gone_agents(cluster.state(), &mut affected);
         for agent in cluster.state().agents().map(|agent| agent.id.to_string()) {
             let (new, table) = (self.index.table(&agent), self.tables.entry(agent.clone()).or_default());
             if affected.is_everybody || affected.agents.contains(&agent) {
@@ -156,6 +161,30 @@ fn kept_routes_end_with_their_instances_and_their_stack_although_an_agent_is_mis
     assert_eq!(instances(cluster.crash("web.1")), Some(1));
     cluster.change(StackChange::Remove).run(60);
     assert_eq!(instances(&cluster), None);
+}
+
+#[test]
+fn routes_end_with_the_last_instance_of_a_stack_that_the_backup_lacks() {
+    let (mut present, mut router) = (Cluster::new(1), Router::default());
+    let backup = present.clone();
+    present.deploy(&[published(service("web", "v1", 1), 80, 3000)]).run(60);
+    router.refresh(&present);
+    let (mut cluster, of_agent) = (restore(backup, &present), router.tables.into_values().next().unwrap());
+    let empty = Table { agent: of_agent.agent.clone(), ..Table::default() };
+    let (mut feed, first) = RouteFeed::start(cluster.state(), empty.clone(), of_agent.digests());
+    assert!(first.removed.is_empty());
+    assert_eq!(feed.next(cluster.crash("web").state(), empty).removed, ["shop/web"]);
+}
+
+#[test]
+fn all_agents_learn_of_the_newest_gone_agents() {
+    let (mut cluster, mut router) = (Cluster::new(GONE_AGENTS_MAX as u8 + 2), Router::default());
+    let gone = Vec::from_iter(cluster.agents[1..].iter().map(ToString::to_string));
+    for agent in cluster.agents.split_off(1) {
+        cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+        router.refresh(&cluster);
+    }
+    assert_eq!(*router.tables[cluster.agents[0].as_str()].gone_agents, gone[1..]);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use mesarch_http_server::grpc::{BytesService, Method};
-use mesarch_proto::forwarder::{WatchRequest, routes_server::SERVICE_NAME};
+use mesarch_proto::forwarder::{TableUpdate, WatchRequest, routes_server::SERVICE_NAME};
 use mesarch_services_core::RouteFeed;
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -97,7 +97,7 @@ impl Watch {
             }
             let table = self.leader.router.table(&self.agent).await;
             let update = self.feed.next(&self.server.newest().state, table);
-            if !update.services.is_empty() || !update.removed.is_empty() || update.kept.is_some() {
+            if update != (TableUpdate { agent: update.agent.clone(), ..TableUpdate::default() }) {
                 return Some((update.encode_to_vec().into(), self));
             }
         }
