@@ -276,7 +276,7 @@ impl View {
             Code::FrameworkDisconnected if has_stack_principal(&row.framework) => problem(
                 code,
                 format!("Stack {name} is not in the restored backup"),
-                "Its instances continue, but none is replaced, Traefik and DNS do not list them, and an agent that restarts loses their routes",
+                "Instances that still run continue, but none is replaced, Traefik and DNS do not list them, and an agent that restarts loses their routes",
                 format!(
                     "`mesarch stack deploy` with its file adopts them; a detached run just finishes. `mesarch teardown {id}` kills them"
                 ),

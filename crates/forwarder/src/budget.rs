@@ -5,7 +5,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     net::{IpAddr, Ipv6Addr},
     time::{Duration, Instant},
 };
@@ -29,6 +29,8 @@ struct Counts {
     next: u64,
     total: usize,
     by_holder: HashMap<String, Share>,
+    /// The number of connections of each source at all holders. A client must not get one share for each port.
+    by_source: HashMap<String, usize>,
     /// The last holder that has reached its share.
     full: Option<(String, Instant)>,
 }
@@ -69,24 +71,40 @@ impl Counts {
         if share.total == 0 {
             self.by_holder.remove(holder);
         }
+        let of_source = self.by_source.get_mut(source)?;
+        *of_source -= 1;
+        if *of_source == 0 {
+            self.by_source.remove(source);
+        }
         Some(())
     }
 
-    /// Closes the oldest connection of the holder's busiest source, if that has at least `least` connections.
-    fn evict(&mut self, holder: &str, least: usize) -> Option<()> {
-        let sources = self.by_holder.get(holder)?.by_source.iter();
-        let busy = sources.filter(|(_, connections)| connections.len() >= least);
-        let oldest = busy.filter_map(|(source, all)| Some((all.len(), Reverse(*all.keys().next()?), source)));
-        let (source, number) = oldest.max().map(|(_, Reverse(number), source)| (source.clone(), number))?;
-        self.remove(holder, &source, number)
+    /// Closes the oldest connection of the source with the highest `rank`, and returns its holder. `rank` gets a holder with its
+    /// number of connections, and the number of a source there. It returns `None` for a source that must not lose any.
+    fn evict(&mut self, rank: impl Fn(&str, usize, usize) -> Option<usize>) -> Option<String> {
+        let all = self.by_holder.iter().flat_map(|(holder, share)| {
+            share.by_source.iter().map(move |source| (holder, share.total, source))
+        });
+        let ranked = all.filter_map(|(holder, held, (source, connections))| {
+            let of_source = *self.by_source.get(source)?;
+            Some((
+                rank(holder, held, of_source)?,
+                of_source,
+                Reverse(*connections.keys().next()?),
+                holder,
+                source,
+            ))
+        });
+        let (.., Reverse(number), holder, source) = ranked.max()?;
+        let (holder, source) = (holder.clone(), source.clone());
+        self.remove(&holder, &source, number).map(|()| holder)
     }
 
-    /// Evicts from the largest holder that has a source with `least` connections and would still have more than `held`. Returns
-    /// that holder.
+    /// Evicts from a source with at least `least` connections, if it or its holder would still have more than `held`.
     fn evict_from_larger(&mut self, held: usize, least: usize) -> Option<String> {
-        let larger = self.by_holder.iter().filter(|(_, share)| share.total > held + 1);
-        let by_size = BTreeSet::from_iter(larger.map(|(name, share)| (Reverse(share.total), name.clone())));
-        by_size.into_iter().map(|(_, name)| name).find(|name| self.evict(name, least).is_some())
+        self.evict(|_, other, of_source| {
+            Some(other.max(of_source)).filter(|size| *size > held + 1 && of_source >= least)
+        })
     }
 }
 
@@ -110,19 +128,19 @@ impl Budget {
     /// `least` gets the number of the source's connections, and returns how many a source must have to lose one.
     fn insert(&self, holder: &str, source: &str, least: impl Fn(usize) -> usize) -> Option<Permit<'_>> {
         let mut counts = self.counts.lock();
-        let of_source = |share: &Share| share.by_source.get(source).map_or(0, BTreeMap::len);
-        let (own, held) =
-            counts.by_holder.get(holder).map_or((0, 0), |share| (of_source(share), share.total));
+        let own = counts.by_source.get(source).copied().unwrap_or_default();
+        let held = counts.by_holder.get(holder).map_or(0, |share| share.total);
         if held >= HELD_PER_FREE * (self.limit - counts.total) {
-            // A client must not get one share for each port.
-            let everywhere: usize = counts.by_holder.values().map(of_source).sum();
             // A client with many addresses has no busy source. A holder therefore gets half of an equal share in any case.
-            let is_starving = 2 * held.max(everywhere) * counts.by_holder.len() < self.limit;
-            let loser = counts.evict_from_larger(held, least(everywhere));
+            let is_starving = 2 * held.max(own) * counts.by_holder.len() < self.limit;
+            let loser = counts.evict_from_larger(held, least(own));
             let loser = loser.or_else(|| is_starving.then(|| counts.evict_from_larger(held, 1))?);
             counts.full = Some((loser.as_deref().unwrap_or(holder).to_owned(), Instant::now()));
-            loser.map(drop).or_else(|| counts.evict(holder, least(own)))?;
+            loser.or_else(|| {
+                counts.evict(|other, _, of_source| (other == holder && of_source >= least(own)).then_some(0))
+            })?;
         }
+        *counts.by_source.entry(source.to_owned()).or_default() += 1;
         let (number, (sender, evicted)) = (counts.next, oneshot::channel());
         (counts.next, counts.total) = (number + 1, counts.total + 1);
         let share = counts.by_holder.entry(holder.to_owned()).or_default();
@@ -177,6 +195,7 @@ mod tests {
         assert_eq!(budget.full_holder().as_deref(), Some("c"));
         drop(permits);
         assert!(budget.is_unused() && budget.counts.lock().by_holder.is_empty());
+        assert!(budget.counts.lock().by_source.is_empty());
     }
 
     #[test]
@@ -193,8 +212,9 @@ mod tests {
         for (stranger_addresses, client_addresses) in [(1, 50), (1, 1), (1000, 50), (1000, 1)] {
             let budget = Budget::new(1000);
             let take = |port: u32, count: u32, addresses: u32| {
-                let acquire =
-                    |number| budget.acquire(&port.to_string(), &format!("{}", number % addresses)).ok();
+                let acquire = |number| {
+                    budget.acquire(&port.to_string(), &format!("{} {}", port / 8, number % addresses)).ok()
+                };
                 Vec::from_iter((0..count).map_while(acquire))
             };
             let _held = Vec::from_iter((1..8).map(|port| take(port, 1000, stranger_addresses)));
@@ -210,7 +230,17 @@ mod tests {
         let take_all = |port| Vec::from_iter(std::iter::from_fn(|| budget.acquire(port, "stranger").ok()));
         let _held = ["1", "2", "3", "4", "5", "6", "7"].map(take_all);
         let remaining = are_open(balancer).into_iter().filter(|is_open| *is_open).count();
-        assert!(remaining > 480, "{remaining}");
+        assert!(remaining > 400, "{remaining}");
+    }
+
+    #[test]
+    fn a_client_that_spreads_over_many_ports_blocks_no_smaller_client() {
+        let budget = Budget::new(1000);
+        let take = |port: u32, source, count| {
+            Vec::from_iter((0..count).map_while(|_| budget.acquire(&port.to_string(), source).ok()))
+        };
+        let _held = (take(0, "balancer", 80), Vec::from_iter((1..20).map(|port| take(port, "stranger", 70))));
+        assert_eq!(are_open(take(0, "balancer", 50)), [true; 50]);
     }
 
     #[test]

@@ -10,8 +10,8 @@ use std::{
 
 use mesarch_forwarder::control::{self, FRAME_BYTES_MAX, read_frame, send};
 use mesarch_proto::forwarder::{
-    ConnectReply, ConnectRequest, Instance, InstanceName, Service, ServiceUpdate, Settings, Status,
-    TableUpdate, control::Kind, instance::State,
+    ConnectReply, ConnectRequest, GoneAgents, Instance, InstanceName, Service, ServiceUpdate, Settings,
+    Status, TableUpdate, control::Kind, instance::State,
 };
 use mesarch_security::{Authority, Certificates, Connector, Identity, MachineRole, SecurityMode, Stream};
 use mesarch_testkit::{free_address, wait_for};
@@ -111,8 +111,11 @@ impl Agent {
     }
 
     async fn mark_gone(&mut self, agent: &str) {
-        let update =
-            TableUpdate { agent: self.id.into(), gone_agents: vec![agent.into()], ..TableUpdate::default() };
+        let update = TableUpdate {
+            agent: self.id.into(),
+            gone_agents: Some(GoneAgents { ids: vec![agent.into()] }),
+            ..TableUpdate::default()
+        };
         send(&mut self.control, Kind::Update(update)).await.unwrap();
     }
 

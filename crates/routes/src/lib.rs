@@ -15,10 +15,9 @@ use std::{
 };
 
 use imbl::{OrdMap, ordmap::DiffItem};
-use mesarch_proto::forwarder::{Instance, InstanceName, KeptServices, Service, ServiceUpdate, TableUpdate};
-
-/// Number of gone agents that a table remembers.
-pub const GONE_AGENTS_MAX: usize = 64;
+use mesarch_proto::forwarder::{
+    GoneAgents, Instance, InstanceName, KeptServices, Service, ServiceUpdate, TableUpdate,
+};
 
 /// The routes of one agent.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -27,7 +26,7 @@ pub struct Table {
     pub agent: Arc<str>,
     /// Services by their names, which have the form `STACK/SERVICE`.
     pub services: OrdMap<Arc<str>, Arc<Route>>,
-    /// Ids of the agents that were marked gone last, the newest one last. Their open connections must end.
+    /// Ids of the agents that were marked gone last. Their open connections must end.
     pub gone_agents: Arc<[String]>,
 }
 
@@ -79,8 +78,9 @@ impl Table {
     /// Returns the update that turns `old` into this table.
     pub fn changes_since(&self, old: &Self) -> TableUpdate {
         let mut update = TableUpdate { agent: self.agent.to_string(), ..TableUpdate::default() };
-        update.gone_agents =
-            self.gone_agents.iter().filter(|agent| !old.gone_agents.contains(agent)).cloned().collect();
+        if self.gone_agents != old.gone_agents {
+            update.gone_agents = Some(GoneAgents { ids: self.gone_agents.to_vec() });
+        }
         for item in old.services.diff(&self.services) {
             match item {
                 DiffItem::Add(name, route) => {
@@ -109,17 +109,15 @@ impl Table {
             services: changed.map(|(name, route)| (name.to_string(), route.changes_since(None))).collect(),
             removed: digests.keys().filter(|name| self.route(name).is_none()).cloned().collect(),
             kept: None,
-            gone_agents: self.gone_agents.to_vec(),
+            gone_agents: Some(GoneAgents { ids: self.gone_agents.to_vec() }),
         }
     }
 
     /// Applies an update.
     pub fn apply(&mut self, update: TableUpdate) {
         self.agent = update.agent.into();
-        if !update.gone_agents.is_empty() {
-            let earlier = self.gone_agents.iter().filter(|agent| !update.gone_agents.contains(agent));
-            let all = Vec::from_iter(earlier.chain(&update.gone_agents).cloned());
-            self.gone_agents = all[all.len().saturating_sub(GONE_AGENTS_MAX)..].into();
+        if let Some(gone_agents) = update.gone_agents {
+            self.gone_agents = gone_agents.ids.into();
         }
         for name in update.removed {
             self.services.remove(name.as_str());

@@ -2,8 +2,11 @@
 //!
 //! Resources return to the allocator when an instance ends. The stack's other slots would then take them, for example for a
 //! further replica that has waited for quota, and a database would stay down after its update. Each slot therefore has a claim to
-//! room on one agent. Every decision begins by setting this room aside, and only the slot itself may use it. While that agent has
-//! no room, the slot keeps its quota. A claim binds only the stack: the allocator knows nothing of it.
+//! room on one agent. Every decision begins by setting this room aside, and only the slot itself may use it. A claim binds only
+//! the stack: the allocator knows nothing of it.
+//!
+//! While the claimed agent has no room, the slot keeps its quota, but only from slots that have never had an instance. It may wait
+//! for long, and must not block the repairs and updates of services that run.
 
 use mesarch_state::{
     command::ServiceAction,
@@ -13,7 +16,7 @@ use mesarch_types::AgentId;
 
 use crate::{
     decision::Context,
-    placement::{Claim, Release, Room},
+    placement::{Release, Room},
     reconciler::{Member, Reconciler},
 };
 
@@ -33,7 +36,7 @@ pub(crate) fn renew_claims(context: &mut Context<'_>) {
 impl<'a> Reconciler<'a, '_> {
     /// Sets aside the claimed room of the slots without an instance in service: of those that lack room already, or of the others.
     fn renew_claims(&mut self, lacks_room: bool) {
-        use WaitReason::{Ports, Quota, Resources};
+        use WaitReason::{LimitPerAgent, Ports, Quota, Resources};
         let Some(revision) = self.service.revision.filter(|_| self.spec.job.is_none()) else { return };
         for (id, slot) in self.service.slots.iter().filter(|(_, slot)| !slot.is_complete) {
             let reachable = || self.members(*id).filter(|(_, instance)| instance.is_reachable);
@@ -46,9 +49,10 @@ impl<'a> Reconciler<'a, '_> {
             let stopping = reachable().max_by_key(|(_, instance)| instance.agent == *agent);
             let release = stopping.map(|member| self.release_of(member)).unwrap_or_default();
             let wanted = self.spec_in(self.wanted_revision(slot, revision));
-            let room = self.claimed_room(agent, wanted, &release).map(Claim::Room);
-            if let Some(claim) = room.or_else(|| self.context.cluster.quota_for(&wanted.template, &release)) {
-                self.context.cluster.claim(self.name, *id, claim);
+            if let Some(room) = self.claimed_room(agent, wanted, &release) {
+                self.context.cluster.claim(self.name, *id, room);
+            } else if !matches!(slot.wait, Some((LimitPerAgent, _))) {
+                self.context.cluster.keep_quota(self.context.state.agent(agent), &wanted.template, &release);
             }
         }
     }
@@ -77,7 +81,7 @@ impl<'a> Reconciler<'a, '_> {
         if slot.claim.as_ref() != Some(&room.agent.id) {
             self.act(ServiceAction::Claim(id, room.agent.id.clone()));
         }
-        self.context.cluster.claim(self.name, id, Claim::Room(room));
+        self.context.cluster.claim(self.name, id, room);
     }
 
     /// Checks that an instance of `wanted` could start after `old` has ended. Returns `None` if it need not have room now.

@@ -11,7 +11,7 @@ use std::{
 
 use mesarch_mesos_api::url::authority;
 use mesarch_proto::forwarder::{self as pb, instance::State as InstanceState};
-use mesarch_routes::{GONE_AGENTS_MAX, Route, Table};
+use mesarch_routes::{Route, Table};
 use mesarch_state::{
     State,
     model::{
@@ -27,6 +27,8 @@ use crate::task::{has_own_network, template_task};
 
 /// Maximum number of names of a container: the addresses of a /24.
 const NAMES_MAX: usize = 254;
+/// Number of gone agents that a table lists.
+const GONE_AGENTS_MAX: usize = 64;
 
 type Name = Arc<str>;
 
@@ -212,17 +214,19 @@ fn newer_than_backup<'a>(
     state: &State,
     services: impl Iterator<Item = (&'a String, bool)>,
 ) -> BTreeMap<String, bool> {
+    // An agent that has not returned may run an instance of any service.
+    let lacks_agent = LazyCell::new(|| state.agents().any(|agent| state.is_unheard(agent)));
     let orphans = LazyCell::new(|| {
         // Nobody acknowledges the last update of such a task, so it stays after its end.
         let may_run = |orphan: &Framework| {
-            !orphan.unreachable.is_empty() || state.tasks_of(&orphan.id).any(|task| !task.state.is_terminal())
+            *lacks_agent
+                || !orphan.unreachable.is_empty()
+                || state.tasks_of(&orphan.id).any(|task| !task.state.is_terminal())
         };
         let frameworks = state.frameworks().filter(|framework| !framework.is_built_in());
         let names = frameworks.filter_map(|it| it.spec.principal.as_deref()?.strip_prefix(PRINCIPAL_PREFIX));
         BTreeSet::from_iter(names.filter(|name| state.orphaned_stack(name).is_some_and(may_run)))
     });
-    // An agent that has not returned may run an instance of any service.
-    let lacks_agent = LazyCell::new(|| state.agents().any(|agent| state.is_unheard(agent)));
     let with_flag = |(name, was_known): (&String, bool)| {
         let (stack, service) = name.split_once('/').unwrap_or_default();
         let is_unknown = |instance: &Arc<Instance>| instance.revision.is_none();
@@ -339,9 +343,7 @@ impl RouteIndex {
 
     /// Updates the gone agents of all tables.
     pub fn set_gone_agents(&mut self, state: &State, affected: &mut Affected) {
-        let mut gone =
-            Vec::from_iter(state.newest_gone_agents().take(GONE_AGENTS_MAX).map(AgentId::to_string));
-        gone.reverse();
+        let gone = Vec::from_iter(state.newest_gone_agents().take(GONE_AGENTS_MAX).map(AgentId::to_string));
         affected.is_everybody |= *self.published.gone_agents != gone;
         self.published.gone_agents = gone.into();
     }

@@ -239,7 +239,9 @@ impl View {
         }
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
             Unreachable | NoAgent | Constraints | Volume | Full | VolumesApart | TeamShare => true,
-            LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
+            LimitPerAgent | Resources | Ports | Quota | QuotaKept => {
+                !slot.is_updating || age_ms(since) > OFFER_WAIT_MS
+            }
             Offer | RestartDelay => age_ms(since) > OFFER_WAIT_MS,
             OtherSlots | Predecessor | Digest | Availability | DrainOrder => {
                 age_ms(since) > policy.deadline.0

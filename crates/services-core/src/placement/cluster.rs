@@ -52,13 +52,6 @@ pub(crate) struct Room<'a> {
     is_occupied: bool,
 }
 
-/// The room that a slot keeps from all others.
-pub(crate) enum Claim<'a> {
-    Room(Room<'a>),
-    /// Only the quota, while the slot's agent cannot take an instance.
-    Quota(Quantities),
-}
-
 /// The cluster as all services of one decision see it.
 pub(crate) struct Cluster<'a> {
     state: &'a State,
@@ -73,7 +66,9 @@ pub(crate) struct Cluster<'a> {
     /// The quota that the choices of this decision need besides `quota_used`.
     quota_chosen: Quantities,
     /// The room that slots without an instance in service keep, by service and slot. It counts as used.
-    claims: BTreeMap<&'a str, BTreeMap<SlotId, Claim<'a>>>,
+    claims: BTreeMap<&'a str, BTreeMap<SlotId, Room<'a>>>,
+    /// The quota that slots keep from further replicas while their claimed agent cannot take an instance.
+    quota_kept: Quantities,
     free_task_bytes: usize,
     pub(super) patterns: PatternCache,
     /// The agents that this decision has chosen for volumes.
@@ -104,6 +99,7 @@ impl<'a> Cluster<'a> {
             quota_used: OnceCell::new(),
             quota_chosen: Quantities::default(),
             claims: BTreeMap::new(),
+            quota_kept: Quantities::default(),
             free_task_bytes: state.free_task_bytes(&stack.role),
             patterns: PatternCache::default(),
             new_pins: BTreeMap::new(),
@@ -206,48 +202,51 @@ impl<'a> Cluster<'a> {
         self.wanted.push((room.agent.id.clone(), room.resources));
     }
 
-    /// Returns a claim to the quota of an instance on any agent, if that much is left.
-    pub(crate) fn quota_for(&self, template: &Template, release: &Release<'_>) -> Option<Claim<'a>> {
-        let (needed, freed) = (&template.resources, quota_of(&release.resources));
-        (!self.exceeds_quota(needed, &freed)).then(|| Claim::Quota(needed.saturating_sub(&freed)))
+    /// Keeps room from all other slots.
+    pub(crate) fn claim(&mut self, service: &'a str, slot: SlotId, room: Room<'a>) {
+        self.use_up(room.agent, &room.resources, &room.quota);
+        self.claims.entry(service).or_default().insert(slot, room);
     }
 
-    pub(crate) fn claim(&mut self, service: &'a str, slot: SlotId, claim: Claim<'a>) {
-        match &claim {
-            Claim::Room(room) => self.use_up(room.agent, &room.resources, &room.quota),
-            Claim::Quota(quota) => self.quota_chosen = self.quota_chosen.saturating_add(quota),
-        }
-        self.claims.entry(service).or_default().insert(slot, claim);
+    /// Makes the room that a slot has claimed available again, and returns it.
+    pub(super) fn unclaim(&mut self, service: &str, slot: SlotId) -> Option<Room<'a>> {
+        let room = self.claims.get_mut(service)?.remove(&slot)?;
+        let unused = self.unused(room.agent);
+        *unused = unused.saturating_add(&room.resources);
+        self.quota_chosen = self.quota_chosen.saturating_sub(&room.quota);
+        Some(room)
     }
 
-    /// Makes the room that a slot has claimed available again, and returns the claim.
-    pub(super) fn unclaim(&mut self, service: &str, slot: SlotId) -> Option<Claim<'a>> {
-        let claim = self.claims.get_mut(service)?.remove(&slot)?;
-        let quota = match &claim {
-            Claim::Room(room) => {
-                let unused = self.unused(room.agent);
-                *unused = unused.saturating_add(&room.resources);
-                &room.quota
-            }
-            Claim::Quota(quota) => quota,
-        };
-        self.quota_chosen = self.quota_chosen.saturating_sub(quota);
-        Some(claim)
-    }
-
-    pub(super) fn claim_of(&self, service: &str, slot: SlotId) -> Option<&Claim<'a>> {
-        self.claims.get(service)?.get(&slot)
+    pub(super) fn has_claim(&self, service: &str, slot: SlotId) -> bool {
+        self.claims.get(service).is_some_and(|claims| claims.contains_key(&slot))
     }
 
     /// The number of instances of a service that claims will add to each agent.
     pub(crate) fn claims_per_agent(&self, service: &str) -> BTreeMap<&'a AgentId, u32> {
         let mut counts = BTreeMap::new();
-        for claim in self.claims.get(service).into_iter().flat_map(BTreeMap::values) {
-            if let Claim::Room(room) = claim {
-                *counts.entry(&room.agent.id).or_default() += u32::from(!room.is_occupied);
-            }
+        for room in self.claims.get(service).into_iter().flat_map(BTreeMap::values) {
+            *counts.entry(&room.agent.id).or_default() += u32::from(!room.is_occupied);
         }
         counts
+    }
+
+    /// Keeps the quota of an instance from further replicas. A reservation on its agent counts against the quota already.
+    pub(crate) fn keep_quota(
+        &mut self,
+        agent: Option<&'a Agent>,
+        template: &Template,
+        release: &Release<'_>,
+    ) {
+        let reserved =
+            agent.map(|agent| self.unused(agent).filter(|resource| resource.reserved_role().is_some()));
+        let counted = reserved.unwrap_or_default().saturating_add(&release.resources).quantities();
+        self.quota_kept = self.quota_kept.saturating_add(&template.resources.saturating_sub(&counted));
+    }
+
+    /// Returns true if an instance in this room would take quota that other slots keep.
+    pub(super) fn takes_kept_quota(&self, room: &Room<'_>) -> bool {
+        let kept = room.quota.iter().map(|(name, _)| name).any(|name| self.quota_kept.get(name).0 > 0);
+        kept && self.exceeds_quota(&room.quota.saturating_add(&self.quota_kept), &Quantities::default())
     }
 
     fn use_up(&mut self, agent: &'a Agent, resources: &Resources, quota: &Quantities) {

@@ -19,7 +19,7 @@ use mesarch_state::{
 use mesarch_types::{AgentId, AttributeValue, Millis, TaskState};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub(crate) use cluster::{Claim, Cluster, Release, Room};
+pub(crate) use cluster::{Cluster, Release, Room};
 
 use crate::{reconciler::Reconciler, task};
 
@@ -88,10 +88,8 @@ impl<'a> Reconciler<'a, '_> {
             .filter_map(|(_, instance)| self.context.state.agent(&instance.agent))
             .for_each(|agent| spread.add(agent));
 
-        openings.sort_by_key(|opening| match self.context.cluster.claim_of(self.name, opening.id) {
-            Some(Claim::Room(_)) => 0,
-            Some(Claim::Quota(_)) => 1,
-            None => 2,
+        openings.sort_by_key(|opening| {
+            (!self.context.cluster.has_claim(self.name, opening.id), opening.slot.claim.is_none())
         });
         // A reason that holds for all further slots of a revision.
         let mut blocked = self.revisions_resolving_image();
@@ -115,14 +113,12 @@ impl<'a> Reconciler<'a, '_> {
                 Err(reason) => {
                     self.wait(opening.id, reason);
                     // Each slot with room of its own may be able to start although this one is not.
-                    if matches!(claim, Some(Claim::Room(_))) {
+                    if let Some(room) = claim {
+                        self.context.cluster.claim(self.name, opening.id, room);
                         choices += 1;
                     } else if !self.spec.is_global {
                         blocked.insert(opening.revision, reason);
                     }
-                    claim
-                        .into_iter()
-                        .for_each(|claim| self.context.cluster.claim(self.name, opening.id, claim));
                 }
             }
         }
@@ -193,6 +189,9 @@ impl<'a> Reconciler<'a, '_> {
         let room = cluster
             .first_room(&agents, template, &Release::default())
             .inspect_err(|_| cluster.ask(name, opening.id, template, &agents, false))?;
+        if opening.slot.claim.is_none() && spec.job.is_none() && cluster.takes_kept_quota(&room) {
+            return Err(WaitReason::QuotaKept);
+        }
         let best = room.agent;
         // Machines that go down soon are only the last resort.
         if agents[..staying].iter().any(|agent| agent.id == best.id) {

@@ -3,17 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::{forwarder::instance::State as InstanceState, stack as pb};
-use mesarch_routes::{GONE_AGENTS_MAX, Table};
+use mesarch_routes::Table;
 use mesarch_services_core::{Affected, RouteFeed, RouteIndex, StackRoutes, compile, framework_spec, traefik};
 use mesarch_state::{
     Command, Outcome,
     command::{MarkAgentGone, StackChange},
     model::stack::Revision,
 };
+use mesarch_types::TaskState;
 use serde_json::{Value, json};
 
 use crate::{
-    agents::{restore, restore_without_agents},
+    agents::restore_without_agents,
     cluster::{Cluster, SHOP, global, in_docker, info, job, service, web},
 };
 
@@ -165,26 +166,39 @@ fn kept_routes_end_with_their_instances_and_their_stack_although_an_agent_is_mis
 
 #[test]
 fn routes_end_with_the_last_instance_of_a_stack_that_the_backup_lacks() {
-    let (mut present, mut router) = (Cluster::new(1), Router::default());
+    let (mut present, mut router) = (Cluster::new(2), Router::default());
     let backup = present.clone();
-    present.deploy(&[published(service("web", "v1", 1), 80, 3000)]).run(60);
+    present.deploy(&[published(service("web", "v1", 2), 80, 3000)]).run(60);
     router.refresh(&present);
-    let (mut cluster, of_agent) = (restore(backup, &present), router.tables.into_values().next().unwrap());
-    let empty = Table { agent: of_agent.agent.clone(), ..Table::default() };
-    let (mut feed, first) = RouteFeed::start(cluster.state(), empty.clone(), of_agent.digests());
-    assert!(first.removed.is_empty());
-    assert_eq!(feed.next(cluster.crash("web").state(), empty).removed, ["shop/web"]);
+    let of_agent = router.tables.into_values().next().unwrap();
+    let (mut cluster, empty) = (
+        restore_without_agents(backup, &present),
+        Table { agent: of_agent.agent.clone(), ..Table::default() },
+    );
+    let (mut feed, _) = RouteFeed::start(cluster.state(), empty.clone(), of_agent.digests());
+    let removals = present.agents.iter().map(|agent| {
+        cluster.attach(agent, present.inventory(agent));
+        assert!(feed.next(cluster.state(), empty.clone()).removed.is_empty());
+        let task = cluster.tasks("web").into_iter().find(|task| task.agent == *agent).unwrap();
+        feed.next(cluster.report(&task, TaskState::Failed, None).state(), empty.clone()).removed.len()
+    });
+    assert_eq!(Vec::from_iter(removals), [0, 1]);
 }
 
 #[test]
 fn all_agents_learn_of_the_newest_gone_agents() {
-    let (mut cluster, mut router) = (Cluster::new(GONE_AGENTS_MAX as u8 + 2), Router::default());
+    let (mut cluster, mut router) = (Cluster::new(66), Router::default());
     let gone = Vec::from_iter(cluster.agents[1..].iter().map(ToString::to_string));
     for agent in cluster.agents.split_off(1) {
         cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
         router.refresh(&cluster);
     }
-    assert_eq!(*router.tables[cluster.agents[0].as_str()].gone_agents, gone[1..]);
+    let table = router.tables.get_mut(cluster.agents[0].as_str()).unwrap();
+    assert!(table.gone_agents.iter().eq(gone[1..].iter().rev()));
+
+    // A restore can bring an agent back.
+    table.apply(Table::default().changes_since_digests(&table.digests()));
+    assert!(table.gone_agents.is_empty());
 }
 
 #[test]

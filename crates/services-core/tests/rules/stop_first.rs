@@ -5,6 +5,7 @@ use mesarch_services_core::plan;
 use mesarch_state::{
     Command,
     command::{SetQuota, StackChange},
+    model::stack::WaitReason,
 };
 use mesarch_types::{Quantities, Quota, TaskState};
 
@@ -175,9 +176,29 @@ fn rule_4_a_slot_keeps_its_quota_while_its_agent_is_lost() {
     cluster.crash("db");
     let inventory = cluster.lose(&agent);
     cluster.run(600);
+    assert_eq!(cluster.waits("app"), [WaitReason::QuotaKept; 2]);
     cluster.attach(&agent, inventory);
     cluster.run(60);
     assert_eq!(cluster.tasks("db").len(), 1);
+}
+
+#[test]
+fn rule_4_a_slot_that_waits_for_its_agent_blocks_no_update() {
+    for (limit, stop_first) in [("cpus:2", false), ("cpus:1", true)] {
+        let update = Some(pb::Update { stop_first, ..Default::default() });
+        let services = |program| {
+            [
+                in_rack("1", service("db", "v1", 1)),
+                in_rack("2", pb::Service { update, ..service("web", program, 1) }),
+            ]
+        };
+        let mut cluster = with_quota(2, "cpus:2");
+        cluster.deploy(&services("v1")).run(60);
+        cluster.drain(&cluster.agents[0].clone()).crash("db").run(60);
+        set_quota(&mut cluster, limit);
+        cluster.deploy(&services("v2")).run(60);
+        assert_eq!(cluster.programs(""), ["v2"]);
+    }
 }
 
 #[test]

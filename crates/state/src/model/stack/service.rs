@@ -391,6 +391,9 @@ pub enum WaitReason {
     #[error("the quota of the role is used up")]
     #[n(14)]
     Quota,
+    #[error("the rest of the role's quota is kept for missing instances of the stack")]
+    #[n(18)]
+    QuotaKept,
     #[error("the descriptions of the team's tasks have reached their size limit")]
     #[n(15)]
     TeamShare,
