@@ -36,7 +36,7 @@ pub(crate) fn renew_claims(context: &mut Context<'_>) {
 impl<'a> Reconciler<'a, '_> {
     /// Sets aside the claimed room of the slots without an instance in service: of those that lack room already, or of the others.
     fn renew_claims(&mut self, lacks_room: bool) {
-        use WaitReason::{LimitPerAgent, Ports, Quota, Resources};
+        use WaitReason::{Ports, Quota, Resources};
         let Some(revision) = self.service.revision.filter(|_| self.spec.job.is_none()) else { return };
         for (id, slot) in self.service.slots.iter().filter(|(_, slot)| !slot.is_complete) {
             let reachable = || self.members(*id).filter(|(_, instance)| instance.is_reachable);
@@ -49,31 +49,28 @@ impl<'a> Reconciler<'a, '_> {
             let stopping = reachable().max_by_key(|(_, instance)| instance.agent == *agent);
             let release = stopping.map(|member| self.release_of(member)).unwrap_or_default();
             let wanted = self.spec_in(self.wanted_revision(slot, revision));
-            if let Some(room) = self.claimed_room(agent, wanted, &release) {
-                self.context.cluster.claim(self.name, *id, room);
-            } else if !matches!(slot.wait, Some((LimitPerAgent, _))) {
-                self.context.cluster.keep_quota(self.context.state.agent(agent), &wanted.template, &release);
+            let (is_at_limit, agent) = (self.is_at_limit(agent, &release), self.context.state.agent(agent));
+            let usable =
+                agent.filter(|agent| !is_at_limit && self.is_usable(agent) && self.matches(agent, wanted));
+            let cluster = &mut self.context.cluster;
+            if let Some(room) =
+                usable.and_then(|agent| cluster.room_on(agent, &wanted.template, &release).ok())
+            {
+                cluster.claim(self.name, *id, room);
+            } else if !is_at_limit || self.service.rollout.phase.is_active() {
+                // Only a rollback can bring a slot back to an agent at the limit.
+                cluster.keep_quota(agent, &wanted.template, &release);
             }
         }
     }
 
-    /// Returns the room on a claimed agent, if an instance could start there after its predecessor has ended.
-    fn claimed_room(
-        &mut self,
-        id: &AgentId,
-        wanted: &ServiceSpec,
-        release: &Release<'_>,
-    ) -> Option<Room<'a>> {
-        let agent = self.context.state.agent(id)?;
-        let is_at_limit = self.spec.limit_per_agent().is_some_and(|limit| {
+    /// Returns true if the other slots fill the limit of instances on an agent.
+    fn is_at_limit(&self, agent: &AgentId, release: &Release<'_>) -> bool {
+        self.spec.limit_per_agent().is_some_and(|limit| {
             let claimed = self.context.cluster.claims_per_agent(self.name);
-            let count = self.per_agent.get(id).unwrap_or(&0) + claimed.get(id).unwrap_or(&0);
-            count >= limit + u32::from(release.agent == Some(id))
-        });
-        if is_at_limit || !self.is_usable(agent) || !self.matches(agent, wanted) {
-            return None;
-        }
-        self.context.cluster.room_on(agent, &wanted.template, release).ok()
+            let count = self.per_agent.get(agent).unwrap_or(&0) + claimed.get(agent).unwrap_or(&0);
+            count >= limit + u32::from(release.agent == Some(agent))
+        })
     }
 
     /// Claims the room for the successor of an instance that this step retires.

@@ -69,6 +69,8 @@ pub(crate) struct Cluster<'a> {
     claims: BTreeMap<&'a str, BTreeMap<SlotId, Room<'a>>>,
     /// The quota that slots keep from further replicas while their claimed agent cannot take an instance.
     quota_kept: Quantities,
+    /// The part of each agent's reservations that these slots count on.
+    reservations_kept: BTreeMap<&'a AgentId, Quantities>,
     free_task_bytes: usize,
     pub(super) patterns: PatternCache,
     /// The agents that this decision has chosen for volumes.
@@ -100,6 +102,7 @@ impl<'a> Cluster<'a> {
             quota_chosen: Quantities::default(),
             claims: BTreeMap::new(),
             quota_kept: Quantities::default(),
+            reservations_kept: BTreeMap::new(),
             free_task_bytes: state.free_task_bytes(&stack.role),
             patterns: PatternCache::default(),
             new_pins: BTreeMap::new(),
@@ -237,10 +240,22 @@ impl<'a> Cluster<'a> {
         template: &Template,
         release: &Release<'_>,
     ) {
-        let reserved =
-            agent.map(|agent| self.unused(agent).filter(|resource| resource.reserved_role().is_some()));
-        let counted = reserved.unwrap_or_default().saturating_add(&release.resources).quantities();
-        self.quota_kept = self.quota_kept.saturating_add(&template.resources.saturating_sub(&counted));
+        let Some(quota) = self.state.quota(&Role::from(self.role.top_level())) else { return };
+        let limit_of = |name: &str| quota.limits().get_exact(name);
+        if template.resources.iter().any(|(name, amount)| limit_of(name).is_some_and(|limit| amount > limit))
+        {
+            return;
+        }
+        let mut needed = template.resources.saturating_sub(&release.resources.quantities());
+        if let Some(agent) = agent {
+            let reserved =
+                self.unused(agent).filter(|resource| resource.reserved_role().is_some()).quantities();
+            let counted = self.reservations_kept.entry(&agent.id).or_default();
+            let rest = needed.saturating_sub(&reserved.saturating_sub(counted));
+            *counted = counted.saturating_add(&needed.saturating_sub(&rest));
+            needed = rest;
+        }
+        self.quota_kept = self.quota_kept.saturating_add(&needed);
     }
 
     /// Returns true if an instance in this room would take quota that other slots keep.

@@ -166,20 +166,36 @@ fn claims_do_not_exceed_the_limit_per_agent() {
 }
 
 #[test]
-fn rule_4_a_slot_keeps_its_quota_while_its_agent_is_lost() {
-    let mut cluster = with_quota(3, "cpus:4");
+fn rule_4_a_slot_keeps_its_quota_while_its_agent_is_drained() {
+    let anywhere = pb::Service { max_replicas_per_node: 1, ..service("db", "v1", 2) };
+    let on_first = in_rack("1", service("db", "v1", 2));
+    for (db, first_agent) in
+        [(anywhere, "cpus:2"), (on_first.clone(), "cpus:2"), (on_first, "cpus(shop):1;cpus:1")]
+    {
+        let mut cluster = with_quota(0, "cpus:4");
+        cluster.add_agent_with(&format!("{first_agent};mem:4096"));
+        cluster.add_agent();
+        cluster.deploy(&[in_rack("2", service("app", "v1", 2)), db]).run(60);
+        cluster.change(StackChange::Scale("app".into(), 4)).run(60);
+        let agent = cluster.agents[0].clone();
+        for task in cluster.tasks("db").iter().filter(|task| task.agent == agent) {
+            cluster.report(task, TaskState::Failed, None);
+        }
+        cluster.drain(&agent).run(60);
+        assert_eq!(cluster.waits("app"), [WaitReason::QuotaKept; 2], "{first_agent}");
+    }
+}
+
+#[test]
+fn a_slot_that_exceeds_the_whole_quota_keeps_none() {
+    let mut cluster = with_quota(2, "cpus:4");
     cluster
-        .deploy(&[in_rack("2", service("app", "v1", 2)), in_rack("1", stopping_first("db", 1, 2.0, 0))])
+        .deploy(&[in_rack("2", service("app", "v1", 1)), in_rack("1", stopping_first("db", 1, 3.0, 0))])
         .run(60);
-    cluster.change(StackChange::Scale("app".into(), 4)).run(60);
-    let agent = cluster.agents[0].clone();
-    cluster.crash("db");
-    let inventory = cluster.lose(&agent);
-    cluster.run(600);
-    assert_eq!(cluster.waits("app"), [WaitReason::QuotaKept; 2]);
-    cluster.attach(&agent, inventory);
-    cluster.run(60);
-    assert_eq!(cluster.tasks("db").len(), 1);
+    cluster.drain(&cluster.agents[0].clone()).crash("db").run(60);
+    set_quota(&mut cluster, "cpus:2");
+    cluster.change(StackChange::Scale("app".into(), 2)).run(60);
+    assert_eq!(cluster.tasks("app").len(), 2);
 }
 
 #[test]
