@@ -1,6 +1,8 @@
 """A framework that runs one command: hello.py COMMAND [ROLE]. Needs Python 3.11."""
 import http.client, itertools, json, os, pathlib, ssl, sys, time, tomllib
 
+if len(sys.argv) < 2 or "MESARCH_CONFIG" not in os.environ:
+    sys.exit("usage: MESARCH_CONFIG=FILE hello.py COMMAND [ROLE]; `mesarch user add NAME --config` prints the file")
 config = tomllib.loads(pathlib.Path(os.environ["MESARCH_CONFIG"]).read_text())
 tls = ssl.create_default_context(cadata=config["ca"])
 headers = {"Authorization": "Bearer " + config["secret"], "Content-Type": "application/json"}
@@ -37,7 +39,7 @@ def handle(event):
         print(status["state"], flush=True)
         if status["state"] not in ("TASK_STAGING", "TASK_STARTING", "TASK_RUNNING"):
             call("TEARDOWN")
-            sys.exit()
+            sys.exit(0 if status["state"] == "TASK_FINISHED" else status.get("message", 1))
         if "uuid" in status:
             call("ACKNOWLEDGE", agent_id=status["agent_id"], task_id=status["task_id"], uuid=status["uuid"])
     if event["type"] == "ERROR":
