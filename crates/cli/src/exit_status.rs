@@ -32,7 +32,11 @@ pub(crate) fn code(error: &anyhow::Error) -> Option<ErrorCode> {
 }
 
 /// Hint for errors without a reachable leader.
-pub(crate) const NO_LEADER_HINT: &str = "`mesarch status` shows which masters are missing. If none answers, check that --master or $MESARCH_MASTER names them; `mesarch dev` starts a local cluster";
+const NO_LEADER_HINT: &str = "`mesarch status` shows which masters are missing. If none answers,";
+
+/// Hint for errors without any reachable master.
+const NO_MASTER_HINT: &str = "check that --master or $MESARCH_MASTER names the masters; `mesarch dev` starts a local cluster, \
+    which is ready when it has printed its address";
 
 /// Hint for EIO. A file system can keep a block whose write has failed unreadable for as long as it is mounted.
 const IO_ERROR_HINT: &str = "after a failed write, this error can last until the file system is mounted again, although the \
@@ -52,10 +56,16 @@ pub fn causes(error: &anyhow::Error) -> String {
 
 /// Formats an error with its causes, and with a hint if there is one.
 pub fn line(error: &anyhow::Error) -> String {
-    let hint = if has_no_leader(error) { format!(": {NO_LEADER_HINT}") } else { String::new() };
+    let hint =
+        if has_no_leader(error) { format!(": {NO_LEADER_HINT} {NO_MASTER_HINT}") } else { String::new() };
     let line = causes(error) + &hint;
     // Raft and sled pass errors on only as text.
     if line.contains("Input/output error") { format!("{line}; {IO_ERROR_HINT}") } else { line }
+}
+
+/// Converts an error of `mesarch status`, whose hint must not recommend the same command.
+pub(crate) fn without_status_hint(error: anyhow::Error) -> anyhow::Error {
+    if has_no_leader(&error) { anyhow::anyhow!("{}: {NO_MASTER_HINT}", causes(&error)) } else { error }
 }
 
 /// Returns true if the error means that no leader was found.
@@ -79,13 +89,21 @@ mod tests {
     }
 
     #[test]
+    fn status_does_not_recommend_itself() {
+        let error = OperatorError::NoLeader { masters: "a:1".to_owned(), last: "refused".to_owned() };
+        let line = line(&without_status_hint(error.into()));
+        assert_eq!(line, format!("no leader found among a:1: refused: {NO_MASTER_HINT}"));
+    }
+
+    #[test]
     fn errors_without_a_leader_end_with_a_hint() {
         let (masters, last) = ("a:1".to_owned(), "refused".to_owned());
         let reading = OperatorError::NoLeader { masters: masters.clone(), last: last.clone() };
         let subscribing = Ended::NoLeader { masters, last };
         for error in [anyhow::Error::from(reading), anyhow::Error::from(subscribing)] {
             let line = line(&error.context("cannot run"));
-            assert!(line.contains("a:1: refused") && line.ends_with(NO_LEADER_HINT), "{line}");
+            assert!(line.contains("a:1: refused") && line.contains(NO_LEADER_HINT), "{line}");
+            assert!(line.ends_with(NO_MASTER_HINT), "{line}");
         }
     }
 }

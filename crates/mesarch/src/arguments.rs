@@ -101,22 +101,38 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
             ExitCode::from(STATUS_USAGE)
         }
         _ => {
-            mesarch_cli::messages::eprint(&one_line(&error.to_string()));
-            ExitCode::from(if runs_command(&std::env::args_os().collect::<Vec<_>>()) {
-                STATUS_RUN
-            } else {
-                STATUS_USAGE
-            })
+            let arguments: Vec<OsString> = std::env::args_os().collect();
+            mesarch_cli::messages::eprint(&usage_error(error, &arguments));
+            ExitCode::from(if runs_command(&arguments) { STATUS_RUN } else { STATUS_USAGE })
         }
+    }
+}
+
+/// Formats clap's error in one line. A hint replaces clap's tips, which only compare spellings.
+fn usage_error(error: &clap::Error, arguments: &[OsString]) -> String {
+    let text = error.to_string();
+    match subcommand(arguments).and_then(|command| crate::hints::find(command, error)) {
+        Some(hint) => format!("{}; {hint}", statements(&text).next().unwrap_or_default()),
+        None => one_line(&text),
     }
 }
 
 /// Reduces clap's error to one line: removes the prefix and the usage text, and adds a reference to `--help`.
 pub(crate) fn one_line(text: &str) -> String {
+    let mut statements: Vec<String> = statements(text).collect();
+    // A word that resembles a flag is a typing error, and not a value.
+    if statements.iter().any(|tip| tip.starts_with("a similar argument")) {
+        statements.retain(|tip| !tip.starts_with("to pass "));
+    }
+    format!("{} (see --help)", statements.join("; "))
+}
+
+/// Splits clap's error into the message and its tips, each without line breaks.
+fn statements(text: &str) -> impl Iterator<Item = String> {
     let body = text.split("\n\nUsage:").next().unwrap_or(text);
     let body = body.split("\n\nFor more").next().unwrap_or(body);
-    let words: Vec<&str> = body.trim_start_matches("error: ").split_whitespace().collect();
-    format!("{} (see --help)", words.join(" "))
+    let parts = body.trim_start_matches("error: ").split("\n  tip: ");
+    parts.map(|part| Vec::from_iter(part.split_whitespace()).join(" "))
 }
 
 /// Returns true if the subcommand returns the exit status of another program.
@@ -179,6 +195,33 @@ mod tests {
     fn usage_errors_fit_in_one_line() {
         let text =
             "error: unexpected argument '--x' found\n\n  tip: a tip\n\nUsage: mesarch run\n\nFor more …";
-        assert_eq!(one_line(text), "unexpected argument '--x' found tip: a tip (see --help)");
+        assert_eq!(one_line(text), "unexpected argument '--x' found; a tip (see --help)");
+    }
+
+    #[test]
+    fn usage_errors_name_what_was_probably_meant() {
+        for (line, ending) in [
+            ("run --cpu 1 true", "found; a similar argument exists: '--cpus' (see --help)"),
+            ("run --cpus 500m true", "such as 0.5 or 2 (see --help)"),
+            ("stauts", "'status' (see --help)"),
+            ("deploy a.yml", "subcommand 'deploy'; use `mesarch stack deploy FILE`"),
+            ("--log debug ps", "use `mesarch get tasks`"),
+            ("get nodes", "use `mesarch get agents`"),
+            ("describe stack a", "use `mesarch stack status STACK`"),
+            ("stack ps a", "use `mesarch stack status STACK`"),
+            ("stack deploy", "such as compose.yaml"),
+            ("stack deploy -c a.yml a", "use `mesarch stack deploy FILE --name STACK`"),
+            ("service ls", "shows the services of one"),
+            ("service scale a/b=2", "use `mesarch service scale STACK/SERVICE NUMBER`"),
+            ("run --rm true", "leave it out"),
+            ("run -m 512m true", "use --mem"),
+            ("status -m", "'-m' found (see --help)"),
+        ] {
+            let arguments = words(&Vec::from_iter(["mesarch"].into_iter().chain(line.split(' '))));
+            let error =
+                <crate::Cli as clap::CommandFactory>::command().try_get_matches_from(&arguments).unwrap_err();
+            let message = usage_error(&error, &arguments);
+            assert!(message.ends_with(ending), "{line}: {message}");
+        }
     }
 }

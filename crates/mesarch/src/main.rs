@@ -9,6 +9,7 @@ mod cluster;
 mod commands;
 mod exit_status;
 mod help;
+mod hints;
 #[cfg(test)]
 mod reference;
 mod security_flags;

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use crate::admin_request::{Output, Target};
 use crate::commands::get::masters;
+use crate::exit_status::without_status_hint;
 use crate::format::{amount, count, printable};
 use crate::model::{acl_note, staleness};
 use crate::process::{command_runtime, print};
@@ -65,7 +66,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Ok((text, status.summary.source))
     };
     command_runtime()?
-        .block_on(async { if arguments.watch { watch(page).await } else { print(&page(None).await?.0) } })?;
+        .block_on(async { if arguments.watch { watch(page).await } else { print(&page(None).await?.0) } })
+        .map_err(without_status_hint)?;
     Ok(ExitCode::SUCCESS)
 }
 

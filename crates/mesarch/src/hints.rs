@@ -1,0 +1,37 @@
+//! Hints for usage errors that come from the habits of Docker and kubectl.
+
+use clap::error::{ContextKind, ContextValue};
+
+/// Returns the hint for an error in a command line whose first word is `command`.
+pub(crate) fn find(command: &str, error: &clap::Error) -> Option<&'static str> {
+    let kinds = [ContextKind::InvalidSubcommand, ContextKind::InvalidValue, ContextKind::InvalidArg];
+    kinds.into_iter().find_map(|kind| match error.get(kind)? {
+        ContextValue::String(word) => hint(command, word),
+        ContextValue::Strings(missing) => hint(command, missing.first()?),
+        _ => None,
+    })
+}
+
+/// `word` is the rejected word, or the placeholder of a missing argument.
+fn hint(command: &str, word: &str) -> Option<&'static str> {
+    Some(match (command, word) {
+        ("deploy" | "apply" | "up", _) => "use `mesarch stack deploy FILE`",
+        ("down", _) => "use `mesarch stack rm STACK`",
+        ("ps" | "top", _) | ("get", "pods" | "containers") => "use `mesarch get tasks`",
+        ("version", _) => "use `mesarch --version`",
+        ("get", "node" | "nodes") => "use `mesarch get agents`",
+        ("get", "service" | "services" | "jobs" | "deployments")
+        | ("service" | "job", "ls" | "list" | "ps") => {
+            "`mesarch stack list` lists the stacks, and `mesarch stack status STACK` shows the services of one"
+        }
+        ("describe", "stack" | "service" | "job") | ("stack", "ps" | "services") => {
+            "use `mesarch stack status STACK`"
+        }
+        ("stack", "-c" | "--compose-file") => "use `mesarch stack deploy FILE --name STACK`",
+        ("stack", "<FILE>") => "name the file, such as compose.yaml",
+        ("scale", _) | ("service", "<REPLICAS>") => "use `mesarch service scale STACK/SERVICE NUMBER`",
+        ("run", "--rm") => "the agent removes ended containers by itself, so leave it out",
+        ("run", "-m") => "use --mem",
+        _ => return None,
+    })
+}
