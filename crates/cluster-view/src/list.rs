@@ -10,8 +10,8 @@ use mesarch_proto::cluster::{Kind, ListRequest, Objects, task};
 use strum::VariantArray;
 
 use crate::{
-    AgentState, FrameworkState, Health, QueryError, StackState, TaskRow, View, format::shortened,
-    messages::task_state,
+    AgentState, FrameworkRow, FrameworkState, Health, QueryError, StackState, TaskRow, View,
+    format::shortened, messages::task_state,
 };
 
 /// Number of objects on a page, unless the request has another one.
@@ -94,6 +94,11 @@ fn page<'a, T>(
 }
 
 impl View {
+    /// Returns false for a removed framework, and for the framework of a detached run that has ended.
+    pub(crate) fn is_current(&self, row: &FrameworkRow) -> bool {
+        row.is_present() && !self.state.stack_of(&row.framework.id).is_some_and(|stack| stack.is_ended_run())
+    }
+
     /// Returns one page of the objects of a kind.
     pub fn list(&self, request: &ListRequest, health: &Health) -> Result<Objects, QueryError> {
         check(request)?;
@@ -128,9 +133,7 @@ impl View {
                 let rows = self.frameworks.iter().filter(|row| {
                     let id = row.framework.id.as_str();
                     let is_listed = if states.is_empty() {
-                        let is_ended_run =
-                            self.state.stack_of(&row.framework.id).is_some_and(|stack| stack.is_ended_run());
-                        request.all || (row.is_present() && !is_ended_run)
+                        request.all || self.is_current(row)
                     } else {
                         states.contains(&row.state)
                     };

@@ -39,7 +39,7 @@ pub enum QueryError {
 fn advice(kind: Kind, similar: Option<&str>) -> String {
     match similar {
         Some(name) => format!("did you mean {name:?}?"),
-        None => format!("`mesarch get {kind}s --all` lists those that the ACLs let you see"),
+        None => format!("`mesarch get {kind}s --all` lists those that you may see"),
     }
 }
 
@@ -133,10 +133,19 @@ impl View {
         first_matches(&self.frameworks, &[&|row| is_named(row) && row.is_present(), &is_named])
     }
 
-    /// Finds a framework by its id, short id or name. A name means an ended framework only if no other one has it.
+    /// Finds a framework by its id, short id or name. A name means an ended framework only if no other one has it,
+    /// and of several ended ones of the same principal the last.
     pub fn find_framework(&self, name: &str) -> Result<&FrameworkRow, QueryError> {
+        let mut found = self.frameworks_named(name);
+        if let Some(last) = found.iter().copied().max_by_key(|row| row.since)
+            && found
+                .iter()
+                .all(|row| !row.is_present() && row.framework.spec.principal == last.framework.spec.principal)
+        {
+            found = vec![last];
+        }
         let label = |row: &FrameworkRow| format!("{} ({})", self.short(&row.framework.id), row.state);
-        self.only(Kind::Framework, name, &self.frameworks_named(name), label)
+        self.only(Kind::Framework, name, &found, label)
     }
 
     /// Returns the tasks with this id or name, or else with this prefix of their id. Oldest first. An id hides equal names only
@@ -166,10 +175,36 @@ impl View {
         Ok(found)
     }
 
+    /// Returns the name of the task that the pages of a stack call `SERVICE.SLOT`.
+    fn instance_name(&self, short: &str) -> Result<Option<&str>, QueryError> {
+        let is_instance = |row: &&TaskRow| {
+            let stack = row.name().strip_suffix(short).and_then(|rest| rest.strip_suffix('_'));
+            stack.is_some_and(|stack| {
+                *self.frameworks[row.framework].framework.spec.name == *stack
+                    && self.find_stack(stack).is_ok()
+            })
+        };
+        let names: BTreeSet<&str> = self.tasks.iter().filter(is_instance).map(TaskRow::name).collect();
+        if names.len() > 1 {
+            return Err(QueryError::Ambiguous(format!(
+                "several stacks have an instance {:?}; use one of {}",
+                shortened(short),
+                first_few(names.iter().map(|name| shortened(name)))
+            )));
+        }
+        Ok(names.first().copied())
+    }
+
     /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be unique, and so
     /// must a text that is an id in one framework and a name in another, or an id that another principal also uses.
     fn find_task(&self, request: &NameRequest) -> Result<&TaskRow, QueryError> {
         let (name, mut found) = (&*request.name, self.tasks_named(request)?);
+        if found.is_empty()
+            && request.framework.is_none()
+            && let Some(full_name) = self.instance_name(name)?
+        {
+            return self.find_task(&NameRequest { name: full_name.to_owned(), ..request.clone() });
+        }
         let owner = |row: &TaskRow| &self.frameworks[row.framework].framework.spec.principal;
         let is_shared_id =
             found.iter().any(|row| row.id() == name) && found.iter().any(|row| owner(row) != owner(found[0]));

@@ -110,7 +110,7 @@ impl View {
             counts.iter().map(|(state, tasks)| (task_state(*state).to_string(), *tasks as u64)).collect()
         };
         let mut frameworks = BTreeMap::new();
-        for row in self.frameworks.iter().filter(|row| row.is_present()) {
+        for row in self.frameworks.iter().filter(|row| self.is_current(row)) {
             *frameworks.entry(row.state.to_string()).or_default() += 1;
         }
         let capacity = |kind: Kind| Capacity {

@@ -4,6 +4,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -58,6 +59,19 @@ impl Dev {
 
     fn reads(&self, arguments: &[&str], expect: &str) {
         assert_eq!(self.run(arguments), (0, expect.to_owned(), String::new()), "{arguments:?}");
+    }
+
+    fn succeeds(&self, arguments: &[&str]) {
+        let (status, _, err) = self.run(arguments);
+        assert_eq!(status, 0, "{arguments:?}: {err}");
+    }
+
+    fn wait_for_no_frameworks(&self) {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while self.json(&["get", "frameworks"]) != json!([]) {
+            assert!(Instant::now() < deadline, "a framework stays");
+            std::thread::sleep(Duration::from_millis(50));
+        }
     }
 
     fn changes(&self, arguments: &[&str], expect: &str) {
@@ -135,4 +149,38 @@ fn allocation_settings_change_from_the_command_line() {
 
     dev.bad(&["allocator", "explain", "--framework", "nobody"], 1, "there is no framework \"nobody\"");
     dev.bad(&["allocator", "explain", "--framework", "nobody", "-o", "json"], 1, "there is no framework");
+}
+
+#[test]
+fn commands_accept_the_names_that_stacks_print() {
+    let dev = Dev::start();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let service = "{ command: sleep 120, deploy: { update_config: { monitor: 1s } }, x-mesarch: { shutdown_delay: 0s } }";
+    std::fs::write(&file, format!("services: {{ clock: {service} }}")).unwrap();
+    let deploy = |name| dev.succeeds(&["stack", "deploy", "--name", name, file.path().to_str().unwrap()]);
+    deploy("a");
+    for name in ["a/clock", "clock", "clock.1"] {
+        dev.succeeds(&["logs", name]);
+    }
+    dev.succeeds(&["service", "logs", "a_clock"]);
+    dev.bad(&["logs", "a/watch"], 1, "there is no task");
+    deploy("b");
+    dev.bad(&["describe", "task", "clock.1"], 2, "use one of a_clock.1, b_clock.1");
+    for name in ["a", "b"] {
+        dev.succeeds(&["stack", "rm", name, "--yes"]);
+    }
+}
+
+#[test]
+fn ended_runs_are_not_counted_and_their_name_means_the_last() {
+    let dev = Dev::start();
+    for _ in 0..2 {
+        dev.succeeds(&["run", "true"]);
+        dev.wait_for_no_frameworks();
+    }
+    let last = dev.json(&["get", "frameworks", "--all"])[1]["id"].as_str().unwrap().to_owned();
+    assert!(dev.json(&["describe", "framework", "run/true"]).to_string().contains(&last));
+    dev.succeeds(&["run", "--detach", "true"]);
+    dev.wait_for_no_frameworks();
+    assert_eq!(dev.json(&["status"])["frameworks"], json!({}));
 }

@@ -7,12 +7,13 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use mesarch_client::operator::Operator;
-use mesarch_proto::cluster::{ErrorCode, Kind, NameRequest, Task, task::State};
+use mesarch_proto::cluster::{ErrorCode, Kind, NameRequest, Objects, Task, task::State};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::admin_request::Target;
 use crate::commands::completion;
+use crate::commands::stack::{lookup, service};
 use crate::duration::PastTime;
 use crate::exit_status::{causes, usage};
 use crate::format::printable;
@@ -28,6 +29,7 @@ Examples:
   mesarch logs --tail 20 --stderr build
   mesarch logs --since 10m web          also --since 2026-01-31T08:00:00Z
   mesarch logs --timestamps web
+  mesarch logs shop/web                 all instances of a service, as `mesarch service logs`
 
 The task's standard output goes to the standard output, and its standard error to the standard error.
 A name means all live tasks that have it, or else the newest one, and the other tasks of their `mesarch run`. With several
@@ -59,8 +61,8 @@ pub struct Arguments {
 }
 
 /// Flags that select a part of the output.
-#[derive(clap::Args, Default)]
-pub(super) struct Selection {
+#[derive(clap::Args, Clone, Default)]
+pub(crate) struct Selection {
     /// Print only the last N lines of each stream
     #[arg(long, short = 'n', value_name = "N")]
     pub(super) tail: Option<u64>,
@@ -127,7 +129,13 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn copy(arguments: &Arguments) -> Result<ExitCode> {
     let operator = arguments.target.viewer()?;
-    let tasks = select(&operator, arguments).await?;
+    let (name, framework) = (&arguments.task, arguments.framework.as_deref());
+    let found = operator.resolve(&named(Kind::Task, name, framework)).await?;
+    if found.tasks.is_empty() && framework.is_none() && lookup::service(&operator, name).await.is_ok() {
+        service::logs(&arguments.target, name, arguments.follow, arguments.selection.clone()).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let tasks = select(&operator, arguments, found).await?;
     if let [task] = &tasks[..] {
         if task.id != arguments.task && has_ended(task) {
             eprint(&format!("task {} on {}: {}", task.short_id, task.host, task.state()));
@@ -151,9 +159,8 @@ async fn copy(arguments: &Arguments) -> Result<ExitCode> {
 }
 
 /// Returns the tasks that the argument means, oldest first.
-async fn select(operator: &Operator, arguments: &Arguments) -> Result<Vec<Task>> {
+async fn select(operator: &Operator, arguments: &Arguments, found: Objects) -> Result<Vec<Task>> {
     let (name, framework) = (&arguments.task, arguments.framework.as_deref());
-    let found = operator.resolve(&named(Kind::Task, name, framework)).await?;
     let is_name = found.tasks.iter().all(|task| task.name == *name && task.id != *name);
     let mut tasks = if is_name { current(operator, found.tasks).await } else { Vec::new() };
     if tasks.len() < 2 {

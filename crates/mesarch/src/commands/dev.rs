@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use mesarch_client::master_discovery::{DEV_FILE, runtime_dir};
 use mesarch_client::readiness::active_agents;
+use mesarch_proto::cluster::{Agent, Kind, ListRequest};
 use serde_json::Value;
 use tokio::time::interval;
 
@@ -87,6 +88,11 @@ async fn serve(arguments: Arguments) -> Result<ExitCode> {
 /// Prints when the cluster is ready, and then reports its events until an error occurs.
 async fn run_until_failure(cluster: &mut Cluster) -> Result<()> {
     let ready = cluster.ready().await?;
+    // The cluster works without the warning, so an error is ignored.
+    let request = ListRequest { kind: Kind::Agent.into(), ..ListRequest::default() };
+    if let Ok(listed) = cluster.operator().list_all(&request).await {
+        limits_warning(&listed.agents).into_iter().for_each(eprint);
+    }
     let _listed = Listed::new(&runtime_dir(), &ready)?;
     print(&format!("{}\n", serde_json::to_string(&ready)?))?;
     eprint(&match &ready.config {
@@ -98,6 +104,11 @@ async fn run_until_failure(cluster: &mut Cluster) -> Result<()> {
         ),
     });
     watch(cluster, &ready).await
+}
+
+fn limits_warning(agents: &[Agent]) -> Option<&'static str> {
+    let lacks_limits = agents.iter().any(|agent| agent.is_connected && !agent.has_limits);
+    lacks_limits.then_some("tasks have no CPU or memory limits, because these need root and cgroups")
 }
 
 /// Reports events of the cluster until an error occurs.
@@ -178,6 +189,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_agent_without_limits_causes_a_warning() {
+        let warns = |has_limits| {
+            limits_warning(&[Agent { is_connected: true, has_limits, ..Agent::default() }]).is_some()
+        };
+        assert_eq!([false, true].map(warns), [true, false]);
+    }
 
     #[test]
     fn a_restarted_cluster_replaces_its_leftover_entry() {

@@ -48,6 +48,13 @@ pub(super) fn exit_status(status: &TaskStatus, program: Option<&str>, interrupte
     }
 }
 
+/// Returns a hint if the agent lacks a program whose name may be that of an image, as in `docker run ubuntu`.
+pub(super) fn image_hint(status: &TaskStatus, program: &str) -> Option<String> {
+    let is_missing = start_status(status.message(), program) == Some(STATUS_NOT_FOUND);
+    (is_missing && !program.starts_with(['/', '.']))
+        .then(|| format!("if {program} is an image, use `mesarch run --docker {program}`"))
+}
+
 /// Parses the exit status or signal from the message of the command executor. The Mesos API has no separate field for
 /// it.
 fn own_status(message: &str) -> Option<u8> {
@@ -75,6 +82,16 @@ pub(super) fn start_status(message: &str, program: &str) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_missing_program_without_a_path_may_be_an_image() {
+        let hint = |program: &str, cause: &str| {
+            let message = Some(format!("The command cannot be started: {program}: {cause}"));
+            image_hint(&TaskStatus { message, ..TaskStatus::default() }, program)
+        };
+        assert!(hint("ubuntu", "No such file").unwrap().contains("--docker ubuntu"));
+        assert_eq!([hint("./build", "No such file"), hint("make", "Permission denied")], [None, None]);
+    }
 
     #[test]
     fn exit_status_depends_on_the_final_task_state() {

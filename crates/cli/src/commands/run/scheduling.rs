@@ -146,6 +146,12 @@ impl<'a> Run<'a> {
             bail!("the output is incomplete");
         }
         let program = self.arguments.task.command.first().map(String::as_str);
+        if let Some(program) = program.filter(|_| !self.arguments.task.has_image())
+            && let Some(hint) =
+                self.tasks.iter().find_map(|task| outcome::image_hint(task.status.as_ref()?, program))
+        {
+            eprint(&hint);
+        }
         let status = |task: &Task| match &task.status {
             Some(status) if is_terminal(status.state()) => {
                 outcome::exit_status(status, program, self.interrupted)

@@ -24,9 +24,9 @@ const IDLE_SCRIPT: &str = "exec sleep 2147483647";
 #[derive(clap::Args)]
 pub(super) struct TaskArguments {
     /// Number of CPU cores
-    #[arg(long, default_value_t = 0.1, value_name = "CORES", allow_negative_numbers = true)]
+    #[arg(long, default_value_t = 0.1, value_name = "CORES", value_parser = parse_cores, allow_negative_numbers = true)]
     cpus: f64,
-    /// Memory, such as 512M or 2G; a plain number is in MB. A command that uses more fails
+    /// Memory, such as 512M or 2G; a plain number is in MB. A command that uses more fails if its agent enforces limits, which needs root
     #[arg(long, alias = "memory", default_value = "128M", value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
     mem: Scalar,
     /// Disk space for the task's files, such as 10G. Only agents with --enforce-container-disk-quota enforce it
@@ -59,7 +59,7 @@ pub(super) struct TaskArguments {
     /// Run the command in a Docker container with this image. The agent needs a Docker Engine
     #[arg(long, value_name = "IMAGE", conflicts_with = "image")]
     docker: Option<String>,
-    /// Run the command in a container with this Docker image. The agent needs runc and skopeo, but no Docker Engine
+    /// Run the command in a container with this Docker image. The agent needs root, runc and skopeo, but no Docker Engine
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// Command and its arguments [default: with -i or -t a shell, with --docker or --image those of the image]
@@ -67,11 +67,19 @@ pub(super) struct TaskArguments {
     pub(super) command: Vec<String>,
 }
 
+fn parse_cores(text: &str) -> Result<f64, &'static str> {
+    text.parse().map_err(|_| "expected a number of cores without a unit, such as 0.5 or 2")
+}
+
 impl TaskArguments {
     /// The value of `--name`, or else the program, the image or the shell.
     pub(super) fn name(&self) -> &str {
         let names = self.name.iter().chain(self.command.first()).chain(&self.docker).chain(&self.image);
         names.map(String::as_str).next().unwrap_or("sh")
+    }
+
+    pub(super) fn has_image(&self) -> bool {
+        self.docker.is_some() || self.image.is_some()
     }
 
     pub(super) fn is_interactive(&self) -> bool {

@@ -56,15 +56,32 @@ pub(crate) fn service_of<'a>(stack: &'a Stack, name: &str) -> Result<&'a StackSe
     })
 }
 
-/// Finds `STACK/SERVICE`, or a `SERVICE` that only one stack has.
-pub(super) async fn service(operator: &Operator, name: &str) -> Result<(Stack, StackService)> {
+/// Finds `STACK/SERVICE`, `STACK_SERVICE` as in the names of tasks, or a `SERVICE` that only one stack has.
+pub(crate) async fn service(operator: &Operator, name: &str) -> Result<(Stack, StackService)> {
     let (stack, name) = match name.split_once('/') {
         Some((stack, service)) => (stack.to_owned(), service),
-        None => (only_stack_with(all_stacks(operator).await?, name)?, name),
+        None => {
+            let stacks = all_stacks(operator).await?;
+            match split_task_prefix(&stacks, name) {
+                Some(parts) => parts,
+                None => (only_stack_with(stacks, name)?, name),
+            }
+        }
     };
     let stack = model::stack(operator, &stack).await?;
     let service = service_of(&stack, name)?.clone();
     Ok((stack, service))
+}
+
+/// Splits `STACK_SERVICE`, unless a service has this whole name.
+fn split_task_prefix<'a>(stacks: &[Stack], name: &'a str) -> Option<(String, &'a str)> {
+    if stacks.iter().any(|stack| service_of(stack, name).is_ok()) {
+        return None;
+    }
+    stacks.iter().filter(|stack| !stack.is_run).find_map(|stack| {
+        let service = name.strip_prefix(&stack.name)?.strip_prefix('_')?;
+        service_of(stack, service).is_ok().then(|| (stack.name.clone(), service))
+    })
 }
 
 fn only_stack_with(mut stacks: Vec<Stack>, service: &str) -> Result<String> {
@@ -139,6 +156,8 @@ mod tests {
         assert_eq!(find("db"), "data");
         assert!(find("web").ends_with("shop/web, blog/web") && find("x").starts_with("no stack"));
         assert!(service_of(&stacks[0], "db").unwrap_err().to_string().ends_with("it has web"));
+        assert_eq!(split_task_prefix(&stacks, "blog_web"), Some(("blog".to_owned(), "web")));
+        assert_eq!(split_task_prefix(&stacks, "blog_db"), None);
     }
 
     #[test]

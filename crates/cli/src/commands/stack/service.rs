@@ -100,7 +100,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
     }
 }
 
-async fn logs(target: &Target, name: &str, follows: bool, selection: Selection) -> Result<()> {
+pub(crate) async fn logs(target: &Target, name: &str, follows: bool, selection: Selection) -> Result<()> {
     let operator = target.viewer()?;
     let (stack, service) = lookup::service(&operator, name).await?;
     let tasks = newest_tasks(&service, follows);
