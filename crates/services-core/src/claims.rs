@@ -49,7 +49,7 @@ impl<'a> Reconciler<'a, '_> {
             let stopping = reachable().max_by_key(|(_, instance)| instance.agent == *agent);
             let release = stopping.map(|member| self.release_of(member)).unwrap_or_default();
             let wanted = self.spec_in(self.wanted_revision(slot, revision));
-            let (is_at_limit, agent) = (self.is_at_limit(agent, &release), self.context.state.agent(agent));
+            let (is_at_limit, agent) = (self.is_at_limit(*id, agent), self.context.state.agent(agent));
             let usable =
                 agent.filter(|agent| !is_at_limit && self.is_usable(agent) && self.matches(agent, wanted));
             let cluster = &mut self.context.cluster;
@@ -65,11 +65,12 @@ impl<'a> Reconciler<'a, '_> {
     }
 
     /// Returns true if the other slots fill the limit of instances on an agent.
-    fn is_at_limit(&self, agent: &AgentId, release: &Release<'_>) -> bool {
+    fn is_at_limit(&self, slot: SlotId, agent: &AgentId) -> bool {
         self.spec.limit_per_agent().is_some_and(|limit| {
             let claimed = self.context.cluster.claims_per_agent(self.name);
             let count = self.per_agent.get(agent).unwrap_or(&0) + claimed.get(agent).unwrap_or(&0);
-            count >= limit + u32::from(release.agent == Some(agent))
+            let own = self.members(slot).filter(|(_, instance)| instance.agent == *agent).count();
+            count as usize >= limit as usize + own
         })
     }
 

@@ -187,6 +187,17 @@ fn rule_4_a_slot_keeps_its_quota_while_its_agent_is_drained() {
 }
 
 #[test]
+fn rule_4_a_slot_keeps_its_quota_while_its_instance_is_unreachable() {
+    let mut cluster = with_quota(2, "cpus:4");
+    let db = pb::Service { max_replicas_per_node: 1, ..service("db", "v1", 2) };
+    cluster.deploy(&[in_rack("2", service("app", "v1", 2)), db]).run(60);
+    cluster.change(StackChange::Scale("app".into(), 4)).run(60);
+    cluster.lose(&cluster.agents[0].clone());
+    cluster.run(600);
+    assert_eq!(cluster.waits("app"), [WaitReason::QuotaKept; 2]);
+}
+
+#[test]
 fn a_slot_that_exceeds_the_whole_quota_keeps_none() {
     let mut cluster = with_quota(2, "cpus:4");
     cluster
