@@ -42,9 +42,11 @@ impl Dev {
 
     /// Runs a command against a follower. Returns its exit status, standard output and standard error.
     fn run(&self, arguments: &[&str]) -> (i32, String, String) {
+        let flags_end = arguments.iter().position(|word| *word == "--").unwrap_or(arguments.len());
         let output = Command::new(env!("CARGO_BIN_EXE_mesarch"))
-            .args(arguments)
+            .args(&arguments[..flags_end])
             .args(["--master", self.follower()])
+            .args(&arguments[flags_end..])
             .output()
             .unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -175,12 +177,12 @@ fn commands_accept_the_names_that_stacks_print() {
 fn ended_runs_are_not_counted_and_their_name_means_the_last() {
     let dev = Dev::start();
     for _ in 0..2 {
-        dev.succeeds(&["run", "true"]);
+        dev.succeeds(&["run", "--", "true"]);
         dev.wait_for_no_frameworks();
     }
     let last = dev.json(&["get", "frameworks", "--all"])[1]["id"].as_str().unwrap().to_owned();
     assert!(dev.json(&["describe", "framework", "run/true"]).to_string().contains(&last));
-    dev.succeeds(&["run", "--detach", "true"]);
+    dev.succeeds(&["run", "--detach", "--", "true"]);
     dev.wait_for_no_frameworks();
     assert_eq!(dev.json(&["status"])["frameworks"], json!({}));
 }
