@@ -4,7 +4,7 @@
 //! one. The received version is never older than the stored one, because links keep the order and the fence excludes
 //! former leaders. A cluster that was restored from a backup adopts the stored version before it changes anything.
 //!
-//! What an agent reports about its resources is never changed. Reservations and volumes are stored beside it, before the agent
+//! The resources that an agent reports are never changed. Reservations and volumes are stored beside it, before the agent
 //! answers and before any launch that uses them.
 
 use std::collections::BTreeSet;

@@ -5,7 +5,7 @@
 //! [`open_work`](crate::open_work) lists the effect again for the next leader. The few effects that may be lost say so
 //! in their documentation.
 //!
-//! What a client was promised and could miss stays in the state until it is *delivered*: its connection has taken the event
+//! A promised event that a client could miss stays in the state until it is *delivered*: its connection has taken the event
 //! out of its queue and asked for the next one, and this is committed. Until then, RESCIND, FAILURE and updates without uuid are
 //! sent again on the next stream, so they may arrive twice after a failover. Data in the buffers of a broken connection is lost.
 //! Updates with a uuid are repeated until they are acknowledged; for the others, the scheduler has to reconcile.
