@@ -5,7 +5,8 @@
 //! votes and the log of such a node are lost, so counting it as the same voter could lose acknowledged data.
 //!
 //! Only members may send requests. A node that has missed changes of the membership does not know all members. Every node
-//! therefore also admits senders that name its disk id. Disk ids are random, and a new member receives them before it is added.
+//! therefore also admits senders that name its disk id, or the one that it has stored for them. Disk ids are random, and a new
+//! member receives them before it is added. It can therefore vote before it has received the entries that add the candidates.
 //! A node without a membership admits every sender, and reveals its disk id in the reply.
 
 use std::collections::{BTreeMap, HashMap};
@@ -89,7 +90,7 @@ impl PeerHeader {
     }
 
     fn check_member(&self, own: &Identity, members: &[u64]) -> Result<(), Refusal> {
-        let knows_disk = self.to_disk == Some(own.disk);
+        let knows_disk = self.to_disk == Some(own.disk) || own.peers.get(&self.from) == Some(&self.disk);
         let is_member = members.is_empty() || members.contains(&self.from) || knows_disk;
         // No disk id is stored for this node itself, so a stranger could use its node id with any disk.
         if is_member && self.from != self.to { Ok(()) } else { Err(Refusal::NotMember { node: self.from }) }
@@ -425,6 +426,22 @@ mod tests {
         ] {
             assert_eq!(receiver.verifier.admit(&header, members).await.is_ok(), is_admitted);
         }
+    }
+
+    /// The leader may promote the new node and crash. The others then need its vote, and have never heard from it.
+    #[tokio::test]
+    async fn a_new_node_with_an_old_membership_admits_the_members_that_the_leader_has_named() {
+        let (leader, follower, new, stranger) = (bootstrapped(1), node(2), node(3), node(2));
+        for (to, at) in [(2, &follower), (3, &new), (2, &stranger)] {
+            send(&leader, to, at).await.unwrap();
+        }
+        send(&follower, 1, &leader).await.unwrap();
+        new.verifier.learn_disks(leader.verifier.disks()).await.unwrap();
+        let admit = async |from: &Node| {
+            new.verifier.admit(from.verifier.request(3, ()).unwrap().metadata(), vec![1]).await
+        };
+        assert_eq!(admit(&follower).await.unwrap(), 2);
+        assert!(admit(&stranger).await.unwrap_err().message().contains("is not a member"));
     }
 
     #[test]
