@@ -10,7 +10,7 @@
 
 use mesarch_state::{
     command::ServiceAction,
-    model::stack::{ServiceSpec, Slot, SlotId, WaitReason},
+    model::stack::{Instance, ServiceSpec, Slot, SlotId, WaitReason},
 };
 use mesarch_types::AgentId;
 
@@ -40,15 +40,17 @@ impl<'a> Reconciler<'a, '_> {
         let Some(revision) = self.service.revision.filter(|_| self.spec.job.is_none()) else { return };
         for (id, slot) in self.service.slots.iter().filter(|(_, slot)| !slot.is_complete) {
             let reachable = || self.members(*id).filter(|(_, instance)| instance.is_reachable);
-            let Some(agent) = &slot.claim else { continue };
+            let Some(claimed) = &slot.claim else { continue };
             if lacks_room != matches!(slot.wait, Some((Resources | Ports | Quota, _)))
                 || reachable().any(|(_, instance)| instance.retirement.is_none())
             {
                 continue;
             }
+            let wanted = self.spec_in(self.wanted_revision(slot, revision));
+            // The claim follows a volume that has moved.
+            let agent = self.pins(wanted).next().unwrap_or(claimed);
             let stopping = reachable().max_by_key(|(_, instance)| instance.agent == *agent);
             let release = stopping.map(|member| self.release_of(member)).unwrap_or_default();
-            let wanted = self.spec_in(self.wanted_revision(slot, revision));
             let (is_at_limit, agent) = (self.is_at_limit(*id, agent), self.context.state.agent(agent));
             let usable =
                 agent.filter(|agent| !is_at_limit && self.is_usable(agent) && self.matches(agent, wanted));
@@ -97,13 +99,19 @@ impl<'a> Reconciler<'a, '_> {
             Some(Err(reason)) => {
                 self.spare_room(slot, wanted, &release, false).map_err(|other| other.max(reason))
             }
-            // Its volume has moved, and it must not write to the old copy any longer.
-            None if wanted.is_bound_to_agent() => {
+            None if wanted.is_bound_to_agent() && self.must_leave(old.1) => {
                 return self.context.cluster.check_size(&agents, template).map(|()| None);
             }
             None => self.spare_room(slot, wanted, &release, false),
         };
         room.map(Some)
+    }
+
+    /// Returns true if an instance cannot wait for the room of its successor. If its volume has moved, it must not write to the old
+    /// copy any longer. That may also be true of an instance whose definition is lost.
+    fn must_leave(&self, instance: &Instance) -> bool {
+        let spec = instance.revision.and_then(|revision| self.context.stack.spec(self.name, revision));
+        spec.is_none_or(|spec| spec.is_global || self.pins(spec).any(|pin| *pin != instance.agent))
     }
 
     pub(crate) fn release_of(&self, (id, instance): Member<'a>) -> Release<'a> {

@@ -275,3 +275,40 @@ fn the_plan_warns_if_another_stack_waits_for_what_an_instance_releases() {
         assert_eq!(waits_for, warning, "{limit}, {cpus}");
     }
 }
+
+#[test]
+fn rule_4_the_claim_follows_a_volume_to_its_new_agent() {
+    let services = |rack| {
+        [with_volume(stopping_first("db", 1, 3.0, 0)), in_rack(rack, stopping_first("web", 1, 3.0, 0))]
+    };
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&services("2")).run(60);
+    cluster.change(StackChange::AssignVolume("data".into(), cluster.agents[1].clone())).run(60);
+    cluster.deploy(&services("1")).run(60);
+    assert_eq!([cluster.task("web").agent, cluster.task("db").agent], cluster.agents[..]);
+}
+
+#[test]
+fn rule_4_a_job_leaves_the_room_on_the_new_agent_of_a_volume_free() {
+    let report = pb::Service {
+        job: Some(pb::Job { schedule: "@yearly".into(), ..Default::default() }),
+        update: None,
+        shutdown_delay_ms: None,
+        ..stopping_first("report", 1, 3.0, 0)
+    };
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[with_volume(stopping_first("db", 1, 3.0, 8000)), report]).run(60);
+    cluster.add_agent();
+    cluster.change(StackChange::AssignVolume("data".into(), cluster.agents[1].clone())).run(1);
+    cluster.change(StackChange::RunJob("report".into())).run(60);
+    assert_eq!([cluster.task("report").agent, cluster.task("db").agent], cluster.agents[..]);
+}
+
+#[test]
+fn rule_4_a_new_volume_stops_no_instance_whose_successor_has_no_room() {
+    let (db, web) = (with_volume(stopping_first("db", 1, 3.0, 0)), stopping_first("web", 1, 3.0, 0));
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[db.clone(), web.clone()]).run(60);
+    cluster.deploy(&[db, with_volume(web)]);
+    assert_eq!(least_instances(&mut cluster), 2);
+}
