@@ -21,6 +21,7 @@ mod handover;
 mod levels;
 mod lost_agents;
 mod monitoring;
+mod native_schedulers;
 mod networks;
 mod operations;
 mod protocol;

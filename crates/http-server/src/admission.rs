@@ -26,6 +26,9 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of principals whose usage is known. It is above the number of users and agents, but removed ones count too.
 const PRINCIPALS_MAX: usize = 100_000;
 
+/// Pause before a message is checked again against the limits of its principal.
+const MESSAGE_RETRY_PAUSE: Duration = Duration::from_millis(20);
+
 /// The authentication that an endpoint needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndpointAccess {
@@ -35,6 +38,9 @@ pub enum EndpointAccess {
     Realm(&'static str),
     /// Same as [`Realm`](Self::Realm), but only administrators may send bodies that are not small.
     Administration(&'static str),
+    /// A message whose sender reads no response. Its credential is [proved on the connection](ConnectionService::proved_credential).
+    /// If security is required, a message without one is treated as [`Open`](Self::Open). At a limit of its principal, it waits.
+    Message,
 }
 
 /// The security settings of a port, and the usage of each principal.
@@ -179,7 +185,7 @@ impl Admission {
                     None => Ok(unlimited(Caller::unknown())),
                 };
             }
-            EndpointAccess::Open => {
+            EndpointAccess::Open | EndpointAccess::Message => {
                 let bodies = service.bodies().only_small();
                 return Ok(Admitted { bodies, is_stranger: true, ..unlimited(Caller::unknown()) });
             }
@@ -187,9 +193,7 @@ impl Admission {
         };
         // Executors run on the agent's own machine and have no CA.
         let is_executor = || authorization.is_some() && service.is_member(client, authorization);
-        if self.mode == SecurityMode::Required
-            && !(client.peer.is_encrypted || self.options.plain_http || is_executor())
-        {
+        if !(self.options.accepts_credential_of(client, self.mode) || is_executor()) {
             return Err(Rejection::NoTls);
         }
         let caller = service.authenticate(client, authorization).await;
@@ -209,6 +213,23 @@ impl Admission {
             admitted.bodies = admitted.bodies.only_small();
         }
         Ok(admitted)
+    }
+
+    /// Admits a request for [`EndpointAccess::Message`].
+    pub(crate) async fn admit_message(
+        &self,
+        service: &impl ConnectionService,
+        client: &Client,
+        credential: Option<HeaderValue>,
+    ) -> Result<Admitted, Rejection> {
+        let is_stranger = credential.is_none() && self.mode == SecurityMode::Required;
+        let access = if is_stranger { EndpointAccess::Open } else { EndpointAccess::Realm("libprocess") };
+        loop {
+            match self.admit(service, access, client, credential.as_ref()).await {
+                Err(Rejection::Limit(..)) => tokio::time::sleep(MESSAGE_RETRY_PAUSE).await,
+                admitted => return admitted,
+            }
+        }
     }
 
     /// Admits a request within the limits of its principal.

@@ -102,7 +102,7 @@ async fn admit(case: Case) -> Result<Admitted, Rejection> {
     let options = PortOptions { plain_http: case.plain_http, ..PortOptions::default() };
     let admission = Admission::new(case.mode, None, &options).expect("there is no certificate to read");
     let bodies = BodyReader::new(BodyLimits { small_bytes: LARGE_BYTES / 2, ..BodyLimits::of(LARGE_BYTES) });
-    let mut client = Client { address: [127, 0, 0, 1].into(), peer: Peer::default() };
+    let mut client = Client::new([127, 0, 0, 1].into(), Peer::default());
     client.peer.is_encrypted = case.is_encrypted;
     let (service, header) =
         (Service { bodies, admits_all: case.admits_all }, case.credential.map(HeaderValue::from_static));

@@ -1,13 +1,14 @@
 //! The authenticated sender of a request.
 
 use std::{
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, LazyLock},
     time::Duration,
 };
 
 use mesarch_security::Peer;
 use mesarch_types::{ContainerId, acl::Permissions};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// The other side of a connection.
@@ -17,6 +18,17 @@ pub struct Client {
     pub address: IpAddr,
     /// The client's TLS key and certificates, if it has sent any.
     pub peer: Peer,
+    /// The address at which the server has accepted the connection; `None` if the client is only named by another server.
+    pub local: Option<SocketAddr>,
+    /// Values that handlers keep for the connection. They are dropped with the last clone of this client.
+    pub extensions: Arc<Mutex<http::Extensions>>,
+}
+
+impl Client {
+    /// Creates a client without a connection to this server.
+    pub fn new(address: IpAddr, peer: Peer) -> Self {
+        Self { address, peer, local: None, extensions: Arc::default() }
+    }
 }
 
 /// The sender of a request, and what it may do.

@@ -3,10 +3,10 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use clap::Parser;
-use mesarch_security::HttpsCertificate;
+use mesarch_security::{HttpsCertificate, SecurityMode};
 use mesarch_types::{duration::parse_ms, size::parse_bytes};
 
-use crate::{BodyLimits, CrossOriginPolicy, Limits};
+use crate::{BodyLimits, Client, CrossOriginPolicy, Limits};
 
 /// Settings of the server, and their flags. Times are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
@@ -80,6 +80,11 @@ impl Default for PortOptions {
 }
 
 impl PortOptions {
+    /// Returns true if the client may send a credential: its connection is encrypted, or the operator does not require that.
+    pub fn accepts_credential_of(&self, client: &Client, mode: SecurityMode) -> bool {
+        mode != SecurityMode::Required || client.peer.is_encrypted || self.plain_http
+    }
+
     /// Checks all settings.
     ///
     /// # Errors

@@ -104,7 +104,7 @@ mod tests {
             let request =
                 header.into_iter().fold(request, |request, level| request.header(CONSISTENCY, level));
             let request = request.body(()).unwrap();
-            let client = Arc::new(Client { address: [127, 0, 0, 1].into(), peer: Default::default() });
+            let client = Arc::new(Client::new([127, 0, 0, 1].into(), Default::default()));
             let (id, bodies) = (RequestId::of(request.headers()), BodyReader::new(crate::BodyLimits::of(1)));
             RequestContext::of(&request, id, client, Caller::unrestricted(), bodies).unwrap().consistency
         };

@@ -132,6 +132,11 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
         None
     }
 
+    /// Returns the credential that the sender of a [message](EndpointAccess::Message) has proved earlier on this connection.
+    fn proved_credential(&self, _client: &Client, _headers: &HeaderMap) -> Option<HeaderValue> {
+        None
+    }
+
     /// Returns the response to a request for a page that has no valid credential.
     fn sign_in_page(&self, _uri: &http::Uri) -> Option<Response<Body>> {
         None
@@ -317,7 +322,7 @@ async fn connection<S: ConnectionService>(
     if let Err(error) = prepare(&stream) {
         tracing::debug!(%error, "failed to set the socket options of a connection");
     }
-    let limits = &port.limits;
+    let (limits, local) = (&port.limits, stream.local_addr().ok());
     let first_wait = if reserved { limits.reserve_first_wait } else { limits.first_wait };
     let timeouts = ConnectionTimeouts::new(first_wait, limits.idle_wait);
     let mut must_close = std::pin::pin!(async {
@@ -338,7 +343,7 @@ async fn connection<S: ConnectionService>(
     };
     match accepted {
         Ok((stream, peer)) => {
-            let client = Arc::new(Client { address, peer });
+            let client = Arc::new(Client { local, ..Client::new(address, peer) });
             let revoked = member_revoked(service.clone(), &client);
             let handler =
                 ConnectionHandler { service, port: port.clone(), reserved, client: client.clone(), stranger };
@@ -567,7 +572,12 @@ impl<S: ConnectionService> ConnectionHandler<S> {
             SecurityMode::Off => EndpointAccess::Open,
             SecurityMode::Optional | SecurityMode::Required => self.service.access(path),
         };
-        let admitted = self.port.admission.admit(&self.service, access, &self.client, authorization).await;
+        let admitted = if access == EndpointAccess::Message {
+            let credential = self.service.proved_credential(&self.client, request.headers());
+            Box::pin(self.port.admission.admit_message(&self.service, &self.client, credential)).await
+        } else {
+            self.port.admission.admit(&self.service, access, &self.client, authorization).await
+        };
         let Admitted { caller, bodies, mut permit, is_stranger, owner } = match admitted {
             Ok(admitted) => admitted,
             Err(rejection) => {

@@ -148,6 +148,13 @@ pub struct Options {
     /// Highest feature level that the cluster may reach; a lower level keeps a downgrade to an older version possible
     #[arg(long, default_value_t = FEATURE_LEVEL_MAX, value_name = "N", help_heading = "Advanced")]
     pub feature_level_max: u32,
+    /// Accept schedulers that use Mesos' native driver, such as Spark and Marathon. They find the leader with --zookeeper-listen
+    #[arg(long, help_heading = "Native frameworks")]
+    pub native_schedulers: bool,
+    /// Networks in which a native driver may listen although it connects from another address, separated by commas. Any client can
+    /// make this master send requests to them
+    #[arg(long, value_delimiter = ',', value_name = "IP/PREFIX", help_heading = "Native frameworks")]
+    pub native_scheduler_networks: Vec<ipnet::IpNet>,
     /// Limits of the client port.
     #[command(flatten)]
     pub port: PortOptions,

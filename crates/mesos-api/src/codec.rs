@@ -45,8 +45,7 @@ pub fn decode<T: ApiMessage>(content_type: ContentType, bytes: &[u8]) -> Result<
     let bytes_max = match T::ROOT {
         "call" => {
             let is_of_scheduler = TypeId::of::<T>() == TypeId::of::<scheduler::Call>();
-            let max = if is_of_scheduler { SCHEDULER_MEMORY_MAX } else { MEMORY_MAX };
-            bytes.len().max(1024).saturating_mul(MEMORY_PER_BYTE).min(max)
+            call_memory_max(bytes, if is_of_scheduler { SCHEDULER_MEMORY_MAX } else { MEMORY_MAX })
         }
         "task_info" | "executor_info" | "agent_info" | "operation" => MEMORY_MAX,
         "task_status" | "operation_status" => STATUS_MEMORY_MAX,
@@ -54,11 +53,22 @@ pub fn decode<T: ApiMessage>(content_type: ContentType, bytes: &[u8]) -> Result<
     };
     mesarch_proto::budget::within(bytes_max, || match content_type {
         ContentType::Json => json::decode(bytes),
-        ContentType::Protobuf => {
-            required::check::<T>(bytes)?;
-            T::decode(bytes).map_err(|error| DecodeError::Protobuf(error.to_string()))
-        }
+        ContentType::Protobuf => decode_protobuf(bytes),
     })
+}
+
+/// Decodes a message of a native driver, with the memory limit of a scheduler's call.
+pub fn decode_call<T: prost::Message + Default + Required>(bytes: &[u8]) -> Result<T, DecodeError> {
+    mesarch_proto::budget::within(call_memory_max(bytes, SCHEDULER_MEMORY_MAX), || decode_protobuf(bytes))
+}
+
+fn call_memory_max(bytes: &[u8], max: usize) -> usize {
+    bytes.len().max(1024).saturating_mul(MEMORY_PER_BYTE).min(max)
+}
+
+fn decode_protobuf<T: prost::Message + Default + Required>(bytes: &[u8]) -> Result<T, DecodeError> {
+    required::check::<T>(bytes)?;
+    T::decode(bytes).map_err(|error| DecodeError::Protobuf(error.to_string()))
 }
 
 /// Encodes a message. JSON is written as a single line of ASCII characters.

@@ -1,7 +1,7 @@
 //! Compiles all `.proto` files in the folder `proto/`, without `protoc`.
 //!
-//! For the messages of `mesos.v1*`, the build script also generates the JSON mapping (`json.rs`, `shapes.rs`) and the
-//! tables of required fields (`required.rs`).
+//! For the messages of `mesos.v1*`, the build script also generates the JSON mapping (`json.rs`, `shapes.rs`). For all
+//! messages of `mesos`, it generates the tables of required fields (`required.rs`).
 
 #![expect(clippy::print_stdout, reason = "this is how a build script talks to cargo")]
 
@@ -30,7 +30,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let schema = schema::Schema::of(&descriptors, "mesos.v1");
     fs::write(out.join("mesos_json.rs"), json::generate(&schema))?;
     fs::write(out.join("mesos_shapes.rs"), shapes::generate(&schema))?;
-    fs::write(out.join("mesos_required.rs"), required::generate(&schema))?;
+    fs::write(out.join("mesos_required.rs"), required::generate(&schema::Schema::of(&descriptors, "mesos")))?;
     fs::write(out.join("exports.rs"), exports(&descriptors))?;
     generate_messages(descriptors)?;
     Ok(())

@@ -1,6 +1,7 @@
 //! Rust types generated from the `.proto` files in the folder `proto/`, with the JSON mapping of Mesos.
 //!
 //! - `mesos::v1`: all messages of the Mesos v1 API for schedulers, executors, operators and resource providers
+//! - `mesos::internal`: the messages of Mesos' native drivers
 //! - `raft`, `link` and others: our own packages `mesarch.*`, with gRPC clients and servers
 //! - [`json`]: the JSON mapping for `mesos::v1`
 //! - [`fields`]: single fields of encoded messages

@@ -43,7 +43,7 @@ enum Check {
     MapValue(&'static Table, fn() -> Vec<u8>),
 }
 
-/// A message type with a table of its required fields. Implemented for all messages of `mesos.v1`.
+/// A message type with a table of its required fields. Implemented for all messages of `mesos`.
 pub trait Required {
     /// Returns the table of the message type.
     fn table() -> &'static Table;

@@ -21,7 +21,7 @@ use tokio::{
     io::{AsyncBufReadExt, BufReader},
     sync::watch,
 };
-use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
 use crate::{
     CertificateError, Certificates, FileError, Fingerprint, HttpsCertificate, Io, MachineRole, Stream, Trust,
@@ -29,7 +29,7 @@ use crate::{
     files::{read_optional, write_private},
     https_certificate::has_name,
     key::{PublicKey, certificates, generate_key},
-    verifier::{AnyClient, FixedTime, provider},
+    verifier::{AnyClient, FixedTime, driver_client_config, provider},
 };
 
 const KEY_FILE: &str = "key.pem";
@@ -272,6 +272,16 @@ impl Identity {
             Some(trust) => Some(trust.client_config(Some(configs.own.clone()))),
             None => configs.trust.as_ref().map(|(_, config)| config.clone()),
         }
+    }
+
+    /// Begins TLS on a connection to the native driver of a scheduler at `address`. The driver proves no identity. The caller must
+    /// set a deadline.
+    ///
+    /// # Errors
+    /// Fails if the connection breaks or the handshake fails.
+    pub async fn connect_to_driver(&self, stream: impl Io + 'static, address: IpAddr) -> io::Result<Stream> {
+        let config = driver_client_config(self.0.configs.load().own.clone());
+        Ok(Box::new(TlsConnector::from(config).connect(address.into(), stream).await?))
     }
 
     /// Waits for the first bytes of an accepted connection, and performs the TLS handshake if the client begins one. The

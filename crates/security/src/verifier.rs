@@ -178,6 +178,39 @@ impl ServerCertVerifier for Trust {
     signature_methods!();
 }
 
+/// Returns the settings of a client for the native driver of a scheduler, which proves the key `own`.
+///
+/// Drivers of Mesos 1.11 can be limited to TLS 1.2. Their certificates are not verified, because no CA of the cluster has issued them.
+pub(crate) fn driver_client_config(own: Arc<CertifiedKey>) -> Arc<ClientConfig> {
+    let mut config = ClientConfig::builder_with_details(provider(), Arc::new(FixedTime))
+        .with_safe_default_protocol_versions()
+        .expect("the provider has cipher suites for TLS 1.2 and 1.3")
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyServer))
+        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}
+
+/// Accepts every server, and only checks that it has the key of its certificate.
+#[derive(Debug)]
+struct AnyServer;
+
+impl ServerCertVerifier for AnyServer {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    signature_methods!();
+}
+
 /// Accepts every client, and only checks that it has the key of its certificate, if it sends one.
 ///
 /// A machine that joins has a key but no certificate of the CA yet. [`Peer`](crate::Peer) says what a client has proved.

@@ -149,9 +149,23 @@ text_id!(
     ContainerId
 );
 text_id!(
-    /// Id of a scheduler's event stream, as in the header `Mesos-Stream-Id`; 36 characters.
+    /// Id of a scheduler's event stream, as in the header `Mesos-Stream-Id`: a UUID. The stream of a native driver also
+    /// has a space and the driver's pid, so that the next leader recognizes the driver.
     StreamId
 );
+
+impl StreamId {
+    /// Creates the id for a stream of the native driver with this pid.
+    pub fn of_driver(uuid: impl fmt::Display, pid: impl fmt::Display) -> Self {
+        format!("{uuid} {pid}").into()
+    }
+
+    /// The pid of the native driver that reads the stream.
+    pub fn driver(&self) -> Option<&str> {
+        self.0.split_once(' ').map(|(_, pid)| pid)
+    }
+}
+
 text_id!(
     /// A role path such as `eng/web`; `*` is the default role.
     Role

@@ -269,7 +269,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_executor_needs_a_token_of_this_agent_and_gets_no_permissions() {
-        let client = Client { address: [127, 0, 0, 1].into(), peer: Peer::default() };
+        let client = Client::new([127, 0, 0, 1].into(), Peer::default());
         let caller = async |nonce| {
             let header = format!("Bearer {}", tokens(nonce).issue(&"c1".into()));
             authenticator(SecurityMode::Required).authenticate(&client, Some(header.as_bytes())).await
@@ -292,7 +292,7 @@ mod tests {
 
     #[tokio::test]
     async fn strangers_are_refused_unless_security_is_optional() {
-        let client = Client { address: [127, 0, 0, 1].into(), peer: Peer::default() };
+        let client = Client::new([127, 0, 0, 1].into(), Peer::default());
         for (mode, is_served) in [(SecurityMode::Required, false), (SecurityMode::Optional, true)] {
             let authenticator = authenticator(mode);
             for header in [None, Some(&b"Bearer unknown"[..])] {

@@ -39,12 +39,9 @@ fn ids_and_host_names_of_agents_cannot_contain_paths_or_lines() {
         let (agent, version) = (agent.into(), version.into());
         let process = Some(link::Process { id: vec![2; 16].into(), ..Default::default() });
         let attach = link::Attach { agent, version, info, nonce, digest, process, ..Default::default() };
-        hello(
-            link::from_agent::Kind::Attach(attach),
-            &Client { address: [127, 0, 0, 1].into(), peer: Default::default() },
-        )
-        .map(drop)
-        .map_err(|error| error.to_string())
+        hello(link::from_agent::Kind::Attach(attach), &Client::new([127, 0, 0, 1].into(), Default::default()))
+            .map(drop)
+            .map_err(|error| error.to_string())
     };
     assert_eq!(attach("S1", "node7.example.org", "1.0"), Ok(()));
     for bad in ["", "../../etc", "a\nERROR forged", &"a".repeat(256)] {
@@ -72,13 +69,9 @@ fn a_loopback_address_of_a_remote_agent_is_replaced_by_the_source_of_its_link() 
         let info = v1::AgentInfo { hostname: hostname.into(), ..Default::default() };
         let spec = spec_conversion::agent_spec(&info.encode_to_vec(), "1", &[]).unwrap();
         let process = link::Process { ip: ip.into(), ..Default::default() };
-        with_addresses(
-            spec,
-            Some(&process),
-            &Client { address: source.parse().unwrap(), peer: Default::default() },
-        )
-        .host()
-        .to_owned()
+        with_addresses(spec, Some(&process), &Client::new(source.parse().unwrap(), Default::default()))
+            .host()
+            .to_owned()
     };
     assert_eq!(host("a1", "10.0.0.7", "10.0.0.7"), "10.0.0.7");
     assert_eq!(host("a1", "10.0.0.7", "192.0.2.1"), "a1");

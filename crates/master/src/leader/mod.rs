@@ -67,6 +67,8 @@ pub(crate) struct LeaderHandle {
     pub(crate) term: u64,
     /// Start time of the term, for display only.
     pub(crate) since: WallMillis,
+    /// Start of the term by the monotonic clock.
+    pub(crate) began: std::time::Instant,
     inbox: mpsc::Sender<LeaderInput>,
     consensus: Handle<CommandResult>,
     handles: StateHandles,
@@ -151,6 +153,7 @@ impl LeaderHandle {
         let leader = Self {
             term,
             since: wall_now(),
+            began: std::time::Instant::now(),
             inbox,
             consensus,
             handles,

@@ -1,6 +1,6 @@
 //! The scheduler API, independent of the protocol.
 //!
-//! The HTTP and gRPC handlers decode a call, pass it to [`subscribe()`] or [`submit`], and encode the result.
+//! The handlers of HTTP, gRPC and libprocess decode a call, pass it to [`subscribe()`] or [`submit`], and encode the result.
 
 mod accept;
 pub(crate) mod agent_resource_limits;

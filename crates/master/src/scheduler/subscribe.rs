@@ -65,6 +65,11 @@ impl StreamRequest {
     /// Header or gRPC metadata key for the expected cluster id.
     const CLUSTER: &str = "mesarch-cluster";
 
+    /// Requests a stream with this id, in place of the stream `resume`.
+    pub(crate) fn new(id: StreamId, resume: Option<StreamId>) -> Self {
+        Self { resume, requested_id: Some(id), cluster: None }
+    }
+
     /// Reads the parameters from headers or gRPC metadata.
     ///
     /// # Errors

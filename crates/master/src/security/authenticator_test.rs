@@ -107,7 +107,7 @@ impl Fixture {
     ) -> Result<Arc<Caller>, AuthenticationError> {
         let header = credential.map(|credential| credential.header(None));
         let header = header.as_ref().map(|header| header.as_bytes());
-        self.authenticator.authenticate(&Client { address: ADDRESS, peer }, header).await
+        self.authenticator.authenticate(&Client::new(ADDRESS, peer), header).await
     }
 
     async fn login(&self, credential: &Credential) -> Result<Arc<Caller>, AuthenticationError> {

@@ -3,6 +3,7 @@
 pub(crate) mod dns;
 pub(crate) mod grpc;
 pub(crate) mod http;
+pub(crate) mod libprocess;
 pub(crate) mod maintenance_codec;
 pub(crate) mod metrics_snapshot;
 pub(crate) mod operator_calls;

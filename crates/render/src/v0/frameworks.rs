@@ -25,6 +25,9 @@ use crate::fragment_cache::CachedItem;
 pub(super) struct ShortFramework<'a> {
     id: &'a str,
     name: &'a str,
+    /// Only for schedulers with the native driver.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pid: Option<&'a str>,
     capabilities: Vec<&'static str>,
     hostname: String,
     webui_url: String,
@@ -59,6 +62,7 @@ fn bare_short<'a>(framework: &'a Framework, info: &v1::FrameworkInfo) -> ShortFr
     ShortFramework {
         id: framework.id.as_str(),
         name: &spec.name,
+        pid: framework.last_stream().and_then(|stream| stream.driver()),
         capabilities: spec.capabilities.iter().map(|capability| capability.name()).collect(),
         hostname: info.hostname.clone().unwrap_or_default(),
         webui_url: info.webui_url.clone().unwrap_or_default(),

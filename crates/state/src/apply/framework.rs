@@ -135,7 +135,8 @@ impl ApplyContext<'_> {
         if c.resume.is_some() && known.last_stream().is_some_and(|last| !is_own(last)) {
             return Err(CommandRejection::FailedOver);
         }
-        let current = current.filter(is_own);
+        // A native driver drops offers while it is not subscribed, and some of its frameworks refuse an offer id that they know.
+        let current = current.filter(|current| is_own(current) && current.driver().is_none());
         let resumed = current.is_some();
         if let Connection::Connected { stream, epoch } = &known.connection {
             let error = (!resumed).then_some(FAILED_OVER);

@@ -19,7 +19,7 @@ use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use mesarch_http_server::{ConnectionTimeouts, RequestContext, refusal};
 
-use super::web_ui;
+use super::{libprocess, web_ui};
 use crate::{context::ServerContext, operator::ApiError};
 
 pub(crate) use server::{relays_max, serve};
@@ -42,6 +42,7 @@ pub(crate) async fn handle(
     let target = Target { path: long_path, query: request.uri().query().map(str::to_owned) };
     match endpoint {
         Endpoint::Scheduler => Box::pin(scheduler::call(server, request, target, connection, context)).await,
+        Endpoint::Libprocess => Box::pin(libprocess::answer(&server, request, connection, context)).await,
         Endpoint::Operator => Box::pin(operator::call(server, request, target, connection, context)).await,
         Endpoint::WebUi => Box::pin(web_ui::answer(&server, ui, request, &context)).await,
         Endpoint::Relay => Box::pin(relay::answer(&server, request, &context)).await,

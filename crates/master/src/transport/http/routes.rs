@@ -9,13 +9,15 @@ use mesarch_mesos_api::url::normal_path;
 use mesarch_proto::cluster::Kind;
 use mesarch_render::v0::Read;
 
-use crate::operator::discovery::Consumer;
+use crate::{operator::discovery::Consumer, transport::libprocess};
 
 /// An endpoint of the client port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Endpoint {
     /// The v1 scheduler API.
     Scheduler,
+    /// A message of a scheduler's native driver.
+    Libprocess,
     /// The v1 operator API.
     Operator,
     /// A read of the state. By default, only the leader serves it.
@@ -50,6 +52,7 @@ impl Endpoint {
                 | Local::Help
                 | Local::System,
             ) => EndpointAccess::Open,
+            Self::Libprocess => EndpointAccess::Message,
             Self::Scheduler => EndpointAccess::Realm(SCHEDULER_REALM),
             // These paths accept changes too.
             Self::Read(Read::Quota | Read::Weights | Read::MaintenanceSchedule)
@@ -269,6 +272,9 @@ pub(super) fn resolve(path: &str) -> Option<Route> {
     // The web UI has ids in its paths, which must not be normalized.
     if mesarch_web_ui::is_ui_path(path) {
         return Some(Route { endpoint: Endpoint::WebUi, long_path: path.to_owned() });
+    }
+    if path.starts_with(libprocess::PATH_PREFIX) {
+        return Some(Route { endpoint: Endpoint::Libprocess, long_path: path.to_owned() });
     }
     let path = normal_path(path)?;
     let first = path.split('/').nth(1).unwrap_or_default();

@@ -23,7 +23,10 @@ use super::routes::{self, Endpoint, READ_WRITE_REALM};
 use crate::{
     context::ServerContext,
     leader::leadership::Leadership,
-    transport::web_ui::{WebUi, sign_in},
+    transport::{
+        libprocess,
+        web_ui::{WebUi, sign_in},
+    },
 };
 
 /// Number of file descriptors that client connections cannot use.
@@ -45,7 +48,10 @@ pub(crate) async fn serve(
     admission: Admission,
     stop: CancellationToken,
 ) {
-    let limits = server.options.port.limits(connection_capacity(FILES_RESERVE + relays_max() as u64));
+    // Any connection can be that of a native driver, to which the master then opens a second one.
+    let files_per_connection = if server.options.native_schedulers { 2 } else { 1 };
+    let files = connection_capacity(FILES_RESERVE + relays_max() as u64);
+    let limits = server.options.port.limits(files / files_per_connection);
     let ending = async {
         stop.cancelled().await;
         server.subscribers.close_all();
@@ -68,7 +74,10 @@ struct ClientPort {
 
 impl ConnectionService for ClientPort {
     fn audience(&self, path: &str) -> ClientKind {
-        let http = || routes::resolve(path).is_some_and(|route| route.endpoint == Endpoint::Scheduler);
+        let http = || {
+            routes::resolve(path)
+                .is_some_and(|route| matches!(route.endpoint, Endpoint::Scheduler | Endpoint::Libprocess))
+        };
         if is_method_of(scheduler_server::SERVICE_NAME, path) || http() {
             ClientKind::Frameworks
         } else {
@@ -140,6 +149,10 @@ impl ConnectionService for ClientPort {
 
     fn session(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         sign_in::session(&self.server, headers)
+    }
+
+    fn proved_credential(&self, client: &Client, headers: &HeaderMap) -> Option<HeaderValue> {
+        libprocess::proved_credential(client, headers)
     }
 
     fn sign_in_page(&self, uri: &Uri) -> Option<Response<Body>> {

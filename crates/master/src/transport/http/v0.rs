@@ -168,6 +168,7 @@ pub(super) async fn answer_at_leader(
         | Endpoint::Relay
         | Endpoint::Cluster(_)
         | Endpoint::Local(_)
+        | Endpoint::Libprocess
         | Endpoint::UnimplementedHere(_) => Ok(refusal(StatusCode::NOT_FOUND, "Not Found")),
     };
     match answered {

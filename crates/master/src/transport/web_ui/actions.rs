@@ -177,7 +177,7 @@ impl UiRequest<'_> {
         let context = RequestContext {
             id: id.clone(),
             caller: caller.clone(),
-            client: Arc::new(Client { address, peer: client.peer.clone() }),
+            client: Arc::new(Client::new(address, client.peer.clone())),
             bodies: bodies.clone(),
             deadline: None,
             consistency: None,

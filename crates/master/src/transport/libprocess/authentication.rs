@@ -1,0 +1,136 @@
+//! Authenticates schedulers by SASL.
+//!
+//! The mechanism is PLAIN. Its user and secret are checked like those of HTTP Basic, and again with each later message. CRAM-MD5, the
+//! default of Mesos, would need secrets that masters can read.
+
+use std::collections::HashMap;
+
+use http::HeaderValue;
+use mesarch_http_server::{AuthenticationError, Client};
+use mesarch_libprocess::{Pid, scheduler::plain_credential};
+use mesarch_proto::mesos::internal::{
+    AuthenticationCompletedMessage, AuthenticationFailedMessage, AuthenticationMechanismsMessage,
+    AuthenticationStartMessage,
+};
+use mesarch_security::{Credential, SecurityMode};
+
+use super::{
+    connection::{Credentials, SCHEDULERS_MAX},
+    session::Driver,
+};
+use crate::context::ServerContext;
+
+const PLAIN: &str = "PLAIN";
+const CRAM_MD5: &str = "CRAM-MD5";
+
+/// Reason why a scheduler is not authenticated.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(
+        "this master supports only the SASL mechanism PLAIN, because CRAM-MD5 needs secrets that masters can read; install Cyrus' \
+         plugin for PLAIN (libsasl2-modules) on the scheduler's machine"
+    )]
+    Mechanism,
+    #[error("the data of SASL PLAIN must have a user and a secret, and no other user to act as")]
+    Malformed,
+    #[error("one program may authenticate at most {SCHEDULERS_MAX} schedulers")]
+    TooMany,
+    #[error(transparent)]
+    Credential(#[from] AuthenticationError),
+}
+
+/// The authentications of one connection.
+pub(super) struct Authentication {
+    client: Client,
+    /// The scheduler for which each process of the driver authenticates. Each attempt has a new process.
+    begun: HashMap<Pid, Pid>,
+    credentials: Credentials,
+}
+
+impl Authentication {
+    pub(super) fn new(client: Client, credentials: Credentials) -> Self {
+        Self { client, begun: HashMap::new(), credentials }
+    }
+
+    /// Returns the error for a scheduler that has no credential on this connection.
+    pub(super) fn instructions(&self, server: &ServerContext) -> String {
+        let needs = if self.accepts_credential(server) {
+            "a credential: give the driver the name of a user as its principal, and the user's token as its secret"
+        } else {
+            "TLS: set LIBPROCESS_SSL_ENABLED=true and the other variables of the guide for native frameworks"
+        };
+        format!("Framework is not authenticated. This master requires {needs}")
+    }
+
+    fn accepts_credential(&self, server: &ServerContext) -> bool {
+        server.options.port.accepts_credential_of(&self.client, server.keys.mode)
+    }
+
+    /// Answers the first message of `process` with the list of mechanisms.
+    pub(super) async fn begin(&mut self, process: &Driver, scheduler: &str) {
+        let scheduler = scheduler.parse::<Pid>().ok().filter(|pid| pid.address() == process.pid.address());
+        let Some(scheduler) = scheduler else {
+            return process.warn("ignored an authentication", "it is for a scheduler at another address");
+        };
+        // After the list, the driver would send its secret without encryption.
+        if !self.accepts_credential(&process.server) {
+            return fail(process, scheduler, &self.instructions(&process.server)).await;
+        }
+        self.begun.retain(|_, earlier| *earlier != scheduler);
+        if self.begun.len() >= SCHEDULERS_MAX {
+            return fail(process, scheduler, &Failure::TooMany.to_string()).await;
+        }
+        self.begun.insert(process.pid.clone(), scheduler);
+        // Without security, any mechanism succeeds. Drivers prefer CRAM-MD5, which does not reveal their secret.
+        let is_off = process.server.keys.mode == SecurityMode::Off;
+        let mechanisms = is_off.then_some(CRAM_MD5).into_iter().chain([PLAIN]).map(str::to_owned).collect();
+        process.send(AuthenticationMechanismsMessage { mechanisms }).await;
+    }
+
+    /// Checks the credential that `process` has sent. Returns true if its scheduler is authenticated.
+    pub(super) async fn finish(&mut self, process: &Driver, start: AuthenticationStartMessage) -> bool {
+        let Some(scheduler) = self.begun.remove(&process.pid) else { return false };
+        if process.server.keys.mode == SecurityMode::Off {
+            return process.send(AuthenticationCompletedMessage {}).await;
+        }
+        match self.verify(&process.server, &scheduler, start).await {
+            Ok(credential) => {
+                self.credentials.lock().insert(scheduler, credential);
+                return process.send(AuthenticationCompletedMessage {}).await;
+            }
+            // Without an answer, the driver tries again after a few seconds.
+            Err(Failure::Credential(
+                error @ (AuthenticationError::Unavailable(_) | AuthenticationError::TooManyFailures(_)),
+            )) => {
+                process.warn("cannot authenticate a native driver now", error);
+            }
+            Err(failure) => fail(process, scheduler, &format!("Authentication failed: {failure}")).await,
+        }
+        false
+    }
+
+    async fn verify(
+        &self,
+        server: &ServerContext,
+        scheduler: &Pid,
+        start: AuthenticationStartMessage,
+    ) -> Result<HeaderValue, Failure> {
+        if start.mechanism != PLAIN {
+            return Err(Failure::Mechanism);
+        }
+        if self.credentials.lock().keys().filter(|other| *other != scheduler).count() >= SCHEDULERS_MAX {
+            return Err(Failure::TooMany);
+        }
+        let (user, secret) = plain_credential(start.data()).ok_or(Failure::Malformed)?;
+        let credential = Credential::Password { user: user.to_owned(), password: secret.into() }.header(None);
+        let verified = server.authenticator.authenticate(&self.client, Some(credential.as_bytes())).await;
+        verified.map_err(|error| server.unless_cut_off(error))?;
+        Ok(credential)
+    }
+}
+
+/// Ends an authentication. The message for that has no text, so the scheduler gets the reason first.
+async fn fail(process: &Driver, scheduler: Pid, reason: &str) {
+    Driver { pid: scheduler, ..process.clone() }.reject(reason).await;
+    process.send(AuthenticationFailedMessage {}).await;
+}

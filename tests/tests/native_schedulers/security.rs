@@ -1,0 +1,118 @@
+//! Native drivers on a cluster with TLS and credentials.
+
+use anyhow::{Result, ensure};
+use mesarch_client::MachineRole;
+use mesarch_libprocess::scheduler::call_of;
+use mesarch_proto::mesos::internal::*;
+use mesarch_proto::mesos::v1::{TaskState, scheduler::call::Type};
+use mesarch_testkit::{Cluster, RawHttp, Settings};
+
+use super::driver::{Driver, message_of, request};
+use super::{frameworks, native};
+use crate::security::administer;
+
+/// Starts a cluster with the team `shop`. Returns the token of its member Alice.
+async fn start(flags: &[&str]) -> Result<(Cluster, String)> {
+    let cluster = Cluster::start(1, 0, Settings { secure: true, ..native(flags) }).await?;
+    administer(&cluster, &["team", "add", "shop"]).await?;
+    let token = administer(&cluster, &["user", "add", "alice", "--team", "shop"]).await?;
+    Ok((cluster, token))
+}
+
+fn of_shop(mut driver: Driver) -> Driver {
+    (driver.framework.roles, driver.framework.user) = (vec!["shop".into()], String::new());
+    driver
+}
+
+async fn with_tls(cluster: &Cluster) -> Result<Driver> {
+    let connector = cluster.access().connector(MachineRole::Master);
+    Driver::connect_with(&connector, cluster.masters[0].address).await.map(of_shop)
+}
+
+async fn sign_in(driver: &mut Driver, token: &str) -> Result<()> {
+    ensure!(driver.authenticate("PLAIN", "alice", token).await? == ["PLAIN"]);
+    driver.receive::<AuthenticationCompletedMessage>().await.map(drop)
+}
+
+async fn refusals() -> Result<()> {
+    let (cluster, token) = start(&[]).await?;
+    let mut plain = Driver::connect(cluster.masters[0].address).await?;
+    plain.begin_authentication().await?;
+    ensure!(plain.error().await?.contains("LIBPROCESS_SSL_ENABLED"));
+
+    let mut driver = with_tls(&cluster).await?;
+    for (mechanism, secret, reason) in
+        [("PLAIN", "wrong", "the credential is wrong"), ("CRAM-MD5", &token, "only the SASL mechanism")]
+    {
+        driver.authenticate(mechanism, "alice", secret).await?;
+        ensure!(driver.error().await?.contains(reason), "{mechanism}");
+        driver.receive::<AuthenticationFailedMessage>().await?;
+    }
+    driver.send(driver.subscription(false)).await?;
+    ensure!(driver.error().await?.contains("requires a credential"));
+
+    sign_in(&mut driver, &token).await?;
+    driver.send_as(&driver.sibling("other"), driver.subscription(false)).await?;
+    ensure!(driver.error().await?.contains("requires a credential"), "the credential is for one scheduler");
+    driver.framework.principal = Some("admin".into());
+    driver.send(driver.subscription(false)).await?;
+    ensure!(driver.error().await?.contains("does not match principal"));
+    (driver.framework.principal, driver.framework.roles) = (None, vec!["blog".into()]);
+    driver.send(driver.subscription(false)).await?;
+    ensure!(driver.error().await?.contains("blog"));
+    ensure!(frameworks(&cluster).await?.is_empty());
+    Ok(())
+}
+
+#[tokio::test]
+async fn each_refusal_reaches_the_scheduler_with_its_reason() {
+    refusals().await.unwrap();
+}
+
+async fn bound_to_connection() -> Result<()> {
+    let (cluster, token) = start(&[]).await?;
+    let mut driver = with_tls(&cluster).await?;
+    sign_in(&mut driver, &token).await?;
+    let id = driver.subscribe(false).await?;
+    ensure!(driver.last.as_ref().is_some_and(|last| last.is_encrypted));
+
+    let connector = cluster.access().connector(MachineRole::Master);
+    let forged = RawHttp::connect_with(&connector, &cluster.addresses()[0]).await?;
+    let genuine = std::mem::replace(&mut driver.connection, forged);
+    driver.send(message_of(&call_of(Type::Teardown, id))).await?;
+    driver.send(driver.subscription(true)).await?;
+    driver.authenticate("PLAIN", "alice", "wrong").await?;
+    driver.receive::<AuthenticationFailedMessage>().await?;
+    driver.connection = genuine;
+    driver.check_subscribed().await?;
+
+    administer(&cluster, &["user", "remove", "alice"]).await?;
+    driver.error().await?;
+    ensure!(driver.send_as(&driver.pid.clone(), driver.heartbeat()).await? == 401);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_subscription_belongs_to_its_connection_and_ends_with_its_credential() {
+    bound_to_connection().await.unwrap();
+}
+
+async fn rate_limit() -> Result<()> {
+    const RATE: usize = 50;
+    let (cluster, token) = start(&["--plain-http", &format!("--requests-per-second-max={RATE}")]).await?;
+    let mut driver = of_shop(Driver::connect(cluster.masters[0].address).await?);
+    sign_in(&mut driver, &token).await?;
+    driver.subscribe(false).await?;
+    let began = std::time::Instant::now();
+    driver.connection.write(&request(&driver.pid, &driver.heartbeat()).repeat(3 * RATE)).await?;
+    for _ in 0..3 * RATE {
+        driver.status(TaskState::TaskUnknown).await?;
+    }
+    ensure!(began.elapsed().as_secs() >= 1, "the limit does not apply");
+    Ok(())
+}
+
+#[tokio::test]
+async fn messages_above_the_rate_limit_wait() {
+    rate_limit().await.unwrap();
+}
