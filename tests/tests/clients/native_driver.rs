@@ -1,0 +1,167 @@
+//! Real scheduler drivers that find the leader with `zk://`: Apache's C++ driver 1.11, Spark 3.5 on top of it, and mesos-go.
+#![expect(clippy::print_stdout, reason = "the test reports what it has measured")]
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use mesarch_testkit::{Cluster, Settings, wait_for};
+use tokio::process::Command;
+
+use super::script::{Script, folder, installed};
+use crate::security::administer;
+use crate::support::zookeeper::{Listeners, master_with_session};
+
+/// Number of leaders that are killed. One more is frozen.
+const KILLS: usize = 7;
+
+async fn start_cluster(secure: bool) -> Result<(Cluster, String)> {
+    let master_flags = vec!["--native-schedulers".to_owned()];
+    let agent_flags = vec!["--resources=cpus:2;mem:4096".to_owned()];
+    let (cluster, listeners) = Listeners::start(1, Settings { secure, master_flags, agent_flags, ..Settings::default() }).await?;
+    Ok((cluster, listeners.url()))
+}
+
+async fn cpp_scheduler(url: &str) -> Result<Command> {
+    let mut command = Command::new(installed("native-driver", "1.11.0").await?.join("bin/python"));
+    command.arg(folder("native-driver").join("scheduler.py")).args([url, &(KILLS + 1).to_string()]).env("LIBPROCESS_IP", "127.0.0.1");
+    Ok(command)
+}
+
+/// Gives the driver the settings of the guide for native frameworks, and the credential of a member of a team.
+async fn secure(cluster: &Cluster, command: &mut Command) -> Result<()> {
+    let file = |name: &str| cluster.dir().join(name);
+    std::fs::write(file("ca.pem"), administer(cluster, &["ca", "show"]).await?)?;
+    let request = "req -x509 -newkey rsa:2048 -nodes -days 3650 -subj /CN=scheduler -keyout key.pem -out certificate.pem";
+    let created = Command::new("openssl").args(request.split(' ')).current_dir(cluster.dir()).output().await?;
+    ensure!(created.status.success(), "{created:?}");
+    for (name, value) in [("KEY_FILE", "key.pem"), ("CERT_FILE", "certificate.pem"), ("CA_FILE", "ca.pem")] {
+        command.env(format!("LIBPROCESS_SSL_{name}"), file(value));
+    }
+    for (name, value) in [
+        ("ENABLED", "true"),
+        ("VERIFY_SERVER_CERT", "true"),
+        ("VERIFY_IPADD", "true"),
+        ("HOSTNAME_VALIDATION_SCHEME", "openssl"),
+        ("CIPHERS", "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256"),
+    ] {
+        command.env(format!("LIBPROCESS_SSL_{name}"), value);
+    }
+    std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    administer(cluster, &["team", "add", "shop", "--unix-user", "nobody"]).await?;
+    command.args(["nobody", "shop", "alice", &administer(cluster, &["user", "add", "alice", "--team", "shop"]).await?]);
+    Ok(())
+}
+
+/// Waits for the scheduler's first offer from another master than `old`.
+async fn expect_return(cluster: &Cluster, script: &mut Script, old: usize) -> Result<()> {
+    script.expect("DISCONNECTED").await?;
+    let line = script.line().await?.unwrap_or_default();
+    let leader = cluster.masters.iter().position(|master| line == format!("OFFER FROM {}", master.address.port()));
+    ensure!(leader.is_some_and(|leader| leader != old), "{line}:\n{}", script.last_errors());
+    Ok(())
+}
+
+async fn restart(cluster: &mut Cluster, master: usize) -> Result<()> {
+    cluster.masters[master].start()?;
+    cluster.wait_until_complete().await
+}
+
+async fn wait_until_removed(cluster: &Cluster) -> Result<()> {
+    wait_for("the framework to be removed", async || {
+        cluster.operator().state().await.ok()?["frameworks"].as_array()?.is_empty().then_some(())
+    })
+    .await
+}
+
+/// Returns the median time from the kill of a leader to the next offer.
+async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Result<Duration> {
+    let mut script = Script::start(&mut scheduler)?;
+    script.expect("REGISTERED").await?;
+    script.expect("RUNNING").await?;
+    let mut times = Vec::new();
+    for _ in 0..KILLS {
+        // If the driver noticed the end of a follower, it would print one line too many.
+        let (leader, serving) = (cluster.wait_for_leader().await?, master_with_session(&cluster).await?);
+        if serving != leader {
+            cluster.masters[serving].kill()?;
+            restart(&mut cluster, serving).await?;
+            master_with_session(&cluster).await?;
+        }
+        let killed = Instant::now();
+        cluster.masters[leader].kill()?;
+        expect_return(&cluster, &mut script, leader).await?;
+        times.push(killed.elapsed());
+        restart(&mut cluster, leader).await?;
+    }
+    let (leader, frozen) = (cluster.wait_for_leader().await?, Instant::now());
+    cluster.masters[leader].pause()?;
+    expect_return(&cluster, &mut script, leader).await?;
+    times.sort();
+    println!("next offer after a kill: {times:?}; after a freeze: {:?}", frozen.elapsed());
+    cluster.masters[leader].resume()?;
+    script.finish(&["RECONCILED", "KILLED"]).await?;
+    wait_until_removed(&cluster).await?;
+    Ok(times[KILLS / 2])
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn the_cpp_driver_follows_killed_and_frozen_leaders_with_security() {
+    let (cluster, url) = start_cluster(true).await.unwrap();
+    let mut scheduler = cpp_scheduler(&url).await.unwrap();
+    secure(&cluster, &mut scheduler).await.unwrap();
+    let median = through_failovers(cluster, scheduler).await.unwrap();
+    // A lost subscription costs up to 2 s, and a lost authentication 5 s.
+    assert!(median < Duration::from_secs(1), "{median:?}");
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn the_cpp_driver_follows_killed_and_frozen_leaders_without_security() {
+    let (cluster, url) = start_cluster(false).await.unwrap();
+    let mut scheduler = cpp_scheduler(&url).await.unwrap();
+    scheduler.args(["", "*", "anybody", "secret"]);
+    through_failovers(cluster, scheduler).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn the_scheduler_driver_of_mesos_go_follows_killed_and_frozen_leaders() {
+    let mut scheduler = Command::new(installed("mesos-go", "debian").await.unwrap().join("bin/scheduler"));
+    let (cluster, url) = start_cluster(false).await.unwrap();
+    scheduler.args([url, (KILLS + 1).to_string()]);
+    through_failovers(cluster, scheduler).await.unwrap();
+}
+
+async fn spark() -> Result<()> {
+    let (driver, spark) = (installed("native-driver", "1.11.0").await?, installed("spark", "3.5.10").await?);
+    let (mut cluster, url) = start_cluster(false).await?;
+    let (python, signals) = (spark.join("bin/python"), tempfile::tempdir()?);
+    let mut command = Command::new(&python);
+    command.arg(folder("spark").join("jobs.py")).arg(url).arg(signals.path());
+    command.env("SPARK_HOME", spark.join("spark")).env("PYSPARK_PYTHON", &python);
+    command.env("PYSPARK_SUBMIT_ARGS", format!("--driver-class-path {} pyspark-shell", spark.join("classes").display()));
+    command.env("BRIDGE_PYTHON", driver.join("bin/python")).env("BRIDGE_SCRIPT", folder("spark").join("bridge.py"));
+    let mut script = Script::start(command.envs([("LIBPROCESS_IP", "127.0.0.1"), ("SPARK_LOCAL_IP", "127.0.0.1")]))?;
+    let mut run = async |job: usize| {
+        std::fs::write(signals.path().join(job.to_string()), "")?;
+        script.expect(&format!("JOB {job}")).await
+    };
+    run(0).await?;
+    let killed = cluster.kill_leader().await?;
+    restart(&mut cluster, killed).await?;
+    run(1).await?;
+    let frozen = cluster.wait_for_leader().await?;
+    cluster.masters[frozen].pause()?;
+    cluster.operator().next_leader(&cluster.addresses()[frozen]).await;
+    run(2).await?;
+    cluster.masters[frozen].resume()?;
+    script.finish(&[]).await?;
+    wait_until_removed(&cluster).await
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn spark_starts_executors_and_runs_jobs_after_a_killed_and_a_frozen_leader() {
+    spark().await.unwrap();
+}
