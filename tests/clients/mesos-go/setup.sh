@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# Builds each folder next to this script as the program $1/bin/FOLDER, with Debian's Go and mesos-go.
+# It builds on every run, so that the programs follow their sources. Go's cache in $1 makes that fast.
+set -euo pipefail
+
+place=$1
+sources=$(realpath "${BASH_SOURCE%/*}")
+libraries=/usr/share/gocode
+
+install() {
+  DEBIAN_FRONTEND=noninteractive apt-get -q -o DPkg::Lock::Timeout=300 install -y --no-install-recommends \
+    golang-go golang-github-mesos-mesos-go-dev
+}
+if [[ ! -x /usr/bin/go || ! -d $libraries/src/github.com/mesos/mesos-go ]]; then
+  { install || { apt-get -q update && install; }; } >&2
+fi
+
+mkdir -p "$place/bin"
+place=$(realpath "$place")
+export GO111MODULE=off GOPATH=$libraries GOCACHE=$place/cache CGO_ENABLED=0
+shopt -s nullglob
+for folder in "$sources"/*/; do
+  (cd "$folder" && /usr/bin/go build -buildvcs=false -o "$place/bin/$(basename "$folder")" .)
+done
+touch "$place/ready"
