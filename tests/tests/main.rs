@@ -39,3 +39,4 @@ mod task_lifecycle;
 mod terms;
 mod upgrade;
 mod web_ui;
+mod zookeeper;

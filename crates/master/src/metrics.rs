@@ -64,6 +64,11 @@ pub const SUBSCRIBERS: &str = "mesarch_operator_streams";
 /// Counter by `reason`: operator streams that this master has closed.
 pub const SUBSCRIBERS_ENDED: &str = "mesarch_operator_streams_ended_total";
 
+/// Gauge: open connections to the ZooKeeper listener.
+pub const ZOOKEEPER_CONNECTIONS: &str = "mesarch_zookeeper_connections";
+/// Counter by `reason`: writes that the ZooKeeper listener has refused, and connections that it has closed.
+pub const ZOOKEEPER_REFUSALS: &str = "mesarch_zookeeper_refusals_total";
+
 /// Counter by `state`: tasks that ended, were refused or became unreachable while this master led.
 pub const TASK_OUTCOMES: &str = "mesarch_task_outcomes_total";
 /// Counter by `state` and `reason`: the part of [`TASK_OUTCOMES`] that neither finished nor was killed.
@@ -137,6 +142,14 @@ pub(crate) fn subscribers_open(count: usize) {
 
 pub(crate) fn subscriber_ended(why: &'static str) {
     metrics::counter!(SUBSCRIBERS_ENDED, "reason" => why).increment(1);
+}
+
+pub(crate) fn zookeeper_connections(count: usize) {
+    metrics::gauge!(ZOOKEEPER_CONNECTIONS).set(count as f64);
+}
+
+pub(crate) fn zookeeper_refused(reason: &'static str) {
+    metrics::counter!(ZOOKEEPER_REFUSALS, "reason" => reason).increment(1);
 }
 
 pub(crate) fn feature_level(level: u32) {

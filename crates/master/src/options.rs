@@ -34,6 +34,7 @@ const STATE_DIGEST_INTERVAL_MS_DEFAULT: u64 = 60_000;
 
 /// Default port for other masters.
 const RAFT_PORT: u16 = 5052;
+const ZOOKEEPER_PATH_BYTES_MAX: usize = 256;
 const TIMES: &str = "Times, such as 500ms, 5secs or 10mins";
 
 /// Settings of a master, and their flags. [`Master::start`](crate::Master::start) validates them.
@@ -52,6 +53,13 @@ pub struct Options {
     /// of all teams [default: off]
     #[arg(long, value_name = "IP:PORT")]
     pub dns_listen: Option<SocketAddr>,
+    /// Address to answer ZooKeeper clients on, read-only, so that frameworks find the leader with zk://. Whoever reaches it sees
+    /// the leader's address [default: off]
+    #[arg(long, value_name = "IP:PORT")]
+    pub zookeeper_listen: Option<SocketAddr>,
+    /// Path in the zk:// address of frameworks; must be the same on all masters
+    #[arg(long, default_value = "/mesos", value_name = "PATH")]
+    pub zookeeper_path: String,
     /// Host name or address under which other machines reach this master
     #[arg(long, value_name = "HOST")]
     pub advertise: Option<String>,
@@ -192,6 +200,11 @@ pub enum OptionsError {
         "dns_listen must be one address of this machine: clients drop an answer that comes from another one"
     )]
     DnsListen,
+    #[error(
+        "zookeeper_path must be an absolute path such as /mesos, without a slash at its end, and at most \
+         {ZOOKEEPER_PATH_BYTES_MAX} bytes long"
+    )]
+    ZooKeeperPath,
     #[error("advertise must be a host name or an address, without port, scheme or path")]
     Advertise,
     #[error(
@@ -294,6 +307,9 @@ impl Options {
         if self.dns_listen.is_some_and(|address| address.ip().is_unspecified()) {
             return Err(OptionsError::DnsListen);
         }
+        if !is_zookeeper_path(&self.zookeeper_path) {
+            return Err(OptionsError::ZooKeeperPath);
+        }
         for (setting, address) in [("listen", self.listen.ip()), ("raft_listen", self.raft_listen().ip())] {
             if address.is_unspecified() && self.advertise.is_none() {
                 return Err(OptionsError::Unspecified { setting, address });
@@ -390,6 +406,12 @@ impl Options {
     }
 }
 
+fn is_zookeeper_path(path: &str) -> bool {
+    let is_name = |name: &str| !matches!(name, "" | "." | "..");
+    path.len() <= ZOOKEEPER_PATH_BYTES_MAX
+        && path.strip_prefix('/').is_some_and(|names| names.split('/').all(is_name))
+}
+
 /// Returns true if the text has the form `host:port` or `[ipv6]:port`.
 fn is_host_port(text: &str) -> bool {
     if text.parse::<IpAddr>().is_ok() {
@@ -422,6 +444,10 @@ mod tests {
         check(|o| o.listen = remote, Ok(()));
         check(|o| o.listen = any, Err("set advertise"));
         check(|o| o.dns_listen = Some(any), Err("dns_listen must be one address"));
+        check(|o| o.zookeeper_path = "/site/mesos".into(), Ok(()));
+        for path in ["mesos", "/", "/mesos/", "/../mesos", &"/a".repeat(129)] {
+            check(|o| o.zookeeper_path = path.into(), Err("zookeeper_path must be"));
+        }
         check(|o| (o.listen, o.advertise) = (any, Some("m1".into())), Ok(()));
         check(|o| o.advertise = Some("m1:5050".into()), Err("without port"));
         check(|o| o.advertise = Some("::1".into()), Ok(()));

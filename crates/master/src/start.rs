@@ -53,7 +53,7 @@ use crate::{
         state_machine::{CommandResult, MasterStateMachine},
     },
     security::{Authenticator, MasterKeys, SecurityError},
-    transport::{dns, grpc, http},
+    transport::{dns, grpc, http, zookeeper},
 };
 
 /// Maximum number of connections that wait to be accepted. The kernel has its own limit (`net.core.somaxconn`).
@@ -168,6 +168,7 @@ pub struct Running {
     server: JoinHandle<()>,
     background: AbortOnDropHandle<Result<Infallible, SecurityError>>,
     _dns: Option<AbortOnDropHandle<()>>,
+    _zookeeper: Option<AbortOnDropHandle<()>>,
     /// Runtime for the background tasks of Raft. Dropped last.
     raft_threads: RaftRuntime,
 }
@@ -195,6 +196,9 @@ impl Master {
             .dns_listen
             .map(|address| dns::Sockets::bind(address).map_err(|error| failed(address, error)));
         let dns = dns.transpose()?;
+        let zookeeper =
+            options.zookeeper_listen.map(|address| ReservedPort::take("zookeeper_listen", address, None));
+        let zookeeper = zookeeper.transpose()?;
         let (client_address, raft_address) = (client.address(), raft.address());
         let advertise =
             NodeInfo { raft: options.advertised(raft_address), client: options.advertised(client_address) };
@@ -228,6 +232,7 @@ impl Master {
             raft_threads.run(started).await.map_err(StartError::Threads)?.map_err(StartError::Consensus)?;
         warn_of_other_address(&options, &handle, &advertise);
         let client = client.open()?;
+        let zookeeper = zookeeper.map(ReservedPort::open).transpose()?;
         let (streams, links) = (Arc::new(SchedulerStreams::default()), Arc::new(Links::default()));
         let effect_executor = EffectExecutor {
             handles: handles.clone(),
@@ -305,6 +310,9 @@ impl Master {
             leader: tokio::spawn(leader::run(leader, leadership_sender, stop.clone())),
             background: AbortOnDropHandle::new(tokio::spawn(background::run(server.clone()))),
             _dns: dns.map(|sockets| AbortOnDropHandle::new(tokio::spawn(sockets.serve(server.clone())))),
+            _zookeeper: zookeeper.map(|listener| {
+                AbortOnDropHandle::new(tokio::spawn(zookeeper::serve(listener, server.clone())))
+            }),
             server: tokio::spawn(http::serve(client, server, services, admission, stop_serving.clone())),
             stop: stop.drop_guard(),
             stop_serving: stop_serving.drop_guard(),

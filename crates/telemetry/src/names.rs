@@ -82,13 +82,13 @@ pub const METRICS: &[Metric] = &[
         SENT_BYTES,
         Kind::Counter,
         Unit::Bytes,
-        "Bytes sent, without the overhead of TLS, by channel: api (the API port), raft (between masters) or link (from this agent to masters).",
+        "Bytes sent, without the overhead of TLS, by channel: api (the API port), raft (between masters), link (from this agent to masters) or zookeeper.",
     ),
     metric(
         RECEIVED_BYTES,
         Kind::Counter,
         Unit::Bytes,
-        "Bytes received, without the overhead of TLS, by channel: api, raft or link.",
+        "Bytes received, without the overhead of TLS, by channel: api, raft, link or zookeeper.",
     ),
     metric(
         "mesarch_http_responses_total",
@@ -437,6 +437,18 @@ pub const METRICS: &[Metric] = &[
 
 /// Further metrics for troubleshooting. Some of them appear only after their event has occurred once.
 pub const FURTHER: &[Metric] = &[
+    metric(
+        "mesarch_zookeeper_connections",
+        Kind::Gauge,
+        Unit::Count,
+        "Open connections to the ZooKeeper listener.",
+    ),
+    metric(
+        "mesarch_zookeeper_refusals_total",
+        Kind::Counter,
+        Unit::Count,
+        "Writes that the ZooKeeper listener refused and connections that it closed, by reason: write, limit, no_leader, client_ahead, malformed or timeout.",
+    ),
     metric("mesarch_http_connections", Kind::Gauge, Unit::Count, "Open connections."),
     metric(
         "mesarch_http_body_bytes",

@@ -14,6 +14,8 @@ pub enum TrafficChannel {
     Raft,
     /// A connection that an agent has opened to watch a master, and for its link to the leader.
     Link,
+    /// A connection that a master has accepted on its ZooKeeper port.
+    ZooKeeper,
 }
 
 impl TrafficChannel {
@@ -23,6 +25,7 @@ impl TrafficChannel {
             Self::Api => "api",
             Self::Raft => "raft",
             Self::Link => "link",
+            Self::ZooKeeper => "zookeeper",
         };
         let count = |name: &'static str| {
             let counter = metrics::counter!(name, "channel" => label);

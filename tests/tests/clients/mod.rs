@@ -1,5 +1,6 @@
 //! Clients from other projects, which must work without changes.
 
+mod detectors;
 mod interface;
 mod mesos_cli;
 mod pymesos;

@@ -1,11 +1,12 @@
 //! pymesos 0.3.15: scheduler, executor and operator calls, through a follower and across a change of the leader.
 
 use anyhow::{Result, ensure};
-use mesarch_testkit::{Cluster, Settings, wait_for};
+use mesarch_testkit::{Cluster, Node, Settings, wait_for};
 use tokio::process::Command;
 
 use super::script::{Script, folder, installed};
 use crate::support::admin::transfer_leader;
+use crate::support::zookeeper::Listeners;
 
 const PHASES: [&str; 7] =
     ["REGISTERED", "RUNNING", "RECONCILED", "MESSAGE", "FINISHED", "KILLED", "ACKNOWLEDGED"];
@@ -77,6 +78,20 @@ async fn across_a_change_of_leader(change: Change) -> Result<()> {
     is_gone(&cluster).await
 }
 
+/// The scheduler finds the leader with `zk://`. `fail` is applied to the leader while tasks run.
+async fn with_zk_across_a_failure(fail: fn(&mut Node) -> Result<()>) -> Result<()> {
+    let (mut cluster, listeners) = Listeners::start(1, without_tokens()).await?;
+    let mut scenario = start_scheduler(&listeners.url(), &["--wait-for-failover"]).await?;
+    for phase in &PHASES[..2] {
+        scenario.expect(phase).await?;
+    }
+    let leader = cluster.wait_for_leader().await?;
+    fail(&mut cluster.masters[leader])?;
+    scenario.expect("RETURNED").await?;
+    scenario.expect("REPEATED").await?;
+    scenario.finish(&PHASES[2..]).await
+}
+
 /// Runs every call and checks every event of pymesos' operator drivers. The agent is taken down for maintenance
 /// meanwhile.
 async fn operators_through_a_follower() -> Result<()> {
@@ -112,4 +127,16 @@ async fn pymesos_keeps_its_framework_id_after_a_leader_transfer() {
 #[tokio::test]
 async fn pymesos_keeps_its_framework_id_after_a_leader_restart() {
     across_a_change_of_leader(Change::Restart).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn pymesos_with_zk_keeps_its_tasks_when_the_leader_is_killed() {
+    with_zk_across_a_failure(Node::kill).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn pymesos_with_zk_keeps_its_tasks_when_the_leader_is_frozen() {
+    with_zk_across_a_failure(|leader| leader.pause()).await.unwrap();
 }

@@ -51,7 +51,7 @@ impl Script {
     }
 
     /// The last lines of the scenario's standard error.
-    fn last_errors(&self) -> String {
+    pub(crate) fn last_errors(&self) -> String {
         const LINES_MAX: usize = 40;
         let bytes = std::fs::read(self.stderr.path()).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
@@ -59,10 +59,15 @@ impl Script {
         lines[lines.len().saturating_sub(LINES_MAX)..].join("\n")
     }
 
+    /// Waits for the next line. Returns `None` if the output has ended.
+    pub(crate) async fn line(&mut self) -> Result<Option<String>> {
+        let line = timeout(5 * DEADLINE, self.lines.next_line()).await;
+        Ok(line.with_context(|| format!("the client hangs:\n{}", self.last_errors()))??)
+    }
+
     /// Waits for the next phase, which must begin with this text.
     pub(crate) async fn expect(&mut self, phase: &str) -> Result<()> {
-        let line = timeout(5 * DEADLINE, self.lines.next_line()).await;
-        let line = line.with_context(|| format!("the client hangs:\n{}", self.last_errors()))??;
+        let line = self.line().await?;
         let said = line.as_deref().is_some_and(|line| line.starts_with(phase));
         ensure!(said, "the client said {line:?} instead of {phase}:\n{}", self.last_errors());
         Ok(())

@@ -5,3 +5,4 @@ pub(crate) mod allocation;
 pub(crate) mod curl;
 pub(crate) mod long_running_task;
 pub(crate) mod task_load;
+pub(crate) mod zookeeper;

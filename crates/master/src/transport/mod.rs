@@ -9,3 +9,4 @@ pub(crate) mod metrics_snapshot;
 pub(crate) mod operator_calls;
 pub(crate) mod protocol;
 pub(crate) mod web_ui;
+pub(crate) mod zookeeper;

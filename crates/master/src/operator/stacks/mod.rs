@@ -110,8 +110,9 @@ impl Operator<'_> {
         let members = self.server.consensus.membership();
         let addresses = members.all().flat_map(|(_, member)| [&member.client, &member.raft]);
         let ports = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok());
+        let listeners = [self.server.options.dns_listen, self.server.options.zookeeper_listen];
         let translator = Translator {
-            master_ports: ports.chain(self.server.options.dns_listen.map(|address| address.port())).collect(),
+            master_ports: ports.chain(listeners.iter().flatten().map(|address| address.port())).collect(),
             permissions: caller.permissions.clone(),
             author: caller.name().to_owned(),
             ring: self.server.keys.ring(published.state.security()),

@@ -48,9 +48,10 @@ pub(crate) async fn serve(
     admission: Admission,
     stop: CancellationToken,
 ) {
+    let other_connections = relays_max() + crate::transport::zookeeper::connections_max(&server.options);
+    let files = connection_capacity(FILES_RESERVE + other_connections as u64);
     // Any connection can be that of a native driver, to which the master then opens a second one.
     let files_per_connection = if server.options.native_schedulers { 2 } else { 1 };
-    let files = connection_capacity(FILES_RESERVE + relays_max() as u64);
     let limits = server.options.port.limits(files / files_per_connection);
     let ending = async {
         stop.cancelled().await;
