@@ -1,4 +1,4 @@
-//! Fuzzer for the parsers of resources, scenarios and API requests: `mesarch-fuzz --seconds 60`.
+//! Fuzzer for the parsers of resources, scenarios and requests: `mesarch-fuzz --seconds 60`.
 //!
 //! Each input is a text of the committed corpus with a few random changes. The parser must accept or reject it, and
 //! accepted texts must pass the checks that the parsers' tests also use. If an input fails, it is shortened as long as
@@ -18,6 +18,7 @@ mod mutate;
 mod rng;
 mod targets;
 mod watchdog;
+mod zookeeper;
 
 use std::{
     fs,
@@ -34,7 +35,7 @@ use rng::Rng;
 use targets::{TARGETS, Target};
 use watchdog::Watchdog;
 
-/// Fuzzes the parsers of resources, scenarios and API requests.
+/// Fuzzes the parsers of resources, scenarios and requests.
 #[derive(Parser)]
 struct Arguments {
     /// Total duration for all targets, in seconds.

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use crate::keep;
+use crate::{keep, zookeeper};
 
 #[path = "../../../mesos-api/tests/calls/mod.rs"]
 mod calls;
@@ -26,7 +26,7 @@ pub(crate) struct Target {
     pub(crate) check: fn(&str),
 }
 
-pub(crate) static TARGETS: [Target; 3] = [
+pub(crate) static TARGETS: [Target; 4] = [
     Target {
         name: "resource texts",
         file: "text.txt",
@@ -53,6 +53,15 @@ pub(crate) static TARGETS: [Target; 3] = [
         test: "cargo test -p mesarch-mesos-api --test fuzz",
         pieces: &calls::PIECES,
         check: calls::read_all,
+    },
+    Target {
+        name: "ZooKeeper packets",
+        file: "connection.txt",
+        corpus: &["crates/sim/tests/zookeeper-corpus"],
+        home: "crates/sim/tests/zookeeper-corpus",
+        test: "cargo test -p mesarch-sim --bin mesarch-fuzz",
+        pieces: &zookeeper::PIECES,
+        check: zookeeper::play,
     },
 ];
 
