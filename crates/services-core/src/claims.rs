@@ -8,6 +8,8 @@
 //! While the claimed agent has no room, the slot keeps its quota, but only from slots that have never had an instance. It may wait
 //! for long, and must not block the repairs and updates of services that run.
 
+use std::collections::BTreeSet;
+
 use mesarch_state::{
     command::ServiceAction,
     model::stack::{Instance, ServiceSpec, Slot, SlotId, WaitReason},
@@ -41,14 +43,16 @@ impl<'a> Reconciler<'a, '_> {
         for (id, slot) in self.service.slots.iter().filter(|(_, slot)| !slot.is_complete) {
             let reachable = || self.members(*id).filter(|(_, instance)| instance.is_reachable);
             let Some(claimed) = &slot.claim else { continue };
-            if lacks_room != matches!(slot.wait, Some((Resources | Ports | Quota, _)))
-                || reachable().any(|(_, instance)| instance.retirement.is_none())
-            {
+            if reachable().any(|(_, instance)| instance.retirement.is_none()) {
                 continue;
             }
             let wanted = self.spec_in(self.wanted_revision(slot, revision));
-            // The claim follows a volume that has moved.
-            let agent = self.pins(wanted).next().unwrap_or(claimed);
+            // The claim follows the volumes when all of them have moved.
+            let pins = BTreeSet::from_iter(self.pins(wanted));
+            let agent = pins.first().copied().filter(|_| pins.len() == 1).unwrap_or(claimed);
+            if lacks_room != (agent != claimed || matches!(slot.wait, Some((Resources | Ports | Quota, _)))) {
+                continue;
+            }
             let stopping = reachable().max_by_key(|(_, instance)| instance.agent == *agent);
             let release = stopping.map(|member| self.release_of(member)).unwrap_or_default();
             let (is_at_limit, agent) = (self.is_at_limit(*id, agent), self.context.state.agent(agent));
@@ -58,7 +62,12 @@ impl<'a> Reconciler<'a, '_> {
             if let Some(room) =
                 usable.and_then(|agent| cluster.room_on(agent, &wanted.template, &release).ok())
             {
+                let agent = room.agent;
                 cluster.claim(self.name, *id, room);
+                // After a failed start, the slot must be free to take a new volume to another agent.
+                if stopping.is_some() {
+                    self.pin_volumes(agent, wanted);
+                }
             } else if !is_at_limit || self.service.rollout.phase.is_active() {
                 // Only a rollback can bring a slot back to an agent at the limit.
                 cluster.keep_quota(agent, &wanted.template, &release);
@@ -77,7 +86,8 @@ impl<'a> Reconciler<'a, '_> {
     }
 
     /// Claims the room for the successor of an instance that this step retires.
-    pub(crate) fn claim(&mut self, id: SlotId, slot: &Slot, room: Room<'a>) {
+    pub(crate) fn claim(&mut self, id: SlotId, slot: &Slot, wanted: &'a ServiceSpec, room: Room<'a>) {
+        self.pin_volumes(room.agent, wanted);
         if slot.claim.as_ref() != Some(&room.agent.id) {
             self.act(ServiceAction::Claim(id, room.agent.id.clone()));
         }

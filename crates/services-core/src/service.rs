@@ -215,7 +215,7 @@ impl<'a> Reconciler<'a, '_> {
                 if self.retire(*best, defect, Order::StopFirst, budget)
                     && let Ok(Some(room)) = room
                 {
-                    self.claim(id, slot, room);
+                    self.claim(id, slot, wanted, room);
                 }
             }
         }

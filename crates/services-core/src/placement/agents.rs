@@ -204,6 +204,11 @@ impl<'a> Reconciler<'a, '_> {
     /// Counts an instance that this step launches or asks for.
     pub(super) fn occupy(&mut self, agent: &'a Agent, spec: &'a ServiceSpec) {
         *self.per_agent.entry(&agent.id).or_default() += 1;
+        self.pin_volumes(agent, spec);
+    }
+
+    /// Makes the other users of these volumes choose the same agent in this decision.
+    pub(crate) fn pin_volumes(&mut self, agent: &'a Agent, spec: &'a ServiceSpec) {
         let volumes = spec.template.volumes.iter().filter(|_| !spec.is_global);
         self.context.cluster.new_pins.extend(volumes.map(|volume| (volume.as_str(), &agent.id)));
     }

@@ -312,3 +312,25 @@ fn rule_4_a_new_volume_stops_no_instance_whose_successor_has_no_room() {
     cluster.deploy(&[db, with_volume(web)]);
     assert_eq!(least_instances(&mut cluster), 2);
 }
+
+#[test]
+fn rule_4_a_new_volume_of_two_services_stops_only_the_one_that_has_room_beside_it() {
+    for delay_ms in [0, 8000] {
+        let services = ["a", "b"].map(|name| stopping_first(name, 1, 3.0, delay_ms));
+        let mut cluster = Cluster::new(2);
+        cluster.deploy(&services).run(60);
+        cluster.deploy(&services.map(with_volume));
+        assert_eq!(least_instances(&mut cluster), 2, "{delay_ms}");
+    }
+}
+
+#[test]
+fn rule_4_a_volume_that_moves_does_not_take_the_room_of_an_instance_that_restarts() {
+    let web = |cpus| in_rack("2", stopping_first("web", 1, cpus, 0));
+    let db = with_volume(stopping_first("db", 1, 3.0, 8000));
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[db.clone(), web(3.0)]).run(60);
+    cluster.change(StackChange::AssignVolume("data".into(), cluster.agents[1].clone())).run(1);
+    cluster.deploy(&[db, web(2.5)]).run(60);
+    assert_eq!([cluster.tasks("web").len(), cluster.tasks("db").len()], [1, 0]);
+}
