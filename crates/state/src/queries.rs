@@ -59,6 +59,11 @@ impl State {
         self.meta.term
     }
 
+    /// Log index of the newest `BeginTerm`.
+    pub fn term_index(&self) -> u64 {
+        self.meta.term_index
+    }
+
     /// Fencing token of the current leader, with which agents reject older leaders. `None` before the first
     /// `BeginTerm`.
     pub fn fence(&self) -> Option<FencingToken> {

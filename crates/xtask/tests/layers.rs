@@ -99,6 +99,7 @@ const TABLE: &[(&str, &[&str])] = &[
             "agent-core",
             "consensus-core",
             "mesos-api",
+            "libprocess",
             "services-core",
         ],
     ),

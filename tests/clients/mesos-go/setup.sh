@@ -2,18 +2,13 @@
 # Builds each folder next to this script as the program $1/bin/FOLDER, with Debian's Go and mesos-go.
 # It builds on every run, so that the programs follow their sources. Go's cache in $1 makes that fast.
 set -euo pipefail
+source "${BASH_SOURCE%/*}/../apt.sh"
 
 place=$1
 sources=$(realpath "${BASH_SOURCE%/*}")
 libraries=/usr/share/gocode
 
-install() {
-  DEBIAN_FRONTEND=noninteractive apt-get -q -o DPkg::Lock::Timeout=300 install -y --no-install-recommends \
-    golang-go golang-github-mesos-mesos-go-dev
-}
-if [[ ! -x /usr/bin/go || ! -d $libraries/src/github.com/mesos/mesos-go ]]; then
-  { install || { apt-get -q update && install; }; } >&2
-fi
+apt_install golang-go golang-github-mesos-mesos-go-dev
 
 mkdir -p "$place/bin"
 place=$(realpath "$place")

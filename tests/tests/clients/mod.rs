@@ -3,5 +3,6 @@
 mod detectors;
 mod interface;
 mod mesos_cli;
+mod native_driver;
 mod pymesos;
 pub(crate) mod script;

@@ -17,13 +17,17 @@ const KILLS: usize = 7;
 async fn start_cluster(secure: bool) -> Result<(Cluster, String)> {
     let master_flags = vec!["--native-schedulers".to_owned()];
     let agent_flags = vec!["--resources=cpus:2;mem:4096".to_owned()];
-    let (cluster, listeners) = Listeners::start(1, Settings { secure, master_flags, agent_flags, ..Settings::default() }).await?;
+    let (cluster, listeners) =
+        Listeners::start(1, Settings { secure, master_flags, agent_flags, ..Settings::default() }).await?;
     Ok((cluster, listeners.url()))
 }
 
 async fn cpp_scheduler(url: &str) -> Result<Command> {
     let mut command = Command::new(installed("native-driver", "1.11.0").await?.join("bin/python"));
-    command.arg(folder("native-driver").join("scheduler.py")).args([url, &(KILLS + 1).to_string()]).env("LIBPROCESS_IP", "127.0.0.1");
+    command
+        .arg(folder("native-driver").join("scheduler.py"))
+        .args([url, &(KILLS + 1).to_string()])
+        .env("LIBPROCESS_IP", "127.0.0.1");
     Ok(command)
 }
 
@@ -32,7 +36,8 @@ async fn secure(cluster: &Cluster, command: &mut Command) -> Result<()> {
     let file = |name: &str| cluster.dir().join(name);
     std::fs::write(file("ca.pem"), administer(cluster, &["ca", "show"]).await?)?;
     let request = "req -x509 -newkey rsa:2048 -nodes -days 3650 -subj /CN=scheduler -keyout key.pem -out certificate.pem";
-    let created = Command::new("openssl").args(request.split(' ')).current_dir(cluster.dir()).output().await?;
+    let created =
+        Command::new("openssl").args(request.split(' ')).current_dir(cluster.dir()).output().await?;
     ensure!(created.status.success(), "{created:?}");
     for (name, value) in [("KEY_FILE", "key.pem"), ("CERT_FILE", "certificate.pem"), ("CA_FILE", "ca.pem")] {
         command.env(format!("LIBPROCESS_SSL_{name}"), file(value));
@@ -48,7 +53,12 @@ async fn secure(cluster: &Cluster, command: &mut Command) -> Result<()> {
     }
     std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     administer(cluster, &["team", "add", "shop", "--unix-user", "nobody"]).await?;
-    command.args(["nobody", "shop", "alice", &administer(cluster, &["user", "add", "alice", "--team", "shop"]).await?]);
+    command.args([
+        "nobody",
+        "shop",
+        "alice",
+        &administer(cluster, &["user", "add", "alice", "--team", "shop"]).await?,
+    ]);
     Ok(())
 }
 
@@ -56,7 +66,8 @@ async fn secure(cluster: &Cluster, command: &mut Command) -> Result<()> {
 async fn expect_return(cluster: &Cluster, script: &mut Script, old: usize) -> Result<()> {
     script.expect("DISCONNECTED").await?;
     let line = script.line().await?.unwrap_or_default();
-    let leader = cluster.masters.iter().position(|master| line == format!("OFFER FROM {}", master.address.port()));
+    let leader =
+        cluster.masters.iter().position(|master| line == format!("OFFER FROM {}", master.address.port()));
     ensure!(leader.is_some_and(|leader| leader != old), "{line}:\n{}", script.last_errors());
     Ok(())
 }
@@ -140,9 +151,15 @@ async fn spark() -> Result<()> {
     let mut command = Command::new(&python);
     command.arg(folder("spark").join("jobs.py")).arg(url).arg(signals.path());
     command.env("SPARK_HOME", spark.join("spark")).env("PYSPARK_PYTHON", &python);
-    command.env("PYSPARK_SUBMIT_ARGS", format!("--driver-class-path {} pyspark-shell", spark.join("classes").display()));
-    command.env("BRIDGE_PYTHON", driver.join("bin/python")).env("BRIDGE_SCRIPT", folder("spark").join("bridge.py"));
-    let mut script = Script::start(command.envs([("LIBPROCESS_IP", "127.0.0.1"), ("SPARK_LOCAL_IP", "127.0.0.1")]))?;
+    command.env(
+        "PYSPARK_SUBMIT_ARGS",
+        format!("--driver-class-path {} pyspark-shell", spark.join("classes").display()),
+    );
+    command
+        .env("BRIDGE_PYTHON", driver.join("bin/python"))
+        .env("BRIDGE_SCRIPT", folder("spark").join("bridge.py"));
+    let mut script =
+        Script::start(command.envs([("LIBPROCESS_IP", "127.0.0.1"), ("SPARK_LOCAL_IP", "127.0.0.1")]))?;
     let mut run = async |job: usize| {
         std::fs::write(signals.path().join(job.to_string()), "")?;
         script.expect(&format!("JOB {job}")).await

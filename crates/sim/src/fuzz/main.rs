@@ -13,6 +13,7 @@
     reason = "it reads a corpus and stops in time"
 )]
 
+mod libprocess;
 mod mutate;
 #[path = "../rng.rs"]
 mod rng;

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use crate::{keep, zookeeper};
+use crate::{keep, libprocess, zookeeper};
 
 #[path = "../../../mesos-api/tests/calls/mod.rs"]
 mod calls;
@@ -26,7 +26,7 @@ pub(crate) struct Target {
     pub(crate) check: fn(&str),
 }
 
-pub(crate) static TARGETS: [Target; 4] = [
+pub(crate) static TARGETS: [Target; 5] = [
     Target {
         name: "resource texts",
         file: "text.txt",
@@ -62,6 +62,15 @@ pub(crate) static TARGETS: [Target; 4] = [
         test: "cargo test -p mesarch-sim --bin mesarch-fuzz",
         pieces: &zookeeper::PIECES,
         check: zookeeper::play,
+    },
+    Target {
+        name: "libprocess messages",
+        file: "message.txt",
+        corpus: &["crates/sim/tests/libprocess-corpus"],
+        home: "crates/sim/tests/libprocess-corpus",
+        test: "cargo test -p mesarch-sim --bin mesarch-fuzz",
+        pieces: &libprocess::PIECES,
+        check: libprocess::read,
     },
 ];
 

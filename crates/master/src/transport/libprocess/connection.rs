@@ -231,7 +231,7 @@ impl Connection {
             return driver.reject(&invalid.to_string()).await;
         }
         let subscribe = call.subscribe.unwrap_or_default();
-        let current = self.sessions.get(&driver.pid).filter(|session| session.is_open_in(leader.term));
+        let current = self.sessions.get(&driver.pid).filter(|session| session.is_open_at(&leader));
         if current.is_some_and(|session| session.answers(&subscribe, force, at)) {
             return;
         }

@@ -221,8 +221,8 @@ impl Session {
         !self.forwarding.is_finished()
     }
 
-    pub(super) fn is_open_in(&self, term: u64) -> bool {
-        self.is_open() && self.subscriber.leader.term == term
+    pub(super) fn is_open_at(&self, leader: &Arc<LeaderHandle>) -> bool {
+        self.is_open() && Arc::ptr_eq(&self.subscriber.leader, leader)
     }
 
     /// Returns true if a subscription that has arrived at `at` only repeats that of this session. A new subscription would withdraw
@@ -284,7 +284,7 @@ impl Subscriber {
             () = revoked.cancelled() => Some(Forbidden::Revoked.to_string()),
         };
         drop(events);
-        if self.driver.leader().is_none_or(|leader| leader.term != self.leader.term) {
+        if self.driver.leader().is_none_or(|leader| !Arc::ptr_eq(&leader, &self.leader)) {
             return;
         }
         let is_removed = self.driver.server.newest().state.framework(&self.framework).is_none();

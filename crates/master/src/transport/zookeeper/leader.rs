@@ -29,7 +29,7 @@ const LOOKUP_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Reason why a master's host has no address that detectors can use.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ResolveError {
+enum ResolveError {
     #[error("the lookup failed: {0}")]
     Lookup(#[from] io::Error),
     #[error("it has no IPv4 address")]
@@ -40,28 +40,35 @@ pub(crate) enum ResolveError {
 
 /// Publishes the tree, or `None` while this master cannot name a leader. Returns when consensus has stopped.
 ///
+/// The tree changes with each BeginTerm, because that ends all subscriptions. A leader can begin again without an election.
 /// The last tree stays during an election, because clients take a missing leader for one more failover.
 pub(super) async fn publish(server: &ServerContext, trees: watch::Sender<Option<Arc<Tree>>>) {
     let staleness_max = STALENESS_MAX.max(Duration::from_millis(server.options.election_max_ms));
     let mut leadership = server.consensus.leadership();
-    let mut published_term = None;
+    let (mut states, mut published_index) = (server.handles.published.clone(), None);
     loop {
         let RaftLeadership { term, leader, .. } = leadership.borrow_and_update().clone();
+        let state = states.borrow_and_update().clone();
+        let (index, has_begun) = (state.state.term_index(), state.state.term() == term);
+        drop(state);
         if server.consensus.staleness().is_none_or(|age| age > staleness_max) {
-            published_term = None;
+            published_index = None;
             withdraw(&trees);
-        } else if let Some((node, addresses)) = leader.filter(|_| published_term < Some(term)) {
+        } else if let Some((node, addresses)) = leader.filter(|_| has_begun && published_index < Some(index))
+        {
             let leader = MasterIdentity::new(node, &addresses.client);
             let ip = tokio::select! {
                 ip = resolve_until_found(server, leader.host(), &trees) => ip,
                 Ok(()) = leadership.changed() => continue,
             };
             let data = leader_data(server, node, &leader, ip);
-            trees.send_replace(Some(Arc::new(Tree::new(&server.options.zookeeper_path, term, data))));
-            published_term = Some(term);
+            trees.send_replace(Some(Arc::new(Tree::new(&server.options.zookeeper_path, index, data))));
+            published_index = Some(index);
         }
-        if let Ok(Err(_stopped)) = timeout(STALENESS_CHECK_INTERVAL, leadership.changed()).await {
-            return;
+        tokio::select! {
+            changed = leadership.changed() => if changed.is_err() { return },
+            Ok(()) = states.changed(), if !has_begun => {}
+            () = sleep(STALENESS_CHECK_INTERVAL) => {}
         }
     }
 }
@@ -92,7 +99,7 @@ async fn resolve_until_found(
 }
 
 /// Returns the address in the pid of the master that advertises `host`. `own_ip` is the address that this master listens on.
-pub(crate) async fn resolve(host: &str, own_ip: IpAddr) -> Result<Ipv4Addr, ResolveError> {
+async fn resolve(host: &str, own_ip: IpAddr) -> Result<Ipv4Addr, ResolveError> {
     if let Ok(ip) = host.parse() {
         return Ok(ip);
     }

@@ -1,8 +1,8 @@
 //! Answers the read-only part of ZooKeeper's protocol, so that clients of Mesos find the leader at a `zk://` address.
 //!
 //! A Mesos master announces itself in a node `PATH/json.info_NUMBER`. Detectors watch the children of `PATH`, and read the
-//! node with the lowest number. Here `PATH` has one child, whose number follows from the leader's term. Every master
-//! derives the same tree from Raft's elections, and a session owns nothing. Therefore nothing is replicated, and any
+//! node with the lowest number. Here `PATH` has one child, whose number is the log index at which the term
+//! began. Every master derives the same tree from its state, and a session owns nothing. Therefore nothing is replicated, and any
 //! master continues any session.
 //!
 //! Many frameworks exit when their detector reports a change. So a session never expires, and a master that cannot name

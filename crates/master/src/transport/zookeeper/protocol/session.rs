@@ -16,7 +16,7 @@ pub(crate) enum SessionError {
     #[error("the packet is not a request of ZooKeeper's protocol")]
     Malformed,
     #[error(
-        "the client has seen term {seen}, and this master only term {known}; restart the client if it comes from another \
+        "the client has seen zxid {seen}, and this master only {known}; restart the client if it comes from another \
          cluster or from a real ZooKeeper"
     )]
     ClientAhead { seen: i64, known: i64 },

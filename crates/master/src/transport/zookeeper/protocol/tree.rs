@@ -2,14 +2,14 @@
 
 use super::codec::Node;
 
-/// Limit for the number in the name of the leader's node, which clients read as an `i32`. It is no power of two, because
-/// a restore adds 2^32 to the term and must change the number too.
+/// Limit for the number in the name of the leader's node, which clients read as an `i32`.
 const SEQUENCE_LIMIT: u64 = 2_000_000_000;
 
 /// A directory with its ancestors, and the leader's node as its only child.
 #[derive(Debug)]
 pub(crate) struct Tree {
-    term: u64,
+    /// Log index of the entry that has begun the term.
+    index: u64,
     directory: String,
     leader_path: String,
     leader_data: Vec<u8>,
@@ -17,14 +17,14 @@ pub(crate) struct Tree {
 
 impl Tree {
     /// `directory` is an absolute path without a trailing slash.
-    pub(crate) fn new(directory: &str, term: u64, leader_data: Vec<u8>) -> Self {
-        let leader_path = format!("{directory}/json.info_{:010}", term % SEQUENCE_LIMIT);
-        Self { term, directory: directory.to_owned(), leader_path, leader_data }
+    pub(crate) fn new(directory: &str, index: u64, leader_data: Vec<u8>) -> Self {
+        let leader_path = format!("{directory}/json.info_{:010}", index % SEQUENCE_LIMIT);
+        Self { index, directory: directory.to_owned(), leader_path, leader_data }
     }
 
-    /// Returns the id of the last transaction. Each term counts as one, so all masters agree on the id.
+    /// Returns the id of the last transaction. It comes from the log, so all masters agree on it.
     pub(super) fn zxid(&self) -> i64 {
-        self.term.cast_signed()
+        self.index.cast_signed()
     }
 
     pub(super) fn directory(&self) -> &str {
@@ -48,7 +48,7 @@ impl Tree {
         };
         let mut node = Node { child: below.split('/').next(), ..Node::default() };
         if path == self.directory {
-            (node.children_zxid, node.children_version) = (zxid, (self.term % SEQUENCE_LIMIT) as i32);
+            (node.children_zxid, node.children_version) = (zxid, (self.index % SEQUENCE_LIMIT) as i32);
         }
         Some(node)
     }
