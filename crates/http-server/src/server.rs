@@ -412,7 +412,7 @@ async fn serve_requests<S: ConnectionService>(
             connection.await
         }
         reason = must_close => {
-            tracing::debug!(?reason, "closing a connection after a timeout");
+            tracing::debug!(is_idle = reason == TimeoutReason::Idle, "closing a connection after a timeout");
             if reason == TimeoutReason::Idle {
                 connection.as_mut().graceful_shutdown();
                 let _ = tokio::time::timeout(SHUTDOWN_WAIT, connection).await;

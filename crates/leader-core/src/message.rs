@@ -238,7 +238,8 @@ pub enum Output {
 ///
 /// The sender reads the message's body (`TaskInfo`, kill policy, `FrameworkInfo`) from the newest state. If the subject
 /// of a message no longer exists, the message is skipped.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 pub enum ToAgent {
     /// The agent is attached. All other messages follow this one.
     Attached {
@@ -250,6 +251,7 @@ pub enum ToAgent {
     /// Request for the agent's full inventory.
     InventoryRequest,
     /// The message that an applied entry demands. [`Effect::agent`] is its recipient.
+    #[strum(to_string = "{0}")]
     Effect(Effect),
     /// The reported end of an executor is committed, or is not needed.
     ExecutorExitNoted {

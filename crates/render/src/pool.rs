@@ -7,7 +7,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    io,
+    fmt, io,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, OnceLock, Weak},
     time::{Duration, Instant},
@@ -101,6 +101,15 @@ pub enum ResponseKind {
     V0(v0::Read, Query),
     /// A read of the v1 operator API in this encoding.
     V1(v1::Read, ContentType),
+}
+
+impl fmt::Display for ResponseKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::V0(read, _) => write!(f, "v0/{read}"),
+            Self::V1(read, _) => write!(f, "v1/{read}"),
+        }
+    }
 }
 
 /// Reason why a response could not be written.
@@ -339,8 +348,8 @@ impl Worker {
                 catch_unwind(AssertUnwindSafe(|| self.write(&source, &key, leader, &rendering, writer)));
             match written {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::debug!(%error, ?key, "stopped writing a response"),
-                Err(_) => tracing::error!(?key, "the renderer of a response panicked"),
+                Ok(Err(error)) => tracing::debug!(%error, read = %key.kind, "stopped writing a response"),
+                Err(_) => tracing::error!(read = %key.kind, "the renderer of a response panicked"),
             }
         }
         let mut rows = self.rows.lock();

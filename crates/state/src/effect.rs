@@ -20,7 +20,8 @@ use crate::command::{ExecutorKey, OutboxPosition};
 pub const FAILED_OVER: &str = "Framework failed over";
 
 /// One task for the leader.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 pub enum Effect {
     /// Sends an outstanding offer to its framework.
     SendOffer {

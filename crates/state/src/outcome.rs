@@ -13,7 +13,8 @@ use crate::{
 };
 
 /// The answer to one command.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 pub enum Outcome {
     /// The command was applied; there is no further result.
     Done,
@@ -51,8 +52,10 @@ pub enum Outcome {
     /// A stack was changed.
     StackChanged(Receipt),
     /// An operator's change conflicts with the current state. Nothing was changed.
+    #[strum(to_string = "denied: {0}")]
     Denied(OperatorError),
     /// The command was rejected. Nothing was changed.
+    #[strum(to_string = "refused: {0}")]
     Refused(CommandRejection),
 }
 

@@ -53,6 +53,7 @@ async fn set(leader: &LeaderHandle, level: u32) {
     };
     match proposed.resolved().await.map(|answer| answer.outcome) {
         Ok(Outcome::Done) => tracing::info!(level, "every master supports it: the feature level rises"),
-        other => tracing::debug!(level, ?other, "the feature level was not raised"),
+        Ok(outcome) => tracing::debug!(level, %outcome, "the feature level was not raised"),
+        Err(error) => tracing::debug!(level, %error, "the feature level may not have been raised"),
     }
 }

@@ -127,7 +127,8 @@ impl EffectExecutor {
                 | Effect::SendAcknowledgement { .. }
                 | Effect::ShutdownExecutor(_)
                 | Effect::ShutdownFramework { .. } => {
-                    tracing::debug!(?effect, "ignored an effect for an agent, because it has no link");
+                    let agent = effect.agent().map(AgentId::as_str);
+                    tracing::debug!(%effect, agent, "ignored an effect for an agent, because it has no link");
                 }
             }
         }
@@ -169,7 +170,9 @@ impl EffectExecutor {
         let built = agent_link_codec::to_agent(&published.state, leader.term, self.silence_max, message);
         match built {
             Some(built) => self.links.send(link, built),
-            None => tracing::debug!(?message, "skipped a message, because its subject no longer exists"),
+            None => {
+                tracing::debug!(kind = %message, "skipped a message, because its subject no longer exists")
+            }
         }
     }
 }

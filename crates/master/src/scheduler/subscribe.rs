@@ -189,8 +189,8 @@ async fn commit(
             Ok(Subscription::Accepted { id, events })
         }
         Outcome::Refused(refusal) => Ok(Subscription::Rejected { id: stream_id, error: refusal.to_string() }),
-        other => {
-            tracing::error!(?other, "unexpected outcome of SUBSCRIBE");
+        outcome => {
+            tracing::error!(%outcome, "unexpected outcome of SUBSCRIBE");
             Err(CallError::Unknown)
         }
     }

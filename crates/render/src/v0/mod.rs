@@ -36,7 +36,8 @@ pub const PARAMETERS: [&str; 7] =
     ["jsonp", "framework_id", "slave_id", "task_id", "limit", "offset", "order"];
 
 /// Endpoints that read the state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 #[expect(missing_docs, reason = "the names are those of the endpoints")]
 pub enum Read {
     State,

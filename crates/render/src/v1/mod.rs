@@ -31,7 +31,8 @@ pub use events::{fold as events_of, heartbeat};
 pub(crate) use roles::{config as quota_config, quota as quota_status};
 
 /// Calls that read the state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 #[expect(missing_docs, reason = "the names are those of the calls")]
 pub enum Read {
     State,

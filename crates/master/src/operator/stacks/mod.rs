@@ -61,7 +61,7 @@ impl Operator<'_> {
                 Outcome::StackChanged(receipt) => return Ok(reply(receipt, result.index)),
                 Outcome::Denied(OperatorError::Stack(StackError::Outdated)) => {}
                 Outcome::Denied(denial) => return Err(ApiError::Denied(denial)),
-                other => return Err(ApiError::Internal(format!("unexpected outcome {other:?}"))),
+                other => return Err(ApiError::Internal(format!("unexpected outcome {other}"))),
             }
         }
         Err(ApiError::Conflict(StackError::Outdated.to_string()))
