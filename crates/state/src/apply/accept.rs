@@ -387,11 +387,15 @@ pub(super) fn rest<'a>(
     let rest = parts.try_fold(offered.left.clone(), |left, part| left.checked_take(part));
     rest.ok_or_else(|| {
         let wanted = tasks.iter().fold(executor.clone(), |sum, task| sum.saturating_add(task));
+        let left = if offered.left.is_empty() {
+            "(nothing is left of the offers)".to_owned()
+        } else {
+            offered.left.to_string()
+        };
         Rejection::new(
             LaunchRefusal::Resources,
             format!(
-                "Total resources {wanted} required by task and its executor is more than available {}",
-                offered.left
+                "Total resources {wanted} required by task and its executor is more than available {left}"
             ),
         )
     })

@@ -131,6 +131,16 @@ fn each_task_of_an_accept_is_validated_separately() {
     assert!(news[2].message.contains("cpus:3") && news[2].message.contains("cpus:2"), "{}", news[2].message);
 }
 
+#[test]
+fn the_refusal_of_a_surplus_task_says_that_nothing_is_left() {
+    let mut world = World::new();
+    let (agent, framework) = (world.agent(1), world.framework());
+    let offer = world.offer(&framework, &agent, "cpus:1");
+    world.accept(&framework, &[offer], &["first", "surplus"].map(|id| task(id, "cpus:1")));
+    let message = &world.news(&framework)[0].message;
+    assert!(message.ends_with("available (nothing is left of the offers)"), "{message}");
+}
+
 /// Valid and invalid second launches of the task `live`, which uses one of the agent's eight cpus.
 fn second_launches() -> [(&'static str, ValidatedTask); 4] {
     let invalid = ValidatedTask::Invalid { task: TaskId::from("live"), message: "no command".into() };
