@@ -7,7 +7,7 @@ use std::{
 
 use mesarch_proto::cluster::{Kind, Problem, master, problem::Code};
 use mesarch_state::model::stack::Fingerprint;
-use mesarch_types::{Millis, Reason, TaskState, WallMillis};
+use mesarch_types::{Millis, Reason, Source, TaskState, WallMillis};
 
 use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, Health, Member, TaskRow, View,
@@ -159,8 +159,8 @@ impl View {
 
     /// Finds the agents whose newest tasks have all failed.
     ///
-    /// A program that fails everywhere says nothing about its agent. Different programs must therefore have failed to start, or
-    /// the framework must have success on another agent. In a stack, only an instance with the same template counts as that success.
+    /// A program that fails everywhere says nothing about its agent. The executors of different programs must therefore have failed
+    /// to start, or the framework must have success on another agent. In a stack, only an instance with the same template counts as that success.
     fn failing_agents(&self) -> impl Iterator<Item = Problem> {
         let has_run =
             |row: &TaskRow| row.task.statuses.iter().any(|status| status.state == TaskState::Running);
@@ -185,14 +185,19 @@ impl View {
             newest.sort_by_key(|row| Reverse(row.launch));
             let failed: Vec<_> = newest.into_iter().take_while(|row| has_failed(row)).collect();
             let last = failed.first()?;
-            let could_not_start =
-                |row: &TaskRow| match row.task.statuses.last().and_then(|status| status.reason) {
-                    Some(Reason::ContainerLaunchFailed) => true,
-                    Some(Reason::ExecutorTerminated | Reason::ExecutorRegistrationTimeout) => {
-                        row.task.spec.executor.is_none() && !has_run(row)
-                    }
-                    _ => false,
-                };
+            let could_not_start = |row: &TaskRow| match row
+                .task
+                .statuses
+                .last()
+                .and_then(|status| Some((status.reason?, status.source)))
+            {
+                // An executor reports this for a wrong program, image or URL, which is usually the user's mistake.
+                Some((Reason::ContainerLaunchFailed, source)) => source != Source::Executor,
+                Some((Reason::ExecutorTerminated | Reason::ExecutorRegistrationTimeout, _)) => {
+                    row.task.spec.executor.is_none() && !has_run(row)
+                }
+                _ => false,
+            };
             let not_started = failed.iter().filter(|row| could_not_start(row));
             let programs = not_started.map(|row| match self.template_of(row) {
                 Some((service, _)) => (Some(row.framework), service),
@@ -208,15 +213,20 @@ impl View {
                 Code::AgentFailing,
                 format!("The last {} on {} failed", counted(failed.len(), "task"), self.agent_label(agent)),
                 shortened(&reports::last_message(&last.task)),
-                format!(
-                    "Read the log of the agent. `mesarch deactivate {}` keeps tasks away",
-                    self.short(&agent.agent.id)
-                ),
+                self.failing_agent_remedy(agent),
             );
             (failed.iter().filter(blames_agent).count() >= FAILURES_IN_A_ROW).then(|| {
                 about(found, Kind::Agent, [&agent.agent.id], failed.last().and_then(|row| row.ended()))
             })
         })
+    }
+
+    fn failing_agent_remedy(&self, agent: &AgentRow) -> String {
+        let remedy = "Read the log of the agent";
+        if self.agents_with(AgentState::Active) == 1 {
+            return remedy.to_owned();
+        }
+        format!("{remedy}. `mesarch deactivate {}` keeps tasks away", self.short(&agent.agent.id))
     }
 
     /// The service and the template of a task that is an instance of a stack.
@@ -259,11 +269,13 @@ impl View {
         let (framework, reason, tasks) = self.failure_reasons(recently).into_iter().next()?;
         let usually =
             if failures.is_incomplete { String::new() } else { format!(", usually {}", count(usual)) };
+        let owner = &self.frameworks[framework];
+        let kind = if owner.framework.is_built_in() { "stack" } else { "framework" };
         let part = percent(share(tasks as f64, recent as f64));
         let found = problem(
             Code::TasksFailing,
             format!("{} failed in {RECENT_MINUTES} minutes{usually}", counted(recent, "task")),
-            format!("{part} are from {}: {reason}", self.frameworks[framework].name),
+            format!("{part} are from the {kind} {}: {reason}", owner.name),
             "`mesarch get tasks --state failed` lists them",
         );
         let since = self.tasks.iter().filter_map(|row| row.failed_since(recently)).min();

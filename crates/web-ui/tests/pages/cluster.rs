@@ -180,7 +180,11 @@ impl Cluster {
             state,
             latest: state,
             uuid,
-            source: Source::Executor,
+            source: if status.source == Some(v1::task_status::Source::Agent.into()) {
+                Source::Agent
+            } else {
+                Source::Executor
+            },
             reason: status.reason.and_then(mesarch_types::Reason::from_number),
         };
         self.apply(Command::RecordUpdates(RecordUpdates { agent: agent.clone(), updates: vec![update] }));

@@ -12,6 +12,7 @@ use mesarch_state::{Command, command::*, model::MachineId};
 use mesarch_types::{
     Conversion, Quota, TaskState, Unavailability,
     acl::{Acls, Action, Entity, Permissions, Rule},
+    team::{Rights, Team},
 };
 use mesarch_web_ui::{ActionKind, Operation, Parameters, ProblemKind, Section, TaskAddress, TaskSandbox};
 
@@ -75,7 +76,7 @@ fn the_overview_names_the_problems() {
         "Agent host2 (1-S1) is unreachable",
         "1 task may still run there",
         "7 tasks failed in 10 minutes, usually 0",
-        "100% are from framework: message",
+        "100% are from the framework framework: message",
         "Deactivate agent: host3, by operator",
     ] {
         assert!(html.contains(expect), "{expect} is not in {html}");
@@ -154,6 +155,23 @@ fn the_owner_and_users_who_may_tear_down_can_stop_a_task() {
         let lists = [("view_frameworks", "u"), ("view_tasks", "u"), ("teardown_frameworks", teardown_of)];
         let html = cluster.browser(Some(allowing(&lists))).open("/ui/tasks/1-0000/task/stop").html;
         assert_eq!(html.contains("Stop task</button>"), may_stop, "{html}");
+    }
+}
+
+#[test]
+fn members_of_a_team_can_tear_down_its_frameworks() {
+    let team = Team { name: "web".into(), unix_user: "u".into(), may_publish: false };
+    let rights = Rights { teams: vec![team], read_access: None };
+    for (role, may_tear_down) in [("web", true), ("batch", false)] {
+        let mut cluster = Cluster::new();
+        cluster.framework("bob", "u", role);
+        let sees_all = vec![Rule { principals: Entity::Any, objects: Entity::Any }];
+        let acls = Acls { permissive: false, lists: [("view_frameworks".to_owned(), sees_all)].into() };
+        let browser = cluster.browser(Some(acls.permissions_with(Some("ann"), rights.clone())));
+        let page = browser.open("/ui/frameworks/1-0000").html;
+        assert!(page.contains("Tear down…") && page.contains("denied") != may_tear_down, "{page}");
+        let question = browser.open("/ui/frameworks/1-0000/teardown").html;
+        assert_eq!(question.contains("Tear down</button>"), may_tear_down, "{question}");
     }
 }
 

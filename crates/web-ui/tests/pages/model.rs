@@ -334,6 +334,26 @@ fn an_agent_is_suspected_only_if_the_same_framework_has_success_elsewhere() {
 }
 
 #[test]
+fn wrong_programs_do_not_blame_an_agent_and_the_only_agent_is_not_to_be_deactivated() {
+    use v1::task_status::{Reason, Source};
+    let remedies = |source: Source, agents: usize| {
+        let mut cluster = Cluster::new();
+        let agents = Vec::from_iter(
+            (0..agents).map(|number| cluster.agent(&format!("h{number}"), "z", "cpus:9;mem:999")),
+        );
+        let framework = cluster.framework("f", "u", "r");
+        cluster.launch(&framework, &agents[0], &ids(&["a", "b", "c"]), None);
+        let (source, reason) = (Some(source.into()), Some(Reason::ContainerLaunchFailed.into()));
+        let status = v1::TaskStatus { source, reason, ..Default::default() };
+        ["a", "b", "c"].into_iter().for_each(|id| cluster.update(&framework, id, TaskState::Failed, &status));
+        Vec::from_iter(view(&cluster).problems(&healthy()).into_iter().map(|problem| problem.remedy))
+    };
+    assert_eq!(remedies(Source::Executor, 2), [""; 0]);
+    assert_eq!(remedies(Source::Agent, 1), ["Read the log of the agent"]);
+    assert!(remedies(Source::Agent, 2)[0].contains("mesarch deactivate"));
+}
+
+#[test]
 fn executors_that_end_at_once_make_an_agent_suspect_until_it_is_out_of_service() {
     let mut cluster = Cluster::new();
     let (agent, framework) = (cluster.agent("host", "z", "cpus:9;mem:999"), cluster.framework("f", "u", "r"));
