@@ -1,5 +1,5 @@
 //! The scheduler of stacks. It compares what a stack should run with what runs, and returns the next launches and stops together
-//! with their reasons. The leader commits them as one log entry. `ops/docs/how-to/stacks.md` lists the rules.
+//! with their reasons. The leader commits them as one log entry. `ops/docs/reference/stack-rules.md` lists the rules.
 //!
 //! - [`compile`] checks a definition, and fills in its defaults.
 //! - [`decide`] returns the next step of one stack. Start reading there, then `service.rs`, `rollout.rs` and `placement.rs`.
