@@ -1,13 +1,15 @@
 //! A framework that runs one command: `hello COMMAND [ROLE]`.
 #![expect(clippy::print_stdout, reason = "its result")]
 
+use std::process::ExitCode;
+
 use mesarch_client::builders::{TaskBuilder, carve, framework, is_terminal};
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{FrameworkInfo, TaskId, TaskState};
 use mesarch_client::{CallError, master_discovery};
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     let command = std::env::args().nth(1).ok_or("usage: hello COMMAND [ROLE]")?;
     let info = FrameworkInfo {
         roles: vec![std::env::args().nth(2).unwrap_or("*".into())],
@@ -45,7 +47,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             Event::Update(status) => {
                 println!("{}", status.state().as_str_name());
                 if is_terminal(status.state()) || status.state() == TaskState::TaskUnknown {
-                    return Ok(calls.teardown().await?);
+                    calls.teardown().await?;
+                    if status.state() == TaskState::TaskFinished {
+                        return Ok(ExitCode::SUCCESS);
+                    }
+                    eprintln!("{}", status.message());
+                    return Ok(ExitCode::FAILURE);
                 }
             }
             _ => {}

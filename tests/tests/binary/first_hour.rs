@@ -10,7 +10,7 @@ use mesarch_testkit::{Cluster, cluster::binary, free_address, slot};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::command::{Running, mesarch};
+use super::command::{Running, finish, mesarch};
 use super::dev::Dev;
 use crate::security::{administer, secure};
 
@@ -78,32 +78,44 @@ async fn the_page_about_frameworks_runs_both_examples_as_a_member_of_a_team() {
     assert_in_order(&output, &[finished, "hello from Python\n", finished, "hello from Rust\n"]);
 }
 
-async fn survive_a_failover() -> Result<()> {
-    let mut cluster = Cluster::start(3, 1, secure()).await?;
-    let [config, starts, finish] = ["config.toml", "starts", "finish"].map(|name| cluster.dir().join(name));
-    std::fs::write(&config, administer(&cluster, &["user", "add", "ann", "--admin", "--config"]).await?)?;
-    let task = format!("echo >>{}; until [ -e {} ]; do sleep 0.05; done", starts.display(), finish.display());
+/// Prepares the frameworks in Python and in Rust.
+fn examples(config: &Path, task: &str) -> Result<[Command; 2]> {
     let mut python = Command::new("python3");
     python.arg(ops().join("examples/framework/hello.py"));
-    let mut frameworks = Vec::new();
-    for mut command in [python, Command::new(binary()?.with_file_name("examples/hello"))] {
-        command.arg(&task).env("MESARCH_CONFIG", &config).env_remove("MESARCH_MASTER").kill_on_drop(true);
+    let mut commands = [python, Command::new(binary()?.with_file_name("examples/hello"))];
+    for command in &mut commands {
+        command.arg(task).env("MESARCH_CONFIG", config).env_remove("MESARCH_MASTER").kill_on_drop(true);
         command.env("XDG_CACHE_HOME", "/dev/null");
+    }
+    Ok(commands)
+}
+
+async fn survive_a_failover() -> Result<()> {
+    let mut cluster = Cluster::start(3, 1, secure()).await?;
+    let [config, starts, end] = ["config.toml", "starts", "end"].map(|name| cluster.dir().join(name));
+    std::fs::write(&config, administer(&cluster, &["user", "add", "ann", "--admin", "--config"]).await?)?;
+    let task = format!("echo >>{}; until [ -e {} ]; do sleep 0.05; done", starts.display(), end.display());
+    let mut frameworks = Vec::new();
+    for command in examples(&config, &task)? {
         let mut framework = Running::start(command).context("run `cargo build --workspace --examples`")?;
         framework.skip_to("TASK_RUNNING").await?;
         frameworks.push(framework);
     }
     cluster.kill_leader().await?;
-    std::fs::write(finish, "")?;
+    std::fs::write(end, "")?;
     for mut framework in frameworks {
         framework.skip_to("TASK_FINISHED").await?;
         ensure!(framework.wait().await? == 0);
     }
     ensure!(std::fs::read_to_string(starts)? == "\n\n", "each task starts once");
+    for command in examples(&config, "exit 3")? {
+        let ended = finish(command).await?;
+        ensure!(ended.status == 1 && ended.err.contains("exited with status 3"), "{ended:?}");
+    }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_example_frameworks_keep_their_task_through_a_failover() {
+async fn both_example_frameworks_keep_their_task_through_a_failover_and_report_a_failed_one() {
     survive_a_failover().await.unwrap();
 }
