@@ -1,7 +1,8 @@
 // Takes the screenshots of the documentation. `tests/web_ui/screenshots.rs` describes the cluster.
 import { finish, openProfile, settings, shows } from "./chromium.mjs";
 
-const profile = await openProfile({ baseURL: `http://${settings.masters[0].address}`, viewport: { width: 1280, height: 600 } });
+const baseURL = `https://${settings.masters[0].address}`;
+const profile = await openProfile({ baseURL, ignoreHTTPSErrors: true, viewport: { width: 1280, height: 600 } });
 const page = await profile.newPage();
 
 // The default font of Debian is wider than those of desktops. The package fonts-inter has this one.
@@ -21,6 +22,8 @@ async function openTask(name) {
 }
 
 await page.goto("/ui/stacks");
+await page.fill("[name=secret]", settings.token);
+await Promise.all([page.waitForEvent("load"), page.press("[name=secret]", "Enter")]);
 await shows(page, /search\s+Running\s+15\/15[^]*shop\s+Running\s+32\/32/);
 await openTask("indexer");
 await take("running-task", /([4-9]\d s|min) ago\s+peak/);
@@ -28,6 +31,11 @@ await openTask("import-orders");
 await take("task", /is missing/, "dark");
 await page.goto("/ui/frameworks/training");
 await take("framework", /Role ml is at its limit/);
+await page.getByRole("link", { name: "Tear down…" }).click();
+await page.fill("dialog [name=confirm]", "training");
+await Promise.all([page.waitForEvent("load"), page.click("dialog button")]);
+await page.goto("/");
+await take("overview", /Nothing needs attention/);
 
 await page.goto("/ui/agents/worker-07.fra1.prod.example.com");
 await useFont();
@@ -39,7 +47,7 @@ await take("agent", /example.com\s+Drained/);
 
 process.kill(settings.failingAgentPid, "SIGKILL");
 await page.goto("/");
-await take("overview", /worker-05 \S+ is[^]*training gets no offers/);
+await take("problem", /worker-05 \S+ is/);
 // Only this cluster is large enough for the map. Its first cell is the agent with the most urgent status.
 await page.click(".zone:has-text('fra1/b') svg", { position: { x: 5, y: 5 } });
 await page.waitForURL("**#here");

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use mesarch_testkit::{Cluster, Settings};
 use serde_json::json;
 
 use super::workload::{Job, Workload, wait_for_tasks};
 use super::{has_chromium, in_chromium, patient_masters};
-use crate::binary::command::run;
 use crate::clients::script::folder;
+use crate::security::{administer, secure};
 
 /// Environment variable with the directory for the images. Without it, they are deleted with the cluster.
 const DIRECTORY_VARIABLE: &str = "MESARCH_SCREENSHOTS";
@@ -33,9 +33,9 @@ async fn start_cluster() -> Result<Cluster> {
     };
     let settings = Settings {
         master_flags: [patient_masters(), vec!["--domain=fra1/a".into()]].concat(),
-        agent_flags: vec!["--resources=cpus:16;mem:65536;disk:512000".into()],
+        agent_flags: vec!["--resources=cpus:16;mem:65536;disk:512000".into(), "--no-switch-user".into()],
         node_flags: (0..AGENTS).flat_map(flags).collect(),
-        ..Settings::default()
+        ..secure()
     };
     let mut cluster = Cluster::start(3, AGENTS, settings).await?;
     // The first master serves the pages.
@@ -49,22 +49,19 @@ async fn start_cluster() -> Result<Cluster> {
 
 async fn take() -> Result<()> {
     let cluster = start_cluster().await?;
-    let operate = async |arguments: &[&str]| {
-        let ended = run(&cluster.addresses().join(","), arguments).await?;
-        ensure!(ended.status == 0, "{ended:?}");
-        Ok(())
-    };
     let imports = IMPORT_IDS.map(|id| Job { host: None, ..Job::new(id, IMPORT) });
     let _imports = Workload::start(&cluster, "imports", "batch", imports.into()).await?;
     wait_for_tasks(&cluster, 0, IMPORT_IDS.len()).await?;
     for stack in ["shop", "search"] {
         let file = folder("web-ui").join(format!("stacks/{stack}.yml"));
-        operate(&["stack", "deploy", "--detach", &file.to_string_lossy()]).await?;
+        administer(&cluster, &["stack", "deploy", "--detach", &file.to_string_lossy()]).await?;
     }
-    operate(&["quota", "set", "ml", "--limit", "cpus:0;mem:0"]).await?;
+    administer(&cluster, &["quota", "set", "ml", "--limit", "cpus:0;mem:0"]).await?;
     let _waiting = Workload::start(&cluster, "training", "ml", vec![Job::new("trainer", "true")]).await?;
     let directory = std::env::var_os(DIRECTORY_VARIABLE).map_or(cluster.dir().to_owned(), PathBuf::from);
-    let settings = json!({"directory": directory, "failingAgentPid": cluster.agents[4].pid()});
+    let token = administer(&cluster, &["user", "add", "ann", "--admin"]).await?;
+    let settings =
+        json!({"directory": directory, "token": token, "failingAgentPid": cluster.agents[4].pid()});
     in_chromium("screenshots.mjs", &cluster, settings).await?.finish(&[]).await
 }
 
