@@ -85,7 +85,7 @@ impl Target {
 
     /// Prints which cluster is about to be changed.
     pub(super) fn announce_change(&self) -> Result<()> {
-        eprint(&format!("changing the cluster at {}", self.masters()?));
+        eprint(&format!("changing the cluster at {}", self.masters()?.label()));
         Ok(())
     }
 }

@@ -32,7 +32,11 @@ impl FromStr for Span {
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&duration::format_ms(self.as_ms()))
+        let ms = self.as_ms();
+        let units = [("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
+        let (unit, size) =
+            units.into_iter().find(|(_, size)| ms > 0 && ms.is_multiple_of(*size)).unwrap_or(("ms", 1));
+        write!(f, "{}{unit}", ms / size)
     }
 }
 
@@ -79,6 +83,7 @@ mod tests {
         for ms in [0, 1, 999, 1_000, 90_000, 600_000] {
             assert_eq!(Span::from_ms(ms).to_string().parse(), Ok(Span::from_ms(ms)));
         }
+        assert_eq!([1_500, 8_000, 600_000].map(|ms| Span::from_ms(ms).to_string()), ["1500ms", "8s", "10m"]);
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub fn causes(error: &anyhow::Error) -> String {
 /// Formats an error with its causes, and with a hint if there is one.
 pub fn line(error: &anyhow::Error) -> String {
     let hint =
-        if has_no_leader(error) { format!(": {NO_LEADER_HINT} {NO_MASTER_HINT}") } else { String::new() };
+        if has_no_leader(error) { format!(". {NO_LEADER_HINT} {NO_MASTER_HINT}") } else { String::new() };
     let line = causes(error) + &hint;
     // Raft and sled pass errors on only as text.
     if line.contains("Input/output error") { format!("{line}; {IO_ERROR_HINT}") } else { line }
@@ -65,7 +65,7 @@ pub fn line(error: &anyhow::Error) -> String {
 
 /// Converts an error of `mesarch status`, whose hint must not recommend the same command.
 pub(crate) fn without_status_hint(error: anyhow::Error) -> anyhow::Error {
-    if has_no_leader(&error) { anyhow::anyhow!("{}: {NO_MASTER_HINT}", causes(&error)) } else { error }
+    if has_no_leader(&error) { anyhow::anyhow!("{}; {NO_MASTER_HINT}", causes(&error)) } else { error }
 }
 
 /// Returns true if the error means that no leader was found.
@@ -90,9 +90,9 @@ mod tests {
 
     #[test]
     fn status_does_not_recommend_itself() {
-        let error = OperatorError::NoLeader { masters: "a:1".to_owned(), last: "refused".to_owned() };
+        let error = OperatorError::NoLeader { masters: "a:1".to_owned(), last: "a:1: refused".to_owned() };
         let line = line(&without_status_hint(error.into()));
-        assert_eq!(line, format!("no leader found among a:1: refused: {NO_MASTER_HINT}"));
+        assert_eq!(line, format!("no leader found among a:1: refused; {NO_MASTER_HINT}"));
     }
 
     #[test]

@@ -17,9 +17,10 @@ pub mod format;
 pub mod messages;
 pub mod model;
 pub mod process;
-mod table;
+pub mod table;
 mod task_output;
 mod watch;
+mod wrap;
 
 use std::process::ExitCode;
 

@@ -7,6 +7,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use crate::table::Screen;
+
 /// Maximum number of messages that wait for the background thread. Further ones are dropped.
 const QUEUE_MAX: usize = 10_000;
 
@@ -26,7 +28,7 @@ pub fn eprint(text: &str) {
 }
 
 fn write(text: &str) {
-    let line = format!("mesarch: {text}\n");
+    let line = Screen::of_stderr().wrap(&format!("mesarch: {text}\n"));
     match WRITER.get() {
         Some(write) => write(line.as_bytes()),
         // There is no other place to report an error.

@@ -5,17 +5,24 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, anyhow};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{
-    Agent, Framework, Freshness, Kind, NameRequest, Objects, Source, Stack, Task, task::State,
+    Agent, Framework, Freshness, Kind, NameRequest, Objects, Source, Stack, Summary, Task, task::State,
 };
 use mesarch_types::{TaskState, host_name};
 
 use crate::exit_status::usage;
-use crate::format::{duration, first_few};
+use crate::format::{count, duration, first_few};
 use crate::messages::eprint;
 
 /// Time for which a master waits for a change before it answers, in milliseconds. Problems of masters, and ages, change without
 /// the state.
 const WAIT_MS: u32 = 1000;
+
+/// Returns a warning if tasks can use more than they have requested.
+pub fn limits_warning(summary: &Summary) -> Option<String> {
+    let agents = count(summary.agents_without_limits as usize, "agent");
+    (summary.agents_without_limits > 0)
+        .then(|| format!("CPU and memory limits are off on {agents}; they need root and cgroups"))
+}
 
 pub(super) fn named(kind: Kind, name: &str, framework: Option<&str>) -> NameRequest {
     NameRequest {

@@ -8,6 +8,8 @@ use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{self, SignalKind};
 
+use crate::table::Screen;
+
 /// Creates a runtime on the current thread.
 pub fn command_runtime() -> anyhow::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the event loop")
@@ -51,7 +53,7 @@ pub fn print(text: &str) -> anyhow::Result<()> {
 
 /// Writes one line with untrusted text to standard output.
 pub(crate) fn print_line(text: &str) -> anyhow::Result<()> {
-    print(&(crate::format::printable(text) + "\n"))
+    print(&Screen::of_stdout().wrap(&(crate::format::printable(text) + "\n")))
 }
 
 /// Returns true if standard output is a pipe whose reader, such as `head`, has ended.

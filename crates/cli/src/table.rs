@@ -6,11 +6,13 @@
 
 use std::collections::HashSet;
 use std::io::IsTerminal;
+use std::os::fd::AsFd;
 
 use mesarch_types::host_name;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::format::printable;
+use crate::wrap::{self, GAP};
 
 /// Width of a table that does not go to a terminal, in columns.
 const WIDTH_DEFAULT: usize = 120;
@@ -18,8 +20,6 @@ const WIDTH_DEFAULT: usize = 120;
 const COMFORTABLE: MinimumWidths = MinimumWidths { shortened: 16, wrapped: 30 };
 /// Minimum widths before the rows become blocks.
 const TIGHT: MinimumWidths = MinimumWidths { shortened: 10, wrapped: 20 };
-/// Space between two columns.
-const GAP: &str = "  ";
 
 /// The content of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,26 +36,40 @@ pub(super) enum Style {
     State,
 }
 
-/// Properties of the place to which a table goes.
+/// Properties of the place to which a text goes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Screen {
+pub struct Screen {
     pub(super) width: usize,
-    pub(super) has_colors: bool,
+    /// True if texts may have colours.
+    pub has_colors: bool,
     pub(super) is_terminal: bool,
 }
 
 impl Screen {
     /// Describes the standard output. Only a terminal has colours, and only without `$NO_COLOR`.
-    pub(crate) fn of_stdout() -> Self {
-        let stdout = std::io::stdout();
-        let width = rustix::termios::tcgetwinsize(&stdout).map_or(0, |size| size.ws_col.into());
+    pub fn of_stdout() -> Self {
+        Self::of(std::io::stdout())
+    }
+
+    /// Describes the standard error.
+    pub fn of_stderr() -> Self {
+        Self::of(std::io::stderr())
+    }
+
+    fn of(stream: impl AsFd + IsTerminal) -> Self {
+        let width = rustix::termios::tcgetwinsize(&stream).map_or(0, |size| size.ws_col.into());
         let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || std::env::var_os("TERM").is_some_and(|term| term == "dumb");
         Self {
             width: if width == 0 { WIDTH_DEFAULT } else { width },
-            has_colors: stdout.is_terminal() && !is_refused,
-            is_terminal: stdout.is_terminal(),
+            has_colors: stream.is_terminal() && !is_refused,
+            is_terminal: stream.is_terminal(),
         }
+    }
+
+    /// Breaks the lines that are too wide for a terminal between words. A pipe gets the text unchanged.
+    pub fn wrap(self, text: &str) -> String {
+        if self.is_terminal { wrap::page(text, self.width) } else { text.to_owned() }
     }
 
     /// Adds the colour of a state to its name.
@@ -115,7 +129,7 @@ impl Column<'_> {
     /// Returns the lines of a cell.
     fn lines(&self, text: &str) -> Vec<String> {
         if self.style == Style::Exact && text.width() > self.width {
-            wrapped(text, self.width)
+            wrap::fill(text, self.width)
         } else {
             vec![shortened(text, self.width)]
         }
@@ -220,17 +234,6 @@ fn block(screen: Screen, heads: &[(&str, Style)], row: &[String]) -> String {
     let cells = heads.iter().zip(row).filter(|(_, cell)| !cell.is_empty());
     let lines: Vec<_> = cells.map(|((title, _), cell)| vec![(*title).to_owned(), cell.clone()]).collect();
     render(screen, &[("", Style::Exact); 2], &lines)
-}
-
-fn wrapped(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split(' ') {
-        match lines.last_mut().filter(|line| line.width() + 1 + word.width() <= width) {
-            Some(line) => line.extend([" ", word]),
-            None => lines.push(word.to_owned()),
-        }
-    }
-    lines
 }
 
 fn shortened(text: &str, width: usize) -> String {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::Result;
 use mesarch_proto::cluster::{Freshness, Source};
 use tokio::time::{Instant, sleep_until};
-use unicode_width::UnicodeWidthStr;
 
 use crate::exit_status::causes;
 use crate::format::{now, printable, utc_seconds};
@@ -14,6 +13,7 @@ use crate::messages::eprint;
 use crate::model::not_older_than;
 use crate::process::{is_stdout_closed, print};
 use crate::table::Screen;
+use crate::wrap::visible_width;
 
 /// Minimum time between two updates.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -69,18 +69,10 @@ pub(crate) fn visible_lines() -> Option<usize> {
 
 /// Returns the number of first lines of a page that fit into a terminal, which wraps long lines.
 fn fitting_lines(page: &str, columns: usize, rows: usize) -> usize {
-    // A color has the form ESC [ … m, and takes no room. With the added "m", the text before the first color has
-    // the same form as the others.
-    let width = |line: &str| {
-        format!("m{line}")
-            .split('\x1b')
-            .filter_map(|part| Some(part.split_once('m')?.1.width()))
-            .sum::<usize>()
-    };
     let mut used = 0;
     page.lines()
         .take_while(|line| {
-            used += width(line).div_ceil(columns).max(1);
+            used += visible_width(line).div_ceil(columns).max(1);
             used <= rows
         })
         .count()

@@ -89,7 +89,7 @@ pub enum Ended {
     #[error("the subscription was refused: {0}")]
     Refused(String),
     /// No leader accepted the first subscription in time.
-    #[error("no leader found among {masters}: {last}")]
+    #[error("{}", no_leader(masters, last))]
     NoLeader {
         /// The addresses that were tried.
         masters: String,
@@ -112,7 +112,7 @@ impl Ended {
 #[derive(Debug, thiserror::Error)]
 pub enum OperatorError {
     /// None of the addresses is a leader or knows one.
-    #[error("no leader found among {masters}: {last}")]
+    #[error("{}", no_leader(masters, last))]
     NoLeader {
         /// The addresses that were tried.
         masters: String,
@@ -196,6 +196,11 @@ fn rejects(code: ErrorCode) -> bool {
         code,
         Invalid | NotFound | Ambiguous | Denied | NotDeactivated | QuotaConflict | Conflict | TooLarge | Busy
     )
+}
+
+/// Names a single master only once, although the result of the last attempt begins with its address.
+fn no_leader(masters: &str, last: &str) -> String {
+    format!("no leader found among {masters}: {}", last.strip_prefix(&format!("{masters}: ")).unwrap_or(last))
 }
 
 /// Names the master only if the error is not about the request.

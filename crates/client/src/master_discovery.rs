@@ -58,14 +58,20 @@ pub enum Source {
 /// Formats the addresses and their source, for example `m1:5050,m2:5050 (from MESARCH_MASTER)`.
 impl fmt::Display for Masters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.configured().join(","))?;
-        match &self.source {
-            Source::Flag => Ok(()),
-            Source::Variable => write!(f, " (from {MASTERS_VARIABLE})"),
-            Source::ConfigFile(path) => write!(f, " (from {})", path.display()),
-            Source::Context(name) => write!(f, " (context {name})"),
-            Source::DevCluster(dir) => write!(f, " (`mesarch dev` in {})", dir.display()),
-            Source::Default => f.write_str(" (the default address)"),
+        write!(f, "{}{}", self.configured().join(","), self.source.remark())
+    }
+}
+
+impl Source {
+    /// The text that follows the addresses.
+    fn remark(&self) -> String {
+        match self {
+            Self::Flag => String::new(),
+            Self::Variable => format!(" (from {MASTERS_VARIABLE})"),
+            Self::ConfigFile(path) => format!(" (from {})", path.display()),
+            Self::Context(name) => format!(" (context {name})"),
+            Self::DevCluster(dir) => format!(" (`mesarch dev` in {})", dir.display()),
+            Self::Default => " (the default address)".to_owned(),
         }
     }
 }
@@ -86,6 +92,18 @@ impl Masters {
             }
         }
         Ok(Self { addresses, source, access, configured, learned })
+    }
+
+    /// Names the cluster in few words: by its first address and the source, for example `m1:5050,… (from MESARCH_MASTER)`.
+    pub fn label(&self) -> String {
+        let addresses = match self.configured() {
+            [first, _, ..] => format!("{first},…"),
+            addresses => addresses.concat(),
+        };
+        match self.source {
+            Source::DevCluster(_) => format!("{addresses} (`mesarch dev`)"),
+            _ => addresses + &self.source.remark(),
+        }
     }
 
     /// The addresses that the source names.

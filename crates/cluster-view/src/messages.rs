@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use mesarch_proto::{cluster, fields};
 use mesarch_state::model::{Offer, Report};
-use mesarch_types::{
-    AgentCapability, Quantities, RUN_LABEL, Resource, Role, TaskState, WallMillis, resource::Value,
-};
+use mesarch_types::{Quantities, RUN_LABEL, Resource, Role, TaskState, WallMillis, resource::Value};
 use strum::VariantArray;
 
 use crate::{AgentRow, FrameworkRow, FrameworkState, TaskRow, View, format::shortened, reports};
@@ -77,7 +75,7 @@ impl View {
                 .map(|attribute| (attribute.name.to_string(), attribute.value.to_string()))
                 .collect(),
             domain: row.zone.clone(),
-            has_limits: agent.spec.capabilities.has(AgentCapability::TaskResourceLimits),
+            has_limits: row.has_limits(),
             registered_time: seconds(agent.registered),
             reregistered_time: agent.reregistered.map(seconds),
             tasks: row.tasks as u64,

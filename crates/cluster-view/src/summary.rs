@@ -26,6 +26,7 @@ pub struct Totals {
     /// The resources that are in use or can be offered. Every share of the load refers to this amount.
     pub capacity: Amounts,
     largest_free: Amounts,
+    agents_without_limits: u64,
     /// Numbers of the tasks that have not ended, by state.
     pub live_tasks: BTreeMap<TaskState, usize>,
     ended_tasks: BTreeMap<TaskState, usize>,
@@ -69,6 +70,7 @@ impl Totals {
         let mut totals = Self { failures: Failures::of(view), reasons: reasons.collect(), ..Self::default() };
         for row in &view.agents {
             totals.usage += row.usage;
+            totals.agents_without_limits += u64::from(row.absence.is_none() && !row.has_limits());
             totals.capacity += row.total.without(row.out_of_service());
             if row.state == AgentState::Active {
                 totals.largest_free = totals.largest_free.max(row.total.without(row.usage.used));
@@ -135,6 +137,7 @@ impl View {
             failures: totals.reasons.clone(),
             resources: totals.capacity.kinds().map(capacity).collect(),
             problems: self.problems(health),
+            agents_without_limits: totals.agents_without_limits,
         }
     }
 }

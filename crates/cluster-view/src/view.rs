@@ -20,7 +20,8 @@ use mesarch_state::{
     },
 };
 use mesarch_types::{
-    AgentId, FrameworkId, LaunchId, Millis, Quantities, Role, TaskState, WallMillis, acl::Permissions,
+    AgentCapability, AgentId, FrameworkId, LaunchId, Millis, Quantities, Role, TaskState, WallMillis,
+    acl::Permissions,
 };
 
 use crate::{
@@ -154,6 +155,11 @@ struct EarlierRows<'a> {
 }
 
 impl AgentRow {
+    /// Returns true if the agent limits the CPU time and memory of its tasks.
+    pub(crate) fn has_limits(&self) -> bool {
+        self.agent.spec.capabilities.has(AgentCapability::TaskResourceLimits)
+    }
+
     /// Returns true if the masters have removed the agent's resources from the cluster.
     pub fn is_removed(&self) -> bool {
         matches!(self.absence, Some((AgentState::Unreachable, _)))

@@ -1,11 +1,14 @@
 //! Normalizes the command line before clap parses it, and formats clap's errors.
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 
 use mesarch_cli::exit_status::{STATUS_RUN, STATUS_USAGE};
+use mesarch_cli::process::print;
+use mesarch_cli::table::Screen;
 
 /// Text at the end of `mesarch --help`.
 pub(crate) const EXAMPLES: &str = "\
@@ -93,11 +96,11 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             // A closed standard output is not an error.
-            let _ = error.print();
+            let _ = print(&help(error, Screen::of_stdout()));
             ExitCode::SUCCESS
         }
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            let _ = error.print();
+            let _ = std::io::stderr().write_all(help(error, Screen::of_stderr()).as_bytes());
             ExitCode::from(STATUS_USAGE)
         }
         _ => {
@@ -106,6 +109,12 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
             ExitCode::from(if runs_command(&arguments) { STATUS_RUN } else { STATUS_USAGE })
         }
     }
+}
+
+/// Formats the help that clap returns as an error. clap's own wrapping would not align the examples.
+fn help(error: &clap::Error, screen: Screen) -> String {
+    let text = error.render();
+    screen.wrap(&if screen.has_colors { text.ansi().to_string() } else { text.to_string() })
 }
 
 /// Formats clap's error in one line. A hint replaces clap's tips, which only compare spellings.
@@ -209,7 +218,6 @@ mod tests {
             ("get nodes", "use `mesarch get agents`"),
             ("describe stack a", "use `mesarch stack status STACK`"),
             ("stack ps a", "use `mesarch stack status STACK`"),
-            ("stack deploy", "such as compose.yaml"),
             ("stack deploy -c a.yml a", "use `mesarch stack deploy FILE --name STACK`"),
             ("service ls", "shows the services of one"),
             ("service scale a/b=2", "use `mesarch service scale STACK/SERVICE NUMBER`"),

@@ -28,7 +28,6 @@ fn hint(command: &str, word: &str) -> Option<&'static str> {
             "use `mesarch stack status STACK`"
         }
         ("stack", "-c" | "--compose-file") => "use `mesarch stack deploy FILE --name STACK`",
-        ("stack", "<FILE>") => "name the file, such as compose.yaml",
         ("scale", _) | ("service", "<REPLICAS>") => "use `mesarch service scale STACK/SERVICE NUMBER`",
         ("run", "--rm") => "the agent removes ended containers by itself, so leave it out",
         ("run", "-m") => "use --mem",

@@ -9,7 +9,7 @@ use mesarch_testkit::{Cluster, Settings, skip, wait_for};
 use super::command::{finish, mesarch, run};
 
 /// User and group id of a user without any files.
-const NOBODY: u32 = 65_534;
+pub(super) const NOBODY: u32 = 65_534;
 
 /// A port that was free a moment ago. The master with this port must fail before it listens.
 fn free_port() -> Result<u16> {

@@ -61,7 +61,7 @@ impl Dev {
         finish(self.beside(arguments)?).await
     }
 
-    fn beside(&self, arguments: &[&str]) -> Result<tokio::process::Command> {
+    pub(super) fn beside(&self, arguments: &[&str]) -> Result<tokio::process::Command> {
         let mut command = mesarch("", arguments)?;
         command.env("TMPDIR", self.place.path()).env("XDG_RUNTIME_DIR", self.place.path());
         Ok(command)
@@ -361,6 +361,9 @@ async fn get_tells_the_truth() -> Result<()> {
     );
     let agents = json("agents").await?;
     ensure!(agents.len() == 2 && agents.iter().all(|agent| agent["state"] == "active"), "{agents:?}");
+    for host in ["agent-1.localhost", "agent-2.localhost"] {
+        ensure!(agents.iter().any(|agent| agent["hostname"] == host), "{agents:?}");
+    }
     let frameworks = json("frameworks").await?;
     ensure!(frameworks.len() == 1 && frameworks[0]["state"] == "active", "{frameworks:?}");
     let tasks = json("tasks").await?;
@@ -389,7 +392,7 @@ async fn get_tells_the_truth() -> Result<()> {
     }
     rows_are_those_of_the_state(&dev).await?;
     let changed = dev.run(&["weights", "set", "eng=2"]).await?;
-    let cluster = format!("{} (`mesarch dev` in ", dev.list("masters").join(","));
+    let cluster = format!("at {},… (`mesarch dev`)\n", dev.list("masters")[0]);
     ensure!(changed.status == 0 && changed.err.contains(&cluster), "it names the cluster: {changed:?}");
     dev.end().await
 }
@@ -428,7 +431,12 @@ async fn rows_are_those_of_the_state(dev: &Dev) -> Result<()> {
     })
     .await?;
     ensure!(used_mb < 128, "the task uses {used_mb} MB");
-    check(tasks, &[&[&task_id, "sleeper", "run/sleeper", "running", "127.0.0.1", "0.1"]])?;
+    let registered = |id: &str| {
+        let mut agents = state["slaves"].as_array().into_iter().flatten();
+        agents.find(|agent| short(&agent["id"]) == id).context("the agent is in /state")
+    };
+    let host = text(&registered(&agent)?["hostname"]);
+    check(tasks, &[&[&task_id, "sleeper", "run/sleeper", "running", &host, "0.1"]])?;
     check(rows("frameworks").await?, &[&[&framework_id, "run/sleeper", "*", "active", "1", "0.1", "128M"]])?;
     check(rows("roles").await?, &[&["*", "1", "1", "0.1", "128M"]])?;
     let masters = dev.list("masters");
@@ -437,13 +445,12 @@ async fn rows_are_those_of_the_state(dev: &Dev) -> Result<()> {
         masters.iter().map(|master| vec![master.clone(), role(master).to_owned()]).collect();
     ensure!(rows("masters").await? == expect, "{expect:?}");
     for row in rows("agents").await? {
-        let mut agents = state["slaves"].as_array().into_iter().flatten();
-        let own = agents.find(|other| short(&other["id"]) == row[0]).context("the agent is in /state")?;
+        let own = registered(&row[0])?;
         let cores = own["resources"]["cpus"].as_f64().unwrap_or_default();
         let mut capabilities = own["capabilities"].as_array().into_iter().flatten();
         let has_limits = capabilities.any(|capability| capability == "TASK_RESOURCE_LIMITS");
         let (cpus, mem, tasks) = if row[0] == agent { ("0.1", "128M/", "1") } else { ("0", "0/", "0") };
-        ensure!(row[1..4] == ["127.0.0.1", "active", &format!("{cpus}/{cores}")], "{row:?}");
+        ensure!(row[1..4] == [&*text(&own["hostname"]), "active", &format!("{cpus}/{cores}")], "{row:?}");
         ensure!(row[4].starts_with(mem) && row[5].starts_with("0/"), "{row:?}");
         ensure!(row[6..] == [tasks, if has_limits { "yes" } else { "no" }], "{row:?}");
     }

@@ -20,6 +20,7 @@ mod settings;
 mod stack_commands;
 mod stacks;
 mod systemd;
+mod without_root;
 
 use anyhow::{Result, ensure};
 

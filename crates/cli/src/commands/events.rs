@@ -100,7 +100,8 @@ fn line(event: &Event, output: Output) -> Result<String> {
         return Ok(serde_json::to_string(event)? + "\n");
     }
     let Event { time, kind, object, event, detail, .. } = event;
-    let (time, object, event) =
-        (utc_seconds(*time), printable(object), Screen::of_stdout().state(&printable(event)));
-    Ok(format!("{time}  {kind:<9}  {object}  {event}  {}", printable(detail)).trim_end().to_owned() + "\n")
+    let screen = Screen::of_stdout();
+    let (time, object, event) = (utc_seconds(*time), printable(object), screen.state(&printable(event)));
+    let line = format!("{time}  {kind:<9}  {object}  {event}  {}", printable(detail));
+    Ok(screen.wrap(line.trim_end()) + "\n")
 }

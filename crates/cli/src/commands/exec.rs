@@ -206,14 +206,16 @@ fn container(task: &Task) -> Result<ContainerId> {
 
 fn command(words: Vec<String>, has_terminal: bool) -> CommandInfo {
     let words = if words.is_empty() { vec![SHELL.to_owned()] } else { words };
-    // Programs need the type of the terminal to control it.
-    let term = std::env::var("TERM").ok().filter(|_| has_terminal);
-    let term = term.map(|term| Variable { name: "TERM".to_owned(), value: Some(term), ..Default::default() });
+    // Programs need the type of the terminal to control it. The whole path of a sandbox would fill several lines of bash's prompt.
+    let variables = [("TERM", std::env::var("TERM").ok()), ("PROMPT_DIRTRIM", Some("1".to_owned()))];
+    let variables = variables.into_iter().filter(|(_, value)| value.is_some());
+    let variables =
+        variables.map(|(name, value)| Variable { name: name.to_owned(), value, ..Default::default() });
     CommandInfo {
         shell: Some(false),
         value: words.first().cloned(),
         arguments: words,
-        environment: term.map(|term| Environment { variables: vec![term] }),
+        environment: has_terminal.then(|| Environment { variables: variables.collect() }),
         ..Default::default()
     }
 }

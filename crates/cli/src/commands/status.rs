@@ -11,7 +11,7 @@ use crate::admin_request::{Output, Target};
 use crate::commands::get::masters;
 use crate::exit_status::without_status_hint;
 use crate::format::{amount, count, printable};
-use crate::model::{acl_note, staleness};
+use crate::model::{acl_note, limits_warning, staleness};
 use crate::process::{command_runtime, print};
 use crate::table::{Screen, Style, render, render_with_expendable};
 use crate::watch::watch;
@@ -57,7 +57,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let (cluster, operator) = (arguments.target.masters()?.to_string(), arguments.target.viewer()?);
     let page = async |freshness| {
         let summary = operator.summary(SummaryRequest { freshness }).await?;
-        let warnings = masters::warnings(operator.access(), &summary.masters).await;
+        let mut warnings = masters::warnings(operator.access(), &summary.masters).await;
+        warnings.extend(limits_warning(&summary));
         let status = Status { cluster: cluster.clone(), summary, warnings };
         let text = match arguments.output {
             Output::Json => format!("{}\n", serde_json::to_string_pretty(&status)?),
@@ -73,7 +74,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 
 /// Formats cause and consequence of a problem in one line.
 pub(super) fn sentence(problem: &Problem) -> String {
-    format!("{}. {}.", problem.cause, problem.consequence)
+    // The consequence can be the message of a task.
+    let end = if problem.consequence.ends_with(['.', '…']) { "" } else { "." };
+    format!("{}. {}{end}", problem.cause, problem.consequence)
 }
 
 /// Formats counts, the largest first, such as `12 active, 1 drained`.
@@ -107,7 +110,7 @@ impl Status {
         }
         text += &format!("\n{}", self.show_load(screen));
         text.extend(acl_note(source.as_ref()).map(|remark| format!("\nNote: {remark}.\n")));
-        text
+        screen.wrap(&text)
     }
 
     fn show_load(&self, screen: Screen) -> String {
@@ -147,4 +150,17 @@ fn row(capacity: &Capacity) -> Vec<String> {
     let amounts = [capacity.used, capacity.offered, capacity.total, capacity.largest_free]
         .map(|it| amount(&capacity.name, it));
     [capacity.name.clone(), bar].into_iter().chain(amounts).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sentence_has_one_end() {
+        let of = |text: &str| {
+            sentence(&Problem { cause: "A".into(), consequence: text.into(), ..Problem::default() })
+        };
+        assert_eq!(["B", "B.", "B…"].map(of), ["A. B.", "A. B.", "A. B…"]);
+    }
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::admin_request::{self, Output, Target, amounts, ask, ask_security, listing, show};
 use crate::confirmation::Confirmation;
 use crate::messages::eprint;
-use crate::process::{command_runtime, print};
+use crate::process::{command_runtime, print, print_line};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -149,7 +149,9 @@ async fn add(target: &Target, team: Team, limits: Vec<Quantity>, guarantees: Vec
             .context("the team exists, but its quota is not set; `mesarch quota set` sets it")?;
     }
     eprint(&format!("add a member with `mesarch user add NAME --team {name} --config`"));
-    print(&format!("the team {name} has the role {name}, and its tasks run as the Unix user {unix_user}\n"))
+    print_line(&format!(
+        "the team {name} has the role {name}; agents with root run its tasks as the Unix user {unix_user}"
+    ))
 }
 
 async fn set_quota(target: &Target, quota: RoleQuota) -> Result<()> {

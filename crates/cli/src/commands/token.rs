@@ -41,7 +41,7 @@ enum Action {
         /// Number of machines that can join with the token
         #[arg(long, default_value_t = 1, value_name = "N")]
         uses: u32,
-        /// Time until the token expires, 1secs to 366days
+        /// Time until the token expires, 1s to 366d
         #[arg(long, default_value = "1days", value_name = "TIME")]
         lifetime: Span,
     },

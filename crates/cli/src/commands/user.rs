@@ -27,7 +27,7 @@ Examples:
                                                 a file for MESARCH_CONFIG with masters, CA and token
   mesarch user add marathon --team shop         prints only the token
   mesarch user add oncall --read-only --ttl 7days
-  mesarch user token add alice --ttl 8hrs       one more token
+  mesarch user token add alice --ttl 8h         one more token
   mesarch user import /etc/mesos/credentials    keeps the principals and secrets of Mesos
   mesarch user reset marathon                   replaces a token that was lost or leaked
 
@@ -124,7 +124,7 @@ enum TokenAction {
 
 #[derive(clap::Args)]
 struct NewToken {
-    /// Time until the token expires, such as 8hrs or 90days [default: never]
+    /// Time until the token expires, such as 8h or 90d [default: never]
     #[arg(long, value_name = "TIME")]
     ttl: Option<Span>,
     /// Print a complete configuration file for MESARCH_CONFIG
@@ -273,7 +273,7 @@ fn print_token(config_head: Option<String>, token: &str) -> Result<()> {
 async fn import(target: &Target, file: &Path) -> Result<()> {
     let pairs = parse_credentials(&read_input(file)?)
         .map_err(|error| usage(format!("{}: {error}", file.display())))?;
-    eprint(&format!("changing the cluster at {}", target.masters()?));
+    eprint(&format!("changing the cluster at {}", target.masters()?.label()));
     let mut skipped = Vec::new();
     for (part, done) in pairs.chunks(IMPORTED_AT_ONCE).zip((0..).step_by(IMPORTED_AT_ONCE)) {
         if done > 0 {

@@ -70,7 +70,9 @@ fn describe(caller: &Caller) -> Vec<String> {
         lines.push(format!(
             "Team:   {name}; you may run, see, read, enter and stop everything in the role {name} and below"
         ));
-        lines.push(format!("        its tasks run as the Unix user {user}, and its secrets are {name}/…"));
+        lines.push(format!(
+            "        agents with root run its tasks as the Unix user {user}, and its secrets are {name}/…"
+        ));
         lines.extend(
             team.may_publish()
                 .then(|| "        its stacks may publish ports, and have labels for Traefik".to_owned()),

@@ -22,7 +22,7 @@ use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Image, TaskInfo, image};
-use rustix::process::Signal;
+use rustix::process::{Signal, geteuid};
 use tokio::task::{JoinSet, spawn_blocking};
 
 pub(crate) use self::registry::repository;
@@ -70,6 +70,9 @@ impl Runtime for ImageRuntime {
     }
 
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
+        if !geteuid().is_root() {
+            return Err(io::Error::other("an image without Docker needs an agent that runs as root"));
+        }
         unless_killed(&mut signals, container.fetch()).await?;
         let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
         let image = unless_killed(&mut signals, store(&container.run.settings).pull(image)).await?;

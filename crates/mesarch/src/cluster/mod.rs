@@ -67,10 +67,17 @@ pub(crate) struct Ready {
     pub(crate) config: Option<PathBuf>,
 }
 
-/// Returns the flag with an agent's part of the default ports for tasks. All agents share the network of this machine.
-fn task_ports(index: usize, agents: usize) -> Option<String> {
+/// Returns the flags with which several agents share this machine: each gets a name, and a part of the default ports for tasks.
+/// Browsers and curl resolve all names below `localhost` to the loopback address.
+fn sharing_flags(index: usize, agents: usize) -> Vec<String> {
+    if agents == 1 {
+        return Vec::new();
+    }
     let [first, next] = [index, index + 1].map(|index| 31_000 + 1000 * index / agents);
-    (agents > 1).then(|| format!("--resources=ports:[{first}-{}]", next - 1))
+    vec![
+        format!("--hostname=agent-{}.localhost", index + 1),
+        format!("--resources=ports:[{first}-{}]", next - 1),
+    ]
 }
 
 impl Cluster {
@@ -110,7 +117,7 @@ impl Cluster {
             cluster.masters.push(cluster.node(name, master.client, arguments));
         }
         for (index, address) in ports.agents.iter().enumerate() {
-            cluster.agents.push(cluster.agent(*address, task_ports(index, ports.agents.len()).as_slice())?);
+            cluster.agents.push(cluster.agent(*address, &sharing_flags(index, ports.agents.len()))?);
         }
         match &cluster.config {
             Some(config) => {

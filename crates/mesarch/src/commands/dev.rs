@@ -7,13 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use mesarch_client::master_discovery::{DEV_FILE, runtime_dir};
 use mesarch_client::readiness::active_agents;
-use mesarch_proto::cluster::{Agent, Kind, ListRequest};
+use mesarch_proto::cluster::SummaryRequest;
 use serde_json::Value;
 use tokio::time::interval;
 
 use crate::cluster::{Cluster, Plan, Ready};
 use mesarch_cli::exit_status::usage;
 use mesarch_cli::messages::eprint;
+use mesarch_cli::model::limits_warning;
 use mesarch_cli::process::{StopSignals, command_runtime, print};
 
 const EXAMPLES: &str = "\
@@ -40,7 +41,7 @@ pub(crate) struct Arguments {
     /// Number of masters; use an odd number, since one more master does not tolerate more failures [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     masters: Option<u16>,
-    /// Number of agents [default: 1]
+    /// Number of agents. Several ones have the host names agent-1.localhost, agent-2.localhost, … [default: 1]
     #[arg(long, value_name = "M", value_parser = clap::value_parser!(u16).range(0..=500))]
     agents: Option<u16>,
     /// Directory for data and logs: missing, empty, or from an earlier `dev`, whose cluster is then started again with
@@ -73,6 +74,7 @@ async fn serve(arguments: Arguments) -> Result<ExitCode> {
     let plan = Plan { masters, agents, dir, base_port: arguments.base_port, secure: arguments.secure };
     let mut signals = StopSignals::new()?;
     let mut cluster = Cluster::spawn(&plan).await?;
+    eprint("starting the cluster; commands find it when its address is printed");
     let outcome = tokio::select! {
         _ = signals.next() => Ok(()),
         ended = run_until_failure(&mut cluster) => ended,
@@ -89,10 +91,8 @@ async fn serve(arguments: Arguments) -> Result<ExitCode> {
 async fn run_until_failure(cluster: &mut Cluster) -> Result<()> {
     let ready = cluster.ready().await?;
     // The cluster works without the warning, so an error is ignored.
-    let request = ListRequest { kind: Kind::Agent.into(), ..ListRequest::default() };
-    if let Ok(listed) = cluster.operator().list_all(&request).await {
-        limits_warning(&listed.agents).into_iter().for_each(eprint);
-    }
+    let summary = cluster.operator().summary(SummaryRequest::default()).await.unwrap_or_default();
+    limits_warning(&summary).iter().for_each(|warning| eprint(&format!("warning: {warning}")));
     let _listed = Listed::new(&runtime_dir(), &ready)?;
     print(&format!("{}\n", serde_json::to_string(&ready)?))?;
     eprint(&match &ready.config {
@@ -106,11 +106,6 @@ async fn run_until_failure(cluster: &mut Cluster) -> Result<()> {
     watch(cluster, &ready).await
 }
 
-fn limits_warning(agents: &[Agent]) -> Option<&'static str> {
-    let lacks_limits = agents.iter().any(|agent| agent.is_connected && !agent.has_limits);
-    lacks_limits.then_some("tasks have no CPU or memory limits, because these need root and cgroups")
-}
-
 /// Reports events of the cluster until an error occurs.
 async fn watch(cluster: &mut Cluster, ready: &Ready) -> Result<()> {
     let operator = cluster.operator();
@@ -121,6 +116,8 @@ async fn watch(cluster: &mut Cluster, ready: &Ready) -> Result<()> {
         looks.tick().await;
         cluster.newly_ended().iter().for_each(|how| eprint(how));
         let now = operator.leader().await.ok();
+        // A process that has ended meanwhile is the cause of a new leader, so it comes first.
+        cluster.newly_ended().iter().for_each(|how| eprint(how));
         if now != leader {
             eprint(
                 &now.as_ref()
@@ -189,14 +186,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn an_agent_without_limits_causes_a_warning() {
-        let warns = |has_limits| {
-            limits_warning(&[Agent { is_connected: true, has_limits, ..Agent::default() }]).is_some()
-        };
-        assert_eq!([false, true].map(warns), [true, false]);
-    }
 
     #[test]
     fn a_restarted_cluster_replaces_its_leftover_entry() {

@@ -106,7 +106,7 @@ impl Page {
         }
         let width = self.facts.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
         let facts = self.facts.iter().map(|(name, value)| format!("{name:<width$}  {value}\n"));
-        Ok(facts.chain([self.sections]).collect())
+        Ok(Screen::of_stdout().wrap(&facts.chain([self.sections]).collect::<String>()))
     }
 }
 

@@ -18,7 +18,7 @@ use crate::commands::stack::lookup::{author, live_stacks};
 use crate::commands::status::sentence;
 use crate::format::{count, first_few, printable};
 use crate::messages::eprint;
-use crate::model::{agent_label, not_older_than, staleness};
+use crate::model::{agent_label, limits_warning, not_older_than, staleness};
 use crate::process::{command_runtime, print};
 use crate::table::Screen;
 use probe::{Figures, probe};
@@ -107,7 +107,7 @@ fn show(check: &Check, screen: Screen) -> String {
     let lines =
         check.findings.iter().take(FINDINGS_MAX).cloned().chain(more.map(|more| format!("and {more} more")));
     text.extend(lines.map(|line| format!("{:23}- {}\n", "", printable(&line))));
-    text
+    screen.wrap(&text)
 }
 
 /// Returns true for a master that does not work. A slow one, and elections that are over, are only warnings.
@@ -191,6 +191,15 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
         ("warning", "see `mesarch status`"),
         of_work.into_iter().map(sentence).collect(),
     ));
+    if let Some(warning) = limits_warning(&summary) {
+        let lacking = agents.iter().filter(|agent| agent.is_connected && !agent.has_limits);
+        checks.push(Check::new(
+            "limits",
+            String::new(),
+            ("warning", &warning),
+            lacking.map(agent_label).collect(),
+        ));
+    }
     // Only the leader lists teams, and only for administrators.
     if summary.source.as_ref().is_some_and(|source| source.is_leader)
         && let Some(teams) = super::team::teams(target).await.ok().filter(|teams| !teams.is_empty())

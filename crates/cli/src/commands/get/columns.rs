@@ -35,6 +35,12 @@ pub(crate) trait Row: Serialize + Sized {
 
     /// The full id, for `-o name` and as the first column of `-o wide`.
     fn key(&self) -> &str;
+
+    /// Number of bytes that the first column cuts from the end of the id. A pipe gets them too.
+    fn cut_bytes(&self) -> usize {
+        0
+    }
+
     fn columns() -> Vec<Column<Self>>;
 }
 
@@ -47,8 +53,9 @@ pub(crate) fn show<T: Row>(rows: &[T], format: Format, screen: Screen, now: f64)
         Format::Wide => true,
     };
     let mut columns = T::columns();
-    let screen = if is_wide { Screen { width: usize::MAX, ..screen } } else { screen };
-    if is_wide {
+    let cut_bytes = rows.iter().map(T::cut_bytes).max().filter(|_| !screen.is_terminal).unwrap_or(0);
+    let screen = Screen { width: if is_wide { usize::MAX } else { screen.width + cut_bytes }, ..screen };
+    if is_wide || cut_bytes > 0 {
         columns[0].cell = |row, _| row.key().to_owned();
     }
     // A column that is empty in all rows, such as the reasons of running tasks, is left out.
@@ -170,6 +177,10 @@ impl Row for MeasuredTask {
         &self.task.id
     }
 
+    fn cut_bytes(&self) -> usize {
+        self.task.id.len().saturating_sub(self.task.short_id.len())
+    }
+
     fn columns() -> Vec<Column<Self>> {
         vec![
             column("ID", Exact, |it: &Self, _| it.task.short_id.clone()),
@@ -261,6 +272,18 @@ mod tests {
     use mesarch_proto::cluster::Task;
 
     use super::*;
+
+    #[test]
+    fn a_pipe_gets_whole_ids() {
+        let id = "run-sleep-13f7fbd0_task.1.4c00000-eff493e7";
+        let tasks =
+            [MeasuredTask::from(Task { id: id.into(), short_id: id[..24].into(), ..Task::default() })];
+        for (is_terminal, expected) in [(false, id), (true, &id[..24])] {
+            let table =
+                show(&tasks, Format::Table, Screen { width: 120, has_colors: false, is_terminal }, 0.0);
+            assert!(table.unwrap().contains(&format!("\n{expected}  ")), "{expected}");
+        }
+    }
 
     #[test]
     fn tasks_with_long_names_fit_and_ids_are_never_shortened() {

@@ -76,8 +76,10 @@ pub(super) async fn start(
     interrupted: oneshot::Receiver<Signal>,
 ) -> Result<u8> {
     let (operator, name) = (arguments.target.operator()?, stack_name(arguments.task.name()));
-    arguments
-        .report(&format!("running on the cluster at {}, as the stack {name}", arguments.target.masters()?));
+    arguments.report(&format!(
+        "running on the cluster at {}, as the stack {name}",
+        arguments.target.masters()?.label()
+    ));
     let timeout = sleep(arguments.launch_timeout.map_or(Duration::MAX, |span| span.0));
     // A signal must not cancel this request, because the stop could overtake it.
     let reply = operator.change_stack(&name, Change::Deploy(definition)).await?;

@@ -17,6 +17,7 @@ use mesarch_client::v1::framework_info::{Capability, capability};
 use mesarch_client::v1::scheduler::OfferConstraints;
 use mesarch_client::v1::scheduler::offer_constraints::{RoleConstraints, role_constraints::Group};
 use mesarch_client::v1::{FrameworkInfo, Label, Labels, OfferFilters, offer_filters, value};
+use mesarch_proto::cluster::SummaryRequest;
 use mesarch_types::RUN_LABEL;
 use mesarch_types::Role;
 use rustix::process::Signal;
@@ -30,6 +31,7 @@ use crate::duration::Span;
 use crate::exit_status::{status_of_signal, usage};
 use crate::messages::BackgroundWriter;
 use crate::messages::eprint;
+use crate::model::limits_warning;
 use crate::process::{StopSignals, command_runtime};
 use placement::Placement;
 use scheduling::Run;
@@ -117,6 +119,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 }
 
 async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
+    if arguments.task.expects_limits() && !arguments.quiet {
+        // The run does not depend on the warning, so an error is ignored.
+        let summary = arguments.target.viewer()?.summary(SummaryRequest::default()).await.unwrap_or_default();
+        limits_warning(&summary).iter().for_each(|warning| eprint(&format!("warning: {warning}")));
+    }
     if arguments.detach {
         let definition = detached::definition(arguments).await?;
         return with_signals(async |interrupted| detached::start(arguments, definition, interrupted).await)
@@ -166,7 +173,7 @@ impl Arguments {
 
     async fn options(&self, placement: &Placement) -> Result<Options> {
         let masters = self.target.masters()?.refreshed().await;
-        self.report(&format!("running on the cluster at {masters}"));
+        self.report(&format!("running on the cluster at {}", masters.label()));
         let group = Group { attribute_constraints: self.constraint.iter().map(|it| it.0.clone()).collect() };
         let role_constraints = [(placement.role.clone(), RoleConstraints { groups: vec![group] })].into();
         Ok(Options {

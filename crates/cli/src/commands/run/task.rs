@@ -15,6 +15,9 @@ use crate::commands::exec::SHELL;
 use crate::exit_status::usage;
 use crate::format::Amounts;
 
+/// Cores and megabytes of a task without the flags.
+const CPUS_DEFAULT: f64 = 0.1;
+const MEM_DEFAULT: f64 = 128.0;
 /// Maximum number of cores and of megabytes.
 const AMOUNT_MAX: f64 = 1e9;
 /// The program of an interactive task. Tasks have no input, so the command runs next to this script, as with `mesarch exec`.
@@ -23,12 +26,12 @@ const IDLE_SCRIPT: &str = "exec sleep 2147483647";
 /// Description of each task of a run.
 #[derive(clap::Args)]
 pub(super) struct TaskArguments {
-    /// Number of CPU cores
-    #[arg(long, default_value_t = 0.1, value_name = "CORES", value_parser = parse_cores, allow_negative_numbers = true)]
-    cpus: f64,
-    /// Memory, such as 512M or 2G; a plain number is in MB. A command that uses more fails if its agent enforces limits, which needs root
-    #[arg(long, alias = "memory", default_value = "128M", value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
-    mem: Scalar,
+    /// Number of CPU cores [default: 0.1]
+    #[arg(long, value_name = "CORES", value_parser = parse_cores, allow_negative_numbers = true)]
+    cpus: Option<f64>,
+    /// Memory, such as 512M or 2G; a plain number is in MB. A command that uses more fails if its agent enforces limits, which needs root [default: 128M]
+    #[arg(long, alias = "memory", value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
+    mem: Option<Scalar>,
     /// Disk space for the task's files, such as 10G. Only agents with --enforce-container-disk-quota enforce it
     #[arg(long, value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
     disk: Option<Scalar>,
@@ -78,6 +81,15 @@ impl TaskArguments {
         names.map(String::as_str).next().unwrap_or("sh")
     }
 
+    /// Returns true if the user has set `--cpus` or `--mem`.
+    pub(super) fn expects_limits(&self) -> bool {
+        self.cpus.is_some() || self.mem.is_some()
+    }
+
+    fn megabytes(&self) -> f64 {
+        self.mem.map_or(MEM_DEFAULT, Scalar::to_f64)
+    }
+
     pub(super) fn has_image(&self) -> bool {
         self.docker.is_some() || self.image.is_some()
     }
@@ -89,8 +101,8 @@ impl TaskArguments {
     /// The scalar resources of a task. Each has the name of its flag.
     pub(super) fn amounts(&self) -> Amounts {
         let amounts = [
-            ("cpus", Some(self.cpus)),
-            ("mem", Some(self.mem.to_f64())),
+            ("cpus", Some(self.cpus.unwrap_or(CPUS_DEFAULT))),
+            ("mem", Some(self.megabytes())),
             ("disk", self.disk.map(Scalar::to_f64)),
             ("gpus", self.gpus.map(f64::from)),
         ];
@@ -192,7 +204,7 @@ impl TaskArguments {
     pub(super) fn template(&self, task: TaskBuilder, needs_own_network: bool) -> TaskInfo {
         let resources = self.amounts().iter().map(|(name, amount)| scalar(name, *amount)).collect();
         let mut task = task.resources(resources).on(&AgentId::default());
-        task.limits.insert("mem".to_owned(), value::Scalar { value: self.mem.to_f64() });
+        task.limits.insert("mem".to_owned(), value::Scalar { value: self.megabytes() });
         self.complete_container(&mut task.container, &[], needs_own_network);
         task
     }

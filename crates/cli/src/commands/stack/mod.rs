@@ -60,6 +60,9 @@ A first file, which needs no Docker:
 An equal file changes nothing, and a failed update rolls back by itself. The exit status is 0 if every rollout is done, 2 if
 the file is invalid, and else 1. Ctrl-C ends only the waiting.";
 
+/// The names that Docker Compose tries, in its order.
+const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+
 /// Deploys Compose files, and keeps their services running
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -82,8 +85,8 @@ enum Action {
     /// Creates or updates a stack, and waits until its rollouts are done
     #[command(after_help = DEPLOY_EXAMPLES)]
     Deploy {
-        /// Compose file
-        file: PathBuf,
+        /// Compose file [default: compose.yaml, compose.yml, docker-compose.yaml or docker-compose.yml]
+        file: Option<PathBuf>,
         #[command(flatten)]
         flags: FileFlags,
         #[command(flatten)]
@@ -162,9 +165,9 @@ enum Action {
 
 #[derive(clap::Args)]
 struct PlanArguments {
-    /// Compose file, or the name of a deployed stack. A file has `.` or `/` in its path
+    /// Compose file, or the name of a deployed stack. A file has `.` or `/` in its path [default: the file that `deploy` finds]
     #[arg(value_name = "FILE|STACK", value_hint = clap::ValueHint::FilePath)]
-    subject: String,
+    subject: Option<String>,
     /// Treat this agent as unreachable; may be repeated
     #[arg(long, value_name = "HOST", add = completion::agents())]
     without: Vec<String>,
@@ -207,6 +210,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
         Action::Deploy { file, flags, confirmation, wait } => {
+            let file = file.map_or_else(default_file, Ok)?;
             Request::of_file(&file, &flags)?.with_confirmation(confirmation).roll_out(target, &wait).await
         }
         Action::Convert(arguments) => convert::run(&arguments),
@@ -256,8 +260,20 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
     }
 }
 
+/// Finds the Compose file of the current directory.
+fn default_file() -> Result<PathBuf> {
+    let found = DEFAULT_FILES.into_iter().map(PathBuf::from).find(|file| file.exists());
+    found.ok_or_else(|| {
+        usage(format!("name a Compose file; this directory has none of {}", DEFAULT_FILES.join(", ")))
+    })
+}
+
 async fn plan(target: &Target, arguments: &PlanArguments) -> Result<()> {
     let PlanArguments { subject, without, flags, output } = arguments;
+    let subject = &match subject {
+        Some(subject) => subject.clone(),
+        None => default_file()?.display().to_string(),
+    };
     let request =
         subject.contains(['.', '/']).then(|| Request::of_file(Path::new(subject), flags)).transpose()?;
     if request.is_none() && *flags != FileFlags::default() {

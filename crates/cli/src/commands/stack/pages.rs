@@ -47,7 +47,7 @@ pub(super) fn plan(plan: &StackPlan) -> String {
             .then(|| format!("{} to start, {} to stop", service.starts, service.stops));
         let obstacles = service.obstacles.iter().map(|obstacle| format!("warning: {obstacle}"));
         let mut lines =
-            service.differences.iter().chain(&service.notes).cloned().chain(counts).chain(obstacles);
+            service.differences.iter().cloned().chain(counts).chain(service.notes.clone()).chain(obstacles);
         rows.push([format!("{sign} {}", service.name), lines.next().unwrap_or_default()]);
         rows.extend(lines.map(|line| [String::new(), line]));
     }
@@ -68,7 +68,7 @@ pub(super) fn steps(plan: &StackPlan) -> String {
 
 fn section(title: &str, lines: impl Iterator<Item = String>) -> String {
     let text: String = lines.map(|line| format!("  {}\n", printable(&line))).collect();
-    if text.is_empty() { text } else { format!("\n{title}\n{text}") }
+    if text.is_empty() { text } else { Screen::of_stdout().wrap(&format!("\n{title}\n{text}")) }
 }
 
 pub(super) fn status(stack: &Stack, shows_all: bool) -> String {
@@ -85,14 +85,15 @@ pub(super) fn status(stack: &Stack, shows_all: bool) -> String {
         [service.name.clone(), ready, service.revision.to_string(), or_dash(service.summary.clone())]
     });
     let services =
-        table([("SERVICE", Exact), ("READY", Exact), ("REVISION", Exact), ("STATE", Exact)], services);
+        table([("SERVICE", Exact), ("READY", Exact), ("REVISION", Exact), ("DETAILS", Exact)], services);
     let skipped = if shows_all { 0 } else { stack.events.len().saturating_sub(EVENTS_MAX) };
     let events = stack
         .events
         .iter()
         .skip(skipped)
         .map(|event| format!("{}  {}", utc_seconds(event.time), event.message));
-    head + &services
+    Screen::of_stdout().wrap(&head)
+        + &services
         + &instances(stack, if shows_all { usize::MAX } else { SLOTS_MAX })
         + &section("Events", events)
 }

@@ -21,7 +21,9 @@ pub(super) fn add_limits(plan: &mut StackPlan, state: &State, stack: &Stack, rou
             without_names.first().filter(|_| !host_names(stack, &service.name, spec).is_empty())
         {
             let agents = hosts(without_names.iter().map(|(agent, _)| agent).collect());
-            service.notes.push(format!("gets no names of services on {agents}, because {reason}"));
+            service
+                .notes
+                .push(format!("its containers cannot reach services by name on {agents}, because {reason}"));
         }
         for port in spec.published.keys() {
             let agents = restricted.iter().filter(|(_, port_min)| u32::from(*port) < *port_min);
