@@ -38,7 +38,7 @@ pub enum EndpointAccess {
     Realm(&'static str),
     /// Same as [`Realm`](Self::Realm), but only administrators may send bodies that are not small.
     Administration(&'static str),
-    /// A message whose sender reads no response. Its credential is [proved on the connection](ConnectionService::proved_credential).
+    /// A message whose sender reads no response. Its credential is [not in a header](ConnectionService::proved_credential).
     /// If security is required, a message without one is treated as [`Open`](Self::Open). At a limit of its principal, it waits.
     Message,
 }

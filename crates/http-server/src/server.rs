@@ -132,8 +132,9 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
         None
     }
 
-    /// Returns the credential that the sender of a [message](EndpointAccess::Message) has proved earlier on this connection.
-    fn proved_credential(&self, _client: &Client, _headers: &HeaderMap) -> Option<HeaderValue> {
+    /// Returns the credential that the sender of a [message](EndpointAccess::Message) has proved, either earlier on this
+    /// connection or by a secret in the path.
+    fn proved_credential(&self, _client: &Client, _path: &str, _headers: &HeaderMap) -> Option<HeaderValue> {
         None
     }
 
@@ -573,7 +574,7 @@ impl<S: ConnectionService> ConnectionHandler<S> {
             SecurityMode::Optional | SecurityMode::Required => self.service.access(path),
         };
         let admitted = if access == EndpointAccess::Message {
-            let credential = self.service.proved_credential(&self.client, request.headers());
+            let credential = self.service.proved_credential(&self.client, path, request.headers());
             Box::pin(self.port.admission.admit_message(&self.service, &self.client, credential)).await
         } else {
             self.port.admission.admit(&self.service, access, &self.client, authorization).await

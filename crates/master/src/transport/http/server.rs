@@ -152,7 +152,7 @@ impl ConnectionService for ClientPort {
         sign_in::session(&self.server, headers)
     }
 
-    fn proved_credential(&self, client: &Client, headers: &HeaderMap) -> Option<HeaderValue> {
+    fn proved_credential(&self, client: &Client, _: &str, headers: &HeaderMap) -> Option<HeaderValue> {
         libprocess::proved_credential(client, headers)
     }
 
