@@ -59,7 +59,7 @@ use crate::{
         secrets::TaskSecrets, snapshot::StartupInfo, task_status::StatusBuilder,
     },
     options::{InvalidOptions, Options},
-    transport::server::serve,
+    transport::{libprocess::Drivers, server::serve},
     work_dir::{
         checkpoint::{Checkpoint, CheckpointError},
         disk_thread::without_files,
@@ -382,6 +382,7 @@ impl Agent {
         tasks.spawn("disk use of sandboxes", disk_use.clone().measure(interval, enforce, sender.clone()));
         let history = History::of(&self.records);
         let (core, outputs) = core::Agent::recover(config(&self.options), clock.now(), self.records);
+        facts.set_id(core.id().cloned());
         let renderer = StatusBuilder { agent: core.id().cloned(), ip: self.identity.address.ip() };
         let gpus = Gpus::load(&self.options.work_dir, &self.identity.info.resources);
         let process = Process::new(origin.has_moved());
@@ -417,6 +418,12 @@ impl Agent {
         };
         // Running executors must be known before sandboxes are deleted.
         runner.adopt();
+        let drivers = Drivers::recover(
+            context.clone(),
+            runner.containerizer.clone(),
+            runner.encoder.identity.address,
+            self.options.native_executors,
+        );
         tasks.spawn(
             "deletion of sandboxes",
             clean_up(
@@ -430,6 +437,7 @@ impl Agent {
         let serving = serve(
             listener,
             context,
+            drivers,
             self.options.port.clone(),
             self.admission,
             self.options.host_names(),
@@ -620,5 +628,6 @@ fn common(options: &Options, identity: &AgentIdentity, tokens: ExecutorTokens) -
         recovery_timeout: Millis(options.recovery_timeout_ms),
         backoff_max: Millis(options.executor_reregistration_timeout_ms),
         tokens,
+        native_executors: options.native_executors,
     }
 }

@@ -91,6 +91,9 @@ pub struct Options {
         value_name = "required|optional"
     )]
     pub executor_auth: ExecutorAuth,
+    /// Serve custom executors that use Mesos' old executor driver, which speaks libprocess
+    #[arg(long)]
+    pub native_executors: bool,
     /// Run all tasks as the user of the agent, and not as the users that their frameworks request. Only an agent that runs as
     /// root can switch users
     #[arg(long)]
@@ -343,6 +346,7 @@ impl Options {
             ("default_role", text(&self.default_role)),
             ("domain", self.domain.as_ref().map(ToString::to_string)),
             ("authenticate_http_executors", Some((self.executor_auth == ExecutorAuth::Required).to_string())),
+            ("native_executors", Some(self.native_executors.to_string())),
             ("switch_user", Some((!self.no_switch_user).to_string())),
             ("limits", Some((!self.no_limits).to_string())),
             ("enforce_container_disk_quota", Some(self.enforce_container_disk_quota.to_string())),

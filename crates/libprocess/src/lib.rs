@@ -6,12 +6,14 @@
 //! - [`Message`]: an encoded message; [`Named`] gives the name of each type
 //! - [`Link`]: sends messages to one address
 //! - [`scheduler`]: converts between the messages of schedulers and the v1 API
+//! - [`executor`]: does the same for executors
 //!
 //! Invariants:
 //! - No input causes a panic, and decoding has the memory limit of the v1 API.
 //! - The sender of a message is only a claim. This crate trusts it with nothing; its users decide where they connect to.
 
 mod envelope;
+pub mod executor;
 mod link;
 mod message;
 mod pid;

@@ -147,7 +147,7 @@ const TARGETS: &[Target] = &[
         programs: &["--lib"],
         tests: &["executor_tokens", "api::auth", "api::permissions", "api::files::tree", "roles_leave"],
         functions: &[
-            ("executors/executor_tokens.rs", "tag authenticate admits verify"),
+            ("executors/executor_tokens.rs", "tag authenticate admits verify process_id verify_process_id"),
             ("executors/sessions/mod.rs", "check_room"),
             ("api/authenticator.rs", "only_sandboxes_of user_of_password anonymous caller"),
             (

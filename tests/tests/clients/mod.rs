@@ -3,6 +3,7 @@
 mod detectors;
 mod interface;
 mod mesos_cli;
+mod mesos_go_executor;
 mod native_driver;
 mod pymesos;
 pub(crate) mod script;

@@ -75,6 +75,7 @@ impl Driven {
             pid: identity.pid(),
             recovery_timeout: Millis(1000),
             backoff_max: Millis(1000),
+            native_executors: false,
             tokens: crate::executors::executor_tokens::ExecutorTokens::new(
                 [1; 16],
                 crate::ExecutorAuth::Required,

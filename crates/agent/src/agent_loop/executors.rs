@@ -1,9 +1,9 @@
 //! The main loop's handlers for executors: their calls and events.
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
-use mesarch_agent_core::{ExecutorEvent, Input, Output, Resume, Run, RunPhase};
+use mesarch_agent_core::{ExecutorEvent, Input, Output, Resume, Run, RunPhase, RunView};
 use mesarch_containers::{cgroup::Limits, task_directory, volume_paths};
 use mesarch_mesos_api::{ContentType, executor::validate_status, link::encode_uuid};
 use mesarch_proto::mesos::v1::{
@@ -83,6 +83,13 @@ impl AgentLoop {
             self.step(Input::ExecutorMessage { executor: run.key(), data });
         }
         Ok(())
+    }
+
+    pub(super) fn refuse_executor(&mut self, container: &mesarch_types::ContainerId, message: Arc<str>) {
+        let found = self.core.runs().find(|view| view.run.container == *container);
+        let Some(RunView { run, phase: RunPhase::Starting }) = found else { return };
+        let tasks = self.core.durable().tasks_of(&run).map(|(key, _)| key.task.clone()).collect();
+        self.step(Input::LaunchAbandoned { run, tasks, message });
     }
 
     /// Returns the run that a call names. A `sender` with a token may name only its own run.

@@ -143,7 +143,6 @@ impl AgentLoop {
         for state in mesarch_types::TaskState::ALL.into_iter().filter(|state| state.is_terminal()) {
             ::metrics::counter!(metrics::TASK_OUTCOMES, "state" => state.name()).increment(0);
         }
-        self.facts.set_id(self.core.id().cloned());
         self.progress.begin();
         self.flush().await?;
         let mut batch = Vec::with_capacity(BATCH_MAX);
@@ -252,6 +251,7 @@ impl AgentLoop {
                 self.calls.count(is_message, taken.is_ok());
                 let _ = reply.send(taken);
             }
+            Request::RefuseExecutor { container, message } => self.refuse_executor(&container, message),
             Request::Drained { key } => self.history.drained(&key),
             Request::SandboxesDeleted => self.has_cleaned = true,
             Request::DirectoriesReady { launch, result } => self.directories_ready(launch, result),

@@ -1,5 +1,6 @@
 //! Calls of executors. They are passed to the main loop.
 
+use mesarch_http_server::BodyReader;
 use mesarch_mesos_api::{ContentType, executor::validate};
 use mesarch_proto::mesos::v1::executor::{Call, call::Type};
 use mesarch_types::ContainerId;
@@ -8,6 +9,10 @@ use tokio::sync::oneshot;
 
 use super::context::HandlerContext;
 use crate::model::requests::{CallRefusal, EventStream, Request};
+
+/// The body of SUBSCRIBE may be larger than that of other calls by this factor, because it repeats all unacknowledged updates.
+/// Decoded calls can be many times larger than their bodies, so the factor is small.
+const SUBSCRIBE_FACTOR: usize = 4;
 
 /// Reason for rejecting a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,6 +29,11 @@ pub(crate) enum CallError {
     Unknown,
     #[error("Agent is shutting down")]
     Ending,
+}
+
+/// Maximum size of a body whose type of call is not known yet, in bytes.
+pub(crate) fn body_bytes_max(bodies: &BodyReader) -> usize {
+    SUBSCRIBE_FACTOR * bodies.limits().bytes_max
 }
 
 /// Validates a call and returns its type, or the reason why it is invalid.

@@ -1,9 +1,14 @@
 //! Environment variables of executors. Executors do not inherit the agent's own environment.
 
-use std::{ffi::OsString, net::SocketAddr, path::Path};
+use std::{
+    ffi::OsString,
+    net::{Ipv4Addr, SocketAddr},
+    path::Path,
+};
 
 use mesarch_agent_core::StartExecutor;
 use mesarch_containers::environment::{EXECUTOR_TOKEN, PATH, Variables};
+use mesarch_executor::ExecutorKind;
 use mesarch_proto::mesos::v1::{ExecutorInfo, Resource};
 use mesarch_types::{AgentId, Millis};
 
@@ -17,6 +22,7 @@ pub(crate) struct ExecutorEnvDefaults {
     pub(crate) recovery_timeout: Millis,
     pub(crate) backoff_max: Millis,
     pub(crate) tokens: ExecutorTokens,
+    pub(crate) native_executors: bool,
 }
 
 /// Returns the agent's variables for one executor run.
@@ -35,7 +41,20 @@ pub(crate) fn variables(
     set("MESOS_EXECUTOR_ID", start.run.executor.to_string());
     set(EXECUTOR_TOKEN, common.tokens.issue(&start.run.container));
     set("MESOS_SLAVE_ID", agent.to_string());
-    set("MESOS_SLAVE_PID", common.pid.clone());
+    if ExecutorKind::of(start.executor.command, info).is_some() {
+        // Built-in executors pass this variable on to their tasks, so it has no secret.
+        set("MESOS_SLAVE_PID", common.pid.clone());
+    } else {
+        // Without `--native-executors`, the secret lets the agent tell the right framework that the flag is missing.
+        set(
+            "MESOS_SLAVE_PID",
+            format!("{}@{}", common.tokens.process_id(&start.run.container), common.address),
+        );
+        if common.native_executors {
+            // The old driver runs the tasks of everybody who reaches its port.
+            set("LIBPROCESS_IP", Ipv4Addr::LOCALHOST.to_string());
+        }
+    }
     set("MESOS_CONTAINER_IP", common.address.ip().to_string());
     set("MESOS_AGENT_ENDPOINT", common.address.to_string());
     set("MESOS_HTTP_COMMAND_EXECUTOR", if start.executor.command { "1" } else { "0" }.to_owned());
@@ -82,6 +101,7 @@ mod tests {
             pid: "slave(1)@127.0.0.1:5051".to_owned(),
             recovery_timeout: Millis(900_000),
             backoff_max: Millis(2_000),
+            native_executors: false,
             tokens: ExecutorTokens::new([1; 16], crate::ExecutorAuth::Required),
         };
         let run = Run { framework: "F".into(), executor: "e".into(), container: "c".into() };

@@ -3,6 +3,9 @@
 //! A token contains the container id of one run and its HMAC. Tokens therefore need no storage, stay valid when the
 //! agent restarts, and are useless after their run has ended. Without security, the key is the agent's nonce. Backups of the
 //! masters contain the nonce, so an agent with security has a key that only it knows.
+//!
+//! Mesos' old executor driver sends no token, but posts its messages to the process id in `MESOS_SLAVE_PID`. That id therefore contains a
+//! second secret. It is not the token, which also starts containers, because drivers may write the id to their output.
 
 use std::{
     collections::BTreeSet,
@@ -20,6 +23,8 @@ use crate::options::ExecutorAuth;
 
 /// File with the agent's own key, followed by the containers that are older than the key. Each is one line.
 const KEY_FILE: &str = "executors.key";
+/// Start of a [process id](ExecutorTokens::process_id).
+pub(crate) const PROCESS_ID_PREFIX: &str = "slave-";
 
 /// Reason why the sender of a call is not authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -89,6 +94,18 @@ impl ExecutorTokens {
         format!("{container}.{}", URL_SAFE_NO_PAD.encode(self.tag(container.as_str())))
     }
 
+    /// Returns the secret libprocess id under which the executor in this container knows the agent.
+    pub(crate) fn process_id(&self, container: &ContainerId) -> String {
+        let tag = mac(&self.tag(container.as_str()), &[b"process id"]);
+        format!("{PROCESS_ID_PREFIX}{container}.{}", URL_SAFE_NO_PAD.encode(tag))
+    }
+
+    /// Returns the container that has this [process id](Self::process_id).
+    pub(crate) fn verify_process_id(&self, id: &str) -> Option<ContainerId> {
+        let container = id.strip_prefix(PROCESS_ID_PREFIX)?.rsplit_once('.')?.0.into();
+        is_equal(id.as_bytes(), self.process_id(&container).as_bytes()).then_some(container)
+    }
+
     /// Returns the container of the executor that has sent this value of the header `Authorization`. Returns `None` if there is
     /// no header, and tokens are optional.
     pub(crate) fn authenticate(
@@ -156,6 +173,18 @@ mod tests {
             }
             assert!(tokens.admits(Some(format!("Bearer {token}").as_bytes())));
         }
+    }
+
+    #[test]
+    fn a_process_id_is_valid_only_for_its_container_and_agent_and_is_no_token() {
+        let [tokens, other] = [1, 2].map(|nonce| ExecutorTokens::new([nonce; 16], ExecutorAuth::Optional));
+        let container = ContainerId::from("c1");
+        let (id, token) = (tokens.process_id(&container), tokens.issue(&container));
+        for wrong in [id.replacen("c1", "c2", 1), other.process_id(&container), format!("slave-{token}")] {
+            assert_eq!(tokens.verify_process_id(&wrong), None, "{wrong}");
+        }
+        assert_eq!(tokens.verify_process_id(&id), Some(container));
+        assert_eq!(tokens.verify(id.replacen(PROCESS_ID_PREFIX, "Bearer ", 1).as_bytes()), None);
     }
 
     #[test]

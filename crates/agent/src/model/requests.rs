@@ -66,6 +66,13 @@ pub(crate) enum Request {
         /// Receives the result.
         reply: oneshot::Sender<Result<(), CallRefusal>>,
     },
+    /// An executor cannot subscribe, so its tasks must fail. Ignored if the executor has subscribed before.
+    RefuseExecutor {
+        /// The container that the executor has proved.
+        container: ContainerId,
+        /// The error message for the framework.
+        message: Arc<str>,
+    },
     /// Old sandboxes were deleted, so the disk can have free space again.
     SandboxesDeleted,
     /// The directories and volumes of launched tasks are ready, or cannot be used.

@@ -1,5 +1,6 @@
-//! Translates HTTP and gRPC to the operations in `api`.
+//! Translates HTTP, gRPC and libprocess to the operations in `api`.
 
 mod grpc;
 mod http;
+pub(crate) mod libprocess;
 pub(crate) mod server;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use hyper::body::Incoming;
 use mesarch_http_server::{
     Admission, AuthenticationError, BodyReader, Caller, Client, ClientKind, ConnectionService,
@@ -22,6 +22,7 @@ use mesarch_proto::api::executor_server;
 use super::{
     grpc,
     http::{READ_WRITE_REALM, access, route},
+    libprocess::{self, Drivers},
 };
 use crate::api::context::HandlerContext;
 
@@ -36,6 +37,7 @@ const DESCRIPTORS_KEPT: usize = 256;
 pub(crate) async fn serve(
     listener: TcpListener,
     context: HandlerContext,
+    drivers: Arc<Drivers>,
     options: PortOptions,
     admission: Admission,
     names: Vec<String>,
@@ -45,7 +47,7 @@ pub(crate) async fn serve(
     // The reserve is for frameworks, which do not connect to agents.
     let limits = Limits { reserve: 0, ..options.limits(most) };
     let services = grpc::services(&context);
-    let port = AgentPort { context, services, names: names.into() };
+    let port = AgentPort { context, drivers, services, names: names.into() };
     mesarch_http_server::serve(listener, port, limits, options.cross_origin_policy(), admission, stop).await;
 }
 
@@ -59,6 +61,7 @@ fn connections_max(descriptors: Option<u64>) -> usize {
 #[derive(Clone)]
 struct AgentPort {
     context: HandlerContext,
+    drivers: Arc<Drivers>,
     services: Services,
     names: Arc<[String]>,
 }
@@ -73,6 +76,7 @@ impl ConnectionService for AgentPort {
             true if is_method_of(HEALTH, path) => EndpointAccess::Open,
             true if is_method_of(executor_server::SERVICE_NAME, path) => EndpointAccess::Open,
             true => EndpointAccess::Realm(READ_WRITE_REALM),
+            false if libprocess::receiver(path).is_some() => EndpointAccess::Message,
             false => access(path),
         }
     }
@@ -95,6 +99,12 @@ impl ConnectionService for AgentPort {
         Some(if self.context.sessions.is_running(&container) { container } else { "ended".into() })
     }
 
+    fn proved_credential(&self, _: &Client, path: &str, _: &HeaderMap) -> Option<HeaderValue> {
+        // With its token, a driver has the limits of any other executor.
+        let container = self.context.tokens.verify_process_id(libprocess::receiver(path)?)?;
+        format!("Bearer {}", self.context.tokens.issue(&container)).try_into().ok()
+    }
+
     fn is_own_name(&self, name: &str) -> bool {
         self.names.iter().any(|own| is_same_name(own, name))
     }
@@ -110,9 +120,12 @@ impl ConnectionService for AgentPort {
     async fn answer(
         &self,
         request: Request<Incoming>,
-        _: Arc<ConnectionTimeouts>,
+        timeouts: Arc<ConnectionTimeouts>,
         context: RequestContext,
     ) -> Response<Body> {
+        if libprocess::receiver(request.uri().path()).is_some() {
+            return self.drivers.answer(request, timeouts, context).await;
+        }
         // The input of a session is one long request.
         let (revoked, context) = (context.caller.revoked.clone(), self.context.of(context));
         let response = revoked.run_until_cancelled(route(&context, request.map(Body::new))).await;

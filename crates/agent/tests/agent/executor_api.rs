@@ -26,7 +26,7 @@ use crate::{
 const PATH: &str = "/slave(1)/api/v1/executor";
 const JSON: &str = "Content-Type: application/json\r\nAccept: application/json\r\n";
 
-async fn open(
+pub(crate) async fn open(
     agent: SocketAddr,
     method: &str,
     path: &str,
@@ -381,7 +381,7 @@ async fn command_executors_end_when_their_agent_hangs() {
 }
 
 /// Waits until a process has written its environment to `file`, and returns the value of a variable in it.
-async fn variable(file: &Path, name: &str) -> Option<String> {
+pub(crate) async fn variable(file: &Path, name: &str) -> Option<String> {
     let text = until(|| std::fs::read_to_string(file).ok().filter(|text| text.ends_with('\n'))).await;
     text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
 }

@@ -15,6 +15,7 @@ mod executor_api;
 mod grpc;
 mod leaders;
 mod master;
+mod native_executors;
 mod operator_api;
 mod privileges;
 mod process;

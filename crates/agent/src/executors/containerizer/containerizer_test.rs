@@ -44,6 +44,7 @@ fn with_groups(
         pid: String::new(),
         recovery_timeout: Millis(1000),
         backoff_max: Millis(1000),
+        native_executors: false,
         tokens: crate::executors::executor_tokens::ExecutorTokens::new(
             [1; 16],
             crate::ExecutorAuth::Required,

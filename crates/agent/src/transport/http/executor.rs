@@ -22,14 +22,11 @@ use super::request_parsing;
 use crate::{
     api::{
         context::HandlerContext,
-        executor::{CallError, kind, open, submit},
+        executor::{CallError, body_bytes_max, kind, open, submit},
     },
     executors::executor_tokens::TokenError,
     model::requests::{CallRefusal, EventStream},
 };
-
-/// The body of SUBSCRIBE may be larger than that of other calls by this factor.
-const SUBSCRIBE_FACTOR: usize = 4;
 
 pub(super) async fn handle(context: &HandlerContext, request: HttpRequest) -> Response {
     let authorization = request.headers().get(header::AUTHORIZATION);
@@ -37,9 +34,7 @@ pub(super) async fn handle(context: &HandlerContext, request: HttpRequest) -> Re
         Ok(sender) => sender,
         Err(error) => return unauthorized(error),
     };
-    // SUBSCRIBE repeats all unacknowledged updates. Decoded calls can be many times larger than their bodies, so the
-    // limit is not much higher than for other calls.
-    let bytes_max = SUBSCRIBE_FACTOR * context.bodies.limits().bytes_max;
+    let bytes_max = body_bytes_max(&context.bodies);
     let (headers, call) = match request_parsing::call_up_to::<Call>(context, request, bytes_max).await {
         Ok(admitted) => admitted,
         Err(refused) => return *refused,

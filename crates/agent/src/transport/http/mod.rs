@@ -30,6 +30,7 @@ use crate::{
         context::HandlerContext,
         error::ApiError,
     },
+    executors::executor_tokens::PROCESS_ID_PREFIX,
     metrics::STUCK,
 };
 
@@ -228,9 +229,17 @@ const ENDPOINTS: [(&str, Endpoint, &str); 23] = [
     ("/__processes__", Endpoint::Unimplemented("/__processes__"), ""),
 ];
 
+/// Removes the name of the agent's process from the start of a path. Custom executors take the name from `MESOS_SLAVE_PID`.
+fn without_process(path: &str) -> &str {
+    match path.strip_prefix('/').and_then(|path| path.strip_prefix(PROCESS_ID_PREFIX)) {
+        Some(rest) => rest.trim_start_matches(|character| character != '/'),
+        None => path.strip_prefix("/slave(1)").unwrap_or(path),
+    }
+}
+
 /// Finds the endpoint of a decoded and normalised path.
 fn endpoint(path: &str) -> Option<Endpoint> {
-    let path = path.strip_prefix("/slave(1)").unwrap_or(path);
+    let path = without_process(path);
     let below =
         |known: &str| path.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
     ENDPOINTS.iter().find(|(known, ..)| below(known)).map(|(_, endpoint, _)| *endpoint)
@@ -238,7 +247,7 @@ fn endpoint(path: &str) -> Option<Endpoint> {
 
 /// Handles `/help`: lists the endpoints whose path starts with the rest of the request's path.
 fn help(path: &str, query: &Query) -> Response {
-    let asked = path.strip_prefix("/slave(1)").unwrap_or(path).strip_prefix("/help").unwrap_or_default();
+    let asked = without_process(path).strip_prefix("/help").unwrap_or_default();
     let asked = asked.strip_prefix("/slave(1)").unwrap_or(asked).trim_end_matches('/');
     let is_served =
         |endpoint: &Endpoint| !matches!(endpoint, Endpoint::Unimplemented(_) | Endpoint::OfMasters);
@@ -256,6 +265,7 @@ mod tests {
         let check = |path, expect| assert_eq!(endpoint(path), expect, "{path}");
         check("/api/v1/executor", Some(Endpoint::Executor));
         check("/slave(1)/api/v1/executor", Some(Endpoint::Executor));
+        check("/slave-c1.secret/api/v1/executor", Some(Endpoint::Executor));
         check("/api/v1/executor/more", Some(Endpoint::Executor));
         check("/api/v1", Some(Endpoint::Operator));
         check("/slave(1)/api/v1/operator", Some(Endpoint::Operator));
