@@ -66,7 +66,7 @@ pub(crate) struct ServerContext {
     pub(crate) local_address: std::net::SocketAddr,
     /// Limits the connections that this master relays.
     pub(crate) relays: crate::shared_limit::SharedLimit,
-    pub(crate) driver_warnings: crate::transport::libprocess::DriverWarnings,
+    pub(crate) log_throttle: crate::log_throttle::LogThrottle,
     pub(crate) keys: MasterKeys,
     pub(crate) authenticator: Authenticator,
     pub(crate) clock: Arc<Clock>,

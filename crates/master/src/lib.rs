@@ -31,6 +31,7 @@ mod background;
 mod blocking_pool;
 mod context;
 mod leader;
+mod log_throttle;
 pub mod metrics;
 mod operator;
 mod options;

@@ -264,7 +264,7 @@ impl Master {
         let renderer = RenderPool::new(source, view_of_master, lower_thread_priority);
         let renderer = renderer.map_err(StartError::Threads)?;
         let server = Arc::new(ServerContext {
-            driver_warnings: Default::default(),
+            log_throttle: Default::default(),
             views: Arc::default(),
             view_pool: BlockingPool::new(),
             stack_pool: Default::default(),

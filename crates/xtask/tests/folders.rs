@@ -16,7 +16,7 @@ const TABLE: &[(&str, &str)] = &[
     ),
     (
         "master",
-        "metrics options shared_limit blocking_pool replica security leader context scheduler operator transport background start",
+        "metrics options shared_limit log_throttle blocking_pool replica security leader context scheduler operator transport background start",
     ),
 ];
 

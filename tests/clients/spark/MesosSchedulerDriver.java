@@ -19,6 +19,8 @@ import org.apache.mesos.protobuf.Message;
  */
 public class MesosSchedulerDriver implements SchedulerDriver {
   private static final Filters NO_FILTERS = Filters.getDefaultInstance();
+  /** Number of leaders at which the driver has registered. */
+  public static volatile int registrations;
 
   private final Scheduler scheduler;
   private final ProcessBuilder bridge;
@@ -64,6 +66,9 @@ public class MesosSchedulerDriver implements SchedulerDriver {
           scheduler.resourceOffers(this, offers);
         }
         default -> throw new IllegalArgumentException(line);
+      }
+      if (words[0].endsWith("registered")) {
+        registrations++;
       }
     } catch (IOException error) {
       throw new UncheckedIOException(error);

@@ -1,16 +1,14 @@
-"""Runs Spark jobs across changes of the leader: jobs.py MASTER FOLDER
+"""Runs Spark jobs across changes of the leader: jobs.py MASTER
 
-Job N begins when the file FOLDER/N exists, on a new executor: only a scheduler that gets offers can start one.
+Job N begins after N changes, on a new executor: only a scheduler that gets offers can start one.
 """
 
 import os
 import sys
 import time
-from pathlib import Path
 
 from pyspark import SparkConf, SparkContext
 
-master, folder = sys.argv[1], Path(sys.argv[2])
 settings = {
     "spark.mesos.executor.home": os.environ["SPARK_HOME"],
     "spark.executor.memory": "512m",
@@ -20,11 +18,11 @@ settings = {
     "spark.executorEnv.SPARK_LOCAL_IP": "127.0.0.1",
     "spark.ui.enabled": "false",
 }
-spark = SparkContext(f"mesos://{master}", "jobs", conf=SparkConf().setAll(settings.items()))
+spark = SparkContext(f"mesos://{sys.argv[1]}", "jobs", conf=SparkConf().setAll(settings.items()))
 for job in range(3):
     deadline = time.monotonic() + 300
-    while not (folder / str(job)).exists():
-        assert time.monotonic() < deadline, f"job {job} was never started"
+    while spark._jvm.org.apache.mesos.MesosSchedulerDriver.registrations <= job:
+        assert time.monotonic() < deadline, "the driver has not registered again"
         time.sleep(0.1)
     if job > 0:
         assert spark._jsc.sc().killAndReplaceExecutor(str(job - 1))

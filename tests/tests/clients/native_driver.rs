@@ -84,8 +84,7 @@ async fn wait_until_removed(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-/// Returns the median time from the kill of a leader to the next offer.
-async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Result<Duration> {
+async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Result<()> {
     let mut script = Script::start(&mut scheduler)?;
     script.expect("REGISTERED").await?;
     script.expect("RUNNING").await?;
@@ -111,8 +110,9 @@ async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Resu
     println!("next offer after a kill: {times:?}; after a freeze: {:?}", frozen.elapsed());
     cluster.masters[leader].resume()?;
     script.finish(&["RECONCILED", "KILLED"]).await?;
-    wait_until_removed(&cluster).await?;
-    Ok(times[KILLS / 2])
+    // At the end of its list of servers, the C++ driver's detector sleeps for a second. That can happen in most rounds.
+    ensure!(times[0] < Duration::from_millis(500) && times[KILLS - 1] < Duration::from_secs(5), "{times:?}");
+    wait_until_removed(&cluster).await
 }
 
 #[tokio::test]
@@ -121,9 +121,7 @@ async fn the_cpp_driver_follows_killed_and_frozen_leaders_with_security() {
     let (cluster, url) = start_cluster(true).await.unwrap();
     let mut scheduler = cpp_scheduler(&url).await.unwrap();
     secure(&cluster, &mut scheduler).await.unwrap();
-    let median = through_failovers(cluster, scheduler).await.unwrap();
-    // A lost subscription costs up to 2 s, and a lost authentication 5 s.
-    assert!(median < Duration::from_secs(1), "{median:?}");
+    through_failovers(cluster, scheduler).await.unwrap();
 }
 
 #[tokio::test]
@@ -147,31 +145,26 @@ async fn the_scheduler_driver_of_mesos_go_follows_killed_and_frozen_leaders() {
 async fn spark() -> Result<()> {
     let (driver, spark) = (installed("native-driver", "1.11.0").await?, installed("spark", "3.5.10").await?);
     let (mut cluster, url) = start_cluster(false).await?;
-    let (python, signals) = (spark.join("bin/python"), tempfile::tempdir()?);
+    let (python, classes) = (spark.join("bin/python"), cluster.dir().join("classes"));
+    let mut javac = Command::new("javac");
+    javac.arg("-cp").arg(spark.join("spark/jars/*")).arg("-d").arg(&classes);
+    ensure!(javac.arg(folder("spark").join("MesosSchedulerDriver.java")).status().await?.success());
     let mut command = Command::new(&python);
-    command.arg(folder("spark").join("jobs.py")).arg(url).arg(signals.path());
+    command.arg(folder("spark").join("jobs.py")).arg(url);
     command.env("SPARK_HOME", spark.join("spark")).env("PYSPARK_PYTHON", &python);
-    command.env(
-        "PYSPARK_SUBMIT_ARGS",
-        format!("--driver-class-path {} pyspark-shell", spark.join("classes").display()),
-    );
+    command.env("PYSPARK_SUBMIT_ARGS", format!("--driver-class-path {} pyspark-shell", classes.display()));
     command
         .env("BRIDGE_PYTHON", driver.join("bin/python"))
         .env("BRIDGE_SCRIPT", folder("spark").join("bridge.py"));
     let mut script =
         Script::start(command.envs([("LIBPROCESS_IP", "127.0.0.1"), ("SPARK_LOCAL_IP", "127.0.0.1")]))?;
-    let mut run = async |job: usize| {
-        std::fs::write(signals.path().join(job.to_string()), "")?;
-        script.expect(&format!("JOB {job}")).await
-    };
-    run(0).await?;
+    script.expect("JOB 0").await?;
     let killed = cluster.kill_leader().await?;
     restart(&mut cluster, killed).await?;
-    run(1).await?;
+    script.expect("JOB 1").await?;
     let frozen = cluster.wait_for_leader().await?;
     cluster.masters[frozen].pause()?;
-    cluster.operator().next_leader(&cluster.addresses()[frozen]).await;
-    run(2).await?;
+    script.expect("JOB 2").await?;
     cluster.masters[frozen].resume()?;
     script.finish(&[]).await?;
     wait_until_removed(&cluster).await

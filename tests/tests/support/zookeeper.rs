@@ -3,9 +3,8 @@
 use std::net::SocketAddr;
 
 use anyhow::Result;
+use mesarch_client::MachineRole;
 use mesarch_testkit::{Cluster, Settings, free_addresses, wait_for};
-
-use super::admin::metric;
 
 /// The ZooKeeper addresses of three masters.
 pub(crate) struct Listeners(pub(crate) Vec<SocketAddr>);
@@ -34,7 +33,10 @@ pub(crate) async fn master_with_session(cluster: &Cluster) -> Result<usize> {
     wait_for("one master to have the session", async || {
         let mut found = Vec::new();
         for (index, master) in cluster.masters.iter().enumerate() {
-            if metric(master.address, "mesarch_zookeeper_connections").await.is_ok_and(|count| count > 0.0) {
+            let page = cluster.access().get(MachineRole::Master, &master.advertised, "/metrics").await;
+            let text = page.map(|page| String::from_utf8_lossy(&page.body).into_owned()).unwrap_or_default();
+            let count = text.lines().find_map(|line| line.strip_prefix("mesarch_zookeeper_connections "));
+            if count.is_some_and(|count| count != "0") {
                 found.push(index);
             }
         }

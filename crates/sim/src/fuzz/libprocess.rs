@@ -1,4 +1,4 @@
-//! Checks the decoder for the messages of scheduler drivers.
+//! Checks the decoders for the messages of native drivers.
 //!
 //! The first line is the sender, and the second one the name of the message. The rest is its body, with one field per word:
 //!
@@ -10,7 +10,7 @@
 //! | others | one byte for each character |
 
 use mesarch_libprocess::{
-    Message, Pid,
+    Message, Pid, executor,
     scheduler::{DriverMessage, decode, plain_credential},
 };
 use prost::encoding::{WireType, encode_key, encode_varint};
@@ -90,7 +90,9 @@ fn is_valid(text: &str) -> bool {
         Ok(Some(DriverMessage::Deactivate)) => true,
         Ok(None) | Err(_) => false,
     };
-    sender.is_ok() && is_known
+    let of_executor = executor::decode(name, &body(fields)).ok().flatten();
+    sender.is_ok()
+        && (is_known || of_executor.is_some_and(|call| mesarch_mesos_api::executor::validate(&call).is_ok()))
 }
 
 pub(crate) fn read(text: &str) {

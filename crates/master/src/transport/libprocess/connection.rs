@@ -145,7 +145,8 @@ impl Connection {
             while let Some(received) = messages.recv().await {
                 let from = received.envelope.from.clone();
                 if let Err(error) = self.handle(received).await {
-                    return self.server.driver_warnings.warn(
+                    return super::warn(
+                        &self.server,
                         "a native driver sent a malformed message",
                         from,
                         error,

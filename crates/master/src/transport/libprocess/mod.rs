@@ -17,11 +17,9 @@ mod connection;
 mod session;
 
 use std::{
-    collections::HashMap,
     fmt::Display,
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::{Duration, Instant},
 };
 
 use axum::body::Body;
@@ -31,15 +29,12 @@ use ipnet::IpNet;
 use mesarch_http_server::{BodyError, Client, ConnectionTimeouts, RequestContext, refusal};
 use mesarch_libprocess::{Envelope, InvalidEnvelope, Link, Pid};
 use mesarch_node_api::endpoints::empty;
-use parking_lot::Mutex;
 
 use crate::context::ServerContext;
 use connection::Mailbox;
 
 /// Start of the paths of all messages for a master.
 pub(crate) const PATH_PREFIX: &str = "/master/mesos.";
-/// Minimum time between two warnings of one kind. Drivers repeat their subscriptions, and strangers can send any number.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reason why a message is refused and its connection is closed.
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +73,7 @@ pub(crate) async fn answer(
         Refusal::Body(error) => (error.status(), "cannot read a message of a native driver"),
         _ => (StatusCode::BAD_REQUEST, "refused a message of a native driver"),
     };
-    server.driver_warnings.warn(warning, address, &error);
+    warn(server, warning, address, &error);
     let mut response = refusal(status, &error.to_string());
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     response
@@ -141,18 +136,12 @@ fn own_pid(advertised: &str, local: SocketAddr) -> Pid {
     Pid::of_master(advertised.parse().ok().filter(|_| !local.ip().is_loopback()).unwrap_or(local))
 }
 
-/// Logs what drivers cannot be told, at most once per [`WARNING_INTERVAL`] for each text.
-#[derive(Debug, Default)]
-pub(crate) struct DriverWarnings(Mutex<HashMap<&'static str, Instant>>);
-
-impl DriverWarnings {
-    fn warn(&self, text: &'static str, driver: impl Display, reason: impl Display) {
-        let mut logged = self.0.lock();
-        if logged.get(text).is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
-            return tracing::debug!(%driver, %reason, "{text}");
-        }
-        logged.insert(text, Instant::now());
+/// Logs what a driver cannot be told. Drivers repeat their subscriptions, and strangers can send any number of messages.
+fn warn(server: &ServerContext, text: &'static str, driver: impl Display, reason: impl Display) {
+    if server.log_throttle.admit(text) {
         tracing::warn!(%driver, %reason, "{text}");
+    } else {
+        tracing::debug!(%driver, %reason, "{text}");
     }
 }
 

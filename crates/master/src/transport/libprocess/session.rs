@@ -59,7 +59,7 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn warn(&self, text: &'static str, reason: impl Display) {
-        self.server.driver_warnings.warn(text, &self.pid, reason);
+        super::warn(&self.server, text, &self.pid, reason);
     }
 
     pub(super) fn leader(&self) -> Option<Arc<LeaderHandle>> {
