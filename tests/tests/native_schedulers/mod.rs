@@ -15,6 +15,7 @@ use mesarch_proto::mesos::v1::{self, Filters, Offer, OperationId, TaskId, TaskSt
 use mesarch_testkit::{Cluster, RawHttp, Settings, free_address, wait_for};
 use serde_json::Value;
 use tokio::net::TcpListener;
+use tokio::time::timeout;
 
 use crate::support::admin::transfer_leader;
 use driver::{Driver, message_of, request};
@@ -92,26 +93,28 @@ async fn a_driver_subscribes_once_runs_a_task_and_removes_its_framework() {
 
 async fn change_of_leader() -> Result<()> {
     let cluster = Cluster::start(3, 1, native(&[])).await?;
-    // Returns when this driver has subscribed at the present leader. On a busy machine, there can be unplanned elections.
-    let subscribe = async |driver: &mut Driver| {
+    // On a busy machine, an unplanned election can disturb an attempt.
+    let first_offer = async |driver: &mut Driver| {
         let attempt = async || {
             let leader = cluster.masters[cluster.leader().await?].address;
             driver.connection = RawHttp::connect(&leader.to_string()).await.ok()?;
-            tokio::time::timeout(Duration::from_secs(5), driver.subscribe(false)).await.ok()
+            timeout(Duration::from_secs(5), driver.subscribe(false)).await.ok()?.ok()?;
+            timeout(Duration::from_secs(10), driver.offer()).await.ok()?.ok()
         };
-        wait_for("the subscription", attempt).await?
+        wait_for("an offer", attempt).await
     };
     let mut driver = Driver::connect(cluster.masters[0].address).await?;
-    let id = subscribe(&mut driver).await?;
-    let first = driver.offer().await?;
-
+    let before = first_offer(&mut driver).await?;
     transfer_leader(&cluster).await?;
-    ensure!(subscribe(&mut driver).await? == id);
-    ensure!(driver.offer().await?.id != first.id, "the offer is repeated");
+    let after = first_offer(&mut driver).await?;
+    ensure!(after.framework_id == before.framework_id && after.id != before.id, "{before:?}, then {after:?}");
 
-    let follower = &cluster.masters[(cluster.wait_for_leader().await? + 1) % 3];
-    let mut lost = Driver::connect(follower.address).await?;
-    lost.send(lost.subscription(false)).await?;
+    let mut others = Vec::new();
+    for master in &cluster.masters {
+        let mut other = Driver::connect(master.address).await?;
+        other.send(other.subscription(false)).await?;
+        others.push(other);
+    }
     wait_for_log(&cluster, "give it a zk:// address").await
 }
 
@@ -150,9 +153,7 @@ async fn change_of_scheduler() -> Result<()> {
     // The detector has lost the leader and found it again. The driver repeats its subscription until it is answered.
     let repeat = async || {
         old.send(old.subscription(false)).await.ok()?;
-        tokio::time::timeout(Duration::from_millis(300), old.receive::<FrameworkReregisteredMessage>())
-            .await
-            .ok()
+        timeout(Duration::from_millis(300), old.receive::<FrameworkReregisteredMessage>()).await.ok()
     };
     wait_for("the answer", repeat).await??;
     ensure!(old.receive::<RescindResourceOfferMessage>().await?.offer_id == first.id);
@@ -178,7 +179,7 @@ async fn change_of_scheduler() -> Result<()> {
     // The error for a call without a subscription is sent only after the first seconds of a term.
     let call = async || {
         new.send(new.heartbeat()).await.ok()?;
-        tokio::time::timeout(Duration::from_millis(300), new.error()).await.ok()
+        timeout(Duration::from_millis(300), new.error()).await.ok()
     };
     ensure!(wait_for("the error", call).await?? == "Framework disconnected");
     Ok(())
@@ -263,9 +264,9 @@ async fn other_connections() -> Result<()> {
 
     let mut malformed = Driver::connect(master).await?;
     malformed.send(Message { name: "mesos.internal.Unknown", body: vec![0xff] }).await?;
+    malformed.subscribe(false).await?;
     malformed.connection.write(&request(&malformed.pid, &Message { name: CALL, body: vec![0xff] })).await?;
-    while malformed.connection.read_head().await.is_ok() {}
-    ensure!(malformed.connection.is_closed().await.unwrap_or(true));
+    ensure!(malformed.error().await? == "Framework disconnected");
     wait_for_log(&cluster, "sent a malformed message").await?;
     victim.check_subscribed().await
 }
