@@ -65,7 +65,13 @@ impl<'a> Reconciler<'a, '_> {
                 let agent = room.agent;
                 cluster.claim(self.name, *id, room);
                 // After a failed start, the slot must be free to take a new volume to another agent.
-                if stopping.is_some() {
+                if pins.is_empty()
+                    && !wanted.template.volumes.is_empty()
+                    && (stopping.is_some() || slot.failures == 0)
+                    && self
+                        .eligible(slot, wanted)
+                        .is_ok_and(|all| all.iter().any(|other| other.id == agent.id))
+                {
                     self.pin_volumes(agent, wanted);
                 }
             } else if !is_at_limit || self.service.rollout.phase.is_active() {

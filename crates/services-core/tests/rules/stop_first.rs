@@ -334,3 +334,13 @@ fn rule_4_a_volume_that_moves_does_not_take_the_room_of_an_instance_that_restart
     cluster.deploy(&[db, web(2.5)]).run(60);
     assert_eq!([cluster.tasks("web").len(), cluster.tasks("db").len()], [1, 0]);
 }
+
+#[test]
+fn rule_4_a_new_volume_keeps_its_agent_until_the_first_successor_has_started() {
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[stopping_first("b", 1, 3.0, 8000), stopping_first("a", 1, 3.0, 0)]).run(60);
+    let b = with_volume(stopping_first("b", 1, 3.0, 8000));
+    cluster.deploy(&[b.clone(), stopping_first("a", 1, 3.0, 0)]).run(1);
+    cluster.deploy(&[b, with_volume(stopping_first("a", 1, 3.0, 0))]);
+    assert_eq!(least_instances(&mut cluster), 2);
+}
