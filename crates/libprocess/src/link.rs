@@ -7,7 +7,7 @@ use rustix::net::sockopt;
 use tokio::{
     io::{AsyncWriteExt, WriteHalf},
     net::TcpStream,
-    sync::Mutex,
+    sync::{Mutex, watch},
     time::timeout,
 };
 use tokio_util::task::AbortOnDropHandle;
@@ -30,19 +30,20 @@ pub struct Link {
     address: SocketAddr,
     tls: Option<Identity>,
     connection: Mutex<Option<Connection>>,
+    resets: watch::Sender<()>,
 }
 
 #[derive(Debug)]
 struct Connection {
     writer: WriteHalf<Stream>,
     /// Discards the driver's responses. Finishes when the driver has closed the connection.
-    reader: AbortOnDropHandle<io::Result<u64>>,
+    reader: AbortOnDropHandle<()>,
 }
 
 impl Link {
     /// Creates a link on which `from` sends to `address`. It uses TLS if it has an identity.
     pub fn new(from: Pid, address: SocketAddr, tls: Option<Identity>) -> Self {
-        Self { from, address, tls, connection: Mutex::default() }
+        Self { from, address, tls, connection: Mutex::default(), resets: watch::Sender::default() }
     }
 
     /// The sender of all messages.
@@ -53,6 +54,11 @@ impl Link {
     /// The address of all receivers.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns a channel that changes whenever the connection fails. Messages may then be lost although they were sent.
+    pub fn resets(&self) -> watch::Receiver<()> {
+        self.resets.subscribe()
     }
 
     /// Opens the connection, unless it is open.
@@ -88,7 +94,12 @@ impl Link {
             return Ok(open);
         }
         let (mut reader, writer) = tokio::io::split(timeout(CONNECT_TIMEOUT, self.open()).await??);
-        let reader = tokio::spawn(async move { tokio::io::copy(&mut reader, &mut tokio::io::sink()).await });
+        let resets = self.resets.clone();
+        let reader = tokio::spawn(async move {
+            if tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.is_err() {
+                resets.send_replace(());
+            }
+        });
         Ok(Connection { writer, reader: AbortOnDropHandle::new(reader) })
     }
 

@@ -66,6 +66,10 @@ pub(crate) struct ServerContext {
     pub(crate) local_address: std::net::SocketAddr,
     /// Limits the connections that this master relays.
     pub(crate) relays: crate::shared_limit::SharedLimit,
+    /// Limits the links to native drivers that outlast a connection without a subscription.
+    pub(crate) lingering_links: crate::shared_limit::SharedLimit,
+    /// The last Raft term that this master has begun again for a native driver.
+    pub(crate) repeated_term: AtomicU64,
     pub(crate) log_throttle: crate::log_throttle::LogThrottle,
     pub(crate) keys: MasterKeys,
     pub(crate) authenticator: Authenticator,

@@ -264,6 +264,10 @@ impl Master {
         let renderer = RenderPool::new(source, view_of_master, lower_thread_priority);
         let renderer = renderer.map_err(StartError::Threads)?;
         let server = Arc::new(ServerContext {
+            repeated_term: Default::default(),
+            lingering_links: crate::shared_limit::SharedLimit::new(
+                crate::transport::libprocess::LINGERING_LINKS_MAX,
+            ),
             log_throttle: Default::default(),
             views: Arc::default(),
             view_pool: BlockingPool::new(),

@@ -1,6 +1,8 @@
 //! A scheduler's driver that writes its requests as Apache's C++ driver does.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -15,7 +17,7 @@ use mesarch_testkit::{DEADLINE, RawHttp};
 use prost::Message as _;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -36,10 +38,12 @@ pub(super) struct Driver {
     /// The message that [`Driver::receive`] has returned last.
     pub(super) last: Option<Received>,
     inbox: mpsc::UnboundedReceiver<Received>,
+    reset: Arc<Notify>,
     _listener: JoinSet<()>,
 }
 
 async fn read_messages(socket: TcpStream, inbox: mpsc::UnboundedSender<Received>) -> Result<()> {
+    rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?;
     let (stream, peer) = Identity::in_memory(MachineRole::Agent)?.accept(socket, None).await?;
     let mut stream = BufReader::new(stream);
     loop {
@@ -80,16 +84,25 @@ impl Driver {
         let (listener, (messages, inbox)) =
             (TcpListener::bind("127.0.0.1:0").await?, mpsc::unbounded_channel());
         let pid = format!("scheduler-1@{}", listener.local_addr()?);
-        let mut task = JoinSet::new();
+        let (mut task, reset) = (JoinSet::new(), Arc::new(Notify::new()));
+        let resets = reset.clone();
         task.spawn(async move {
             let mut connections = JoinSet::new();
-            while let Ok((socket, _)) = listener.accept().await {
-                connections.spawn(read_messages(socket, messages.clone()));
+            loop {
+                tokio::select! {
+                    Ok((socket, _)) = listener.accept() => drop(connections.spawn(read_messages(socket, messages.clone()))),
+                    () = resets.notified() => connections.abort_all(),
+                }
             }
         });
         let connection = RawHttp::connect_with(connector, &master.to_string()).await?;
         let framework = FrameworkInfo { failover_timeout: Some(600.0), ..framework("native") };
-        Ok(Self { pid, connection, framework, last: None, inbox, _listener: task })
+        Ok(Self { pid, connection, framework, last: None, inbox, reset, _listener: task })
+    }
+
+    /// Resets the connections that masters have opened.
+    pub(super) fn reset_links(&self) {
+        self.reset.notify_one();
     }
 
     /// Returns the pid of another process in the same program.

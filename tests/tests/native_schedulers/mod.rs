@@ -56,8 +56,10 @@ async fn life_of_a_framework() -> Result<()> {
     let mut driver = Driver::connect(master).await?;
     ensure!(driver.authenticate("CRAM-MD5", "anybody", "").await? == ["CRAM-MD5", "PLAIN"]);
     driver.receive::<AuthenticationCompletedMessage>().await?;
-    driver.send(RegisterFrameworkMessage { framework: driver.framework.clone() }).await?;
+    let legacy = RegisterFrameworkMessage { framework: driver.framework.clone() }.into();
+    driver.connection.write(&request(&driver.pid, &legacy)).await?;
     let id = driver.subscribe(false).await?;
+    driver.connection.read_head().await?;
     ensure!(driver.last.as_ref().is_some_and(|last| last.from == format!("master@{master}")));
 
     let ResourceOffersMessage { offers, pids } = driver.receive().await?;
@@ -141,6 +143,36 @@ async fn lost_answer() -> Result<()> {
 #[tokio::test]
 async fn a_first_subscription_that_is_repeated_in_the_next_term_creates_no_framework() {
     lost_answer().await.unwrap();
+}
+
+async fn dead_connection() -> Result<()> {
+    let mut cluster = Cluster::start(1, 0, native(&[])).await?;
+    let mut driver = Driver::connect(cluster.masters[0].address).await?;
+    let id = driver.subscribe(false).await?;
+    cluster.masters[0].kill()?;
+    cluster.masters[0].start()?;
+    cluster.wait_for_leader().await?;
+    let terms = || cluster.masters[0].log().matches("this master leads").count();
+    let before =
+        wait_for("the log to have both terms", async || Some(terms()).filter(|terms| *terms >= 2)).await?;
+    for _ in 0..3 {
+        driver.connection = RawHttp::connect(&cluster.addresses()[0]).await?;
+        driver.begin_authentication().await?;
+        wait_for("the mechanisms", async || driver.receive::<AuthenticationMechanismsMessage>().await.ok())
+            .await?;
+        driver.connection = RawHttp::connect(&cluster.addresses()[0]).await?;
+        wait_for("the term to begin again", async || (terms() > before).then_some(())).await?;
+    }
+    // On a slow machine, the framework is no longer expected, and each further attempt gets an error.
+    wait_for("the subscription", async || driver.subscribe(false).await.ok().filter(|same| *same == id))
+        .await?;
+    ensure!(terms() == before + 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_term_begins_again_once_for_a_driver_without_a_lasting_connection() {
+    dead_connection().await.unwrap();
 }
 
 async fn change_of_scheduler() -> Result<()> {
@@ -266,7 +298,7 @@ async fn other_connections() -> Result<()> {
     malformed.send(Message { name: "mesos.internal.Unknown", body: vec![0xff] }).await?;
     malformed.subscribe(false).await?;
     malformed.connection.write(&request(&malformed.pid, &Message { name: CALL, body: vec![0xff] })).await?;
-    ensure!(malformed.error().await? == "Framework disconnected");
+    ensure!(malformed.error().await?.starts_with("Framework disconnected: a message is malformed"));
     wait_for_log(&cluster, "sent a malformed message").await?;
     victim.check_subscribed().await
 }
@@ -274,6 +306,37 @@ async fn other_connections() -> Result<()> {
 #[tokio::test]
 async fn forged_and_malformed_messages_do_not_affect_a_scheduler() {
     other_connections().await.unwrap();
+}
+
+async fn lost_messages() -> Result<()> {
+    let cluster = Cluster::start(1, 1, native(&["--body-bytes-max=64K"])).await?;
+    let mut driver = Driver::connect(cluster.masters[0].address).await?;
+    let first_subscription = driver.subscription(false);
+    let id = driver.subscribe(false).await?;
+    let missed = driver.offer().await?;
+    driver.reset_links();
+    ensure!(driver.receive::<RescindResourceOfferMessage>().await?.offer_id == missed.id);
+    driver.offer().await?;
+
+    let repeat = async || {
+        driver.send(first_subscription.clone()).await.ok()?;
+        timeout(Duration::from_millis(300), driver.receive::<FrameworkRegisteredMessage>()).await.ok()
+    };
+    ensure!(wait_for("the answer to be repeated", repeat).await??.framework_id == id);
+
+    driver.connection.write(&request(&driver.pid, &Message { name: CALL, body: vec![0; 65 << 10] })).await?;
+    ensure!(driver.error().await? == "Framework disconnected: the body is larger than 65536 bytes");
+
+    let mut without_link = Driver::connect(cluster.masters[0].address).await?;
+    without_link.begin_authentication().await?;
+    without_link.connection = RawHttp::connect(&cluster.addresses()[0]).await?;
+    ensure!(without_link.error().await?.contains("restart the scheduler"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_lost_message_or_connection_leaves_a_scheduler_waiting() {
+    lost_messages().await.unwrap();
 }
 
 async fn unreachable_driver() -> Result<()> {

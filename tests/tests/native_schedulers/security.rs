@@ -116,3 +116,22 @@ async fn rate_limit() -> Result<()> {
 async fn messages_above_the_rate_limit_wait() {
     rate_limit().await.unwrap();
 }
+
+async fn many_drivers() -> Result<()> {
+    let (cluster, token) = start(&[]).await?;
+    let mut driver = with_tls(&cluster).await?;
+    sign_in(&mut driver, &token).await?;
+    driver.subscribe(false).await?;
+    let subscribed = driver.pid.clone();
+    for number in 0..70 {
+        driver.pid = subscribed.replace("scheduler-1", &format!("scheduler-1{number}"));
+        sign_in(&mut driver, &token).await?;
+    }
+    driver.pid = subscribed;
+    driver.check_subscribed().await
+}
+
+#[tokio::test]
+async fn a_program_can_start_any_number_of_drivers_one_after_the_other() {
+    many_drivers().await.unwrap();
+}

@@ -145,6 +145,7 @@ async fn lead(
         Ok(()) = losses.changed() => {
             tracing::warn!(term, "accepted calls were lost: closing all streams, so that clients subscribe again");
         }
+        () = leader.repeat.cancelled() => {}
         () = stop.cancelled() => {}
     }
     // Publish the change before the streams end, so that reconnecting clients are redirected at once.

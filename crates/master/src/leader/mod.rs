@@ -69,6 +69,8 @@ pub(crate) struct LeaderHandle {
     pub(crate) since: WallMillis,
     /// Start of the term by the monotonic clock.
     pub(crate) began: std::time::Instant,
+    /// Cancelled to end the term and begin it again, without an election.
+    pub(crate) repeat: tokio_util::sync::CancellationToken,
     inbox: mpsc::Sender<LeaderInput>,
     consensus: Handle<CommandResult>,
     handles: StateHandles,
@@ -154,6 +156,7 @@ impl LeaderHandle {
             term,
             since: wall_now(),
             began: std::time::Instant::now(),
+            repeat: Default::default(),
             inbox,
             consensus,
             handles,

@@ -3,7 +3,7 @@
 //! The mechanism is PLAIN. Its user and secret are checked like those of HTTP Basic, and again with each later message. CRAM-MD5, the
 //! default of Mesos, would need secrets that masters can read.
 
-use std::collections::HashMap;
+use std::{collections::VecDeque, sync::Arc};
 
 use http::HeaderValue;
 use mesarch_http_server::{AuthenticationError, Client};
@@ -13,11 +13,9 @@ use mesarch_proto::mesos::internal::{
     AuthenticationStartMessage,
 };
 use mesarch_security::{Credential, SecurityMode};
+use parking_lot::Mutex;
 
-use super::{
-    connection::{Credentials, SCHEDULERS_MAX},
-    session::Driver,
-};
+use super::{connection::SCHEDULERS_MAX, driver::Driver};
 use crate::context::ServerContext;
 
 const PLAIN: &str = "PLAIN";
@@ -33,23 +31,43 @@ enum Failure {
     Mechanism,
     #[error("the data of SASL PLAIN must have a user and a secret, and no other user to act as")]
     Malformed,
-    #[error("one program may authenticate at most {SCHEDULERS_MAX} schedulers")]
-    TooMany,
     #[error(transparent)]
     Credential(#[from] AuthenticationError),
+}
+
+/// The credentials that schedulers have proved on one connection, as values of the header `Authorization`. The oldest comes first.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Credentials(Arc<Mutex<Vec<(Pid, HeaderValue)>>>);
+
+impl Credentials {
+    pub(super) fn get(&self, scheduler: &Pid) -> Option<HeaderValue> {
+        self.0.lock().iter().find(|(pid, _)| pid == scheduler).map(|(_, credential)| credential.clone())
+    }
+
+    /// Forgets the oldest credential without a subscription at the limit, because a driver that stops says nothing.
+    fn insert(&self, scheduler: Pid, credential: HeaderValue, is_subscribed: impl Fn(&Pid) -> bool) {
+        let mut all = self.0.lock();
+        all.retain(|(pid, _)| *pid != scheduler);
+        if all.len() >= SCHEDULERS_MAX
+            && let Some(unused) = all.iter().position(|(pid, _)| !is_subscribed(pid))
+        {
+            all.remove(unused);
+        }
+        all.push((scheduler, credential));
+    }
 }
 
 /// The authentications of one connection.
 pub(super) struct Authentication {
     client: Client,
-    /// The scheduler for which each process of the driver authenticates. Each attempt has a new process.
-    begun: HashMap<Pid, Pid>,
+    /// The newest attempts, each with the process that makes it and the scheduler that it is for.
+    begun: VecDeque<(Pid, Pid)>,
     credentials: Credentials,
 }
 
 impl Authentication {
     pub(super) fn new(client: Client, credentials: Credentials) -> Self {
-        Self { client, begun: HashMap::new(), credentials }
+        Self { client, begun: VecDeque::new(), credentials }
     }
 
     /// Returns the error for a scheduler that has no credential on this connection.
@@ -67,20 +85,13 @@ impl Authentication {
     }
 
     /// Answers the first message of `process` with the list of mechanisms.
-    pub(super) async fn begin(&mut self, process: &Driver, scheduler: &str) {
-        let scheduler = scheduler.parse::<Pid>().ok().filter(|pid| pid.address() == process.pid.address());
-        let Some(scheduler) = scheduler else {
-            return process.warn("ignored an authentication", "it is for a scheduler at another address");
-        };
+    pub(super) async fn begin(&mut self, process: &Driver, scheduler: Pid) {
         // After the list, the driver would send its secret without encryption.
         if !self.accepts_credential(&process.server) {
             return fail(process, scheduler, &self.instructions(&process.server)).await;
         }
-        self.begun.retain(|_, earlier| *earlier != scheduler);
-        if self.begun.len() >= SCHEDULERS_MAX {
-            return fail(process, scheduler, &Failure::TooMany.to_string()).await;
-        }
-        self.begun.insert(process.pid.clone(), scheduler);
+        self.begun.push_front((process.pid.clone(), scheduler));
+        self.begun.truncate(SCHEDULERS_MAX);
         // Without security, any mechanism succeeds. Drivers prefer CRAM-MD5, which does not reveal their secret.
         let is_off = process.server.keys.mode == SecurityMode::Off;
         let mechanisms = is_off.then_some(CRAM_MD5).into_iter().chain([PLAIN]).map(str::to_owned).collect();
@@ -88,14 +99,22 @@ impl Authentication {
     }
 
     /// Checks the credential that `process` has sent. Returns true if its scheduler is authenticated.
-    pub(super) async fn finish(&mut self, process: &Driver, start: AuthenticationStartMessage) -> bool {
-        let Some(scheduler) = self.begun.remove(&process.pid) else { return false };
+    pub(super) async fn finish(
+        &mut self,
+        process: &Driver,
+        start: AuthenticationStartMessage,
+        is_subscribed: impl Fn(&Pid) -> bool,
+    ) -> bool {
+        let attempt = self.begun.iter().position(|(pid, _)| *pid == process.pid);
+        let Some((_, scheduler)) = attempt.and_then(|attempt| self.begun.remove(attempt)) else {
+            return false;
+        };
         if process.server.keys.mode == SecurityMode::Off {
             return process.send(AuthenticationCompletedMessage {}).await;
         }
-        match self.verify(&process.server, &scheduler, start).await {
+        match self.verify(&process.server, start).await {
             Ok(credential) => {
-                self.credentials.lock().insert(scheduler, credential);
+                self.credentials.insert(scheduler, credential, is_subscribed);
                 return process.send(AuthenticationCompletedMessage {}).await;
             }
             // Without an answer, the driver tries again after a few seconds.
@@ -112,14 +131,10 @@ impl Authentication {
     async fn verify(
         &self,
         server: &ServerContext,
-        scheduler: &Pid,
         start: AuthenticationStartMessage,
     ) -> Result<HeaderValue, Failure> {
         if start.mechanism != PLAIN {
             return Err(Failure::Mechanism);
-        }
-        if self.credentials.lock().keys().filter(|other| *other != scheduler).count() >= SCHEDULERS_MAX {
-            return Err(Failure::TooMany);
         }
         let (user, secret) = plain_credential(start.data()).ok_or(Failure::Malformed)?;
         let credential = Credential::Password { user: user.to_owned(), password: secret.into() }.header(None);

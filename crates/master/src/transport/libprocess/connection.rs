@@ -1,6 +1,12 @@
 //! The task that handles the messages of one connection, in the order of their arrival.
 
-use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    fmt::Display,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use futures::future::join_all;
 use http::HeaderValue;
@@ -12,7 +18,6 @@ use mesarch_libprocess::{
 use mesarch_mesos_api::{DecodeError, scheduler::validate};
 use mesarch_proto::mesos::v1::scheduler::{Call, call::Type};
 use mesarch_security::SecurityMode;
-use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::{Instant, sleep, timeout},
@@ -20,8 +25,9 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    authentication::Authentication,
-    session::{Driver, Session},
+    authentication::{Authentication, Credentials},
+    driver::{DISCONNECTED, Driver},
+    session::Session,
 };
 use crate::{
     blocking_pool::PoolError,
@@ -36,16 +42,11 @@ const QUEUE_BYTES_MAX: usize = 64 * 1024;
 const MESSAGE_OVERHEAD: usize = 512;
 /// Maximum number of schedulers on one connection. A program has one connection for all its drivers.
 pub(super) const SCHEDULERS_MAX: usize = 64;
-/// Time after which a connection is closed unless a scheduler has authenticated or subscribed on it.
-const FIRST_SCHEDULER_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum time that a subscription waits for this master to lead. A detector can name it a moment earlier, and the driver would
 /// repeat its message only after seconds.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
-/// Time for the messages that still wait when the connection of a subscribed scheduler closes.
-const DRAIN_WAIT: Duration = Duration::from_secs(5);
-
-/// The credentials that schedulers have proved on one connection, as values of the header `Authorization`.
-pub(super) type Credentials = Arc<Mutex<HashMap<Pid, HeaderValue>>>;
+/// Time for the messages that still wait when a connection closes, and again for the errors that its schedulers then get.
+pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(3);
 
 /// The entry to the task of a connection. The task ends when the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -55,6 +56,8 @@ pub(super) struct Mailbox {
     /// Limits `queue` to [`QUEUE_BYTES_MAX`].
     free_bytes: Arc<Semaphore>,
     credentials: Credentials,
+    /// The reason for which this master has closed the connection.
+    failure: Arc<OnceLock<String>>,
     _closed: Arc<DropGuard>,
 }
 
@@ -79,7 +82,7 @@ impl Mailbox {
         let (address, credentials) = (link.address(), Credentials::default());
         // A clone of the client would keep this mailbox, and with it the task.
         let client = Client::new(client.address, client.peer.clone());
-        timeouts.cut_within(FIRST_SCHEDULER_WITHIN);
+        let (source, failure) = (client.address, Arc::<OnceLock<String>>::default());
         let connection = Connection {
             server,
             link: Arc::new(link),
@@ -87,11 +90,14 @@ impl Mailbox {
             kept_open: None,
             authentication: Authentication::new(client, credentials.clone()),
             sessions: HashMap::new(),
+            closed: closed.clone(),
             has_subscribed: CancellationToken::new(),
+            unanswered: None,
+            failure: failure.clone(),
         };
-        tokio::spawn(connection.run(messages, closed.clone()));
+        tokio::spawn(connection.run(messages, source));
         let free_bytes = Arc::new(Semaphore::new(QUEUE_BYTES_MAX));
-        Self { address, queue, free_bytes, credentials, _closed: Arc::new(closed.drop_guard()) }
+        Self { address, queue, free_bytes, credentials, failure, _closed: Arc::new(closed.drop_guard()) }
     }
 
     /// The address of all drivers on this connection.
@@ -100,7 +106,12 @@ impl Mailbox {
     }
 
     pub(super) fn credential(&self, scheduler: &Pid) -> Option<HeaderValue> {
-        self.credentials.lock().get(scheduler).cloned()
+        self.credentials.get(scheduler)
+    }
+
+    /// Records why the connection is closed, for the error that its schedulers get.
+    pub(super) fn record_failure(&self, reason: impl Display) {
+        self.failure.get_or_init(|| reason.to_string());
     }
 
     /// Queues a message as soon as there is room. Returns `None` if the task has ended.
@@ -127,24 +138,44 @@ struct Connection {
     kept_open: Option<RequestGuard>,
     authentication: Authentication,
     sessions: HashMap<Pid, Session>,
+    /// Cancelled when the connection has closed.
+    closed: CancellationToken,
     /// Cancelled at the first subscription.
     has_subscribed: CancellationToken,
+    /// The last scheduler that has tried to authenticate or to subscribe, unless it has subscribed.
+    unanswered: Option<Driver>,
+    failure: Arc<OnceLock<String>>,
 }
 
 impl Connection {
-    async fn run(mut self, mut messages: mpsc::UnboundedReceiver<Received>, closed: CancellationToken) {
-        let has_subscribed = self.has_subscribed.clone();
-        let drained = async {
+    /// Serves the connection, and ends at most twice [`DRAIN_WAIT`] after it has closed.
+    async fn run(self, messages: mpsc::UnboundedReceiver<Received>, source: IpAddr) {
+        let (server, has_subscribed) = (self.server.clone(), self.has_subscribed.clone());
+        let (closed, drained) = (self.closed.clone(), CancellationToken::new());
+        let linger = async {
             closed.cancelled().await;
-            // The link of a stranger must not outlast its connection, which alone counts against the limits.
-            if has_subscribed.is_cancelled() {
+            // A closed connection counts against no other limit.
+            let permit = server.lingering_links.try_acquire(&source.to_string());
+            if permit.is_some() || has_subscribed.is_cancelled() {
+                sleep(DRAIN_WAIT).await;
+                drained.cancel();
                 sleep(DRAIN_WAIT).await;
             }
         };
+        tokio::select! {
+            biased;
+            () = linger => {}
+            () = self.serve(messages, &drained) => {}
+        }
+    }
+
+    /// Handles messages until the last one or until `drained`. Then tells the schedulers that their connection has ended.
+    async fn serve(mut self, mut messages: mpsc::UnboundedReceiver<Received>, drained: &CancellationToken) {
         let handle_all = async {
             while let Some(received) = messages.recv().await {
                 let from = received.envelope.from.clone();
                 if let Err(error) = self.handle(received).await {
+                    self.failure.get_or_init(|| format!("a message is malformed: {error}"));
                     return super::warn(
                         &self.server,
                         "a native driver sent a malformed message",
@@ -154,13 +185,15 @@ impl Connection {
                 }
             }
         };
-        tokio::select! {
-            () = handle_all => {}
-            () = drained => {}
-        }
+        drained.run_until_cancelled(handle_all).await;
         drop(messages);
         self.timeouts.cut_within(Duration::ZERO);
-        drop(timeout(DRAIN_WAIT, join_all(self.sessions.into_values().map(Session::disconnect))).await);
+        let error =
+            self.failure.get().map_or(DISCONNECTED.to_owned(), |reason| format!("{DISCONNECTED}: {reason}"));
+        join_all(self.sessions.into_values().map(|session| session.disconnect(error.clone()))).await;
+        if let Some(driver) = self.unanswered {
+            driver.recover_connection().await;
+        }
     }
 
     async fn handle(&mut self, received: Received) -> Result<(), DecodeError> {
@@ -170,13 +203,21 @@ impl Connection {
         self.sessions.retain(|_, session| session.is_open());
         match decoded? {
             Some(DriverMessage::Authenticate(scheduler)) => {
+                let Some(pid) =
+                    scheduler.parse::<Pid>().ok().filter(|pid| pid.address() == driver.pid.address())
+                else {
+                    driver.warn("ignored an authentication", "it is for a scheduler at another address");
+                    return Ok(());
+                };
                 if self.leader(&driver).await.is_some() {
-                    self.authentication.begin(&driver, &scheduler).await;
+                    self.unanswered = Some(Driver { pid: pid.clone(), ..driver.clone() });
+                    self.authentication.begin(&driver, pid).await;
                 }
             }
             Some(DriverMessage::StartAuthentication(start)) => {
-                if self.authentication.finish(&driver, start).await {
-                    self.keep_open();
+                let is_subscribed = |scheduler: &Pid| self.sessions.contains_key(scheduler);
+                if self.authentication.finish(&driver, start, is_subscribed).await {
+                    self.kept_open = Some(self.timeouts.busy());
                 }
             }
             Some(DriverMessage::Call { call, force }) if call.r#type() == Type::Subscribe => {
@@ -233,18 +274,22 @@ impl Connection {
         }
         let subscribe = call.subscribe.unwrap_or_default();
         let current = self.sessions.get(&driver.pid).filter(|session| session.is_open_at(&leader));
-        if current.is_some_and(|session| session.answers(&subscribe, force, at)) {
+        if current.is_some_and(|session| session.answers(at)) {
             return;
         }
         if !self.sessions.contains_key(&driver.pid) && self.sessions.len() >= SCHEDULERS_MAX {
             return driver.reject(&format!("one program may run at most {SCHEDULERS_MAX} schedulers")).await;
         }
-        let (pid, is_repeated) = (driver.pid.clone(), current.is_some());
+        self.unanswered = Some(driver.clone());
+        if self.closed.is_cancelled() {
+            return;
+        }
+        let pid = driver.pid.clone();
         // The earlier session lasts until this one exists. Its end would start the failover timeout, which can be zero.
-        if let Some(session) = Session::open(driver, leader, caller, subscribe, force, is_repeated).await {
+        if let Some(session) = Session::open(driver, leader, caller, subscribe, force, current).await {
             self.sessions.insert(pid, session);
             self.has_subscribed.cancel();
-            self.keep_open();
+            (self.unanswered, self.kept_open) = (None, Some(self.timeouts.busy()));
         }
     }
 
@@ -258,10 +303,5 @@ impl Connection {
             driver.warn("a native driver tries to subscribe, but this master does not lead", reason);
         }
         leader
-    }
-
-    fn keep_open(&mut self) {
-        self.kept_open = Some(self.timeouts.busy());
-        self.timeouts.spare();
     }
 }

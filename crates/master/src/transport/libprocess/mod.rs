@@ -10,10 +10,12 @@
 //! - **The driver ignores a broken connection, and aborts at any error message.** The leader sends one when a subscription ends for
 //!   good. It sends none when the leadership ends, because the driver then follows its detector.
 //!
-//! Each [`connection`] has one task, and one link back to the driver. The limits of the client port therefore apply to both.
+//! Each [`connection`] has one task, and one link back to the driver. The limits of the client port therefore apply to both, except
+//! for a few seconds after the connection has closed.
 
 mod authentication;
 mod connection;
+mod driver;
 mod session;
 
 use std::{
@@ -35,6 +37,8 @@ use connection::Mailbox;
 
 /// Start of the paths of all messages for a master.
 pub(crate) const PATH_PREFIX: &str = "/master/mesos.";
+/// Maximum number of links that outlast a connection without a subscription. Further ones close with their connection.
+pub(crate) const LINGERING_LINKS_MAX: usize = 16;
 
 /// Reason why a message is refused and its connection is closed.
 #[derive(Debug, thiserror::Error)]
@@ -107,7 +111,8 @@ async fn receive(
     let (head, body) = request.into_parts();
     // A program that exits after its TEARDOWN closes the connection at once. The server then drops this future, but not the task.
     let delivery = tokio::spawn(async move {
-        let body = bodies.read(&head.headers, body).await?;
+        let body =
+            bodies.read(&head.headers, body).await.inspect_err(|error| mailbox.record_failure(error))?;
         mailbox.deliver(envelope, caller, body).await.ok_or(Refusal::Closed)
     });
     delivery.await.unwrap_or(Err(Refusal::Closed))

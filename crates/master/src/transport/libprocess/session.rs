@@ -1,159 +1,61 @@
 //! The subscription of one scheduler: its calls, its events, and its end.
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use mesarch_http_server::Caller;
 use mesarch_libprocess::{
-    Link, Message, Pid,
+    Message,
     scheduler::{self as codec, call_of},
 };
 use mesarch_mesos_api::scheduler::validate;
 use mesarch_proto::{
     cluster::ErrorCode,
     mesos::{
-        internal::{FrameworkErrorMessage, RescindResourceOfferMessage},
+        internal::RescindResourceOfferMessage,
         v1::{
             self,
             scheduler::{Call, Event, call, call::Type},
         },
     },
 };
-use mesarch_state::{State, model::Framework, outcome::CommandRejection};
+use mesarch_state::{model::Framework, outcome::CommandRejection};
 use mesarch_types::{FrameworkId, Reason, StreamId, TaskState};
 use prost::Message as _;
-use tokio::time::{Instant, sleep};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
+use tokio_util::task::AbortOnDropHandle;
 
+use super::{
+    connection::DRAIN_WAIT,
+    driver::{DISCONNECTED, Driver},
+};
 use crate::{
-    context::ServerContext,
     leader::{
         LeaderHandle,
         event_queue::EventEncoding,
         events::framework_id,
-        leadership::Leadership,
         scheduler_streams::{EventReceiver, Reader},
     },
     replica::clock::wall_now,
-    scheduler::{self, CallError, StreamRequest, Subscription},
+    scheduler::{self, CallError, Subscription},
     security::authorization::Forbidden,
 };
 
-/// The error with which Mesos tells a scheduler that its subscription has ended.
-const DISCONNECTED: &str = "Framework disconnected";
-/// Time after the start of a term in which a driver may still have to hear of it. Its detector has a session timeout of 10 s.
-const DETECTION_TIME: Duration = Duration::from_secs(15);
 /// Time after a subscription in which another one counts as sent before the answer.
-const REPETITION_TIME: Duration = Duration::from_secs(1);
+const REPETITION_TIME: Duration = Duration::from_secs(3);
 /// Maximum time for which a call is repeated while the leader is overloaded.
 const BUSY_WAIT: Duration = Duration::from_secs(10);
 /// Pause between two attempts.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
-/// A process of a native driver, and the way to it.
-#[derive(Clone)]
-pub(super) struct Driver {
-    pub(super) server: Arc<ServerContext>,
-    pub(super) link: Arc<Link>,
-    pub(super) pid: Pid,
-}
-
-impl Driver {
-    pub(super) fn warn(&self, text: &'static str, reason: impl Display) {
-        super::warn(&self.server, text, &self.pid, reason);
-    }
-
-    pub(super) fn leader(&self) -> Option<Arc<LeaderHandle>> {
-        match &*self.server.leadership.borrow() {
-            Leadership::Leading(leader) => Some(leader.clone()),
-            Leadership::Following { .. } | Leadership::Electing { .. } => None,
-        }
-    }
-
-    /// Returns false if the message is lost.
-    pub(super) async fn send(&self, message: impl Into<Message>) -> bool {
-        self.link.send(&self.pid, message).await.inspect_err(|error| self.warn_unreachable(error)).is_ok()
-    }
-
-    fn warn_unreachable(&self, error: impl Display) {
-        self.warn(
-            "cannot reach a native driver; masters must be able to connect to its LIBPROCESS_PORT",
-            error,
-        );
-    }
-
-    /// Refuses an authentication or a subscription for good.
-    pub(super) async fn reject(&self, reason: &str) {
-        self.warn("rejected a native driver", reason);
-        self.abort(None, reason).await;
-    }
-
-    /// Answers a call that has no subscription on its connection. Without an error, its driver would wait for ever.
-    pub(super) async fn refuse_call(&self) {
-        self.warn("ignored a call of a native driver", "it has not subscribed on this connection");
-        if self.leader().is_some_and(|leader| leader.began.elapsed() > DETECTION_TIME) {
-            self.abort(None, DISCONNECTED).await;
-        }
-    }
-
-    /// Sends an error, at which the driver aborts. `ended` is the subscription that the error is about.
-    ///
-    /// Sends nothing if the driver has another subscription, or could have one at another leader: the cause may be a forged message.
-    async fn abort(&self, ended: Option<&StreamId>, reason: &str) {
-        if self.server.consensus.lease_read().await.is_err() {
-            return;
-        }
-        let is_subscribed = self
-            .framework(&self.server.newest().state)
-            .is_some_and(|framework| framework.last_stream() != ended);
-        if !is_subscribed {
-            // The usual cause of a failure is that the scheduler has exited.
-            drop(self.link.send(&self.pid, FrameworkErrorMessage { message: reason.to_owned() }).await);
-        }
-    }
-
-    /// Finds the framework whose current or expected stream belongs to this driver.
-    fn framework<'a>(&self, state: &'a State) -> Option<&'a Framework> {
-        let pid = self.pid.to_string();
-        state
-            .frameworks()
-            .find(|framework| framework.stream().and_then(|(stream, _)| stream.driver()) == Some(&pid))
-    }
-
-    /// Returns the stream for a subscription with the framework id `id`. Returns `None` if the pid belongs to the subscription
-    /// of another connection, whose scheduler would get the events of both.
-    fn request_stream(
-        &self,
-        state: &State,
-        id: Option<&str>,
-        force: bool,
-        is_repeated: bool,
-    ) -> Option<StreamRequest> {
-        let new = StreamId::of_driver(uuid::Uuid::new_v4(), &self.pid);
-        match (id, self.framework(state)) {
-            (None, None) => Some(StreamRequest::new(new, None)),
-            // The last leader has created the framework, and its answer was lost.
-            (None, Some(own)) if !own.is_connected() => {
-                Some(StreamRequest::new(own.last_stream()?.clone(), None))
-            }
-            (id, Some(own)) if id != Some(own.id.as_str()) => None,
-            (_, Some(own)) if own.is_connected() && !force && !is_repeated => None,
-            _ if force => Some(StreamRequest::new(new, None)),
-            // A scheduler that resumes another stream than the last one is told that it has failed over.
-            (id, _) => {
-                let last = state.framework(&FrameworkId::from(id?)).and_then(Framework::last_stream);
-                let resume = last.filter(|last| last.driver() == new.driver()).unwrap_or(&new).clone();
-                Some(StreamRequest::new(new, Some(resume)))
-            }
-        }
-    }
-}
-
 /// A subscription. Dropping it disconnects the framework without a message.
 pub(super) struct Session {
     subscriber: Subscriber,
     opened: Instant,
-    /// Makes `forwarding` end the subscription.
-    disconnected: CancellationToken,
+    /// Makes `forwarding` end the subscription with this error.
+    end: mpsc::Sender<String>,
     forwarding: AbortOnDropHandle<()>,
 }
 
@@ -166,15 +68,20 @@ struct Subscriber {
 }
 
 impl Session {
-    /// Subscribes a scheduler. Returns `None` if it was rejected, or has to try again. `is_repeated` is true if it has a session.
+    /// Subscribes a scheduler. Returns `None` if it was rejected, or has to try again. `current` is its session at this leader.
     pub(super) async fn open(
         driver: Driver,
         leader: Arc<LeaderHandle>,
         caller: Arc<Caller>,
-        subscribe: call::Subscribe,
+        mut subscribe: call::Subscribe,
         force: bool,
-        is_repeated: bool,
+        current: Option<&Session>,
     ) -> Option<Self> {
+        // A driver ignores the answer while its detector has no leader. It then repeats its first subscription.
+        let (is_repeated, is_first) = (current.is_some(), force || id_of(&subscribe).is_none());
+        if let Some(current) = current.filter(|_| id_of(&subscribe).is_none()) {
+            subscribe.framework_info.id = Some(framework_id(&current.subscriber.framework));
+        }
         // A driver that gets no answer repeats its first subscription, and each repetition would create a framework.
         driver.link.connect().await.inspect_err(|error| driver.warn_unreachable(error)).ok()?;
         let newest = driver.server.newest();
@@ -183,9 +90,10 @@ impl Session {
             driver.warn("ignored a subscription of a native driver", "another subscription has its pid");
             return None;
         };
-        let withdrawn = driver.framework(&newest.state).filter(|_| !force).map(offer_ids).unwrap_or_default();
+        let withdrawn =
+            driver.framework(&newest.state).filter(|_| !is_first).map(offer_ids).unwrap_or_default();
         drop(newest);
-        let (revoked, reader) = (caller.revoked.clone(), Reader { caller, form: EventEncoding::Message });
+        let reader = Reader { caller: caller.clone(), form: EventEncoding::Message };
         let (stream, mut events) =
             match scheduler::subscribe(driver.server.clone(), leader.clone(), subscribe, request, reader)
                 .await
@@ -203,18 +111,14 @@ impl Session {
         let first = next(&mut events).await?;
         let Some(subscribed) = first.subscribed else { return reject(&driver, &first.error?.message).await };
         let framework = FrameworkId::from(subscribed.framework_id.value.as_str());
-        let answer = codec::subscribed(subscribed.framework_id, subscribed.master_info?, is_repeated);
+        let answer =
+            codec::subscribed(subscribed.framework_id, subscribed.master_info?, is_repeated && !is_first);
         let rescinds = withdrawn.into_iter().map(|offer_id| RescindResourceOfferMessage { offer_id }.into());
         let first = [answer].into_iter().chain(rescinds).collect();
-        let (subscriber, disconnected) =
-            (Subscriber { driver, leader, framework, stream }, CancellationToken::new());
-        let forwarding = tokio::spawn(subscriber.clone().run(first, events, revoked, disconnected.clone()));
-        Some(Self {
-            subscriber,
-            opened: Instant::now(),
-            disconnected,
-            forwarding: AbortOnDropHandle::new(forwarding),
-        })
+        let (subscriber, (end, ended)) = (Subscriber { driver, leader, framework, stream }, mpsc::channel(1));
+        let forwarding =
+            AbortOnDropHandle::new(tokio::spawn(subscriber.clone().run(first, events, caller, ended)));
+        Some(Self { subscriber, opened: Instant::now(), end, forwarding })
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -226,24 +130,23 @@ impl Session {
     }
 
     /// Returns true if a subscription that has arrived at `at` only repeats that of this session. A new subscription would withdraw
-    /// the offers that the scheduler is about to use. After the answer, a driver sends its framework id and no `force`.
-    pub(super) fn answers(&self, subscribe: &call::Subscribe, force: bool, at: Instant) -> bool {
-        force || id_of(subscribe).is_none() || at < self.opened + REPETITION_TIME
+    /// the offers that the scheduler is about to use.
+    pub(super) fn answers(&self, at: Instant) -> bool {
+        at < self.opened + REPETITION_TIME
     }
 
-    /// Ends the subscription, and tells the driver.
-    pub(super) async fn disconnect(self) {
-        self.disconnected.cancel();
+    /// Ends the subscription, and sends the error to the driver.
+    pub(super) async fn disconnect(self, error: String) {
+        drop(self.end.try_send(error));
         drop(self.forwarding.await);
     }
 
     /// Executes a call other than SUBSCRIBE.
     pub(super) async fn submit(&self, caller: &Caller, call: Box<Call>) {
-        let Subscriber { driver, stream, .. } = &self.subscriber;
+        let driver = &self.subscriber.driver;
         if call.accept.iter().flat_map(|accept| &accept.operations).any(|operation| operation.id.is_some()) {
             let reason = "operations with an id need the v1 scheduler API, because a native driver cannot report their status";
-            driver.abort(Some(stream), reason).await;
-            return self.disconnected.cancel();
+            return drop(self.end.try_send(reason.to_owned()));
         }
         let Err(error) = self.subscriber.execute(caller, &call).await else { return };
         driver.warn(
@@ -260,10 +163,9 @@ impl Session {
 
     /// Takes the offers from a driver that has aborted. Its tasks continue, and it may still tear its framework down.
     pub(super) async fn deactivate(&self, caller: &Caller) {
-        let Subscriber { driver, framework, .. } = &self.subscriber;
-        self.submit(caller, Box::new(call_of(Type::Suppress, framework_id(framework)))).await;
-        let offers = driver.server.newest().state.framework(framework).map(offer_ids).unwrap_or_default();
-        self.subscriber.decline(caller, offers).await;
+        self.submit(caller, Box::new(call_of(Type::Suppress, framework_id(&self.subscriber.framework))))
+            .await;
+        self.subscriber.decline(caller, self.subscriber.offers()).await;
     }
 }
 
@@ -273,15 +175,16 @@ impl Subscriber {
         self,
         first: Vec<Message>,
         mut events: EventReceiver,
-        revoked: CancellationToken,
-        disconnected: CancellationToken,
+        caller: Arc<Caller>,
+        mut ended: mpsc::Receiver<String>,
     ) {
         let is_overdue = events.is_overdue();
         let error = tokio::select! {
             error = self.forward(first, &mut events) => error,
+            never = self.replace_lost_offers(&caller) => match never {},
             _ = is_overdue => None,
-            () = disconnected.cancelled() => None,
-            () = revoked.cancelled() => Some(Forbidden::Revoked.to_string()),
+            error = ended.recv() => error,
+            () = caller.revoked.cancelled() => Some(Forbidden::Revoked.to_string()),
         };
         drop(events);
         if self.driver.leader().is_none_or(|leader| !Arc::ptr_eq(&leader, &self.leader)) {
@@ -297,18 +200,42 @@ impl Subscriber {
     /// Returns the text of the ERROR event, if the stream ends with one.
     async fn forward(&self, first: Vec<Message>, events: &mut EventReceiver) -> Option<String> {
         let (framework, master) = (framework_id(&self.framework), self.driver.link.from());
-        for message in first {
-            self.driver.send(message).await.then_some(())?;
-        }
+        let mut first = first.into_iter();
         loop {
-            let event = next(events).await?;
-            if let Some(error) = event.error {
-                return Some(error.message);
-            }
-            if let Some(message) = codec::encode(event, &framework, master) {
-                self.driver.send(message).await.then_some(())?;
+            let message = match first.next() {
+                Some(message) => Some(message),
+                None => match next(events).await? {
+                    Event { error: Some(error), .. } => return Some(error.message),
+                    event => codec::encode(event, &framework, master),
+                },
+            };
+            if let Some(message) = message
+                && !self.driver.send(message).await
+            {
+                // The scheduler may have exited, and its TEARDOWN needs this subscription.
+                sleep(DRAIN_WAIT).await;
+                return None;
             }
         }
+    }
+
+    /// Takes all offers back whenever the link was reset. An offer that the scheduler has missed would keep its resources for ever.
+    /// Agents repeat lost updates by themselves.
+    async fn replace_lost_offers(&self, caller: &Caller) -> Infallible {
+        let mut resets = self.driver.link.resets();
+        // The link keeps the channel open.
+        loop {
+            drop(resets.changed().await);
+            let offers = self.offers();
+            for offer_id in offers.clone() {
+                drop(self.driver.link.send(&self.driver.pid, RescindResourceOfferMessage { offer_id }).await);
+            }
+            self.decline(caller, offers).await;
+        }
+    }
+
+    fn offers(&self) -> Vec<v1::OfferId> {
+        self.driver.server.newest().state.framework(&self.framework).map(offer_ids).unwrap_or_default()
     }
 
     async fn execute(&self, caller: &Caller, call: &Call) -> Result<(), CallError> {

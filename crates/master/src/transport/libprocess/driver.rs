@@ -1,0 +1,150 @@
+//! Decides what a driver may be told, and which subscription it may get.
+
+use std::{
+    fmt::Display,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use mesarch_libprocess::{Link, Message, Pid};
+use mesarch_proto::mesos::internal::FrameworkErrorMessage;
+use mesarch_state::{State, model::Framework};
+use mesarch_types::{FrameworkId, StreamId};
+
+use crate::{
+    context::ServerContext,
+    leader::{LeaderHandle, leadership::Leadership},
+    scheduler::StreamRequest,
+};
+
+/// The error with which Mesos tells a scheduler that its subscription has ended.
+pub(super) const DISCONNECTED: &str = "Framework disconnected";
+/// Time after the start of a term in which a driver may still have to hear of it. Its detector has a session timeout of 10 s.
+const DETECTION_TIME: Duration = Duration::from_secs(15);
+
+/// Time after the start of a term in which it may begin again. A driver repeats a lost authentication after up to 7 s.
+const REPEAT_TERM_WITHIN: Duration = Duration::from_secs(30);
+/// The error for a driver without a lasting connection.
+const NO_CONNECTION: &str =
+    "The driver has lost its connection to the master, and does not restore it; restart the scheduler";
+
+/// A process of a native driver, and the way to it.
+#[derive(Clone)]
+pub(super) struct Driver {
+    pub(super) server: Arc<ServerContext>,
+    pub(super) link: Arc<Link>,
+    pub(super) pid: Pid,
+}
+
+impl Driver {
+    pub(super) fn warn(&self, text: &'static str, reason: impl Display) {
+        super::warn(&self.server, text, &self.pid, reason);
+    }
+
+    pub(super) fn leader(&self) -> Option<Arc<LeaderHandle>> {
+        match &*self.server.leadership.borrow() {
+            Leadership::Leading(leader) => Some(leader.clone()),
+            Leadership::Following { .. } | Leadership::Electing { .. } => None,
+        }
+    }
+
+    /// Returns false if the message is lost.
+    pub(super) async fn send(&self, message: impl Into<Message>) -> bool {
+        self.link.send(&self.pid, message).await.inspect_err(|error| self.warn_unreachable(error)).is_ok()
+    }
+
+    pub(super) fn warn_unreachable(&self, error: impl Display) {
+        self.warn(
+            "cannot reach a native driver; masters must be able to connect to its LIBPROCESS_PORT",
+            error,
+        );
+    }
+
+    /// Refuses an authentication or a subscription for good.
+    pub(super) async fn reject(&self, reason: &str) {
+        self.warn("rejected a native driver", reason);
+        self.abort(None, reason).await;
+    }
+
+    /// Answers a call that has no subscription on its connection. Without an error, its driver would wait for ever.
+    pub(super) async fn refuse_call(&self) {
+        self.warn("ignored a call of a native driver", "it has not subscribed on this connection");
+        if self.leader().is_some_and(|leader| leader.began.elapsed() > DETECTION_TIME) {
+            self.abort(None, DISCONNECTED).await;
+        }
+    }
+
+    /// Handles a driver whose connection has closed before it was subscribed.
+    ///
+    /// A driver opens a lasting connection only when its detector reports a leader. If that one fails, it opens one for each message,
+    /// and can never subscribe. This happens whenever a master leads again after its machine has crashed: the driver still has the
+    /// dead connection from before. A new start of the term makes the detector report again. All other drivers hear of it too, so this
+    /// is done at most once per election, and soon after it.
+    pub(super) async fn recover_connection(&self) {
+        let Some(leader) = self.leader() else { return };
+        let pid = self.pid.to_string();
+        let is_awaited = self.server.newest().state.frameworks().any(|framework| {
+            !framework.is_connected() && framework.last_stream().and_then(StreamId::driver) == Some(&pid)
+        });
+        if is_awaited
+            && leader.began.elapsed() < REPEAT_TERM_WITHIN
+            && self.server.repeated_term.swap(leader.term, Ordering::Relaxed) != leader.term
+        {
+            tracing::warn!(driver = %pid, "a native driver has lost its connection: the term begins again");
+            leader.repeat.cancel();
+        } else if self.abort(None, NO_CONNECTION).await {
+            self.warn("aborted a native driver", NO_CONNECTION);
+        }
+    }
+
+    /// Sends an error, at which the driver aborts. `ended` is the subscription that the error is about.
+    ///
+    /// Sends nothing if the driver has another subscription, or could have one at another leader: the cause may be a forged message.
+    /// Returns true if it was sent. The usual cause of a failure is that the scheduler has exited.
+    pub(super) async fn abort(&self, ended: Option<&StreamId>, reason: &str) -> bool {
+        if self.server.consensus.lease_read().await.is_err() {
+            return false;
+        }
+        let is_subscribed = self
+            .framework(&self.server.newest().state)
+            .is_some_and(|framework| framework.last_stream() != ended);
+        !is_subscribed
+            && self.link.send(&self.pid, FrameworkErrorMessage { message: reason.to_owned() }).await.is_ok()
+    }
+
+    /// Finds the framework whose current or expected stream belongs to this driver.
+    pub(super) fn framework<'a>(&self, state: &'a State) -> Option<&'a Framework> {
+        let pid = self.pid.to_string();
+        state
+            .frameworks()
+            .find(|framework| framework.stream().and_then(|(stream, _)| stream.driver()) == Some(&pid))
+    }
+
+    /// Returns the stream for a subscription with the framework id `id`. Returns `None` if the pid belongs to the subscription
+    /// of another connection, whose scheduler would get the events of both.
+    pub(super) fn request_stream(
+        &self,
+        state: &State,
+        id: Option<&str>,
+        force: bool,
+        is_repeated: bool,
+    ) -> Option<StreamRequest> {
+        let new = StreamId::of_driver(uuid::Uuid::new_v4(), &self.pid);
+        match (id, self.framework(state)) {
+            (None, None) => Some(StreamRequest::new(new, None)),
+            // The last leader has created the framework, and its answer was lost.
+            (None, Some(own)) if !own.is_connected() => {
+                Some(StreamRequest::new(own.last_stream()?.clone(), None))
+            }
+            (id, Some(own)) if id != Some(own.id.as_str()) => None,
+            (_, Some(own)) if own.is_connected() && !force && !is_repeated => None,
+            _ if force => Some(StreamRequest::new(new, None)),
+            // A scheduler that resumes another stream than the last one is told that it has failed over.
+            (id, _) => {
+                let last = state.framework(&FrameworkId::from(id?)).and_then(Framework::last_stream);
+                let resume = last.filter(|last| last.driver() == new.driver()).unwrap_or(&new).clone();
+                Some(StreamRequest::new(new, Some(resume)))
+            }
+        }
+    }
+}
