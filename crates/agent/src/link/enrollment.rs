@@ -169,7 +169,9 @@ pub(super) async fn keep_certificate(
             let was_known_by_name = enrollment.is_only_known_by_name();
             match enrollment.renew(leader.clone()).await {
                 Ok(()) => (*is_fresh, backoff) = (true, Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1)),
-                Err(status) => tracing::debug!(%status, "cannot renew the certificate; trying again"),
+                Err(status) => {
+                    tracing::debug!(error = status.message(), "cannot renew the certificate; trying again")
+                }
             }
             if was_known_by_name != enrollment.is_only_known_by_name() {
                 return;

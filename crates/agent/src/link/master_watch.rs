@@ -234,6 +234,14 @@ pub async fn follow(master: String, connector: Connector, status: watch::Sender<
     }
 }
 
+/// Formats an error with its causes. The text of a gRPC status would contain Rust's debug output.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    match error.downcast_ref::<tonic::Status>() {
+        Some(status) => status.source().map_or_else(|| status.message().to_owned(), with_causes),
+        None => with_causes(error),
+    }
+}
+
 /// Watches a master in an endless loop. `blank` is its initial status.
 async fn follow_for_ever(
     master: &str,
@@ -256,7 +264,7 @@ async fn follow_for_ever(
         };
         let Err(ended) = watched.await;
         failures.increment(1);
-        let error = with_causes(&*ended);
+        let error = describe(&*ended);
         tracing::debug!(%master, %error, "the watch on a master ended");
         blank.connection += 1;
         let last = status.send_replace(MasterStatus { error: Some(error.into()), ..blank.clone() });
@@ -354,6 +362,15 @@ mod tests {
     use super::*;
 
     const SOON: Duration = Duration::from_secs(10);
+
+    #[test]
+    fn a_status_is_described_without_debug_output() {
+        let broken = tonic::Status::from_error(Box::new(std::io::Error::other("stream closed")));
+        assert_eq!(
+            [describe(&broken), describe(&tonic::Status::unavailable("busy"))],
+            ["stream closed", "busy"]
+        );
+    }
 
     #[tokio::test]
     async fn the_status_of_an_unreachable_master_has_the_reason() {
