@@ -1,9 +1,10 @@
 """A framework that runs one command: hello.py COMMAND [ROLE]. Needs Python 3.11."""
-import http.client, itertools, json, os, pathlib, ssl, sys, time, tomllib
+import http.client, json, os, pathlib, ssl, sys, time, tomllib
 
 if len(sys.argv) < 2 or "MESARCH_CONFIG" not in os.environ:
     sys.exit("usage: MESARCH_CONFIG=FILE hello.py COMMAND [ROLE]; `mesarch user add NAME --config` prints the file")
 config = tomllib.loads(pathlib.Path(os.environ["MESARCH_CONFIG"]).read_text())
+masters = config["master"].split(",")
 tls = ssl.create_default_context(cadata=config["ca"])
 headers = {"Authorization": "Bearer " + config["secret"], "Content-Type": "application/json"}
 info = {"name": "hello", "user": "", "roles": sys.argv[2:] or ["*"], "capabilities": [{"type": "MULTI_ROLE"}],
@@ -19,6 +20,8 @@ def call(kind, **fields):
     response = connection.getresponse()
     if response.status in (400, 401):
         sys.exit(f"{kind}: {response.status} {response.read().decode()}")
+    if response.status == 307 and (leader := response.headers["Location"].split("/")[2]) not in masters:
+        masters.append(leader)
     if response.status >= 300:  # 307: another master leads; 503: none does
         raise ConnectionError(f"{response.status} {response.reason}")
     return response
@@ -45,7 +48,8 @@ def handle(event):
     if event["type"] == "ERROR":
         sys.exit(event["error"]["message"])
 
-for master in itertools.cycle(config["master"].split(",")):
+while True:
+    masters.append(master := masters.pop(0))
     try:
         headers.pop("Mesos-Stream-Id", None)
         stream = call("SUBSCRIBE", framework_info=info)

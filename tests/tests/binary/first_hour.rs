@@ -119,3 +119,17 @@ async fn survive_a_failover() -> Result<()> {
 async fn both_example_frameworks_keep_their_task_through_a_failover_and_report_a_failed_one() {
     survive_a_failover().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_python_framework_finds_a_leader_that_its_file_does_not_name() -> Result<()> {
+    let cluster = Cluster::start(3, 1, secure()).await?;
+    let follower = &cluster.masters[(cluster.wait_for_leader().await? + 1) % 3];
+    let file = administer(&cluster, &["user", "add", "ann", "--admin", "--config"]).await?;
+    let rest = Vec::from_iter(file.lines().filter(|line| !line.starts_with("master ="))).join("\n");
+    let config = cluster.dir().join("config.toml");
+    std::fs::write(&config, format!("master = \"{}\"\n{rest}", follower.address))?;
+    let [python, _] = examples(&config, "true")?;
+    let ended = finish(python).await?;
+    ensure!(ended.status == 0, "{ended:?}");
+    Ok(())
+}
