@@ -89,7 +89,19 @@ async fn compare_api(master: &str) -> Result<()> {
         let known = BTreeSet::from_iter(message.rsplit(": ").take(1).flat_map(|names| names.split(' ')));
         let parameters = operation(&document, path)?.1["parameters"].as_array().into_iter().flatten();
         let documented = BTreeSet::from_iter(parameters.filter_map(|parameter| parameter["name"].as_str()));
-        ensure!(known == documented, "{path} has {known:?}, and the document {documented:?}");
+        // All lists know the parameters of tasks, and reject those that do not apply to them.
+        let is_other_list = path != "/v1/tasks" && documented.contains("page");
+        let agree = if is_other_list { documented.is_subset(&known) } else { known == documented };
+        ensure!(agree, "{path} has {known:?}, and the document {documented:?}");
+        if is_other_list {
+            for (name, value) in [("state", "active"), ("framework", "x"), ("agent", "x"), ("name", "x")] {
+                let url = format!("{path}?{name}={value}");
+                let body = mesarch_client::operator::get(master, &url).await?.body;
+                let body = String::from_utf8_lossy(&body);
+                let applies = !["only to", "kind: must be"].iter().any(|text| body.contains(text));
+                ensure!(applies == documented.contains(name), "{url}: {body}");
+            }
+        }
     }
     Ok(())
 }
