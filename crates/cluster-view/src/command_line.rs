@@ -8,10 +8,25 @@ use prost::Message;
 /// Maximum length of a formatted command, in bytes. The rest is cut.
 const BYTES_MAX: usize = 4096;
 
-/// Returns the [`command_line`] of an encoded `TaskInfo`, or nothing if the task has an executor of its own.
+/// The command of the task of `mesarch run -i`. It exits with the status that `run` writes to a named pipe in the sandbox, and
+/// sleeps if it cannot create that. It ignores SIGTERM, so that the real command gets the grace period.
+pub const WAITING_SCRIPT: &str = r#"trap '' TERM; pipe=$MESOS_SANDBOX/.exit-status; command -p mkfifo "$pipe"; read -r status <"$pipe" && exit "$status"; command -p sleep 2147483647"#;
+/// Key of the task label with the command of `mesarch run -i`. The task's own command only waits for that one.
+pub const COMMAND_LABEL: &str = "mesarch.command";
+
+/// Like [`task_command_line`], for an encoded `TaskInfo`.
 pub(crate) fn of_task(info: &[u8]) -> String {
-    let info = TaskInfo::decode(info).unwrap_or_default();
-    info.command.map(|command| command_line(&command, info.container.as_ref())).unwrap_or_default()
+    task_command_line(&TaskInfo::decode(info).unwrap_or_default())
+}
+
+/// Returns the [`command_line`] of a task, or nothing if the task has an executor of its own.
+pub fn task_command_line(info: &TaskInfo) -> String {
+    let own = info.command.as_ref().map(|command| command_line(command, info.container.as_ref()));
+    let mut labels = info.labels.iter().flat_map(|labels| &labels.labels);
+    // Any framework can set the label, so it must not hide another command.
+    let label =
+        labels.find(|label| label.key == COMMAND_LABEL).filter(|_| own.as_deref() == Some(WAITING_SCRIPT));
+    label.map(|label| cut(label.value().to_owned())).or(own).unwrap_or_default()
 }
 
 /// Returns a command as one would type it in a shell, cut after 4 KiB. Omits the variables, which may contain secrets.
@@ -20,17 +35,42 @@ pub fn command_line(command: &CommandInfo, container: Option<&ContainerInfo>) ->
         command.value().to_owned()
     } else {
         // Except with Docker, the first argument is the name of the program.
-        let is_docker = container.is_some_and(|container| container.docker.is_some());
-        let arguments = command.arguments.iter().skip(usize::from(command.value.is_some() && !is_docker));
-        let words = command.value.iter().chain(arguments);
+        let docker = container.and_then(|container| container.docker.as_ref());
+        let arguments =
+            command.arguments.iter().skip(usize::from(command.value.is_some() && docker.is_none()));
+        let entry_point =
+            docker.and_then(|docker| docker.parameters.iter().rfind(|it| it.key == "entrypoint"));
+        let entry_point = entry_point.map(|parameter| &parameter.value).filter(|program| !program.is_empty());
+        let words = entry_point.into_iter().chain(&command.value).chain(arguments);
         words.map(|word| shlex::try_quote(word).unwrap_or(Cow::Borrowed(word))).collect::<Vec<_>>().join(" ")
     };
+    cut(line)
+}
+
+fn cut(line: String) -> String {
     if line.len() > BYTES_MAX { format!("{}…", &line[..line.floor_char_boundary(BYTES_MAX)]) } else { line }
 }
 
 #[cfg(test)]
 mod tests {
+    use mesarch_proto::mesos::v1::{Parameter, container_info::DockerInfo};
+
     use super::*;
+
+    #[test]
+    fn a_docker_command_begins_with_its_entry_point() {
+        let parameters = vec![Parameter { key: "entrypoint".into(), value: "/bin/sh".into() }];
+        let container = ContainerInfo {
+            docker: Some(DockerInfo { parameters, ..Default::default() }),
+            ..Default::default()
+        };
+        let command = CommandInfo {
+            shell: Some(false),
+            arguments: vec!["-c".into(), "a b".into()],
+            ..Default::default()
+        };
+        assert_eq!(command_line(&command, Some(&container)), "/bin/sh -c 'a b'");
+    }
 
     #[test]
     fn each_runtime_shows_the_words_that_it_runs() {

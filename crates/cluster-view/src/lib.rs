@@ -19,6 +19,7 @@ mod events;
 pub mod explanation;
 pub mod format;
 mod health;
+pub mod hosts;
 mod list;
 mod lookup;
 mod messages;
@@ -29,12 +30,13 @@ mod suggestion;
 mod summary;
 mod view;
 
-pub use command_line::command_line;
+pub use command_line::{COMMAND_LABEL, WAITING_SCRIPT, command_line, task_command_line};
 pub use health::{AgentHealth, AllocationHealth, ForwarderFault, Health, Member, MemberVitals};
-pub use lookup::QueryError;
+pub use lookup::{QueryError, TASK_ID_BYTES};
 pub use mesarch_proto::cluster::{
     agent::State as AgentState, framework::State as FrameworkState, stack::State as StackState,
 };
 pub use stacks::{ServiceRow, StackRow};
+pub use suggestion::closest;
 pub use summary::{Failures, Totals};
 pub use view::{AgentRow, FrameworkRow, TaskRow, View, framework_in_path};

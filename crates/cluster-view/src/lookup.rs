@@ -11,6 +11,7 @@ use mesarch_types::host_name;
 use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, Health, TaskRow, View, command_line,
     format::{first_few, shortened},
+    hosts::ShortHosts,
     list::PAGE_MAX,
     messages::task_state,
     suggestion::closest,
@@ -18,7 +19,7 @@ use crate::{
 };
 
 /// Length up to which the id of a task is not shortened, in bytes.
-pub(crate) const TASK_ID_BYTES: usize = 24;
+pub const TASK_ID_BYTES: usize = 24;
 /// Maximum number of completions.
 const NAMES_MAX: usize = 1000;
 
@@ -79,10 +80,14 @@ impl View {
         let similar = match kind {
             Kind::Agent => {
                 let hosts = self.agents.iter().map(|row| &*row.agent.spec.hostname);
-                closest(
-                    name,
-                    hosts.map(|host| if name.contains('.') { host } else { host_name::short(host) }),
-                )
+                if name.contains('.') {
+                    closest(name, hosts)
+                } else {
+                    let label = closest(name, hosts.clone().map(host_name::short));
+                    let host = hosts.clone().find(|host| Some(host_name::short(host)) == label);
+                    // The first label alone can mean several hosts.
+                    host.map(|host| ShortHosts::new(hosts).of(host))
+                }
             }
             Kind::Framework => closest(name, self.frameworks.iter().map(|row| &*row.framework.spec.name)),
             Kind::Task => closest(name, self.tasks.iter().map(TaskRow::name)),
@@ -161,7 +166,9 @@ impl View {
         let is_named = |row: &TaskRow| {
             row.id_hash == hash && row.id() == name || row.name_hash == hash && row.name() == name
         };
-        let mut found = first_matches(rows, &[&is_named, &|row| row.id().starts_with(name)]);
+        let prefixes = self.id_prefixes(name);
+        let has_prefix = |row: &TaskRow| prefixes.iter().any(|prefix| row.id().starts_with(prefix));
+        let mut found = first_matches(rows, &[&is_named, &has_prefix]);
         let with_id: BTreeSet<usize> =
             found.iter().filter(|row| row.id() == name).map(|row| row.framework).collect();
         found.retain(|row| row.id() == name || !with_id.contains(&row.framework));
@@ -173,6 +180,20 @@ impl View {
         }
         found.sort_by_key(|row| row.launch);
         Ok(found)
+    }
+
+    /// Returns the beginnings of ids that a text means. The name of a service means only its instances: `web` must not find
+    /// the tasks of a stack `webshop`.
+    fn id_prefixes(&self, text: &str) -> Vec<String> {
+        let mut prefixes = Vec::new();
+        for row in self.stacks().iter().filter(|row| !row.stack.is_run) {
+            let stack = &*row.stack.name;
+            let without_stack = text.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
+            let names = row.services.iter().map(|service| &*service.name);
+            let meant = names.filter(|name| *name == text || Some(*name) == without_stack);
+            prefixes.extend(meant.map(|name| format!("{stack}_{name}.")));
+        }
+        if prefixes.is_empty() { vec![text.to_owned()] } else { prefixes }
     }
 
     /// Returns the name of the task that the pages of a stack call `SERVICE.SLOT`.

@@ -10,7 +10,7 @@ const TEXT_BYTES_MIN: usize = 3;
 const TWO_ERRORS_BYTES_MIN: usize = 8;
 
 /// Returns the candidate with the fewest typing errors, or else one that contains the text. Of equal ones, the first counts.
-pub(crate) fn closest<'a>(text: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest<'a>(text: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if !(TEXT_BYTES_MIN..=NAME_BYTES_MAX).contains(&text.len()) {
         return None;
     }

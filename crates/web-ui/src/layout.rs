@@ -54,9 +54,26 @@ pub(crate) fn home_link(cluster: &str) -> Markup {
     html! {
         a.home href="/" {
             svg.mark viewBox="0 0 20 20" aria-hidden="true" { @for (x, y) in LOGO { circle cx=(x) cy=(y) r="2.6" {} } }
-            span { (cluster) }
+            span title=(cluster) { (cluster) }
         }
     }
+}
+
+/// Replaces the characters that would reverse the text after a name, such as the numbers in a confirmation. Attributes keep
+/// them, because forms send their values back. All other angle brackets in `html` are escaped.
+fn without_direction_controls(html: &str) -> String {
+    let mut is_in_tag = false;
+    let replace = |letter| {
+        match letter {
+            '<' | '>' => is_in_tag = letter == '<',
+            '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' if !is_in_tag => {
+                return char::REPLACEMENT_CHARACTER;
+            }
+            _ => {}
+        }
+        letter
+    };
+    html.chars().map(replace).collect()
 }
 
 impl PageContext {
@@ -86,7 +103,7 @@ impl PageContext {
                 }
             }
         };
-        page.into_string()
+        without_direction_controls(&page.into_string())
     }
 
     fn cluster_name(&self) -> &str {
@@ -175,9 +192,9 @@ impl PageContext {
                 span aria-live="off" { "Its last answer was " (self.ago(self.now)) "." }
                 @for (position, member) in others.iter().enumerate() {
                     (if position == 0 { " Open this page on " } else { " or " })
-                    a href={ "//" (member.client) "/" } { "master " (member.node) }
+                    "master " (member.node) " at " a href={ "//" (member.client) "/" } { (member.client) }
                 }
-                @if !others.is_empty() { "." }
+                @if !others.is_empty() { ". Behind a proxy or in containers, the addresses can differ." }
             }
         }
     }

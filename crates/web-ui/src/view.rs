@@ -5,11 +5,12 @@ use std::{
     sync::{Arc, OnceLock, Weak},
 };
 
+use mesarch_cluster_view::hosts::ShortHosts;
 pub(crate) use mesarch_cluster_view::{AgentRow, AgentState, FrameworkRow, TaskRow};
 use mesarch_state::model::Task;
 use mesarch_types::{AgentId, FrameworkId, TaskState};
 
-use crate::{components::Tone, format::words, names::ShortHosts, pages::OverviewData, route::Section};
+use crate::{components::Tone, format::words, pages::OverviewData, route::Section};
 
 /// A view of the cluster, with the parts of pages that are computed once for it.
 #[derive(Debug)]
@@ -58,6 +59,10 @@ impl View {
         let scheduled = self.state.machines().map(|(machine, _)| &*machine.hostname);
         let hosts = self.agents.iter().map(|row| &*row.agent.spec.hostname).chain(scheduled);
         self.derived.hosts.get_or_init(|| ShortHosts::new(hosts))
+    }
+
+    pub(crate) fn with_short_names(&self, text: &str) -> String {
+        crate::names::with_short_names(text, self.short_hosts())
     }
 
     pub(crate) fn agent_path(&self, id: &AgentId) -> String {

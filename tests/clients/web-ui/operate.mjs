@@ -126,7 +126,7 @@ async function lists() {
   for (const key of ["j", "j", "j", "Enter"]) await page.keyboard.press(key);
   await page.waitForURL("**/sleeping");
   // The host name of its agent does not resolve.
-  await shows(page, /Whole file/);
+  await shows(page, /Open file/);
   await page.keyboard.press("/");
   await page.keyboard.type("spare-2");
   await page.click(".found a[href^='/ui/agents/'] :text-is('spare-2')");
@@ -163,6 +163,9 @@ async function live() {
     window.firstRow = [...document.querySelectorAll("tr")].find(row => row.textContent.includes("spare-2"));
   }));
   for (const tab of tabs) await tab.goto("/ui/agents");
+  await tabs[2].keyboard.press("?");
+  await shows(tabs[2], /Paused/, "#live");
+  await tabs[2].keyboard.press("Escape");
   await tabs[1].evaluate(() => getSelection().selectAllChildren(document.querySelector("tbody")));
   assert.match(await act("/ui/agents/spare-2", "Deactivate"), /^mesarch deactivate 1-S\d$/);
   assert.match(await textOf(page, "h1"), /Deactivated/);
@@ -241,7 +244,7 @@ async function failover() {
   process.kill(settings.masters[serving - 1].pid, "SIGKILL");
   await shows(page, /No answer for/, "#live");
   await shows(page, new RegExp(`out of date. Master ${serving} does not answer`), "#offline:not([hidden])");
-  assert.equal(await page.locator("#offline").getByRole("link", { name: `master ${first}` }).getAttribute("href"), `${origin(first)}/`);
+  assert.equal(await page.locator("#offline").getByRole("link", { name: new URL(origin(first)).host }).getAttribute("href"), `${origin(first)}/`);
   await checkAccessibility(page);
   assert.ok(await page.evaluate(() => window.isSamePage));
   assert.match(await textOf(page), /Capacity/);

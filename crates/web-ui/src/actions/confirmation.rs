@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     PageContext, Parameters, Problem, ProblemKind, Section,
-    format::{HOUR_MS, counted, shortened, utc},
+    format::{HOUR_MS, counted, first_few, shortened, utc},
     layout::Document,
     names::TaskLabel,
     pages::releasable,
@@ -317,13 +317,13 @@ impl PageContext {
                 format!("Quota of {}", shortened(name))
             },
             explanation: "A guarantee keeps resources free for the role, and a limit ends its offers. No task is killed. Memory \
-                          and disk are in MB. Empty both fields to remove the quota.",
+                          and disk take units such as 2G, or else are in MB. Empty both fields to remove the quota.",
             consequences: consumed.into_iter().chain(replaced).chain(hidden).collect(),
             fields: html! {
                 @if name.is_empty() { (role.required("Role", "batch")) } @else { (role.hidden()) }
                 (present.hidden())
-                (guarantee.optional("Guarantee", "none; for example cpus:4;mem:8192"))
-                (limit.optional("Limit", "none; for example cpus:16;mem:65536"))
+                (guarantee.optional("Guarantee", "none; for example cpus:4;mem:8G"))
+                (limit.optional("Limit", "none; for example cpus:16;mem:64G"))
                 (force.checkbox("Save even if the role uses more, or the cluster has less"))
             },
             button: "Save quota",
@@ -400,10 +400,7 @@ impl PageContext {
                 "Take machines down?",
                 "Their agents are stopped, and cannot connect until you bring the machines up.",
                 "Take down",
-                vec![self.affected_tasks(
-                    &self.hosts().agents_on(&group),
-                    "on the machines of this window will be lost",
-                )],
+                self.effects_of_take_down(&group),
             ),
             ActionKind::BringUp => (
                 "Bring machines up?",
@@ -421,6 +418,20 @@ impl PageContext {
         let command = html! { "maintenance " (action.kind.section_and_verb().1) (machines.arguments()) };
         let fields = machines.lines("Machines, one per line");
         Ok(Question { title: title.to_owned(), explanation, consequences, fields, button, command })
+    }
+
+    /// A wrong host name must not look like an empty machine, which the operator would then switch off.
+    fn effects_of_take_down(&self, machines: &[&MachineId]) -> Vec<Markup> {
+        let hosts = self.hosts();
+        let unknown =
+            Vec::from_iter(machines.iter().filter(|machine| hosts.agents_on(&[machine]).is_empty()));
+        let warning = (!unknown.is_empty()).then(
+            || html! { b { "No agent has the host name " (first_few(&unknown)) } ". Check the spelling" },
+        );
+        let agents = hosts.agents_on(machines);
+        let tasks = (!agents.is_empty())
+            .then(|| self.affected_tasks(&agents, "on the machines of this window will be lost"));
+        warning.into_iter().chain(tasks).collect()
     }
 
     fn ask_member(&self, action: &Action) -> Result<Question, Problem> {

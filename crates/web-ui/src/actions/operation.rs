@@ -6,6 +6,7 @@ use std::{
 };
 
 use chrono::DateTime;
+use mesarch_cluster_view::hosts::full_host;
 use mesarch_proto::cluster::{KillTasksRequest, TaskLaunch};
 use mesarch_state::{
     command::{DrainAgent, Window},
@@ -129,7 +130,7 @@ impl Action {
                 Operation::SetWeight(role()?, Weight::from_f64(weight).map_err(in_field("Weight"))?)
             }
             ActionKind::SetPolicy => Operation::SetPolicy(form.get("policy").to_owned()),
-            ActionKind::PlanWindow => Operation::AddWindow(window(form)?),
+            ActionKind::PlanWindow => Operation::AddWindow(window(view, form)?),
             ActionKind::CancelWindow => Operation::CancelMaintenance(scheduled_machines(view, form)),
             ActionKind::TakeDown => Operation::StartMaintenance(self.machines_of_window(view, form)?),
             ActionKind::BringUp => Operation::StopMaintenance(scheduled_machines(view, form)),
@@ -181,10 +182,16 @@ fn quota(role: Role, form: &Parameters) -> Result<Quota, FormError> {
         .map_err(in_field("Quota"))
 }
 
-fn window(form: &Parameters) -> Result<Window, FormError> {
-    let machine = |name: &str| match valid_host_name(name) {
-        true => Ok(MachineId { hostname: name.to_lowercase().into(), ip: "".into() }),
-        false => Err(in_field("Host names")(format!("{} is not a host name", shortened(name)))),
+fn window(view: &View, form: &Parameters) -> Result<Window, FormError> {
+    let hosts =
+        view.agents.iter().filter(|row| !row.is_removed()).map(|row| &*row.agent.spec.hostname).collect();
+    let machine = |name: &str| {
+        if !valid_host_name(name) {
+            return Err(in_field("Host names")(format!("{} is not a host name", shortened(name))));
+        }
+        // Lists show hosts without their domains, and users copy them from there.
+        let host = full_host(name, &hosts).map_err(in_field("Host names"))?;
+        Ok(MachineId { hostname: host.to_lowercase().into(), ip: "".into() })
     };
     let machines = machine_lines(form).map(machine).collect::<Result<_, _>>()?;
     let start = instant(form.get("start").trim());

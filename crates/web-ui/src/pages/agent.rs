@@ -3,11 +3,12 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use maud::{Markup, html};
+use mesarch_cluster_view::QueryError;
 use mesarch_types::{ReservationKind, Resource, Resources, Role, acl::Action};
 
 use super::{maintenance::start_of, tasks::TaskColumns};
 use crate::{
-    ActionKind, PAGE_ROWS, PageContext, Problem, Section,
+    ActionKind, PAGE_ROWS, PageContext, Problem, ProblemKind, Section,
     amounts::{Amounts, Kind},
     components::{
         SIDE_ROWS_MAX, capacity_legend, capacity_table, fact, headings, id_fact, object_head, role_link,
@@ -34,7 +35,11 @@ pub(crate) fn releasable(total: &Resources, role: &str) -> Resources {
 
 impl PageContext {
     pub(super) fn agent_page(&self, name: &str) -> Result<Document, Problem> {
-        let Some(row) = self.view.find_agent(name).ok() else { return self.gone_agent_page(name) };
+        let row = match self.view.find_agent(name) {
+            Ok(row) => row,
+            Err(QueryError::Ambiguous(text)) => return Err(Problem::new(ProblemKind::Invalid, text)),
+            Err(_) => return self.gone_agent_page(name),
+        };
         let (agent, usage) = (&row.agent, row.usage);
         let (host, domain) =
             agent.spec.hostname.split_at(self.view.short_hosts().of(&agent.spec.hostname).len());

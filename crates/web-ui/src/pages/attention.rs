@@ -43,7 +43,7 @@ impl PageContext {
                     @for problem in problems.iter().take(PROBLEMS_MAX) {
                         li {
                             a href=(self.problem_url(problem)) title=(problem.remedy) {
-                                (status(if problem.is_critical { Tone::Bad } else { Tone::Warn }, html! { b { (self.view.short_hosts().in_text(&problem.cause)) } }))
+                                (status(if problem.is_critical { Tone::Bad } else { Tone::Warn }, html! { b { (self.view.with_short_names(&problem.cause)) } }))
                                 span { (problem.consequence) }
                                 @if let Some(since) = problem.since { (self.since(WallMillis((since * 1000.0) as u64))) }
                             }

@@ -146,7 +146,7 @@ impl PageContext {
         let rows = html! {
             @for record in records {
                 @let (url, whole) = self.audit_object(record);
-                @let object = self.view.short_hosts().in_text(whole);
+                @let object = self.view.with_short_names(whole);
                 tr id={ "change-" (record.epoch.0) } {
                     td.when { (self.ago(record.at)) }
                     td { (author(record)) }

@@ -105,7 +105,7 @@ impl PageContext {
         let list = html! {
             ul.events {
                 @for event in newest(self.view.overview().events.iter().cloned().chain(changes)) {
-                    li { (self.since(event.at)) (status(event.tone, html! { a href=(event.url) { (self.view.short_hosts().in_text(&event.text)) } })) }
+                    li { (self.since(event.at)) (status(event.tone, html! { a href=(event.url) { (self.view.with_short_names(&event.text)) } })) }
                 }
             }
         };

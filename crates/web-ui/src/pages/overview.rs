@@ -148,11 +148,11 @@ impl PageContext {
     }
 
     /// Returns true if the ACLs may hide all work. The cluster would then look idle, whatever its load.
-    fn sees_no_work(&self) -> bool {
+    pub(super) fn sees_no_work(&self) -> bool {
         self.view.is_restricted && !self.view.shows_hidden_load() && self.view.frameworks.is_empty()
     }
 
-    fn team_hint(&self) -> Markup {
+    pub(super) fn team_hint(&self) -> Markup {
         let user =
             if self.visitor.name.is_empty() { "USER".to_owned() } else { last_argument(&self.visitor.name) };
         let next_step = html! { "This page cannot tell you how full the cluster is, or whether tasks fail. An administrator can add you to a team:" };

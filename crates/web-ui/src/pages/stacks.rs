@@ -200,7 +200,7 @@ impl PageContext {
                         @if slot.run > 0 { " " small { "run " (slot.run) } }
                     }
                     td { (slot_status(slot.state())) }
-                    td.reason { (self.view.short_hosts().in_text(&slot.reason)) }
+                    td.reason { (self.view.with_short_names(&slot.reason)) }
                     td.p2 { @if !slot.agent_id.is_empty() { (self.agent_link(&slot.agent_id.as_str().into())) } }
                     td.p3 { (first_few(&slot.ports)) }
                     td.n.p2 { @if slot.revision > 0 { (slot.revision) } }
@@ -289,7 +289,7 @@ impl PageContext {
                     @let tone = if event.r#type() == stack_event::Type::Failed { Tone::Bad } else { Tone::Plain };
                     li id={ "event-" (event.number) } {
                         (self.since(wall(event.time)))
-                        (status(tone, self.instance_link(stack, &event.task_id, &self.view.short_hosts().in_text(&event.message))))
+                        (status(tone, self.instance_link(stack, &event.task_id, &self.view.with_short_names(&event.message))))
                     }
                 }
             }

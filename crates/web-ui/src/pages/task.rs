@@ -1,7 +1,7 @@
 //! The page of one task, and the page of a file in its sandbox.
 
 use maud::{Markup, html};
-use mesarch_cluster_view::command_line;
+use mesarch_cluster_view::{command_line, task_command_line};
 use mesarch_proto::{fields, mesos::v1::TaskInfo};
 use mesarch_state::model::Task;
 use mesarch_types::{Reason, TaskState};
@@ -70,11 +70,14 @@ fn outcome(task: &Task) -> Markup {
 /// Writes the command and the image of a task. Omits its variables, which may contain secrets.
 fn program(task: &Task) -> Markup {
     let info = TaskInfo::decode(task.spec.info.clone()).unwrap_or_default();
-    let (title, command, container) = match (info.command, info.executor) {
-        (None, Some(executor)) => ("Command of its executor", executor.command, executor.container),
-        (command, _) => ("Command", command, info.container),
+    let (title, line) = match info.executor.as_ref().filter(|_| info.command.is_none()) {
+        Some(executor) => {
+            let line =
+                executor.command.as_ref().map(|command| command_line(command, executor.container.as_ref()));
+            ("Command of its executor", line.unwrap_or_default())
+        }
+        None => ("Command", task_command_line(&info)),
     };
-    let line = command.map(|command| command_line(&command, container.as_ref())).unwrap_or_default();
     let image = fields::TaskInfo(&task.spec.info).image();
     html! {
         @if !line.is_empty() || image.is_some() {
@@ -230,7 +233,7 @@ impl PageContext {
                 header {
                     h3 { (name) }
                     span.soft { (count(part.size)) " bytes" }
-                    a href=(url) { "Whole file" }
+                    a href=(url) { "Open file" }
                     a href=(self.file_url(task, name, &[("download", "1")])) { "Download" }
                 }
                 // The parser drops the first line break of this element.

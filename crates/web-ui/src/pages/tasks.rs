@@ -48,6 +48,9 @@ pub(super) fn task_matches(row: &TaskRow, search: Search<'_>) -> bool {
 impl PageContext {
     pub(super) fn tasks_page(&self) -> Markup {
         let head = page_head("Tasks", "", html! { a.btn href="/tasks?consistency=stale" { "As JSON" } });
+        if self.sees_no_work() {
+            return html! { (head) (self.team_hint()) };
+        }
         if self.view.tasks.is_empty() {
             let hint = self.empty_list(
                 "tasks",

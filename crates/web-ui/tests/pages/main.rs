@@ -69,6 +69,45 @@ fn every_link_leads_to_a_page_and_no_name_can_add_html() {
 }
 
 #[test]
+fn no_name_can_reverse_the_text_after_it() {
+    for (url, page) in cluster_named("\u{202e}").browser(None).crawl() {
+        let mut texts = page.html.split('<').filter_map(|element| Some(element.split_once('>')?.1));
+        assert!(texts.all(|text| !text.contains('\u{202e}')), "{url}");
+    }
+}
+
+#[test]
+fn a_short_or_wrong_host_name_does_not_pass_for_an_empty_machine() {
+    let mut cluster = Cluster::new();
+    for host in ["web.fra1.example.com", "web.ams1.example.com"] {
+        cluster.agent(host, "a", "cpus:4;mem:1024");
+    }
+    let browser = cluster.browser(None);
+    let plan = |machines: &str| {
+        let form = format!("machines={machines}&start=2100-01-01T00:00:00Z&duration=1h");
+        ActionKind::PlanWindow.on("").operation(&browser.context.view, &Parameters::parse(form.as_bytes()))
+    };
+    assert!(plan("web").unwrap_err().to_string().contains("matches several hosts"));
+    assert!(browser.open("/ui/agents/web").html.contains("matches 2 agents"));
+    let Ok(Operation::AddWindow(window)) = plan("web.fra1%0Awbe") else { panic!("the form is valid") };
+    assert_eq!(
+        Vec::from_iter(window.machines.iter().map(ToString::to_string)),
+        ["web.fra1.example.com", "wbe"]
+    );
+    cluster.operate("ann", Command::SetSchedule(SetSchedule { windows: vec![window] }));
+    let question = cluster.browser(None).open("/ui/maintenance/wbe/down").html;
+    assert!(question.contains("No agent has the host name wbe<"), "{question}");
+}
+
+#[test]
+fn the_notice_about_an_old_page_shows_the_addresses_of_the_other_masters() {
+    let mut browser = Cluster::new().browser(None);
+    browser.context.own_node = 9;
+    let address = browser.context.masters.members[0].client.clone();
+    assert!(browser.open("/").html.contains(&format!("href=\"//{address}/\">{address}</a>")));
+}
+
+#[test]
 fn the_overview_names_the_problems() {
     let html = cluster_named("").browser(None).open("/").html;
     for expect in [
@@ -139,7 +178,9 @@ fn a_restricted_user_is_not_told_that_all_is_well() {
     let open = |lists, url| cluster.browser(Some(allowing(lists))).open(url).html;
     let overview = open(&[], "/");
     assert!(overview.contains("No work is visible to you") && !overview.contains("Capacity"), "{overview}");
-    assert!(open(&[], "/ui/tasks").contains("No tasks are visible to you"));
+    let tasks = open(&[], "/ui/tasks");
+    assert!(tasks.contains("You are in no team") && !tasks.contains("mesarch run"), "{tasks}");
+    assert!(open(&[("view_frameworks", "bob")], "/ui/tasks").contains("No tasks are visible to you"));
     assert!(open(&[("view_frameworks", "bob")], "/").contains("Nothing that you may see needs attention"));
     assert!(cluster.browser(None).open("/").html.contains("Nothing needs attention"));
 }
