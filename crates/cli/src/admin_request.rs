@@ -273,13 +273,8 @@ where
 
 /// Formats a table without lines. The columns in `numbers` are aligned to the right.
 pub fn table(titles: &[&str], numbers: &[usize], rows: &[Vec<String>]) -> String {
-    let style = |column, title| match title {
-        _ if numbers.contains(&column) => Style::Number,
-        "HOST" => Style::Host,
-        _ => Style::Exact,
-    };
-    let columns: Vec<_> =
-        titles.iter().enumerate().map(|(column, &title)| (title, style(column, title))).collect();
+    let style = |column| if numbers.contains(&column) { Style::Number } else { Style::Exact };
+    let columns: Vec<_> = titles.iter().enumerate().map(|(column, &title)| (title, style(column))).collect();
     render(Screen::of_stdout(), &columns, rows)
 }
 

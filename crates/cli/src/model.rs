@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, anyhow};
 use mesarch_client::operator::Operator;
+use mesarch_cluster_view::hosts::full_host;
 use mesarch_proto::cluster::{
     Agent, Framework, Freshness, Kind, NameRequest, Objects, Source, Stack, Summary, Task, task::State,
 };
-use mesarch_types::{TaskState, host_name};
+use mesarch_types::TaskState;
 
 use crate::exit_status::usage;
-use crate::format::{count, duration, first_few};
+use crate::format::{count, duration};
 use crate::messages::eprint;
 
 /// Time for which a master waits for a change before it answers, in milliseconds. Problems of masters, and ages, change without
@@ -103,16 +104,8 @@ pub async fn full_id(operator: &Operator, kind: Kind, name: &str) -> Result<Stri
 /// Adds the domain to each name that is short for one of the `known` hosts. Other names stay as they are.
 pub(super) fn full_hosts<'a>(names: &[String], known: impl Iterator<Item = &'a str>) -> Result<Vec<String>> {
     let known: BTreeSet<&str> = known.collect();
-    let full = |name: &String| {
-        if known.contains(name.as_str()) {
-            return Ok(name.clone());
-        }
-        match Vec::from_iter(known.iter().filter(|host| host_name::is_short_for(name, host)))[..] {
-            [] => Ok(name.clone()),
-            [host] => Ok((*host).to_owned()),
-            ref several => Err(usage(format!("{name:?} matches several hosts: {}", first_few(several)))),
-        }
-    };
+    let full =
+        |name: &String| full_host(name, &known).map(str::to_owned).map_err(|error| usage(error.to_string()));
     names.iter().map(full).collect()
 }
 
@@ -155,17 +148,4 @@ pub(super) fn agent_address(task: &Task) -> Result<&str> {
     task.agent_address
         .as_deref()
         .ok_or_else(|| anyhow!("the agent of the task, {}, is unreachable or was removed", task.host))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_unique_short_host_name_gets_its_domain() {
-        let full =
-            |name: &str| full_hosts(&[name.to_owned()], ["a.x", "a.x", "b", "b.x", "c.x", "c.y"].into_iter());
-        assert_eq!(["a", "b", "new"].map(|name| full(name).unwrap().concat()), ["a.x", "b", "new"]);
-        assert!(full("c").unwrap_err().to_string().ends_with("c.x, c.y"));
-    }
 }

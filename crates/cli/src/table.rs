@@ -1,6 +1,6 @@
 //! Tables without lines, which fit the terminal.
 //!
-//! A table that is too wide loses the domains of its hosts, and then the ends of its flexible texts. On a terminal, it also
+//! A table that is too wide loses the domains of its hosts, and then parts of its flexible texts. On a terminal, it also
 //! wraps sentences and leaves out expendable columns. If that is not enough, each row becomes a block of lines. Programs that read
 //! a pipe always get all columns, and one line for each row.
 
@@ -8,8 +8,8 @@ use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
 
-use mesarch_types::host_name;
-use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
+use mesarch_cluster_view::hosts::ShortHosts;
+use unicode_width::UnicodeWidthStr;
 
 use crate::format::printable;
 use crate::wrap::{self, GAP};
@@ -109,7 +109,8 @@ impl Column<'_> {
 
     fn minimum_width(&self, screen: Screen, minimum: MinimumWidths) -> usize {
         match self.style {
-            Style::Flexible | Style::Host => minimum.shortened,
+            Style::Flexible => minimum.shortened,
+            Style::Host => COMFORTABLE.shortened,
             Style::Exact if screen.is_terminal => {
                 let words = self.cells.iter().flat_map(|cell| cell.split(' '));
                 words.map(UnicodeWidthStr::width).fold(minimum.wrapped, usize::max)
@@ -118,12 +119,10 @@ impl Column<'_> {
         }
     }
 
-    /// Removes the domains of all hosts, unless two hosts differ only in them.
+    /// Keeps as many labels of each host as distinguish it from the others.
     fn remove_domains(&mut self) {
-        let hosts: HashSet<&str> = self.cells.iter().map(String::as_str).collect();
-        if hosts.iter().map(|host| host_name::short(host)).collect::<HashSet<_>>().len() == hosts.len() {
-            self.cells = self.cells.iter().map(|host| host_name::short(host).to_owned()).collect();
-        }
+        let hosts = ShortHosts::new(self.cells.iter().map(String::as_str));
+        self.cells = self.cells.iter().map(|host| hosts.of(host).to_owned()).collect();
     }
 
     /// Returns the lines of a cell.
@@ -236,16 +235,19 @@ fn block(screen: Screen, heads: &[(&str, Style)], row: &[String]) -> String {
     render(screen, &[("", Style::Exact); 2], &lines)
 }
 
+/// Cuts a sentence at its end, and a name in its middle, because names such as `shop_web.1` often differ only at their ends.
 fn shortened(text: &str, width: usize) -> String {
     if text.width() <= width {
         return text.to_owned();
     }
-    let mut used = 0;
-    let fits = |letter: &char| {
-        used += letter.width().unwrap_or(0);
-        used < width
-    };
-    text.chars().take_while(fits).chain(['…']).collect()
+    // The width of a text is not the sum of those of its characters.
+    let room = width.saturating_sub(1);
+    let tail_room = if text.contains(' ') { 0 } else { room / 2 };
+    let tails = text.char_indices().rev().map(|(start, _)| &text[start..]);
+    let tail = tails.take_while(|tail| tail.width() <= tail_room).last().unwrap_or_default();
+    let heads = text.char_indices().map(|(end, _)| &text[..end]);
+    let head = heads.take_while(|head| head.width() + tail.width() <= room).last().unwrap_or_default();
+    format!("{head}…{tail}")
 }
 
 #[cfg(test)]
@@ -261,13 +263,20 @@ mod tests {
     }
 
     #[test]
-    fn hosts_lose_their_domains_only_if_they_stay_distinct() {
+    fn hosts_lose_their_domains_as_far_as_they_stay_distinct() {
         let show = |width, hosts: [&str; 2]| {
             render(pipe(width), &[("", Style::Host)], &hosts.map(|host| vec![host.to_owned()]))
         };
         assert_eq!(show(18, ["a.fra1.example.com", "10.0.0.1"]), "a.fra1.example.com\n10.0.0.1\n");
         assert_eq!(show(17, ["a.fra1.example.com", "10.0.0.1"]), "a\n10.0.0.1\n");
-        assert_eq!(show(10, ["a.fra1.example.com", "a.ams1.example.com"]), "a.fra1.ex…\na.ams1.ex…\n");
+        assert_eq!(show(10, ["a.fra1.example.com", "a.ams1.example.com"]), "a.fra1\na.ams1\n");
+    }
+
+    #[test]
+    fn names_keep_both_ends_and_no_text_exceeds_its_width() {
+        assert_eq!(shortened("customer-facing-shop_web.12", 15), "custome…_web.12");
+        assert_eq!(shortened("Command exited with status 3", 15), "Command exited…");
+        assert!(shortened(&"❤\u{fe0f}".repeat(31), 25).width() <= 25);
     }
 
     #[test]
@@ -310,7 +319,7 @@ mod tests {
         let text = render(pipe(34), &columns, &rows);
         let expect = [
             "ID               NAME            N",
-            "iiiiiiiiiiiiiii  界界界界界界…   7",
+            "iiiiiiiiiiiiiii  界界界…界界界   7",
             "a                b              10",
         ];
         assert_eq!(text.lines().collect::<Vec<_>>(), expect);

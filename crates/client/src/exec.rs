@@ -25,7 +25,8 @@ use crate::v1::{
     agent::{
         Call, ProcessIo, Response as Answer,
         call::{
-            self, AttachContainerInput, LaunchNestedContainerSession, WaitContainer, attach_container_input,
+            self, AttachContainerInput, KillContainer, LaunchNestedContainerSession, WaitContainer,
+            attach_container_input,
         },
         process_io,
     },
@@ -191,11 +192,21 @@ impl Session {
         Ok((inputs, refusal))
     }
 
+    /// Sends the signal with this number to the command and the processes that it has started.
+    ///
+    /// # Errors
+    /// Fails if the agent cannot be reached or has restarted.
+    pub async fn signal(&self, number: i32) -> Result<(), OperatorError> {
+        let kill = KillContainer { container_id: self.id.clone(), signal: Some(number) };
+        let call = Call { kill_container: Some(kill), ..of(call::Type::KillContainer) };
+        post(&self.access, &self.agent, &call).await.map(drop)
+    }
+
     /// Waits until the command has ended. Returns its raw wait status.
     ///
     /// # Errors
     /// Fails if the agent cannot be reached or has restarted.
-    pub async fn wait(self) -> Result<i32, OperatorError> {
+    pub async fn wait(&self) -> Result<i32, OperatorError> {
         let wait = WaitContainer { container_id: self.id.clone() };
         let call = Call { wait_container: Some(wait), ..of(call::Type::WaitContainer) };
         let (_connection, response) = post(&self.access, &self.agent, &call).await?;

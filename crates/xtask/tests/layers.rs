@@ -38,7 +38,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("containers", &["types", "proto", "mesos-api", "forwarder"]),
     ("client", &["types", "proto", "security", "mesos-api"]),
     ("compose", &["types", "proto"]),
-    ("cli", &["types", "proto", "security", "mesos-api", "client", "compose"]),
+    ("cli", &["types", "proto", "security", "mesos-api", "client", "compose", "cluster-view"]),
     ("executor", &["types", "proto", "mesos-api", "telemetry", "forwarder", "containers", "client"]),
     (
         "master",

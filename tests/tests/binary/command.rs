@@ -86,6 +86,20 @@ impl Running {
         self.child.stderr.take()
     }
 
+    /// Reads standard error, which must be piped, up to a line with this text. Discards the rest.
+    pub(crate) async fn skip_errors_to(&mut self, text: &str) -> Result<()> {
+        let mut lines = BufReader::new(self.errors().context("standard error is piped")?).lines();
+        let found = async {
+            while !lines.next_line().await?.with_context(|| format!("no error with {text:?}"))?.contains(text)
+            {
+            }
+            anyhow::Ok(())
+        };
+        timeout(WITHIN, found).await.with_context(|| format!("no error with {text:?}"))??;
+        tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
+        Ok(())
+    }
+
     /// Sends SIGKILL.
     pub(crate) async fn kill(mut self) -> Result<()> {
         self.child.kill().await.context("cannot kill it")

@@ -22,7 +22,7 @@ pub(super) struct Shell {
 }
 
 impl Shell {
-    fn of(cluster: &Cluster) -> Self {
+    pub(super) fn of(cluster: &Cluster) -> Self {
         let config = Some(cluster.admin_config()).filter(|config| config.exists());
         let variables = config.map(|config| ("MESARCH_CONFIG", config.display().to_string()));
         Self { masters: cluster.addresses().join(","), variables: variables.into_iter().collect() }
@@ -53,7 +53,7 @@ impl Shell {
     }
 
     /// Repeats a command until its output has all `texts`.
-    async fn shows(&self, line: &str, texts: &[&str]) -> Result<()> {
+    pub(super) async fn shows(&self, line: &str, texts: &[&str]) -> Result<()> {
         wait_for(&format!("{texts:?} in the output of {line}"), async || {
             let out = finish(self.command(line, "").ok()?).await.ok()?.out;
             texts.iter().all(|text| out.contains(text)).then_some(())
@@ -273,7 +273,7 @@ async fn resources_and_input() -> Result<()> {
     let mut interactive = interactive.stdin(terminal.try_clone()?).stdout(terminal).spawn()?;
     rustix::io::write(&controller, b"test -t 0 && exit 7\n")?;
     ensure!(timeout(WITHIN, interactive.wait()).await??.code() == Some(7));
-    ensure!(shell.out("get tasks -o name").await?.is_empty(), "the idle tasks have ended");
+    ensure!(shell.out("get tasks -o name").await?.is_empty(), "the waiting tasks have ended");
     Ok(())
 }
 
@@ -403,6 +403,7 @@ async fn stopping_for_others() -> Result<()> {
         set_acls(json!({ "permissive": permissive })).await?;
         let notes = bob.exits(0, "get agents", "").await?.err;
         ensure!(notes.contains("that the ACLs let you see") == is_partial, "{notes}");
+        ensure!(bob.out("status").await?.contains("No work is visible to you") == is_partial);
     }
 
     let task = admin.json(&format!("describe task {first}")).await?;

@@ -567,6 +567,8 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
 
     let ended = run(&["-i", "sh", "-c", "cat; exit 3"]).await?;
     ensure!(ended.status == 3, "{ended:?}");
+    let ended = run(&["-i", "no-such-program"]).await?;
+    ensure!(ended.status == 127, "{ended:?}");
 
     let shared = tempfile::tempdir()?;
     std::fs::write(shared.path().join("file"), "shared")?;

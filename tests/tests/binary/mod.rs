@@ -11,6 +11,8 @@ mod docker;
 mod documented_commands;
 mod first_hour;
 mod hardened;
+mod interactive;
+mod logs;
 mod members;
 mod no_faults;
 mod restore;
@@ -36,7 +38,7 @@ async fn errors() -> Result<()> {
     let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join("letter"), "other data")?;
     let foreign = folder.path().display().to_string();
-    let table: [(&[&str], i32); 31] = [
+    let table: [(&[&str], i32); 32] = [
         (&["frobnicate"], STATUS_USAGE),
         (&["get", "nothing"], STATUS_USAGE),
         (&["get", "tasks", "--master", "a:b:c"], STATUS_USAGE),
@@ -65,6 +67,7 @@ async fn errors() -> Result<()> {
         (&["run"], STATUS_RUN),
         (&["run", "--mem", "1X", "true"], STATUS_RUN),
         (&["run", "-i", "--detach", "true"], STATUS_RUN),
+        (&["run", "--gpus=1", "--image=box"], STATUS_RUN),
         (&["run", "--cpus", "-1", "--", "true"], STATUS_RUN),
         (&["run", "--role", "a//b", "--", "true"], STATUS_RUN),
         (&["run", "--cpus", "0", "--", "true"], STATUS_RUN),

@@ -100,8 +100,10 @@ fn with_agent(
             // The host name of a reinstalled machine means its new agent, but the old one is the usual object of a removal.
             let all = operator.resolve(&named(Kind::Agent, &selection.agent, None)).await?.agents;
             if all.len() > 1 {
-                let ids =
-                    first_few(all.iter().map(|agent| format!("{} ({})", agent.short_id, agent.state())));
+                let ids = first_few(
+                    all.iter()
+                        .map(|agent| format!("{} ({}, {})", agent.short_id, agent.hostname, agent.state())),
+                );
                 return Err(usage(format!(
                     "{:?} matches {} agents; use one of their ids: {ids}",
                     selection.agent,

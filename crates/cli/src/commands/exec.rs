@@ -1,12 +1,16 @@
 //! `mesarch exec`: runs a command in the container of a running task.
 
 use std::{
+    future::pending,
     io::{self, IsTerminal, Read, Write},
     os::unix::process::ExitStatusExt,
+    pin::pin,
     process::{ExitCode, ExitStatus},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, bail};
+use futures::FutureExt;
 use mesarch_client::{
     Access, OperatorError,
     exec::{Input, Output, Session},
@@ -19,6 +23,7 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, oneshot},
+    time::{Instant, sleep},
 };
 
 use crate::admin_request::Target;
@@ -44,6 +49,9 @@ usage was wrong.";
 pub(super) const SHELL: &str = "/bin/sh";
 /// Maximum number of bytes that are read from the standard input at once.
 const INPUT_BYTES: usize = 16 * 1024;
+/// Maximum time for which the exit status of an ended command is requested, and the pause between two attempts.
+const STATUS_WITHIN: Duration = Duration::from_secs(120);
+const STATUS_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs a command in the container of a running task
 #[derive(clap::Args)]
@@ -94,7 +102,7 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
     };
     let mut signals = StopSignals::new()?;
     Ok(ExitCode::from(tokio::select! {
-        status = command.run() => status?,
+        status = command.run(pending()) => status?,
         signal = signals.next() => status_of_signal(signal),
     }))
 }
@@ -116,8 +124,9 @@ pub(super) struct RemoteCommand {
 }
 
 impl RemoteCommand {
-    /// Runs the command, and returns its exit status. If the future is dropped, the agent kills the command.
-    pub(super) async fn run(self) -> Result<u8> {
+    /// Runs the command, and returns its exit status. The command gets SIGTERM when `terminate` completes. If the future is
+    /// dropped, the agent kills the command.
+    pub(super) async fn run(self, terminate: impl Future<Output = ()>) -> Result<u8> {
         let Self { access, agent, container, words, has_input, has_terminal } = self;
         let size = has_terminal.then(terminal_size).transpose()?;
         let started = Session::start(&access, &agent, container, command(words, has_terminal), size).await;
@@ -136,13 +145,13 @@ impl RemoteCommand {
             // Fails only if the command has ended.
             let _ = inputs.send(Input::End).await;
         }
-        match copy_output(&mut session, refusal, has_input).await {
+        match copy_output(&mut session, refusal, has_input, terminate).await {
             Err(error) if is_broken_pipe(&error) => return Ok(status_of_signal(Signal::PIPE)),
             copied => copied?,
         }
-        let status = session.wait().await?;
         drop(terminal);
-        if has_terminal && status == Signal::KILL.as_raw() {
+        let status = exit_status(&session).await?;
+        if status == Signal::KILL.as_raw() {
             eprint("the command was killed; its task may have ended");
         }
         let exit = CommandExit::of(ExitStatus::from_raw(status));
@@ -155,14 +164,41 @@ impl RemoteCommand {
     }
 }
 
+/// Returns the raw wait status of a command whose output has ended. The agent needs a master to check the credential.
+async fn exit_status(session: &Session) -> Result<i32> {
+    let (deadline, mut has_reported) = (Instant::now() + STATUS_WITHIN, false);
+    loop {
+        match session.wait().await {
+            Ok(status) => return Ok(status),
+            // The agent's reason advises to try again, which the user must not take for the command.
+            Err(OperatorError::Status { status: 503, .. }) if Instant::now() >= deadline => {
+                bail!("the command has run, but its exit status is unknown, because no master answers");
+            }
+            Err(OperatorError::Status { status: 503, .. }) => {}
+            Err(error) => return Err(error).context("the command has run, but its exit status is unknown"),
+        }
+        if !std::mem::replace(&mut has_reported, true) {
+            eprint("the command has run; waiting for a master to get its exit status");
+        }
+        sleep(STATUS_PAUSE).await;
+    }
+}
+
 /// Copies the output of a session to its end. `refusal` receives the reason if the agent refuses the input.
 async fn copy_output(
     session: &mut Session,
     mut refusal: oneshot::Receiver<String>,
     has_input: bool,
+    terminate: impl Future<Output = ()>,
 ) -> Result<()> {
+    let mut terminate = pin!(terminate.fuse());
     loop {
         let output = tokio::select! {
+            () = &mut terminate => {
+                // If this fails, the command is killed with its task.
+                let _ = session.signal(Signal::TERM.as_raw()).await;
+                continue;
+            }
             output = session.next() => output.context("the session has ended; its agent or a master that relayed it may have restarted, or your rights have ended")?,
             Ok(reason) = &mut refusal, if !refusal.is_terminated() => {
                 if has_input {
@@ -204,7 +240,7 @@ fn container(task: &Task) -> Result<ContainerId> {
     }
 }
 
-fn command(words: Vec<String>, has_terminal: bool) -> CommandInfo {
+pub(super) fn command(words: Vec<String>, has_terminal: bool) -> CommandInfo {
     let words = if words.is_empty() { vec![SHELL.to_owned()] } else { words };
     // Programs need the type of the terminal to control it. The whole path of a sandbox would fill several lines of bash's prompt.
     let variables = [("TERM", std::env::var("TERM").ok()), ("PROMPT_DIRTRIM", Some("1".to_owned()))];

@@ -15,12 +15,12 @@ use crate::admin_request::Target;
 use crate::commands::completion;
 use crate::commands::stack::{lookup, service};
 use crate::duration::PastTime;
-use crate::exit_status::{causes, usage};
+use crate::exit_status::{Usage, causes, usage};
 use crate::format::printable;
 use crate::messages::eprint;
 use crate::model::{self, has_ended, named, newer_than, staleness};
 use crate::process::{command_runtime, is_stdout_closed};
-use crate::task_output::{Copier, Sandbox, Start, Stream, is_broken_pipe};
+use crate::task_output::{Copier, Sandbox, SilentAgents, Start, Stream, is_broken_pipe};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -82,7 +82,7 @@ pub(crate) struct Selection {
 
 impl Selection {
     /// The streams of the task, each with the stream of this process to which it goes.
-    pub(super) fn streams(&self) -> &'static [(Stream, Stream)] {
+    fn streams(&self) -> &'static [(Stream, Stream)] {
         match (self.stdout, self.stderr) {
             (true, _) => &[(Stream::Stdout, Stream::Stdout)],
             (_, true) => &[(Stream::Stderr, Stream::Stdout)],
@@ -90,18 +90,15 @@ impl Selection {
         }
     }
 
-    pub(super) fn copier(
-        &self,
-        sandbox: &Sandbox,
-        (from, to): (Stream, Stream),
-        prefix: Option<String>,
-        start: Start,
-    ) -> Copier {
-        let mut copier = Copier::new(sandbox, from, to, prefix);
-        if self.timestamps {
-            copier.add_timestamps(start.task_started);
-        }
-        copier
+    pub(super) fn copiers(&self, sandbox: &Sandbox, prefix: Option<&str>, start: Start) -> Vec<Copier> {
+        let copier = |(from, to): &(Stream, Stream)| {
+            let mut copier = Copier::new(sandbox, *from, *to, prefix.map(str::to_owned)).starting_at(start);
+            if self.timestamps {
+                copier.add_timestamps();
+            }
+            copier
+        };
+        self.streams().iter().map(copier).collect()
     }
 
     pub(super) fn start(&self, task: &Task) -> Result<Start> {
@@ -131,21 +128,23 @@ async fn copy(arguments: &Arguments) -> Result<ExitCode> {
     let operator = arguments.target.viewer()?;
     let (name, framework) = (&arguments.task, arguments.framework.as_deref());
     let found = operator.resolve(&named(Kind::Task, name, framework)).await?;
-    if found.tasks.is_empty() && framework.is_none() && lookup::service(&operator, name).await.is_ok() {
+    let is_exact = found.tasks.iter().any(|task| [&task.id, &task.short_id, &task.name].contains(&name));
+    if !is_exact && framework.is_none() && means_service(&operator, name).await {
         service::logs(&arguments.target, name, arguments.follow, arguments.selection.clone()).await?;
         return Ok(ExitCode::SUCCESS);
     }
     let tasks = select(&operator, arguments, found).await?;
     if let [task] = &tasks[..] {
-        if task.id != arguments.task && has_ended(task) {
+        if !is_exact || task.id != arguments.task && has_ended(task) {
             eprint(&format!("task {} on {}: {}", task.short_id, task.host, task.state()));
         }
         return copy_task(&operator, arguments, task, None).await.map(|()| ExitCode::SUCCESS);
     }
     // One agent that does not answer must not hide the output of the others.
+    let silent = SilentAgents::default();
     let copies = tasks.iter().map(async |task| {
         let prefix = format!("[{}] ", printable(&task.short_id));
-        match copy_task(&operator, arguments, task, Some(prefix.clone())).await {
+        match silent.ask(task, copy_task(&operator, arguments, task, Some(prefix.clone()))).await {
             Err(error) if !is_broken_pipe(&error) => {
                 eprint(&(prefix + &causes(&error)));
                 Ok(false)
@@ -156,6 +155,11 @@ async fn copy(arguments: &Arguments) -> Result<ExitCode> {
     let at_once = if arguments.follow { TASKS_MAX } else { 1 };
     let complete: Vec<bool> = stream::iter(copies).buffer_unordered(at_once).try_collect().await?;
     Ok(if complete.contains(&false) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Returns true also for an ambiguous or unknown `STACK/SERVICE`, so that the user gets the error about the service.
+async fn means_service(operator: &Operator, name: &str) -> bool {
+    name.contains('/') || lookup::service(operator, name).await.err().is_none_or(|error| error.is::<Usage>())
 }
 
 /// Returns the tasks that the argument means, oldest first.
@@ -196,10 +200,13 @@ async fn copy_task(
     prefix: Option<String>,
 ) -> Result<()> {
     let sandbox = Sandbox::of_task(operator.access(), task)?;
-    let (start, mut copiers) = (arguments.selection.start(task)?, Vec::new());
-    for streams in arguments.selection.streams() {
-        let mut copier = arguments.selection.copier(&sandbox, *streams, prefix.clone(), start);
-        match copier.seek(start).await? {
+    let start = arguments.selection.start(task)?;
+    let mut copiers = arguments.selection.copiers(&sandbox, prefix.as_deref(), start);
+    if arguments.follow && !has_ended(task) {
+        return follow(&arguments.target.operator()?, task, copiers).await;
+    }
+    for copier in &mut copiers {
+        match copier.seek().await? {
             Some(end) => copier.copy_until(end).await?,
             None if has_ended(task) => bail!(
                 "the agent has no output of the task; the task never started, or its sandbox was deleted. \
@@ -208,10 +215,6 @@ async fn copy_task(
             ),
             None => {}
         }
-        copiers.push(copier);
-    }
-    if arguments.follow && !has_ended(task) {
-        return follow(&arguments.target.operator()?, task, copiers).await;
     }
     for copier in &mut copiers {
         copier.flush().await?;
@@ -228,19 +231,19 @@ async fn follow(operator: &Operator, task: &Task, copiers: Vec<Copier>) -> Resul
         }
     };
     let ended = async {
-        wait_for_end(operator, task).await;
+        wait_for_end(operator, task).await?;
         end.send_replace(true);
         std::future::pending().await
     };
     tokio::select! {
         copied = copied => copied.map(drop),
         () = reader_left => Ok(()),
-        () = ended => Ok(()),
+        failed = ended => failed,
     }
 }
 
-/// Waits until the masters report the end of the task, or no longer know it. While they do not answer, the task may run.
-async fn wait_for_end(operator: &Operator, task: &Task) {
+/// Waits until the masters report the end of the task. While they do not answer, the task may run.
+async fn wait_for_end(operator: &Operator, task: &Task) -> Result<()> {
     let mut freshness = None;
     loop {
         match operator
@@ -250,8 +253,9 @@ async fn wait_for_end(operator: &Operator, task: &Task) {
             Ok(found) if found.tasks.iter().any(|now| now.launch == task.launch && !has_ended(now)) => {
                 freshness = newer_than(found.source.as_ref());
             }
+            Ok(found) if !found.tasks.is_empty() => return Ok(()),
             Err(error) if error.code() != Some(ErrorCode::NotFound) => {}
-            _ => return,
+            _ => bail!("the masters no longer show the task to you; `mesarch whoami` shows your rights"),
         }
         sleep(END_POLL).await;
     }

@@ -6,6 +6,7 @@ use anyhow::{Result, bail};
 use mesarch_client::v1::MachineId;
 use mesarch_client::v1::maintenance::Schedule;
 use mesarch_client::v1::master::{Call, call, call::Type};
+use mesarch_cluster_view::hosts::ShortHosts;
 use mesarch_proto::admin::EditScheduleRequest;
 use mesarch_proto::cluster::{Agent, Kind, ListRequest};
 use serde_json::json;
@@ -20,6 +21,7 @@ use crate::format::{count, first_few, utc_seconds};
 use crate::messages::eprint;
 use crate::model::full_hosts;
 use crate::process::{command_runtime, print};
+use crate::table::Screen;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -266,12 +268,17 @@ async fn list(target: &Target, schedule: &Schedule, output: Output) -> Result<St
     let all = all_agents(target).await?;
     let machines =
         schedule.windows.iter().flat_map(|it| it.machine_ids.iter().map(|id| (id, &it.unavailability)));
+    // Other commands must accept the short names, so these also differ from the hosts that are not scheduled.
+    let scheduled = machines.clone().map(|(machine, _)| machine.hostname());
+    let hosts = ShortHosts::new(all.iter().map(|agent| &*agent.hostname).chain(scheduled));
+    let is_short = matches!(output, Output::Table) && Screen::of_stdout().is_terminal;
     let rows = machines.map(|(machine, window)| {
+        let host = if machine.hostname().is_empty() { machine.ip() } else { machine.hostname() };
         let start = window.start.nanoseconds as f64 / 1e9;
         let end = window.duration.map(|duration| utc_seconds(start + duration.nanoseconds as f64 / 1e9));
         let (agents, tasks) = load(&all, std::slice::from_ref(machine));
         json!({
-            "host": if machine.hostname().is_empty() { machine.ip() } else { machine.hostname() },
+            "host": if is_short { hosts.of(host) } else { host },
             "state": if down.contains(machine) { "down" } else { "scheduled" },
             "start": utc_seconds(start), "end": end, "agents": agents, "tasks": tasks,
         })

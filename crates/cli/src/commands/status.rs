@@ -101,7 +101,12 @@ impl Status {
         // A terminal that is watched shows only the first lines, so the load comes last.
         let warnings = staleness(source.as_ref()).into_iter().chain(self.warnings.iter().cloned());
         text.extend(warnings.map(|warning| format!("Warning: {}\n", printable(&warning))));
+        let is_partial = source.as_ref().is_some_and(|source| source.is_partial);
         text += &match problems.len() {
+            0 if is_partial && self.summary.frameworks.is_empty() => {
+                "\nNo work is visible to you, so this page cannot tell whether tasks fail.\n".to_owned()
+            }
+            0 if is_partial => "\nNo problems in the work that you may see.\n".to_owned(),
             0 => "\nNo problems.\n".to_owned(),
             number => format!("\n{}:\n", count(number, "problem")),
         };

@@ -2,6 +2,8 @@
 
 mod reader;
 
+use std::collections::BTreeSet;
+use std::error::Error as _;
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use mesarch_client::{Access, AgentChannel};
 use mesarch_mesos_api::output_index::Entry;
 use mesarch_proto::cluster::Task;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -109,10 +112,37 @@ impl Sandbox {
 pub(crate) struct Forbidden(String);
 
 fn failure(agent: &str, status: &Status) -> anyhow::Error {
-    let reason = std::error::Error::source(status)
-        .map_or_else(|| status.message().to_owned(), mesarch_client::with_causes);
+    let reason = status.source().map_or_else(|| status.message().to_owned(), mesarch_client::with_causes);
     let text = format!("cannot read the output from the agent {agent}: {reason}");
-    if status.code() == Code::PermissionDenied { Forbidden(text).into() } else { anyhow!(text) }
+    match status.code() {
+        Code::PermissionDenied => Forbidden(text).into(),
+        // Only errors of the connection have a source.
+        code if code == Code::Unavailable || status.source().is_some() => NoAnswer(text).into(),
+        _ => anyhow!(text),
+    }
+}
+
+/// The agent cannot be reached.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct NoAnswer(String);
+
+/// Remembers the agents that have not answered, so that each costs one timeout and not one for each of its tasks.
+#[derive(Default)]
+pub(crate) struct SilentAgents(Mutex<BTreeSet<String>>);
+
+impl SilentAgents {
+    /// Runs a request to the agent of `task`, or fails at once if an earlier one got no answer.
+    pub(crate) async fn ask<T>(&self, task: &Task, request: impl Future<Output = Result<T>>) -> Result<T> {
+        if self.0.lock().contains(&task.agent_id) {
+            bail!("no output, because the agent on {} does not answer", task.host);
+        }
+        let result = request.await;
+        if result.as_ref().is_err_and(anyhow::Error::is::<NoAnswer>) {
+            self.0.lock().insert(task.agent_id.clone());
+        }
+        result
+    }
 }
 
 /// Returns true if the reader of this process's output, such as `head`, has seen enough.
@@ -127,7 +157,7 @@ pub(crate) struct Start {
     pub(crate) tail: Option<u64>,
     /// Time in seconds since 1970.
     pub(crate) since: Option<u64>,
-    /// Time at which the task started. Output without an index was written then.
+    /// Time at which the task started. It dates output that has neither an index nor a known time of modification.
     pub(crate) task_started: u64,
 }
 
@@ -143,8 +173,10 @@ pub(crate) struct Copier {
     /// True if the file did not exist at the last read.
     is_missing: bool,
     lines: Option<PrefixedLines>,
-    /// The time of output without an index, in seconds since 1970; `None` unless lines get timestamps.
-    unindexed_time: Option<u64>,
+    start: Start,
+    /// True until `position` is that of `start`.
+    needs_seek: bool,
+    has_timestamps: bool,
 }
 
 impl Copier {
@@ -159,14 +191,21 @@ impl Copier {
             known_end: None,
             is_missing: false,
             lines: prefix.map(|prefix| PrefixedLines { prefix, ..PrefixedLines::default() }),
-            unindexed_time: None,
+            start: Start::default(),
+            needs_seek: false,
+            has_timestamps: false,
         }
     }
 
-    /// Puts the time before each line. Output without an index was written when the task started.
-    pub(crate) fn add_timestamps(&mut self, task_started: u64) {
+    /// Skips the output before `start`.
+    pub(crate) fn starting_at(self, start: Start) -> Self {
+        Self { start, needs_seek: start.tail.is_some() || start.since.is_some(), ..self }
+    }
+
+    /// Puts the time before each line.
+    pub(crate) fn add_timestamps(&mut self) {
         self.lines.get_or_insert_default();
-        self.unindexed_time = Some(task_started);
+        self.has_timestamps = true;
     }
 
     /// Treats a missing file as deleted if the task has started.
@@ -174,22 +213,32 @@ impl Copier {
         Self { known_end: has_started.then_some(0), ..self }
     }
 
-    /// Moves to `start`. Returns the current end of the output, or `None` if it does not exist.
-    pub(crate) async fn seek(&mut self, start: Start) -> Result<Option<u64>> {
-        let seek = async {
-            let Some(end) = self.reader.end().await? else { return Ok(None) };
-            self.known_end = Some(end);
-            if let Some(lines) = start.tail {
-                self.position = self.reader.tail(lines, end).await?;
-            }
-            if let Some(second) = start.since {
-                let without_index = if start.task_started >= second { 0 } else { end };
-                self.position =
-                    self.position.max(self.reader.since(second, end).await?.unwrap_or(without_index));
-            }
-            Ok(Some(end))
-        };
-        seek.await.map_err(|status: Status| failure(&self.agent, &status))
+    /// Moves to the start now. Returns the current end of the output, or `None` if it does not exist.
+    pub(crate) async fn seek(&mut self) -> Result<Option<u64>> {
+        self.move_to_start().await.map_err(|status| failure(&self.agent, &status))
+    }
+
+    async fn move_to_start(&mut self) -> Result<Option<u64>, Status> {
+        self.known_end = self.reader.end().await?;
+        if let Some((lines, end)) = self.start.tail.zip(self.known_end) {
+            self.position = self.reader.tail(lines, end).await?;
+        }
+        if let Some((second, end)) = self.start.since.zip(self.known_end) {
+            let position = match self.reader.since(second, end).await? {
+                Some(position) => position,
+                None if self.unindexed_time().await >= second => 0,
+                None => end,
+            };
+            self.position = self.position.max(position);
+        }
+        self.needs_seek = false;
+        Ok(self.known_end)
+    }
+
+    /// Returns the time of output without an index, all of which was written in one second. The task's statuses are only
+    /// a fallback, because each change of its health replaces the one of its start.
+    async fn unindexed_time(&self) -> u64 {
+        self.reader.modified().await.unwrap_or(self.start.task_started)
     }
 
     /// Copies the output up to `end`.
@@ -269,16 +318,16 @@ impl Copier {
             let missing = chunk.position - self.position;
             let prefix = self.lines.as_ref().map_or("", |lines| &lines.prefix);
             eprint(&format!(
-                "{prefix}{missing} bytes of output are missing here, because they were rotated away or deleted"
+                "{prefix}{missing} bytes of output are missing here, because they were rotated away or deleted; the next line may lack its beginning"
             ));
         }
         self.position = chunk.position.saturating_add(chunk.data.len() as u64);
         if !chunk.data.is_empty() {
-            let data = match (&mut self.lines, self.unindexed_time) {
+            let data = match (&mut self.lines, entries.first()) {
                 (None, _) => chunk.data.to_vec(),
                 (Some(lines), None) => lines.push(&chunk.data, None),
-                (Some(lines), Some(second)) => {
-                    let parts = split_by_second(&chunk, &entries, second);
+                (Some(lines), Some(first)) => {
+                    let parts = split_by_second(&chunk, &entries, first.second);
                     parts.into_iter().flat_map(|(second, part)| lines.push(part, Some(second))).collect()
                 }
             };
@@ -289,9 +338,17 @@ impl Copier {
 
     /// Reads the next part and, for timestamps, its entries of the index.
     async fn read(&mut self) -> Result<(Chunk, Vec<Entry>), Status> {
+        if self.needs_seek {
+            self.move_to_start().await?;
+        }
         let chunk = self.reader.read(self.position).await?;
-        let needs_times = self.unindexed_time.is_some() && !chunk.data.is_empty();
-        let entries = if needs_times { self.reader.entries_of(&chunk).await? } else { Vec::new() };
+        if !self.has_timestamps || chunk.data.is_empty() {
+            return Ok((chunk, Vec::new()));
+        }
+        let mut entries = self.reader.entries_of(&chunk).await?;
+        if entries.is_empty() {
+            entries.push(Entry { position: chunk.position, second: self.unindexed_time().await });
+        }
         Ok((chunk, entries))
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
 use mesarch_client::AgentChannel;
-use mesarch_client::v1::agent::{Call, call};
+use mesarch_client::v1::agent::{Call, Response, call};
 use mesarch_mesos_api::output_index::{self, Entry};
 use mesarch_proto::api::agent_operator_client::AgentOperatorClient;
 use tokio::time::timeout;
@@ -231,18 +231,25 @@ impl Reader {
             call::ReadFile { path: format!("{}/{name}", self.directory), offset, length: Some(length) };
         let call =
             Call { r#type: Some(call::Type::ReadFile as i32), read_file: Some(read_file), ..Call::default() };
-        let answer = timeout(ANSWER_WITHIN, async {
-            AgentOperatorClient::new(self.channel.get().await?).submit(call).await
-        })
-        .await;
-        match answer
-            .map_err(|_| Status::unavailable(format!("no answer within {} s", ANSWER_WITHIN.as_secs())))?
-        {
-            Ok(response) => {
-                Ok(response.into_inner().read_file.map(|it| Part { file_bytes: it.size, data: it.data }))
-            }
+        match self.submit(call).await {
+            Ok(response) => Ok(response.read_file.map(|it| Part { file_bytes: it.size, data: it.data })),
             Err(status) if status.code() == Code::NotFound => Ok(None),
             Err(status) => Err(status),
         }
+    }
+
+    /// Returns the time of the current file's last change in seconds since 1970, if the agent can list the sandbox.
+    pub(super) async fn modified(&self) -> Option<u64> {
+        let list_files = Some(call::ListFiles { path: self.directory.clone() });
+        let call = Call { r#type: Some(call::Type::ListFiles as i32), list_files, ..Call::default() };
+        let files = self.submit(call).await.ok()?.list_files?.file_infos;
+        let file = files.iter().find(|file| file.path.rsplit('/').next() == Some(self.name))?;
+        Some(Duration::from_nanos(file.mtime?.nanoseconds.try_into().ok()?).as_secs())
+    }
+
+    async fn submit(&self, call: Call) -> Result<Response, Status> {
+        let answer = async { AgentOperatorClient::new(self.channel.get().await?).submit(call).await };
+        let late = |_| Status::unavailable(format!("no answer within {} s", ANSWER_WITHIN.as_secs()));
+        Ok(timeout(ANSWER_WITHIN, answer).await.map_err(late)??.into_inner())
     }
 }

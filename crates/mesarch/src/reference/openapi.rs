@@ -86,22 +86,34 @@ impl Components<'_> {
         let fields = "EventsRequest.since EventsRequest.search EventsRequest.kind EventsRequest.id EventsRequest.launch";
         get(self, "events", fields, "Events, oldest first.", events);
 
-        let fields = "NameRequest.name ListRequest.search ListRequest.states ListRequest.all ListRequest.framework \
-                      ListRequest.agent ListRequest.descending ListRequest.limit ListRequest.page";
         let lists = LISTS.map(|list| self.of_field(&self.field(&format!("Objects.{list}"))));
         for (name, items) in LISTS.into_iter().zip(lists.clone()) {
-            let description = format!(
-                "A page of {name}. With `name`, which excludes all filters but `framework`, one object."
+            let (filters, lookup) = match name {
+                "masters" => ("", ""),
+                "offers" => ("ListRequest.framework ListRequest.agent", ""),
+                "roles" => ("NameRequest.name", " With `name`, which excludes all filters, one object."),
+                "tasks" => (
+                    "NameRequest.name ListRequest.states ListRequest.framework ListRequest.agent",
+                    " With `name`, which excludes all filters but `framework`, one object.",
+                ),
+                _ => (
+                    "NameRequest.name ListRequest.states",
+                    " With `name`, which excludes all filters, one object.",
+                ),
+            };
+            let fields = &format!(
+                "{filters} ListRequest.search ListRequest.all ListRequest.descending ListRequest.limit ListRequest.page"
             );
+            let description = format!("A page of {name}.{lookup}");
             let page = self.page(items);
             get(self, name, fields, &description, page);
         }
         let page = self.page(json!({ "anyOf": lists }));
-        let fields = "NameRequest.kind NameRequest.name NameRequest.framework";
+        let fields = "NameRequest.kind! NameRequest.name! NameRequest.framework";
         get(self, "resolve", fields, "All objects that a name can mean.", page);
 
         let fields =
-            "KillTasksRequest.framework TaskLaunch.id TaskLaunch.launch KillTasksRequest.grace_period_ms";
+            "KillTasksRequest.framework! TaskLaunch.id! TaskLaunch.launch KillTasksRequest.grace_period_ms";
         let description = "Kills a task, and responds when the kill is committed.";
         let mut kill = operation("kill_task", self.parameters(fields), description, object([]));
         kill["responses"]["307"] = json!({ "description": "Another master leads. `Location` has its URL." });
@@ -120,15 +132,18 @@ impl Components<'_> {
         field.expect(name)
     }
 
-    /// Returns a query parameter for each field in a list that is separated by spaces.
+    /// Returns a query parameter for each field in a list that is separated by spaces. A required one ends with `!`.
     fn parameters(&mut self, fields: &str) -> Vec<Value> {
-        let parameter = |name| {
-            let field = self.field(name);
+        let parameter = |name: &str| {
+            let field = self.field(name.trim_end_matches('!'));
             let mut parameter =
                 json!({ "name": field.name(), "in": "query", "schema": self.of_kind(field.kind()) });
             // The only list: `state=a,b`.
             if field.is_list() {
                 parameter = json!({ "name": "state", "in": "query", "explode": false, "schema": self.of_field(&field) });
+            }
+            if name.ends_with('!') {
+                parameter["required"] = true.into();
             }
             described(parameter, comment(&field.parent_file(), field.path()))
         };

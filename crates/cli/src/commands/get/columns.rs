@@ -1,6 +1,7 @@
 //! The columns of each kind of object.
 
 use anyhow::Result;
+use mesarch_cluster_view::TASK_ID_BYTES;
 use mesarch_proto::cluster::{Agent, Framework, Kind, Master, Objects, Offer, Role, Stack};
 use serde::Serialize;
 
@@ -36,7 +37,7 @@ pub(crate) trait Row: Serialize + Sized {
     /// The full id, for `-o name` and as the first column of `-o wide`.
     fn key(&self) -> &str;
 
-    /// Number of bytes that the first column cuts from the end of the id. A pipe gets them too.
+    /// Number of bytes of the id beyond the usual width of the first column. A pipe gets them in addition to its width.
     fn cut_bytes(&self) -> usize {
         0
     }
@@ -178,7 +179,7 @@ impl Row for MeasuredTask {
     }
 
     fn cut_bytes(&self) -> usize {
-        self.task.id.len().saturating_sub(self.task.short_id.len())
+        self.task.id.len().saturating_sub(TASK_ID_BYTES)
     }
 
     fn columns() -> Vec<Column<Self>> {

@@ -4,6 +4,7 @@ pub(super) mod detached;
 mod outcome;
 mod placement;
 mod scheduling;
+mod session;
 mod task;
 mod waiting;
 
@@ -53,8 +54,8 @@ Examples:
 The exit status is that of the command, 128+n if signal n ended the command, 127 if there is no such command, 126 if it
 cannot be executed, or 125 if Mesarch failed or the usage was wrong. Of several tasks, the first failed one counts.
 Ctrl-C kills the tasks, and a second Ctrl-C does not wait for their end.
-With -i or -t, the task only sleeps, and the command runs next to it as with `mesarch exec`. So an image needs /bin/sh and sleep,
-its entry point is not used, `mesarch logs` does not have the output, and the task is killed when the command has ended.
+With -i or -t, the task only waits, and the command runs next to it as with `mesarch exec`. So an image needs /bin/sh, and mkfifo
+or sleep. Its entry point is not used, and `mesarch logs` does not have the output.
 `mesarch logs` and `mesarch stop` accept the name or id of a task. Nothing restarts a task; `mesarch stack` does that.";
 
 /// Failover timeout of the framework. If this process dies, its tasks are killed after this time.

@@ -16,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Arguments, Placement, outcome, waiting};
+use super::{Arguments, Placement, outcome, session, waiting};
 use crate::commands::exec::RemoteCommand;
 use crate::duration::Span;
 use crate::exit_status::{causes, status_of_signal};
@@ -32,6 +32,8 @@ const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 const REPORT_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent KILL calls. Each waits for a commit.
 const KILLS_AT_ONCE: usize = 32;
+/// Time for the task of an interactive run to end after its command. Then the task is killed.
+const TASK_END_WITHIN: Duration = Duration::from_secs(2);
 
 /// One task of a run.
 struct Task {
@@ -96,8 +98,14 @@ pub(super) struct Run<'a> {
     channels: HashMap<String, AgentChannel>,
     /// The command of an interactive run, while it runs.
     session: JoinSet<Result<u8>>,
+    /// Dropping this sends SIGTERM to that command.
+    session_guard: Option<oneshot::Sender<()>>,
     /// The exit status of that command.
-    session_status: Option<u8>,
+    session_status: Option<Result<u8>>,
+    /// The time at which the task is killed unless it has ended after that command.
+    session_deadline: Option<Instant>,
+    /// True after that kill.
+    has_killed_waiting_task: bool,
 }
 
 impl<'a> Run<'a> {
@@ -127,7 +135,10 @@ impl<'a> Run<'a> {
             copiers: JoinSet::new(),
             channels: HashMap::new(),
             session: JoinSet::new(),
+            session_guard: None,
             session_status: None,
+            session_deadline: None,
+            has_killed_waiting_task: false,
         })
     }
 
@@ -139,8 +150,15 @@ impl<'a> Run<'a> {
         // This restores the terminal.
         self.session.shutdown().await;
         handled?;
-        if let Some(status) = self.session_status {
-            return Ok(status);
+        if let Some(status) =
+            self.session_status.take().filter(|_| self.interrupted.is_none() && !self.is_stopped)
+        {
+            let has_failed = self.tasks.iter().any(|task| task.state() == Some(TaskState::TaskFailed));
+            return if has_failed {
+                status.context("the task has ended before its command; it needs /bin/sh, and mkfifo or sleep")
+            } else {
+                status
+            };
         }
         if self.has_lost_output {
             bail!("the output is incomplete");
@@ -168,7 +186,7 @@ impl<'a> Run<'a> {
 
     /// Returns true if all live tasks are to be killed.
     fn is_ending(&self) -> bool {
-        self.interrupted.is_some() || self.session_status.is_some()
+        self.interrupted.is_some() || self.has_killed_waiting_task
     }
 
     /// The place of a task that is launched and has not started yet.
@@ -181,12 +199,9 @@ impl<'a> Run<'a> {
         // The TEARDOWN ends such a task when its agent returns.
         let may_leave = |task: &Task| self.is_ending() && task.state() == Some(TaskState::TaskUnreachable);
         let is_unreachable = |task: &Task| task.is_live() && may_leave(task);
-        let is_copied =
-            self.copiers.is_empty() || self.interrupted.is_some() && self.tasks.iter().any(is_unreachable);
-        !self.wants_offers()
-            && is_copied
-            && self.session.is_empty()
-            && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
+        let is_copied = self.copiers.is_empty() && self.session.is_empty()
+            || self.interrupted.is_some() && self.tasks.iter().any(is_unreachable);
+        !self.wants_offers() && is_copied && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
     }
 
     async fn handle_events(&mut self, mut interrupted: oneshot::Receiver<Signal>) -> Result<()> {
@@ -203,7 +218,14 @@ impl<'a> Run<'a> {
                 }
                 Some(copied) = self.copiers.join_next() => self.end_copying(copied?).await,
                 Some(status) = self.session.join_next() => {
-                    self.session_status = Some(status?.or_else(|error| self.status_of_failed_start(error))?);
+                    self.end_session(status?);
+                    Ok(())
+                }
+                () = sleep_until(self.session_deadline.unwrap_or_else(Instant::now)), if self.session_deadline.is_some() => {
+                    if matches!(self.session_status, Some(Err(_))) {
+                        break;
+                    }
+                    (self.session_deadline, self.has_killed_waiting_task) = (None, true);
                     self.kill().await
                 }
                 signal = &mut interrupted, if self.interrupted.is_none() => self.interrupt(signal?).await,
@@ -387,8 +409,14 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         task.status = Some(status.clone());
-        if matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled)
-            && status.reason() != Reason::AgentDraining
+        let is_killed = matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled);
+        if is_killed {
+            self.session_guard = None;
+        }
+        let is_interactive = self.arguments.task.is_interactive();
+        if is_killed
+            && !self.has_killed_waiting_task
+            && (is_interactive || status.reason() != Reason::AgentDraining)
         {
             if self.wants_offers() {
                 self.arguments.report("a task was stopped, so the waiting tasks are not launched");
@@ -397,7 +425,7 @@ impl<'a> Run<'a> {
         }
         let launch = self.tasks[index].launch.as_mut().filter(|_| status.state() == TaskState::TaskRunning);
         let has_just_started = launch.is_some_and(|launch| !std::mem::replace(&mut launch.has_started, true));
-        if self.arguments.task.is_interactive() {
+        if is_interactive {
             if has_just_started && self.interrupted.is_none() {
                 self.start_session(index, status);
             }
@@ -410,6 +438,7 @@ impl<'a> Run<'a> {
         match &self.tasks[index].copying {
             // The line about the end follows the output.
             Some(end) if is_terminal(status.state()) && !end.is_closed() => drop(end.send_replace(true)),
+            _ if !self.session.is_empty() && !has_just_started => {}
             _ => self.report_state(index),
         }
         // The masters drop the kill of a task whose agent is unreachable.
@@ -422,8 +451,8 @@ impl<'a> Run<'a> {
 
     fn report_state(&self, index: usize) {
         let Task { launch: Some(launch), status: Some(status), .. } = &self.tasks[index] else { return };
-        // This process has killed the idle task of an interactive run.
-        if self.session_status.is_some()
+        if self.has_killed_waiting_task
+            && !self.is_stopped
             && matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled)
         {
             return;
@@ -445,20 +474,23 @@ impl<'a> Run<'a> {
             access: self.options.access.clone(),
             agent: launch.address.clone(),
             container,
-            words: self.arguments.task.command.clone(),
+            words: self.arguments.task.session_words(),
             has_input: true,
             has_terminal: self.arguments.task.tty,
         });
-        self.session
-            .spawn(async { command.context("the agent has not reported the task's container")?.run().await });
+        let (guard, terminate) = oneshot::channel();
+        self.session_guard = Some(guard);
+        self.session.spawn(async {
+            session::run(command.context("the agent has not reported the task's container")?, terminate).await
+        });
     }
 
-    /// Prints the error of a session whose program cannot be started, and returns its exit status. Passes other errors on.
-    fn status_of_failed_start(&self, error: anyhow::Error) -> Result<u8> {
-        let (message, program) = (causes(&error), self.arguments.task.command.first());
-        let status = program.and_then(|program| outcome::start_status(&message, program)).ok_or(error)?;
-        eprint(&message);
-        Ok(status)
+    fn end_session(&mut self, status: Result<u8>) {
+        (self.session_status, self.session_deadline) = (Some(status), Some(Instant::now() + TASK_END_WITHIN));
+        // No state is printed while the command runs. An interactive run has one task.
+        if !self.tasks[0].is_live() {
+            self.report_state(0);
+        }
     }
 
     fn start_copying(&mut self, index: usize) {
@@ -503,8 +535,7 @@ impl<'a> Run<'a> {
     /// Kills the launched tasks, and launches no further ones.
     async fn interrupt(&mut self, signal: Signal) -> Result<(), CallError> {
         self.interrupted = Some(signal);
-        self.session.shutdown().await;
-        if self.tasks.iter().any(Task::is_live) {
+        if self.tasks.iter().any(Task::is_live) && self.session.is_empty() {
             self.arguments.report(if self.tasks.len() == 1 {
                 "killing the task"
             } else {
@@ -516,8 +547,9 @@ impl<'a> Run<'a> {
 
     async fn kill(&self) -> Result<(), CallError> {
         let calls = self.scheduler.calls();
-        // The idle program ignores SIGTERM if it is the first process of a container.
-        let grace = self.session_status.map(|_| Duration::ZERO);
+        // The task of an interactive run ignores SIGTERM, and needs its grace period only for the command.
+        let grace =
+            (self.arguments.task.is_interactive() && self.session.is_empty()).then_some(Duration::ZERO);
         let kill =
             async |(task, agent): (TaskId, Option<AgentId>)| calls.kill(&task, agent.as_ref(), grace).await;
         stream::iter(self.live_tasks()).map(kill).buffer_unordered(KILLS_AT_ONCE).try_collect().await

@@ -7,7 +7,10 @@ use anyhow::Result;
 use mesarch_client::builders::{TaskBuilder, scalar, take_scalar};
 use mesarch_client::v1::container_info::{self, docker_info};
 use mesarch_client::v1::scheduler::{AttributeConstraint, attribute_constraint};
-use mesarch_client::v1::{self, AgentId, CommandInfo, ContainerInfo, Resource, TaskInfo, value, volume};
+use mesarch_client::v1::{
+    self, AgentId, CommandInfo, ContainerInfo, Label, Resource, TaskInfo, value, volume,
+};
+use mesarch_cluster_view::{COMMAND_LABEL, WAITING_SCRIPT, command_line};
 use mesarch_types::Scalar;
 use mesarch_types::size::parse_megabytes;
 
@@ -20,8 +23,6 @@ const CPUS_DEFAULT: f64 = 0.1;
 const MEM_DEFAULT: f64 = 128.0;
 /// Maximum number of cores and of megabytes.
 const AMOUNT_MAX: f64 = 1e9;
-/// The program of an interactive task. Tasks have no input, so the command runs next to this script, as with `mesarch exec`.
-const IDLE_SCRIPT: &str = "exec sleep 2147483647";
 
 /// Description of each task of a run.
 #[derive(clap::Args)]
@@ -35,8 +36,8 @@ pub(super) struct TaskArguments {
     /// Disk space for the task's files, such as 10G. Only agents with --enforce-container-disk-quota enforce it
     #[arg(long, value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
     disk: Option<Scalar>,
-    /// Number of GPUs
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    /// Number of GPUs; not with --image
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "image")]
     pub(super) gpus: Option<u16>,
     /// Pass the standard input to the command
     #[arg(long, short)]
@@ -98,6 +99,18 @@ impl TaskArguments {
         self.interactive || self.tty
     }
 
+    /// The command of an interactive run.
+    fn words(&self) -> Vec<String> {
+        if self.command.is_empty() { vec![SHELL.to_owned()] } else { self.command.clone() }
+    }
+
+    /// The program and arguments of the session of an interactive run.
+    pub(super) fn session_words(&self) -> Vec<String> {
+        // For a program that cannot be started, runc and Docker have other exit statuses than a shell.
+        let shell = [SHELL, "-c", r#"exec "$@""#, "sh"].into_iter().filter(|_| self.has_image());
+        shell.map(str::to_owned).chain(self.words()).collect()
+    }
+
     /// The scalar resources of a task. Each has the name of its flag.
     pub(super) fn amounts(&self) -> Amounts {
         let amounts = [
@@ -113,7 +126,10 @@ impl TaskArguments {
     pub(super) fn builder(&self, id: &str) -> Result<TaskBuilder> {
         for (name, amount) in self.amounts() {
             if !(0.001..=AMOUNT_MAX).contains(&amount) {
-                return Err(usage(format!("--{name} {amount}: must be from 0.001 to {AMOUNT_MAX}")));
+                let unit = if matches!(&*name, "mem" | "disk") { " MB" } else { "" };
+                return Err(usage(format!(
+                    "--{name} {amount}{unit}: must be from 0.001 to {AMOUNT_MAX}{unit}"
+                )));
             }
         }
         self.check_ports()?;
@@ -189,10 +205,13 @@ impl TaskArguments {
         let mut task = task.resources(resources).on(agent);
         self.complete_container(&mut task.container, &numbers, needs_own_network);
         if self.is_interactive() {
+            let words = CommandInfo { shell: Some(false), arguments: self.words(), ..CommandInfo::default() };
+            let label = Label { key: COMMAND_LABEL.to_owned(), value: Some(command_line(&words, None)) };
+            task.labels.get_or_insert_default().labels.push(label);
             // A script also replaces the entry point of an image.
             task.command = task.command.map(|command| CommandInfo {
                 shell: Some(true),
-                value: Some(IDLE_SCRIPT.to_owned()),
+                value: Some(WAITING_SCRIPT.to_owned()),
                 arguments: Vec::new(),
                 ..command
             });

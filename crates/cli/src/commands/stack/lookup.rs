@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 use mesarch_client::operator::Operator;
+use mesarch_cluster_view::closest;
 use mesarch_proto::cluster::{Kind, ListRequest, Stack, StackService, Task};
 
 use crate::admin_request::Target;
@@ -85,9 +86,15 @@ fn split_task_prefix<'a>(stacks: &[Stack], name: &'a str) -> Option<(String, &'a
 }
 
 fn only_stack_with(mut stacks: Vec<Stack>, service: &str) -> Result<String> {
-    stacks.retain(|stack| !stack.is_run && stack.services.iter().any(|known| known.name == service));
+    stacks.retain(|stack| !stack.is_run);
+    let names = stacks.iter().flat_map(|stack| &stack.services).map(|known| &*known.name);
+    let advice = match closest(service, names) {
+        Some(similar) => format!("did you mean {similar:?}?"),
+        None => "`mesarch stack list` shows their names".to_owned(),
+    };
+    stacks.retain(|stack| service_of(stack, service).is_ok());
     match &stacks[..] {
-        [] => bail!("no stack has a service or job {service:?}; `mesarch stack list` shows their names"),
+        [] => bail!("no stack has a service or job {service:?}; {advice}"),
         [stack] => Ok(stack.name.clone()),
         _ => {
             let names = first_few(stacks.iter().map(|stack| format!("{}/{service}", stack.name)));
@@ -154,6 +161,7 @@ mod tests {
         });
         let find = |name| only_stack_with(stacks.to_vec(), name).unwrap_or_else(|error| error.to_string());
         assert_eq!(find("db"), "data");
+        assert!(find("wbe").ends_with(r#"did you mean "web"?"#));
         assert!(find("web").ends_with("shop/web, blog/web") && find("x").starts_with("no stack"));
         assert!(service_of(&stacks[0], "db").unwrap_err().to_string().ends_with("it has web"));
         assert_eq!(split_task_prefix(&stacks, "blog_web"), Some(("blog".to_owned(), "web")));

@@ -1,12 +1,12 @@
 //! Reads the output of instances.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use futures::future::try_join_all;
+use futures::{StreamExt, future::try_join_all, stream};
 use mesarch_client::operator::Operator;
-use mesarch_proto::cluster::{Stack, StackSlot, stack_event::Type, stack_slot::State};
+use mesarch_proto::cluster::{Kind, Stack, StackSlot, Task, stack_event::Type, stack_slot::State};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use crate::commands::logs::Selection;
 use crate::exit_status::causes;
 use crate::messages::eprint;
-use crate::model;
-use crate::task_output::{Copier, Sandbox, Stream, is_broken_pipe};
+use crate::model::{self, named};
+use crate::task_output::{Copier, Sandbox, SilentAgents, Stream, is_broken_pipe};
 
 /// Number of lines of each stream that are shown for a failed instance.
 const LAST_LINES: u64 = 5;
@@ -63,6 +63,8 @@ pub(super) struct Copies {
     pub(super) has_prefix: bool,
     /// Tells the copiers of each task that it has ended.
     ends: BTreeMap<String, watch::Sender<bool>>,
+    /// Live tasks whose output cannot be located yet. Their error is printed once.
+    postponed: BTreeSet<String>,
     running: JoinSet<bool>,
     is_complete: bool,
     has_reported_limit: bool,
@@ -76,6 +78,7 @@ impl Copies {
             selection,
             has_prefix: false,
             ends: BTreeMap::new(),
+            postponed: BTreeSet::new(),
             running: JoinSet::new(),
             is_complete: true,
             has_reported_limit: false,
@@ -93,20 +96,27 @@ impl Copies {
         while let Some(copied) = self.running.try_join_next() {
             self.is_complete &= copied.unwrap_or(false);
         }
-        for (id, is_live) in tasks {
-            if id.is_empty() || self.ends.contains_key(*id) {
-                continue;
-            }
-            if *is_live && self.running.len() >= COPIES_MAX {
-                if !std::mem::replace(&mut self.has_reported_limit, true) {
-                    eprint(&format!("following only {COPIES_MAX} instances at once"));
+        self.postponed.retain(|id| tasks.contains_key(id.as_str()));
+        let new = self.admit(tasks);
+        let find = async |id: &str| {
+            model::first(self.operator.find(&named(Kind::Task, id, Some(&self.framework_id))).await?.tasks)
+        };
+        // Without a leader, each request waits for a timeout.
+        let found: Vec<_> =
+            stream::iter(new.iter().map(|(id, _)| find(id))).buffered(COPIES_MAX).collect().await;
+        let silent = SilentAgents::default();
+        for ((id, is_live), task) in new.into_iter().zip(found) {
+            let opened = async { self.open(&task?, is_live, &silent).await }.await;
+            if is_live && let Err(error) = &opened {
+                if self.postponed.insert(id.to_owned()) {
+                    eprint(&format!("{id}: {}; trying again", causes(error)));
                 }
                 continue;
             }
             let (end, has_ended) = watch::channel(!is_live);
-            self.ends.insert((*id).to_owned(), end);
-            let copy = copy((*id).to_owned(), self.open(id).await, has_ended);
-            if *is_live {
+            self.ends.insert(id.to_owned(), end);
+            let copy = copy(id.to_owned(), opened, has_ended);
+            if is_live {
                 self.running.spawn(copy);
             } else {
                 self.is_complete &= copy.await;
@@ -114,18 +124,29 @@ impl Copies {
         }
     }
 
-    async fn open(&self, id: &str) -> Result<Vec<Copier>> {
-        let task = model::task(&self.operator, id, Some(&self.framework_id)).await?;
-        let sandbox = Sandbox::of_task(self.operator.access(), &task)?;
+    /// Returns the tasks that are not copied yet, without the live ones beyond [`COPIES_MAX`].
+    fn admit<'a>(&mut self, tasks: &BTreeMap<&'a str, bool>) -> Vec<(&'a str, bool)> {
+        let (mut admitted, mut live) = (Vec::new(), self.running.len());
+        for (id, is_live) in tasks.iter().filter(|(id, _)| !id.is_empty() && !self.ends.contains_key(**id)) {
+            live += usize::from(*is_live);
+            if !is_live || live <= COPIES_MAX {
+                admitted.push((*id, *is_live));
+            }
+        }
+        if live > COPIES_MAX && !std::mem::replace(&mut self.has_reported_limit, true) {
+            eprint(&format!("following only {COPIES_MAX} instances at once"));
+        }
+        admitted
+    }
+
+    async fn open(&self, task: &Task, is_live: bool, silent: &SilentAgents) -> Result<Vec<Copier>> {
+        let sandbox = Sandbox::of_task(self.operator.access(), task)?;
         let name = task.name.split_once('_').map_or(&*task.name, |(_, name)| name);
         let prefix = self.has_prefix.then(|| format!("[{}] ", crate::format::printable(name)));
-        let (start, mut copiers) = (self.selection.start(&task)?, Vec::new());
-        for (from, to) in self.selection.streams() {
-            let mut copier = self.selection.copier(&sandbox, (*from, *to), prefix.clone(), start);
-            if start.tail.is_some() || start.since.is_some() {
-                copier.seek(start).await?;
-            }
-            copiers.push(copier);
+        let mut copiers = self.selection.copiers(&sandbox, prefix.as_deref(), self.selection.start(task)?);
+        // The copiers of a live task wait for their agent instead.
+        if !is_live {
+            silent.ask(task, try_join_all(copiers.iter_mut().map(Copier::seek))).await?;
         }
         Ok(copiers)
     }
