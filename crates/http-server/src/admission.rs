@@ -227,7 +227,10 @@ impl Admission {
         loop {
             match self.admit(service, access, client, credential.as_ref()).await {
                 Err(Rejection::Limit(..)) => tokio::time::sleep(MESSAGE_RETRY_PAUSE).await,
-                admitted => return admitted,
+                Err(rejection) => return Err(rejection),
+                Ok(admitted) => {
+                    return Ok(Admitted { bodies: admitted.bodies.waiting_for_memory(), ..admitted });
+                }
             }
         }
     }

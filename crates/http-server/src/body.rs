@@ -20,6 +20,9 @@ use crate::{
     metrics::{self, RejectReason},
 };
 
+/// Pause before a waiting body asks for memory again.
+const MEMORY_RETRY_PAUSE: Duration = Duration::from_millis(50);
+
 /// Limits for request bodies.
 #[derive(Clone, Copy, Debug)]
 pub struct BodyLimits {
@@ -134,6 +137,8 @@ pub struct BodyReader {
     in_flight: Arc<AtomicUsize>,
     /// Memory of the bodies of one principal.
     share: Option<Arc<AtomicUsize>>,
+    /// True if a body waits at the memory limit, for at most [`BodyLimits::wait_max`].
+    waits_for_memory: bool,
 }
 
 /// A complete body. Its memory counts against the limit until this value is dropped, so keep it as long as the bytes
@@ -155,13 +160,18 @@ struct MemoryPermit {
 impl BodyReader {
     /// Creates a reader with its own memory limit.
     pub fn new(limits: BodyLimits) -> Self {
-        Self { limits: Arc::new(limits), in_flight: Arc::default(), share: None }
+        Self { limits: Arc::new(limits), in_flight: Arc::default(), share: None, waits_for_memory: false }
     }
 
     /// Returns a reader for one principal, which may use a quarter of the memory limit.
     #[must_use]
     pub fn with_share(&self) -> Self {
         Self { share: Some(Arc::default()), ..self.clone() }
+    }
+
+    /// Returns a reader for senders that do not repeat a request.
+    pub(crate) fn waiting_for_memory(self) -> Self {
+        Self { waits_for_memory: true, ..self }
     }
 
     /// Returns a reader that accepts only bodies which do not count against the memory limit.
@@ -263,7 +273,7 @@ impl BodyReader {
         B: Body<Data = Bytes> + Unpin,
     {
         let limits = &self.limits;
-        let began = Instant::now();
+        let (mut began, give_up) = (Instant::now(), Instant::now() + limits.wait_max);
         let mut permit = MemoryPermit { reader: self.clone(), bytes: 0 };
         // Most bodies arrive in one piece, which is used without a copy.
         let (mut first, mut rest) = (Bytes::new(), BytesMut::new());
@@ -279,8 +289,15 @@ impl BodyReader {
             if bytes > max {
                 return Err(BodyError::TooLarge { max });
             }
-            if bytes > limits.small_bytes {
-                permit.grow(bytes)?;
+            while bytes > limits.small_bytes
+                && let Err(full) = permit.grow(bytes)
+            {
+                if !self.waits_for_memory || Instant::now() >= give_up {
+                    return Err(full);
+                }
+                tokio::time::sleep(MEMORY_RETRY_PAUSE).await;
+                // The sender is not slow.
+                began += MEMORY_RETRY_PAUSE;
             }
             if so_far == 0 {
                 first = data;
@@ -304,7 +321,7 @@ impl BufferedBody {
 impl MemoryPermit {
     /// Increases the memory of this body to `bytes`. Fails if a total then exceeds its limit.
     fn grow(&mut self, bytes: usize) -> Result<(), BodyError> {
-        let (more, BodyReader { limits, in_flight, share }) = (bytes - self.bytes, &self.reader);
+        let (more, BodyReader { limits, in_flight, share, .. }) = (bytes - self.bytes, &self.reader);
         self.bytes = bytes;
         metrics::body_bytes().increment(more as f64);
         let add = |counter: &AtomicUsize| counter.fetch_add(more, Ordering::Relaxed) + more;
@@ -365,6 +382,17 @@ mod tests {
 
     async fn read(bodies: &BodyReader, pieces: &[usize], pause_ms: u64) -> Result<BufferedBody, BodyError> {
         bodies.read(&HeaderMap::new(), body(pieces, Duration::from_millis(pause_ms))).await
+    }
+
+    #[tokio::test]
+    async fn a_message_waits_for_memory() {
+        let limits = BodyLimits { in_flight_max: 1000, wait_max: Duration::from_secs(600), ..LIMITS };
+        let bodies = BodyReader::new(limits).waiting_for_memory();
+        let first = read(&bodies, &[1000], 0).await.unwrap();
+        let mut second = std::pin::pin!(read(&bodies, &[1000], 0));
+        assert!(tokio::time::timeout(3 * MEMORY_RETRY_PAUSE, &mut second).await.is_err());
+        drop(first);
+        second.await.unwrap();
     }
 
     #[tokio::test]

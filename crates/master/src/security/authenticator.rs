@@ -172,6 +172,15 @@ impl Authenticator {
         Err(self.failed(address, Some(given.user()), AuthenticationError::Invalid))
     }
 
+    /// Returns a user's caller with its present permissions, or `None` if its credential has ended. Failed logins of others do not
+    /// matter, because nothing is guessed.
+    pub(crate) fn renew(&self, caller: &Caller) -> Option<Arc<Caller>> {
+        let known = self.cache().user(caller.principal()?)?;
+        let same = known.credentials.iter().find(|credential| credential.caller.revoked == caller.revoked)?;
+        same.last_use.store(wall_now().0, Ordering::Relaxed);
+        Some(same.caller.clone())
+    }
+
     /// Returns the present permissions of a user.
     pub(crate) fn permissions_of(&self, user: &str) -> Option<Arc<Permissions>> {
         Some(self.cache().user(user)?.permissions)

@@ -232,6 +232,18 @@ async fn guesses_are_limited_but_do_not_lock_out_a_token() {
 }
 
 #[tokio::test]
+async fn a_proved_password_outlasts_failed_logins_but_not_a_new_password() {
+    let master = Fixture::new(SecurityMode::Required);
+    let caller = master.login(&master.with_password("ann", "s1")).await.unwrap();
+    for guess in 0..2000 {
+        master.login(&basic("ann", &guess.to_string())).await.unwrap_err();
+    }
+    assert!(master.authenticator.renew(&caller).is_some());
+    master.with_password("ann", "s2");
+    assert!(master.authenticator.renew(&caller).is_none());
+}
+
+#[tokio::test]
 async fn a_repeated_wrong_password_does_not_lock_out_the_right_one() {
     let master = Fixture::new(SecurityMode::Required);
     let right = master.with_password("ann", "s1");

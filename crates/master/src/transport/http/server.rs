@@ -123,6 +123,10 @@ impl ConnectionService for ClientPort {
         client: &Client,
         authorization: Option<&[u8]>,
     ) -> Result<Arc<Caller>, AuthenticationError> {
+        let proved = authorization.and_then(|credential| libprocess::proved_caller(client, credential));
+        if let Some(caller) = proved.and_then(|caller| self.server.authenticator.renew(&caller)) {
+            return Ok(caller);
+        }
         self.server
             .authenticator
             .authenticate(client, authorization)

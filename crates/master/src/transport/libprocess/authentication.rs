@@ -1,12 +1,12 @@
 //! Authenticates schedulers by SASL.
 //!
-//! The mechanism is PLAIN. Its user and secret are checked like those of HTTP Basic, and again with each later message. CRAM-MD5, the
+//! The mechanism is PLAIN. Its user and secret are checked like those of HTTP Basic. Each later message has the user's present rights. CRAM-MD5, the
 //! default of Mesos, would need secrets that masters can read.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use http::HeaderValue;
-use mesarch_http_server::{AuthenticationError, Client};
+use mesarch_http_server::{AuthenticationError, Caller, Client};
 use mesarch_libprocess::{Pid, scheduler::plain_credential};
 use mesarch_proto::mesos::internal::{
     AuthenticationCompletedMessage, AuthenticationFailedMessage, AuthenticationMechanismsMessage,
@@ -35,25 +35,45 @@ enum Failure {
     Credential(#[from] AuthenticationError),
 }
 
-/// The credentials that schedulers have proved on one connection, as values of the header `Authorization`. The oldest comes first.
+/// The credentials that schedulers have proved on one connection. The oldest comes first.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Credentials(Arc<Mutex<Vec<(Pid, HeaderValue)>>>);
+pub(super) struct Credentials(Arc<Mutex<Vec<Proved>>>);
+
+#[derive(Debug)]
+struct Proved {
+    scheduler: Pid,
+    /// The value of the header `Authorization`.
+    credential: HeaderValue,
+    caller: Arc<Caller>,
+}
 
 impl Credentials {
-    pub(super) fn get(&self, scheduler: &Pid) -> Option<HeaderValue> {
-        self.0.lock().iter().find(|(pid, _)| pid == scheduler).map(|(_, credential)| credential.clone())
+    pub(super) fn of(&self, scheduler: &Pid) -> Option<HeaderValue> {
+        self.0
+            .lock()
+            .iter()
+            .find(|proved| proved.scheduler == *scheduler)
+            .map(|proved| proved.credential.clone())
+    }
+
+    pub(super) fn caller(&self, credential: &[u8]) -> Option<Arc<Caller>> {
+        self.0
+            .lock()
+            .iter()
+            .rfind(|proved| proved.credential == credential)
+            .map(|proved| proved.caller.clone())
     }
 
     /// Forgets the oldest credential without a subscription at the limit, because a driver that stops says nothing.
-    fn insert(&self, scheduler: Pid, credential: HeaderValue, is_subscribed: impl Fn(&Pid) -> bool) {
+    fn insert(&self, new: Proved, is_subscribed: impl Fn(&Pid) -> bool) {
         let mut all = self.0.lock();
-        all.retain(|(pid, _)| *pid != scheduler);
+        all.retain(|proved| proved.scheduler != new.scheduler);
         if all.len() >= SCHEDULERS_MAX
-            && let Some(unused) = all.iter().position(|(pid, _)| !is_subscribed(pid))
+            && let Some(unused) = all.iter().position(|proved| !is_subscribed(&proved.scheduler))
         {
             all.remove(unused);
         }
-        all.push((scheduler, credential));
+        all.push(new);
     }
 }
 
@@ -113,8 +133,8 @@ impl Authentication {
             return process.send(AuthenticationCompletedMessage {}).await;
         }
         match self.verify(&process.server, start).await {
-            Ok(credential) => {
-                self.credentials.insert(scheduler, credential, is_subscribed);
+            Ok((credential, caller)) => {
+                self.credentials.insert(Proved { scheduler, credential, caller }, is_subscribed);
                 return process.send(AuthenticationCompletedMessage {}).await;
             }
             // Without an answer, the driver tries again after a few seconds.
@@ -132,15 +152,14 @@ impl Authentication {
         &self,
         server: &ServerContext,
         start: AuthenticationStartMessage,
-    ) -> Result<HeaderValue, Failure> {
+    ) -> Result<(HeaderValue, Arc<Caller>), Failure> {
         if start.mechanism != PLAIN {
             return Err(Failure::Mechanism);
         }
         let (user, secret) = plain_credential(start.data()).ok_or(Failure::Malformed)?;
         let credential = Credential::Password { user: user.to_owned(), password: secret.into() }.header(None);
         let verified = server.authenticator.authenticate(&self.client, Some(credential.as_bytes())).await;
-        verified.map_err(|error| server.unless_cut_off(error))?;
-        Ok(credential)
+        Ok((credential, verified.map_err(|error| server.unless_cut_off(error))?))
     }
 }
 

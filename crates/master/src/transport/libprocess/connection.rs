@@ -9,7 +9,6 @@ use std::{
 };
 
 use futures::future::join_all;
-use http::HeaderValue;
 use mesarch_http_server::{BufferedBody, Caller, Client, ConnectionTimeouts, RequestGuard};
 use mesarch_libprocess::{
     Envelope, Link, Pid,
@@ -105,8 +104,8 @@ impl Mailbox {
         self.address
     }
 
-    pub(super) fn credential(&self, scheduler: &Pid) -> Option<HeaderValue> {
-        self.credentials.get(scheduler)
+    pub(super) fn credentials(&self) -> &Credentials {
+        &self.credentials
     }
 
     /// Records why the connection is closed, for the error that its schedulers get.

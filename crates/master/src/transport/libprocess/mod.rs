@@ -28,7 +28,7 @@ use axum::body::Body;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use ipnet::IpNet;
-use mesarch_http_server::{BodyError, Client, ConnectionTimeouts, RequestContext, refusal};
+use mesarch_http_server::{BodyError, Caller, Client, ConnectionTimeouts, RequestContext, refusal};
 use mesarch_libprocess::{Envelope, InvalidEnvelope, Link, Pid};
 use mesarch_node_api::endpoints::empty;
 
@@ -120,7 +120,12 @@ async fn receive(
 
 /// Returns the credential that the sender of a message has proved on its connection.
 pub(crate) fn proved_credential(client: &Client, headers: &HeaderMap) -> Option<HeaderValue> {
-    client.extensions.lock().get::<Mailbox>()?.credential(&Envelope::sender(headers).ok()?)
+    client.extensions.lock().get::<Mailbox>()?.credentials().of(&Envelope::sender(headers).ok()?)
+}
+
+/// Returns the caller for which a scheduler has proved this credential on the connection.
+pub(crate) fn proved_caller(client: &Client, credential: &[u8]) -> Option<Arc<Caller>> {
+    client.extensions.lock().get::<Mailbox>()?.credentials().caller(credential)
 }
 
 /// Returns true if a message from `source` may make this master connect to `target`. Without this rule, a stranger could send requests
