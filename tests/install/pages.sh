@@ -48,7 +48,9 @@ printf '[Service]\nExecStart=/opt/mesos agent --insecure --master=mesos1 --liste
 [Install]\nWantedBy=multi-user.target\n' >/etc/systemd/system/mesos-slave.service
 systemctl daemon-reload
 systemctl enable --now mesos-slave
-/opt/mesos run --master=mesos1 --detach sleep 1000
+# A drain would let a detached run finish, unlike a task of Mesos.
+systemd-run /opt/mesos run --master=mesos1 sleep 1000
+until /opt/mesos get tasks --master=mesos1 | grep running; do sleep 1; done
 EOF
 
 blocks <"$moving" | follow m1
