@@ -65,7 +65,7 @@ pub(crate) static TARGETS: [Target; 5] = [
     },
     Target {
         name: "libprocess messages",
-        file: "message.txt",
+        file: "input.message",
         corpus: &["crates/sim/tests/libprocess-corpus"],
         home: "crates/sim/tests/libprocess-corpus",
         test: "cargo test -p mesarch-sim --bin mesarch-fuzz",
