@@ -89,6 +89,14 @@ impl Link {
         Ok(())
     }
 
+    /// Waits until the driver closes the connection. If this side closed it first, the driver's responses would cause a reset, at
+    /// which it discards the messages that it has not read.
+    pub async fn closed(&self) {
+        if let Some(connection) = self.connection.lock().await.take() {
+            drop(connection.reader.await);
+        }
+    }
+
     async fn reuse_or_open(&self, connection: Option<Connection>) -> io::Result<Connection> {
         if let Some(open) = connection.filter(|connection| !connection.reader.is_finished()) {
             return Ok(open);

@@ -163,7 +163,7 @@ async fn dead_connection() -> Result<()> {
         driver.connection = RawHttp::connect(&cluster.addresses()[0]).await?;
         wait_for("the term to begin again", async || (terms() > before).then_some(())).await?;
     }
-    // On a slow machine, the framework is no longer expected, and each further attempt gets an error.
+    // On a slow machine, the last attempts can get an error.
     wait_for("the subscription", async || driver.subscribe(false).await.ok().filter(|same| *same == id))
         .await?;
     ensure!(terms() == before + 1);

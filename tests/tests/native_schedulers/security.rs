@@ -46,7 +46,6 @@ async fn refusals() -> Result<()> {
     {
         driver.authenticate(mechanism, "alice", secret).await?;
         ensure!(driver.error().await?.contains(reason), "{mechanism}");
-        driver.receive::<AuthenticationFailedMessage>().await?;
     }
     driver.send(driver.subscription(false)).await?;
     ensure!(driver.error().await?.contains("requires a credential"));
@@ -82,7 +81,9 @@ async fn bound_to_connection() -> Result<()> {
     driver.send(message_of(&call_of(Type::Teardown, id))).await?;
     driver.send(driver.subscription(true)).await?;
     driver.authenticate("PLAIN", "alice", "wrong").await?;
-    driver.receive::<AuthenticationFailedMessage>().await?;
+    // The master answers this message after the forged ones.
+    driver.begin_authentication().await?;
+    driver.receive::<AuthenticationMechanismsMessage>().await?;
     driver.connection = genuine;
     driver.check_subscribed().await?;
 

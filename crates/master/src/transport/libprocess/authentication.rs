@@ -9,8 +9,7 @@ use http::HeaderValue;
 use mesarch_http_server::{AuthenticationError, Caller, Client};
 use mesarch_libprocess::{Pid, scheduler::plain_credential};
 use mesarch_proto::mesos::internal::{
-    AuthenticationCompletedMessage, AuthenticationFailedMessage, AuthenticationMechanismsMessage,
-    AuthenticationStartMessage,
+    AuthenticationCompletedMessage, AuthenticationMechanismsMessage, AuthenticationStartMessage,
 };
 use mesarch_security::{Credential, SecurityMode};
 use parking_lot::Mutex;
@@ -163,8 +162,7 @@ impl Authentication {
     }
 }
 
-/// Ends an authentication. The message for that has no text, so the scheduler gets the reason first.
+/// Aborts the driver with the reason. SASL's own message for a failure would do that too, but anybody can guess the id of `process`.
 async fn fail(process: &Driver, scheduler: Pid, reason: &str) {
     Driver { pid: scheduler, ..process.clone() }.reject(reason).await;
-    process.send(AuthenticationFailedMessage {}).await;
 }

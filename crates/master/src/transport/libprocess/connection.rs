@@ -193,6 +193,7 @@ impl Connection {
         if let Some(driver) = self.unanswered {
             driver.recover_connection().await;
         }
+        self.link.closed().await;
     }
 
     async fn handle(&mut self, received: Received) -> Result<(), DecodeError> {

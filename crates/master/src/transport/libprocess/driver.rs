@@ -86,6 +86,13 @@ impl Driver {
         let is_awaited = self.server.newest().state.frameworks().any(|framework| {
             !framework.is_connected() && framework.last_stream().and_then(StreamId::driver) == Some(&pid)
         });
+        let has_begun_again = self.server.repeated_term.load(Ordering::Relaxed) == leader.term;
+        if is_awaited && has_begun_again && leader.began.elapsed() < DETECTION_TIME
+            || leader.repeat.is_cancelled()
+        {
+            // The driver's detector is about to report.
+            return;
+        }
         if is_awaited
             && leader.began.elapsed() < REPEAT_TERM_WITHIN
             && self.server.repeated_term.swap(leader.term, Ordering::Relaxed) != leader.term

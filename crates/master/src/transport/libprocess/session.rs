@@ -194,7 +194,9 @@ impl Subscriber {
         let otherwise = || {
             if is_removed { CommandRejection::FrameworkRemoved.to_string() } else { DISCONNECTED.to_owned() }
         };
-        self.driver.abort(Some(&self.stream), &error.unwrap_or_else(otherwise)).await;
+        let reason = error.unwrap_or_else(otherwise);
+        tracing::info!(framework = %self.framework, reason, "the subscription of a native driver has ended");
+        self.driver.abort(Some(&self.stream), &reason).await;
     }
 
     /// Returns the text of the ERROR event, if the stream ends with one.
