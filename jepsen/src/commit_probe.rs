@@ -22,6 +22,9 @@ use crate::{
 const REST: Duration = Duration::from_millis(50);
 /// Time without an answer after which another request is sent beside the open ones.
 const SEND_AGAIN_AFTER: Duration = Duration::from_millis(250);
+/// Each open request adds [`SEND_AGAIN_AFTER`] to the next wait, up to this number. A further request needs a TLS handshake, and on a
+/// busy machine too many of them delay all answers.
+const BACKOFF_STEPS_MAX: usize = 4;
 /// Timeout of a request. With [`SEND_AGAIN_AFTER`], it limits the number of open requests.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// Interval at which the masters are asked for their terms, and the timeout for that.
@@ -96,7 +99,8 @@ async fn write_to(shared: Arc<Shared>, master: String) {
     loop {
         while requests.try_join_next().is_some() {}
         requests.spawn(timeout(ANSWER_WITHIN, write(shared.clone(), master.clone(), idle.clone())));
-        if timeout(SEND_AGAIN_AFTER, requests.join_next()).await.is_ok() {
+        let patience = SEND_AGAIN_AFTER * requests.len().min(BACKOFF_STEPS_MAX) as u32;
+        if timeout(patience, requests.join_next()).await.is_ok() {
             sleep(REST).await;
         }
     }
