@@ -165,7 +165,7 @@ fn commands_accept_the_names_that_stacks_print() {
         dev.succeeds(&["logs", name]);
     }
     dev.succeeds(&["service", "logs", "a_clock"]);
-    dev.bad(&["logs", "a/watch"], 1, "there is no task");
+    dev.bad(&["logs", "a/watch"], 1, "it has clock");
     deploy("b");
     dev.bad(&["describe", "task", "clock.1"], 2, "use one of a_clock.1, b_clock.1");
     for name in ["a", "b"] {
