@@ -24,6 +24,8 @@ const DETECTION_TIME: Duration = Duration::from_secs(15);
 
 /// Time after the start of a term in which it may begin again. A driver repeats a lost authentication after up to 7 s.
 const REPEAT_TERM_WITHIN: Duration = Duration::from_secs(30);
+/// Time after which a program that has closed its connection by exiting no longer listens.
+const EXIT_WAIT: Duration = Duration::from_millis(500);
 /// The error for a driver without a lasting connection.
 const NO_CONNECTION: &str =
     "The driver has lost its connection to the master, and does not restore it; restart the scheduler";
@@ -81,6 +83,11 @@ impl Driver {
     /// dead connection from before. A new start of the term makes the detector report again. All other drivers hear of it too, so this
     /// is done at most once per election, and soon after it.
     pub(super) async fn recover_connection(&self) {
+        // Some schedulers exit at each failover, just after their driver has begun to authenticate.
+        tokio::time::sleep(EXIT_WAIT).await;
+        if self.link.connect().await.is_err() {
+            return;
+        }
         let Some(leader) = self.leader() else { return };
         let pid = self.pid.to_string();
         let is_awaited = self.server.newest().state.frameworks().any(|framework| {
