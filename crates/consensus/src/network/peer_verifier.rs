@@ -419,9 +419,9 @@ mod tests {
         let receiver = bootstrapped(1);
         let disk = receiver.dir.identity().disk.0.to_vec();
         for (header, members, is_admitted) in [
-            (header_for(&receiver, |_| {}), vec![1, 2], true),
             (header_for(&receiver, |_| {}), vec![1, 3], false),
             (header_for(&receiver, |header| header.to_disk = disk.into()), vec![1, 3], true),
+            (header_for(&receiver, |header| header.from = 3), vec![1, 3], true),
             (header_for(&receiver, |header| header.from = 1), vec![1, 2], false),
         ] {
             assert_eq!(receiver.verifier.admit(&header, members).await.is_ok(), is_admitted);
