@@ -36,7 +36,8 @@ pub(crate) fn renew_claims(context: &mut Context<'_>) {
 }
 
 impl<'a> Reconciler<'a, '_> {
-    /// Sets aside the claimed room of the slots without an instance in service: of those that lack room already, or of the others.
+    /// Sets aside the claimed room of the slots without an instance in service: of those that lack room already or follow a moved
+    /// volume, or of the others.
     fn renew_claims(&mut self, lacks_room: bool) {
         use WaitReason::{Ports, Quota, Resources};
         let Some(revision) = self.service.revision.filter(|_| self.spec.job.is_none()) else { return };

@@ -125,13 +125,20 @@ async fn a_driver_keeps_its_framework_at_the_next_leader_and_gets_new_offers() {
     change_of_leader().await.unwrap();
 }
 
-async fn lost_answer() -> Result<()> {
+/// Subscribes a driver at a single master, and then kills and restarts that master.
+async fn subscribed_before_restart() -> Result<(Cluster, Driver)> {
     let mut cluster = Cluster::start(1, 0, native(&[])).await?;
     let mut driver = Driver::connect(cluster.masters[0].address).await?;
-    let id = driver.subscribe(false).await?;
+    driver.subscribe(false).await?;
     cluster.masters[0].kill()?;
     cluster.masters[0].start()?;
     cluster.wait_for_leader().await?;
+    Ok((cluster, driver))
+}
+
+async fn lost_answer() -> Result<()> {
+    let (cluster, mut driver) = subscribed_before_restart().await?;
+    let id = driver.id();
     driver.connection = RawHttp::connect(&cluster.addresses()[0]).await?;
     // Early in a term, a call without a subscription gets no error.
     driver.send(driver.heartbeat()).await?;
@@ -146,12 +153,8 @@ async fn a_first_subscription_that_is_repeated_in_the_next_term_creates_no_frame
 }
 
 async fn dead_connection() -> Result<()> {
-    let mut cluster = Cluster::start(1, 0, native(&[])).await?;
-    let mut driver = Driver::connect(cluster.masters[0].address).await?;
-    let id = driver.subscribe(false).await?;
-    cluster.masters[0].kill()?;
-    cluster.masters[0].start()?;
-    cluster.wait_for_leader().await?;
+    let (cluster, mut driver) = subscribed_before_restart().await?;
+    let id = driver.id();
     let terms = || cluster.masters[0].log().matches("this master leads").count();
     let before =
         wait_for("the log to have both terms", async || Some(terms()).filter(|terms| *terms >= 2)).await?;
@@ -171,7 +174,7 @@ async fn dead_connection() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_term_begins_again_once_for_a_driver_without_a_lasting_connection() {
+async fn a_term_begins_again_once_for_a_driver_without_a_persistent_connection() {
     dead_connection().await.unwrap();
 }
 

@@ -47,7 +47,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// Time for the messages that still wait when a connection closes, and again for the errors that its schedulers then get.
 pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(3);
 
-/// The entry to the task of a connection. The task ends when the last clone is dropped.
+/// Queues messages for the task of a connection. The task ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct Mailbox {
     address: SocketAddr,

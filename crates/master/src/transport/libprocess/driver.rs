@@ -19,18 +19,19 @@ use crate::{
 
 /// The error with which Mesos tells a scheduler that its subscription has ended.
 pub(super) const DISCONNECTED: &str = "Framework disconnected";
-/// Time after the start of a term in which a driver may still have to hear of it. Its detector has a session timeout of 10 s.
+/// Time after the start of a term in which a driver's detector may not have reported it yet. It allows for several
+/// ZooKeeper sessions that time out.
 const DETECTION_TIME: Duration = Duration::from_secs(15);
 
 /// Time after the start of a term in which it may begin again. A driver repeats a lost authentication after up to 7 s.
 const REPEAT_TERM_WITHIN: Duration = Duration::from_secs(30);
 /// Time after which a program that has closed its connection by exiting no longer listens.
 const EXIT_WAIT: Duration = Duration::from_millis(500);
-/// The error for a driver without a lasting connection.
+/// The error for a driver without a persistent connection.
 const NO_CONNECTION: &str =
     "The driver has lost its connection to the master, and does not restore it; restart the scheduler";
 
-/// A process of a native driver, and the way to it.
+/// A process of a native driver, and the link to its program.
 #[derive(Clone)]
 pub(super) struct Driver {
     pub(super) server: Arc<ServerContext>,
@@ -78,9 +79,9 @@ impl Driver {
 
     /// Handles a driver whose connection has closed before it was subscribed.
     ///
-    /// A driver opens a lasting connection only when its detector reports a leader. If that one fails, it opens one for each message,
+    /// A driver opens a persistent connection only when its detector reports a leader. If that one fails, it opens one for each message,
     /// and can never subscribe. This happens whenever a master leads again after its machine has crashed: the driver still has the
-    /// dead connection from before. A new start of the term makes the detector report again. All other drivers hear of it too, so this
+    /// dead connection from before. A new start of the term makes the detector report again. That disconnects all other drivers, so this
     /// is done at most once per election, and soon after it.
     pub(super) async fn recover_connection(&self) {
         // Some schedulers exit at each failover, just after their driver has begun to authenticate.

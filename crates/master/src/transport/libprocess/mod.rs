@@ -110,6 +110,7 @@ async fn receive(
     let RequestContext { caller, bodies, .. } = context;
     let (head, body) = request.into_parts();
     // A program that exits after its TEARDOWN closes the connection at once. The server then drops this future, but not the task.
+    // Requests that the server has not passed on by then are still lost.
     let delivery = tokio::spawn(async move {
         let body =
             bodies.read(&head.headers, body).await.inspect_err(|error| mailbox.record_failure(error))?;
