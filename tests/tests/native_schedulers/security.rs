@@ -129,7 +129,11 @@ async fn many_drivers() -> Result<()> {
         sign_in(&mut driver, &token).await?;
     }
     driver.pid = subscribed;
-    driver.check_subscribed().await
+    driver.check_subscribed().await?;
+    // Only a message that still has its credential can be refused for it.
+    administer(&cluster, &["user", "remove", "alice"]).await?;
+    ensure!(driver.send_as(&driver.pid.clone(), driver.heartbeat()).await? == 401);
+    Ok(())
 }
 
 #[tokio::test]
