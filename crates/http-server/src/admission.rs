@@ -40,6 +40,7 @@ pub enum EndpointAccess {
     Administration(&'static str),
     /// A message whose sender reads no response. Its credential is [not in a header](ConnectionService::proved_credential).
     /// If security is required, a message without one is treated as [`Open`](Self::Open). At a limit of its principal, it waits.
+    /// It is handled even if its sender has closed the connection.
     Message,
 }
 

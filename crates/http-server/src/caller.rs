@@ -2,7 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::{Arc, LazyLock},
+    sync::{Arc, LazyLock, Weak},
     time::Duration,
 };
 
@@ -10,6 +10,8 @@ use mesarch_security::Peer;
 use mesarch_types::{ContainerId, acl::Permissions};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+
+use crate::strangers::Stranger;
 
 /// The other side of a connection.
 #[derive(Clone, Debug)]
@@ -22,12 +24,26 @@ pub struct Client {
     pub local: Option<SocketAddr>,
     /// Values that handlers keep for the connection. They are dropped with the last clone of this client.
     pub extensions: Arc<Mutex<http::Extensions>>,
+    pub(crate) stranger: Weak<Stranger>,
 }
 
 impl Client {
     /// Creates a client without a connection to this server.
     pub fn new(address: IpAddr, peer: Peer) -> Self {
-        Self { address, peer, local: None, extensions: Arc::default() }
+        Self { address, peer, local: None, extensions: Arc::default(), stranger: Weak::new() }
+    }
+
+    /// Returns a copy that does not keep the extensions alive.
+    #[must_use]
+    pub fn without_extensions(&self) -> Self {
+        Self { extensions: Arc::default(), ..self.clone() }
+    }
+
+    /// Protects the connection from the limits for strangers, as a request with this user's credential would.
+    pub fn record_user(&self, user: &Arc<str>) {
+        if let Some(stranger) = self.stranger.upgrade() {
+            stranger.leave_for(user);
+        }
     }
 }
 

@@ -34,6 +34,7 @@ mod content_encoding;
 mod cross_origin;
 pub mod grpc;
 mod limits;
+mod message_stream;
 mod metrics;
 mod options;
 mod request_context;

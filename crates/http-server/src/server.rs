@@ -38,6 +38,7 @@ use crate::{
     admission::Admitted,
     connection_timeouts::{ConnectionTimeouts, RequestGuard, TimeoutReason},
     grpc::{self, Services},
+    message_stream::{MessageStream, NewestRequest},
     metrics::{self, RejectReason},
     request_id::{REQUEST_ID, RequestId},
     strangers::{CountedSocket, Stranger, Strangers},
@@ -344,7 +345,8 @@ async fn connection<S: ConnectionService>(
     };
     match accepted {
         Ok((stream, peer)) => {
-            let client = Arc::new(Client { local, ..Client::new(address, peer) });
+            let entry = stranger.as_ref().map(Arc::downgrade).unwrap_or_default();
+            let client = Arc::new(Client { local, stranger: entry, ..Client::new(address, peer) });
             let revoked = member_revoked(service.clone(), &client);
             let handler =
                 ConnectionHandler { service, port: port.clone(), reserved, client: client.clone(), stranger };
@@ -401,10 +403,17 @@ async fn serve_requests<S: ConnectionService>(
     stop: &CancellationToken,
 ) {
     let builder = builder(&handler.port, Spawner(handler.service.clone()));
-    // Box the future, so that a connection with a long event stream does not keep the memory that the handler needed to
-    // build the response.
-    let service = service_fn(move |request| handler.clone().pass(request, request_timeouts.clone()).boxed());
-    let connection = builder.serve_connection(TokioIo::new(TrafficChannel::Api.meter(stream)), service);
+    let newest = Arc::<NewestRequest>::default();
+    let stream = MessageStream { stream: TrafficChannel::Api.meter(stream), newest: newest.clone() };
+    let service = service_fn(move |request: Request<Incoming>| {
+        let is_message = request.version() < Version::HTTP_2
+            && handler.service.access(request.uri().path()) == EndpointAccess::Message;
+        let guard = newest.begin(is_message);
+        // Box the future, so that a connection with a long event stream does not keep the memory that the handler needed to
+        // build the response.
+        handler.clone().pass(request, request_timeouts.clone()).inspect(move |_| drop(guard)).boxed()
+    });
+    let connection = builder.serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
     let finished = tokio::select! {
         finished = connection.as_mut() => finished,

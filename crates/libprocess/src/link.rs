@@ -46,6 +46,12 @@ impl Link {
         Self { from, address, tls, connection: Mutex::default(), resets: watch::Sender::default() }
     }
 
+    /// Returns a link with the same ends and a connection of its own.
+    #[must_use]
+    pub fn duplicate(&self) -> Self {
+        Self::new(self.from.clone(), self.address, self.tls.clone())
+    }
+
     /// The sender of all messages.
     pub fn from(&self) -> &Pid {
         &self.from

@@ -77,8 +77,14 @@ async fn life_of_a_framework() -> Result<()> {
     driver.send(KillTaskMessage { framework_id: id.clone(), task_id, kill_policy: None }).await?;
     driver.status(TaskState::TaskKilled).await?;
 
-    // The program exits without reading the response.
-    driver.connection.write(&request(&driver.pid, &message_of(&call_of(Type::Teardown, id.clone())))).await?;
+    // The program exits without reading the responses.
+    let kill = KillTaskMessage {
+        framework_id: id.clone(),
+        task_id: TaskId { value: "none".into() },
+        kill_policy: None,
+    };
+    let teardown = request(&driver.pid, &message_of(&call_of(Type::Teardown, id.clone())));
+    driver.connection.write(&[request(&driver.pid, &kill.into()).repeat(100), teardown].concat()).await?;
     drop(driver);
     wait_for_frameworks(&cluster, "the framework to be removed", <[_]>::is_empty).await?;
     let mut late = Driver::connect(master).await?;
@@ -91,6 +97,37 @@ async fn life_of_a_framework() -> Result<()> {
 #[tokio::test]
 async fn a_driver_subscribes_once_runs_a_task_and_removes_its_framework() {
     life_of_a_framework().await.unwrap();
+}
+
+async fn single_calls() -> Result<()> {
+    const KILLS: usize = 300;
+    let cluster = Cluster::start(1, 1, native(&[])).await?;
+    let mut driver = Driver::connect(cluster.masters[0].address).await?;
+    let framework_id = driver.subscribe(false).await?;
+    let offer = driver.offer().await?;
+    let kill = |id: &str| {
+        let task_id = TaskId { value: id.into() };
+        request(
+            &driver.pid,
+            &KillTaskMessage { framework_id: framework_id.clone(), task_id, kill_policy: None }.into(),
+        )
+    };
+    let calls =
+        [kill("none").repeat(KILLS), request(&driver.pid, &launch(&offer, "sleep")?.into()), kill("sleep")];
+    driver.connection.write(&calls.concat()).await?;
+    for _ in 0..KILLS {
+        driver.status(TaskState::TaskUnknown).await?;
+    }
+    ensure!(
+        driver.status(TaskState::TaskKilled).await?.task_id.value == "sleep",
+        "the kill follows the launch"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn calls_that_share_a_commit_keep_their_order() {
+    single_calls().await.unwrap();
 }
 
 async fn change_of_leader() -> Result<()> {
@@ -178,6 +215,25 @@ async fn a_term_begins_again_once_for_a_driver_without_a_persistent_connection()
     dead_connection().await.unwrap();
 }
 
+async fn exit_during_failover() -> Result<()> {
+    let (cluster, mut driver) = subscribed_before_restart().await?;
+    driver.connection = RawHttp::connect(&cluster.addresses()[0]).await?;
+    driver.begin_authentication().await?;
+    drop(driver);
+    // This driver gets its error later than the term would begin again.
+    let mut other = Driver::connect(cluster.masters[0].address).await?;
+    other.begin_authentication().await?;
+    other.connection = RawHttp::connect(&cluster.addresses()[0]).await?;
+    other.error().await?;
+    ensure!(!cluster.masters[0].log().contains("the term begins again"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_term_begins_again_for_a_scheduler_that_has_exited() {
+    exit_during_failover().await.unwrap();
+}
+
 async fn change_of_scheduler() -> Result<()> {
     let cluster = Cluster::start(1, 1, native(&[])).await?;
     let master = cluster.masters[0].address;
@@ -210,6 +266,9 @@ async fn change_of_scheduler() -> Result<()> {
     ensure!(new.error().await? == "Framework disconnected");
     wait_for_frameworks(&cluster, "the framework to be disconnected", |all| all[0]["connected"] == false)
         .await?;
+
+    // The first error could have been lost.
+    ensure!(new.error().await? == "Framework disconnected");
 
     // The error for a call without a subscription is sent only after the first seconds of a term.
     let call = async || {

@@ -45,7 +45,9 @@ async fn refusals() -> Result<()> {
         [("PLAIN", "wrong", "the credential is wrong"), ("CRAM-MD5", &token, "only the SASL mechanism")]
     {
         driver.authenticate(mechanism, "alice", secret).await?;
-        ensure!(driver.error().await?.contains(reason), "{mechanism}");
+        // Anybody can guess the receiver of SASL's own message for a failure.
+        let error = driver.receive::<AuthenticationFailedMessage>().await.err();
+        ensure!(error.is_some_and(|error| error.to_string().contains(reason)), "{mechanism}");
     }
     driver.send(driver.subscription(false)).await?;
     ensure!(driver.error().await?.contains("requires a credential"));
@@ -139,4 +141,27 @@ async fn many_drivers() -> Result<()> {
 #[tokio::test]
 async fn a_program_can_start_any_number_of_drivers_one_after_the_other() {
     many_drivers().await.unwrap();
+}
+
+async fn protected_connection() -> Result<()> {
+    const CONNECTIONS: usize = 64;
+    let (cluster, token) =
+        start(&[&format!("--connections-max={CONNECTIONS}"), "--idle-timeout=5secs"]).await?;
+    let mut driver = with_tls(&cluster).await?;
+    sign_in(&mut driver, &token).await?;
+    let mut strangers = Vec::new();
+    for _ in 0..=CONNECTIONS / 2 {
+        strangers.push(RawHttp::connect(&cluster.addresses()[0]).await?);
+    }
+    ensure!(strangers[0].is_closed().await?);
+    drop(strangers);
+    driver.subscribe(false).await?;
+    administer(&cluster, &["user", "remove", "alice"]).await?;
+    ensure!(driver.connection.is_closed().await?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_connection_is_protected_from_its_authentication_until_the_end_of_its_credential() {
+    protected_connection().await.unwrap();
 }

@@ -42,6 +42,7 @@ use mesarch_types::{
     AgentId, ClusterId, FrameworkId, Millis, OfferId, REFUSE_DEFAULT, REFUSE_MAX, Role, TaskId, UpdateUuid,
 };
 use prost::Message;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     blocking_pool::PoolError,
@@ -255,13 +256,15 @@ struct CallContext<'a> {
     leader: &'a LeaderHandle,
     caller: &'a Caller,
     stream: Arc<Stream>,
+    /// Cancelled when a command whose commit the call awaits is queued.
+    queued: Option<&'a CancellationToken>,
 }
 
 /// Executes a well-formed call other than SUBSCRIBE.
 ///
 /// Most calls return after their command is committed. DECLINE, SUPPRESS, ACKNOWLEDGE and the answers to inverse offers
 /// return as soon as the command is queued. If such a command is lost, a new subscription or a repeated update of the
-/// agent repairs the loss.
+/// agent repairs the loss. For the other calls, `queued` is cancelled at that time: later calls cannot overtake them any more.
 ///
 /// The future of a request is moved several times before it runs. To keep it small, the call and the large, less
 /// frequent branches are boxed.
@@ -272,6 +275,7 @@ pub(crate) async fn submit(
     call: Box<Call>,
     kind: Type,
     stream_id: Option<&str>,
+    queued: Option<&CancellationToken>,
 ) -> Result<(), CallError> {
     let stream = admit(server, caller, &call, stream_id)?;
     metrics::called(kind);
@@ -280,7 +284,7 @@ pub(crate) async fn submit(
             server.reserve_shares.charge(server.consensus.shortage(), caller, || call.encoded_len());
         charged.map_err(CallError::Full)?;
     }
-    let context = CallContext { server, leader, caller, stream };
+    let context = CallContext { server, leader, caller, stream, queued };
     match kind {
         Type::Teardown => Box::pin(context.teardown()).await,
         Type::Accept => Box::pin(context.accept(present(call.accept, "accept")?)).await,
@@ -340,7 +344,7 @@ pub(crate) async fn acknowledge_together(
         return Err(CallError::NotTogether(position + 1));
     }
     calls.iter().for_each(|_| metrics::called(Type::Acknowledge));
-    CallContext { server, leader, caller, stream }
+    CallContext { server, leader, caller, stream, queued: None }
         .acknowledge(calls.into_iter().filter_map(|call| call.acknowledge))
         .await
 }
@@ -424,6 +428,7 @@ impl CallContext<'_> {
             Ok(proposed)
         };
         let proposed = in_time(proposing).await.map_err(|error| explained(self.server, error))?;
+        self.queued.inspect(|queued| queued.cancel());
         // Injected bug: responds before the command is committed.
         if on(Fault::AnswerBeforeCommit) {
             return Ok(Outcome::Done);

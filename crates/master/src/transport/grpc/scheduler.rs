@@ -98,7 +98,7 @@ async fn submit(Calls { server }: Calls, request: Request<Bytes>) -> Result<Resp
     if kind == Type::Subscribe {
         return Err(Status::invalid_argument("Submit does not accept SUBSCRIBE calls; use Subscribe"));
     }
-    match scheduler::submit(&server, &leader, &caller, call, kind, text(&metadata, STREAM_ID)).await {
+    match scheduler::submit(&server, &leader, &caller, call, kind, text(&metadata, STREAM_ID), None).await {
         Ok(()) => Ok(Response::new(Bytes::new())),
         Err(error) => Err(failure(&server, &error.into()).await),
     }

@@ -121,7 +121,7 @@ async fn submit(
     {
         return Ok(*refused);
     }
-    scheduler::submit(server, leader, caller, call, kind, text(&headers, &STREAM_ID)).await?;
+    scheduler::submit(server, leader, caller, call, kind, text(&headers, &STREAM_ID), None).await?;
     // UPDATE_FRAMEWORK is the only call whose response reports its result.
     Ok(empty(if kind == Type::UpdateFramework { StatusCode::OK } else { StatusCode::ACCEPTED }))
 }

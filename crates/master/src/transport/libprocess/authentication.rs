@@ -5,6 +5,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
+use futures::{FutureExt, future::join_all};
 use http::HeaderValue;
 use mesarch_http_server::{AuthenticationError, Caller, Client};
 use mesarch_libprocess::{Pid, scheduler::plain_credential};
@@ -99,6 +100,12 @@ impl Authentication {
         format!("Framework is not authenticated. This master requires {needs}")
     }
 
+    /// Waits until all credentials that the connection has now are revoked.
+    pub(super) fn all_revoked(&self) -> impl Future<Output = ()> + use<> {
+        let all = self.credentials.0.lock();
+        join_all(all.iter().map(|proved| proved.caller.revoked.clone().cancelled_owned())).map(drop)
+    }
+
     fn accepts_credential(&self, server: &ServerContext) -> bool {
         server.options.port.accepts_credential_of(&self.client, server.keys.mode)
     }
@@ -133,6 +140,7 @@ impl Authentication {
         }
         match self.verify(&process.server, start).await {
             Ok((credential, caller)) => {
+                caller.principal().inspect(|user| self.client.record_user(user));
                 self.credentials.insert(Proved { scheduler, credential, caller }, is_subscribed);
                 return process.send(AuthenticationCompletedMessage {}).await;
             }

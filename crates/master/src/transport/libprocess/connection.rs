@@ -17,8 +17,10 @@ use mesarch_libprocess::{
 use mesarch_mesos_api::{DecodeError, scheduler::validate};
 use mesarch_proto::mesos::v1::scheduler::{Call, call::Type};
 use mesarch_security::SecurityMode;
+use prost::Message;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -39,6 +41,8 @@ use crate::{
 const QUEUE_BYTES_MAX: usize = 64 * 1024;
 /// Size with which each waiting message counts in addition to its body, in bytes.
 const MESSAGE_OVERHEAD: usize = 512;
+/// Maximum size of the calls that wait for their commit, in bytes. A larger call waits alone.
+const UNCOMMITTED_BYTES_MAX: usize = 256 * 1024;
 /// Maximum number of schedulers on one connection. A program has one connection for all its drivers.
 pub(super) const SCHEDULERS_MAX: usize = 64;
 /// Maximum time that a subscription waits for this master to lead. A detector can name it a moment earlier, and the driver would
@@ -80,7 +84,7 @@ impl Mailbox {
         let ((queue, messages), closed) = (mpsc::unbounded_channel(), CancellationToken::new());
         let (address, credentials) = (link.address(), Credentials::default());
         // A clone of the client would keep this mailbox, and with it the task.
-        let client = Client::new(client.address, client.peer.clone());
+        let client = client.without_extensions();
         let (source, failure) = (client.address, Arc::<OnceLock<String>>::default());
         let connection = Connection {
             server,
@@ -89,6 +93,8 @@ impl Mailbox {
             kept_open: None,
             authentication: Authentication::new(client, credentials.clone()),
             sessions: HashMap::new(),
+            calls: JoinSet::new(),
+            uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES_MAX)),
             closed: closed.clone(),
             has_subscribed: CancellationToken::new(),
             unanswered: None,
@@ -115,17 +121,15 @@ impl Mailbox {
 
     /// Queues a message as soon as there is room. Returns `None` if the task has ended.
     pub(super) async fn deliver(
-        self,
+        &self,
         envelope: Envelope,
         caller: Arc<Caller>,
         body: BufferedBody,
     ) -> Option<()> {
-        let Self { queue, free_bytes, _closed: closed, .. } = self;
-        // The task must notice the end of the connection while this message waits.
-        drop(closed);
         let bytes = (body.bytes.len() + envelope.name.len() + MESSAGE_OVERHEAD).min(QUEUE_BYTES_MAX);
-        let (at, bytes) = (Instant::now(), free_bytes.acquire_many_owned(bytes as u32).await.ok()?);
-        queue.send(Received { envelope, caller, body, at, _bytes: bytes }).ok()
+        let (at, bytes) =
+            (Instant::now(), self.free_bytes.clone().acquire_many_owned(bytes as u32).await.ok()?);
+        self.queue.send(Received { envelope, caller, body, at, _bytes: bytes }).ok()
     }
 }
 
@@ -137,6 +141,10 @@ struct Connection {
     kept_open: Option<RequestGuard>,
     authentication: Authentication,
     sessions: HashMap<Pid, Session>,
+    /// The calls that wait for their commit.
+    calls: JoinSet<()>,
+    /// Limits `calls` to [`UNCOMMITTED_BYTES_MAX`].
+    uncommitted_bytes: Arc<Semaphore>,
     /// Cancelled when the connection has closed.
     closed: CancellationToken,
     /// Cancelled at the first subscription.
@@ -171,7 +179,7 @@ impl Connection {
     /// Handles messages until the last one or until `drained`. Then tells the schedulers that their connection has ended.
     async fn serve(mut self, mut messages: mpsc::UnboundedReceiver<Received>, drained: &CancellationToken) {
         let handle_all = async {
-            while let Some(received) = messages.recv().await {
+            while let Some(received) = self.next(&mut messages).await {
                 let from = received.envelope.from.clone();
                 if let Err(error) = self.handle(received).await {
                     self.failure.get_or_init(|| format!("a message is malformed: {error}"));
@@ -194,6 +202,18 @@ impl Connection {
             driver.recover_connection().await;
         }
         self.link.closed().await;
+    }
+
+    /// Waits for the next message. Meanwhile, the idle timeout applies again once no credential is left.
+    async fn next(&mut self, messages: &mut mpsc::UnboundedReceiver<Received>) -> Option<Received> {
+        if self.kept_open.is_some() && self.server.keys.mode == SecurityMode::Required {
+            tokio::select! {
+                biased;
+                () = self.authentication.all_revoked() => self.kept_open = None,
+                received = messages.recv() => return received,
+            }
+        }
+        messages.recv().await
     }
 
     async fn handle(&mut self, received: Received) -> Result<(), DecodeError> {
@@ -223,21 +243,38 @@ impl Connection {
             Some(DriverMessage::Call { call, force }) if call.r#type() == Type::Subscribe => {
                 self.subscribe(driver, caller, call, force, at).await;
             }
-            Some(DriverMessage::Call { call, .. }) => match self.sessions.get(&driver.pid) {
-                Some(session) => session.submit(&caller, call).await,
-                None => {
-                    drop(call);
-                    driver.refuse_call().await;
-                }
-            },
+            Some(DriverMessage::Call { call, .. }) => self.submit(&driver, caller, call).await,
             Some(DriverMessage::Deactivate) => {
                 if let Some(session) = self.sessions.get(&driver.pid) {
-                    session.deactivate(&caller).await;
+                    session.deactivate(caller).await;
                 }
             }
             None => driver.warn("ignored a message of a native driver", "its type is unknown"),
         }
         Ok(())
+    }
+
+    /// Returns as soon as no later call can overtake this one. Frameworks launch and kill thousands of tasks one by one, so these
+    /// calls must share their commits.
+    async fn submit(&mut self, driver: &Driver, caller: Arc<Caller>, call: Box<Call>) {
+        let Some(session) = self.sessions.get(&driver.pid) else {
+            drop(call);
+            return driver.refuse_call().await;
+        };
+        if !matches!(call.r#type(), Type::Accept | Type::Kill | Type::Revive | Type::Shutdown) {
+            return session.submit(caller, call, None).await;
+        }
+        while self.calls.try_join_next().is_some() {}
+        let bytes = (call.encoded_len() + MESSAGE_OVERHEAD).min(UNCOMMITTED_BYTES_MAX);
+        let permit = self.uncommitted_bytes.clone().acquire_many_owned(bytes as u32).await;
+        let queued = CancellationToken::new();
+        let (result, guard) =
+            (session.submit(caller, call, Some(queued.clone())), queued.clone().drop_guard());
+        self.calls.spawn(async move {
+            result.await;
+            drop((permit, guard));
+        });
+        queued.cancelled().await;
     }
 
     /// Waits for a thread as long as it takes, because the driver does not repeat a message.
@@ -266,6 +303,8 @@ impl Connection {
         if self.server.keys.mode == SecurityMode::Required && caller.principal().is_none() {
             // A stranger must not keep the memory of a decoded call while the master connects.
             drop(call);
+            // The driver may have authenticated on a connection that has failed since.
+            self.unanswered = Some(driver.clone());
             return driver.reject(&self.authentication.instructions(&self.server)).await;
         }
         let Some(leader) = self.leader(&driver).await else { return };

@@ -31,6 +31,37 @@ const EXIT_WAIT: Duration = Duration::from_millis(500);
 const NO_CONNECTION: &str =
     "The driver has lost its connection to the master, and does not restore it; restart the scheduler";
 
+/// The leader's term, as far as [`recovery`] depends on it.
+#[derive(Clone, Copy, Debug)]
+struct Term {
+    /// Time since its last start.
+    age: Duration,
+    /// True if it has begun again since the election.
+    is_repeated: bool,
+    /// True if it is about to begin again.
+    is_ending: bool,
+}
+
+/// The remedy for a driver without a persistent connection.
+#[derive(Debug, PartialEq, Eq)]
+enum Recovery {
+    /// The driver's detector is about to report a leader.
+    Wait,
+    RepeatTerm,
+    Abort,
+}
+
+/// `is_awaited` is true if the driver's pid is that of a framework without a connection.
+fn recovery(is_awaited: bool, term: Term) -> Recovery {
+    if term.is_ending || is_awaited && term.is_repeated && term.age < DETECTION_TIME {
+        Recovery::Wait
+    } else if is_awaited && !term.is_repeated && term.age < REPEAT_TERM_WITHIN {
+        Recovery::RepeatTerm
+    } else {
+        Recovery::Abort
+    }
+}
+
 /// A process of a native driver, and the link to its program.
 #[derive(Clone)]
 pub(super) struct Driver {
@@ -94,21 +125,20 @@ impl Driver {
         let is_awaited = self.server.newest().state.frameworks().any(|framework| {
             !framework.is_connected() && framework.last_stream().and_then(StreamId::driver) == Some(&pid)
         });
-        let has_begun_again = self.server.repeated_term.load(Ordering::Relaxed) == leader.term;
-        if is_awaited && has_begun_again && leader.began.elapsed() < DETECTION_TIME
-            || leader.repeat.is_cancelled()
-        {
-            // The driver's detector is about to report.
-            return;
-        }
-        if is_awaited
-            && leader.began.elapsed() < REPEAT_TERM_WITHIN
-            && self.server.repeated_term.swap(leader.term, Ordering::Relaxed) != leader.term
-        {
-            tracing::warn!(driver = %pid, "a native driver has lost its connection: the term begins again");
-            leader.repeat.cancel();
-        } else if self.abort(None, NO_CONNECTION).await {
-            self.warn("aborted a native driver", NO_CONNECTION);
+        let is_repeated = self.server.repeated_term.load(Ordering::Relaxed) == leader.term;
+        let term = Term { age: leader.began.elapsed(), is_repeated, is_ending: leader.repeat.is_cancelled() };
+        match recovery(is_awaited, term) {
+            Recovery::Wait => {}
+            Recovery::RepeatTerm => {
+                tracing::warn!(driver = %pid, "a native driver has lost its connection: the term begins again");
+                self.server.repeated_term.store(leader.term, Ordering::Relaxed);
+                leader.repeat.cancel();
+            }
+            Recovery::Abort => {
+                if self.abort(None, NO_CONNECTION).await {
+                    self.warn("aborted a native driver", NO_CONNECTION);
+                }
+            }
         }
     }
 
@@ -160,6 +190,28 @@ impl Driver {
                 let resume = last.filter(|last| last.driver() == new.driver()).unwrap_or(&new).clone();
                 Some(StreamRequest::new(new, Some(resume)))
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_term_begins_again_only_once_early_and_for_an_awaited_driver() {
+        let early = Term { age: Duration::ZERO, is_repeated: false, is_ending: false };
+        let repeated = Term { is_repeated: true, ..early };
+        for (is_awaited, term, expected) in [
+            (true, early, Recovery::RepeatTerm),
+            (false, early, Recovery::Abort),
+            (true, Term { age: REPEAT_TERM_WITHIN, ..early }, Recovery::Abort),
+            (false, Term { is_ending: true, ..early }, Recovery::Wait),
+            (true, repeated, Recovery::Wait),
+            (false, repeated, Recovery::Abort),
+            (true, Term { age: DETECTION_TIME, ..repeated }, Recovery::Abort),
+        ] {
+            assert_eq!(recovery(is_awaited, term), expected, "{is_awaited} {term:?}");
         }
     }
 }

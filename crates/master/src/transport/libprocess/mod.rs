@@ -37,7 +37,7 @@ use connection::Mailbox;
 
 /// Start of the paths of all messages for a master.
 pub(crate) const PATH_PREFIX: &str = "/master/mesos.";
-/// Maximum number of links that outlast a connection without a subscription. Further ones close with their connection.
+/// Maximum number of links that outlast a connection without a subscription, or that repeat an error.
 pub(crate) const LINGERING_LINKS_MAX: usize = 16;
 
 /// Reason why a message is refused and its connection is closed.
@@ -107,16 +107,10 @@ async fn receive(
     if mailbox.address() != address {
         return Err(Refusal::SecondAddress);
     }
-    let RequestContext { caller, bodies, .. } = context;
     let (head, body) = request.into_parts();
-    // A program that exits after its TEARDOWN closes the connection at once. The server then drops this future, but not the task.
-    // Requests that the server has not passed on by then are still lost.
-    let delivery = tokio::spawn(async move {
-        let body =
-            bodies.read(&head.headers, body).await.inspect_err(|error| mailbox.record_failure(error))?;
-        mailbox.deliver(envelope, caller, body).await.ok_or(Refusal::Closed)
-    });
-    delivery.await.unwrap_or(Err(Refusal::Closed))
+    let body =
+        context.bodies.read(&head.headers, body).await.inspect_err(|error| mailbox.record_failure(error))?;
+    mailbox.deliver(envelope, context.caller, body).await.ok_or(Refusal::Closed)
 }
 
 /// Returns the credential that the sender of a message has proved on its connection.

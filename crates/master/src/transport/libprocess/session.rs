@@ -1,10 +1,11 @@
 //! The subscription of one scheduler: its calls, its events, and its end.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, io::ErrorKind, net::IpAddr, sync::Arc, time::Duration};
 
+use futures::FutureExt;
 use mesarch_http_server::Caller;
 use mesarch_libprocess::{
-    Message,
+    Message, Pid,
     scheduler::{self as codec, call_of},
 };
 use mesarch_mesos_api::scheduler::validate;
@@ -23,9 +24,9 @@ use mesarch_types::{FrameworkId, Reason, StreamId, TaskState};
 use prost::Message as _;
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     connection::DRAIN_WAIT,
@@ -36,6 +37,7 @@ use crate::{
         LeaderHandle,
         event_queue::EventEncoding,
         events::framework_id,
+        leadership::Leadership,
         scheduler_streams::{EventReceiver, Reader},
     },
     replica::clock::wall_now,
@@ -49,6 +51,8 @@ const REPETITION_TIME: Duration = Duration::from_secs(3);
 const BUSY_WAIT: Duration = Duration::from_secs(10);
 /// Pause between two attempts.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
+/// Pause before each repetition of the final error.
+const ERROR_REPEAT_PAUSE: Duration = Duration::from_secs(5);
 
 /// A subscription. Dropping it disconnects the framework without a message.
 pub(super) struct Session {
@@ -111,8 +115,8 @@ impl Session {
         let first = next(&mut events).await?;
         let Some(subscribed) = first.subscribed else { return reject(&driver, &first.error?.message).await };
         let framework = FrameworkId::from(subscribed.framework_id.value.as_str());
-        let answer =
-            codec::subscribed(subscribed.framework_id, subscribed.master_info?, is_repeated && !is_first);
+        let master = with_address(subscribed.master_info?, driver.link.from());
+        let answer = codec::subscribed(subscribed.framework_id, master, is_repeated && !is_first);
         let rescinds = withdrawn.into_iter().map(|offer_id| RescindResourceOfferMessage { offer_id }.into());
         let first = [answer].into_iter().chain(rescinds).collect();
         let (subscriber, (end, ended)) = (Subscriber { driver, leader, framework, stream }, mpsc::channel(1));
@@ -141,31 +145,35 @@ impl Session {
         drop(self.forwarding.await);
     }
 
-    /// Executes a call other than SUBSCRIBE.
-    pub(super) async fn submit(&self, caller: &Caller, call: Box<Call>) {
-        let driver = &self.subscriber.driver;
-        if call.accept.iter().flat_map(|accept| &accept.operations).any(|operation| operation.id.is_some()) {
-            let reason = "operations with an id need the v1 scheduler API, because a native driver cannot report their status";
-            return drop(self.end.try_send(reason.to_owned()));
-        }
-        let Err(error) = self.subscriber.execute(caller, &call).await else { return };
-        driver.warn(
-            "a call of a native driver has failed",
-            format_args!("{}: {error}", call.r#type().as_str_name()),
-        );
-        let is_own = call.framework_id == Some(framework_id(&self.subscriber.framework));
-        // A driver reconciles its tasks after a change of the leader.
-        let is_certain = !matches!(error, CallError::Unknown | CallError::NotLeader);
-        if let Some(accept) = call.accept.filter(|_| is_own && is_certain) {
-            self.subscriber.fail_launches(caller, accept, &error).await;
+    /// Executes a call other than SUBSCRIBE. See [`scheduler::submit`] for `queued`.
+    pub(super) fn submit(
+        &self,
+        caller: Arc<Caller>,
+        call: Box<Call>,
+        queued: Option<CancellationToken>,
+    ) -> impl Future<Output = ()> + use<> {
+        let (subscriber, end) = (self.subscriber.clone(), self.end.clone());
+        async move {
+            if call
+                .accept
+                .iter()
+                .flat_map(|accept| &accept.operations)
+                .any(|operation| operation.id.is_some())
+            {
+                let reason = "operations with an id need the v1 scheduler API, because a native driver cannot report their status";
+                return drop(end.try_send(reason.to_owned()));
+            }
+            if let Err(error) = subscriber.execute(&caller, &call, queued.as_ref()).await {
+                subscriber.report_failure(&caller, *call, &error).await;
+            }
         }
     }
 
     /// Takes the offers from a driver that has aborted. Its tasks continue, and it may still tear its framework down.
-    pub(super) async fn deactivate(&self, caller: &Caller) {
-        self.submit(caller, Box::new(call_of(Type::Suppress, framework_id(&self.subscriber.framework))))
-            .await;
-        self.subscriber.decline(caller, self.subscriber.offers()).await;
+    pub(super) async fn deactivate(&self, caller: Arc<Caller>) {
+        let suppress = call_of(Type::Suppress, framework_id(&self.subscriber.framework));
+        self.submit(caller.clone(), Box::new(suppress), None).await;
+        self.subscriber.decline(&caller, self.subscriber.offers()).await;
     }
 }
 
@@ -196,7 +204,49 @@ impl Subscriber {
         };
         let reason = error.unwrap_or_else(otherwise);
         tracing::info!(framework = %self.framework, reason, "the subscription of a native driver has ended");
+        tokio::spawn(self.with_new_link().repeat_error(reason.clone()));
         self.driver.abort(Some(&self.stream), &reason).await;
+    }
+
+    fn with_new_link(&self) -> Self {
+        let driver = Driver { link: Arc::new(self.driver.link.duplicate()), ..self.driver.clone() };
+        Self { driver, ..self.clone() }
+    }
+
+    /// Sends the final error again, until a new connection takes it or nobody listens. The first one is lost if a network outage has
+    /// ended the subscription, and the scheduler would wait until its tasks are killed.
+    ///
+    /// Ends with the leadership, and when the framework is removed or has subscribed again.
+    async fn repeat_error(self, reason: String) {
+        let (server, link) = (&self.driver.server, &self.driver.link);
+        let repeat = async {
+            loop {
+                sleep(ERROR_REPEAT_PAUSE).await;
+                if server.newest().state.framework(&self.framework).and_then(Framework::last_stream)
+                    != Some(&self.stream)
+                {
+                    return;
+                }
+                let Some(_permit) = server.lingering_links.try_acquire(&link.address().ip().to_string())
+                else {
+                    continue;
+                };
+                match link.connect().await {
+                    Ok(()) => {
+                        self.driver.abort(Some(&self.stream), &reason).await;
+                        return drop(timeout(DRAIN_WAIT, link.closed()).await);
+                    }
+                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => return,
+                    Err(_) => {}
+                }
+            }
+        };
+        let mut leadership = server.leadership.clone();
+        let has_ended = |now: &Leadership| !matches!(now, Leadership::Leading(leader) if Arc::ptr_eq(leader, &self.leader));
+        tokio::select! {
+            () = repeat => {}
+            () = leadership.wait_for(has_ended).map(drop) => {}
+        }
     }
 
     /// Returns the text of the ERROR event, if the stream ends with one.
@@ -240,15 +290,42 @@ impl Subscriber {
         self.driver.server.newest().state.framework(&self.framework).map(offer_ids).unwrap_or_default()
     }
 
-    async fn execute(&self, caller: &Caller, call: &Call) -> Result<(), CallError> {
+    async fn execute(
+        &self,
+        caller: &Caller,
+        call: &Call,
+        queued: Option<&CancellationToken>,
+    ) -> Result<(), CallError> {
         let kind = validate(call, caller.principal().map(|name| &**name))?;
         let (server, stream, began) = (&self.driver.server, Some(self.stream.as_str()), Instant::now());
         loop {
-            match scheduler::submit(server, &self.leader, caller, Box::new(call.clone()), kind, stream).await
+            match scheduler::submit(
+                server,
+                &self.leader,
+                caller,
+                Box::new(call.clone()),
+                kind,
+                stream,
+                queued,
+            )
+            .await
             {
                 Err(CallError::Busy) if began.elapsed() < BUSY_WAIT => sleep(BUSY_PAUSE).await,
                 result => return result,
             }
+        }
+    }
+
+    async fn report_failure(&self, caller: &Caller, call: Call, error: &CallError) {
+        self.driver.warn(
+            "a call of a native driver has failed",
+            format_args!("{}: {error}", call.r#type().as_str_name()),
+        );
+        let is_own = call.framework_id == Some(framework_id(&self.framework));
+        // A driver reconciles its tasks after a change of the leader.
+        let is_certain = !matches!(error, CallError::Unknown | CallError::NotLeader);
+        if let Some(accept) = call.accept.filter(|_| is_own && is_certain) {
+            self.fail_launches(caller, accept, error).await;
         }
     }
 
@@ -294,10 +371,24 @@ impl Subscriber {
     async fn decline(&self, caller: &Caller, offer_ids: Vec<v1::OfferId>) {
         let decline = Some(call::Decline { offer_ids, filters: None });
         drop(
-            self.execute(caller, &Call { decline, ..call_of(Type::Decline, framework_id(&self.framework)) })
-                .await,
+            self.execute(
+                caller,
+                &Call { decline, ..call_of(Type::Decline, framework_id(&self.framework)) },
+                None,
+            )
+            .await,
         );
     }
+}
+
+/// Names the master by the pid that the driver knows. The master's own info has no IP address if it is advertised under a name.
+fn with_address(mut info: v1::MasterInfo, pid: &Pid) -> v1::MasterInfo {
+    if let IpAddr::V4(ip) = pid.address().ip() {
+        // Mesos stores the bytes in network order.
+        (info.ip, info.pid) = (u32::from_le_bytes(ip.octets()), Some(pid.to_string()));
+        info.address.get_or_insert_default().ip = Some(ip.to_string());
+    }
+    info
 }
 
 async fn reject(driver: &Driver, reason: &str) -> Option<Session> {
@@ -315,4 +406,20 @@ fn id_of(subscribe: &call::Subscribe) -> Option<&str> {
 
 fn offer_ids(framework: &Framework) -> Vec<v1::OfferId> {
     framework.offers.iter().map(|id| v1::OfferId { value: id.to_string() }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_mesos_api::MasterIdentity;
+    use mesarch_types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_master_with_a_name_tells_drivers_its_address() {
+        let info = |address| MasterIdentity::new(NodeId(1), address).info();
+        let named = with_address(info("m1.example:5050"), &"master@10.0.0.1:5050".parse().unwrap());
+        let numeric = info("10.0.0.1:5050");
+        assert_eq!((named.ip, named.pid), (numeric.ip, numeric.pid));
+    }
 }
