@@ -21,7 +21,7 @@ use tokio::{
 use crate::{
     executor_api::{custom, environment_file, open, variable},
     master::{AGENT, DEADLINE, FRAMEWORK, Master},
-    process::{Process, shell},
+    process::{Process, executor_of, kill_session, session, shell, until},
 };
 
 type Connection = BufReader<TcpStream>;
@@ -52,15 +52,19 @@ async fn connect(address: SocketAddr) -> Connection {
     BufReader::new(TcpStream::connect(address).await.unwrap())
 }
 
-/// Sends a message, and returns the status of the response.
-async fn post(connection: &mut Connection, from: &Pid, to: &str, message: impl Into<Message>) -> u16 {
+fn request(from: &Pid, to: &str, message: impl Into<Message>) -> Vec<u8> {
     let Message { name, body } = message.into();
     let head = format!(
         "POST /{to}/{name} HTTP/1.1\r\nUser-Agent: libprocess/{from}\r\nLibprocess-From: {from}\r\nConnection: Keep-Alive\r\nHost: \r\n\
          Transfer-Encoding: chunked\r\n\r\n{:x}\r\n",
         body.len()
     );
-    connection.write_all(&[head.as_bytes(), &body, b"\r\n0\r\n\r\n"].concat()).await.unwrap();
+    [head.as_bytes(), &body, b"\r\n0\r\n\r\n"].concat()
+}
+
+/// Sends a message, and returns the status of the response.
+async fn post(connection: &mut Connection, from: &Pid, to: &str, message: impl Into<Message>) -> u16 {
+    connection.write_all(&request(from, to, message)).await.unwrap();
     read(connection).await.0.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
@@ -198,6 +202,24 @@ async fn an_old_driver_runs_from_registration_to_shutdown() {
     let shutdown = ShutdownExecutor { framework: FRAMEWORK.into(), executor: "E".into() };
     master.send(to_agent::Kind::ShutdownExecutor(shutdown)).await;
     driver.receive::<ShutdownExecutorMessage>().await;
+}
+
+#[tokio::test]
+async fn the_last_update_of_an_old_driver_counts_although_its_executor_has_exited() {
+    let (dir, mut master, _agent, mut driver) = start(native).await;
+    driver.register().await;
+    driver.send(update("E", TaskRunning)).await;
+    let executor = executor_of(dir.path(), &master.goes_through(&[TaskRunning]).await);
+    kill_session(executor);
+    until(|| session(executor).is_empty().then_some(())).await;
+
+    // These messages stand for those that wait in the socket of a slow agent. The connection closes with unread responses.
+    let Driver { pid, agent, outgoing, listener, incoming } = driver;
+    drop((listener, incoming));
+    let unknown = request(&pid, agent.id(), Message { name: "mesos.internal.Unknown", body: vec![0] });
+    let last = [unknown.repeat(20), request(&pid, agent.id(), update("E", TaskFinished))];
+    outgoing.unwrap().write_all(&last.concat()).await.unwrap();
+    master.goes_through(&[TaskFinished]).await;
 }
 
 #[tokio::test]

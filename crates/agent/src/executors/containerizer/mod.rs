@@ -30,7 +30,10 @@ use nix::unistd::User;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{SetOnce, mpsc};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{
+    sync::CancellationToken,
+    task::{TaskTracker, task_tracker::TaskTrackerToken},
+};
 
 use crate::{
     background_tasks::Tasks,
@@ -44,6 +47,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(20);
 const BUSY_TRIES: u32 = 250;
 /// Interval between checks whether a run has ended.
 const END_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum time that the end of a run waits for the last messages of its executor.
+const LAST_MESSAGES_WAIT: Duration = Duration::from_secs(5);
 /// Wait status of a process that is not a child of this agent process.
 const UNKNOWN_STATUS: i32 = -1;
 
@@ -92,6 +97,8 @@ struct TrackedRun {
     is_of_team: bool,
     /// The newest limits, while they wait for [`Inner::enforce_memory_limit`].
     limits_to_enforce: Option<Limits>,
+    /// See [`Containerizer::delay_end`].
+    unread: TaskTracker,
 }
 
 impl Containerizer {
@@ -226,6 +233,12 @@ impl Containerizer {
         self.0.runs.lock().contains_key(container)
     }
 
+    /// Delays the end of a run while the result exists, by at most [`LAST_MESSAGES_WAIT`]. An executor that waits for no response
+    /// can exit before the agent has read its last update. Returns `None` if the run has ended.
+    pub(crate) fn delay_end(&self, container: &ContainerId) -> Option<TaskTrackerToken> {
+        Some(self.0.runs.lock().get(container)?.unread.token())
+    }
+
     /// Waits until nothing of a run is left.
     pub(crate) async fn ended(&self, container: &ContainerId) {
         while self.is_running(container) {
@@ -256,6 +269,7 @@ impl Inner {
             pid: None,
             is_of_team: info.command.as_ref().is_some_and(mesarch_mesos_api::team::is_marked),
             limits_to_enforce: None,
+            unread: TaskTracker::new(),
             container: info.container,
             sandbox,
             first_limits,

@@ -22,6 +22,7 @@ use mesarch_proto::mesos::{
 use mesarch_types::ContainerId;
 use prost::Message;
 use tokio::{sync::mpsc, time::sleep};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{
     api::{
@@ -46,6 +47,8 @@ pub(super) struct QueuedCall {
     pub(super) call: Result<(Type, Box<Call>), String>,
     /// Counts against the memory limit for bodies.
     pub(super) _body: BufferedBody,
+    /// Keeps the end of the run from overtaking the call.
+    pub(super) _delay: TaskTrackerToken,
 }
 
 /// The origin of a driver's pid.
@@ -96,7 +99,7 @@ impl Driver {
     }
 
     async fn pass_calls(&self, mut calls: mpsc::Receiver<QueuedCall>, opened: mpsc::Sender<Subscription>) {
-        while let Some(QueuedCall { call, _body }) = calls.recv().await {
+        while let Some(QueuedCall { call, _body, _delay }) = calls.recv().await {
             let result = match call {
                 Ok((Type::Subscribe, call)) => self.subscribe(call, &opened).await,
                 Ok((kind, call)) => submit(&self.context, call, Some(self.container.clone()), kind).await,

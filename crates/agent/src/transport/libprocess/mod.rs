@@ -27,7 +27,7 @@ use mesarch_node_api::endpoints::empty;
 use mesarch_proto::mesos::internal::RegisterExecutorMessage;
 use mesarch_types::ContainerId;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use crate::{
     agent_info::is_local,
@@ -88,6 +88,7 @@ struct Mailbox {
     calls: mpsc::Sender<QueuedCall>,
     /// Exempts the connection of the newest message from the idle timeout.
     kept_open: Option<RequestGuard>,
+    has_warned: bool,
 }
 
 impl Drivers {
@@ -127,12 +128,8 @@ impl Drivers {
         timeouts: Arc<ConnectionTimeouts>,
         context: RequestContext,
     ) -> Response<Body> {
-        let (drivers, address, (reply, result)) = (self.clone(), context.client.address, oneshot::channel());
-        // An executor may exit right after its last update. The server then drops this future, but not the task.
-        self.context.tasks.spawn("message of an executor", async move {
-            let _ = reply.send(drivers.receive(request, &timeouts, context).await);
-        });
-        let Err(error) = result.await.unwrap_or(Err(Refusal::Ending)) else {
+        let address = context.client.address;
+        let Err(error) = self.receive(request, &timeouts, context).await else {
             return empty(StatusCode::ACCEPTED);
         };
         tracing::debug!(%address, %error, "refused a message of an executor's driver");
@@ -151,15 +148,14 @@ impl Drivers {
     }
 
     async fn receive(
-        self: Arc<Self>,
+        self: &Arc<Self>,
         request: HttpRequest<Incoming>,
         timeouts: &Arc<ConnectionTimeouts>,
         context: RequestContext,
     ) -> Result<(), Refusal> {
         let Envelope { from, to, name } = Envelope::of(&request)?;
-        let container = self.context.tokens.verify_process_id(&to);
-        let container =
-            container.filter(|run| self.containerizer.is_running(run)).ok_or(Refusal::UnknownReceiver)?;
+        let container = self.context.tokens.verify_process_id(&to).ok_or(Refusal::UnknownReceiver)?;
+        let delay = self.containerizer.delay_end(&container).ok_or(Refusal::UnknownReceiver)?;
         if let Err(error) = self.check_can_serve(&from) {
             // The driver reads no response, and would wait until the registration times out.
             let message = error.to_string().into();
@@ -167,11 +163,27 @@ impl Drivers {
             return Err(error);
         }
         let (head, body) = request.into_parts();
-        let body = context.bodies.read_up_to(&head.headers, body, body_bytes_max(&context.bodies)).await?;
-        let Some(call) = executor::decode(&name, &body.bytes)? else { return Ok(()) };
+        let read = async {
+            let body =
+                context.bodies.read_up_to(&head.headers, body, body_bytes_max(&context.bodies)).await?;
+            Ok((executor::decode(&name, &body.bytes)?, body))
+        };
+        let (call, body) = read.await.inspect_err(|error| self.warn(&container, error))?;
+        let Some(call) = call else { return Ok(()) };
         let calls = self.mailbox(container, from, &name, timeouts)?;
+        // Further messages may wait in this connection until it has closed.
+        context.client.extensions.lock().insert(delay.clone());
         let call = kind(&call).map(|kind| (kind, Box::new(call)));
-        calls.send(QueuedCall { call, _body: body }).await.map_err(|_| Refusal::Ending)
+        calls.send(QueuedCall { call, _body: body, _delay: delay }).await.map_err(|_| Refusal::Ending)
+    }
+
+    /// Logs the first unreadable message of a driver. It may have been the last update of a task.
+    fn warn(&self, container: &ContainerId, reason: &Refusal) {
+        if let Some(mailbox) = self.by_container.lock().get_mut(container)
+            && !std::mem::replace(&mut mailbox.has_warned, true)
+        {
+            tracing::warn!(%container, %reason, "closing the connection of an executor's driver");
+        }
     }
 
     fn check_can_serve(&self, driver: &Pid) -> Result<(), Refusal> {
@@ -224,6 +236,6 @@ impl Drivers {
             driver.run(queue, registration).await;
             drivers.by_container.lock().remove(&container);
         });
-        Some(Mailbox { pid, calls, kept_open: None })
+        Some(Mailbox { pid, calls, kept_open: None, has_warned: false })
     }
 }
