@@ -9,6 +9,10 @@ use rustix::process::Signal;
 use super::command::Running;
 use super::daily_work::{Shell, cluster};
 
+/// A second SIGTERM would interrupt the cleanup.
+const CLEANS_UP: &str =
+    "trap 'trap : TERM; sleep 1 && echo cleaned up; exit 5' TERM; echo up; while :; do sleep 0.05; done";
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_task_shows_the_command_and_ends_with_its_status() -> Result<()> {
     let (_cluster, shell) = cluster(1, 1, &[]).await?;
@@ -24,21 +28,20 @@ async fn the_task_shows_the_command_and_ends_with_its_status() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_command_gets_sigterm_when_its_task_is_killed() -> Result<()> {
+async fn the_command_gets_one_sigterm_when_its_task_is_killed() -> Result<()> {
     let (_cluster, shell) = cluster(1, 1, &[]).await?;
     let start = async |name: &str| {
-        let script = "trap 'echo cleaning up; exit 5' TERM; echo up; while :; do sleep 0.05; done";
-        let mut command = shell.command(&format!("run -i --quiet --name {name}"), script)?;
+        let mut command = shell.command(&format!("run -i --quiet --name {name}"), CLEANS_UP)?;
         command.stderr(Stdio::piped());
         let mut run = Running::start(command)?;
         run.skip_to("up").await.map(|()| run)
     };
     let (mut stopped, mut interrupted) = tokio::try_join!(start("stopped"), start("interrupted"))?;
     shell.out("stop stopped --grace-period 30s").await?;
-    stopped.skip_to("cleaning up").await?;
+    stopped.skip_to("cleaned up").await?;
     stopped.skip_errors_to("TASK_KILLED").await?;
     interrupted.signal(Signal::TERM)?;
-    interrupted.skip_to("cleaning up").await?;
+    interrupted.skip_to("cleaned up").await?;
     ensure!([stopped.wait().await?, interrupted.wait().await?] == [128 + 15; 2]);
     Ok(())
 }
@@ -60,4 +63,22 @@ async fn the_exit_status_outlasts_an_outage_of_the_masters() -> Result<()> {
     cluster.masters[0].start()?;
     ensure!(run.wait().await? == 7);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_command_gets_sigterm_and_the_run_ends_without_a_master() -> Result<()> {
+    let (mut cluster, shell) = cluster(1, 1, &[]).await?;
+    let go = cluster.dir().join("go");
+    let start = async |script: &str| {
+        let mut run = Running::start(shell.command("run -i --quiet", script)?)?;
+        run.skip_to("up").await.map(|()| run)
+    };
+    let waits = format!("echo up; until [ -e {} ]; do sleep 0.05; done; exit 7", go.display());
+    let (ending, mut interrupted) = tokio::try_join!(start(&waits), start(CLEANS_UP))?;
+    cluster.masters[0].kill()?;
+    std::fs::write(go, "")?;
+    interrupted.signal(Signal::TERM)?;
+    interrupted.skip_to("cleaned up").await?;
+    ensure!(ending.wait().await? == 7);
+    interrupted.kill().await
 }

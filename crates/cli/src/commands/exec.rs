@@ -152,7 +152,7 @@ impl RemoteCommand {
         drop(terminal);
         let status = exit_status(&session).await?;
         if status == Signal::KILL.as_raw() {
-            eprint("the command was killed; its task may have ended");
+            eprint("the command was killed; its task may have ended or run out of memory");
         }
         let exit = CommandExit::of(ExitStatus::from_raw(status));
         Ok(match exit.context("the exit status of the command is unknown")? {
@@ -195,8 +195,9 @@ async fn copy_output(
     loop {
         let output = tokio::select! {
             () = &mut terminate => {
-                // If this fails, the command is killed with its task.
-                let _ = session.signal(Signal::TERM.as_raw()).await;
+                if let Err(error) = session.signal(Signal::TERM.as_raw()).await {
+                    eprint(&format!("cannot send SIGTERM to the command: {error}; it is killed when this process exits"));
+                }
                 continue;
             }
             output = session.next() => output.context("the session has ended; its agent or a master that relayed it may have restarted, or your rights have ended")?,

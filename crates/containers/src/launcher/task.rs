@@ -15,7 +15,7 @@ use crate::{
     cgroup::{Cgroup, Limits, MemoryWatch, memory_exceeded},
     container::unless_killed,
     output::OutputPipe,
-    process::{ProcessId, TaskProcesses, adopts_orphans, kill_descendants, signal_tree, tree},
+    process::{ProcessId, TaskProcesses, adopts_orphans, kill_descendants, send, signal_tree, tree},
     terminal::Terminal,
 };
 
@@ -119,8 +119,11 @@ impl TaskProcess {
         Ok(Ending { exit: CommandExit::of(status?), exceeded_memory_mb })
     }
 
-    /// Sends a signal to all processes of the task. Blocking.
+    /// Sends a signal to all processes of the task. The sessions of operators get only SIGKILL, as in a container. Blocking.
     pub(crate) fn signal(&self, signal: Signal) {
+        if signal != Signal::KILL && !self.sessions().is_empty() {
+            return self.processes().iter().for_each(|process| send(process.pid, signal));
+        }
         signal_tree(self.launch.child.id().map(|_| self.pid()), self.scope(), signal);
         if signal == Signal::KILL {
             // Processes of root can leave the control group.
@@ -128,9 +131,14 @@ impl TaskProcess {
         }
     }
 
+    /// The processes of operators' sessions. Blocking.
+    fn sessions(&self) -> Vec<i32> {
+        self.group.as_ref().map(Cgroup::session_processes).unwrap_or_default()
+    }
+
     /// The processes of the running task, without the sessions of operators. Blocking.
     fn processes(&self) -> Vec<ProcessId> {
-        let sessions = self.group.as_ref().map(Cgroup::session_processes).unwrap_or_default();
+        let sessions = self.sessions();
         let own = tree(Some(self.pid()), self.scope()).into_iter().filter(|pid| !sessions.contains(pid));
         own.filter_map(|pid| ProcessId::of(pid).ok()).collect()
     }

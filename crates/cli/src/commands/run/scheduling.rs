@@ -34,6 +34,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(1);
 const KILLS_AT_ONCE: usize = 32;
 /// Time for the task of an interactive run to end after its command. Then the task is killed.
 const TASK_END_WITHIN: Duration = Duration::from_secs(2);
+/// Time for that kill. Without a master, the run then exits, and the failover timeout ends the task.
+const TASK_KILLED_WITHIN: Duration = Duration::from_secs(5);
 
 /// One task of a run.
 struct Task {
@@ -102,9 +104,9 @@ pub(super) struct Run<'a> {
     session_guard: Option<oneshot::Sender<()>>,
     /// The exit status of that command.
     session_status: Option<Result<u8>>,
-    /// The time at which the task is killed unless it has ended after that command.
+    /// The end of [`TASK_END_WITHIN`], and then of [`TASK_KILLED_WITHIN`].
     session_deadline: Option<Instant>,
-    /// True after that kill.
+    /// True once the task is killed because it has outlasted that command.
     has_killed_waiting_task: bool,
 }
 
@@ -150,9 +152,10 @@ impl<'a> Run<'a> {
         // This restores the terminal.
         self.session.shutdown().await;
         handled?;
-        if let Some(status) =
-            self.session_status.take().filter(|_| self.interrupted.is_none() && !self.is_stopped)
-        {
+        if let Some(status) = self.session_status.take() {
+            if self.interrupted.is_some() || self.is_stopped {
+                return Ok(status_of_signal(self.interrupted.unwrap_or(Signal::TERM)));
+            }
             let has_failed = self.tasks.iter().any(|task| task.state() == Some(TaskState::TaskFailed));
             return if has_failed {
                 status.context("the task has ended before its command; it needs /bin/sh, and mkfifo or sleep")
@@ -222,11 +225,11 @@ impl<'a> Run<'a> {
                     Ok(())
                 }
                 () = sleep_until(self.session_deadline.unwrap_or_else(Instant::now)), if self.session_deadline.is_some() => {
-                    if matches!(self.session_status, Some(Err(_))) {
+                    if self.has_killed_waiting_task || matches!(self.session_status, Some(Err(_))) {
                         break;
                     }
-                    (self.session_deadline, self.has_killed_waiting_task) = (None, true);
-                    self.kill().await
+                    (self.session_deadline, self.has_killed_waiting_task) = (Some(Instant::now() + TASK_KILLED_WITHIN), true);
+                    timeout(TASK_KILLED_WITHIN, self.kill()).await.unwrap_or(Ok(()))
                 }
                 signal = &mut interrupted, if self.interrupted.is_none() => self.interrupt(signal?).await,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
@@ -534,7 +537,8 @@ impl<'a> Run<'a> {
 
     /// Kills the launched tasks, and launches no further ones.
     async fn interrupt(&mut self, signal: Signal) -> Result<(), CallError> {
-        self.interrupted = Some(signal);
+        // The command of an interactive run gets its signal without a master.
+        (self.interrupted, self.session_guard) = (Some(signal), None);
         if self.tasks.iter().any(Task::is_live) && self.session.is_empty() {
             self.arguments.report(if self.tasks.len() == 1 {
                 "killing the task"
