@@ -14,6 +14,7 @@ use super::output::{Copies, ended_since, is_live};
 use crate::admin_request::Target;
 use crate::commands::completion;
 use crate::commands::logs::Selection;
+use crate::messages::eprint;
 use crate::process::{command_runtime, is_stdout_closed};
 
 const EXAMPLES: &str = "\
@@ -115,14 +116,17 @@ pub(crate) async fn logs(target: &Target, name: &str, follows: bool, selection: 
     copies.selection.tail = None;
     let first_event = stack.events.last().map_or(0, |event| event.number + 1);
     let mut follower = Follower::new(&operator, &stack.name, 0);
-    while follows
-        && !is_stdout_closed()
-        && let Some(stack) = follower.next().await?
-        && let Ok(service) = service_of(&stack, &service.name)
-    {
+    while follows && !is_stdout_closed() {
+        let stack = follower.next().await?;
+        let Some((stack, service)) =
+            stack.as_ref().and_then(|stack| Some((stack, service_of(stack, &service.name).ok()?)))
+        else {
+            eprint(&format!("{name} was removed, or you may no longer see it"));
+            break;
+        };
         // A slot that waits names its last task, which may have ended long ago.
         let live = service.slots.iter().filter(|slot| is_live(slot)).map(|slot| (&*slot.task_id, true));
-        let ended = ended_since(&stack, &service.name, first_event).map(|id| (id, false));
+        let ended = ended_since(stack, &service.name, first_event).map(|id| (id, false));
         copies.update(&ended.chain(live).collect()).await;
     }
     ensure!(copies.finish().await, "the output is incomplete");

@@ -25,6 +25,7 @@ use mesarch_web_ui::{
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use prost::Message;
+use rustix::fs::FileType;
 use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
 use super::{
@@ -148,13 +149,24 @@ impl SandboxReader<'_> {
         let response = self.call(call::Type::ListFiles, Call { list_files, ..Call::default() }).await?;
         let entry = |info: FileInfo| FileEntry {
             name: info.path.rsplit('/').next().unwrap_or_default().to_owned(),
-            is_directory: info.mode() & 0o170_000 == 0o040_000,
+            is_directory: FileType::from_raw_mode(info.mode()).is_dir(),
             size: info.size(),
             changed: WallMillis(
                 info.mtime.unwrap_or_default().nanoseconds.max(0).cast_unsigned() / 1_000_000,
             ),
         };
-        Ok(response.list_files.unwrap_or_default().file_infos.into_iter().map(entry).collect())
+        // Pipes and sockets have no content to show.
+        let has_content = |info: &FileInfo| {
+            !matches!(FileType::from_raw_mode(info.mode()), FileType::Fifo | FileType::Socket)
+        };
+        Ok(response
+            .list_files
+            .unwrap_or_default()
+            .file_infos
+            .into_iter()
+            .filter(has_content)
+            .map(entry)
+            .collect())
     }
 
     async fn download(mut self, file: &str) -> Result<Response<Body>, Problem> {
