@@ -154,7 +154,8 @@ impl View {
     }
 
     /// Returns the tasks with this id or name, or else with this prefix of their id. Oldest first. An id hides equal names only
-    /// in its own framework, so that no framework can take over the name of another one's task.
+    /// in its own framework, so that no framework can take over the name of another one's task. A running service hides ended
+    /// tasks with its name.
     fn tasks_named(&self, request: &NameRequest) -> Result<Vec<&TaskRow>, QueryError> {
         let name = &*request.name;
         let rows = match &request.framework {
@@ -169,6 +170,14 @@ impl View {
         let prefixes = self.id_prefixes(name);
         let has_prefix = |row: &TaskRow| prefixes.iter().any(|prefix| row.id().starts_with(prefix));
         let mut found = first_matches(rows, &[&is_named, &has_prefix]);
+        let is_service = prefixes != [name];
+        let is_hidden = |row: &&TaskRow| row.state.is_terminal() && row.id() != name;
+        if is_service
+            && found.iter().all(is_hidden)
+            && rows.iter().any(|row| has_prefix(row) && !row.state.is_terminal())
+        {
+            found = first_matches(rows, &[&has_prefix]);
+        }
         let with_id: BTreeSet<usize> =
             found.iter().filter(|row| row.id() == name).map(|row| row.framework).collect();
         found.retain(|row| row.id() == name || !with_id.contains(&row.framework));

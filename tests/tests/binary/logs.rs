@@ -17,6 +17,8 @@ async fn deploy(cluster: &Cluster, shell: &Shell, name: &str, services: &str) ->
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_name_of_a_service_means_only_its_instances() -> Result<()> {
     let (cluster, shell) = cluster(1, 1, &[]).await?;
+    // An ended task does not hide the service.
+    shell.out("run --name web true").await?;
     deploy(&cluster, &shell, "shop", "web: { command: 'echo page; sleep 600', deploy: { replicas: 2 } }")
         .await?;
     deploy(&cluster, &shell, "webshop", "db: { command: 'echo row; sleep 600' }").await?;
