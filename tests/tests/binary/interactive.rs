@@ -30,13 +30,16 @@ async fn the_task_shows_the_command_and_ends_with_its_status() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_gets_one_sigterm_when_its_task_is_killed() -> Result<()> {
     let (_cluster, shell) = cluster(1, 1, &[]).await?;
-    let start = async |name: &str| {
-        let mut command = shell.command(&format!("run -i --quiet --name {name}"), CLEANS_UP)?;
+    let start = async |name: &str, script: &str| {
+        let mut command = shell.command(&format!("run -i --quiet --name {name}"), script)?;
         command.stderr(Stdio::piped());
         let mut run = Running::start(command)?;
         run.skip_to("up").await.map(|()| run)
     };
-    let (mut stopped, mut interrupted) = tokio::try_join!(start("stopped"), start("interrupted"))?;
+    // The outer shell ends at once.
+    let wrapped = format!("({CLEANS_UP}); echo never");
+    let (mut stopped, mut interrupted) =
+        tokio::try_join!(start("stopped", &wrapped), start("interrupted", CLEANS_UP))?;
     shell.out("stop stopped --grace-period 30s").await?;
     stopped.skip_to("cleaned up").await?;
     stopped.skip_errors_to("TASK_KILLED").await?;
@@ -47,21 +50,28 @@ async fn the_command_gets_one_sigterm_when_its_task_is_killed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_exit_status_outlasts_an_outage_of_the_masters() -> Result<()> {
+async fn the_exit_status_and_sigterm_outlast_an_outage_of_the_masters() -> Result<()> {
     let mut cluster = Cluster::start(1, 1, Settings { secure: true, ..Settings::default() }).await?;
     let go = cluster.dir().join("go");
     // The end of the input shows that the agent has accepted it. The agent then caches the credential for 10 s.
     let script =
         format!("cat; echo up; sleep 10; until [ -e {} ]; do sleep 0.05; done; exit 7", go.display());
-    let mut command = Shell::of(&cluster).command("run -i", &script)?;
-    command.stderr(Stdio::piped());
-    let mut run = Running::start(command)?;
-    run.skip_to("up").await?;
+    let start = async |script: &str| {
+        let mut command = Shell::of(&cluster).command("run -i", script)?;
+        command.stderr(Stdio::piped());
+        let mut run = Running::start(command)?;
+        run.skip_to("up").await.map(|()| run)
+    };
+    let mut interrupted = start(&format!("cat; {CLEANS_UP}")).await?;
+    let mut run = start(&script).await?;
     cluster.masters[0].kill()?;
     std::fs::write(go, "")?;
     run.skip_errors_to("waiting for a master").await?;
+    interrupted.signal(Signal::TERM)?;
+    interrupted.skip_errors_to("to send SIGTERM").await?;
     cluster.masters[0].start()?;
     ensure!(run.wait().await? == 7);
+    interrupted.skip_to("cleaned up").await?;
     Ok(())
 }
 

@@ -23,7 +23,7 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, oneshot},
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 
 use crate::admin_request::Target;
@@ -145,13 +145,15 @@ impl RemoteCommand {
             // Fails only if the command has ended.
             let _ = inputs.send(Input::End).await;
         }
+        let mut is_terminated = false;
+        let terminate = terminate.inspect(|()| is_terminated = true);
         match copy_output(&mut session, refusal, has_input, terminate).await {
             Err(error) if is_broken_pipe(&error) => return Ok(status_of_signal(Signal::PIPE)),
             copied => copied?,
         }
         drop(terminal);
         let status = exit_status(&session).await?;
-        if status == Signal::KILL.as_raw() {
+        if status == Signal::KILL.as_raw() && !is_terminated {
             eprint("the command was killed; its task may have ended or run out of memory");
         }
         let exit = CommandExit::of(ExitStatus::from_raw(status));
@@ -191,12 +193,20 @@ async fn copy_output(
     has_input: bool,
     terminate: impl Future<Output = ()>,
 ) -> Result<()> {
-    let mut terminate = pin!(terminate.fuse());
+    let (mut terminate, mut signal_at, mut has_reported) = (pin!(terminate.fuse()), None, false);
     loop {
         let output = tokio::select! {
             () = &mut terminate => {
-                if let Err(error) = session.signal(Signal::TERM.as_raw()).await {
-                    eprint(&format!("cannot send SIGTERM to the command: {error}; it is killed when this process exits"));
+                signal_at = Some(Instant::now());
+                continue;
+            }
+            () = sleep_until(signal_at.unwrap_or_else(Instant::now)), if signal_at.is_some() => {
+                // After any other failure, the command is killed with its task.
+                let sent = session.signal(Signal::TERM.as_raw()).await;
+                let needs_master = matches!(sent, Err(OperatorError::Status { status: 503, .. }));
+                signal_at = needs_master.then(|| Instant::now() + STATUS_PAUSE);
+                if needs_master && !std::mem::replace(&mut has_reported, true) {
+                    eprint("waiting for a master to send SIGTERM to the command");
                 }
                 continue;
             }

@@ -22,7 +22,7 @@ use super::{Launch, NOT_EXECUTED, Program, ProgramInput, SUBCOMMAND};
 use crate::{
     Chunk, Container, Exec, ExecError, ExecMode, ExecStreams, OutputStream,
     container::gone_error,
-    process::{TaskProcesses, kill_run, signal_tree},
+    process::{ProcessId, TaskProcesses, kill_run, signal_tree, tree},
     terminal::{self, Terminal},
     users,
 };
@@ -38,6 +38,8 @@ pub(crate) struct LauncherExec {
     program: Program,
     /// Until the start: the streams, and the file that the launcher opens as the program's input.
     streams: Option<(ExecStreams, Option<OwnedFd>)>,
+    /// The processes that have got SIGTERM as their last signal.
+    terminating: Vec<ProcessId>,
 }
 
 impl LauncherExec {
@@ -75,7 +77,12 @@ impl LauncherExec {
             ExecMode::Pipes => open_pipes(&mut launcher, &mut program, owner.as_ref())?,
             ExecMode::Terminal(info) => open_terminal(info, &mut program, owner.as_ref())?,
         };
-        Ok(Box::new(Self { launch: Launch::spawn(launcher)?, program, streams: Some(streams) }))
+        Ok(Box::new(Self {
+            launch: Launch::spawn(launcher)?,
+            program,
+            streams: Some(streams),
+            terminating: Vec::new(),
+        }))
     }
 
     fn send(&self, signal: Signal) {
@@ -99,6 +106,11 @@ impl Exec for LauncherExec {
 
     async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.launch.child.wait().await;
+        // A shell ends at once after SIGTERM, but its programs need the grace period.
+        for process in &self.terminating {
+            process.ended_at_last().await;
+        }
+        self.terminating.clear();
         match self.program.input {
             ProgramInput::Nothing => self.send(Signal::KILL),
             // Fails only if the processes of the machine cannot be listed. Then the rest of the session ends with the task.
@@ -108,13 +120,19 @@ impl Exec for LauncherExec {
     }
 
     async fn signal(&mut self, signal: Signal) {
+        self.terminating.clear();
+        if signal == Signal::TERM {
+            let pid = self.launch.pid;
+            let all = tree(self.launch.child.id().map(|_| pid), TaskProcesses::Group(pid));
+            self.terminating.extend(all.into_iter().filter_map(|pid| ProcessId::of(pid).ok()));
+        }
         self.send(signal);
     }
 }
 
 impl Drop for LauncherExec {
     fn drop(&mut self) {
-        if self.launch.child.id().is_some() {
+        if self.launch.child.id().is_some() || !self.terminating.is_empty() {
             self.send(Signal::KILL);
         }
     }
