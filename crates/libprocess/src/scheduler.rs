@@ -206,11 +206,11 @@ pub fn update(status: v1::TaskStatus, framework_id: FrameworkId, master: &Pid) -
 }
 
 /// Reads the user and the secret from the data of the SASL mechanism PLAIN (RFC 4616). Returns `None` if the data is malformed, or
-/// if the user wants to act as another one.
+/// if the user wants to act as another one. A final newline is no part of the secret, because frameworks send a file as it is.
 pub fn plain_credential(data: &[u8]) -> Option<(&str, &str)> {
     let mut parts = str::from_utf8(data).ok()?.splitn(3, '\0');
     let (acts_as, user, secret) = (parts.next()?, parts.next()?, parts.next()?);
-    (acts_as.is_empty() || acts_as == user).then_some((user, secret))
+    (acts_as.is_empty() || acts_as == user).then_some((user, secret.strip_suffix('\n').unwrap_or(secret)))
 }
 
 #[cfg(test)]

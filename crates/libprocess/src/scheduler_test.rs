@@ -82,7 +82,7 @@ fn a_failure_names_an_executor_or_an_agent() {
 #[test]
 fn a_user_cannot_act_as_another_one() {
     assert_eq!(plain_credential(b"ann\0ann\0a\0b"), Some(("ann", "a\0b")));
-    assert_eq!(plain_credential(b"\0ann\0a"), Some(("ann", "a")));
+    assert_eq!(plain_credential(b"\0ann\0a\n"), Some(("ann", "a")));
     for wrong in [&b"bob\0ann\0a"[..], b"ann\0a", b"\0ann\0\xff"] {
         assert_eq!(plain_credential(wrong), None);
     }

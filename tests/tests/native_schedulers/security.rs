@@ -8,7 +8,7 @@ use mesarch_proto::mesos::v1::{TaskState, scheduler::call::Type};
 use mesarch_testkit::{Cluster, RawHttp, Settings};
 
 use super::driver::{Driver, message_of, request};
-use super::{frameworks, native};
+use super::{frameworks, native, wait_for_frameworks};
 use crate::security::administer;
 
 /// Starts a cluster with the team `shop`. Returns the token of its member Alice.
@@ -164,4 +164,22 @@ async fn protected_connection() -> Result<()> {
 #[tokio::test]
 async fn a_connection_is_protected_from_its_authentication_until_the_end_of_its_credential() {
     protected_connection().await.unwrap();
+}
+
+async fn backlog_at_exit() -> Result<()> {
+    const RATE: usize = 20;
+    let (cluster, token) = start(&["--plain-http", &format!("--requests-per-second-max={RATE}")]).await?;
+    let mut driver = of_shop(Driver::connect(cluster.masters[0].address).await?);
+    sign_in(&mut driver, &token).await?;
+    let teardown = message_of(&call_of(Type::Teardown, driver.subscribe(false).await?));
+    // The master needs several seconds for these calls, and cannot send their answers.
+    let calls = [request(&driver.pid, &driver.heartbeat()).repeat(6 * RATE), request(&driver.pid, &teardown)];
+    driver.connection.write(&calls.concat()).await?;
+    drop(driver);
+    wait_for_frameworks(&cluster, "the framework to be removed", <[_]>::is_empty).await
+}
+
+#[tokio::test]
+async fn a_subscription_lasts_until_the_last_calls_of_an_exited_scheduler_are_executed() {
+    backlog_at_exit().await.unwrap();
 }

@@ -19,7 +19,7 @@ use mesarch_proto::mesos::v1::scheduler::{Call, call::Type};
 use mesarch_security::SecurityMode;
 use prost::Message;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -48,8 +48,10 @@ pub(super) const SCHEDULERS_MAX: usize = 64;
 /// Maximum time that a subscription waits for this master to lead. A detector can name it a moment earlier, and the driver would
 /// repeat its message only after seconds.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
-/// Time for the messages that still wait when a connection closes, and again for the errors that its schedulers then get.
+/// Time for the messages that still wait when a connection without a subscription closes, and for the errors that schedulers then get.
 pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(3);
+/// Maximum time for the last calls of a scheduler that has exited.
+pub(super) const LAST_CALLS_WAIT: Duration = Duration::from_secs(30);
 
 /// Queues messages for the task of a connection. The task ends when the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -93,6 +95,7 @@ impl Mailbox {
             kept_open: None,
             authentication: Authentication::new(client, credentials.clone()),
             sessions: HashMap::new(),
+            is_handling: watch::Sender::default(),
             calls: JoinSet::new(),
             uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES_MAX)),
             closed: closed.clone(),
@@ -141,6 +144,8 @@ struct Connection {
     kept_open: Option<RequestGuard>,
     authentication: Authentication,
     sessions: HashMap<Pid, Session>,
+    /// True while the task handles a message.
+    is_handling: watch::Sender<bool>,
     /// The calls that wait for their commit.
     calls: JoinSet<()>,
     /// Limits `calls` to [`UNCOMMITTED_BYTES_MAX`].
@@ -155,7 +160,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Serves the connection, and ends at most twice [`DRAIN_WAIT`] after it has closed.
+    /// Serves the connection, and ends at most [`LAST_CALLS_WAIT`] plus [`DRAIN_WAIT`] after it has closed.
     async fn run(self, messages: mpsc::UnboundedReceiver<Received>, source: IpAddr) {
         let (server, has_subscribed) = (self.server.clone(), self.has_subscribed.clone());
         let (closed, drained) = (self.closed.clone(), CancellationToken::new());
@@ -164,7 +169,8 @@ impl Connection {
             // A closed connection counts against no other limit.
             let permit = server.lingering_links.try_acquire(&source.to_string());
             if permit.is_some() || has_subscribed.is_cancelled() {
-                sleep(DRAIN_WAIT).await;
+                let wait = if has_subscribed.is_cancelled() { LAST_CALLS_WAIT } else { DRAIN_WAIT };
+                drop(timeout(wait, drained.cancelled()).await);
                 drained.cancel();
                 sleep(DRAIN_WAIT).await;
             }
@@ -181,7 +187,10 @@ impl Connection {
         let handle_all = async {
             while let Some(received) = self.next(&mut messages).await {
                 let from = received.envelope.from.clone();
-                if let Err(error) = self.handle(received).await {
+                self.is_handling.send_replace(true);
+                let handled = self.handle(received).await;
+                self.is_handling.send_replace(false);
+                if let Err(error) = handled {
                     self.failure.get_or_init(|| format!("a message is malformed: {error}"));
                     return super::warn(
                         &self.server,
@@ -193,6 +202,7 @@ impl Connection {
             }
         };
         drained.run_until_cancelled(handle_all).await;
+        drained.cancel();
         drop(messages);
         self.timeouts.cut_within(Duration::ZERO);
         let error =
@@ -218,7 +228,12 @@ impl Connection {
 
     async fn handle(&mut self, received: Received) -> Result<(), DecodeError> {
         let Received { envelope: Envelope { from, name, .. }, caller, body, at, .. } = received;
-        let driver = Driver { server: self.server.clone(), link: self.link.clone(), pid: from };
+        let driver = Driver {
+            server: self.server.clone(),
+            link: self.link.clone(),
+            pid: from,
+            is_handling: self.is_handling.subscribe(),
+        };
         let decoded = self.decode(name.into(), body).await;
         self.sessions.retain(|_, session| session.is_open());
         match decoded? {

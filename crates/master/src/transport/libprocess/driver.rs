@@ -10,7 +10,9 @@ use mesarch_libprocess::{Link, Message, Pid};
 use mesarch_proto::mesos::internal::FrameworkErrorMessage;
 use mesarch_state::{State, model::Framework};
 use mesarch_types::{FrameworkId, StreamId};
+use tokio::{sync::watch, time::timeout};
 
+use super::connection::DRAIN_WAIT;
 use crate::{
     context::ServerContext,
     leader::{LeaderHandle, leadership::Leadership},
@@ -68,6 +70,8 @@ pub(super) struct Driver {
     pub(super) server: Arc<ServerContext>,
     pub(super) link: Arc<Link>,
     pub(super) pid: Pid,
+    /// True while this master handles a message of the program.
+    pub(super) is_handling: watch::Receiver<bool>,
 }
 
 impl Driver {
@@ -92,6 +96,14 @@ impl Driver {
             "cannot reach a native driver; masters must be able to connect to its LIBPROCESS_PORT",
             error,
         );
+    }
+
+    /// Waits until this master has had no message of the program for [`DRAIN_WAIT`].
+    pub(super) async fn idle(&self) {
+        let mut is_handling = self.is_handling.clone();
+        while is_handling.wait_for(|is_handling| !is_handling).await.is_ok()
+            && matches!(timeout(DRAIN_WAIT, is_handling.changed()).await, Ok(Ok(())))
+        {}
     }
 
     /// Refuses an authentication or a subscription for good.

@@ -1,6 +1,6 @@
 //! The subscription of one scheduler: its calls, its events, and its end.
 
-use std::{convert::Infallible, io::ErrorKind, net::IpAddr, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, net::IpAddr, sync::Arc, time::Duration};
 
 use futures::FutureExt;
 use mesarch_http_server::Caller;
@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    connection::DRAIN_WAIT,
+    connection::{DRAIN_WAIT, LAST_CALLS_WAIT},
     driver::{DISCONNECTED, Driver},
 };
 use crate::{
@@ -51,8 +51,9 @@ const REPETITION_TIME: Duration = Duration::from_secs(3);
 const BUSY_WAIT: Duration = Duration::from_secs(10);
 /// Pause between two attempts.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
-/// Pause before each repetition of the final error.
+/// Pause before the first repetition of the final error. It doubles up to the maximum.
 const ERROR_REPEAT_PAUSE: Duration = Duration::from_secs(5);
+const ERROR_REPEAT_PAUSE_MAX: Duration = Duration::from_secs(40);
 
 /// A subscription. Dropping it disconnects the framework without a message.
 pub(super) struct Session {
@@ -204,7 +205,11 @@ impl Subscriber {
         };
         let reason = error.unwrap_or_else(otherwise);
         tracing::info!(framework = %self.framework, reason, "the subscription of a native driver has ended");
-        tokio::spawn(self.with_new_link().repeat_error(reason.clone()));
+        let repetition = tokio::spawn(self.with_new_link().repeat_error(reason.clone()));
+        if self.driver.link.connect().await.is_err_and(|error| has_exited(&error)) {
+            // The next program at this port can have the same pid.
+            return repetition.abort();
+        }
         self.driver.abort(Some(&self.stream), &reason).await;
     }
 
@@ -220,8 +225,10 @@ impl Subscriber {
     async fn repeat_error(self, reason: String) {
         let (server, link) = (&self.driver.server, &self.driver.link);
         let repeat = async {
+            let mut pause = ERROR_REPEAT_PAUSE;
             loop {
-                sleep(ERROR_REPEAT_PAUSE).await;
+                sleep(pause).await;
+                pause = (2 * pause).min(ERROR_REPEAT_PAUSE_MAX);
                 if server.newest().state.framework(&self.framework).and_then(Framework::last_stream)
                     != Some(&self.stream)
                 {
@@ -236,7 +243,7 @@ impl Subscriber {
                         self.driver.abort(Some(&self.stream), &reason).await;
                         return drop(timeout(DRAIN_WAIT, link.closed()).await);
                     }
-                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => return,
+                    Err(error) if has_exited(&error) => return,
                     Err(_) => {}
                 }
             }
@@ -265,8 +272,10 @@ impl Subscriber {
                 && !self.driver.send(message).await
             {
                 // The scheduler may have exited, and its TEARDOWN needs this subscription.
-                sleep(DRAIN_WAIT).await;
-                return None;
+                return tokio::select! {
+                    _ = timeout(LAST_CALLS_WAIT, self.driver.idle()) => None,
+                    error = final_error(events) => error,
+                };
             }
         }
     }
@@ -398,6 +407,20 @@ async fn reject(driver: &Driver, reason: &str) -> Option<Session> {
 
 async fn next(events: &mut EventReceiver) -> Option<Event> {
     Event::decode(events.next().await?).ok()
+}
+
+/// Discards all events. Returns the text of the ERROR event, if the stream ends with one.
+async fn final_error(events: &mut EventReceiver) -> Option<String> {
+    loop {
+        if let Some(error) = next(events).await?.error {
+            return Some(error.message);
+        }
+    }
+}
+
+/// Returns true if nobody listens at the driver's port, because its program has exited.
+fn has_exited(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::ConnectionRefused
 }
 
 fn id_of(subscribe: &call::Subscribe) -> Option<&str> {
