@@ -284,6 +284,23 @@ async fn a_scheduler_is_replaced_only_by_force_and_hears_of_the_end_of_its_subsc
     change_of_scheduler().await.unwrap();
 }
 
+async fn end_without_failover() -> Result<()> {
+    let cluster = Cluster::start(1, 0, native(&[])).await?;
+    let mut driver = Driver::connect(cluster.masters[0].address).await?;
+    driver.framework.failover_timeout = None;
+    driver.subscribe(false).await?;
+    driver.connection = RawHttp::connect(&cluster.addresses()[0]).await?;
+    driver.error().await?;
+    wait_for_frameworks(&cluster, "the framework to be removed", <[_]>::is_empty).await?;
+    ensure!(driver.error().await? == "Framework disconnected");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_final_error_is_repeated_after_the_failover_timeout() {
+    end_without_failover().await.unwrap();
+}
+
 async fn failed_calls() -> Result<()> {
     let cluster = Cluster::start(1, 1, native(&[])).await?;
     let mut driver = Driver::connect(cluster.masters[0].address).await?;

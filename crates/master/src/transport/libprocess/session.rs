@@ -221,7 +221,7 @@ impl Subscriber {
     /// Sends the final error again, until a new connection takes it or nobody listens. The first one is lost if a network outage has
     /// ended the subscription, and the scheduler would wait until its tasks are killed.
     ///
-    /// Ends with the leadership, and when the framework is removed or has subscribed again.
+    /// Ends with the leadership, and when the framework has subscribed again or is forgotten.
     async fn repeat_error(self, reason: String) {
         let (server, link) = (&self.driver.server, &self.driver.link);
         let repeat = async {
@@ -229,9 +229,7 @@ impl Subscriber {
             loop {
                 sleep(pause).await;
                 pause = (2 * pause).min(ERROR_REPEAT_PAUSE_MAX);
-                if server.newest().state.framework(&self.framework).and_then(Framework::last_stream)
-                    != Some(&self.stream)
-                {
+                if !self.is_last() {
                     return;
                 }
                 let Some(_permit) = server.lingering_links.try_acquire(&link.address().ip().to_string())
@@ -254,6 +252,13 @@ impl Subscriber {
             () = repeat => {}
             () = leadership.wait_for(has_ended).map(drop) => {}
         }
+    }
+
+    /// Returns true if this is the last subscription of a framework that the masters know, also as a removed one.
+    fn is_last(&self) -> bool {
+        let state = &self.driver.server.newest().state;
+        state.removed_framework(&self.framework).is_some()
+            || state.framework(&self.framework).and_then(Framework::last_stream) == Some(&self.stream)
     }
 
     /// Returns the text of the ERROR event, if the stream ends with one.
