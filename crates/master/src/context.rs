@@ -105,8 +105,8 @@ pub(crate) struct ServerContext {
     pub(crate) subscribers: Subscribers,
     /// Memory of the states that operators have not read yet at the beginning of their subscriptions.
     pub(crate) state_copies: QueueMemory,
-    /// Held while a change that is derived from the present maintenance schedule is committed.
-    pub(crate) schedule_edit: tokio::sync::Mutex<()>,
+    /// Held exclusively while a change that is derived from the present maintenance schedule is committed.
+    pub(crate) schedule_edit: tokio::sync::RwLock<()>,
     pub(crate) views: Arc<ViewCache>,
     /// Builds views, and writes answers and pages from them.
     pub(crate) view_pool: BlockingPool,

@@ -19,7 +19,8 @@ use crate::replica::clock::wall_now;
 impl Operator<'_> {
     /// Replaces the maintenance schedule.
     pub(crate) async fn set_schedule(&self, schedule: SetSchedule) -> Result<(), ApiError> {
-        let _editing = self.server.schedule_edit.lock().await;
+        // Replacements do not depend on each other, so they can share a commit.
+        let _editing = self.server.schedule_edit.read().await;
         self.store_schedule(schedule).await
     }
 
@@ -94,7 +95,7 @@ impl Operator<'_> {
     ) -> Result<(), ApiError> {
         // The errors of `edit` tell which machines are scheduled.
         self.context.caller.permissions.check(Action::UpdateSchedule, None)?;
-        let _editing = self.server.schedule_edit.lock().await;
+        let _editing = self.server.schedule_edit.write().await;
         let mut windows = self.server.newest().state.schedule().to_vec();
         edit(&mut windows)?;
         self.store_schedule(SetSchedule { windows }).await
@@ -107,7 +108,7 @@ impl Operator<'_> {
 
     /// Ends the maintenance of machines.
     pub(crate) async fn stop_maintenance(&self, machines: Machines) -> Result<(), ApiError> {
-        let _editing = self.server.schedule_edit.lock().await;
+        let _editing = self.server.schedule_edit.write().await;
         self.commit(Command::StopMaintenance(machines)).await.map(drop)
     }
 }
