@@ -28,6 +28,8 @@ pub(crate) struct Scheduler {
     last: Option<StreamId>,
     /// The id for the next stream. It stays the same until a subscription succeeds.
     wish: Option<StreamId>,
+    /// Time of the newest timer that repeats the subscription.
+    retry_at: Millis,
     offers: BTreeSet<OfferId>,
     /// Number of tasks that are still to be launched.
     pub(crate) wants: usize,
@@ -73,7 +75,12 @@ impl World {
         if self.schedulers[number].stream.is_some() {
             return;
         }
-        self.soon(1500, 4000, Event::Subscribe { scheduler: number });
+        // Each subscription closes the previous stream, which causes another attempt. With a timer for each, they would multiply.
+        let retry_at = Millis(self.now.0 + self.rng.between(1500, 4000));
+        if self.schedulers[number].retry_at <= self.now {
+            self.schedulers[number].retry_at = retry_at;
+            self.at(retry_at, Event::Subscribe { scheduler: number });
+        }
         if self.master.leader.is_none() {
             return;
         }
