@@ -164,6 +164,7 @@ impl World {
         scheduler.id = None;
         scheduler.stream = None;
         scheduler.last = None;
+        scheduler.wish = None;
         scheduler.offers.clear();
         scheduler.spare.clear();
         self.soon(1, 500, Event::Subscribe { scheduler: number });
