@@ -256,7 +256,7 @@ struct CallContext<'a> {
     leader: &'a LeaderHandle,
     caller: &'a Caller,
     stream: Arc<Stream>,
-    /// Cancelled when a command whose commit the call awaits is queued.
+    /// Cancelled as soon as the command is queued, if the call then waits for its commit.
     queued: Option<&'a CancellationToken>,
 }
 

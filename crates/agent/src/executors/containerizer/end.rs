@@ -67,10 +67,14 @@ impl Inner {
             // The time for which the sandbox is kept begins now. If this fails, it began with the last new file.
             let _ = sandbox.set_modified(SystemTime::now());
         }
-        let unread =
-            self.runs.lock().get(&run.container).map(|tracked| tracked.unread.clone()).unwrap_or_default();
-        unread.close();
-        drop(tokio::time::timeout(super::LAST_MESSAGES_WAIT, unread.wait()).await);
+        let end_delays = self
+            .runs
+            .lock()
+            .get(&run.container)
+            .map(|tracked| tracked.end_delays.clone())
+            .unwrap_or_default();
+        end_delays.close();
+        drop(tokio::time::timeout(super::LAST_MESSAGES_WAIT, end_delays.wait()).await);
         self.runs.lock().remove(&run.container);
         // Fails only if the main loop has ended. The next agent process then finds that the run has ended.
         let _ = self.requests.send(Request::Input(input)).await;

@@ -98,7 +98,7 @@ struct TrackedRun {
     /// The newest limits, while they wait for [`Inner::enforce_memory_limit`].
     limits_to_enforce: Option<Limits>,
     /// See [`Containerizer::delay_end`].
-    unread: TaskTracker,
+    end_delays: TaskTracker,
 }
 
 impl Containerizer {
@@ -236,7 +236,7 @@ impl Containerizer {
     /// Delays the end of a run while the result exists, by at most [`LAST_MESSAGES_WAIT`]. An executor that waits for no response
     /// can exit before the agent has read its last update. Returns `None` if the run has ended.
     pub(crate) fn delay_end(&self, container: &ContainerId) -> Option<TaskTrackerToken> {
-        Some(self.0.runs.lock().get(container)?.unread.token())
+        Some(self.0.runs.lock().get(container)?.end_delays.token())
     }
 
     /// Waits until nothing of a run is left.
@@ -269,7 +269,7 @@ impl Inner {
             pid: None,
             is_of_team: info.command.as_ref().is_some_and(mesarch_mesos_api::team::is_marked),
             limits_to_enforce: None,
-            unread: TaskTracker::new(),
+            end_delays: TaskTracker::new(),
             container: info.container,
             sandbox,
             first_limits,

@@ -11,7 +11,7 @@
 //!   good. It sends none when the leadership ends, because the driver then follows its detector.
 //!
 //! Each [`connection`] has one task, and one link back to the driver. The limits of the client port therefore apply to both, except
-//! for a few seconds after the connection has closed.
+//! for about 30 s after the connection has closed. Links that repeat an error count against [`LINGERING_LINKS_MAX`].
 
 mod authentication;
 mod connection;

@@ -330,6 +330,7 @@ impl Subscriber {
         }
     }
 
+    /// Logs a failed call. The tasks of a failed ACCEPT also get status updates.
     async fn report_failure(&self, caller: &Caller, call: Call, error: &CallError) {
         self.driver.warn(
             "a call of a native driver has failed",
