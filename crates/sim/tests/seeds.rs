@@ -76,6 +76,11 @@ fn seeds_that_failed_before_pass() {
 }
 
 #[test]
+fn a_scheduler_subscribes_again_after_its_framework_was_removed() {
+    play_with(Options { seed: 1798597208, operators: true, quick: true, ..Options::default() });
+}
+
+#[test]
 fn simulations_cover_failovers_tasks_and_late_messages() {
     let reports: Vec<_> = (0..10).map(|seed| run(Options { seed, ..Options::default() })).collect();
     for report in &reports {
