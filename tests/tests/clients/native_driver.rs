@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use mesarch_testkit::{Cluster, Settings, wait_for};
 use tokio::process::Command;
+use tokio::time::sleep;
 
 use super::script::{Script, folder, installed};
 use crate::security::administer;
@@ -13,6 +14,8 @@ use crate::support::zookeeper::{Listeners, master_with_session};
 
 /// Number of leaders that are killed. One more is frozen.
 const KILLS: usize = 7;
+/// The detector of mesos-go reports at most one change in this time, so an earlier kill would measure the detector's pause.
+const DETECTOR_CYCLE: Duration = Duration::from_secs(1);
 
 async fn start_cluster(secure: bool) -> Result<(Cluster, String)> {
     let master_flags = vec!["--native-schedulers".to_owned()];
@@ -97,6 +100,7 @@ async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Resu
             restart(&mut cluster, serving).await?;
             master_with_session(&cluster).await?;
         }
+        sleep(DETECTOR_CYCLE).await;
         let killed = Instant::now();
         cluster.masters[leader].kill()?;
         expect_return(&cluster, &mut script, leader).await?;
