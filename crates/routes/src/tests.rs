@@ -100,6 +100,19 @@ fn edit(table: &mut Table, (service, task, state): (u8, u16, i32)) {
     table.services.insert(name, Arc::new(route));
 }
 
+/// The two tables share most nodes of their trees. The comparison skips these, and must not skip the entry after them.
+#[test]
+fn an_update_has_the_changed_instance_at_every_position_of_a_large_service() {
+    let mut old = Table::default();
+    (0..300).for_each(|task| edit(&mut old, (0, task, 100)));
+    for task in 0..300 {
+        let mut new = old.clone();
+        edit(&mut new, (0, task, 101));
+        let update = new.changes_since(&old);
+        assert_eq!(Vec::from_iter(update.services["0"].instances.keys()), [&task.to_string()]);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
