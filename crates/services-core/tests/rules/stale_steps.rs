@@ -89,6 +89,16 @@ fn a_retirement_is_refused_if_another_instance_has_failed() {
     assert_refused(&cluster, step, "too few instances would stay ready");
 }
 
+/// The scheduler retires an outdated instance at once if it is not ready. It can become ready before the step applies.
+#[test]
+fn a_retirement_is_refused_if_only_another_slot_has_a_successor() {
+    let mut cluster = Cluster::with(&[global(web("v1"))]);
+    let only = cluster.task("web.2").spec.id;
+    assert_eq!(cluster.deploy(&[global(web("v2"))]).run(5), ["0 +web.1 v2"]);
+    let step = step_with(&cluster, "web", ServiceAction::Retire(only, StopReason::Outdated));
+    assert_refused(&cluster, step, "too few instances would stay ready");
+}
+
 #[test]
 fn a_scheduled_time_is_handled_once() {
     let cluster = Cluster::with(&[job(

@@ -293,7 +293,8 @@ impl ApplyContext<'_> {
 }
 
 impl Stack {
-    /// Returns true if enough instances stay ready without this one, or if the rule does not apply to it.
+    /// Returns true if enough instances stay ready without this one, or if the rule does not apply to it. With start-first, one of
+    /// them must be in its slot: for a global service, a surplus on another agent is no substitute.
     fn may_retire(&self, name: &str, instance: &Instance, reason: StopReason) -> bool {
         let Some((service, spec)) = self.services.get(name).zip(self.current_spec(name)) else { return true };
         let is_unwanted = self.is_removing_service(name)
@@ -301,7 +302,9 @@ impl Stack {
         let cannot_move = reason == StopReason::Drain && spec.is_bound_to_agent();
         let may_stop_first = spec.is_always_stop_first() || spec.limit_per_agent().is_some();
         let may_lack = if may_stop_first { spec.update.parallelism as usize } else { 0 };
-        is_unwanted || cannot_move || service.ready() + may_lack > service.desired()
+        let ready_in_slot = service.instances.values().filter(|it| it.slot == instance.slot && it.is_ready());
+        let keeps_slot = may_stop_first || ready_in_slot.count() > 1;
+        is_unwanted || cannot_move || (keeps_slot && service.ready() + may_lack > service.desired())
     }
 
     fn begin_rollout(&mut self, at: CommandStamp, name: &str) -> Option<()> {
