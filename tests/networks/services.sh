@@ -117,7 +117,7 @@ without_docker() {
   for port in 80 81; do eventually get --header 'Host: hello.example.org' "http://127.0.0.1:$port"; done
 
   : Traefik accepts every key that a deploy accepts.
-  python3 "$repository/tests/networks/traefik_keys.py" "$repository/crates/services-core/src/traefik/keys.txt" >keys.yml
+  python3 "$repository/tests/networks/traefik_keys.py" "$repository/crates/core/services-core/src/traefik/keys.txt" >keys.yml
   bob stack deploy keys.yml
   eventually prints 418 get --header 'Host: last' http://127.0.0.1:81
   if grep -i panic traefik.log; then false; fi

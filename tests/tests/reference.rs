@@ -111,7 +111,10 @@ async fn compare_metrics(address: &str) -> Result<()> {
     let page = String::from_utf8_lossy(&page);
     let names = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let (listed, missing): (Vec<_>, Vec<_>) = names.partition(|name| METRICS.contains(&format!("`{name}`")));
-    ensure!(!listed.is_empty() && missing.is_empty(), "add to crates/telemetry/src/names.rs: {missing:?}");
+    ensure!(
+        !listed.is_empty() && missing.is_empty(),
+        "add to crates/node/telemetry/src/names.rs: {missing:?}"
+    );
     Ok(())
 }
 

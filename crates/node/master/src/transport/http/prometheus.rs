@@ -1,0 +1,68 @@
+//! The endpoints for Prometheus: the metrics of this master, and the list of all masters and agents.
+
+use axum::body::Body;
+use http::Response;
+use mesarch_http_server::node_api::endpoints as node;
+use mesarch_mesos_api::{Query, url::authority};
+use serde::Serialize;
+
+use super::error_response;
+use crate::{
+    context::ServerContext, leader::leadership::Leadership, metrics, operator::ApiError,
+    replica::membership::MembershipReport,
+};
+
+/// One entry of Prometheus' HTTP service discovery.
+#[derive(Serialize)]
+struct TargetGroup<'a> {
+    targets: [String; 1],
+    labels: Labels<'a>,
+}
+
+#[derive(Serialize)]
+struct Labels<'a> {
+    /// `master` or `agent`.
+    mesarch_component: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    agent: Option<&'a str>,
+    /// The name of an agent, whose target is its IP address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    instance: Option<String>,
+}
+
+/// Serves `/metrics`.
+pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
+    node::prometheus(server.exporter.as_ref().map(|exporter| {
+        || {
+            metrics::administration(&server.newest().state);
+            metrics::failures_tolerated(MembershipReport::of(&server.consensus).failures_tolerated);
+            let mut text = exporter.render();
+            if let Leadership::Leading(leader) = &*server.leadership.borrow() {
+                text.push_str(&leader.cluster_metrics.load());
+            }
+            text
+        }
+    }))
+}
+
+/// Lists the members and the agents, except unreachable ones. Every master answers from its own state, so that monitoring
+/// works without a leader.
+pub(super) async fn targets(server: &ServerContext) -> Response<Body> {
+    let (members, published) = (MembershipReport::of(&server.consensus).members, server.newest());
+    let write = move || {
+        let masters = members.into_iter().map(|member| TargetGroup {
+            targets: [member.client],
+            labels: Labels { mesarch_component: "master", agent: None, instance: None },
+        });
+        let agents = published.state.agents().map(|agent| TargetGroup {
+            targets: [authority(agent.spec.host(), agent.spec.port)],
+            labels: Labels {
+                mesarch_component: "agent",
+                agent: Some(agent.id.as_str()),
+                instance: agent.spec.ip.is_some().then(|| authority(&agent.spec.hostname, agent.spec.port)),
+            },
+        });
+        node::json(&masters.chain(agents).collect::<Vec<_>>(), &Query::parse(None))
+    };
+    server.large.run(write).await.unwrap_or_else(|error| error_response::of(&ApiError::from(error)))
+}

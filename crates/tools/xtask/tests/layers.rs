@@ -1,0 +1,146 @@
+//! Checks that crates depend only on crates in lower layers. `TABLE` defines the layers. `ARCHITECTURE.md` describes the
+//! crates.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cargo_metadata::{DependencyKind, MetadataCommand};
+
+/// The crates of the workspace from the lowest layer up, each with the crates that it may use. Names have no prefix
+/// `mesarch-`. `*` allows all crates.
+///
+/// The same rules apply to dependencies of tests, but every crate may use `testkit` in its tests.
+const TABLE: &[(&str, &[&str])] = &[
+    ("fault-injection", &[]),
+    ("types", &[]),
+    ("proto", &[]),
+    ("security", &[]),
+    ("routes", &["proto"]),
+    ("allocator", &["types"]),
+    ("state", &["fault-injection", "types", "proto"]),
+    ("leader-core", &["fault-injection", "types", "allocator", "state"]),
+    ("agent-core", &["fault-injection", "types"]),
+    ("consensus-core", &["types"]),
+    ("telemetry", &[]),
+    ("mesos-api", &["types", "proto"]),
+    ("http-server", &["types", "proto", "security", "telemetry", "mesos-api"]),
+    ("libprocess", &["proto", "security", "mesos-api"]),
+    ("services-core", &["types", "proto", "routes", "state", "mesos-api"]),
+    ("render", &["types", "proto", "state", "mesos-api"]),
+    ("cluster-view", &["types", "proto", "allocator", "state", "mesos-api", "services-core"]),
+    ("web-ui", &["types", "proto", "allocator", "state", "cluster-view"]),
+    ("storage", &["fault-injection", "types", "telemetry"]),
+    (
+        "consensus",
+        &["fault-injection", "storage", "consensus-core", "proto", "types", "security", "telemetry"],
+    ),
+    ("forwarder", &["proto", "security", "routes"]),
+    ("containers", &["types", "proto", "mesos-api", "forwarder"]),
+    ("client", &["types", "proto", "security", "mesos-api"]),
+    ("compose", &["types", "proto"]),
+    ("cli", &["types", "proto", "security", "mesos-api", "client", "compose", "cluster-view"]),
+    ("executor", &["types", "proto", "mesos-api", "telemetry", "forwarder", "containers", "client"]),
+    (
+        "master",
+        &[
+            "fault-injection",
+            "types",
+            "proto",
+            "allocator",
+            "state",
+            "leader-core",
+            "services-core",
+            "routes",
+            "consensus-core",
+            "mesos-api",
+            "libprocess",
+            "render",
+            "cluster-view",
+            "web-ui",
+            "storage",
+            "consensus",
+            "client",
+            "telemetry",
+            "http-server",
+            "security",
+        ],
+    ),
+    (
+        "agent",
+        &[
+            "fault-injection",
+            "agent-core",
+            "routes",
+            "forwarder",
+            "containers",
+            "executor",
+            "client",
+            "mesos-api",
+            "libprocess",
+            "telemetry",
+            "http-server",
+            "security",
+            "types",
+            "proto",
+        ],
+    ),
+    ("testkit", &["client", "security"]),
+    ("mesarch", &["*"]),
+    (
+        "sim",
+        &[
+            "types",
+            "proto",
+            "allocator",
+            "state",
+            "leader-core",
+            "agent-core",
+            "consensus-core",
+            "mesos-api",
+            "libprocess",
+            "services-core",
+        ],
+    ),
+    ("bench", &["*"]),
+    ("jepsen", &["*"]),
+    ("tests", &["*"]),
+    ("xtask", &[]),
+];
+
+fn short(name: &str) -> &str {
+    name.strip_prefix("mesarch-").unwrap_or(name)
+}
+
+#[test]
+fn dependencies_follow_the_layer_table() {
+    let table: BTreeMap<&str, &[&str]> = TABLE.iter().copied().collect();
+    let metadata = MetadataCommand::new().no_deps().exec().expect("cargo metadata answers");
+    let ours: BTreeSet<&str> = metadata.packages.iter().map(|package| package.name.as_str()).collect();
+    let mut wrong = Vec::new();
+    for package in &metadata.packages {
+        let from = short(&package.name);
+        let Some(allowed) = table.get(from) else {
+            wrong.push(format!("{from} has no line in the table"));
+            continue;
+        };
+        for dependency in package.dependencies.iter().filter(|d| ours.contains(d.name.as_str())) {
+            let to = short(&dependency.name);
+            let in_tests = dependency.kind == DependencyKind::Development;
+            let free = allowed.contains(&"*") || allowed.contains(&to) || (in_tests && to == "testkit");
+            if !free {
+                wrong.push(format!("{from} may not use {to}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_layer_table_has_no_upward_dependencies() {
+    let order: Vec<&str> = TABLE.iter().map(|(name, _)| *name).collect();
+    for (position, (name, allowed)) in TABLE.iter().enumerate() {
+        for lower in allowed.iter().filter(|lower| **lower != "*") {
+            let of_lower = order.iter().position(|other| other == lower).expect("every name has a line");
+            assert!(of_lower < position, "{name} is listed before {lower}");
+        }
+    }
+}
