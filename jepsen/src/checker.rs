@@ -85,7 +85,9 @@ pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
     let mut stories: BTreeMap<&str, Story<'_>> = BTreeMap::new();
     let mut anomalies = Vec::new();
     let acknowledged = acknowledged(entries);
-    let (mut agents_away, mut disk_full, mut restored) = (false, false, false);
+    let mut agents_away = false;
+    let mut disk_full = false;
+    let mut restored = false;
     for entry in entries {
         match &entry.event {
             Event::Accept { tasks } => {
@@ -157,7 +159,8 @@ pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
 /// The uuids of updates whose acknowledgement succeeded at least once, or was in flight when the scheduler ended. In
 /// the second case the update arrives again if the acknowledgement was lost.
 fn acknowledged(entries: &[Entry]) -> BTreeSet<&str> {
-    let (mut taken, mut open) = (BTreeSet::new(), BTreeMap::new());
+    let mut taken = BTreeSet::new();
+    let mut open = BTreeMap::new();
     for Entry { process, kind, event, .. } in entries {
         match (kind, event) {
             (Kind::Ok, Event::Acknowledge { uuid, .. }) => drop(taken.insert(uuid.as_str())),
@@ -351,7 +354,8 @@ impl<'a> Story<'a> {
     /// Runs the checks that need the whole history.
     fn end(&mut self, task: &str, marks: &Marks, acknowledged: &BTreeSet<&str>) {
         let count = |of: &BTreeMap<String, usize>| of.get(task).copied().unwrap_or_default();
-        let (starts, ends) = (count(&marks.starts), count(&marks.ends));
+        let starts = count(&marks.starts);
+        let ends = count(&marks.ends);
         if starts > 1 {
             self.find(Promise::RunsOnce, format!("started {starts} times"));
         }

@@ -199,7 +199,8 @@ fn invalid_histories_have_anomalies() {
     let launched = [accept(Invoke), accept(Ok)];
     // The masters report this outcome if an agent does not return in time, and then forget the task.
     let unsent = [without_uuid(TaskDropped, Reason::AgentDisconnected), asked(), answer(TaskUnknown)];
-    let (away, back) = (entry(Info, Event::AgentsAway), entry(Info, Event::AgentsBack));
+    let away = entry(Info, Event::AgentsAway);
+    let back = entry(Info, Event::AgentsBack);
     for gone in [&killed, &away] {
         let before = [std::slice::from_ref(gone), &launched, &unsent].concat();
         assert_eq!(check(&before, &marks(0, 0)), [], "it was never sent");
@@ -247,7 +248,8 @@ fn check_end_on_a_full_disk(state: TaskState) {
         not_launched: false,
     };
     let end = [entry(Info, Event::StatusReceived(ended)), acknowledged("a")];
-    let (full, free) = (entry(Info, Event::AgentDiskFull), entry(Info, Event::AgentDiskFree));
+    let full = entry(Info, Event::AgentDiskFull);
+    let free = entry(Info, Event::AgentDiskFree);
     let launch = [accept(Invoke), accept(Ok)];
     for before in [[std::slice::from_ref(&full), &launch].concat(), [&launch, &[full.clone()][..]].concat()] {
         let history = [&before[..], &end].concat();

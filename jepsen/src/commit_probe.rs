@@ -47,7 +47,8 @@ struct Shared {
 impl CommitProbe {
     /// Records the first term, and starts to write.
     pub(crate) async fn start(cluster: &Cluster, recorder: &Recorder) -> Self {
-        let (access, masters) = (cluster.access().clone(), cluster.addresses());
+        let access = cluster.access().clone();
+        let masters = cluster.addresses();
         let shared = Arc::new(Shared { access, masters, recorder: recorder.clone() });
         record_terms(&shared).await;
         let mut tasks = JoinSet::new();
@@ -112,7 +113,9 @@ async fn write(shared: Arc<Shared>, master: String, idle: Arc<Mutex<Option<RawHt
     // The empty schedule is committed and audited, but affects no workload. A weight would invalidate planned offers.
     let call =
         json!({ "type": "UPDATE_MAINTENANCE_SCHEDULE", "update_maintenance_schedule": { "schedule": {} } });
-    let (access, sent, kept) = (&shared.access, shared.recorder.now(), idle.lock().take());
+    let access = &shared.access;
+    let sent = shared.recorder.now();
+    let kept = idle.lock().take();
     let mut connection = match kept {
         Some(connection) => connection,
         None => client::connect(access, &master).await?,

@@ -50,7 +50,8 @@ impl Diagnosis {
 
     /// Runs `status` until it has this diagnosis or the time is over, and records the result.
     pub(crate) async fn observe(self, phase: &str, admin: &Admin, recorder: &Recorder) {
-        let (began, mut last) = (Instant::now(), "nothing".to_owned());
+        let began = Instant::now();
+        let mut last = "nothing".to_owned();
         let observed = async {
             while let Ok(output) = admin.command(&["status", "--output=json"]).output().await {
                 let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();

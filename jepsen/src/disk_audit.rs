@@ -68,7 +68,8 @@ pub(crate) async fn audit(cluster: &mut Cluster) -> anyhow::Result<AuditResult> 
     let mut anomalies: Vec<Anomaly> = nodes.filter_map(|node| panicked(&node.name, &node.log())).collect();
     let dirs: Vec<PathBuf> = (0..cluster.masters.len()).map(|master| cluster.data_dir(master)).collect();
     let program = cluster.program();
-    let (mut logs, mut committed) = (Vec::new(), u64::MAX);
+    let mut logs = Vec::new();
+    let mut committed = u64::MAX;
     for dir in &dirs {
         match (known_committed(program, dir)?, read_log(program, dir)?) {
             (Ok(index), Ok(log)) => {
@@ -133,7 +134,8 @@ fn after_each(
     from: u64,
     to: u64,
 ) -> anyhow::Result<Result<AfterEach, String>> {
-    let (from, to) = (format!("--from={from}"), format!("--to={to}"));
+    let from = format!("--from={from}");
+    let to = format!("--to={to}");
     let output = mesarch(program, &["debug", "replay", query, "-o", "json", &from, &to], dir)?;
     let text = String::from_utf8_lossy(&output.stdout);
     let one = |line: &str| {
@@ -283,7 +285,8 @@ mod tests {
 
     #[test]
     fn committed_logs_must_be_equal() {
-        let (one, shorter) = (log(&[(1, 1, 1), (2, 1, 1), (3, 2, 2)]), log(&[(1, 1, 1), (2, 1, 1)]));
+        let one = log(&[(1, 1, 1), (2, 1, 1), (3, 2, 2)]);
+        let shorter = log(&[(1, 1, 1), (2, 1, 1)]);
         let (reigns, found) = compare(&[one.clone(), shorter], 2);
         assert_eq!(found, []);
         assert_eq!(reigns[1], LeaderTerm { term: 2, master: 2, from_ms: 3 });
@@ -300,7 +303,8 @@ mod tests {
         let of = |name: &str, states: &[(u64, &str)]| {
             (name.to_owned(), states.iter().map(|(index, digest)| (*index, Value::from(*digest))).collect())
         };
-        let (one, late) = (of("1", &[(1, "a"), (2, "b"), (3, "c")]), of("2", &[(3, "c"), (4, "d")]));
+        let one = of("1", &[(1, "a"), (2, "b"), (3, "c")]);
+        let late = of("2", &[(3, "c"), (4, "d")]);
         assert_eq!(differences(&[one.clone(), late]), []);
         let found = differences(&[one, of("2", &[(1, "a"), (2, "x"), (3, "y")])]);
         assert_eq!(found.len(), 1);

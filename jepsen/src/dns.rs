@@ -61,7 +61,8 @@ impl Dns {
             "cannot set the DNS server: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        let (delay, mut server) = (Arc::<Mutex<Delay>>::default(), JoinSet::new());
+        let delay = Arc::<Mutex<Delay>>::default();
+        let mut server = JoinSet::new();
         server.spawn(serve(Arc::new(socket), names, delay.clone()));
         Ok(Self { delay, _server: server })
     }
@@ -73,7 +74,8 @@ impl Dns {
 }
 
 async fn serve(socket: Arc<UdpSocket>, names: BTreeMap<String, Ipv4Addr>, delay: Arc<Mutex<Delay>>) {
-    let (mut query, mut answers) = ([0; MESSAGE_MAX], JoinSet::new());
+    let mut query = [0; MESSAGE_MAX];
+    let mut answers = JoinSet::new();
     while let Ok((length, from)) = socket.recv_from(&mut query).await {
         while answers.try_join_next().is_some() {}
         let Some(answer) = answer(&query[..length], &names) else { continue };
@@ -92,7 +94,8 @@ async fn serve(socket: Arc<UdpSocket>, names: BTreeMap<String, Ipv4Addr>, delay:
 
 /// Builds the answer to the first question of a query (RFC 1035). Returns `None` for a malformed query.
 fn answer(query: &[u8], names: &BTreeMap<String, Ipv4Addr>) -> Option<Vec<u8>> {
-    let (mut labels, mut at) = (Vec::new(), HEADER);
+    let mut labels = Vec::new();
+    let mut at = HEADER;
     while let length @ 1.. = usize::from(*query.get(at)?) {
         labels.push(String::from_utf8_lossy(query.get(at + 1..=at + length)?));
         at += 1 + length;

@@ -136,7 +136,8 @@ impl Page<'_> {
         let step = (self.end() / 12.0).ceil().max(1.0);
         for number in 0..=(self.end() / step) as u32 {
             let at = Duration::from_secs_f64(f64::from(number) * step);
-            let (x, y) = (self.x(at), TOP + HEIGHT + 16.0);
+            let x = self.x(at);
+            let y = TOP + HEIGHT + 16.0;
             put(svg, format_args!("<text x='{x:.1}' y='{y:.1}'>{} s</text>", at.as_secs()));
         }
         put(svg, format_args!("<text x='4' y='30'>faults</text><text x='4' y='58'>leader, term</text>"));
@@ -144,7 +145,8 @@ impl Page<'_> {
 
     fn draw_faults(&self, svg: &mut String) {
         for (from, to, what) in self.faults() {
-            let (x, width) = (self.x(from), (self.x(to) - self.x(from)).max(1.0));
+            let x = self.x(from);
+            let width = (self.x(to) - self.x(from)).max(1.0);
             let height = TOP + HEIGHT - 15.0;
             put(
                 svg,
@@ -162,7 +164,8 @@ impl Page<'_> {
         let last = Duration::from_secs_f64(self.end());
         for (number, reign) in self.reigns.iter().enumerate() {
             let to = self.reigns.get(number + 1).map_or(last, |next| at(next.from_ms)).min(last);
-            let (x, end) = (self.x(at(reign.from_ms).min(last)), self.x(to));
+            let x = self.x(at(reign.from_ms).min(last));
+            let end = self.x(to);
             let colour = MASTERS[reign.master as usize % MASTERS.len()];
             put(
                 svg,

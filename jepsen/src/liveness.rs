@@ -44,7 +44,8 @@ struct Measured {
 
 impl Measured {
     fn new(phase: &Phase, from: Duration) -> Self {
-        let (longest_wait, lasted) = (Duration::ZERO, Duration::ZERO);
+        let longest_wait = Duration::ZERO;
+        let lasted = Duration::ZERO;
         Self { phase: phase.clone(), from, waits_since: from, longest_wait, commits: 0, new_terms: 0, lasted }
     }
 
@@ -59,12 +60,14 @@ impl Measured {
             Anomaly { promise, about, seen }
         };
         let stalled = self.phase.commit_within.filter(|within| self.longest_wait > *within).map(|within| {
-            let (wait, within) = (self.longest_wait.as_millis(), within.as_millis());
+            let wait = self.longest_wait.as_millis();
+            let within = within.as_millis();
             anomaly(Promise::KeepsCommitting, format!("no commit for {wait} ms, the limit is {within} ms"))
         });
         let terms_max = TERMS_MAX + self.lasted.as_secs() / ONE_MORE_TERM_EVERY.as_secs();
         let restless = (self.new_terms > terms_max).then(|| {
-            let (terms, seconds) = (self.new_terms, self.lasted.as_secs());
+            let terms = self.new_terms;
+            let seconds = self.lasted.as_secs();
             anomaly(Promise::FewTerms, format!("{terms} new terms in {seconds} s, the limit is {terms_max}"))
         });
         stalled.into_iter().chain(restless)
@@ -265,7 +268,8 @@ mod tests {
     #[test]
     fn a_request_must_succeed_in_time() {
         let ran = |took: Option<u64>| {
-            let (took, within) = (took.map(Duration::from_secs), Duration::from_secs(20));
+            let took = took.map(Duration::from_secs);
+            let within = Duration::from_secs(20);
             broken(&[at(0, Event::Request { phase: "a".to_owned(), what: "a backup", took, within })])
         };
         assert_eq!(ran(Some(20)), []);

@@ -268,7 +268,8 @@ fn end(verdict: &Verdict) -> ExitCode {
 /// Rejects a fault that does not fit the number of masters, the workload or another flag.
 fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
     let nemesis = arguments.nemesis;
-    let (masters, least) = (arguments.masters.unwrap_or(nemesis.masters_usual()), nemesis.masters_min());
+    let masters = arguments.masters.unwrap_or(nemesis.masters_usual());
+    let least = nemesis.masters_min();
     let text = if masters < least {
         format!("--masters {masters}: this fault needs at least {least}\n")
     } else if nemesis == Nemesis::PauseSingleMaster

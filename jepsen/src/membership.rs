@@ -152,7 +152,8 @@ impl Operator {
             Step::Promote => vec!["promote", &number],
             Step::Remove => vec!["remove", &number],
         };
-        let (began, event) = (Instant::now(), Event::Member { node, step });
+        let began = Instant::now();
+        let event = Event::Member { node, step };
         let mut said = String::new();
         while began.elapsed() < STEP_WITHIN {
             self.recorder.record(Kind::Invoke, event.clone());
@@ -231,7 +232,8 @@ impl Life {
 
 /// Returns an anomaly for each impossible role in a member list, and for each stuck change.
 pub(crate) fn check(entries: &[crate::history::Entry]) -> Vec<Anomaly> {
-    let (mut lives, mut open) = (BTreeMap::<u64, Life>::new(), BTreeMap::new());
+    let mut lives = BTreeMap::<u64, Life>::new();
+    let mut open = BTreeMap::new();
     let mut found = Vec::new();
     for entry in entries {
         match (&entry.event, entry.kind) {
@@ -249,7 +251,8 @@ pub(crate) fn check(entries: &[crate::history::Entry]) -> Vec<Anomaly> {
             (Event::Roster { members: Some(members) }, Kind::Ok) => {
                 let asked = open.remove(&entry.process).unwrap_or_default();
                 for (node, life) in &lives {
-                    let (seen, done) = (members.get(node).copied(), asked.get(node).copied().flatten());
+                    let seen = members.get(node).copied();
+                    let done = asked.get(node).copied().flatten();
                     if !life.may_be(seen, done) {
                         let seen = match seen {
                             None => "not a member",
@@ -264,7 +267,8 @@ pub(crate) fn check(entries: &[crate::history::Entry]) -> Vec<Anomaly> {
                 }
             }
             (Event::Stuck { what }, _) => {
-                let (promise, about) = (Promise::ComesBack, "the members".to_owned());
+                let promise = Promise::ComesBack;
+                let about = "the members".to_owned();
                 found.push(Anomaly { promise, about, seen: what.clone() });
             }
             _ => {}

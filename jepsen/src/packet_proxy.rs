@@ -94,7 +94,8 @@ impl PacketProxy {
             broken: OnceLock::new(),
         });
         for from in 0..wires.ends.len() {
-            let (wires, runtime) = (wires.clone(), Handle::current());
+            let wires = wires.clone();
+            let runtime = Handle::current();
             thread::spawn(move || {
                 if let Err(error) = wires.carry(from, &runtime) {
                     // Only the first error is kept.
@@ -141,8 +142,10 @@ impl PacketProxy {
 impl Wires {
     /// Forwards all packets that one device sends, until an error.
     fn carry(self: &Arc<Self>, from: usize, runtime: &Handle) -> io::Result<()> {
-        let (mut packet, mut random) = ([0; MTU as usize], rand::rng());
-        let (clients, distant) = (self.ends.len() - 1, self.start_delay_queue());
+        let mut packet = [0; MTU as usize];
+        let mut random = rand::rng();
+        let clients = self.ends.len() - 1;
+        let distant = self.start_delay_queue();
         loop {
             let length = self.ends[from].device.recv(&mut packet)?;
             let packet = &packet[..length];
@@ -163,7 +166,8 @@ impl Wires {
                 continue;
             }
             let mut by_chance = |percent| random.random_ratio(percent, 100);
-            let (is_late, comes_twice) = (by_chance(LATE_PERCENT), by_chance(TWICE_PERCENT));
+            let is_late = by_chance(LATE_PERCENT);
+            let comes_twice = by_chance(TWICE_PERCENT);
             if !is_late {
                 self.deliver(to, packet);
             }
@@ -171,7 +175,8 @@ impl Wires {
                 if is_so {
                     count.fetch_add(1, Ordering::Relaxed);
                     let late = Duration::from_millis(random.random_range(LATE_MS));
-                    let (wires, packet) = (self.clone(), packet.to_vec());
+                    let wires = self.clone();
+                    let packet = packet.to_vec();
                     runtime.spawn(async move {
                         sleep(late).await;
                         wires.deliver(to, &packet);
@@ -191,8 +196,8 @@ impl Wires {
 
     /// Starts a thread that delivers the packets of the returned queue in order, each at its time.
     fn start_delay_queue(self: &Arc<Self>) -> mpsc::SyncSender<DistantPacket> {
-        let (wires, (sender, queue)) =
-            (self.clone(), mpsc::sync_channel::<DistantPacket>(DISTANT_PACKETS_MAX));
+        let wires = self.clone();
+        let (sender, queue) = mpsc::sync_channel::<DistantPacket>(DISTANT_PACKETS_MAX);
         thread::spawn(move || {
             for packet in queue {
                 thread::sleep(packet.arrives.saturating_duration_since(Instant::now()));

@@ -64,8 +64,8 @@ impl Partition {
                 Self { apart: vec![leader], ..whole(name, others.iter().map(way).collect()) }
             }
             Nemesis::AgentsOnly => {
-                let (these, those): (Vec<usize>, Vec<usize>) =
-                    ((0..masters).collect(), (masters..masters + agents).collect());
+                let these: Vec<usize> = (0..masters).collect();
+                let those: Vec<usize> = (masters..masters + agents).collect();
                 let alone = whole("no agent reaches a master".to_owned(), Rule::between(&these, &those));
                 Self { agents_away: true, ..alone }
             }
@@ -95,7 +95,8 @@ fn halves((masters, agents): (usize, usize), random: &mut StdRng) -> Partition {
         sides[usize::from(random.random_bool(0.5))].push(agent);
     }
     let [these, those] = &sides;
-    let (apart, agents_away) = (few.to_vec(), these.len() > few.len());
+    let apart = few.to_vec();
+    let agents_away = these.len() > few.len();
     let name = format!("{:?} and {:?} cannot reach each other", one_up(these), one_up(those));
     let drops = Rule::between(these, those);
     Partition { name, drops, lasts: Duration::ZERO, apart, may_fail: false, agents_away }

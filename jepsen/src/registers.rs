@@ -127,7 +127,8 @@ impl Load {
     /// Starts one writer and one reader for each master. Each writer has its own register, and the readers read all of
     /// them.
     pub(crate) fn stale_reads(cluster: &Cluster, recorder: &Recorder, begun: &Arc<Notify>) -> Self {
-        let (masters, access) = (cluster.addresses(), cluster.access());
+        let masters = cluster.addresses();
+        let access = cluster.access();
         let readers_from = 1 + u32::try_from(masters.len()).unwrap_or(u32::MAX / 2);
         Self::new(|stopped| {
             let writers = masters.iter().cloned().zip(1_u32..).map(|(master, number)| {

@@ -30,7 +30,8 @@ pub(crate) fn check(entries: &[Entry], lease: Duration) -> RegisterResults {
                     "no order of operations explains {op:?}, which started at {begun} ns and ended at {} ns",
                     ended.unwrap_or_default()
                 );
-                let (promise, about) = (Promise::Linearizable, key.to_owned());
+                let promise = Promise::Linearizable;
+                let about = key.to_owned();
                 found.anomalies.push(Anomaly { promise, about, seen });
             }
         }

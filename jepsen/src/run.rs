@@ -85,7 +85,8 @@ pub(crate) struct Plan {
 impl Plan {
     /// The settings as flags of the command line.
     fn title(&self) -> String {
-        let (choices, insecure) = (self.choices.flags(), if self.is_secure { "" } else { " --insecure" });
+        let choices = self.choices.flags();
+        let insecure = if self.is_secure { "" } else { " --insecure" };
         let faults: String = self.faults.iter().map(|fault| format!(" --fault {fault}")).collect();
         format!(
             "--workload {} --nemesis {}{choices} --seed {} --time {} --min-faults {} --masters {} --agents {}{insecure}{faults}",

@@ -269,7 +269,8 @@ impl Sickness {
     pub(crate) fn rules(&self) -> Vec<FirewallRule> {
         let rule = |from, to, packets| FirewallRule { from, to, packets, action: self.action };
         let raft = |from, to| rule(Source::Node(from), to, Packets::ToRaftPort);
-        let (masters, nodes) = (0..self.masters, 0..self.masters + self.agents);
+        let masters = 0..self.masters;
+        let nodes = 0..self.masters + self.agents;
         let mut rules = Vec::new();
         for sick in self.nodes() {
             let other_masters = masters.clone().filter(|master| *master != sick);

@@ -108,7 +108,8 @@ struct User {
 
 impl User {
     async fn run(&self, mut random: StdRng, stopped: watch::Receiver<bool>) -> anyhow::Result<()> {
-        let (mut version, mut replicas) = (0, 2);
+        let mut version = 0;
+        let mut replicas = 2;
         // The first two changes always take place, so that each run has an update.
         for round in (1..).take_while(|round| *round <= 2 || !*stopped.borrow()) {
             let (verb, change) = match random.random_range(0..4) {
@@ -133,7 +134,8 @@ impl User {
         let mut file = File::options().create(true).append(true).open(&self.marks)?;
         let mut mark =
             |verb| file.write_all(format!("{verb} web {replicas} {version} {}\n", wall_ms()).as_bytes());
-        let (began, is_removal) = (Instant::now(), matches!(change, Change::Remove(_)));
+        let began = Instant::now();
+        let is_removal = matches!(change, Change::Remove(_));
         mark(verb)?;
         self.recorder.record(Kind::Invoke, Event::Stack { what: what.clone() });
         self.begun.notify_waiters();

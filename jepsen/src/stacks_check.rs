@@ -89,7 +89,8 @@ struct Checker<'a> {
 }
 
 pub(crate) fn check(entries: &[Entry], text: &str) -> (Vec<Anomaly>, StackCounts) {
-    let (mut checker, mut marks) = (Checker::default(), Vec::new());
+    let mut checker = Checker::default();
+    let mut marks = Vec::new();
     for line in text.lines() {
         let mark = Mark::parse(line);
         checker.require(mark.is_some(), Promise::AsQuietRun, line, "the mark is unreadable");
@@ -167,7 +168,8 @@ impl<'a> Checker<'a> {
     }
 
     fn set_goal(&mut self, goal: Mark<'a>) {
-        let (old, new) = (self.goal.instances(), goal.instances());
+        let old = self.goal.instances();
+        let new = goal.instances();
         self.expected.extend(new.difference(&old).map(|instance| ("start", *instance)));
         self.expected.extend(old.difference(&new).map(|instance| ("stop", *instance)));
         self.expected
@@ -196,7 +198,8 @@ impl<'a> Checker<'a> {
 
     fn stop(&mut self, mark: Mark<'a>, line: &str) {
         self.running.retain(|other| other.instance() != mark.instance());
-        let ((others, in_slot), replicas) = (self.beside(mark), self.goal.replicas(mark.service));
+        let (others, in_slot) = self.beside(mark);
+        let replicas = self.goal.replicas(mark.service);
         let is_stable = |successor: &Mark<'_>| successor.at_ms + MONITOR_MS <= mark.at_ms;
         let is_available = match mark.service {
             "web" => others >= replicas && in_slot.iter().any(is_stable),

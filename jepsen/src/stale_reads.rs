@@ -114,7 +114,8 @@ impl<'a> HistoryScan<'a> {
 
     /// Runs the checks that need the whole history. They go through the answers in the order of the log.
     fn compare(&mut self) {
-        let (shown, owed) = (std::mem::take(&mut self.shown), std::mem::take(&mut self.owed));
+        let shown = std::mem::take(&mut self.shown);
+        let owed = std::mem::take(&mut self.owed);
         let mut owed = owed.into_iter().peekable();
         let mut least: BTreeMap<String, u64> = BTreeMap::new();
         let mut past: BTreeSet<(&str, u64)> = BTreeSet::new();

@@ -307,7 +307,8 @@ impl Actor {
             }
             None => format!("task-{}-{}", self.number, self.commands.len()),
         };
-        let (marks, millis) = (self.marks.display(), self.random.random_range(0..1500));
+        let marks = self.marks.display();
+        let millis = self.random.random_range(0..1500);
         let command = format!(
             "echo start {task} >> {marks}; sleep {}.{:03}; echo end {task} >> {marks}",
             millis / 1000,

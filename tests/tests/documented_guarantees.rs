@@ -138,7 +138,8 @@ fn guarantees_without_a_test_are_detected() {
 #[test]
 fn the_index_links_to_every_page() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/docs");
-    let (index, mut all) = (std::fs::read_to_string(docs.join("README.md")).unwrap(), Vec::new());
+    let index = std::fs::read_to_string(docs.join("README.md")).unwrap();
+    let mut all = Vec::new();
     pages(&docs, &mut all).unwrap();
     for page in all.iter().map(|page| page.strip_prefix(&docs).unwrap().display().to_string()) {
         assert!(
@@ -151,7 +152,8 @@ fn the_index_links_to_every_page() {
 #[test]
 fn quoted_code_is_a_part_of_its_file() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let (mut all, mut quotes) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut quotes = 0;
     pages(&root.join("ops/docs"), &mut all).unwrap();
     for page in all {
         for rest in std::fs::read_to_string(&page).unwrap().split("\n<!-- from ").skip(1) {

@@ -59,7 +59,8 @@ async fn reconcile(scheduler: &mut Scheduler) -> Result<Vec<TaskState>> {
 
 async fn accept_twice(kill_between: bool) -> Result<()> {
     let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
-    let (marks, gate) = (cluster.dir().join("marks"), cluster.dir().join("gate"));
+    let marks = cluster.dir().join("marks");
+    let gate = cluster.dir().join("gate");
     let options = Options::new(cluster.addresses(), framework("twice"));
     let mut scheduler = Scheduler::connect(options).await?;
     let calls = scheduler.calls();
@@ -99,7 +100,8 @@ async fn an_accept_repeated_at_the_next_leader_launches_once() {
 /// leader.
 async fn accept_twice_by_curl() -> Result<()> {
     let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
-    let (marks, gate) = (cluster.dir().join("marks"), cluster.dir().join("gate"));
+    let marks = cluster.dir().join("marks");
+    let gate = cluster.dir().join("gate");
     let leader = cluster.wait_for_leader().await?;
     let master = cluster.masters[leader].address.to_string();
     let (mut stream, framework) = subscribe(&master, &framework_info()).await?;

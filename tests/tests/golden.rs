@@ -133,7 +133,8 @@ async fn conformance() -> Result<()> {
     let mut cluster = Cluster::start(3, 1, settings).await?;
     let leader = cluster.wait_for_leader().await?;
     let address = |cluster: &Cluster, master: usize| cluster.masters[master].address.to_string();
-    let (master, follower) = (address(&cluster, leader), address(&cluster, (leader + 1) % 3));
+    let master = address(&cluster, leader);
+    let follower = address(&cluster, (leader + 1) % 3);
     let agent = cluster.agents[0].address.to_string();
     let mut results = play(&[&master, &agent, "--follower", &follower]).await?;
     results.extend(with_credentials);

@@ -36,7 +36,8 @@ fn check(script: &str) -> Result<()> {
     let mut is_packed = IS_PACKED.lock();
     let program = binary()?;
     let programs = program.parent().context("a program is in a folder")?;
-    let (debian, dist) = (programs.with_file_name("clients").join("debian"), programs.join("dist"));
+    let debian = programs.with_file_name("clients").join("debian");
+    let dist = programs.join("dist");
     if !*is_packed {
         run_script("install/debian.sh", &[&debian])?;
         run_script("../ops/package/pack.sh", &[programs, &dist])?;

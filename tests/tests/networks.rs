@@ -62,8 +62,8 @@ async fn no_request_fails_behind_the_forwarder_haproxy_and_traefik() {
 #[ignore = "long"]
 async fn a_shop_with_its_database_loses_no_order_on_three_docker_engines() {
     if has("nft micromamba openssl apt-get").await {
-        let (traefik, postgres) =
-            (installed("traefik", "3").await.unwrap(), installed("postgres", "1").await.unwrap());
+        let traefik = installed("traefik", "3").await.unwrap();
+        let postgres = installed("postgres", "1").await.unwrap();
         run("services.sh", &["with_docker".into(), traefik, postgres]).await.unwrap();
     }
 }

@@ -176,8 +176,8 @@ async fn gates() -> Result<()> {
     check(&master, &outer_gates()).await?;
 
     let gone = Stream::open(&master, &info("gone")).await?;
-    let (revive_gone, old) =
-        (gone.call(json!({ "type": "REVIVE" })), format!("Mesos-Stream-Id: {}", gone.stream_id));
+    let revive_gone = gone.call(json!({ "type": "REVIVE" }));
+    let old = format!("Mesos-Stream-Id: {}", gone.stream_id);
     drop(gone);
     wait_for("the framework that left to be disconnected", async || {
         let answer =
@@ -258,9 +258,11 @@ async fn routes() -> Result<()> {
 async fn followers_redirect() -> Result<()> {
     let cluster = Cluster::start(3, 0, Settings::default()).await?;
     let leading = cluster.wait_for_leader().await?;
-    let (leader, follower) = (&cluster.masters[leading], &cluster.masters[(leading + 1) % 3]);
+    let leader = &cluster.masters[leading];
+    let follower = &cluster.masters[(leading + 1) % 3];
     cluster.wait_until_joined((leading + 1) % 3).await?;
-    let (leader, follower) = (leader.address.to_string(), follower.address.to_string());
+    let leader = leader.address.to_string();
+    let follower = follower.address.to_string();
     let table = [
         ("POST", "/api/v1/scheduler", "/master/api/v1/scheduler"),
         ("GET", "/api/v1/scheduler", "/master/api/v1/scheduler"),

@@ -43,8 +43,8 @@ async fn proxy(listener: TcpListener, server: SocketAddr) {
             // The handshake of TCP.
             sleep(2 * ONE_WAY).await;
             let Ok(server) = TcpStream::connect(server).await else { return };
-            let ((from_client, to_client), (from_server, to_server)) =
-                (client.into_split(), server.into_split());
+            let (from_client, to_client) = client.into_split();
+            let (from_server, to_server) = server.into_split();
             tokio::join!(copy_with_delay(from_client, to_server), copy_with_delay(from_server, to_client));
         });
     }
@@ -52,13 +52,15 @@ async fn proxy(listener: TcpListener, server: SocketAddr) {
 
 /// Returns the environment of a process that is far from the first master.
 async fn distant_host(cluster: &Cluster) -> Result<Vec<(String, String)>> {
-    let (source, library) = (cluster.dir().join("slow_network.c"), cluster.dir().join("slow_network.so"));
+    let source = cluster.dir().join("slow_network.c");
+    let library = cluster.dir().join("slow_network.so");
     std::fs::write(&source, include_str!("slow_network.c"))?;
     let mut compiler = std::process::Command::new("cc");
     ensure!(
         compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status()?.success()
     );
-    let (listener, master) = (TcpListener::bind("127.0.0.1:0").await?, cluster.masters[0].address);
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let master = cluster.masters[0].address;
     let variables = [
         ("LD_PRELOAD", library.display().to_string()),
         ("SLOW_FROM", master.port().to_string()),
@@ -79,8 +81,8 @@ async fn agents_and_commands_work_with_slow_dns_network_and_disk() -> Result<()>
     cluster.masters[0].start()?;
     cluster.wait_for_leader().await?;
     let token = create_token(cluster.program(), &cluster.admin_config(), "agent", 1)?;
-    let (distant, master) =
-        (distant_host(&cluster).await?, format!("master.slow:{}", cluster.masters[0].address.port()));
+    let distant = distant_host(&cluster).await?;
+    let master = format!("master.slow:{}", cluster.masters[0].address.port());
     disk.set(SYNC_MS, 0)?;
 
     let mut agent = cluster.spare_agent(0, "distant")?;

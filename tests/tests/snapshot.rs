@@ -47,7 +47,8 @@ async fn told_by(cluster: &Cluster, who: usize) -> Result<Value> {
     let frameworks = state["frameworks"].as_array().context("frameworks")?.iter();
     let frameworks =
         frameworks.map(|known| [&known["id"], &known["name"], &known["used_resources"], &known["tasks"]]);
-    let (agents, frameworks): (Vec<_>, Vec<_>) = (agents.collect(), frameworks.collect());
+    let agents: Vec<_> = agents.collect();
+    let frameworks: Vec<_> = frameworks.collect();
     let weights = weights(cluster.masters[who].address).await?;
     Ok(json!({ "agents": agents, "frameworks": frameworks, "weights": weights }))
 }

@@ -159,7 +159,9 @@ struct Master {
 
 impl Master {
     async fn start(advertise: &str) -> Result<Self> {
-        let (_slot, dir, addresses) = (slot().await, tempfile::tempdir()?, free_addresses(3)?);
+        let _slot = slot().await;
+        let dir = tempfile::tempdir()?;
+        let addresses = free_addresses(3)?;
         let flags = format!(
             "master --insecure --bootstrap --bootstrap-wait=0s --advertise={advertise} --listen={} --raft-listen={} \
              --zookeeper-listen={} --zookeeper-path=/site/mesos",
@@ -244,7 +246,8 @@ async fn connections_are_limited_for_each_address_and_for_all() {
 #[tokio::test]
 async fn clients_that_do_not_read_or_send_delay_nobody_and_are_disconnected() {
     let master = Master::start("127.0.0.1").await.unwrap();
-    let (mut flooding, _silent) = (master.client().await.unwrap(), master.client().await.unwrap());
+    let mut flooding = master.client().await.unwrap();
+    let _silent = master.client().await.unwrap();
     let requests = request(GET_CHILDREN, &watched("/site/mesos")).repeat(1000);
     let flood = async { while flooding.stream.write_all(&requests).await.is_ok() {} };
     let bystander = async {

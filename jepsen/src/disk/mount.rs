@@ -74,8 +74,9 @@ impl Mount {
 
     /// Lets the disk stop answering until the result is dropped, like a FUSE process that is stopped.
     pub(super) fn hang(&self) -> HungDisk {
-        let (store, (resume, resumed), (sender, locked)) =
-            (self.store.clone(), mpsc::channel(), mpsc::channel::<()>());
+        let store = self.store.clone();
+        let (resume, resumed) = mpsc::channel();
+        let (sender, locked) = mpsc::channel::<()>();
         thread::spawn(move || {
             let _store = store.lock();
             drop(sender);
@@ -284,7 +285,8 @@ impl Filesystem for Files {
         match created.and_then(|created| store.open(created.ino).map(|()| created)) {
             Ok(created) => {
                 let attributes = self.attributes(created);
-                let (handle, flags) = (FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
+                let handle = FileHandle(0);
+                let flags = FopenFlags::FOPEN_KEEP_CACHE;
                 reply.created(&CACHED, &attributes, Generation(0), handle, flags);
             }
             Err(refusal) => reply.error(refusal.into()),

@@ -248,7 +248,8 @@ impl Store {
         }
         self.may_change(end > self.attributes(ino)?.len)?;
         let file = self.file_mut(ino)?;
-        let (at, old_len) = (at as usize, file.content.len());
+        let at = at as usize;
+        let old_len = file.content.len();
         let old = file.content[at.min(old_len)..(end as usize).min(old_len)].to_vec();
         file.change(Change::Written { at, new: new.to_vec(), old, old_len });
         Ok(())
@@ -260,7 +261,8 @@ impl Store {
         }
         self.may_change(to > self.attributes(ino)?.len)?;
         let file = self.file_mut(ino)?;
-        let (to, old_len) = (to as usize, file.content.len());
+        let to = to as usize;
+        let old_len = file.content.len();
         let cut_off = file.content[to.min(old_len)..].to_vec();
         file.change(Change::Resized { to, cut_off, old_len });
         Ok(())
@@ -405,7 +407,8 @@ mod tests {
     #[test]
     fn only_synced_data_survives_a_power_loss() {
         let mut store = Store::new();
-        let (a, b) = (file(&mut store, "a"), file(&mut store, "b"));
+        let a = file(&mut store, "a");
+        let b = file(&mut store, "b");
         store.write(a, 0, b"first").unwrap();
         store.write(b, 0, b"other").unwrap();
         store.sync(a).unwrap();

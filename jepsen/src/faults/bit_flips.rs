@@ -45,7 +45,8 @@ impl FaultContext<'_> {
         let then = match ended {
             Some(status) => {
                 // The end of the master's log must name the damaged folder and say what to do.
-                let (tail, dir) = (self.cluster.masters[master].log_tail(), self.cluster.data_dir(master));
+                let tail = self.cluster.masters[master].log_tail();
+                let dir = self.cluster.data_dir(master);
                 let told = tail.contains(&dir.display().to_string()) && tail.contains(ADVICE);
                 if status.success() || !told {
                     let error = anyhow!(

@@ -93,7 +93,8 @@ impl FaultContext<'_> {
     pub(crate) async fn sicken_disk(&mut self, master: usize, health: Health) -> Result<String, RunError> {
         // The master may end at any time from now on.
         self.note_end(&self.cluster.masters[master]);
-        let (mut felt, mut tries) = (0, 0);
+        let mut felt = 0;
+        let mut tries = 0;
         // A master that has nothing to write does not feel the fault.
         while felt == 0 && tries < SICK_TRIES {
             self.disks()?.set_health(master, health);
@@ -130,7 +131,8 @@ impl FaultContext<'_> {
         let id = self.agent_id(agent).await?;
         let mut probe = Probe::connect(self.cluster, framework("low")).await?;
         probe.run(("earlier", "exec sleep 1000"), &id, TaskState::TaskRunning).await?;
-        let (masters, before) = (0..self.cluster.masters.len(), self.stepped_aside());
+        let masters = 0..self.cluster.masters.len();
+        let before = self.stepped_aside();
         self.begin_outage();
         for master in masters.clone() {
             self.disks()?.set_health(master, Health::Low);

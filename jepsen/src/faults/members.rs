@@ -22,7 +22,8 @@ impl FaultContext<'_> {
     /// master runs during its removal and must end by itself. Otherwise it is killed first, as if its machine were
     /// lost.
     pub(crate) async fn replace(&mut self, master: usize, lives: bool) -> Result<String, RunError> {
-        let (old, number) = (self.name(master), self.cluster.node_id(master).to_string());
+        let old = self.name(master);
+        let number = self.cluster.node_id(master).to_string();
         if !lives {
             self.kill(master)?;
             leading(self.cluster, &[master]).await?;
@@ -46,7 +47,8 @@ impl FaultContext<'_> {
     pub(super) async fn join_successor(&mut self, master: usize) -> Result<(), RunError> {
         let flags = self.admin.join_flags("master").await.map_err(RunError::Cluster)?;
         self.cluster.replace_master(master, &flags).map_err(RunError::Harness)?;
-        let (new, number) = (self.name(master), self.cluster.node_id(master).to_string());
+        let new = self.name(master);
+        let number = self.cluster.node_id(master).to_string();
         // A master with a token adds itself.
         if flags.is_empty() {
             let member = self.cluster.member(master);

@@ -219,7 +219,8 @@ impl FaultContext<'_> {
     pub(crate) async fn reboot_agent(&mut self, agent: usize) -> Result<String, RunError> {
         let boots =
             self.boots.ok_or_else(|| RunError::Harness(anyhow!("the agents have no simulated machines")))?;
-        let (node, name) = (&self.cluster.agents[agent], self.cluster.agents[agent].name.clone());
+        let node = &self.cluster.agents[agent];
+        let name = self.cluster.agents[agent].name.clone();
         let sandboxes = self.cluster.work_dir(agent);
         let processes = orphans::with_sandbox_below(&sandboxes).len();
         self.recorder.record(Kind::Info, Event::AgentEnds { node: node.address.to_string() });
@@ -283,7 +284,8 @@ impl FaultContext<'_> {
     /// Waits until a majority completes an operation, and records how long that took. The masters in `but` are not
     /// asked.
     pub(crate) async fn serves(&self, but: &[usize]) -> Result<(), RunError> {
-        let (since, call) = (Instant::now(), json!({ "type": "GET_WEIGHTS" }));
+        let since = Instant::now();
+        let call = json!({ "type": "GET_WEIGHTS" });
         let masters = self.cluster.addresses().into_iter().enumerate();
         let masters: Vec<_> = masters.filter(|(number, _)| !but.contains(number)).collect();
         let after = wait_for("an operation after a fault", async || {

@@ -96,7 +96,8 @@ impl FaultContext<'_> {
         forwarder.disorder(false);
         let after = forwarder.disordered().map_err(RunError::Harness)?;
         served?;
-        let (late, twice) = (after.0 - before.0, after.1 - before.1);
+        let late = after.0 - before.0;
+        let twice = after.1 - before.1;
         if late == 0 || twice == 0 {
             return Err(RunError::Harness(anyhow!("{late} packets were delayed and {twice} duplicated")));
         }

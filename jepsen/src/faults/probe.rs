@@ -61,7 +61,8 @@ impl Probe {
         let (framework, _) = subscription
             .ok_or_else(|| RunError::Cluster(anyhow!("the framework of a fault was disconnected")))?;
         options.framework.id = Some(framework);
-        let (calls, (launches, queue)) = (scheduler.calls(), mpsc::channel(1));
+        let calls = scheduler.calls();
+        let (launches, queue) = mpsc::channel(1);
         let (sender, updates) = watch::channel(BTreeMap::new());
         let actor = tokio::spawn(act(scheduler, queue, sender));
         Ok(Self { options, calls, launches, updates, actor })
@@ -158,7 +159,8 @@ async fn act(
 ) {
     let calls = scheduler.calls();
     // The task that waits for an offer, and the one whose offer may still turn out to be invalid.
-    let (mut waiting, mut sent): (Option<Launch>, Option<Launch>) = (None, None);
+    let mut waiting: Option<Launch> = None;
+    let mut sent: Option<Launch> = None;
     loop {
         tokio::select! {
             event = scheduler.next() => match event {

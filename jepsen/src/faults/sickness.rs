@@ -158,7 +158,8 @@ impl FaultContext<'_> {
     }
 
     async fn inject(&self, sickness: &Sickness) -> anyhow::Result<Injected> {
-        let (nodes, delay) = (sickness.nodes(), sickness.delay);
+        let nodes = sickness.nodes();
+        let delay = sickness.delay;
         Ok(match sickness.kind {
             Nemesis::SlowDisk => {
                 let hosts = self.hosts.context("the nodes have no simulated hosts")?;
@@ -235,7 +236,8 @@ impl FaultContext<'_> {
         self.id_of(&agent).await?;
         let before = self.unreachable_agents().await?;
         agent.kill().map_err(RunError::Harness)?;
-        let (killed, mut transfers) = (Instant::now(), 0);
+        let killed = Instant::now();
+        let mut transfers = 0;
         while self.unreachable_agents().await? == before {
             if killed.elapsed() > MARKED_WITHIN {
                 let seconds = MARKED_WITHIN.as_secs();

@@ -26,7 +26,8 @@ struct Offered {
 impl SilentFrameworks {
     /// Subscribes this number of frameworks, and waits until they have got an offer of each agent.
     pub(super) async fn start(cluster: &Cluster, count: usize) -> anyhow::Result<Self> {
-        let (mut calls, mut readers) = (Vec::new(), JoinSet::new());
+        let mut calls = Vec::new();
+        let mut readers = JoinSet::new();
         let offered = Arc::<Mutex<Offered>>::default();
         for number in 1..=count {
             let info = builders::framework(&format!("silent-{number}"));

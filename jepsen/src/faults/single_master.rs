@@ -24,7 +24,8 @@ impl FaultContext<'_> {
     /// Pauses the only master for longer than the timeouts of frameworks and agents. No framework may be removed,
     /// whether its scheduler was connected before the pause or not.
     pub(crate) async fn pause_only_master(&mut self, agent: usize) -> Result<String, RunError> {
-        let (id, masters) = (self.agent_id(agent).await?, self.cluster.addresses());
+        let id = self.agent_id(agent).await?;
+        let masters = self.cluster.addresses();
         let info = |name| FrameworkInfo { failover_timeout: Some(FAILOVER_TIMEOUT_S), ..framework(name) };
         let connected = Probe::connect(self.cluster, info("connected")).await?;
         let away = Probe::connect(self.cluster, info("away")).await?;

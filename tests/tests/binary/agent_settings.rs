@@ -36,7 +36,8 @@ async fn use_disk_and_proxy() -> Result<()> {
         skip("only root may mount a disk");
         return Ok(());
     };
-    let (disk, file) = (mounted.0.path(), |name: &str| dir.path().join(name));
+    let disk = mounted.0.path();
+    let file = |name: &str| dir.path().join(name);
     let source = json!({ "type": "MOUNT", "mount": { "root": disk } });
     let resources = json!([{ "name": "disk", "type": "SCALAR", "scalar": { "value": 100 }, "role": "db",
         "disk": { "source": source } }]);

@@ -332,15 +332,16 @@ async fn stop_copes_with_killed_waiting_and_concurrent_clients() {
 
 async fn maintenance() -> Result<()> {
     let cluster = Cluster::start(1, 1, Settings { secure: true, ..Settings::default() }).await?;
-    let (admin, mut ann) = (Shell::of(&cluster), Shell::of(&cluster));
+    let admin = Shell::of(&cluster);
+    let mut ann = Shell::of(&cluster);
     ann.variables.push(("MESARCH_SECRET", admin.out("user add ann").await?.trim().to_owned()));
     let anybody = json!({ "type": "ANY" });
     let acls = json!({ "permissive": true, "drain_agents": [{ "principals": anybody, "agents": { "type": "NONE" } }] });
     administer_with(&cluster, &["acl", "set", "--yes"], &acls.to_string()).await?;
     ann.out("run --detach --name job --tasks 2 --user nobody sleep 600").await?;
     let agents = admin.json("get agents").await?;
-    let (id, host) =
-        (agents[0]["short_id"].as_str().context("an id")?, agents[0]["hostname"].as_str().context("a host")?);
+    let id = agents[0]["short_id"].as_str().context("an id")?;
+    let host = agents[0]["hostname"].as_str().context("a host")?;
     ann.exits(1, &format!("drain {id} --yes"), "").await?;
     admin.exits(2, &format!("drain {id}"), "").await?;
     admin.shows("get tasks", &["running"]).await?;
@@ -419,7 +420,8 @@ async fn stopping_for_others() -> Result<()> {
         "a kill without an effect has no record"
     );
 
-    let (access, master) = (cluster.access(), cluster.addresses().remove(0));
+    let access = cluster.access();
+    let master = cluster.addresses().remove(0);
     for (path, status, pointer, expect) in [
         ("/v1/tasks?state=killed&limit=1", 200, "/total", json!(2)),
         ("/v1/summary?min_index=99999&wait_ms=10", 200, "/masters/0/state", json!("leader")),
@@ -545,7 +547,8 @@ async fn commands_pages_and_metrics_agree_for_every_link_drain_and_deactivation(
 async fn partition() -> Result<()> {
     let master_flags = vec!["--agent-reregister-timeout=1s".to_owned()];
     let mut cluster = Cluster::start(1, 1, Settings { master_flags, ..Settings::default() }).await?;
-    let (shell, go) = (Shell::of(&cluster), cluster.dir().join("go"));
+    let shell = Shell::of(&cluster);
+    let go = cluster.dir().join("go");
     let script = format!("echo up; until [ -e {} ]; do sleep 0.05; done; exit 7", go.display());
     let mut failing = Running::start(shell.command("run", &script)?)?;
     let mut interrupted =
@@ -568,7 +571,8 @@ async fn run_keeps_its_exit_status_and_its_kill_while_the_agent_is_unreachable()
 
 async fn comfort() -> Result<()> {
     let (cluster, shell) = cluster(1, 1, &[]).await?;
-    let (home, file) = (cluster.dir().join("config"), cluster.dir().join("one.toml"));
+    let home = cluster.dir().join("config");
+    let file = cluster.dir().join("one.toml");
     std::fs::write(&file, format!("master = \"{}\"", shell.masters))?;
     let variables = vec![("XDG_CONFIG_HOME", home.display().to_string())];
     let user = Shell { masters: String::new(), variables: variables.clone() };

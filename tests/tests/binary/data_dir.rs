@@ -22,7 +22,8 @@ async fn refused(node: u64, path: &str, why: &str) -> Result<()> {
     let member = format!("--initial-masters={node}=127.0.0.1:{}/{}", ports[0], ports[1]);
     let listen =
         [format!("--raft-listen=127.0.0.1:{}", ports[0]), format!("--listen=127.0.0.1:{}", ports[1])];
-    let (node, dir) = (format!("--node-id={node}"), format!("--data-dir={path}"));
+    let node = format!("--node-id={node}");
+    let dir = format!("--data-dir={path}");
     let ended = run("", &["master", "--insecure", &node, &dir, &listen[0], &listen[1], &member]).await?;
     ensure!(ended.status == 1, "{path} is refused: {ended:?}");
     let last = ended.err.lines().last().unwrap_or_default();

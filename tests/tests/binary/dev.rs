@@ -120,8 +120,8 @@ pub(super) fn processes_below(folder: &Path) -> Vec<u32> {
     let sandboxes = [format!("MESOS_SANDBOX={folder}"), format!("MESOS_DIRECTORY={folder}")];
     let read = |file: String| String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).into_owned();
     let is_ours = |pid: &u32| {
-        let (arguments, variables) =
-            (read(format!("/proc/{pid}/cmdline")), read(format!("/proc/{pid}/environ")));
+        let arguments = read(format!("/proc/{pid}/cmdline"));
+        let variables = read(format!("/proc/{pid}/environ"));
         arguments.contains(&format!("={folder}"))
             || sandboxes.iter().any(|sandbox| variables.contains(sandbox))
     };
@@ -133,7 +133,8 @@ pub(super) fn processes_below(folder: &Path) -> Vec<u32> {
 async fn ready_line_and_end() -> Result<()> {
     let _slot = slot().await;
     let dev = Dev::start(&["--masters", "3", "--agents", "2"]).await?;
-    let (masters, agents) = (dev.list("masters"), dev.list("agents"));
+    let masters = dev.list("masters");
+    let agents = dev.list("agents");
     ensure!(dev.ready["ready"] == true && masters.len() == 3 && agents.len() == 2, "{}", dev.ready);
     ensure!(masters.iter().any(|master| dev.ready["leader"] == master.as_str()), "{}", dev.ready);
     let dir = Path::new(dev.ready["dir"].as_str().context("no dir")?);
@@ -249,7 +250,8 @@ async fn tells_of_a_kill_on_its_ports() -> Result<()> {
     let pid = dev.ready["pids"][leader].as_u64().context("its process")?;
     send(u32::try_from(pid)?, Signal::KILL)?;
     let news = async {
-        let (mut ended, mut led) = (0, 0);
+        let mut ended = 0;
+        let mut led = 0;
         while ended + led < 2 {
             let line = told.next_line().await?.context("it ended")?;
             ended += u32::from(line.contains(leader) && line.contains("was killed by signal 9"));
@@ -282,7 +284,8 @@ async fn second_life() -> Result<()> {
     let mut sleeper =
         started(first.beside(&["run", "--name", "long", "--", "sleep", "600"])?, "TASK_RUNNING").await?;
     let state = Operator::new(first.list("masters")).state().await?;
-    let (before, ready) = (past(&state)?, first.ready.clone());
+    let before = past(&state)?;
+    let ready = first.ready.clone();
     ensure!(before.len() == 1 && before[0].2 == "TASK_FINISHED", "{before:?}");
 
     let twice = mesarch("", &["dev", "--dir", &folder])?;
@@ -406,8 +409,9 @@ async fn rows_are_those_of_the_state(dev: &Dev) -> Result<()> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     // Tables have ids without the cluster's UUID.
     let short = |value: &Value| text(value).split_off(37);
-    let (framework_id, task_id, agent) =
-        (short(&framework["id"]), text(&task["id"]), short(&task["slave_id"]));
+    let framework_id = short(&framework["id"]);
+    let task_id = text(&task["id"]);
+    let agent = short(&task["slave_id"]);
     // The rows without the age, which is the last column.
     let rows = async |what: &str| -> Result<Vec<Vec<String>>> {
         let out = dev.run(&["get", what]).await?.out;

@@ -349,7 +349,8 @@ async fn both_runtimes_have_files_and_digests(test: &mut Test) -> Result<()> {
         "source": { "type": "SECRET", "secret": { "type": "VALUE", "value": { "data": "d29yZA==" } } } }]);
     let mut images = vec![tagged.clone()];
     for (number, kind) in ["DOCKER", "DOCKER", "MESOS", "MESOS"].into_iter().enumerate() {
-        let (image, mut container) = (&images[number % 2], json!({ "type": kind, "volumes": volumes }));
+        let image = &images[number % 2];
+        let mut container = json!({ "type": kind, "volumes": volumes });
         if kind == "DOCKER" {
             container["docker"] = json!({ "image": image, "force_pull_image": true });
         } else {

@@ -33,7 +33,9 @@ struct Script {
 
 impl Script {
     fn of(page: &str) -> Self {
-        let (mut script, mut block, mut above) = (Self::default(), None, "");
+        let mut script = Self::default();
+        let mut block = None;
+        let mut above = "";
         for (number, line) in (1..).zip(page.lines()) {
             match (block, line.trim_start().strip_prefix("```")) {
                 (None, Some(language)) => block = Some(language == "sh" && script.includes(number, above)),
@@ -51,7 +53,8 @@ impl Script {
     fn includes(&mut self, number: usize, above: &str) -> bool {
         let comment = above.strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->"));
         let comment = comment.unwrap_or_default();
-        let (reason, file) = (comment.strip_prefix("not run: "), comment.strip_prefix("run by "));
+        let reason = comment.strip_prefix("not run: ");
+        let file = comment.strip_prefix("run by ");
         self.skipped.extend(reason.map(|reason| (number, reason.to_owned())));
         self.others.extend(file.map(PathBuf::from));
         reason.is_none() && file.is_none()

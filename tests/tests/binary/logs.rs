@@ -41,7 +41,8 @@ async fn a_change_of_health_does_not_move_the_time_of_a_line() -> Result<()> {
     deploy(&cluster, &shell, "shop", &format!("web: {{ command: '{command}', healthcheck: {check} }}"))
         .await?;
     shell.shows("stack list", &["1/1"]).await?;
-    let (out, later) = (shell.out("logs web -t --stdout").await?, shell.out("logs web --stderr").await?);
+    let out = shell.out("logs web -t --stdout").await?;
+    let later = shell.out("logs web --stderr").await?;
     let time = |text: &str| text.split_whitespace().nth(1).map(str::to_owned).context("a time");
     ensure!(time(&out)? < time(&later)?, "{out} {later}");
     ensure!(shell.out(&format!("logs web --stdout --since {}", time(&later)?)).await?.is_empty());

@@ -111,7 +111,9 @@ async fn refuse_lost(cluster: &mut Cluster, lost: usize, first: &str) -> Result<
 async fn replace(cluster: &mut Cluster, dead: usize, first: &str) -> Result<()> {
     std::fs::remove_dir_all(cluster.data_dir(dead))?;
     let new = cluster.add_master(&[])?;
-    let (old, number, member) = ((dead + 1).to_string(), (new + 1).to_string(), cluster.member(new));
+    let old = (dead + 1).to_string();
+    let number = (new + 1).to_string();
+    let member = cluster.member(new);
     let names = [("NEW=HOST:5052/5050", member.as_str()), ("NEW", number.as_str()), ("OLD", old.as_str())];
     follow_all(first, "When a master's machine is lost", &names).await?;
     let (voting, healthy) = voters(first).await?;
@@ -189,8 +191,8 @@ async fn one_is_away() -> Result<()> {
     ensure!(told("healthy_ms").is_some() && told("healthy_ms") < told("silent_ms"), "since when: {roster}");
     shown(&cluster, away, 0.0).await?;
     ensure!(gauge(&cluster, away, "lag_entries").await? >= MISSED as f64, "its gauge of what it lacks");
-    let (stable, silent) =
-        (gauge(&cluster, away, "stable_seconds").await?, gauge(&cluster, away, "silent_seconds").await?);
+    let stable = gauge(&cluster, away, "stable_seconds").await?;
+    let silent = gauge(&cluster, away, "silent_seconds").await?;
     ensure!(stable < silent, "its gauges of time: {stable} and {silent} s");
 
     restart_on_wrong_port(&mut cluster.masters[away]).await?;

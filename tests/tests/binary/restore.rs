@@ -83,7 +83,8 @@ async fn restore() -> Result<()> {
     let masters = cluster.addresses().join(",");
     let known = LongRunningTask::start(cluster.addresses(), "known", 0.0, cluster.dir()).await?;
     set(&cluster, "before").await?;
-    let (file, dir) = (cluster.dir().join("backup"), cluster.dir().join("restored"));
+    let file = cluster.dir().join("backup");
+    let dir = cluster.dir().join("restored");
     let names = [("FILE", file.display().to_string())];
     let names: Vec<(&str, &str)> = names.iter().map(|(name, value)| (*name, value.as_str())).collect();
     // The backup contains a deactivated agent. The agent is reactivated before the restore, which must not undo that.
@@ -105,7 +106,8 @@ async fn restore() -> Result<()> {
     let mut scheduler = take_over(&cluster, &known).await?;
 
     kill_all(&mut cluster).await?;
-    let (member, place) = (renumbered(&cluster, 0, 4)?, dir.display().to_string());
+    let member = renumbered(&cluster, 0, 4)?;
+    let place = dir.display().to_string();
     let backup = file.display().to_string();
     let names = [("NEW=HOST:5052/5050", member.as_str()), ("FILE", &backup), (DATA_DIR, &place)];
     let used = renumbered(&cluster, 0, 2)?;
@@ -161,8 +163,10 @@ async fn recover() -> Result<()> {
     })
     .await?;
     kill_all(&mut cluster).await?;
-    let (old, new) = (cluster.data_dir(2).display().to_string(), cluster.dir().join("recovered"));
-    let (member, place) = (renumbered(&cluster, 2, 7)?, new.display().to_string());
+    let old = cluster.data_dir(2).display().to_string();
+    let new = cluster.dir().join("recovered");
+    let member = renumbered(&cluster, 2, 7)?;
+    let place = new.display().to_string();
     let names = [("OLD_DIR", old.as_str()), ("NEW=HOST:5052/5050", &member), (DATA_DIR, &place)];
     let unconfirmed = format!("recover --from OLD_DIR --data-dir {DATA_DIR} --member NEW=HOST:5052/5050");
     let bare = follow("", &unconfirmed, &names).await?;

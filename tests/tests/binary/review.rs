@@ -90,7 +90,8 @@ async fn review() -> Result<()> {
         good(&["debug", "log", "--data-dir", &dirs[0], "--from", &at.to_string(), "--to", &at.to_string()])
             .await?;
     ensure!(lines.contains("AcceptOffers") && lines.contains(&framework) && lines.contains(&task), "{lines}");
-    let (before, after) = (tasks_at(&dirs[0], at - 1).await?, tasks_at(&dirs[0], at).await?);
+    let before = tasks_at(&dirs[0], at - 1).await?;
+    let after = tasks_at(&dirs[0], at).await?;
     ensure!(!before.contains(&task), "before its launch: {before}");
     ensure!(after.contains(&task) && after.contains("staging"), "after its launch: {after}");
 
@@ -109,7 +110,8 @@ async fn review() -> Result<()> {
         }
         ensure!(digests.iter().all(|digest| *digest == digests[0]), "at {to}: {digests:?}");
     }
-    let (from, to) = ((at - 1).to_string(), (at + 1).to_string());
+    let from = (at - 1).to_string();
+    let to = (at + 1).to_string();
     let range = ["--data-dir", &dirs[0], "--from", &from, "--to", &to];
     let of_each = good(&[&["debug", "replay", "digest"][..], &range].concat()).await?;
     let last = good(&["debug", "replay", "--data-dir", &dirs[0], "--to", &to, "digest"]).await?;

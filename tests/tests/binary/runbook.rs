@@ -83,7 +83,8 @@ async fn start_by_the_page() -> Result<()> {
     // A task of the user `nobody` must reach its sandbox.
     std::fs::set_permissions(&place, std::fs::Permissions::from_mode(0o755))?;
     let root = |machine: usize| place.path().join(format!("machine-{machine}"));
-    let (config, mut nodes) = (admin_config(&root(1).join("mesarch/master")), Vec::new());
+    let config = admin_config(&root(1).join("mesarch/master"));
+    let mut nodes = Vec::new();
     let path = format!("{}:{}", binary()?.parent().context("a folder")?.display(), std::env::var("PATH")?);
     for block in SETUP.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()) {
         let block = block.replace("\\\n", " ").replace("10.0.0.", &network());

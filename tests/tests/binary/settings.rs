@@ -15,9 +15,12 @@ fn host() -> String {
 
 async fn each_source_overrides_the_next() -> Result<()> {
     let _slot = slot().await;
-    let (folder, addresses) = (tempfile::tempdir()?, free_addresses(2)?);
+    let folder = tempfile::tempdir()?;
+    let addresses = free_addresses(2)?;
     let file = folder.path().join("mesarch.toml").display().to_string();
-    let (data, listen, raft) = (folder.path().join("data"), addresses[0], addresses[1]);
+    let data = folder.path().join("data");
+    let listen = addresses[0];
+    let raft = addresses[1];
     let text = format!(
         "[master]\ndata_dir = {data:?}\nraft-listen = '{raft}'\ninsecure = true\ncluster = 'common'\n\
          [hosts.'{}'.master]\nnode-id = 7\nbootstrap = true\nlisten = '{listen}'\ncluster = 'host'\n\
@@ -58,7 +61,8 @@ async fn a_flag_overrides_a_variable_and_a_variable_the_file() {
 async fn wrong_settings() -> Result<()> {
     let file = tempfile::NamedTempFile::new()?;
     let path = file.path().display().to_string();
-    let (check, start) = (&["config", "check", &path][..], &["master", "--config", &path][..]);
+    let check = &["config", "check", &path][..];
+    let start = &["master", "--config", &path][..];
     for (command, text, expect) in [
         (check, "[master]\n\njoin = 'secret", "line 3"),
         (check, "[masters]", "unknown field `masters`"),

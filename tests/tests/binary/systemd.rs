@@ -36,8 +36,10 @@ async fn expect(socket: &UnixDatagram, message: &str) -> Result<()> {
 
 async fn notifications() -> Result<()> {
     let _slot = slot().await;
-    let (folder, addresses) = (tempfile::tempdir()?, free_addresses(3)?);
-    let (folder, listen) = (folder.path(), |index: usize| format!("--listen={}", addresses[index]));
+    let folder = tempfile::tempdir()?;
+    let addresses = free_addresses(3)?;
+    let folder = folder.path();
+    let listen = |index: usize| format!("--listen={}", addresses[index]);
     let data = folder.join("master");
     let flags = [format!("--raft-listen={}", addresses[1]), format!("--data-dir={}", data.display())];
     let master = start(folder, &["master", "--bootstrap", &listen(0), &flags[0], &flags[1]]).await?;

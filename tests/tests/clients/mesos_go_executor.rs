@@ -95,8 +95,9 @@ impl Scenario {
 
     /// Sends `text` to the executor until it answers with these counts of its callbacks.
     async fn exchange(&mut self, text: &str, counts: &str) -> Result<()> {
-        let (calls, executor, agent) =
-            (self.scheduler.calls(), self.executor.executor_id.clone(), self.agent.clone());
+        let calls = self.scheduler.calls();
+        let executor = self.executor.executor_id.clone();
+        let agent = self.agent.clone();
         let repeat = async {
             let mut ticks = interval(MESSAGE_INTERVAL);
             loop {

@@ -94,7 +94,8 @@ async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Resu
     let mut times = Vec::new();
     for _ in 0..KILLS {
         // If the driver noticed the end of a follower, it would print one line too many.
-        let (leader, serving) = (cluster.wait_for_leader().await?, master_with_session(&cluster).await?);
+        let leader = cluster.wait_for_leader().await?;
+        let serving = master_with_session(&cluster).await?;
         if serving != leader {
             cluster.masters[serving].kill()?;
             restart(&mut cluster, serving).await?;
@@ -107,7 +108,8 @@ async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Resu
         times.push(killed.elapsed());
         restart(&mut cluster, leader).await?;
     }
-    let (leader, frozen) = (cluster.wait_for_leader().await?, Instant::now());
+    let leader = cluster.wait_for_leader().await?;
+    let frozen = Instant::now();
     cluster.masters[leader].pause()?;
     expect_return(&cluster, &mut script, leader).await?;
     times.sort();
@@ -147,9 +149,11 @@ async fn the_scheduler_driver_of_mesos_go_follows_killed_and_frozen_leaders() {
 }
 
 async fn spark() -> Result<()> {
-    let (driver, spark) = (installed("native-driver", "1.11.0").await?, installed("spark", "3.5.10").await?);
+    let driver = installed("native-driver", "1.11.0").await?;
+    let spark = installed("spark", "3.5.10").await?;
     let (mut cluster, url) = start_cluster(false).await?;
-    let (python, classes) = (spark.join("bin/python"), cluster.dir().join("classes"));
+    let python = spark.join("bin/python");
+    let classes = cluster.dir().join("classes");
     let mut javac = Command::new("javac");
     javac.arg("-cp").arg(spark.join("spark/jars/*")).arg("-d").arg(&classes);
     ensure!(javac.arg(folder("spark").join("MesosSchedulerDriver.java")).status().await?.success());

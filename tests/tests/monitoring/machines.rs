@@ -15,8 +15,8 @@ use crate::support::admin::set_weight;
 
 async fn faulty_hosts() -> Result<()> {
     let folders = [tempfile::tempdir()?, tempfile::tempdir()?];
-    let (of_master, of_agent) =
-        (FaultyHost::build(folders[0].path())?, FaultyHost::build(folders[1].path())?);
+    let of_master = FaultyHost::build(folders[0].path())?;
+    let of_agent = FaultyHost::build(folders[1].path())?;
     let hosts = [("master-1", &of_master), ("agent-1", &of_agent)].into_iter();
     let node_environment = hosts
         .flat_map(|(name, host)| host.environment().map(|variable| (name.to_owned(), variable)))

@@ -81,10 +81,11 @@ impl Driver {
     }
 
     pub(super) async fn connect_with(connector: &Connector, master: SocketAddr) -> Result<Self> {
-        let (listener, (messages, inbox)) =
-            (TcpListener::bind("127.0.0.1:0").await?, mpsc::unbounded_channel());
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let (messages, inbox) = mpsc::unbounded_channel();
         let pid = format!("scheduler-1@{}", listener.local_addr()?);
-        let (mut task, reset) = (JoinSet::new(), Arc::new(Notify::new()));
+        let mut task = JoinSet::new();
+        let reset = Arc::new(Notify::new());
         let resets = reset.clone();
         task.spawn(async move {
             let mut connections = JoinSet::new();
@@ -150,7 +151,8 @@ impl Driver {
         let framework_info = self.framework.clone();
         let subscribe =
             subscribe_call::Subscribe { framework_info, force: Some(force), ..Default::default() };
-        let (framework_id, r#type) = (self.framework.id.clone(), Some(Type::Subscribe as i32));
+        let framework_id = self.framework.id.clone();
+        let r#type = Some(Type::Subscribe as i32);
         Message {
             name: CALL,
             body: SubscribeCall { framework_id, r#type, subscribe: Some(subscribe) }.encode_to_vec(),
@@ -198,8 +200,8 @@ impl Driver {
             let StatusUpdateMessage { update, pid } = self.receive().await?;
             ensure!(pid.is_some() == update.uuid.is_some(), "{pid:?} for {update:?}");
             if let Some(uuid) = update.uuid {
-                let (agent_id, task_id) =
-                    (update.agent_id.unwrap_or_default(), update.status.task_id.clone());
+                let agent_id = update.agent_id.unwrap_or_default();
+                let task_id = update.status.task_id.clone();
                 self.send(StatusUpdateAcknowledgementMessage {
                     agent_id,
                     framework_id: self.id(),
@@ -216,8 +218,8 @@ impl Driver {
 
     /// Returns Marathon's heartbeat, which reconciles a task that does not exist.
     pub(super) fn heartbeat(&self) -> Message {
-        let (task_id, agent_id) =
-            (TaskId { value: "no-task".into() }, Some(AgentId { value: "no-agent".into() }));
+        let task_id = TaskId { value: "no-task".into() };
+        let agent_id = Some(AgentId { value: "no-agent".into() });
         let reconcile = Some(call::Reconcile { tasks: vec![call::reconcile::Task { task_id, agent_id }] });
         message_of(&Call { reconcile, ..call_of(Type::Reconcile, self.id()) })
     }

@@ -237,7 +237,8 @@ async fn no_term_begins_again_for_a_scheduler_that_has_exited() {
 async fn change_of_scheduler() -> Result<()> {
     let cluster = Cluster::start(1, 1, native(&[])).await?;
     let master = cluster.masters[0].address;
-    let (mut old, mut new) = (Driver::connect(master).await?, Driver::connect(master).await?);
+    let mut old = Driver::connect(master).await?;
+    let mut new = Driver::connect(master).await?;
     new.framework.id = Some(old.subscribe(false).await?);
     let first = old.offer().await?;
 
@@ -357,7 +358,8 @@ async fn other_connections() -> Result<()> {
     victim.check_subscribed().await?;
     ensure!(frameworks(&cluster).await?.len() == 2);
 
-    let (hanging, closed) = (TcpListener::bind("127.0.0.1:0").await?, free_address()?);
+    let hanging = TcpListener::bind("127.0.0.1:0").await?;
+    let closed = free_address()?;
     for (pid, status) in [
         (format!("a@{}", hanging.local_addr()?), 202),
         (format!("a@{closed}"), 202),

@@ -24,7 +24,8 @@ async fn second_cluster() -> Result<()> {
 }
 
 async fn failed_save() -> Result<()> {
-    let (cluster, folder) = (Cluster::start(1, 0, secure()).await?, tempfile::tempdir()?);
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let folder = tempfile::tempdir()?;
     let save = ["snapshot", "save", &folder.path().display().to_string(), "--keep=1"];
     let files = || std::fs::read_dir(&folder)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>();
     administer(&cluster, &save).await?;

@@ -43,7 +43,8 @@ async fn join_tokens() -> Result<()> {
     ] {
         let token: JoinToken =
             administer(&cluster, &["token", "create", &role.to_string()]).await?.parse()?;
-        let (identity, request) = (Identity::in_memory(role)?, join_request(machine));
+        let identity = Identity::in_memory(role)?;
+        let request = join_request(machine);
         let join = async |token| timeout(DEADLINE, join::join(&identity, &token, &[], request.clone())).await;
         let mut wrong = vec![(JoinToken { secret: "wrong".into(), ..token.clone() }, "join token")];
         // This refusal takes five seconds, and both roles share its code.
@@ -83,12 +84,13 @@ async fn register(channel: Channel, nonce: [u8; 16]) -> Result<Code> {
 async fn agent_keys() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
     let token: JoinToken = administer(&cluster, &["token", "create", "agent"]).await?.parse()?;
-    let (joined, stranger) =
-        (Identity::in_memory(MachineRole::Agent)?, Identity::in_memory(MachineRole::Agent)?);
+    let joined = Identity::in_memory(MachineRole::Agent)?;
+    let stranger = Identity::in_memory(MachineRole::Agent)?;
     join::join(&joined, &token, &[], join_request(Machine::AgentNonce(NONCE.to_vec().into()))).await?;
     let connect =
         async |identity| channel(&cluster, &Connector::joining(identity, Trust::pinned(token.ca))).await;
-    let (joined, stranger) = (connect(&joined).await?, connect(&stranger).await?);
+    let joined = connect(&joined).await?;
+    let stranger = connect(&stranger).await?;
     for (channel, nonce, expected) in [
         (&stranger, NONCE, Code::Unauthenticated),
         (&joined, [2; 16], Code::Unauthenticated),
@@ -144,9 +146,11 @@ async fn callers() -> Result<()> {
     let token = UserToken::parse(&administer(&cluster, &["user", "add", "ann"]).await?).context("a token")?;
     administer_with(&cluster, &["user", "import"], "bob s1\n").await?;
 
-    let (ann, forger) = (Credential::Token(token), Credential::Token(UserToken::generate("ann")));
+    let ann = Credential::Token(token);
+    let forger = Credential::Token(UserToken::generate("ann"));
     let password = |text: &str| Credential::Password { user: "bob".to_owned(), password: text.into() };
-    let (this_agent, other_agent) = (Some(agent_keys.fingerprint()), Some(Fingerprint([1; 32])));
+    let this_agent = Some(agent_keys.fingerprint());
+    let other_agent = Some(Fingerprint([1; 32]));
     for (case, (node, role), header, expected) in [
         ("proof", agent, ann.header(this_agent), 200),
         ("proof of another token", agent, forger.header(this_agent), 401),

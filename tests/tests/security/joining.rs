@@ -51,7 +51,8 @@ async fn removed_while_joining() -> Result<()> {
     let mut cluster = Cluster::start(1, 0, secure()).await?;
     let new = interrupted_join(&mut cluster).await?;
     // Without its file, the master does not promote itself.
-    let (file, hidden) = (cluster.data_dir(new).join("security/joining"), cluster.dir().join("joining"));
+    let file = cluster.data_dir(new).join("security/joining");
+    let hidden = cluster.dir().join("joining");
     std::fs::rename(&file, &hidden)?;
     cluster.masters[new].start()?;
     // The leader refuses a master that does not answer yet.

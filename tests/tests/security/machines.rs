@@ -103,7 +103,8 @@ async fn strangers() -> Result<()> {
 
     // A revoked agent stays out, and its token does not work a second time.
     let used = cluster.agents[0].environment().iter().find(|(name, _)| name == "MESARCH_JOIN");
-    let (used, id) = (used.context("the agent has a token")?.1.clone(), agent_id(&cluster, 0).await?);
+    let used = used.context("the agent has a token")?.1.clone();
+    let id = agent_id(&cluster, 0).await?;
     operate(&cluster, &json!({"type": "MARK_AGENT_GONE", "mark_agent_gone": {"agent_id": {"value": id}}}))
         .await?;
     wait_for("the agent to end", async || cluster.agents[0].newly_ended()).await?;
@@ -223,7 +224,8 @@ async fn raft_call_as<T>(
             mesarch_storage::DataDir::open(copy.path(), mesarch_types::NodeId(index as u64 + 1))?.identity(),
         )
     };
-    let (sender, receiver) = (identity(from)?, identity(to)?);
+    let sender = identity(from)?;
+    let receiver = identity(to)?;
     let header = mesarch_proto::raft::Header {
         cluster: receiver.cluster.context("a cluster")?.0.to_vec().into(),
         incarnation: receiver.incarnation,
@@ -268,7 +270,8 @@ async fn status_with_keys(dir: &Path, role: MachineRole, node: &Node) -> Result<
 async fn removed_master() -> Result<()> {
     let mut cluster = Cluster::start(3, 1, secure()).await?;
     let leader = cluster.wait_for_leader().await?;
-    let (removed, follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    let removed = (leader + 1) % 3;
+    let follower = (leader + 2) % 3;
     let stolen = steal_keys(&cluster, removed)?;
     let thief = || connector_of(&stolen, MachineRole::Master);
     ensure!(status_with_keys(&stolen, MachineRole::Master, &cluster.masters[follower]).await? == 200);
@@ -331,7 +334,8 @@ async fn new_cluster_key() -> Result<()> {
     let mut cluster = Cluster::start(3, 1, secure()).await?;
     let stolen = steal_keys(&cluster, 0)?.join("security/cluster.key");
     super::administer_with(&cluster, &["secret", "set", "before"], "one").await?;
-    let (down, rotate) = (cluster.kill_leader().await?, ["ca", "rotate", "--replace-cluster-key"]);
+    let down = cluster.kill_leader().await?;
+    let rotate = ["ca", "rotate", "--replace-cluster-key"];
     cluster.wait_for_leader().await?;
     let refused = run_as(&cluster, None, &rotate).await?;
     ensure!(
@@ -371,9 +375,10 @@ async fn new_cluster_key() -> Result<()> {
 async fn cut_off_master() -> Result<()> {
     let mut cluster = Cluster::start(3, 0, secure()).await?;
     let removed = administer(&cluster, &["user", "add", "former", "--admin"]).await?;
-    let (alone, backup) =
-        (cluster.addresses()[0].clone(), cluster.dir().join("backup").display().to_string());
-    let (config, keys) = (cluster.admin_config(), cluster.data_dir(0).join("security"));
+    let alone = cluster.addresses()[0].clone();
+    let backup = cluster.dir().join("backup").display().to_string();
+    let config = cluster.admin_config();
+    let keys = cluster.data_dir(0).join("security");
     let save = async |variable: &str, value: &std::ffi::OsStr| {
         let mut save = mesarch(&alone, &["snapshot", "save", "--stale", &backup])?;
         save.env("MESARCH_CONFIG", &config).env(variable, value);
@@ -455,7 +460,8 @@ async fn ended_executors() -> Result<()> {
     for run in (0..20).map(|number| format!("run-{number}")) {
         let tag = BASE64_URL_SAFE_NO_PAD.encode(mesarch_security::mac(key.as_bytes(), &[run.as_bytes()]));
         let request = format!("GET /state HTTP/1.0\r\nAuthorization: Bearer {run}.{tag}\r\n\r\n");
-        let (mut stream, mut status) = (TcpStream::connect(cluster.agents[0].address).await?, [0; 12]);
+        let mut stream = TcpStream::connect(cluster.agents[0].address).await?;
+        let mut status = [0; 12];
         stream.write_all(request.as_bytes()).await?;
         stream.read_exact(&mut status).await?;
         if status.ends_with(b"429") {
@@ -468,7 +474,8 @@ async fn ended_executors() -> Result<()> {
 async fn restore() -> Result<()> {
     let mut cluster = Cluster::start(1, 1, secure()).await?;
     let task = LongRunningTask::start_in(&cluster, "restored", 600.0).await?;
-    let (backups, key) = (tempfile::tempdir()?, cluster.data_dir(0).join("security/cluster.key"));
+    let backups = tempfile::tempdir()?;
+    let key = cluster.data_dir(0).join("security/cluster.key");
     let save = ["snapshot", "save", &backups.path().display().to_string(), "--keep=1"];
     administer(&cluster, &save).await?;
     let backup = std::fs::read_dir(&backups)?.next().context("a backup")??.path();
@@ -494,7 +501,8 @@ async fn restore() -> Result<()> {
 /// With the certificates of a later CA, the restored master could never take part in a rotation.
 async fn restore_with_newer_certificates() -> Result<()> {
     let mut cluster = Cluster::start(1, 0, secure()).await?;
-    let (backup, old) = (cluster.dir().join("backup"), cluster.data_dir(0).join("security"));
+    let backup = cluster.dir().join("backup");
+    let old = cluster.data_dir(0).join("security");
     administer(&cluster, &["snapshot", "save", &backup.display().to_string()]).await?;
     administer(&cluster, &["ca", "rotate"]).await?;
     cluster.masters[0].kill()?;
@@ -535,7 +543,8 @@ async fn migration() -> Result<()> {
     let token =
         wait_for("a token", async || create_token(cluster.program(), &config, "agent", 1).ok()).await?;
     restart(&mut cluster.agents[0], Some(&format!("--join={token}"))).await?;
-    let (access, masters) = (Config::read(&config)?.access()?, cluster.addresses());
+    let access = Config::read(&config)?.access()?;
+    let masters = cluster.addresses();
     let agents = [cluster.agents[0].address.to_string()];
     let ready = async || {
         let check = async || mesarch_client::readiness::check(&access, &masters, &agents).await.ok();

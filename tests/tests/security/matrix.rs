@@ -46,7 +46,9 @@ pub(super) struct Case {
 
 impl Case {
     pub(super) fn post(name: &str, is_for_agent: bool, protocol: Protocol, path: &str, body: &[u8]) -> Self {
-        let (name, method, path) = (name.to_owned(), "POST".to_owned(), path.to_owned());
+        let name = name.to_owned();
+        let method = "POST".to_owned();
+        let path = path.to_owned();
         Self { name, is_for_agent, protocol, method, path, body: body.to_vec(), header: None }
     }
 

@@ -140,9 +140,11 @@ fn callers(needed: Option<&str>, is_for_users: bool) -> Vec<(Option<String>, Dec
 
 /// The first valid example of each operator call, in all protocols. `fill` replaces the placeholders of the table.
 fn calls(fill: &impl Fn(&str) -> String) -> Result<Vec<Case>> {
-    let (mut cases, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut cases = Vec::new();
+    let mut seen = BTreeSet::new();
     for row in rows("calls.tsv") {
-        let (name, is_for_agent) = (&row["call"], row["api"] == "agent");
+        let name = &row["call"];
+        let is_for_agent = row["api"] == "agent";
         let is_served = name == "UNKNOWN" || !["501", "415"].contains(&row["status"].as_str());
         if !(is_for_agent || row["api"] == "master")
             || !is_served
@@ -182,7 +184,8 @@ fn to_protobuf<T: mesarch_mesos_api::ApiMessage>(json: &[u8]) -> Result<Vec<u8>>
 fn attach_input() -> Case {
     let input = json!({"type": "CONTAINER_ID", "container_id": {"value": "inner"}});
     let record = json!({"type": "ATTACH_CONTAINER_INPUT", "attach_container_input": input}).to_string();
-    let (protocol, body) = (Protocol::Http("application/recordio"), format!("{}\n{record}", record.len()));
+    let protocol = Protocol::Http("application/recordio");
+    let body = format!("{}\n{record}", record.len());
     Case {
         header: Some(("message-content-type", "application/json".to_owned())),
         ..Case::post("ATTACH_CONTAINER_INPUT", true, protocol, "/api/v1", body.as_bytes())
@@ -191,9 +194,12 @@ fn attach_input() -> Case {
 
 /// The first example of each endpoint of the v0 API.
 fn endpoints(fill: &impl Fn(&str) -> String) -> Vec<Case> {
-    let (mut cases, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut cases = Vec::new();
+    let mut seen = BTreeSet::new();
     for row in rows("endpoints.tsv").into_iter().filter(|row| !row["path"].contains("/api/v1")) {
-        let (method, path, is_for_agent) = (&row["method"], &row["path"], row["where"] == "agent");
+        let method = &row["method"];
+        let path = &row["path"];
+        let is_for_agent = row["where"] == "agent";
         let short =
             ["/master", "/slave(1)"].iter().find_map(|process| path.strip_prefix(process)).unwrap_or(path);
         let is_read = method == "GET" || OPEN.split(' ').any(|open| open == short);
@@ -238,7 +244,8 @@ async fn mesos_api() -> Result<()> {
     .map(|(name, value)| (name, value.to_owned()));
     let fill =
         |text: &str| values.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value));
-    let (matrix, mut wrong) = (Matrix::new(cluster, &task.id).await?, Vec::new());
+    let matrix = Matrix::new(cluster, &task.id).await?;
+    let mut wrong = Vec::new();
     let cases: Vec<Case> =
         calls(&fill)?.into_iter().chain(endpoints(&fill)).chain([attach_input()]).collect();
     ensure!(cases.len() > 200, "{} cases", cases.len());
@@ -264,7 +271,9 @@ async fn mesos_api() -> Result<()> {
 
 /// The first example of each call of the scheduler or the executor API, in all protocols.
 fn framework_calls(api: &str, fill: &impl Fn(&str) -> String) -> Result<Vec<Case>> {
-    let (mut cases, mut seen, is_for_agent) = (Vec::new(), BTreeSet::new(), api == "executor");
+    let mut cases = Vec::new();
+    let mut seen = BTreeSet::new();
+    let is_for_agent = api == "executor";
     for row in rows("calls.tsv").into_iter().filter(|row| row["api"] == api && row["call"] != "UNKNOWN") {
         let name = &row["call"];
         if !seen.insert(name.clone()) {
@@ -311,8 +320,8 @@ async fn framework_apis() -> Result<()> {
     let fill = |text: &str| {
         text.replace("{own}", &id.value).replace("{framework}", &id.value).replace("{agent}", &agent)
     };
-    let (matrix, mut wrong) =
-        (Matrix { cluster, tokens, hidden: [HIDDEN; 2].map(str::to_owned) }, Vec::new());
+    let matrix = Matrix { cluster, tokens, hidden: [HIDDEN; 2].map(str::to_owned) };
+    let mut wrong = Vec::new();
     let user = |name: &str, decision| (Some(name.to_owned()), decision);
     let strangers = [(None, Unauthenticated), user("forger", Unauthenticated)];
 
@@ -388,7 +397,8 @@ async fn own_services() -> Result<()> {
         ("mesarch.security.Security", include_str!("../../../proto/mesarch/security.proto")),
         ("mesarch.stack.Stacks", include_str!("../../../proto/mesarch/stack.proto")),
     ];
-    let (mut wrong, mut count) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut count = 0;
     for (service, schema) in services {
         let lines = schema.lines().take_while(|line| *line != "}");
         for name in lines.filter_map(|line| Some(line.strip_prefix("  rpc ")?.split_once('(')?.0)) {

@@ -26,8 +26,10 @@ async fn repeat_all() -> Result<()> {
     let mut settings = secure();
     settings.agent_flags.push("--resources=cpus:8;mem:1024".to_owned());
     let cluster = Cluster::start(1, 2, settings).await?;
-    let (first, second) = (agent_id(&cluster, 0).await?, agent_id(&cluster, 1).await?);
-    let (value, acls) = (cluster.dir().join("value"), cluster.dir().join("acls"));
+    let first = agent_id(&cluster, 0).await?;
+    let second = agent_id(&cluster, 1).await?;
+    let value = cluster.dir().join("value");
+    let acls = cluster.dir().join("acls");
     std::fs::write(&value, "ann secret")?;
     std::fs::write(&acls, r#"{"permissive": false}"#)?;
     administer(&cluster, &["token", "create", "agent"]).await?;

@@ -31,7 +31,8 @@ fn task(builder: impl FnOnce(TaskBuilder) -> TaskInfo) -> Option<TaskInfo> {
 async fn run_task(cluster: &Cluster) -> Result<()> {
     let options =
         Options { access: cluster.access().clone(), ..Options::new(cluster.addresses(), framework("f")) };
-    let (mut scheduler, mut is_launched) = (Scheduler::connect(options).await?, false);
+    let mut scheduler = Scheduler::connect(options).await?;
+    let mut is_launched = false;
     loop {
         match scheduler.next().await? {
             Event::Offers(mut offers) if !is_launched => {
@@ -63,7 +64,8 @@ async fn secrets() -> Result<()> {
     let mut places = vec![("audit".to_owned(), administer(&cluster, &["audit"]).await?.into_bytes())];
     for (role, node) in [(MachineRole::Master, &cluster.masters[0]), (MachineRole::Agent, &cluster.agents[0])]
     {
-        let (access, address) = (cluster.access(), node.address.to_string());
+        let access = cluster.access();
+        let address = node.address.to_string();
         let call = access.call(role, &address, &json!({"type": "GET_STATE"})).await?;
         for reply in [access.get(role, &address, "/state").await?, call] {
             ensure!(memmem::find(&reply.body, b"reader").is_some(), "{reply:?}");
@@ -99,7 +101,9 @@ async fn many_secrets() -> Result<()> {
     administer_with(&cluster, &["secret", "set", "large"], &"x".repeat(64 << 10)).await?;
     let options =
         Options { access: cluster.access().clone(), ..Options::new(cluster.addresses(), framework("f")) };
-    let (mut scheduler, mut is_launched, mut refused) = (Scheduler::connect(options).await?, false, 0);
+    let mut scheduler = Scheduler::connect(options).await?;
+    let mut is_launched = false;
+    let mut refused = 0;
     while refused < TASKS {
         match scheduler.next().await? {
             Event::Offers(mut offers) if !is_launched => {

@@ -78,7 +78,8 @@ fn shop_user() -> String {
 
 async fn daily_work() -> Result<()> {
     let teams = Teams::start().await?;
-    let (alice, bob) = (&teams.alice, &teams.bob);
+    let alice = &teams.alice;
+    let bob = &teams.bob;
     teams.start_till().await?;
     ensure!(teams.allowed(alice, &["whoami"]).await?.contains("Team:   shop"));
     ensure!(teams.allowed(alice, &["get", "tasks"]).await?.contains("till"));
@@ -206,7 +207,8 @@ async fn revocation() -> Result<()> {
         timeout(DEADLINE, ended).await.context("the stream goes on")
     };
     let short = administer(cluster, &["user", "token", "add", "alice", "--ttl=5secs"]).await?;
-    let (expiring, lasting) = (subscribe(&short).await?, subscribe(&teams.alice).await?);
+    let expiring = subscribe(&short).await?;
+    let lasting = subscribe(&teams.alice).await?;
     ends(expiring).await?;
     teams.refused(&short, &["whoami"], "expired").await?;
     let tokens: Value =
@@ -246,7 +248,8 @@ async fn revocation() -> Result<()> {
 
 async fn change_of_team() -> Result<()> {
     let teams = Teams::start().await?;
-    let (cluster, alice) = (&teams.cluster, &teams.alice);
+    let cluster = &teams.cluster;
+    let alice = &teams.alice;
     // No scheduler can take over a stack, so this needs the framework of an attached run.
     let running = wait_for("her task", async || {
         let text = administer(cluster, &["get", "tasks", "--state=running", "-o", "json"]).await.ok()?;
@@ -312,7 +315,8 @@ async fn forgotten_sandbox() -> Result<()> {
 
 async fn task_group() -> Result<()> {
     let teams = Teams::start().await?;
-    let (cluster, access) = (&teams.cluster, access_with(&teams.cluster, Some(&teams.alice))?);
+    let cluster = &teams.cluster;
+    let access = access_with(&teams.cluster, Some(&teams.alice))?;
     let info = FrameworkInfo { roles: vec!["shop".to_owned()], user: shop_user(), ..framework("f") };
     let options = Options { access: access.clone(), ..Options::new(cluster.addresses(), info) };
     let mut scheduler = Scheduler::connect(options).await?;
@@ -325,7 +329,8 @@ async fn task_group() -> Result<()> {
     let running = loop {
         match timeout(DEADLINE, scheduler.next()).await?? {
             Event::Offers(offers) => {
-                let (Some(mut executor), offer) = (executor.take(), &offers[0]) else { continue };
+                let Some(mut executor) = executor.take() else { continue };
+                let offer = &offers[0];
                 let resources = carve(&offer.resources, 0.1, 64.0).context("a small offer")?;
                 executor.resources = [resources.clone(), vec![scalar("disk", 8.0)]].concat();
                 let task = TaskBuilder::command("t", "sleep 600").resources(resources).on(&offer.agent_id);

@@ -64,12 +64,10 @@ async fn frameworks() -> Result<()> {
 
 async fn audit() -> Result<()> {
     let mut cluster = Cluster::start(3, 1, secure()).await?;
-    let (agent, token) =
-        (agent_id(&cluster, 0).await?, administer(&cluster, &["user", "add", "ann", "--admin"]).await?);
-    let (leader, call) = (
-        cluster.wait_for_leader().await?,
-        json!({"type": "DRAIN_AGENT", "drain_agent": {"agent_id": {"value": agent}}}),
-    );
+    let agent = agent_id(&cluster, 0).await?;
+    let token = administer(&cluster, &["user", "add", "ann", "--admin"]).await?;
+    let leader = cluster.wait_for_leader().await?;
+    let call = json!({"type": "DRAIN_AGENT", "drain_agent": {"agent_id": {"value": agent}}});
     let access = access_with(&cluster, Some(&token))?;
     ensure!(access.call(MachineRole::Master, &cluster.addresses()[leader], &call).await?.status == 200);
     cluster.kill_leader().await?;

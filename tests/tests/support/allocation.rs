@@ -40,8 +40,9 @@ pub(crate) fn check_allocation(state: &Value) -> Result<()> {
         for kind in KINDS {
             let amount =
                 |of: &str| agent[of][kind].as_f64().with_context(|| format!("{of} without {kind}: {agent}"));
-            let (total, used, offered) =
-                (amount("resources")?, amount("used_resources")?, amount("offered_resources")?);
+            let total = amount("resources")?;
+            let used = amount("used_resources")?;
+            let offered = amount("offered_resources")?;
             let on_agent = tasks.values().filter(|task| task["slave_id"] == agent["id"]);
             let needed: f64 = on_agent.filter_map(|task| task["resources"][kind].as_f64()).sum();
             let fits = used + offered <= total + HALF_A_THOUSANDTH && needed <= used + HALF_A_THOUSANDTH;

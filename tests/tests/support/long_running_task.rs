@@ -57,7 +57,8 @@ impl LongRunningTask {
         let name = options.framework.name.clone();
         let scheduler = Scheduler::connect(options).await?;
         let (id, _) = scheduler.subscription().context("just subscribed")?;
-        let (beat, pid) = (folder.join(format!("{name}.beat")), folder.join(format!("{name}.pid")));
+        let beat = folder.join(format!("{name}.beat"));
+        let pid = folder.join(format!("{name}.pid"));
         let command = format!(
             "echo $$ > {0}.new; mv {0}.new {0}; while true; do echo >> {1}; sleep 0.05; done",
             pid.display(),

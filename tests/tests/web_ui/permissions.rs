@@ -60,12 +60,12 @@ async fn check() -> Result<()> {
     wait_for_tasks(&cluster, 3, 0).await?;
 
     let follower = cluster.masters[(cluster.wait_for_leader().await? + 1) % 3].address.to_string();
-    let (connector, credential) =
-        (cluster.access().connector(MachineRole::Master), format!("Authorization: Bearer {token}"));
+    let connector = cluster.access().connector(MachineRole::Master);
+    let credential = format!("Authorization: Bearer {token}");
     let as_ann = async |path: &str, form| request(&connector, &follower, &[&credential], path, form).await;
     wait_for("the output on a follower", async || {
-        let (tasks, task) =
-            (as_ann("/ui/tasks", None).await.ok()?, as_ann("/ui/tasks/1-0000/of-ann", None).await.ok()?);
+        let tasks = as_ann("/ui/tasks", None).await.ok()?;
+        let task = as_ann("/ui/tasks/1-0000/of-ann", None).await.ok()?;
         let is_measured = as_ann("/ui/tasks/1-0000/of-bob/usage", None).await.ok()?.1.contains("memoryBytes");
         (tasks.1.contains("of-bob") && is_measured && task.1.contains("output of ann")).then_some(())
     })
@@ -124,8 +124,8 @@ async fn check() -> Result<()> {
 
 /// A session is valid on every master and only for pages, until the user signs out or loses the token.
 async fn check_sessions(cluster: &Cluster, follower: &str) -> Result<()> {
-    let (connector, leader) =
-        (cluster.access().connector(MachineRole::Master), cluster.operator().leader().await?);
+    let connector = cluster.access().connector(MachineRole::Master);
+    let leader = cluster.operator().leader().await?;
     let token = administer(cluster, &["user", "add", "oncall", "--read-only"]).await?;
     let form = format!("secret={token}&next=/ui/tasks");
     let sign_in = async || {
@@ -173,7 +173,8 @@ async fn check_agent(cluster: &Cluster) -> Result<()> {
     let identity = Identity::open(&cluster.data_dir(0).join("security"), MachineRole::Master)?;
     let master = Connector::of_machine(&identity, SecurityMode::Required).to(MachineRole::Agent);
     let stranger = cluster.access().connector(MachineRole::Agent);
-    let (state, agent) = (cluster.operator().state().await?, cluster.agents[0].address.to_string());
+    let state = cluster.operator().state().await?;
+    let agent = cluster.agents[0].address.to_string();
     let framework = state["frameworks"][0]["id"].as_str().context("the framework has an id")?;
     let header = format!("Authorization: {}", SandboxUser("ann".into()).header().to_str()?);
     for (connector, task, status) in

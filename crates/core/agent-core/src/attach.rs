@@ -155,7 +155,9 @@ impl Agent {
 
     fn resend_pending(&mut self, out: &mut StepOutput) {
         for (executor, Exit { newest, status }) in &self.exited {
-            let (executor, newest, status) = (executor.clone(), *newest, *status);
+            let executor = executor.clone();
+            let newest = *newest;
+            let status = *status;
             out.outputs.push(Output::ToMaster(ToMaster::ExecutorExited { executor, newest, status }));
         }
         for (at, key, uuid) in &mut self.forgotten {

@@ -241,8 +241,8 @@ impl Agent {
 
     /// Shortens the time that a run has left to [`TEARDOWN_GRACE_MAX`] if its framework is removed.
     pub(crate) fn limit_grace(&mut self, out: &StepOutput, run: &Run) {
-        let (latest, is_removed) =
-            (out.now.mono.saturating_add(TEARDOWN_GRACE_MAX), self.ending(&run.framework));
+        let latest = out.now.mono.saturating_add(TEARDOWN_GRACE_MAX);
+        let is_removed = self.ending(&run.framework);
         if is_removed && self.present(run).is_some_and(|state| state.deadline > Some(latest)) {
             self.set_deadline(&run.key(), Some(latest));
         }

@@ -21,7 +21,8 @@ fn an_executor_that_exceeds_a_limit_is_killed_and_its_tasks_fail_with_the_reason
     let mut driver = Driver::attached();
     driver.master(custom_task("t", 10));
     let run = driver.run_of("E");
-    let (reason, message) = (Reason::ContainerLimitationDisk, "too much".into());
+    let reason = Reason::ContainerLimitationDisk;
+    let message = "too much".into();
     expect(&driver.input(Input::LimitExceeded { run: run.clone(), reason, message }), &["kill -9 E"]);
     let outputs = driver.input(Input::ExecutorExited { run, status: 9 });
     let reason = outputs.iter().find_map(|output| match output {
@@ -395,7 +396,8 @@ fn an_executor_exit_is_not_sent_if_the_next_run_starts() {
 #[test]
 fn an_abandoned_launch_ends_only_its_own_tasks() {
     let abandoned = |run: &Run, task: &str| {
-        let (run, tasks) = (run.clone(), vec![task.into()]);
+        let run = run.clone();
+        let tasks = vec![task.into()];
         Input::LaunchAbandoned { run, tasks, message: "no disk".into() }
     };
     let mut driver = Driver::attached();
@@ -432,7 +434,8 @@ fn an_executor_that_is_not_back_after_a_restart_still_gets_its_shutdown() {
 #[test]
 fn the_executor_of_a_removed_framework_has_a_limited_grace_period() {
     for (is_shut_down_before, restarts) in [(false, false), (true, false), (false, true)] {
-        let (mut driver, mut task) = (Driver::attached(), launch("t", 10));
+        let mut driver = Driver::attached();
+        let mut task = launch("t", 10);
         task.executor.shutdown_grace = Millis::from_secs(1 << 32);
         driver.master(MasterMessage::RunTask(Box::new(task)));
         let run = driver.run_of("t");

@@ -102,11 +102,13 @@ impl Agent {
         launches: &[RunTask],
     ) -> Option<LaunchRejection> {
         if let Some(message) = launches.iter().find_map(|launch| launch.refused.clone()) {
-            let (state, reason) = (TaskState::Failed, Reason::ContainerLaunchFailed);
+            let state = TaskState::Failed;
+            let reason = Reason::ContainerLaunchFailed;
             return Some(LaunchRejection { state, reason, message });
         }
         if let Some(message) = launches.iter().find_map(|launch| launch.unavailable.clone()) {
-            let (state, reason) = (TaskState::Dropped, Reason::ContainerLaunchFailed);
+            let state = TaskState::Dropped;
+            let reason = Reason::ContainerLaunchFailed;
             return Some(LaunchRejection { state, reason, message });
         }
         if !launches.iter().all(|launch| self.has_converted(&launch.converted)) {
@@ -150,7 +152,8 @@ impl Agent {
     pub(crate) fn admit(&mut self, out: &mut StepOutput, launches: Vec<RunTask>, group: Option<LaunchId>) {
         let Some(first) = launches.first() else { return };
         self.learn_framework(out, first);
-        let (key, spec) = (first.key.clone(), first.executor.clone());
+        let key = first.key.clone();
+        let spec = first.executor.clone();
         let executor = ExecutorKey::new(&key.framework, &spec.id);
         let present = self.runs.get(&executor).map(|run| run.container.clone());
         let joins = present.clone().filter(|_| !spec.command && self.usable(&executor));
@@ -232,7 +235,9 @@ impl Agent {
         let Some(task) = self.durable.tasks.get(key) else {
             return;
         };
-        let (first, grouped, keys) = (task.info.clone(), task.group.is_some(), self.durable.together(key));
+        let first = task.info.clone();
+        let grouped = task.group.is_some();
+        let keys = self.durable.together(key);
         for key in &keys {
             if let Some(delivery) = self.deliveries.get_mut(key) {
                 delivery.stage = DeliveryStage::Sent;

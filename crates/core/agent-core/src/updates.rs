@@ -33,7 +33,9 @@ impl Agent {
     pub(crate) fn executor_update(&mut self, out: &mut StepOutput, run: &Run, update: ExecutorUpdate) {
         let Some(present) = self.present(run) else { return };
         present.used = true;
-        let (task, uuid, state) = (update.task.clone(), update.uuid, update.state);
+        let task = update.task.clone();
+        let uuid = update.uuid;
+        let state = update.state;
         if let Some(key) = self.wanted(run, &update) {
             if let Some(body) = self.body_within_limit(&key, update) {
                 self.record(out, &key, Update { uuid, state, wall: out.now.wall, body });

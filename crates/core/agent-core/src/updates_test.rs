@@ -129,7 +129,8 @@ fn unacknowledged_updates_are_bounded_and_keep_the_head_and_the_newest() {
 #[test]
 fn above_the_limit_of_a_framework_only_new_states_are_stored() {
     let mut driver = Driver::attached();
-    let (run, status) = (driver.running("t", 10), Bytes::from(vec![0; 40 << 20]));
+    let run = driver.running("t", 10);
+    let status = Bytes::from(vec![0; 40 << 20]);
     let mut send = |number, state| {
         let update = ExecutorUpdate { status: status.clone(), ..update("t", number, state) };
         let outputs = driver.input(Input::ExecutorUpdate { run: run.clone(), update });

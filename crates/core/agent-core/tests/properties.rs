@@ -298,7 +298,8 @@ impl World {
 
 /// Creates a group launch. In some cases the masters know only a part of the group.
 fn run_group(launch: u64, size: u8) -> MasterMessage {
-    let (size, left) = (usize::from(size % 4) + 1, usize::from(size / 64));
+    let left = usize::from(size / 64);
+    let size = usize::from(size % 4) + 1;
     let tasks = (launch..).take(size).skip(left).map(|launch| run_task(launch, true)).collect();
     MasterMessage::RunTaskGroup(RunTaskGroup { tasks, size })
 }

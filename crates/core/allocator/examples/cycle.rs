@@ -65,7 +65,8 @@ fn cpu() -> Duration {
 }
 
 fn timed<T>(work: impl FnOnce() -> T) -> (Spent, T) {
-    let (begin, ran) = (Instant::now(), cpu());
+    let begin = Instant::now();
+    let ran = cpu();
     let result = work();
     (Spent { wall: begin.elapsed(), cpu: cpu().saturating_sub(ran) }, result)
 }
@@ -98,7 +99,9 @@ fn drawing(shape: Shape) -> Load {
 
 fn cycles_of(name: &str, mut load: Load, rounds: usize) {
     let shape = load.shape();
-    let (mut cycles, mut declines, mut takes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut cycles = Vec::new();
+    let mut declines = Vec::new();
+    let mut takes = Vec::new();
     let plans = load.plan();
     load.take(plans);
     for _ in 0..rounds {
@@ -112,7 +115,9 @@ fn cycles_of(name: &str, mut load: Load, rounds: usize) {
         takes.push(timed(|| load.take_as_it_is(plans)).0);
     }
     let cpu = mean_cpu(&cycles);
-    let (cycle, decline, take) = (median(&mut cycles), median(&mut declines), median(&mut takes));
+    let cycle = median(&mut cycles);
+    let decline = median(&mut declines);
+    let take = median(&mut takes);
     println!(
         "| {} × {}, {name} | {rounds} | {:.2} ({:.2}) ms | {cpu:.2} ms | {:.2} ms | {:.2} ms |",
         shape.agents, shape.frameworks, cycle.0, cycle.1, decline.0, take.0

@@ -156,7 +156,8 @@ impl Agent {
 
     /// Returns the resources that can be offered: all that are not held, and always the shared ones.
     pub(crate) fn free(&mut self, kinds: &mut ResourceKinds, least: &[Quantities]) -> FreeResources {
-        let (total, holders) = (&self.total, &self.holders);
+        let total = &self.total;
+        let holders = &self.holders;
         if holders.is_empty() {
             return total.clone();
         }
@@ -303,9 +304,8 @@ impl Allocator {
         let agent = &mut self.agents.slots[slot];
         agent.traits = traits_of(&view, &self.config);
         let old = agent.view.replace(Box::new(view));
-        let (Some(new), old) = (&agent.view, old.as_deref()) else {
-            return;
-        };
+        let Some(new) = &agent.view else { return };
+        let old = old.as_deref();
         let same_outage =
             old.map_or(new.unavailability.is_none(), |old| old.unavailability == new.unavailability);
         let same_total = old.is_some_and(|old| old.total == new.total);

@@ -212,7 +212,8 @@ impl Allocator {
         wanted.intersect(&self.clients.wanting);
         if !wanted.is_empty() {
             self.note_renewals(&wanted);
-            let (idle, dirty) = (&self.agents.idle, &mut self.agents.dirty);
+            let idle = &self.agents.idle;
+            let dirty = &mut self.agents.dirty;
             dirty.unite(idle);
         }
     }
@@ -328,7 +329,8 @@ impl Allocator {
         } else {
             self.kinds.amounts(chunk, &mut run.amounts, |resource| !resource.shared);
         }
-        let (leaf, quota) = (self.clients.get(client).leaf, self.clients.get(client).quota);
+        let leaf = self.clients.get(client).leaf;
+        let quota = self.clients.get(client).quota;
         self.tree.add_held(leaf, &run.amounts[begin..]);
         let countable = run.amounts.len();
         if !self.quotas.is_empty() {

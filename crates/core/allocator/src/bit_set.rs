@@ -133,12 +133,15 @@ mod tests {
 
     #[test]
     fn set_operations_work_on_sets_of_different_lengths() {
-        let (short, long) = (bits(&[1, 2]), bits(&[2, 300]));
+        let short = bits(&[1, 2]);
+        let long = bits(&[2, 300]);
         for (left, right, minus, and, or) in [
             (&short, &long, vec![1], vec![2], vec![1, 2, 300]),
             (&long, &short, vec![300], vec![2], vec![1, 2, 300]),
         ] {
-            let (mut difference, mut meet, mut join) = (bits(&[77]), left.clone(), left.clone());
+            let mut difference = bits(&[77]);
+            let mut meet = left.clone();
+            let mut join = left.clone();
             difference.assign_difference(left, right);
             meet.intersect(right);
             join.unite(right);

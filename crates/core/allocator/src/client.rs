@@ -185,7 +185,8 @@ impl Allocator {
             self.quotas.add_client(quota, client);
         }
         let own = self.framework_preference(framework);
-        let (preferences, default) = (&self.preferences, WeightAndPriority::default());
+        let preferences = &self.preferences;
+        let default = WeightAndPriority::default();
         let preference_of = |path: &str| preferences.get(path).copied().unwrap_or(default);
         self.clients.slots[client].leaf = self.tree.add_client(role, framework, client, own, preference_of);
         self.clients.frameworks[slot].clients.insert(role.clone(), client);
@@ -268,7 +269,8 @@ impl Allocator {
         if entry.holds_on > 0 {
             return;
         }
-        let (slot, role) = (entry.framework, &entry.role);
+        let slot = entry.framework;
+        let role = &entry.role;
         let view = self.clients.frameworks[slot].view.as_ref();
         if view.is_some_and(|view| view.roles.contains(role)) {
             return;

@@ -96,7 +96,8 @@ impl EligibilityContext<'_> {
     ) -> Result<OfferableResources, Ineligible> {
         let (view, role) = self.admit(client).map_err(Ineligible::lasting)?;
         let fitting = fitting(view, role, stock);
-        let (lacking, room) = (self.quotas.lacking(quota), self.quotas.room(Some(quota)));
+        let lacking = self.quotas.lacking(quota);
+        let room = self.quotas.room(Some(quota));
         if stock.facts.plain && owes_all(&lacking, &room, &stock.facts.amounts) {
             return self.check_offer(client, (view, role), fitting, None, stock);
         }

@@ -218,7 +218,8 @@ impl Allocator {
         if slots.is_empty() {
             return about_all(if agent.is_some() { Reason::AgentUnknown } else { Reason::NoAgents });
         }
-        let (mut oversized, mut view) = (Vec::new(), view);
+        let mut oversized = Vec::new();
+        let mut view = view;
         if agent.is_none() {
             for role in view.roles.clone() {
                 let Some(reason) = self.check_size(&view, &role, &slots) else { continue };
@@ -366,7 +367,8 @@ impl Allocator {
     ) -> Reason {
         let first = self.first_in_order(slot, stock, now).filter(|first| *first != client);
         if let Some(other) = first {
-            let (framework, role) = (self.clients.get(other).framework, &self.clients.get(other).role);
+            let framework = self.clients.get(other).framework;
+            let role = &self.clients.get(other).role;
             let framework = self.clients.frameworks[framework].id.to_string();
             return Reason::Behind { framework, role: role.to_string() };
         }
@@ -386,7 +388,8 @@ impl Allocator {
         let run = AllocationCycle::for_explanation(now, draw, self.guaranteed_roles());
         let remainder = AgentRemainder { slot, stock: stock.clone(), whole: false, given: Vec::new() };
         let groups = self.groups(slot, stock, now).unwrap_or_else(|| vec![self.clients.wanting.clone()]);
-        let (case, ranking) = (self.case(slot, now), self.ranking_of(slot, run.draw));
+        let case = self.case(slot, now);
+        let ranking = self.ranking_of(slot, run.draw);
         let first_of = |group: &BitSet| {
             let guaranteed = self.pick_guaranteed(&remainder, Some(group), &run).map(|(client, _)| client);
             guaranteed.or_else(|| {

@@ -159,7 +159,8 @@ mod tests {
     #[test]
     fn freed_slot_numbers_are_reused() {
         let mut slab: Slab<AgentIx, &str> = Slab::default();
-        let (a, b) = (slab.insert("a"), slab.insert("b"));
+        let a = slab.insert("a");
+        let b = slab.insert("b");
         assert_eq!(slab.remove(a), Some("a"));
         assert_eq!((slab.remove(a), slab.get(a), slab.count()), (None, None, 1));
         assert_eq!(slab.insert("c"), a);

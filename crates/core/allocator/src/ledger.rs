@@ -49,7 +49,8 @@ impl Allocator {
             }
             false => self.tree.replace_held(entry.leaf, amounts),
         }
-        let (quota, is_offerable) = (entry.quota, self.is_offerable(slot));
+        let quota = entry.quota;
+        let is_offerable = self.is_offerable(slot);
         self.quotas.book(&mut self.kinds, quota, resources, 1, is_offerable);
         self.inverse.note_now(slot);
         self.book_shared(client, slot, resources, 1);
@@ -109,7 +110,8 @@ impl Allocator {
                 self.tree.subtract_held(leaf, &amounts);
             }
         }
-        let (quota, is_offerable) = (self.clients.get(client).quota, self.is_offerable(slot));
+        let quota = self.clients.get(client).quota;
+        let is_offerable = self.is_offerable(slot);
         self.quotas.book(&mut self.kinds, quota, given, -1, is_offerable);
     }
 

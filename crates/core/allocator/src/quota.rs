@@ -326,7 +326,8 @@ impl Allocator {
     /// Counts the free resources and the consumption of all roles again. Changes of quota and of the whitelist are rare,
     /// so there is no accounting for roles without quota.
     pub(crate) fn recount_quotas(&mut self) {
-        let (quotas, kinds) = (&mut self.quotas, &mut self.kinds);
+        let quotas = &mut self.quotas;
+        let kinds = &mut self.kinds;
         quotas.free.clear();
         quotas.required.clear();
         for (slot, quota) in quotas.slots.iter_mut() {

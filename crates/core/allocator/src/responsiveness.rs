@@ -198,7 +198,8 @@ impl Allocator {
     /// Records that a client has used resources of an agent. Silent clients that had kept them now hoard.
     pub(crate) fn note_use_in_round(&mut self, client: ClientIx, slot: AgentIx) {
         self.note_answer(self.clients.get(client).framework);
-        let (now, mut kept) = (self.now, BitSet::default());
+        let now = self.now;
+        let mut kept = BitSet::default();
         let round = self.rounds.by_agent.get_mut(&slot);
         if let Some(round) = round.filter(|round| round.is_open(now) && round.asked.has(client.0)) {
             kept.unite(&round.expired);
@@ -254,7 +255,8 @@ impl Allocator {
         let quota = &mut self.rounds.quota;
         if now >= quota.until && !quota.paused.is_empty() {
             quota.paused.clear_all();
-            let (idle, dirty) = (&self.agents.idle, &mut self.agents.dirty);
+            let idle = &self.agents.idle;
+            let dirty = &mut self.agents.dirty;
             dirty.unite(idle);
         }
     }
@@ -279,8 +281,8 @@ impl Allocator {
         let Some(round @ Round { expired, declined, .. }) = round else {
             return Some(vec![take_all_but(&[hoarding]), take_all_but(&[])]);
         };
-        let (later, too_late) =
-            (self.untested_except_next(slot, round, stock, now), self.too_late_for(round));
+        let later = self.untested_except_next(slot, round, stock, now);
+        let too_late = self.too_late_for(round);
         Some(vec![
             take_all_but(&[expired, declined, silent, untested]),
             take_all_but(&[expired, declined, silent, &later, &too_late]),
@@ -294,7 +296,8 @@ impl Allocator {
 
     /// The clients that have never had to answer, and came more than [`ADMISSION_LASTS`] after the start of a round.
     fn too_late_for(&self, round: &Round) -> BitSet {
-        let (closed_at, mut too_late) = (round.began.saturating_add(ADMISSION_LASTS), BitSet::default());
+        let closed_at = round.began.saturating_add(ADMISSION_LASTS);
+        let mut too_late = BitSet::default();
         for client in self.clients.untested.ones() {
             too_late.put(client, self.clients.activity(ClientIx(client)).renewed_at > Some(closed_at));
         }

@@ -388,7 +388,8 @@ impl Tree {
             return;
         }
         let rank = policy.rank(&entry.contender(ranker.kinds, None, 0));
-        let (old, listed) = (entry.place(node), entry.wanting > 0 && rank != entry.rank);
+        let old = entry.place(node);
+        let listed = entry.wanting > 0 && rank != entry.rank;
         entry.rank = rank;
         if listed {
             let order = &mut self.nodes[parent].order;
@@ -430,9 +431,11 @@ impl Tree {
 
     /// Compares two nodes, neither of which is an ancestor of the other.
     pub(crate) fn compare(&self, left: NodeIx, right: NodeIx, ranking: &AgentRanking<'_>) -> Ordering {
-        let (mut left, mut right) = (left, right);
+        let mut left = left;
+        let mut right = right;
         loop {
-            let (a, b) = (&self.nodes[left], &self.nodes[right]);
+            let a = &self.nodes[left];
+            let b = &self.nodes[right];
             let deeper = a.depth.cmp(&b.depth);
             if deeper.is_eq() && a.parent == b.parent {
                 return ranking.rank(a).cmp(&ranking.rank(b)).then_with(|| a.label.cmp(&b.label));

@@ -5,7 +5,8 @@ use mesarch_types::role::ROLE_DEPTH_MAX;
 use super::*;
 
 fn with_ranking<T>(use_it: impl FnOnce(&AgentRanking<'_>) -> T) -> T {
-    let (policies, kinds) = (Policies::default(), ResourceKinds::new(BTreeSet::new()));
+    let policies = Policies::default();
+    let kinds = ResourceKinds::new(BTreeSet::new());
     use_it(&AgentRanking { ranker: RankContext { policies: &policies, kinds: &kinds }, agent: None, draw: 0 })
 }
 
@@ -14,7 +15,8 @@ fn tree(clients: &[(&str, &str)]) -> (Tree, Vec<NodeIx>) {
     let mut tree = Tree::new();
     let leaves = (clients.iter().zip(0..))
         .map(|((role, framework), number)| {
-            let (role, framework) = (Role::from(*role), FrameworkId::from(*framework));
+            let role = Role::from(*role);
+            let framework = FrameworkId::from(*framework);
             tree.add_client(&role, &framework, ClientIx(number), WeightAndPriority::default(), |_| {
                 WeightAndPriority::default()
             })

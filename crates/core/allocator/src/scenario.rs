@@ -90,7 +90,8 @@ pub fn read(text: &str) -> Result<Scenario, ReadError> {
 fn parse<'de, T: Deserialize<'de>>(
     text: &'de str,
 ) -> Result<T, serde_path_to_error::Error<serde_json::Error>> {
-    let (mut json, mut track) = (serde_json::Deserializer::from_str(text), Track::new());
+    let mut json = serde_json::Deserializer::from_str(text);
+    let mut track = Track::new();
     let value = T::deserialize(serde_path_to_error::Deserializer::new(&mut json, &mut track));
     let value = value.and_then(|value| json.end().map(|()| value));
     value.map_err(|error| serde_path_to_error::Error::new(track.path(), error))

@@ -111,13 +111,16 @@ impl Allocator {
         remainder: &AgentRemainder,
         run: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
-        let (slot, stock) = (remainder.slot, &remainder.stock);
+        let slot = remainder.slot;
+        let stock = &remainder.stock;
         let count = run.candidates.count_to(SORTED_MAX + 1);
         if count == 0 {
             return None;
         }
-        let (case, ranking) = (self.case(slot, run.now), self.ranking_of(slot, run.draw));
-        let (candidates, newly_blocked) = (&run.candidates, &mut run.newly_blocked);
+        let case = self.case(slot, run.now);
+        let ranking = self.ranking_of(slot, run.draw);
+        let candidates = &run.candidates;
+        let newly_blocked = &mut run.newly_blocked;
         let mut withheld = false;
         let mut serve = |client: ClientIx| {
             if !candidates.has(client.0) {

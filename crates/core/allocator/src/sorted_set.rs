@@ -64,10 +64,12 @@ mod tests {
 
     #[test]
     fn the_set_stays_sorted_at_any_size() {
-        let (mut order, mut expect) = (SortedSet::default(), BTreeSet::new());
+        let mut order = SortedSet::default();
+        let mut expect = BTreeSet::new();
         for round in 0..5_000_u64 {
             // The set grows for a while, then shrinks to nothing, and repeats.
-            let (value, grows) = (mix(round) % 60, (round / 500) % 2 == 0);
+            let value = mix(round) % 60;
+            let grows = (round / 500) % 2 == 0;
             match grows == (mix(round ^ 1) % 10 < 8) {
                 true => {
                     order.insert(value);

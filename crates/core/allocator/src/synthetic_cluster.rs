@@ -119,7 +119,8 @@ impl Load {
         let until = self.now().saturating_add(Millis(refuse_ms));
         let total = parse_resources(AGENT, &Role::any()).expect("a constant");
         for number in 0..self.shape.frameworks {
-            let (id, role) = (framework_id(number), role(self.shape, number));
+            let id = framework_id(number);
+            let role = role(self.shape, number);
             for agent in 0..self.shape.agents {
                 let filter = RefuseFilter { refused: total.clone(), until };
                 self.allocator.refuse(&id, &role, &agent_id(agent), filter);

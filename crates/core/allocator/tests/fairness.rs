@@ -195,7 +195,8 @@ proptest! {
             (Policies::both(WeightedRandom), Policies::both(Drf)),
             (Policies::both(StrictPriority), Policies::both(WeightedRandom)),
         ] {
-            let (mut changed, mut fresh) = (build(from), build(to.clone()));
+            let mut changed = build(from);
+            let mut fresh = build(to.clone());
             changed.set_policies(to);
             prop_assert_eq!(changed.plan(Millis::ZERO, MANY), fresh.plan(Millis::ZERO, MANY));
         }

@@ -287,7 +287,8 @@ impl Model {
         let mut given: BTreeMap<&AgentId, Resources> = BTreeMap::new();
         let facts = &self.facts;
         for plan in plans {
-            let (view, host) = (&facts.frameworks[&plan.framework], &facts.agents[&plan.agent]);
+            let view = &facts.frameworks[&plan.framework];
+            let host = &facts.agents[&plan.agent];
             assert!(view.wants(&plan.role) && host.active, "{plan:?}");
             assert!(facts.whitelist.as_ref().is_none_or(|hosts| hosts.contains(&host.hostname)), "{plan:?}");
             assert!(
@@ -318,7 +319,8 @@ impl Model {
     fn check_limits(&self, before: &BTreeMap<Holding, Resources>) {
         let facts = &self.facts;
         for quota in facts.quotas.values() {
-            let (was, is) = (facts.consumed(quota.role(), before), facts.consumed(quota.role(), &facts.held));
+            let was = facts.consumed(quota.role(), before);
+            let is = facts.consumed(quota.role(), &facts.held);
             for (kind, limit) in quota.limits().iter() {
                 assert!(is.get(kind) <= limit.max(was.get(kind)), "{quota:?}: {was} became {is}");
             }
@@ -329,7 +331,8 @@ impl Model {
     /// Checks that the allocations since `before` left enough free resources for guarantees.
     fn check_headroom(&self, before: &BTreeMap<Holding, Resources>) {
         let facts = &self.facts;
-        let ((needed, free), (needs, left)) = (facts.headroom(before), facts.headroom(&facts.held));
+        let (needed, free) = facts.headroom(before);
+        let (needs, left) = facts.headroom(&facts.held);
         for (kind, need) in needed.iter() {
             let given = free.get(kind).0 - left.get(kind).0;
             let beyond = given - (need.0 - needs.get(kind).0);
@@ -348,8 +351,8 @@ impl Model {
         let mut allocator = Allocator::new(config());
         let facts = &self.facts;
         let turned = |length: usize, place: usize| if backwards { length - 1 - place } else { place };
-        let (agents, frameworks): (Vec<_>, Vec<_>) =
-            (facts.agents.values().collect(), facts.frameworks.values().collect());
+        let agents: Vec<_> = facts.agents.values().collect();
+        let frameworks: Vec<_> = facts.frameworks.values().collect();
         let held: Vec<_> = facts.held.iter().collect();
         let take = |allocator: &mut Allocator| {
             for place in 0..held.len() {

@@ -25,7 +25,8 @@ fn limit_room_of_a_rejected_offer_is_usable_after_the_next_tick() {
     assert_eq!(texts, ["cpus:4;disk:10;mem:2000", "disk:10"]);
     world.allocator.mark_dirty(&plans[0].agent);
     world.allocator.remove_agent(&plans[0].agent);
-    let (framework, role) = (FrameworkId::from("f"), Role::from("a"));
+    let framework = FrameworkId::from("f");
+    let role = Role::from("a");
     world.allocator.take(&framework, &role, &plans[1].agent, &plans[1].resources);
     world.advance(1000);
     world.expect(&[("f", "a", plans[1].agent.as_str(), "cpus:4;mem:2000")]);

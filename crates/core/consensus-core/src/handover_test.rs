@@ -71,7 +71,8 @@ fn a_leader_without_a_quorum_is_not_slow() {
 #[test]
 fn a_leader_that_commits_hands_over_only_if_its_disk_hangs_and_later_each_time() {
     let others = [(NodeId(2), well()), (NodeId(3), well())];
-    let (mut rule, mut now) = (HandoverRule::default(), Duration::ZERO);
+    let mut rule = HandoverRule::default();
+    let mut now = Duration::ZERO;
     let hangs = [0, 10, 10, 10, 10, 10, 600].map(|pause| {
         now += Duration::from_secs(pause);
         rule.decide(now, None);
@@ -140,7 +141,8 @@ fn a_master_on_probation_succeeds_only_a_leader_with_a_local_trouble() {
 /// Returns the probations in seconds after handovers with these term ages, and these pauses after each probation.
 fn probations<const N: usize>(term_ages_and_pauses: [(u64, u64); N]) -> [u64; N] {
     let others = [(NodeId(2), well()), (NodeId(3), well())];
-    let (mut rule, mut now) = (HandoverRule::default(), Duration::ZERO);
+    let mut rule = HandoverRule::default();
+    let mut now = Duration::ZERO;
     term_ages_and_pauses.map(|(term_age, pause)| {
         let view = LeaderView { term_age: Duration::from_secs(term_age), ..view(stalled(3000), &others) };
         rule.decide(now, Some(&view));

@@ -100,12 +100,17 @@ impl Load {
 fn main() {
     let numbers: Vec<u64> = std::env::args().skip(1).filter_map(|text| text.parse().ok()).collect();
     let number = |position: usize, default| numbers.get(position).copied().unwrap_or(default);
-    let (frameworks, agents, refuse) = (number(0, 1000), number(1, 1000), Millis(number(2, 5000)));
+    let frameworks = number(0, 1000);
+    let agents = number(1, 1000);
+    let refuse = Millis(number(2, 5000));
     let mut load = begin();
     (0..agents).for_each(|nth| register(&mut load, nth));
     (0..frameworks).for_each(|nth| subscribe(&mut load, nth));
     (0..SECONDS).for_each(|_| load.second(refuse));
-    let (leader_time, applying, index, offers) = (load.leader_time, load.applying, load.index, load.offers);
+    let leader_time = load.leader_time;
+    let applying = load.applying;
+    let index = load.index;
+    let offers = load.offers;
     (0..SECONDS).for_each(|_| load.second(refuse));
     let per_second = |duration: Duration| duration.as_secs_f64() * 1000.0 / SECONDS as f64;
     println!(

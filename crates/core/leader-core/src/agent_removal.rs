@@ -52,7 +52,8 @@ impl RemovalLimiter {
     pub(crate) fn new(config: &Config) -> Self {
         let rate_limit = TokenBucket::new(config.agent_removals_per_second_max);
         let (detached, silent, due) = Default::default();
-        let (not_before, postponed_until) = (Millis::ZERO, Millis::ZERO);
+        let not_before = Millis::ZERO;
+        let postponed_until = Millis::ZERO;
         Self {
             detached,
             silent,
@@ -209,7 +210,8 @@ impl RemovalLimiter {
     /// Marks agents unreachable within the rate limit, except those that are attaching. Returns the time at which the
     /// next one is allowed.
     fn give_up(&mut self, context: &mut StepContext<'_>, links: &Links) -> Millis {
-        let (mut agents, mut attaching) = (Vec::new(), BTreeMap::new());
+        let mut agents = Vec::new();
+        let mut attaching = BTreeMap::new();
         let allowed = self.rate_limit.available(context.now);
         while agents.len() < allowed {
             let Some((agent, link)) = self.due.pop_first() else {

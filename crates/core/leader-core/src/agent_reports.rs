@@ -95,11 +95,15 @@ impl Components {
     /// Injects the configured faults for a status update.
     fn broken(&self, context: &mut StepContext<'_>, agent: &AgentId, update: &StatusUpdate) {
         let Some(link) = self.links.attached(agent) else { return };
-        let (agent, framework) = (agent.clone(), update.framework.clone());
-        let (task, launch) = (update.task.clone(), update.launch);
+        let agent = agent.clone();
+        let framework = update.framework.clone();
+        let task = update.task.clone();
+        let launch = update.launch;
         // Injected fault: acknowledges the update before the framework's acknowledgement is committed.
         if on(Fault::UpdateAcknowledgedEarly) {
-            let (agent, framework, task) = (agent.clone(), framework.clone(), task.clone());
+            let agent = agent.clone();
+            let framework = framework.clone();
+            let task = task.clone();
             let early = Effect::SendAcknowledgement { agent, framework, task, launch, uuid: update.uuid };
             context.proposals.send(link, ToAgent::Effect(early));
         }
@@ -177,7 +181,8 @@ fn known(state: &State, agent: &AgentId, update: &StatusUpdate) -> Option<Effect
         return None;
     }
     if task.pending().is_some_and(|pending| pending.uuid == Some(update.uuid)) {
-        let (framework, task) = (update.framework.clone(), update.task.clone());
+        let framework = update.framework.clone();
+        let task = update.task.clone();
         return Some(Effect::SendUpdate { framework, task, uuid: update.uuid });
     }
     (task.acknowledged == Some(update.uuid)).then(acknowledged)

@@ -295,8 +295,10 @@ impl AllocatorIndex {
     ///
     /// The cost is that of a complete rebuild.
     pub(crate) fn check(&self, config: &Config, state: &State) -> Result<(), IndexError> {
-        let (here, rebuilt) = (&self.allocator, Self::rebuild(config, state).allocator);
-        let (stats, expect) = (here.stats(), rebuilt.stats());
+        let here = &self.allocator;
+        let rebuilt = Self::rebuild(config, state).allocator;
+        let stats = here.stats();
+        let expect = rebuilt.stats();
         if stats.mismatches > 0 {
             return Err(IndexError::Unbalanced(stats.mismatches));
         }
@@ -324,7 +326,8 @@ impl AllocatorIndex {
 
 /// Returns true if the planner and `apply` count different consumption for a role.
 fn consumption_differs(here: &Allocator, state: &State, role: &Role) -> bool {
-    let (mine, committed) = (here.consumed(role).unwrap_or_default(), state.consumed(role));
+    let mine = here.consumed(role).unwrap_or_default();
+    let committed = state.consumed(role);
     committed.is_none_or(|committed| !committed.contains(&mine) || !mine.contains(committed))
 }
 

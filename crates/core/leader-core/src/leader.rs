@@ -435,7 +435,8 @@ impl Components {
         self.repeats_operations = false;
         let state = context.state;
         for operation in state.operations().filter(|operation| operation.finished) {
-            let (framework, uuid) = (operation.framework.clone(), operation.uuid);
+            let framework = operation.framework.clone();
+            let uuid = operation.uuid;
             self.effect(context, Effect::SendOperation { framework, operation: operation.id.clone(), uuid });
         }
     }

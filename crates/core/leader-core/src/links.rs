@@ -224,7 +224,10 @@ impl Links {
         let (Some(agent), Phase::Awaiting { spec, stored, how }) = (&session.agent, &session.phase) else {
             return;
         };
-        let (agent, spec, stored, how) = (agent.clone(), spec.clone(), *stored, *how);
+        let agent = agent.clone();
+        let spec = spec.clone();
+        let stored = *stored;
+        let how = *how;
         let peer = session.peer.clone();
         let nonce = Some(peer.nonce);
         self.ask(link, agent.clone(), peer, Phase::Asking { how, spec: spec.clone(), stored });
@@ -233,7 +236,8 @@ impl Links {
                 task.state = task.state.for_partition_unaware();
             }
         }
-        let (spec, inventory) = (Some(spec), Some(inventory));
+        let spec = Some(spec);
+        let inventory = Some(inventory);
         let command = AttachAgent { agent, link, spec, inventory, stored, nonce };
         context.proposals.propose(ProposalKind::Attach(link), Command::AttachAgent(command));
     }
@@ -271,7 +275,8 @@ impl Links {
             matches!(refusal, CommandRejection::InventoryNeeded | CommandRejection::UnknownAgent);
         match (&session.agent, how) {
             (Some(agent), AttachMethod::Digest) if may_send_inventory => {
-                let (agent, peer) = (agent.clone(), session.peer.clone());
+                let agent = agent.clone();
+                let peer = session.peer.clone();
                 let phase =
                     Phase::Awaiting { spec: spec.clone(), stored: *stored, how: AttachMethod::Unknown };
                 self.ask_inventory(context, link, agent, peer, phase);

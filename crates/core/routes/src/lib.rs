@@ -60,7 +60,8 @@ impl Route {
     }
 
     fn changes_since(&self, old: Option<&Self>) -> ServiceUpdate {
-        let (service, empty) = (Some(self.service.clone()), OrdMap::new());
+        let service = Some(self.service.clone());
+        let empty = OrdMap::new();
         let mut update = ServiceUpdate { service, is_complete: old.is_none(), ..ServiceUpdate::default() };
         for item in old.map_or(&empty, |old| &old.instances).diff(&self.instances) {
             match item {
@@ -179,7 +180,8 @@ impl Table {
 
     /// Returns the service that a host name means in the containers of the service `caller`, if they may reach it.
     pub fn resolve(&self, caller: &str, host: &str) -> Option<String> {
-        let (route, (stack, _)) = (self.route(caller)?, caller.split_once('/')?);
+        let route = self.route(caller)?;
+        let (stack, _) = caller.split_once('/')?;
         let link = route.service.links.get(host);
         let name = link.map_or_else(|| format!("{stack}/{host}"), |link| link.service.clone());
         route.may_reach(&name, self.route(&name)?).then_some(name)

@@ -87,7 +87,8 @@ fn an_agent_without_a_valid_key_is_admitted_only_while_security_is_not_required(
 
 /// Sets or removes an instance, or removes its service.
 fn edit(table: &mut Table, (service, task, state): (u8, u16, i32)) {
-    let (name, task) = (Arc::<str>::from(service.to_string()), Arc::<str>::from(task.to_string()));
+    let name = Arc::<str>::from(service.to_string());
+    let task = Arc::<str>::from(task.to_string());
     let mut route = table.route(&name).cloned().unwrap_or_default();
     match state {
         0 => return drop(table.services.remove(&name)),
@@ -120,7 +121,8 @@ proptest! {
     fn updates_keep_a_copy_equal(
         batches in prop::collection::vec(prop::collection::vec((0..3_u8, 0..300_u16, 0..400_i32), 0..80), 1..20),
     ) {
-        let (mut original, mut copy) = (Table::default(), Table::default());
+        let mut original = Table::default();
+        let mut copy = Table::default();
         for (number, batch) in batches.into_iter().enumerate() {
             let old = original.clone();
             batch.into_iter().for_each(|change| edit(&mut original, change));

@@ -123,7 +123,8 @@ impl Builder {
 
 fn main() {
     let mut numbers = env::args().skip(1).filter_map(|number| number.parse().ok());
-    let (agents, tasks) = (numbers.next().unwrap_or(50_000), numbers.next().unwrap_or(10));
+    let agents = numbers.next().unwrap_or(50_000);
+    let tasks = numbers.next().unwrap_or(10);
     let at = CommandStamp { index: 0, position: 0, term: 1, now: Millis(1), wall: WallMillis(1) };
     let mut builder = Builder { state: State::new(), at };
     let cluster = ClusterId([1; 16]);
@@ -135,7 +136,8 @@ fn main() {
         builder.launch(&framework, &agent, number, tasks);
     }
     let counts = builder.state.counts();
-    let (mut copies, mut digests) = (Vec::new(), Vec::new());
+    let mut copies = Vec::new();
+    let mut digests = Vec::new();
     for _ in 0..5 {
         let began = Instant::now();
         let copy = builder.state.clone();

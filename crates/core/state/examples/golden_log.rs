@@ -19,7 +19,8 @@ const COMMANDS: usize = 2000;
 fn main() -> io::Result<()> {
     let mut driver = Driver::new(false);
     let mut state = State::new();
-    let (mut log, mut digests) = (Vec::new(), String::new());
+    let mut log = Vec::new();
+    let mut digests = String::new();
     let cluster = driver.state.cluster().expect("begun");
     let begin =
         mesarch_state::command::BeginTerm { cluster, incarnation: 1, level: FEATURE_LEVEL_MAX, policy: None };

@@ -70,7 +70,8 @@ impl<'a> ApplyContext<'a> {
     /// because other records depend on them.
     pub(crate) fn edit_task<T>(&mut self, key: &TaskKey, edit: impl FnOnce(&mut Task) -> T) -> Option<T> {
         let task = Arc::make_mut(self.state.tasks.get_mut(key)?);
-        let (before, bytes) = (DeliveryTargets::of(task), task.bytes());
+        let before = DeliveryTargets::of(task);
+        let bytes = task.bytes();
         let edited = edit(task);
         self.state.pending_deliveries.changed(task, before);
         self.state.task_sizes.changed(task, bytes);

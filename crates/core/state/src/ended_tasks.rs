@@ -109,7 +109,8 @@ mod tests {
         let agent = world.agent(1);
         let frameworks = [world.framework(), world.framework(), world.framework()];
         for (number, owner) in [0, 1, 1, 1, 1].into_iter().enumerate() {
-            let (framework, name) = (&frameworks[owner], format!("t{number}"));
+            let framework = &frameworks[owner];
+            let name = format!("t{number}");
             world.now += 1;
             world.launch(framework, &agent, &task(&name, "cpus:1;mem:128"));
             world.record(framework, &name, TaskState::Finished, 1);

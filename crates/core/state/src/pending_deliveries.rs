@@ -110,7 +110,9 @@ mod tests {
     #[test]
     fn the_size_of_unacknowledged_updates_is_indexed_by_framework() {
         let mut world = World::new();
-        let (agent, framework, other) = (world.agent(1), world.framework(), world.framework());
+        let agent = world.agent(1);
+        let framework = world.framework();
+        let other = world.framework();
         for (owner, name) in [(&framework, "a"), (&framework, "b"), (&other, "c")] {
             world.launch(owner, &agent, &task(name, "cpus:1"));
             world.record(owner, name, TaskState::Running, 1);

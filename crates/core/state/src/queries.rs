@@ -67,7 +67,8 @@ impl State {
     /// Fencing token of the current leader, with which agents reject older leaders. `None` before the first
     /// `BeginTerm`.
     pub fn fence(&self) -> Option<FencingToken> {
-        let (incarnation, term) = (self.meta.incarnation, self.meta.term);
+        let incarnation = self.meta.incarnation;
+        let term = self.meta.term;
         self.meta.cluster.map(|cluster| FencingToken { cluster, incarnation, term })
     }
 
@@ -493,7 +494,8 @@ impl State {
         if self.is_unheard(known) {
             return false;
         }
-        let (mut expect, mut unsettled) = (known.set_hash, 0);
+        let mut expect = known.set_hash;
+        let mut unsettled = 0;
         for (framework, task, launch) in listed {
             let entry = (framework.clone(), task.clone(), *launch);
             let live =

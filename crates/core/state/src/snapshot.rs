@@ -138,7 +138,8 @@ enum Record {
 pub fn encode(state: &State, out: &mut dyn Write) -> io::Result<()> {
     out.write_all(&MAGIC)?;
     out.write_all(&[FORMAT])?;
-    let (mut buffer, mut count) = (Vec::new(), 0);
+    let mut buffer = Vec::new();
+    let mut count = 0;
     let writer = Record::Writer(env!("CARGO_PKG_VERSION").to_owned());
     once(writer).chain(state.records()).try_for_each(|record| {
         count += 1;
@@ -168,7 +169,8 @@ pub fn decode(input: &mut dyn Read) -> Result<State, RestoreError> {
 }
 
 fn decode_records(input: &mut dyn Read) -> Result<State, RestoreError> {
-    let (mut state, mut writer) = (State::new(), String::new());
+    let mut state = State::new();
+    let mut writer = String::new();
     for record in 0.. {
         let bytes = read_record(input)?.ok_or(RestoreError::Malformed { record })?;
         match cbor::from_slice(&bytes) {
@@ -282,7 +284,8 @@ impl State {
 
 /// Hash of a state's records.
 pub(crate) fn digest(state: &State) -> u128 {
-    let (mut buffer, mut hasher) = (Vec::new(), Hasher(xxhash_rust::xxh3::Xxh3::new()));
+    let mut buffer = Vec::new();
+    let mut hasher = Hasher(xxhash_rust::xxh3::Xxh3::new());
     let mut records = state.records();
     records.try_for_each(|record| put(&record, &mut buffer, &mut hasher)).expect("a hasher takes every byte");
     hasher.0.digest128()

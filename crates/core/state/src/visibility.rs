@@ -109,7 +109,8 @@ impl Viewer<'_> {
                 ..(**away).clone()
             }))
         });
-        let (maintenance, policy) = (&mut copy.maintenance, &mut copy.allocation_settings);
+        let maintenance = &mut copy.maintenance;
+        let policy = &mut copy.allocation_settings;
         maintenance.inverse_offers =
             pick(&state.maintenance.inverse_offers, |(id, _), offer| visible(id).map(|_| offer.clone()));
         maintenance.answers =
@@ -131,8 +132,8 @@ impl Viewer<'_> {
         if !self.0.hides_variables() {
             return None;
         }
-        let (mut copy, mut info) =
-            (task.clone(), TaskInfo::decode(task.spec.info.clone()).unwrap_or_default());
+        let mut copy = task.clone();
+        let mut info = TaskInfo::decode(task.spec.info.clone()).unwrap_or_default();
         let health_check = info.health_check.as_mut().and_then(|check| check.command.as_mut());
         let check =
             info.check.as_mut().and_then(|check| check.command.as_mut()).map(|check| &mut check.command);
@@ -189,7 +190,8 @@ impl Viewer<'_> {
         (copy.tasks, copy.executors, copy.offers, copy.operations) = Default::default();
         let visible =
             |all: &Resources| all.filter(|it| it.reserved_role().is_none_or(|role| self.sees_role(role)));
-        let (total, own) = (visible(&agent.spec.total), visible(&agent.total()));
+        let total = visible(&agent.spec.total);
+        let own = visible(&agent.total());
         copy.converted = Converted::between(&total, &own);
         if total != agent.spec.total {
             // Static reservations are also among the resources of the `AgentInfo`.

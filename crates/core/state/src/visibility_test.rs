@@ -27,7 +27,8 @@ fn command(user: &str) -> Option<CommandInfo> {
 /// Returns a cluster with a framework of the Unix user `user`. Its tasks are named after the users as which they run.
 fn world() -> World {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     for (id, user) in [("user", ""), ("ann", "ann")] {
         let info = TaskInfo { command: command(user), ..TaskInfo::default() }.encode_to_vec().into();
         world.launch(&framework, &agent, &TaskSpec { info, ..task(id, "cpus:0.1;mem:32") });
@@ -140,13 +141,14 @@ fn a_team_sees_its_role_whatever_the_unix_user() {
 fn a_read_only_user_sees_no_variables() {
     use mesarch_proto::mesos::v1::{Environment, command_info::Uri, environment::Variable};
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let variables = vec![Variable { name: "HIDDEN".to_owned(), ..Variable::default() }];
     let uris = vec![Uri { value: "https://ann:HIDDEN@host/a".to_owned(), ..Uri::default() }];
     let command =
         Some(CommandInfo { environment: Some(Environment { variables }), uris, ..CommandInfo::default() });
-    let (executor, mut spec) =
-        (ExecutorInfo { command: command.clone(), ..ExecutorInfo::default() }, task_with_executor("t", "e"));
+    let executor = ExecutorInfo { command: command.clone(), ..ExecutorInfo::default() };
+    let mut spec = task_with_executor("t", "e");
     spec.executor.as_mut().unwrap().info = executor.encode_to_vec().into();
     spec.info = TaskInfo { command, executor: Some(executor), ..TaskInfo::default() }.encode_to_vec().into();
     world.launch(&framework, &agent, &spec);

@@ -25,8 +25,10 @@ const RECORDINGS: [Recording; 1] = [Recording {
 }];
 
 fn next_entry(log: &mut Bytes) -> (CommandStamp, Command) {
-    let (index, term) = (log.get_u64_le(), log.get_u64_le());
-    let (now, wall) = (Millis(log.get_u64_le()), WallMillis(log.get_u64_le()));
+    let index = log.get_u64_le();
+    let term = log.get_u64_le();
+    let now = Millis(log.get_u64_le());
+    let wall = WallMillis(log.get_u64_le());
     let position = log.get_u32_le();
     let length = log.get_u32_le() as usize;
     let command = Command::decode(&log.split_to(length)).expect("a command of a known level");

@@ -422,7 +422,8 @@ const TURNS: [&str; 31] = [
 #[test]
 fn random_commands_cover_all_kinds_and_branches() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let (mut kinds, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    let mut kinds = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for sequence in 0..320 {
         let choices = choices(300).new_tree(&mut runner).expect("no filters").current();
         let mut driver = Driver::new(sequence >= 240);
@@ -488,7 +489,8 @@ proptest! {
             driver.apply(command);
             for quota in driver.state.quotas() {
                 let consumed = |state: &State| state.consumed(quota.role()).cloned().unwrap_or_default();
-                let (before, after) = (consumed(&before), consumed(&driver.state));
+                let before = consumed(&before);
+                let after = consumed(&driver.state);
                 for (kind, limit) in quota.limits().iter() {
                     let holds = after.get(kind) <= limit || after.get(kind) == before.get(kind);
                     prop_assert!(holds, "{} of {} after {:?}", after, quota.role(), c);
@@ -499,7 +501,8 @@ proptest! {
 
     #[test]
     fn indexes_updated_by_changes_match_the_state(choices in choices(300)) {
-        let (mut driver, mut fold) = (driver_for(&choices), Fold::default());
+        let mut driver = driver_for(&choices);
+        let mut fold = Fold::default();
         for choice in choices {
             let command = driver.next(choice);
             driver.apply(command).changes.iter().for_each(|change| fold.follow(change));

@@ -83,7 +83,8 @@ pub fn from_slice<T: Encode<()> + for<'b> Decode<'b, ()>>(bytes: &[u8]) -> Resul
 /// Numbers of the fields that contain the byte at `position`, from the outermost one on. The outermost value begins at
 /// `begin`. In an inner enum, field 0 is the number of the variant, and field 1 contains its fields.
 fn field_at(bytes: &[u8], begin: usize, position: usize) -> String {
-    let (mut input, mut path) = (Decoder::new(bytes), Vec::new());
+    let mut input = Decoder::new(bytes);
+    let mut path = Vec::new();
     input.set_position(begin);
     while path.len() < DEPTH_MAX
         && let Ok(Some(count)) = input.array()

@@ -129,7 +129,8 @@ impl Role {
 }
 
 fn check_component(role: &str, component: &str) -> Result<(), InvalidRole> {
-    let (role, named) = (role.to_owned(), component.to_owned());
+    let role = role.to_owned();
+    let named = component.to_owned();
     match component {
         "" => Err(InvalidRole::EmptyComponent { role }),
         "." | ".." | "*" => Err(InvalidRole::ReservedComponent { role, component: named }),

@@ -19,7 +19,8 @@ pub fn parse_bytes(text: &str) -> Result<u64, InvalidSize> {
 
 /// Parses a size, and returns it in MB. A number without a unit is in MB. Only zero is rounded to zero.
 pub fn parse_megabytes(text: &str) -> Result<Scalar, InvalidSize> {
-    let (bytes, megabyte) = (u128::from(parse(text, MEGABYTE)?), u128::from(MEGABYTE));
+    let bytes = u128::from(parse(text, MEGABYTE)?);
+    let megabyte = u128::from(MEGABYTE);
     let thousandths = ((bytes * 1000 + megabyte / 2) / megabyte).max(bytes.min(1));
     i64::try_from(thousandths).map(Scalar).map_err(|_| InvalidSize)
 }

@@ -68,7 +68,8 @@ pub fn team_user_id(user: &str) -> Option<u32> {
 /// The order depends only on the name, because files and processes outlast the masters' record of a team. After a restore, a
 /// counter would give the id of a forgotten team to the next new one.
 pub fn unix_users_for(team: &str) -> impl Iterator<Item = String> + use<> {
-    let (first, last) = (u64::from(*TEAM_USER_IDS.start()), u64::from(*TEAM_USER_IDS.end()));
+    let first = u64::from(*TEAM_USER_IDS.start());
+    let last = u64::from(*TEAM_USER_IDS.end());
     let preferred = first + xxhash_rust::xxh3::xxh3_64(team.as_bytes()) % (last - first + 1);
     (preferred..=last).chain(first..preferred).map(|id| id.to_string())
 }

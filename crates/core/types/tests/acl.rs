@@ -11,7 +11,8 @@ fn matches(entity: &Entity, request: Option<&str>, is_role: bool) -> bool {
     let Entity::Some(values) = entity else { return true };
     let Some(request) = request else { return false };
     values.iter().any(|value| {
-        let (pattern, path): (Vec<_>, Vec<_>) = (value.split('/').collect(), request.split('/').collect());
+        let pattern: Vec<_> = value.split('/').collect();
+        let path: Vec<_> = request.split('/').collect();
         match pattern.split_last() {
             Some((&"%", above)) if is_role => path.len() > above.len() && path[..above.len()] == *above,
             _ => pattern == path,

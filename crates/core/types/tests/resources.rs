@@ -137,7 +137,8 @@ proptest! {
 
     #[test]
     fn quantities_are_conserved(a in resources(), b in resources()) {
-        let (a, b) = (a.non_shared(), b.non_shared());
+        let a = a.non_shared();
+        let b = b.non_shared();
         let sum = a.saturating_add(&b);
         let by_parts = a.quantities().checked_add(&b.quantities()).expect("small");
         prop_assert_eq!(model(&sum.quantities()), model(&by_parts));
@@ -179,7 +180,8 @@ proptest! {
         let set = |names: &[String]| names.iter().map(String::as_str).collect::<Set>();
         let model = |names: &[String]| names.iter().cloned().collect::<BTreeSet<String>>();
         let listed = |set: &Set| set.iter().map(|name| name.to_string()).collect::<BTreeSet<String>>();
-        let (a, b) = (set(&left), set(&right));
+        let a = set(&left);
+        let b = set(&right);
         prop_assert_eq!(listed(&a.union(&b)), &model(&left) | &model(&right));
         prop_assert_eq!(listed(&a.difference(&b)), &model(&left) - &model(&right));
         prop_assert_eq!(a.contains(&b), model(&left).is_superset(&model(&right)));

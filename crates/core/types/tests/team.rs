@@ -93,7 +93,8 @@ fn read_access_changes_nothing_and_opens_no_sandbox() {
     let with = |access| {
         Acls::default().permissions_with(Some("ann"), Rights { read_access: Some(access), ..rights(&[]) })
     };
-    let (metrics, cluster) = (with(ReadAccess::Metrics), with(ReadAccess::Cluster));
+    let metrics = with(ReadAccess::Metrics);
+    let cluster = with(ReadAccess::Cluster);
     assert_eq!(
         (allowed(&metrics, "/metrics", "a"), allowed(&metrics, "/logging/toggle", "a")),
         (vec![GetEndpoint], vec![])

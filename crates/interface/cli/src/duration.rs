@@ -89,7 +89,8 @@ mod tests {
     #[test]
     fn times_are_absolute_or_relative_to_now() {
         assert_eq!("1970-01-01T02:00:05+02:00".parse(), Ok(PastTime(5.0)));
-        let (past, future) = ("1h".parse::<PastTime>().unwrap(), "1h".parse::<FutureTime>().unwrap());
+        let past = "1h".parse::<PastTime>().unwrap();
+        let future = "1h".parse::<FutureTime>().unwrap();
         assert!((7200.0..7260.0).contains(&(future.0 - past.0)));
         assert!("2026-01-31 22:00".parse::<PastTime>().is_err(), "the time zone is missing");
     }

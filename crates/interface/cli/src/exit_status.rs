@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn errors_without_a_leader_end_with_a_hint() {
-        let (masters, last) = ("a:1".to_owned(), "refused".to_owned());
+        let masters = "a:1".to_owned();
+        let last = "refused".to_owned();
         let reading = OperatorError::NoLeader { masters: masters.clone(), last: last.clone() };
         let subscribing = Ended::NoLeader { masters, last };
         for error in [anyhow::Error::from(reading), anyhow::Error::from(subscribing)] {

@@ -327,8 +327,8 @@ mod tests {
 
     #[test]
     fn colours_do_not_move_columns() {
-        let (columns, rows) =
-            ([("STATE", Style::State), ("N", Style::Exact)], [vec!["ok".into(), "1".into()]]);
+        let columns = [("STATE", Style::State), ("N", Style::Exact)];
+        let rows = [vec!["ok".into(), "1".into()]];
         let text = render(Screen { has_colors: true, ..terminal(80) }, &columns, &rows);
         assert_eq!(text, "STATE  N\n\x1b[32mok\x1b[0m     1\n");
     }

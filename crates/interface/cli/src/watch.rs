@@ -27,7 +27,8 @@ pub(super) async fn watch(
     page: impl AsyncFn(Option<Freshness>) -> Result<(String, Option<Source>)>,
 ) -> Result<()> {
     let is_terminal = std::io::stdout().is_terminal();
-    let (mut shown, mut freshness): (Option<String>, _) = (None, None);
+    let mut shown: Option<String> = None;
+    let mut freshness = None;
     while !is_stdout_closed() {
         let began = Instant::now();
         match (page(freshness).await, &shown) {

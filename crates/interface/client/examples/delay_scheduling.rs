@@ -95,7 +95,8 @@ impl Job {
         if tasks.is_empty() {
             return Ok(calls.decline([offer.id], None).await?);
         }
-        let (count, place) = (tasks.len() as u32, if is_local { "with" } else { "without" });
+        let count = tasks.len() as u32;
+        let place = if is_local { "with" } else { "without" };
         println!("{count} tasks on {}, {place} input", offer.agent_id.value);
         calls.launch([offer.id], tasks).await?;
         self.launched += count;

@@ -20,7 +20,8 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     let masters = master_discovery::resolve(None)?;
     let options = Options { access: masters.access, ..Options::new(masters.addresses, info) };
     let mut scheduler = Scheduler::connect(options).await?;
-    let (calls, task_id) = (scheduler.calls(), TaskId { value: "hello".into() });
+    let calls = scheduler.calls();
+    let task_id = TaskId { value: "hello".into() };
     let mut is_launched = false;
     loop {
         match scheduler.next().await? {

@@ -23,7 +23,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let masters = master_discovery::resolve(None)?.addresses;
     let mut scheduler = Scheduler::connect(Options::new(masters, framework("task-group"))).await?;
     let calls = scheduler.calls();
-    let (mut is_launched, mut finished) = (false, 0);
+    let mut is_launched = false;
+    let mut finished = 0;
     while finished < TASKS.len() {
         match scheduler.next().await? {
             Event::Offers(offers) => {

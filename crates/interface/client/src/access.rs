@@ -160,9 +160,12 @@ impl Access {
         connector: Connector,
         first: Option<Stream>,
     ) -> BoxService<Uri, TokioIo<Stream>, io::Error> {
-        let (access, mut first) = (self.clone(), first);
+        let access = self.clone();
+        let mut first = first;
         BoxService::new(tower::service_fn(move |uri: Uri| {
-            let (access, connector, first) = (access.clone(), connector.clone(), first.take());
+            let access = access.clone();
+            let connector = connector.clone();
+            let first = first.take();
             async move {
                 let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
                 Ok(TokioIo::new(match first {
@@ -246,8 +249,8 @@ mod tests {
 
     /// Returns an agent, and the access of a user of its cluster.
     fn agent_and_user() -> (Identity, Access) {
-        let (authority, agent) =
-            (Authority::generate().unwrap(), Identity::in_memory(MachineRole::Agent).unwrap());
+        let authority = Authority::generate().unwrap();
+        let agent = Identity::in_memory(MachineRole::Agent).unwrap();
         let roots = authority.certify(&authority).unwrap();
         let chain = authority.issue(MachineRole::Agent, &agent.as_peer(), &[]).unwrap();
         agent.install(&Certificates { generation: 1, chain, roots: roots.clone() }).unwrap();

@@ -125,7 +125,8 @@ impl Session {
             if let Some(record) = self.decoder.next_record().map_err(|error| broken(error.to_string()))? {
                 let io = ProcessIo::decode(record).map_err(|error| broken(error.to_string()))?;
                 let Some(chunk) = io.data else { continue };
-                let (origin, data) = (chunk.r#type(), chunk.data.unwrap_or_default());
+                let origin = chunk.r#type();
+                let data = chunk.data.unwrap_or_default();
                 return Ok(Some(match origin {
                     process_io::data::Type::Stderr => Output::Stderr(data),
                     _ => Output::Stdout(data),

@@ -40,12 +40,14 @@ pub async fn join(
     let connector =
         Connector::joining(identity, Trust::pinned(token.ca)).handshake_timeout(ATTEMPT_WITHIN / 3);
     let request = with_token(request, Some(token));
-    let (mut backoff, began) = (Backoff::up_to(PAUSE_MAX), Instant::now());
+    let mut backoff = Backoff::up_to(PAUSE_MAX);
+    let began = Instant::now();
     let mut warn_at = began + WARN_INTERVAL / 2;
     let mut addresses = token.masters.clone();
     addresses.extend(masters.iter().filter(|master| !token.masters.contains(master)).cloned());
     loop {
-        let (mut failures, mut attempts) = (Vec::new(), FuturesUnordered::new());
+        let mut failures = Vec::new();
+        let mut attempts = FuturesUnordered::new();
         while failures.len() < addresses.len() {
             if let Some(address) = addresses.get(failures.len() + attempts.len()) {
                 attempts.push(attempt_in_time(&connector, address.clone(), request.clone()));

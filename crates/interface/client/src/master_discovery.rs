@@ -84,7 +84,8 @@ impl Masters {
         config: &Config,
         is_chosen: bool,
     ) -> Result<Self, ResolveError> {
-        let (configured, access) = (addresses.len(), config.access()?.with_relays());
+        let configured = addresses.len();
+        let access = config.access()?.with_relays();
         let learned = LearnedMasters::of(config, &addresses).filter(|_| !is_chosen);
         for master in learned.iter().flat_map(LearnedMasters::read) {
             if !addresses.contains(&master) {
@@ -392,7 +393,8 @@ mod tests {
         // Bound and not listening: connections are refused, and nobody else gets the port.
         let dead = tokio::net::TcpSocket::new_v4().unwrap();
         dead.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (alive, dead) = (alive.local_addr().unwrap().to_string(), dead.local_addr().unwrap().to_string());
+        let alive = alive.local_addr().unwrap().to_string();
+        let dead = dead.local_addr().unwrap().to_string();
         let dev =
             |masters: &[&str], dir: &str| serde_json::json!({"masters": masters, "dir": dir}).to_string();
         assert!(only_dev(&dir.path().join("absent")).unwrap().is_none());

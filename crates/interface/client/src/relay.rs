@@ -69,9 +69,11 @@ impl Relays {
             }
             Ok(connection)
         };
-        let (mut attempts, mut tried) = (FuturesUnordered::new(), Vec::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut tried = Vec::new();
         attempts.push(direct.map(|result| (None, result)).boxed());
-        let (mut direct_error, mut relay_error) = (None, None);
+        let mut direct_error = None;
+        let mut relay_error = None;
         loop {
             match timeout(NEXT_AFTER, attempts.next()).await {
                 Ok(Some((_, Ok(connection)))) => return Ok(connection),
@@ -217,7 +219,8 @@ mod tests {
             }
         }));
         for (tunneled, is_used) in [("c/1", true), ("c/2", false)] {
-            let (access, relays) = (Access::default(), Relays::default());
+            let access = Access::default();
+            let relays = Relays::default();
             relays.found_tunnel(Some(tunneled), true);
             for role in [MachineRole::Master, MachineRole::Agent] {
                 assert_eq!(relays.connect(&access, &access.connector(role), &address).await.is_ok(), is_used);

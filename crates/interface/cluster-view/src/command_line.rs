@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn each_runtime_shows_the_words_that_it_runs() {
-        let (long, cut) = ("ä".repeat(BYTES_MAX), "ä".repeat(BYTES_MAX / 2) + "…");
+        let long = "ä".repeat(BYTES_MAX);
+        let cut = "ä".repeat(BYTES_MAX / 2) + "…";
         for (shell, value, is_docker, expected) in [
             (true, Some("make && ls"), false, "make && ls"),
             (true, Some(&*long), false, &*cut),
@@ -82,7 +83,8 @@ mod tests {
             (false, Some("env"), true, "env echo 'a b'"),
             (false, None, false, "echo 'a b'"),
         ] {
-            let (value, arguments) = (value.map(str::to_owned), vec!["echo".to_owned(), "a b".to_owned()]);
+            let value = value.map(str::to_owned);
+            let arguments = vec!["echo".to_owned(), "a b".to_owned()];
             let info = TaskInfo {
                 command: Some(CommandInfo { shell: Some(shell), value, arguments, ..CommandInfo::default() }),
                 container: Some(ContainerInfo {

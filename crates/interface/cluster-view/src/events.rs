@@ -15,7 +15,9 @@ use crate::{
 const EVENTS_MAX: usize = 100_000;
 
 fn event(kind: Kind, id: &str, object: String, at: WallMillis, name: &str) -> Event {
-    let (kind, id, event) = (kind.to_string(), id.to_owned(), name.to_owned());
+    let kind = kind.to_string();
+    let id = id.to_owned();
+    let event = name.to_owned();
     Event {
         key: format!("{id} {name} {}", at.0),
         time: seconds(at),
@@ -82,7 +84,8 @@ impl View {
         let since = (request.since * 1000.0) as u64;
         let audit =
             self.state.audit().map(|record| &**record).filter(|record| is_admin && record.at.0 >= since);
-        let (id, mut events) = (&*request.id, Vec::new());
+        let id = &*request.id;
+        let mut events = Vec::new();
         match request.kind() {
             Kind::Agent => {
                 let id = &*self.full_id(id);

@@ -102,7 +102,8 @@ impl View {
     /// Returns one page of the objects of a kind.
     pub fn list(&self, request: &ListRequest, health: &Health) -> Result<Objects, QueryError> {
         check(request)?;
-        let (search, mut objects) = (&*request.search, Objects::default());
+        let search = &*request.search;
+        let mut objects = Objects::default();
         let finds = |id: &str, texts: &[&str]| id == search || texts.iter().any(|text| text.contains(search));
         match request.kind() {
             Kind::Unspecified | Kind::Master => {
@@ -164,7 +165,8 @@ impl View {
     }
 
     fn list_tasks(&self, request: &ListRequest, objects: &mut Objects) -> Result<(), QueryError> {
-        let (states, search) = (states::<task::State>(request)?, &*request.search);
+        let states = states::<task::State>(request)?;
+        let search = &*request.search;
         let agent = request.agent.as_ref().map(|name| self.find_agent(name)).transpose()?;
         let framework = request.framework.as_ref().map(|name| self.find_framework(name)).transpose()?;
         let candidates: Vec<&TaskRow> = match (agent, framework) {

@@ -228,7 +228,8 @@ impl View {
     /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be unique, and so
     /// must a text that is an id in one framework and a name in another, or an id that another principal also uses.
     fn find_task(&self, request: &NameRequest) -> Result<&TaskRow, QueryError> {
-        let (name, mut found) = (&*request.name, self.tasks_named(request)?);
+        let name = &*request.name;
+        let mut found = self.tasks_named(request)?;
         if found.is_empty()
             && request.framework.is_none()
             && let Some(full_name) = self.instance_name(name)?
@@ -260,7 +261,8 @@ impl View {
 
     /// Returns the one object that a name means, with its problems.
     pub fn get(&self, request: &NameRequest, health: &Health) -> Result<Objects, QueryError> {
-        let (name, mut objects) = (&*request.name, Objects { total: 1, ..Objects::default() });
+        let name = &*request.name;
+        let mut objects = Objects { total: 1, ..Objects::default() };
         match request.kind() {
             Kind::Agent => objects.agents.push(self.agent_message(self.find_agent(name)?)),
             Kind::Framework => objects.frameworks.push(self.framework_message(self.find_framework(name)?)),
@@ -297,7 +299,8 @@ impl View {
             *total = rows.len() as u64;
             rows.split_off(rows.len().saturating_sub(PAGE_MAX))
         }
-        let (name, mut objects) = (&*request.name, Objects::default());
+        let name = &*request.name;
+        let mut objects = Objects::default();
         match request.kind() {
             Kind::Agent => {
                 let rows = newest(self.agents_named(name), &mut objects.total);

@@ -49,7 +49,8 @@ fn status(report: &Report) -> cluster::TaskStatus {
 
 impl View {
     pub(crate) fn agent_message(&self, row: &AgentRow) -> cluster::Agent {
-        let (agent, total) = (&row.agent, row.agent.total());
+        let agent = &row.agent;
+        let total = row.agent.total();
         let mut reserved = BTreeMap::<String, cluster::Amounts>::new();
         for resource in total.iter() {
             if let Some(role) = resource.reserved_role() {
@@ -83,7 +84,8 @@ impl View {
     }
 
     pub(crate) fn framework_message(&self, row: &FrameworkRow) -> cluster::Framework {
-        let (framework, spec) = (&row.framework, &row.framework.spec);
+        let framework = &row.framework;
+        let spec = &row.framework.spec;
         let info = fields::FrameworkInfo(&spec.info);
         cluster::Framework {
             id: framework.id.to_string(),
@@ -116,7 +118,8 @@ impl View {
     }
 
     fn task_message(&self, row: &TaskRow, short_id: &str) -> cluster::Task {
-        let (task, info) = (&row.task, fields::TaskInfo(&row.task.spec.info));
+        let task = &row.task;
+        let info = fields::TaskInfo(&row.task.spec.info);
         let reason = match row.state {
             TaskState::Running if reports::is_healthy(task) == Some(false) => "unhealthy".to_owned(),
             TaskState::Running | TaskState::Finished => String::new(),

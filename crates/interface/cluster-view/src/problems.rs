@@ -52,7 +52,8 @@ pub(crate) fn problem(
             | Code::RemovalsHeld
             | Code::TasksFailing
     );
-    let (consequence, remedy) = (consequence.into(), remedy.into());
+    let consequence = consequence.into();
+    let remedy = remedy.into();
     Problem { code: code.into(), is_critical, cause, consequence, remedy, ..Problem::default() }
 }
 
@@ -283,7 +284,8 @@ impl View {
     }
 
     fn of_framework(&self, row: &FrameworkRow, code: Code, health: &Health) -> Problem {
-        let (name, id) = (&row.name, self.short(&row.framework.id));
+        let name = &row.name;
+        let id = self.short(&row.framework.id);
         let found = match code {
             Code::FrameworkDisconnected if has_stack_principal(&row.framework) => problem(
                 code,
@@ -333,7 +335,8 @@ impl View {
 impl FrameworkRow {
     /// Returns the problem of the framework, if it has one.
     pub fn problem(&self, health: &Health) -> Option<Code> {
-        let (id, allocation) = (self.framework.id.as_str(), &health.allocation);
+        let id = self.framework.id.as_str();
+        let allocation = &health.allocation;
         let is_idle = self.live_tasks == 0 && self.framework.offers.is_empty() && !self.has_filters;
         let starves = || {
             allocation
@@ -378,7 +381,8 @@ fn leadership(health: &Health) -> Option<Problem> {
 
 /// Returns the most specific problem of a master.
 pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
-    let (state, vitals) = (health.state_of(member), member.vitals.unwrap_or_default());
+    let state = health.state_of(member);
+    let vitals = member.vitals.unwrap_or_default();
     let name = format!("Master {} ({})", member.node, member.client);
     let consequence = match health.failures_tolerated {
         _ if !member.is_voter => "It is a learner, and does not count for the quorum".to_owned(),

@@ -344,8 +344,11 @@ impl View {
         let mut stack_ids = HashSet::new();
         for (framework, removed) in present.chain(removed) {
             self.framework_positions.insert(framework.id.clone(), self.frameworks.len());
-            let (has_filters, usage) = (filtering.contains(&framework.id), Usage::default());
-            let (tasks, live_tasks, failures) = (0..0, 0, 0);
+            let has_filters = filtering.contains(&framework.id);
+            let usage = Usage::default();
+            let tasks = 0..0;
+            let live_tasks = 0;
+            let failures = 0;
             let name = Some(&*framework.spec.name).filter(|name| !name.trim().is_empty());
             let id = framework.id.as_str();
             let (state, since) = match (removed, &framework.connection) {
@@ -395,7 +398,8 @@ impl View {
             *newest = agent.registered.max(*newest);
         }
         for (agent, absence) in agents {
-            let (administration, drain) = (agent.administration, agent.administration.drain);
+            let administration = agent.administration;
+            let drain = agent.administration.drain;
             let has_successor = || newest_at[&(&agent.spec.hostname, agent.spec.port)] > agent.registered;
             let is_unresponsive = agent_health.unresponsive.contains(agent.id.as_str());
             let (status, since) = match (absence, drain) {
@@ -430,7 +434,9 @@ impl View {
         since: Option<WallMillis>,
         absence: Option<(AgentState, WallMillis)>,
     ) {
-        let (total, none, mut usage) = (Amounts::of(&whole.total()), Amounts::default(), Usage::default());
+        let total = Amounts::of(&whole.total());
+        let none = Amounts::default();
+        let mut usage = Usage::default();
         let used = whole.ledger.used().iter().map(|(holder, it)| (holder, Amounts::of(it), none));
         let offered = whole.ledger.offered().iter().map(|(holder, it)| (holder, none, Amounts::of(it)));
         for ((framework, role), used, offered) in used.chain(offered) {
@@ -454,7 +460,10 @@ impl View {
         let (_, load) = usage.used.largest_share(total, &[Kind::Cpus, Kind::Memory, Kind::Gpus]);
         *self.agent_counts.entry(state).or_default() += 1;
         self.agent_positions.insert(agent.id.clone(), self.agents.len());
-        let (agent, tasks, task_positions, failures) = (agent.clone(), 0, Vec::new(), 0);
+        let agent = agent.clone();
+        let tasks = 0;
+        let task_positions = Vec::new();
+        let failures = 0;
         self.agents.push(AgentRow {
             agent,
             whole: whole.clone(),
@@ -490,7 +499,8 @@ impl View {
     }
 
     fn add_tasks(&mut self, state: &State, position: usize, earlier: &EarlierRows<'_>) {
-        let (framework, first) = (self.frameworks[position].framework.clone(), self.tasks.len());
+        let framework = self.frameworks[position].framework.clone();
+        let first = self.tasks.len();
         let unreachable = framework.unreachable.iter().filter_map(|(task, agent)| {
             state.unreachable_agent(agent)?.tasks.get(&(framework.id.clone(), task.clone()))
         });

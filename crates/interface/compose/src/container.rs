@@ -44,7 +44,8 @@ pub(crate) const NEEDS_DOCKER: &str = "needs `image` and the runtime docker";
 
 /// Reads the container without its volumes.
 pub(crate) fn read(fields: &mut Mapping, runtime: &Field) -> (Runtime, ContainerInfo) {
-    let (image, pull_policy) = (fields.take("image"), fields.take("pull_policy"));
+    let image = fields.take("image");
+    let pull_policy = fields.take("pull_policy");
     fields.take("container_name").ignore("the agents name the containers");
     let runtime = if image.is_set() {
         fields.take("build").ignore("the agents pull `image` from its registry");
@@ -142,7 +143,8 @@ fn ulimits(field: &Field) -> Vec<String> {
             return Some(format!("{name}={}", number(entry)?));
         }
         let mut limits = entry.mapping();
-        let (soft, hard) = (number(limits.require("soft")), number(limits.require("hard")));
+        let soft = number(limits.require("soft"));
+        let hard = number(limits.require("hard"));
         Some(format!("{name}={}:{}", soft?, hard?))
     };
     field.entries().into_iter().filter_map(convert).collect()

@@ -42,7 +42,8 @@ pub(crate) fn read<'a>(
     deploy.take("endpoint_mode").ignore("stacks have no networks of their own");
     deploy.take("rollback_config").ignore("a rollback follows `update_config`");
     let mut placement = deploy.take("placement").mapping();
-    let (constraints, preferences) = (placement.take("constraints"), placement.take("preferences"));
+    let constraints = placement.take("constraints");
+    let preferences = placement.take("preferences");
     let service = Service {
         is_global,
         replicas: replicas.number(0..=REPLICAS_MAX),
@@ -70,7 +71,8 @@ fn restarts<'a>(
 ) -> Service {
     let mut policy = policy.mapping();
     policy.take("window").ignore("the delay of restarts is reset after ten ready minutes");
-    let (condition, max_attempts) = (policy.take("condition"), policy.take("max_attempts"));
+    let condition = policy.take("condition");
+    let max_attempts = policy.take("max_attempts");
     if condition.is_set() {
         restart.ignore("`deploy.restart_policy.condition` overrides it");
         restart = condition;
@@ -173,8 +175,8 @@ fn constraint(item: &Field) -> Option<AttributeConstraint> {
 /// Adds the reservations and limits that the file names. The masters fill in the defaults.
 pub(crate) fn read_resources<'a>(fields: &mut Mapping<'a>, resources: &Field<'a>, task: &mut TaskInfo) {
     let mut resources = resources.mapping();
-    let (mut limits, mut reservations) =
-        (resources.take("limits").mapping(), resources.take("reservations").mapping());
+    let mut limits = resources.take("limits").mapping();
+    let mut reservations = resources.take("reservations").mapping();
     let gpus = reservations.take("devices").items().iter().filter_map(gpus).reduce(|sum, count| sum + count);
     let amounts = [
         ("cpus", cpus(&reservations.take("cpus")), cpus(&limits.take("cpus").or(fields.take("cpus")))),

@@ -89,8 +89,10 @@ impl ComposeFile {
     /// Adds the file and the line to an error of the masters, which has the form `services.NAME: FIELD: message`.
     pub fn locate(&self, error: &str) -> Diagnostic {
         let mut parts = error.split(": ");
-        let (service, field) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-        let (prefix, suffix) = (format!("{service}."), format!(".{field}"));
+        let service = parts.next().unwrap_or_default();
+        let field = parts.next().unwrap_or_default();
+        let prefix = format!("{service}.");
+        let suffix = format!(".{field}");
         let fields =
             self.lines.iter().filter(|(path, _)| path.starts_with(&prefix) && path.ends_with(&suffix));
         let line =

@@ -146,7 +146,9 @@ pub(crate) fn health_check(
 
 fn port_check(check: &Field, first_port: Option<u32>, timing: HealthCheck) -> Option<HealthCheck> {
     let mut fields = check.mapping();
-    let (http, is_tcp, port) = (fields.take("http"), fields.take("tcp").is_true(), fields.take("port"));
+    let http = fields.take("http");
+    let is_tcp = fields.take("tcp").is_true();
+    let port = fields.take("port");
     if http.is_set() == is_tcp {
         check.error("needs either `http: /path` or `tcp: true`");
     }

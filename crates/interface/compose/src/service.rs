@@ -17,7 +17,8 @@ const STOP_GRACE_PERIOD_MS: u64 = 10_000;
 
 /// Reads all fields except the name and `depends_on`.
 pub(crate) fn read(mut fields: Mapping, declarations: &Declarations) -> Service {
-    let (mut extension, mut deploy) = (fields.take("x-mesarch").mapping(), fields.take("deploy").mapping());
+    let mut extension = fields.take("x-mesarch").mapping();
+    let mut deploy = fields.take("deploy").mapping();
     let (runtime, mut container) = container::read(&mut fields, &extension.take("runtime"));
     let mut command = match &mut container.docker {
         Some(docker) => docker_command(&mut fields, &mut docker.parameters),
@@ -72,7 +73,8 @@ pub(crate) fn program(words: &[String], runtime: Runtime) -> CommandInfo {
 }
 
 fn command(fields: &mut Mapping, runtime: Runtime) -> CommandInfo {
-    let (entrypoint, command) = (fields.take("entrypoint"), fields.take("command"));
+    let entrypoint = fields.take("entrypoint");
+    let command = fields.take("command");
     if runtime == Runtime::Command {
         entrypoint.refuse("needs `image`; write the whole command in `command`");
         if !command.is_set() {

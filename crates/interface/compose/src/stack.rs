@@ -65,7 +65,8 @@ fn read_services(field: &Field, declarations: &Declarations) -> Vec<Service> {
         field.error("a stack needs at least one service");
     }
     field.check_count(entries.len(), SERVICES_MAX);
-    let (mut services, mut dependency_fields) = (BTreeMap::new(), Vec::new());
+    let mut services = BTreeMap::new();
+    let mut dependency_fields = Vec::new();
     for (name, entry) in entries.iter().take(SERVICES_MAX) {
         let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_allowed) {

@@ -107,7 +107,8 @@ fn split_at_closing_brace(text: &str) -> Option<(&str, &str)> {
 
 /// Reads lines of the form `NAME=VALUE`. Fails only if the file cannot be read, and reports invalid lines to `reader`.
 pub(crate) fn read_file(reader: &Reader, path: &Path) -> Result<Variables, String> {
-    let (text, mut variables) = (reader.read_text(path)?, Variables::new());
+    let text = reader.read_text(path)?;
+    let mut variables = Variables::new();
     let mut lines = text.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
         let line = line.trim_start().trim_start_matches("export ");

@@ -70,7 +70,8 @@ fn declared_volume(mut fields: Mapping, stack: &str, key: &str) -> Source {
 }
 
 fn declared_config(mut fields: Mapping) -> Option<Secret> {
-    let (file, content) = (fields.take("file"), fields.take("content"));
+    let file = fields.take("file");
+    let content = fields.take("content");
     match (file.is_set(), content.is_set()) {
         (true, false) => read_file(&file, &file.reader.resolve(&file.text()?)),
         (false, true) => Some(inline_secret(content.expanded()?.text.into())),
@@ -79,7 +80,8 @@ fn declared_config(mut fields: Mapping) -> Option<Secret> {
 }
 
 fn declared_secret(mut fields: Mapping, key: &str) -> Option<Secret> {
-    let (file, name) = (fields.take("file"), fields.take("name"));
+    let file = fields.take("file");
+    let name = fields.take("name");
     match (file.is_set(), fields.take("external").is_true()) {
         (true, false) => {
             name.ignore("only an external secret has a name in the cluster");
@@ -199,7 +201,8 @@ fn volume(item: &Field, runtime: Runtime, declarations: &Declarations) -> Option
         let mut fields = item.mapping();
         let is_path = fields.take("type").choice(&[("volume", false), ("bind", true)]);
         let mode = if fields.take("read_only").is_true() { Mode::Ro } else { Mode::Rw };
-        let (source, target) = (fields.require("source").text(), fields.require("target").text());
+        let source = fields.require("source").text();
+        let target = fields.require("target").text();
         (source?, target?, mode, is_path)
     } else {
         item.parse(

@@ -113,7 +113,8 @@ impl Builder<'_> {
 
 /// Builds a mapping from alternating keys and values. Its own keys override merged ones, and earlier merges override later ones.
 fn mapping(children: &[Node]) -> Result<Value, Error> {
-    let (mut entries, mut merged) = (BTreeMap::new(), Vec::new());
+    let mut entries = BTreeMap::new();
+    let mut merged = Vec::new();
     for [key, value] in children.as_chunks().0 {
         match (&*key.value, &*value.value) {
             (Value::Scalar(name), Value::List(items)) if name == "<<" => merged.extend(items),

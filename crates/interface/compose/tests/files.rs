@@ -75,7 +75,8 @@ fn a_file_becomes_a_definition() {
     assert_eq!((task.limits["mem"].value, task.health_check.unwrap().http.unwrap().port), (1536.0, 3000));
     let label = &task.labels.unwrap().labels[0];
     assert_eq!((&*label.key, label.value()), ("mesarch.file:/run/secrets/key", "7::440"));
-    let (command, container) = (task.command.unwrap(), task.container.unwrap());
+    let command = task.command.unwrap();
+    let container = task.container.unwrap();
     assert_eq!((command.value(), command.arguments.join("|")), ("--", "serve|a b".to_owned()));
     assert_eq!(container.volumes[0].source.clone().unwrap().docker_volume.unwrap().name, "my-shop_data");
     let docker = container.docker.unwrap();
@@ -272,7 +273,8 @@ fn sizes_are_bounded() {
     let placement = |key, item: &str, count| {
         service(&format!("image: i, deploy: {{ placement: {{ {key}: [{}] }} }}", item.repeat(count)))
     };
-    let (large, doubling) = ("x".repeat(600_000), format!("A=x\n{}", "A=$A$A\n".repeat(99)));
+    let large = "x".repeat(600_000);
+    let doubling = format!("A=x\n{}", "A=$A$A\n".repeat(99));
     for (text, expected) in [
         (
             format!("a0: &a0 x\n{}", lines(30, |n| format!("a{0}: &a{0} [*a{n}, *a{n}]\n", n + 1))),

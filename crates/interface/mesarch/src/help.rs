@@ -31,10 +31,12 @@ const GROUPS: [(&str, &[&str]); 8] = [
 pub(crate) fn grouped(cli: Command) -> Command {
     let visible = || cli.get_subcommands().filter(|command| !command.is_hide_set());
     let width = visible().map(|command| command.get_name().len()).max().unwrap_or(0);
-    let (header, literal) = (cli.get_styles().get_header(), cli.get_styles().get_literal());
+    let header = cli.get_styles().get_header();
+    let literal = cli.get_styles().get_literal();
     let section = |title: &str, commands: Vec<&Command>| {
         let lines = commands.iter().map(|command| {
-            let (name, about) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
+            let name = command.get_name();
+            let about = command.get_about().cloned().unwrap_or_default();
             format!("  {literal}{name:width$}{literal:#}  {about}\n")
         });
         format!("{header}{title}:{header:#}\n{}\n", lines.collect::<String>())

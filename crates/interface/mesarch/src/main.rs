@@ -119,7 +119,8 @@ mod tests {
     fn every_command_has_a_summary_and_examples() {
         Cli::command().debug_assert();
         for command in Cli::command().get_subcommands() {
-            let (name, help) = (command.get_name(), command.get_after_help().map(ToString::to_string));
+            let name = command.get_name();
+            let help = command.get_after_help().map(ToString::to_string);
             assert!(command.get_about().is_some(), "{name}");
             let help = help.unwrap_or_default();
             assert!(

@@ -33,7 +33,8 @@ fn all_scenarios_pass() {
     let files = scenarios();
     assert!(files.len() >= 30, "{files:?}");
     let output = simulate(&files.iter().map(String::as_str).collect::<Vec<_>>());
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     let failed: Vec<&str> = out.lines().filter(|line| line.starts_with("FAIL")).collect();
     assert_eq!((output.status.code(), failed, err.as_str()), (Some(0), Vec::new(), ""));
     assert_eq!(out.lines().filter(|line| line.starts_with("PASS ")).count(), files.len());

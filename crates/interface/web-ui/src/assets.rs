@@ -80,7 +80,8 @@ pub struct Assets {
 impl Assets {
     /// Creates the assets, with the default color if `color` is `None`.
     pub fn new(color: Option<BarColor>) -> Self {
-        let (mut style, mut icon) = (STYLE.to_owned(), ICON.to_owned());
+        let mut style = STYLE.to_owned();
+        let mut icon = ICON.to_owned();
         if let Some(color) = color.map(String::from) {
             // Only white has enough contrast on every allowed color.
             style += &format!(":root {{ --cluster: {color}; --cluster-text: #fff; }}\n");
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn the_color_changes_the_stylesheet_and_its_version() {
-        let (plain, red) = (Assets::new(None), Assets::new(Some(BarColor(0x7a1f2b))));
+        let plain = Assets::new(None);
+        let red = Assets::new(Some(BarColor(0x7a1f2b)));
         assert!(red.style.contains("--cluster: #7a1f2b") && red.icon.contains("#7a1f2b"));
         assert_ne!(plain.version(), red.version());
     }

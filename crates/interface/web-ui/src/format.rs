@@ -18,7 +18,8 @@ pub(crate) enum TimeForm {
 }
 
 pub(crate) fn time(at: WallMillis, now: WallMillis, form: TimeForm) -> Markup {
-    let (full, age) = (utc(at), now.0.saturating_sub(at.0));
+    let full = utc(at);
+    let age = now.0.saturating_sub(at.0);
     let readable = full.replace('T', " ");
     let (name, text) = match form {
         TimeForm::Ago => ("ago", format!("{} ago", duration(age))),

@@ -90,7 +90,9 @@ impl List<'_> {
 
     /// Returns the requested page. Sorts only its rows. `order` must be ascending and must not rank two rows equally.
     pub(crate) fn sorted_page<T>(&self, mut rows: Vec<T>, order: impl Fn(&T, &T) -> Ordering) -> ListPage<T> {
-        let (first, total, (_, is_descending)) = (self.first_row(rows.len()), rows.len(), self.sort());
+        let first = self.first_row(rows.len());
+        let total = rows.len();
+        let (_, is_descending) = self.sort();
         let order = |one: &T, other: &T| if is_descending { order(other, one) } else { order(one, other) };
         keep_first(&mut rows, first + PAGE_ROWS, order);
         if first > 0 {
@@ -103,7 +105,8 @@ impl List<'_> {
 
     /// Returns the requested page of rows that are already in order.
     pub(crate) fn page<T>(&self, rows: Vec<T>) -> ListPage<T> {
-        let (first, total) = (self.first_row(rows.len()), rows.len());
+        let first = self.first_row(rows.len());
+        let total = rows.len();
         ListPage { rows: rows.into_iter().skip(first).take(PAGE_ROWS).collect(), first, total }
     }
 
@@ -164,7 +167,8 @@ impl List<'_> {
         name: &str,
         all: impl Iterator<Item = (String, String)>,
     ) -> Markup {
-        let (current, mut choices) = (self.parameters.get(name), all.take(CHOICES_MAX).collect::<Vec<_>>());
+        let current = self.parameters.get(name);
+        let mut choices = all.take(CHOICES_MAX).collect::<Vec<_>>();
         if !current.is_empty() && choices.iter().all(|(value, _)| value != current) {
             choices.push((current.to_owned(), current.to_owned()));
         }
@@ -182,7 +186,8 @@ impl List<'_> {
     }
 
     pub(crate) fn pager<T>(&self, page: &ListPage<T>, noun: &str) -> Markup {
-        let (number, end) = (page.first / PAGE_ROWS + 1, page.first + page.rows.len());
+        let number = page.first / PAGE_ROWS + 1;
+        let end = page.first + page.rows.len();
         let url = |number: usize| self.url_with("page", &number.to_string());
         html! {
             @if page.total > PAGE_ROWS {

@@ -22,7 +22,8 @@ pub(crate) fn with_short_names(text: &str, hosts: &ShortHosts) -> String {
 fn with_short_uuids(text: &str) -> String {
     let fits = |(byte, form): (&u8, &u8)| if *form == b'0' { byte.is_ascii_hexdigit() } else { byte == form };
     let is_uuid = |bytes: &[u8]| bytes.iter().zip(UUID).all(fits);
-    let (mut short, mut rest) = (String::new(), text);
+    let mut short = String::new();
+    let mut rest = text;
     while let Some(start) = rest.as_bytes().windows(UUID.len()).position(is_uuid) {
         short += &rest[..start + UUID_DIGITS];
         rest = &rest[start + UUID.len()..];

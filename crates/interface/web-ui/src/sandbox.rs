@@ -146,7 +146,8 @@ impl TaskSandbox {
     /// # Errors
     /// Fails if the path could lead out of the sandbox.
     pub fn path(&self, relative: &str) -> Result<String, Problem> {
-        let (task, executor) = (&self.task, self.executor());
+        let task = &self.task;
+        let executor = self.executor();
         let (container, nested) = reports::containers(task).unwrap_or(("latest", None));
         // Executors and agents choose these ids.
         let are_ids_valid =

@@ -213,8 +213,8 @@ impl Agent {
         listener.set_nonblocking(true).map_err(failed)?;
         let listening = listener.local_addr().map_err(failed)?;
         let identity = AgentIdentity::new(&options, listening)?;
-        let (address, lost) =
-            (identity.address, executor_address::unreachable(&options.work_dir, identity.address, listening));
+        let address = identity.address;
+        let lost = executor_address::unreachable(&options.work_dir, identity.address, listening);
         if let Some(earlier) = lost.first() {
             return Err(StartError::Moved { earlier: *earlier, address, executors: lost.len() });
         }
@@ -284,7 +284,8 @@ impl Agent {
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         let listener = tokio::net::TcpListener::from_std(self.listener).map_err(RunError::Http)?;
         let tasks = Tasks::default();
-        let (retire, requests_of_signal) = (self.retire.clone(), sender.clone());
+        let retire = self.retire.clone();
+        let requests_of_signal = sender.clone();
         tasks.spawn("retirement", async move {
             retire.cancelled().await;
             // The second request ends the wait for a leader. Sending fails only if the main loop has ended.
@@ -294,7 +295,8 @@ impl Agent {
             }
         });
         let clock = Clock::start();
-        let (work_dir, flags) = (self.options.work_dir.clone(), self.options.flags());
+        let work_dir = self.options.work_dir.clone();
+        let flags = self.options.flags();
         let secrets = TaskSecrets::new(self.checkpoint.nonce());
         let facts = Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
         let rules = rules(&self.options, &self.program.shown, secrets);
@@ -309,7 +311,8 @@ impl Agent {
             progress.clone(),
         );
         let forwarder_settings = forwarder_settings(&self.options, &self.identity, self.checkpoint.nonce());
-        let (table, faults) = (watch::Sender::default(), watch::Sender::default());
+        let table = watch::Sender::default();
+        let faults = watch::Sender::default();
         let supervisor = Supervisor {
             work_dir: work_dir.clone(),
             program: self.program.path.clone(),
@@ -350,7 +353,8 @@ impl Agent {
             tracing::warn!(%error, "cannot delete the cache of fetched files");
         }
         let origin = WorkDirOrigin::new(&work_dir, origin::origin(&work_dir));
-        let (directory, resources) = (work_dir.clone(), self.identity.info.resources.clone());
+        let directory = work_dir.clone();
+        let resources = self.identity.info.resources.clone();
         // A disk may not answer.
         tokio::task::spawn_blocking(move || {
             without_files(|| Ok(volumes::undeleted(&directory, &resources))).map(volumes::delete)
@@ -364,7 +368,8 @@ impl Agent {
         let containerizer = Containerizer::new(common, settings, sender.clone(), tasks.clone());
         let context = {
             let sessions = Sessions::new(containerizer.clone(), tasks.clone());
-            let (bodies, progress) = (self.options.port.body_limits(), progress.clone());
+            let bodies = self.options.port.body_limits();
+            let progress = progress.clone();
             let port = PortSettings { bodies, tokens, authenticator };
             HandlerContext::new(
                 sender.clone(),
@@ -388,7 +393,8 @@ impl Agent {
         let process = Process::new(origin.has_moved());
         let mut identity = self.identity;
         identity.capabilities.extend(has_limits.then_some(AgentCapability::TaskResourceLimits));
-        let (nonce, enrollment) = (self.checkpoint.nonce(), self.enrollment.clone());
+        let nonce = self.checkpoint.nonce();
+        let enrollment = self.enrollment.clone();
         let encoder = LinkEncoder { identity, enrollment, nonce, process, renderer };
         let runner = AgentLoop {
             core,
@@ -554,7 +560,8 @@ fn cleanup(options: &Options) -> CleanupSettings {
 
 fn rules(options: &Options, program: &Path, secrets: TaskSecrets) -> LaunchValidator {
     let shutdown_grace = Millis(options.executor_shutdown_grace_ms);
-    let (program, work_dir) = (program.display().to_string(), options.work_dir.clone());
+    let program = program.display().to_string();
+    let work_dir = options.work_dir.clone();
     LaunchValidator { shutdown_grace, program, work_dir, secrets }
 }
 
@@ -564,7 +571,8 @@ fn enrollment(
     agent: &AgentIdentity,
     nonce: [u8; 16],
 ) -> Result<Option<Enrollment>, StartError> {
-    let (mode, dir) = (options.security, options.work_dir.join(crate::SECURITY_FOLDER));
+    let mode = options.security;
+    let dir = options.work_dir.join(crate::SECURITY_FOLDER);
     if mode == SecurityMode::Off {
         return Ok(None);
     }
@@ -576,7 +584,8 @@ fn enrollment(
     let mut seen = std::collections::BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
     let identity = Identity::open(&dir, MachineRole::Agent)?;
-    let (work_dir, token) = (options.work_dir.clone(), options.join.clone());
+    let work_dir = options.work_dir.clone();
+    let token = options.join.clone();
     Ok(Some(Enrollment { identity, mode, work_dir, token, nonce, names, address: agent.address }))
 }
 

@@ -74,7 +74,8 @@ mod tests {
 
     #[tokio::test]
     async fn shutdown_ends_all_tasks() {
-        let (tasks, (held, dropped)) = (Tasks::default(), oneshot::channel::<()>());
+        let tasks = Tasks::default();
+        let (held, dropped) = oneshot::channel::<()>();
         tasks.spawn("waits for ever", async move {
             let _held = held;
             std::future::pending::<()>().await;

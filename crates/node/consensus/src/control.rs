@@ -146,8 +146,10 @@ impl RaftControl {
             if broken {
                 return Ok(());
             }
-            let (from, deadline) = (self.dialer.lease.next(), Instant::now() + READ_DEADLINE);
-            let (uses_lease, mut policy) = (matches!(policy, ReadPolicy::LeaseRead), policy);
+            let from = self.dialer.lease.next();
+            let deadline = Instant::now() + READ_DEADLINE;
+            let uses_lease = matches!(policy, ReadPolicy::LeaseRead);
+            let mut policy = policy;
             while Instant::now() < deadline {
                 tokio::select! {
                     biased;
@@ -266,7 +268,8 @@ impl RaftControl {
         new: &NodeInfo,
     ) -> Result<(), MembershipRefusal> {
         let refusal = |why: String| MembershipRefusal::DoesNotAnswer { node, address: new.raft.clone(), why };
-        let (at_old, at_new) = (self.dialer.peer(node, old), self.dialer.peer(node, new));
+        let at_old = self.dialer.peer(node, old);
+        let at_new = self.dialer.peer(node, new);
         let reply = at_new.describe().await.map_err(|error| refusal(error.to_string()))?;
         if differs(&reply.client, &new.client) {
             return Err(refusal(format!("it serves clients at {}, not at {}", reply.client, new.client)));
@@ -403,7 +406,8 @@ impl RaftControl {
 
     pub(crate) fn known_levels(&self) -> BoxFuture<'_, BTreeMap<NodeId, Option<u32>>> {
         Box::pin(async move {
-            let (me, members) = (NodeId(self.metrics().id), self.members());
+            let me = NodeId(self.metrics().id);
+            let members = self.members();
             let calls = members.all().map(|(node, info)| async move {
                 if *node == me {
                     return (*node, Some(self.level));
@@ -490,7 +494,8 @@ impl RaftControl {
                 Ok(_) => return Ok(()),
                 Err(_) if Instant::now() < deadline => sleep(RULE_LOOK_EVERY).await,
                 Err(error) => {
-                    let (address, why) = (info.raft.clone(), error.to_string());
+                    let address = info.raft.clone();
+                    let why = error.to_string();
                     return Err(MembershipRefusal::DoesNotAnswer { node, address, why });
                 }
             }
@@ -502,7 +507,8 @@ impl RaftControl {
     /// A member that joined after a node was lost has no record of this node. It would accept an empty disk under the
     /// lost node's id, while the other members refuse that disk forever.
     pub(crate) async fn exchange_disks(&self) {
-        let (me, members) = (NodeId(self.metrics().id), self.members());
+        let me = NodeId(self.metrics().id);
+        let members = self.members();
         let others = members.all().filter(|(node, _)| **node != me);
         let calls = others.map(|(node, info)| self.exchange_disks_with(*node, info));
         join_all(calls.collect::<Vec<_>>()).await;

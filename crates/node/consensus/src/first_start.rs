@@ -64,7 +64,8 @@ impl FirstStart {
         };
         let needed = members.iter().take(needed);
         let needed: Vec<_> = needed.map(|(id, info)| (*id, info, self.dialer.peer(*id, info))).collect();
-        let (mut log_at, mut pause) = (Instant::now() + REPEAT_AFTER, RETRY_FIRST);
+        let mut log_at = Instant::now() + REPEAT_AFTER;
+        let mut pause = RETRY_FIRST;
         loop {
             let check = async |(id, info, peer): &(NodeId, &NodeInfo, Peer)| {
                 let found = obstacle(*id, info, peer.cluster().await)?;

@@ -40,7 +40,8 @@ pub(crate) fn free_memory() -> Option<u64> {
 fn free_in_cgroups(mount: &Path, groups: &str) -> Option<u64> {
     let lines = groups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next()?, parts.next()?);
+        let controllers = parts.next()?;
+        let path = parts.next()?;
         match controllers {
             "" => Some((V2, path)),
             _ => controllers.split(',').any(|one| one == "memory").then_some((V1, path)),
@@ -57,7 +58,8 @@ fn free_in_cgroups(mount: &Path, groups: &str) -> Option<u64> {
 fn free_in(group: &Path, files: &CgroupFiles) -> Option<u64> {
     let read = |name: &str| fs::read_to_string(group.join(name)).ok();
     let number = |name| read(name)?.trim().parse::<u64>().ok();
-    let (limit, used) = (number(files.limit)?, number(files.used)?);
+    let limit = number(files.limit)?;
+    let used = number(files.used)?;
     let stat = read("memory.stat").unwrap_or_default();
     let pages = |line: &str| {
         files.reclaimable.iter().find_map(|name| line.strip_prefix(name)?.trim().parse::<u64>().ok())
@@ -92,7 +94,8 @@ mod tests {
                 fs::write(group.join(name), text).expect("written");
             }
         };
-        let (v1, v2) = ([V1.limit, V1.used], [V2.limit, V2.used]);
+        let v1 = [V1.limit, V1.used];
+        let v2 = [V2.limit, V2.used];
         write(
             "memory/a",
             v1,

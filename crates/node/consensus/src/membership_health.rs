@@ -288,7 +288,8 @@ pub(crate) fn may_remove(
         return Err(MembershipRefusal::LastVoter(node));
     }
     let healthy = left.iter().filter(|voter| health.get(voter).is_some_and(|it| it.healthy)).count();
-    let (voters, needed) = (left.len(), left.len() / 2 + 1);
+    let voters = left.len();
+    let needed = left.len() / 2 + 1;
     if healthy < needed { Err(MembershipRefusal::Quorum { node, healthy, voters, needed }) } else { Ok(()) }
 }
 
@@ -300,7 +301,8 @@ pub(crate) async fn watch_members(
     stop: CancellationToken,
 ) {
     let mut ticks = tokio::time::interval(LOOK_EVERY);
-    let (mut shown, mut joint_since) = (BTreeSet::new(), None);
+    let mut shown = BTreeSet::new();
+    let mut joint_since = None;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -326,7 +328,8 @@ pub(crate) async fn watch_members(
 }
 
 fn show(status: &Status, health: &BTreeMap<NodeId, Health>, shown: &mut BTreeSet<NodeId>) {
-    let (voters, learners) = (status.members.voters.len(), status.members.learners.len());
+    let voters = status.members.voters.len();
+    let learners = status.members.learners.len();
     ::metrics::gauge!(MEMBERS, "role" => "voter").set(voters as f64);
     ::metrics::gauge!(MEMBERS, "role" => "learner").set(learners as f64);
     shown.extend(health.keys());

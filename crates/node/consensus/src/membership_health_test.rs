@@ -19,7 +19,8 @@ fn members(voters: &[u64], learners: &[u64]) -> Members {
 /// since the last response in ms for each other node.
 fn status(members: Members, others: &[(u64, u64, u64)]) -> Status {
     let replication = others.iter().map(|(node, matched, silent_ms)| {
-        let (matched, silent_ms) = (Some(*matched), Some(*silent_ms));
+        let matched = Some(*matched);
+        let silent_ms = Some(*silent_ms);
         (NodeId(*node), Replication { matched, silent_ms, round_ms: 0, snapshot: None })
     });
     let replication = replication.collect();
@@ -111,7 +112,8 @@ fn a_cluster_on_loopback_admits_no_other_machine() {
 
 #[test]
 fn only_a_leader_reports_health_and_its_duration() {
-    let (health_tracker, began) = (health_tracker(), Instant::now());
+    let health_tracker = health_tracker();
+    let began = Instant::now();
     let at = |ms: u64| began + Duration::from_millis(ms);
     let health_at = |silent_ms: u64, now: u64| {
         let status = status(members(&[1, 2], &[]), &[(2, 5_000, silent_ms)]);

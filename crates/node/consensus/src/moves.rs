@@ -69,7 +69,8 @@ impl Moves {
 
     /// Forgets the moves that are committed or overtaken. Returns the others.
     fn pending(&self, control: &RaftControl) -> Vec<(NodeId, NodeInfo)> {
-        let (newest, committed) = (control.members(), control.committed_members());
+        let newest = control.members();
+        let committed = control.committed_members();
         let mut moves = self.0.lock();
         if !committed.is_empty() && newest.all().all(|(node, info)| committed.get(node) == Some(info)) {
             moves.retain(|node, Move { from, to }| {

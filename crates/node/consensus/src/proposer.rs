@@ -186,7 +186,8 @@ impl Proposer {
         let Packed { term, first, commands, promised, room } = packed;
         let count = commands.len() as u64;
         self.metrics.entry_commands.record(count as f64);
-        let (origin, stamp) = (self.parts.proposals.origin(), (self.parts.clock)());
+        let origin = self.parts.proposals.origin();
+        let stamp = (self.parts.clock)();
         let payload = Envelope { origin, first, stamp, commands }.encode();
         debug_assert!(payload.0.len() <= ENTRY_BYTES_MAX);
         InFlightEntry { first, count, term, payload, promised, since: Instant::now(), _room: room }
@@ -231,7 +232,8 @@ impl Proposer {
     /// may have been appended, if this node no longer leads in its term, or if its retry time is over.
     async fn retry(&mut self) {
         for (first, flight) in std::mem::take(&mut self.refused) {
-            let (keeps_order, leads) = (first > self.appended, self.leads(flight.term));
+            let keeps_order = first > self.appended;
+            let leads = self.leads(flight.term);
             if keeps_order && leads && flight.since.elapsed() < self.parts.order_timeout {
                 self.launch(flight).await;
                 continue;

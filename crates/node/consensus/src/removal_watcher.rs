@@ -96,7 +96,8 @@ impl RemovalWatcher {
     /// Asks the other members, and returns the log index of the entry that removed this node, if a member knows one.
     /// `known` is the newest entry in which this node was a member.
     async fn removed(&self, known: u64) -> Option<u64> {
-        let (me, members) = (self.dir.identity().node, self.control.members());
+        let me = self.dir.identity().node;
+        let members = self.control.members();
         let others = members.all().filter(|(node, _)| **node != me);
         let calls = others.map(async |(node, info)| {
             let answer = self.dialer.peer(*node, info).membership_status().await;

@@ -265,7 +265,8 @@ impl Node {
         let config = Arc::new(config(options)?);
         let raft = Raft::new(node, config, dialer.clone(), stored.log.clone(), applier).await;
         let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
-        let (level, client) = (options.feature_level, options.advertise.client.clone());
+        let level = options.feature_level;
+        let client = options.advertise.client.clone();
         let staleness = StalenessTracker::new(applied.clone());
         let vote = stored.log.vote().map(|vote| (vote.leader_id.term, vote.leader_id.voted_for));
         let now = tokio::time::Instant::now();
@@ -373,8 +374,10 @@ impl Node {
         members: watch::Receiver<Members>,
         stop: &CancellationToken,
     ) {
-        let (raft, log) = (self.raft.clone(), supervisor.control.log.clone());
-        let (me, interval) = (NodeId(*raft.node_id()), supervisor.heartbeat);
+        let raft = self.raft.clone();
+        let log = supervisor.control.log.clone();
+        let me = NodeId(*raft.node_id());
+        let interval = supervisor.heartbeat;
         let heartbeats =
             Heartbeats { me, election: self.election.clone(), dialer: self.dialer.clone(), interval };
         let campaign = Campaign { raft, log, election: self.election.clone(), dialer: self.dialer.clone() };
@@ -450,16 +453,22 @@ impl Node {
         full: watch::Sender<Option<ResourceExhausted>>,
         stop: &CancellationToken,
     ) {
-        let (path, reserve, shortage) = (options.data_dir.clone(), options.reserve, full.subscribe());
+        let path = options.data_dir.clone();
+        let reserve = options.reserve;
+        let shortage = full.subscribe();
         running.spawn("limits", watch_resources(path, reserve, full, stop.clone()));
-        let (raft, log, snapshots) = (self.raft.clone(), stored.log.clone(), stored.snapshots.clone());
+        let raft = self.raft.clone();
+        let log = stored.log.clone();
+        let snapshots = stored.snapshots.clone();
         let compacting = compact(raft, log, snapshots, options.compaction, shortage, stop.clone());
         running.spawn("compaction", compacting);
     }
 
     /// Creates the task that detects the removal of this node from the cluster.
     fn removal_watcher(&self, control: Arc<RaftControl>, dir: Arc<DataDir>) -> RemovalWatcher {
-        let (staleness, dialer, fatal) = (self.staleness.clone(), self.dialer.clone(), self.fatal.clone());
+        let staleness = self.staleness.clone();
+        let dialer = self.dialer.clone();
+        let fatal = self.fatal.clone();
         RemovalWatcher { control, staleness, dialer, dir, fatal, member_at: None }
     }
 
@@ -476,7 +485,9 @@ impl Node {
             let identity = dir.identity();
             (identity.cluster, identity.incarnation)
         });
-        let (applied, staleness, fatal) = (self.applied.clone(), self.staleness.clone(), self.fatal.clone());
+        let applied = self.applied.clone();
+        let staleness = self.staleness.clone();
+        let fatal = self.fatal.clone();
         let verifier = self.verifier.clone();
         Shared { losses, members, applied, staleness, full, control, identity, verifier, fatal }
     }
@@ -537,7 +548,8 @@ async fn listen(options: &Options, bound: Option<TcpListener>) -> Result<RaftLis
 }
 
 fn config(options: &Options) -> Result<Config, StartError> {
-    let (compaction, request_timeout) = (options.compaction, ELECTION_TIME_MAX.as_millis() as u64);
+    let compaction = options.compaction;
+    let request_timeout = ELECTION_TIME_MAX.as_millis() as u64;
     let config = Config {
         cluster_name: "mesarch".into(),
         // The module `election` has the timers. openraft uses these three times only as the timeouts of empty appends and of

@@ -63,8 +63,10 @@ struct Shared {
 impl DigestExchange {
     pub(crate) fn new(dir: Arc<DataDir>, fatal: Fatal) -> Self {
         let me = dir.identity().node;
-        let (known, agreed) = (Mutex::new(DigestComparison::new(me)), AtomicU64::new(0));
-        let (damaged, metrics) = (Mutex::new(false), DigestMetrics::new());
+        let known = Mutex::new(DigestComparison::new(me));
+        let agreed = AtomicU64::new(0);
+        let damaged = Mutex::new(false);
+        let metrics = DigestMetrics::new();
         Self(Arc::new(Shared { me, known, agreed, dir, damaged, damage: SetOnce::new(), fatal, metrics }))
     }
 
@@ -169,7 +171,8 @@ pub(crate) fn refuse_damage(dir: &DataDir, snapshots: &SnapshotStore) -> Result<
     let newest = snapshots.newest();
     let covered = newest.and_then(|newest| newest.meta().last_log_id).map_or(0, |covered| covered.index);
     if damage.again || damage.may_be_in(covered) {
-        let (path, differs) = (dir.path().to_path_buf(), damage.differs);
+        let path = dir.path().to_path_buf();
+        let differs = damage.differs;
         return Err(StartError::Damaged { path, differs, covered });
     }
     tracing::warn!(
@@ -262,7 +265,8 @@ async fn digest(taken: FrozenState, digests: &DigestExchange) {
 /// Sends the digests of this node to all other members concurrently, and processes their responses. Members that do not
 /// respond are asked again later.
 async fn exchange(digests: &DigestExchange, control: &RaftControl, dialer: &Dialer) {
-    let (ours, members) = (digests.checkpoints(), control.members());
+    let ours = digests.checkpoints();
+    let members = control.members();
     let others = members.all().filter(|(node, _)| **node != digests.0.me);
     let calls = others.map(|(node, info)| ask(*node, info, dialer, &ours, digests));
     join_all(calls.collect::<Vec<_>>()).await;

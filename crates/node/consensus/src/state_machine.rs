@@ -218,7 +218,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let frozen = self.frozen.get_mut().take();
         let frozen = frozen.ok_or_else(|| io::Error::other("the state was already taken"))?;
-        let (store, meta) = (self.snapshots.clone(), self.meta.clone());
+        let store = self.snapshots.clone();
+        let meta = self.meta.clone();
         // Encoding and dropping half a million values takes long. Use a separate thread, so that other tasks are not
         // delayed.
         let write = move || store.write(&meta, |out| frozen.encode(out));

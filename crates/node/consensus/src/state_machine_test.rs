@@ -144,7 +144,8 @@ async fn invalid_and_repeated_entries_stop_the_node() {
 
 #[tokio::test]
 async fn a_snapshot_that_cannot_be_restored_is_not_installed() {
-    let (sender, receiver) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let sender = tempfile::tempdir().unwrap();
+    let receiver = tempfile::tempdir().unwrap();
     let meta =
         SnapshotMeta { last_log_id: Some(mesarch_storage::types::log_id(1, 5)), ..SnapshotMeta::default() };
     let sent =

@@ -403,7 +403,8 @@ impl Cgroup {
 
 /// The directory of a group and those of all groups below it. Parents come before their children.
 fn with_children(dir: &Path) -> Vec<PathBuf> {
-    let (mut all, mut next) = (vec![dir.to_owned()], 0);
+    let mut all = vec![dir.to_owned()];
+    let mut next = 0;
     while let Some(dir) = all.get(next) {
         // A group has dozens of files. The number of its links is 2, plus one for each child.
         let has_children = fs::metadata(dir).is_ok_and(|found| found.nlink() != 2);

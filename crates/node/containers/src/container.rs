@@ -150,7 +150,8 @@ impl Container {
     /// # Errors
     /// Returns an error if the user does not exist or a volume is invalid.
     pub fn main_program(&self, command: &CommandInfo) -> io::Result<Program> {
-        let (directory, owner) = (self.directory(), self.owner(None)?);
+        let directory = self.directory();
+        let owner = self.owner(None)?;
         let sandbox = Sandbox {
             directory: &directory,
             parent: self.parent_sandbox(),
@@ -278,7 +279,8 @@ impl Container {
                 tracing::warn!(path, "the volume stays writable, because the agent does not run as root");
                 continue;
             }
-            let (host_path, mode) = (Some(path.clone()), volume::Mode::Ro as i32);
+            let host_path = Some(path.clone());
+            let mode = volume::Mode::Ro as i32;
             info.get_or_insert_default().volumes.push(Volume {
                 container_path: path,
                 host_path,

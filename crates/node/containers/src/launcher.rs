@@ -191,7 +191,8 @@ impl Program {
 
     /// Lets the program get the files of `command` from the cache of its user. Blocking.
     pub(crate) fn with_cache(self, settings: &Settings, command: &CommandInfo, owner: Option<&User>) -> Self {
-        let (root, bytes_max) = (fetch_caches(&settings.work_dir), settings.fetch_cache_bytes_max);
+        let root = fetch_caches(&settings.work_dir);
+        let bytes_max = settings.fetch_cache_bytes_max;
         Self { cache: FetchCache::for_command(&root, command, owner, bytes_max), ..self }
     }
 }
@@ -216,7 +217,8 @@ impl Launch {
         let (socket, input) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         command.stdin(Stdio::from(std::os::fd::OwnedFd::from(input)));
-        let (socket, child) = (tokio::net::UnixStream::from_std(socket)?, command.spawn()?);
+        let socket = tokio::net::UnixStream::from_std(socket)?;
+        let child = command.spawn()?;
         let pid = child.id().ok_or_else(|| io::Error::other("the process ended immediately"))?.cast_signed();
         Ok(Self { child, pid, socket })
     }

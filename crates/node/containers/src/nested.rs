@@ -84,7 +84,8 @@ fn prepare(parent: &Container, id: &ContainerId, command: &CommandInfo) -> io::R
         let file = File::from(openat(&sandbox, name, flags, Mode::from_raw_mode(0o644))?);
         owner.as_ref().map_or(Ok(()), |owner| users::give_file(&file, owner)).map(|()| file)
     };
-    let (stdout, stderr) = (output("stdout")?, output("stderr")?);
+    let stdout = output("stdout")?;
+    let stderr = output("stderr")?;
     if let Some(owner) = &owner {
         users::give_file(&sandboxes, owner)?;
         users::give_file(&sandbox, owner)?;

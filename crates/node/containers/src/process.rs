@@ -151,7 +151,8 @@ fn read_environment(pid: i32) -> io::Result<Vec<(OsString, OsString)>> {
     let environment = fs::read(format!("/proc/{pid}/environ"))?;
     let variables = environment.split(|byte| *byte == 0).filter_map(|variable| {
         let end = variable.iter().position(|byte| *byte == b'=')?;
-        let (name, value) = (variable.get(..end)?, variable.get(end + 1..)?);
+        let name = variable.get(..end)?;
+        let value = variable.get(end + 1..)?;
         Some((OsStr::from_bytes(name).to_owned(), OsStr::from_bytes(value).to_owned()))
     });
     Ok(variables.collect())
@@ -300,7 +301,9 @@ impl Stat {
 /// There is no timeout. The resources of a process must not be reused while the process exists, even if it cannot end
 /// because it is blocked in the kernel. Such processes are logged.
 pub async fn end_run(session: Option<i32>, group: Option<Cgroup>) {
-    let (began, mut pause, mut warn_at) = (Instant::now(), PAUSE_MIN, WARN_EVERY);
+    let began = Instant::now();
+    let mut pause = PAUSE_MIN;
+    let mut warn_at = WARN_EVERY;
     loop {
         let group = group.clone();
         let left = tokio::task::spawn_blocking(move || kill_run(session, group.as_ref())).await;

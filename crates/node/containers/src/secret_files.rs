@@ -114,7 +114,8 @@ fn write(
     directory_mode: u32,
     grant: impl Fn(FileAccess) -> FileAccess,
 ) -> io::Result<Vec<SecretFile>> {
-    let (directory, mut written) = (directory(container), Vec::new());
+    let directory = directory(container);
+    let mut written = Vec::new();
     for (number, (target, secret)) in files(&container.task).enumerate() {
         let access = grant(FileAccess::requested(&container.task, target).map_err(io::Error::other)?);
         let source = directory.join(number.to_string());
@@ -195,7 +196,8 @@ mod tests {
     #[test]
     fn a_label_gives_no_special_permissions_and_a_team_no_other_owner() {
         for (is_of_team, uid) in [(false, 5), (true, 7)] {
-            let (dir, mut task) = (tempfile::tempdir().unwrap(), task("DOCKER", &["/a", "/b"], "5::7770"));
+            let dir = tempfile::tempdir().unwrap();
+            let mut task = task("DOCKER", &["/a", "/b"], "5::7770");
             if is_of_team {
                 mesarch_mesos_api::team::mark(task.command.as_mut().unwrap(), "shop");
             }
@@ -212,7 +214,8 @@ mod tests {
 
     #[test]
     fn a_link_in_the_sandbox_does_not_lead_a_file_elsewhere() {
-        let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(outside.path(), dir.path().join("link")).unwrap();
         let link = |path| write_and_link(&container(dir.path(), task("MESOS", &[path], "::")), None);
         assert!(link("link/a").is_err() && link("link").is_err());

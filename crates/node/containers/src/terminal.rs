@@ -48,6 +48,7 @@ impl Terminal {
 /// Changes the size of a terminal.
 pub(crate) fn resize(terminal: &OwnedFd, size: &WindowSize) -> io::Result<()> {
     let characters = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
-    let (ws_row, ws_col) = (characters(size.rows), characters(size.columns));
+    let ws_row = characters(size.rows);
+    let ws_col = characters(size.columns);
     Ok(tcsetwinsize(terminal, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 })?)
 }

@@ -43,7 +43,8 @@ impl ProcessTable {
     }
 
     fn of(all: Vec<(i32, Stat)>) -> Self {
-        let (mut children, mut sessions) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut children = BTreeMap::<_, Vec<_>>::new();
+        let mut sessions = BTreeMap::<_, Vec<_>>::new();
         for (pid, stat) in &all {
             children.entry(stat.parent).or_default().push(*pid);
             sessions.entry(stat.session).or_default().push(*pid);

@@ -27,7 +27,9 @@ const SHARED: u32 = 0o755;
 pub fn find(name: &str) -> io::Result<User> {
     if let Some(id) = team_user_id(name) {
         let (passwd, gecos) = Default::default();
-        let (name, dir, shell) = (name.to_owned(), "/nonexistent".into(), "/bin/sh".into());
+        let name = name.to_owned();
+        let dir = "/nonexistent".into();
+        let shell = "/bin/sh".into();
         return Ok(User { name, passwd, uid: id.into(), gid: id.into(), gecos, dir, shell });
     }
     let missing = || {

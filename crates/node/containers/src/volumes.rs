@@ -317,7 +317,8 @@ fn create(
 fn as_user<T>(ids: Option<(u32, u32)>, create: impl FnOnce() -> T) -> T {
     let Some((uid, gid)) = ids else { return create() };
     // These calls affect only this thread.
-    let (group, user) = (setfsgid(gid.into()), setfsuid(uid.into()));
+    let group = setfsgid(gid.into());
+    let user = setfsuid(uid.into());
     let created = create();
     setfsuid(user);
     setfsgid(group);
@@ -364,7 +365,8 @@ fn mount_together(mounts: &[&Mount], directory: &Path) -> io::Result<()> {
 
 /// Mounts a copy of `source` at `target`.
 fn attach(source: &OwnedFd, target: &OwnedFd, read_only: bool) -> io::Result<()> {
-    let (found, root) = (fstat(target)?, fs::metadata("/")?);
+    let found = fstat(target)?;
+    let root = fs::metadata("/")?;
     let is_root = (found.st_dev, found.st_ino) == (root.dev(), root.ino());
     if is_root || fstatfs(target)?.f_type == PROC_SUPER_MAGIC {
         return Err(io::Error::other("nothing can be mounted at / and in /proc"));
@@ -378,7 +380,8 @@ fn attach(source: &OwnedFd, target: &OwnedFd, read_only: bool) -> io::Result<()>
         let flags = fstatvfs(&volume)?.flags();
         let kept = PRESERVED_FLAGS.iter().filter(|(flag, _)| flags.contains(*flag)).map(|(_, kept)| *kept);
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | kept.collect::<MsFlags>();
-        let (nothing, path) = (None::<&str>, format!("/proc/self/fd/{}", volume.as_raw_fd()));
+        let nothing = None::<&str>;
+        let path = format!("/proc/self/fd/{}", volume.as_raw_fd());
         mount(nothing, path.as_str(), nothing, flags, nothing)?;
     }
     Ok(())
@@ -484,7 +487,8 @@ mod tests {
 
     #[test]
     fn links_of_tasks_are_not_followed() {
-        let (sandbox, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let sandbox = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         let link = |name: &str| std::os::unix::fs::symlink(other.path(), sandbox.path().join(name)).unwrap();
         let open_with = |path: &str, link_targets| {
             let place = VolumePath::Sandbox {

@@ -74,14 +74,16 @@ pub(super) fn start(
     runner: impl CommandRunner,
     reports: &mpsc::Sender<(String, CheckReport)>,
 ) -> JoinSet<()> {
-    let (mut checks, pid) = (JoinSet::new(), running.pid);
+    let mut checks = JoinSet::new();
+    let pid = running.pid;
     let process = pid.and_then(|pid| ProcessId::of(pid).ok());
     // The process may have ended already, or run where this executor cannot see it.
     let held_until = (pid.is_some() && process.is_none()).then(|| Instant::now() + ENDS_WITHIN);
     let reports = Reports { task: task.task_id.value.clone(), process, held_until, sender: reports.clone() };
     let target = CheckTarget { pid, runner };
     if let Some(check) = task.health_check.clone() {
-        let (target, reports) = (target.clone(), reports.clone());
+        let target = target.clone();
+        let reports = reports.clone();
         match StackHealth::new(task, &check) {
             None => checks.spawn(watch_health(check, target, reports)),
             // Clients reach a container at its own address, not at loopback. Only root can enter its network.
@@ -199,7 +201,8 @@ async fn watch_stack_health<R: CommandRunner>(
 async fn watch_health<R: CommandRunner>(check: HealthCheck, target: CheckTarget<R>, reports: Reports) {
     let Some(probe) = health_probe(&check, None) else { return };
     let began = Instant::now();
-    let (mut healthy, mut failures) = (None, 0_u32);
+    let mut healthy = None;
+    let mut failures = 0_u32;
     sleep(seconds(check.delay_seconds())).await;
     loop {
         let failure = match target.failure(&probe, &check).await {
@@ -483,7 +486,8 @@ mod tests {
     #[tokio::test]
     async fn a_task_that_has_just_ended_is_not_unhealthy() {
         let mut child = Command::new("true").spawn().unwrap();
-        let (pid, (sender, mut reports)) = (child.id().cast_signed(), mpsc::channel(8));
+        let pid = child.id().cast_signed();
+        let (sender, mut reports) = mpsc::channel(8);
         ProcessId::of(pid).unwrap().ended().await.unwrap();
         let running = Running { pid: Some(pid), ..Running::default() };
         let start = || start(&health(0.0), &running, Answers(Arc::new(Mutex::new([137].into()))), &sender);
@@ -545,7 +549,8 @@ mod tests {
     #[tokio::test]
     async fn a_request_has_ended_when_its_timeout_is_reported() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let (url, longest) = (format!("http://{}/", silent.local_addr().unwrap()), limit(0.0001));
+        let url = format!("http://{}/", silent.local_addr().unwrap());
+        let longest = limit(0.0001);
         let (ended, has_ended) = std::sync::mpsc::channel();
         let job = move || request(&url, longest).inspect_err(|_| ended.send(()).unwrap());
         let result = timeout(Duration::from_secs(30), in_network(None, longest, job)).await.unwrap();
@@ -555,7 +560,8 @@ mod tests {
     #[tokio::test]
     async fn the_check_of_a_stack_connects_to_the_address_of_the_container() {
         for (listens_on, is_healthy) in [("127.0.0.2:0", true), ("127.0.0.1:0", false)] {
-            let (server, mut task) = (std::net::TcpListener::bind(listens_on).unwrap(), health(0.0));
+            let server = std::net::TcpListener::bind(listens_on).unwrap();
+            let mut task = health(0.0);
             let check = task.health_check.as_mut().unwrap();
             check.set_type(health_check::Type::Tcp);
             check.tcp.get_or_insert_default().port = server.local_addr().unwrap().port().into();

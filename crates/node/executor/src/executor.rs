@@ -189,7 +189,8 @@ impl Executor {
         }
         for (id, signals) in ids {
             let Some(task) = self.tasks.get(&id) else { continue };
-            let (container, sender) = (self.config.container(task, None), self.started_sender.clone());
+            let container = self.config.container(task, None);
+            let sender = self.started_sender.clone();
             self.processes.spawn(async move {
                 let ending = match container.start(signals).await {
                     Ok(started) => {

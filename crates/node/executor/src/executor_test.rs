@@ -89,7 +89,8 @@ impl Script {
     }
 
     async fn with_config(config: ExecutorConfig, sandbox: tempfile::TempDir) -> Self {
-        let ((events, heard), (told, updates)) = (mpsc::channel(8), mpsc::channel(2));
+        let (events, heard) = mpsc::channel(8);
+        let (told, updates) = mpsc::channel(2);
         let running = tokio::spawn(Executor::new(config, told).run(heard));
         let script = Self { events, updates, running, sandbox };
         let killing = Capability { r#type: Some(capability::Type::TaskKillingState as i32) };
@@ -137,7 +138,8 @@ impl Script {
 
     /// Waits until all expected states are reported, and acknowledges every update. The order matters only within a task.
     async fn states(&mut self, expect: &[(&str, TaskState)]) -> Vec<TaskStatus> {
-        let (mut left, mut told) = (expect.to_vec(), Vec::new());
+        let mut left = expect.to_vec();
+        let mut told = Vec::new();
         while !left.is_empty() {
             let status = timeout(DEADLINE, self.updates.recv()).await.expect("in time").expect("an update");
             let place = left.iter().position(|(task, _)| *task == status.task_id.value);
@@ -328,7 +330,8 @@ fn engine(socket: &Path, silent: &'static str) -> mpsc::UnboundedReceiver<String
     let is_silent = Arc::new(AtomicBool::new(false));
     tokio::spawn(async move {
         while let Ok((connection, _)) = listener.accept().await {
-            let (sender, is_silent) = (sender.clone(), is_silent.clone());
+            let sender = sender.clone();
+            let is_silent = is_silent.clone();
             tokio::spawn(async move {
                 let mut lines = BufReader::new(connection).lines();
                 while let Ok(Some(first)) = lines.next_line().await {
@@ -362,7 +365,8 @@ async fn a_docker_task_can_be_killed_while_the_engine_does_not_answer() {
     for (silent, may_exist) in steps {
         let sandbox = tempfile::tempdir().unwrap();
         let config = config(ExecutorKind::Command, sandbox.path(), None);
-        let (mut requests, meta) = (engine(&config.run.settings.docker_socket, silent), config.run.meta());
+        let mut requests = engine(&config.run.settings.docker_socket, silent);
+        let meta = config.run.meta();
         let mut script = Script::with_config(config, sandbox).await;
         let docker = container_info::DockerInfo { image: "box".into(), ..Default::default() };
         let docker = ContainerInfo {
@@ -448,7 +452,8 @@ async fn a_task_that_cannot_be_started_ends_its_group() {
     while last.len() < 2 || last.values().any(|state| ![TaskFailed, TaskKilled].contains(state)) {
         let status = timeout(DEADLINE, script.updates.recv()).await.expect("in time").expect("an update");
         last.insert(status.task_id.value.clone(), status.state());
-        let (task, uuid) = (status.task_id.clone(), status.uuid.clone().unwrap());
+        let task = status.task_id.clone();
+        let uuid = status.uuid.clone().unwrap();
         script.hear(Event::Acknowledged { task, uuid }).await;
     }
     assert_eq!((last["a"], last["bad"]), (TaskKilled, TaskFailed));

@@ -97,7 +97,9 @@ mod tests {
         let task = TaskInfo { labels: Some(Labels { labels }), ..Default::default() };
         // The defaults are 3 failures and an interval of 10 s.
         let check = HealthCheck { grace_period_seconds: Some(grace), ..Default::default() };
-        let (mut health, mut age, mut changes) = (StackHealth::new(&task, &check).unwrap(), 0, Vec::new());
+        let mut health = StackHealth::new(&task, &check).unwrap();
+        let mut age = 0;
+        let mut changes = Vec::new();
         while age < 200 {
             changes.extend(health.record(passes_at(age), Duration::from_secs(age)).then_some(age));
             age += health.pause().as_secs();

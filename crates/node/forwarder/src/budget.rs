@@ -96,7 +96,8 @@ impl Counts {
             ))
         });
         let (.., Reverse(number), holder, source) = ranked.max()?;
-        let (holder, source) = (holder.clone(), source.clone());
+        let holder = holder.clone();
+        let source = source.clone();
         self.remove(&holder, &source, number).map(|()| holder)
     }
 
@@ -141,7 +142,8 @@ impl Budget {
             })?;
         }
         *counts.by_source.entry(source.to_owned()).or_default() += 1;
-        let (number, (sender, evicted)) = (counts.next, oneshot::channel());
+        let number = counts.next;
+        let (sender, evicted) = oneshot::channel();
         (counts.next, counts.total) = (number + 1, counts.total + 1);
         let share = counts.by_holder.entry(holder.to_owned()).or_default();
         share.total += 1;
@@ -202,7 +204,8 @@ mod tests {
     fn a_client_that_holds_all_connections_of_a_port_makes_room_for_others() {
         let budget = Budget::new(8);
         let take_all = |source| Vec::from_iter(std::iter::from_fn(|| budget.acquire("port", source).ok()));
-        let (first, second) = (take_all("a"), take_all("b"));
+        let first = take_all("a");
+        let second = take_all("b");
         assert_eq!(are_open(first), [false, false, false, true, true, true]);
         assert_eq!(are_open(second), [true; 3]);
     }

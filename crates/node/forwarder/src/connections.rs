@@ -130,7 +130,8 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
     let identified = identify(shared, holder, source, read_request(&config, &socket)).await;
     let Some((mut stream, key, request)) = identified else { return };
     shared.peers.record_call(source);
-    let (key, requires_key) = (key.as_ref().map(|key| &key.0[..]), config.settings.requires_tls);
+    let key = key.as_ref().map(|key| &key.0[..]);
+    let requires_key = config.settings.requires_tls;
     let opened = async {
         let (permit, agent) = admit(shared, &request, key, requires_key)?;
         Ok::<_, String>((permit, agent, open_local(shared, &request).await?))
@@ -178,9 +179,8 @@ fn admit<'a>(
     key: Option<&[u8]>,
     requires_key: bool,
 ) -> Result<(Permit<'a>, Option<String>), String> {
-    let (table, refusal) = (shared.table(), || {
-        "the forwarder of the instance has no such route; its agent may be away".to_owned()
-    });
+    let table = shared.table();
+    let refusal = || "the forwarder of the instance has no such route; its agent may be away".to_owned();
     let target = request.target.as_ref().ok_or_else(refusal)?;
     match &request.caller {
         Some(caller) => {
@@ -204,8 +204,10 @@ struct Opened {
 
 /// Connects to an instance of the service that the caller knows as `host`, or else to one with the published port.
 async fn open(shared: &Shared, mut request: ConnectRequest, host: Option<&str>) -> Result<Opened, String> {
-    let (deadline, mut pause) = (Instant::now() + INSTANCE_WITHIN, PAUSES.0);
-    let (mut error, mut is_retry) = ("no instance runs".to_owned(), false);
+    let deadline = Instant::now() + INSTANCE_WITHIN;
+    let mut pause = PAUSES.0;
+    let mut error = "no instance runs".to_owned();
+    let mut is_retry = false;
     loop {
         let table = shared.table();
         for (name, instance) in candidates(shared, &table, &request, host) {
@@ -269,7 +271,8 @@ fn candidates(
 
 /// Connects to the target of a request, which must run on this agent.
 async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket, String> {
-    let (table, gone) = (shared.table(), || "the instance does not run".to_owned());
+    let table = shared.table();
+    let gone = || "the instance does not run".to_owned();
     let name = request.target.as_ref().ok_or_else(gone)?;
     let (route, instance) = table.instance(name).filter(|(_, it)| table.is_local(it)).ok_or_else(gone)?;
     let target = match request.caller {

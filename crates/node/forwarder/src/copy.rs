@@ -190,9 +190,10 @@ impl From<Socket> for End {
 
 /// Copies in both directions, until both have ended or one has failed.
 pub(crate) async fn copy_both(client: End, server: End) {
-    let ((from_client, to_client), (from_server, to_server)) = (split(client.stream), split(server.stream));
-    let (mut requests, mut responses) =
-        (pin!(copy(from_client, to_server)), pin!(copy(from_server, to_client)));
+    let (from_client, to_client) = split(client.stream);
+    let (from_server, to_server) = split(server.stream);
+    let mut requests = pin!(copy(from_client, to_server));
+    let mut responses = pin!(copy(from_server, to_client));
     // Dropping the streams passes a failure on. A side that has ended its stream may have closed the whole connection, and the
     // other side must not keep it for ever.
     let (rest, ended) = tokio::select! {

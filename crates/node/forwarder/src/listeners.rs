@@ -92,7 +92,9 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, port: u16, clients: 
 
 /// Keeps the port for other forwarders and the published ports open.
 pub(crate) async fn keep_ports(shared: &Arc<Shared>) -> Infallible {
-    let (mut tables, mut open, mut last_use) = (shared.table.subscribe(), BTreeMap::new(), BTreeMap::new());
+    let mut tables = shared.table.subscribe();
+    let mut open = BTreeMap::new();
+    let mut last_use = BTreeMap::new();
     loop {
         let table = tables.borrow_and_update().clone().unwrap_or_default();
         let (wanted, mut faults) =
@@ -127,7 +129,8 @@ pub(crate) async fn keep_ports(shared: &Arc<Shared>) -> Infallible {
 }
 
 fn wanted_ports(config: &Config, table: &Table) -> (BTreeSet<(SocketAddr, Clients)>, Faults) {
-    let (mut wanted, mut faults) = (BTreeSet::new(), Faults::default());
+    let mut wanted = BTreeSet::new();
+    let mut faults = Faults::default();
     let address = |port: u32| SocketAddr::new(config.ip, port as u16);
     wanted.extend((!table.services.is_empty()).then(|| (address(config.settings.port), Clients::Peers)));
     for port in table.services.values().flat_map(|route| &route.service.published) {
@@ -191,7 +194,8 @@ fn report_names_fault(shared: &Shared, reason: String) {
 /// Compares the connections that match the rule with those that arrive. Returns when the rule is gone.
 async fn watch_rule(shared: &Shared, redirect: &Redirect) {
     // The counters at the last check, and the checks since a connection has matched, unless one has arrived meanwhile.
-    let (mut last, mut missing_for) = ((0, shared.redirected.load(Relaxed)), None);
+    let mut last = (0, shared.redirected.load(Relaxed));
+    let mut missing_for = None;
     loop {
         sleep(RULE_INTERVAL).await;
         let Some(matched) = redirect.count().await else { return };

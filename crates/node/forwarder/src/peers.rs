@@ -94,7 +94,8 @@ impl Peers {
     }
 
     fn record(&self, agent: &str, error: Option<String>) {
-        let (mut contacts, at) = (self.contacts.lock(), Instant::now());
+        let mut contacts = self.contacts.lock();
+        let at = Instant::now();
         let since =
             contacts.get(agent).and_then(|contact| contact.failure.as_ref()).map_or(at, |(since, _)| *since);
         contacts.insert(agent.to_owned(), Contact { at, failure: error.map(|error| (since, error)) });

@@ -46,8 +46,9 @@ pub async fn serve(
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
-    let (listener, shared, socket) =
-        (UnixListener::from_std(listener)?, Arc::new(Shared::new()), socket_path(work_dir));
+    let listener = UnixListener::from_std(listener)?;
+    let shared = Arc::new(Shared::new());
+    let socket = socket_path(work_dir);
     tokio::select! {
         () = stop => {}
         () = drained(&shared) => {}
@@ -111,7 +112,8 @@ async fn abandoned(shared: &Shared, socket: &Path) {
 }
 
 async fn accept(shared: &Arc<Shared>, listener: &UnixListener) -> Infallible {
-    let (mut sessions, own_user) = (JoinSet::new(), rustix::process::geteuid().as_raw());
+    let mut sessions = JoinSet::new();
+    let own_user = rustix::process::geteuid().as_raw();
     loop {
         let Ok((mut stream, _)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
@@ -189,7 +191,8 @@ fn status(shared: &Shared) -> Status {
 
 /// Sends the subnet when the table has the instance.
 async fn prepare(shared: &Shared, mut stream: UnixStream, instance: &InstanceName) -> io::Result<()> {
-    let (mut tables, mut subnets) = (shared.table.subscribe(), shared.subnet.subscribe());
+    let mut tables = shared.table.subscribe();
+    let mut subnets = shared.subnet.subscribe();
     let subnet = async {
         let is_caller = |table: &Table| table.instance(instance).map(|(route, _)| route.service.is_caller);
         let table =

@@ -72,7 +72,10 @@ impl Redirect {
 
     /// Returns the subnets of all agents on this machine, and that of this one.
     async fn subnets(&self) -> Result<(Vec<u8>, Option<u8>), String> {
-        let (chains, mut all, mut own, mut table) = (nft("list chains ip").await?, Vec::new(), None, None);
+        let chains = nft("list chains ip").await?;
+        let mut all = Vec::new();
+        let mut own = None;
+        let mut table = None;
         for line in chains.lines() {
             match Vec::from_iter(line.split_whitespace())[..] {
                 ["table", _, name, ..] => {
@@ -92,7 +95,8 @@ impl Redirect {
         let free =
             (0..=u8::MAX).map(|offset| self.subnet.wrapping_add(offset)).find(|it| !taken.contains(it));
         let subnet = own.or(free).ok_or("other agents on this machine use all of 198.18.0.0/16")?;
-        let (table, chain) = (format!("ip {TABLE_PREFIX}{subnet}"), &self.chain);
+        let table = format!("ip {TABLE_PREFIX}{subnet}");
+        let chain = &self.chain;
         let claim = if own.is_some() { "flush" } else { "create" };
         nft(&format!(
             "{claim} table {table}; add chain {table} {chain} {{ type nat hook prerouting priority -110; }}; \

@@ -77,7 +77,8 @@ mod tests {
     fn a_closed_port_takes_no_turns_from_an_open_one_but_many_ports_share_theirs() {
         let request =
             |port| ConnectRequest { caller: Some(InstanceName::default()), port, ..Default::default() };
-        let (refusals, now) = (Refusals::default(), Instant::now());
+        let refusals = Refusals::default();
+        let now = Instant::now();
         refusals.record(&request(1), false, now);
         assert_eq!([1, 5432].map(|port| refusals.take_turn(&request(port), now)), [false, true]);
 

@@ -41,7 +41,8 @@ pub(crate) async fn revocation(
     let mut delivery: Option<Delivery> = None;
     loop {
         sleep(CHECK_INTERVAL).await;
-        let (table, received) = (shared.table(), sockets.map(Socket::received).iter().sum());
+        let table = shared.table();
+        let received = sockets.map(Socket::received).iter().sum();
         if agent.is_some_and(|agent| table.gone_agents.contains(agent)) {
             return;
         }

@@ -51,7 +51,8 @@ impl Config {
         let folder = Some(Path::new(&settings.security_dir)).filter(|folder| !folder.as_os_str().is_empty());
         let identity = folder.map(|folder| Identity::open(folder, MachineRole::Agent)).transpose();
         let parse = |text: &str| text.parse::<IpAddr>().map_err(std::io::Error::other);
-        let (ip, advertised) = (parse(&settings.ip)?, parse(&settings.advertised_ip)?);
+        let ip = parse(&settings.ip)?;
+        let advertised = parse(&settings.advertised_ip)?;
         // Behind NAT, the machine does not have the advertised address. Connecting a UDP socket sends nothing.
         let routed = || {
             let socket = UdpSocket::bind((ip, 0))?;

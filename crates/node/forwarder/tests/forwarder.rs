@@ -46,13 +46,15 @@ struct Agent {
 
 impl Agent {
     async fn start(id: &'static str, authority: &Authority) -> Self {
-        let (dir, address) = (tempfile::tempdir().unwrap(), on_agent());
+        let dir = tempfile::tempdir().unwrap();
+        let address = on_agent();
         let identity = Identity::open(dir.path(), MachineRole::Agent).unwrap();
         let chain = authority.issue(MachineRole::Agent, &identity.as_peer(), &[]).unwrap();
         identity
             .install(&Certificates { generation: 1, chain, roots: authority.certify(authority).unwrap() })
             .unwrap();
-        let (listener, path) = (control::listen(dir.path()).unwrap(), dir.path().to_owned());
+        let listener = control::listen(dir.path()).unwrap();
+        let path = dir.path().to_owned();
         let process =
             tokio::spawn(
                 async move { mesarch_forwarder::serve(&path, listener, std::future::pending()).await },
@@ -163,8 +165,10 @@ async fn read_to_end(stream: &mut (impl AsyncReadExt + Unpin)) -> Result<Vec<u8>
 
 /// Two agents. The first one publishes a port, whose instances run on the second one with these states and ports.
 async fn publish(instances: &[(State, SocketAddr)]) -> (SocketAddr, [Agent; 2]) {
-    let (authority, public) = (Authority::generate().unwrap(), on_agent());
-    let (mut first, mut second) = (Agent::start("a", &authority).await, Agent::start("b", &authority).await);
+    let authority = Authority::generate().unwrap();
+    let public = on_agent();
+    let mut first = Agent::start("a", &authority).await;
+    let mut second = Agent::start("b", &authority).await;
     let published = vec![public.port().into()];
     let instances =
         Vec::from_iter(instances.iter().map(|(state, at)| second.instance(*state, *at, &published)));
@@ -178,7 +182,8 @@ async fn a_half_closed_connection_delivers_all_data_in_both_directions() {
     let (listener, address) = server().await;
     let (public, _agents) = publish(&[(State::Ready, address)]).await;
     let data = Vec::from_iter((0..1_000_000_u32).map(|number| (number % 251) as u8));
-    let (mut client, mut server) = (connect(public).await, accept(&listener).await);
+    let mut client = connect(public).await;
+    let mut server = accept(&listener).await;
     for (from, to) in [(0, 1), (1, 0)] {
         let mut ends = [&mut client, &mut server];
         let [from, to] = ends.get_disjoint_mut([from, to]).unwrap();
@@ -201,11 +206,13 @@ async fn an_instance_does_not_take_its_clients_for_local_ones() {
 #[tokio::test]
 async fn a_silent_client_does_not_keep_a_connection_that_the_server_has_lost() {
     let (listener, address) = server().await;
-    let (public, mut agent) = (on_agent(), Agent::start("a", &Authority::generate().unwrap()).await);
+    let public = on_agent();
+    let mut agent = Agent::start("a", &Authority::generate().unwrap()).await;
     let published = vec![public.port().into()];
     let instance = agent.instance(State::Ready, address, &published);
     agent.route("web", Service { published, ..Service::default() }, &[instance]).await;
-    let (mut client, mut server) = (connect(public).await, accept(&listener).await);
+    let mut client = connect(public).await;
+    let mut server = accept(&listener).await;
     server.shutdown().await.unwrap();
     assert_eq!(read_to_end(&mut client).await, Ok(Vec::new()));
     // After an ordinary close, the reset answers the first keep-alive probe.
@@ -230,7 +237,8 @@ async fn ended_connections_keep_no_ports_of_the_calling_agent() {
     let count = || std::fs::read_to_string("/proc/net/tcp").unwrap().matches(&waiting).count();
     let before = count();
     for _ in 0..20 {
-        let (mut client, mut server) = (connect(public).await, accept(&listener).await);
+        let mut client = connect(public).await;
+        let mut server = accept(&listener).await;
         client.shutdown().await.unwrap();
         read_to_end(&mut server).await.unwrap();
         drop(server);
@@ -244,7 +252,8 @@ async fn a_reset_stays_a_reset() {
     let (listener, address) = server().await;
     let (public, _agents) = publish(&[(State::Ready, address)]).await;
     for is_client_first in [false, true] {
-        let (client, server) = (connect(public).await, accept(&listener).await);
+        let client = connect(public).await;
+        let server = accept(&listener).await;
         let (mut failing, mut other) = if is_client_first { (client, server) } else { (server, client) };
         failing.write_u8(1).await.unwrap();
         assert_eq!(other.read_u8().await.unwrap(), 1);
@@ -285,8 +294,10 @@ async fn a_connection_waits_for_an_instance_that_restarts() {
 #[tokio::test]
 async fn connections_that_wait_for_an_instance_take_turns() {
     const CLIENTS: usize = 50;
-    let ((listener, address), (failing_peer, of_peer)) = (server().await, server().await);
-    let (public, mut agent) = (on_agent(), Agent::start("a", &Authority::generate().unwrap()).await);
+    let (listener, address) = server().await;
+    let (failing_peer, of_peer) = server().await;
+    let public = on_agent();
+    let mut agent = Agent::start("a", &Authority::generate().unwrap()).await;
     let service = Service { published: vec![public.port().into()], ..Service::default() };
     let local = agent.instance(State::Ready, address, &service.published);
     let remote = Instance { agent: "b".into(), address: of_peer.to_string(), ..local.clone() };
@@ -380,7 +391,8 @@ async fn the_busy_connections_of_a_gone_agent_end() {
 async fn the_busy_connections_to_a_gone_agent_end() {
     let (listener, address) = server().await;
     let (public, [mut first, second]) = publish(&[(State::Ready, address)]).await;
-    let (mut client, _server) = (connect(public).await, accept(&listener).await);
+    let mut client = connect(public).await;
+    let _server = accept(&listener).await;
     first.mark_gone(second.id).await;
     keep_busy(&mut client).await;
     let _later = connect(public).await;
@@ -391,7 +403,8 @@ async fn the_busy_connections_to_a_gone_agent_end() {
 async fn an_idle_connection_ends_without_its_route() {
     let (listener, address) = server().await;
     let (public, [mut first, _second]) = publish(&[(State::Ready, address)]).await;
-    let (mut client, _server) = (connect(public).await, accept(&listener).await);
+    let mut client = connect(public).await;
+    let _server = accept(&listener).await;
     first.route("web", Service { published: vec![public.port().into()], ..Service::default() }, &[]).await;
     assert_eq!(read_to_end(&mut client).await, Err(ErrorKind::ConnectionReset));
 }
@@ -400,7 +413,8 @@ async fn an_idle_connection_ends_without_its_route() {
 async fn a_slow_client_gets_all_data_of_an_instance_that_has_ended() {
     let (listener, address) = server().await;
     let (public, [mut first, _second]) = publish(&[(State::Ready, address)]).await;
-    let (mut client, mut server) = (connect(public).await, accept(&listener).await);
+    let mut client = connect(public).await;
+    let mut server = accept(&listener).await;
     first.route("web", Service { published: vec![public.port().into()], ..Service::default() }, &[]).await;
     let data = vec![0; 16 << 20];
     let send = async { server.write_all(&data).await.and(server.shutdown().await) };
@@ -420,7 +434,8 @@ async fn a_slow_instance_gets_all_data_of_a_caller_that_has_ended() {
     let [web, mut db, _] = internal(address).await;
     // The first connection has only waited for the routes.
     drop(accept(&listener).await);
-    let (mut caller, mut server) = (web.call(&db, TARGET).await.unwrap(), accept(&listener).await);
+    let mut caller = web.call(&db, TARGET).await.unwrap();
+    let mut server = accept(&listener).await;
     db.route("web", Service { is_caller: true, ..Service::default() }, &[]).await;
     let data = vec![0; 16 << 20];
     let send = async { caller.write_all(&data).await.and(caller.shutdown().await) };
@@ -437,8 +452,10 @@ async fn a_slow_instance_gets_all_data_of_a_caller_that_has_ended() {
 async fn an_agent_that_has_missed_a_rotation_of_the_ca_still_connects_in_both_directions() {
     let (listener, address) = server().await;
     for is_caller_away in [false, true] {
-        let ([old, new], public) = ([(); 2].map(|()| Authority::generate().unwrap()), on_agent());
-        let (mut first, mut second) = (Agent::start("a", &old).await, Agent::start("b", &old).await);
+        let [old, new] = [(); 2].map(|()| Authority::generate().unwrap());
+        let public = on_agent();
+        let mut first = Agent::start("a", &old).await;
+        let mut second = Agent::start("b", &old).await;
         let published = vec![public.port().into()];
         let instances = [second.instance(State::Ready, address, &published)];
         // The forwarder has read its first certificates when it listens.
@@ -463,7 +480,8 @@ async fn strangers_cannot_keep_an_agent_out() {
     // Two unfinished handshakes make the agent the source with the most.
     let began = std::time::Instant::now();
     let slow = [connect(db.address).await, connect(db.address).await];
-    let (mut first, mut strangers) = (from(0).await.unwrap(), Vec::new());
+    let mut first = from(0).await.unwrap();
+    let mut strangers = Vec::new();
     for number in 1..520 {
         strangers.extend(from(number).await);
         strangers
@@ -503,7 +521,8 @@ async fn a_forwarder_exits_without_routes_without_its_agent_and_without_its_sock
     for cause in 0..3 {
         let mut agent = Agent::start("a", &Authority::generate().unwrap()).await;
         agent.route("web", Service::default(), &[]).await;
-        let (socket, removed) = (control::socket_path(agent.dir.path()), vec!["shop/web".into()]);
+        let socket = control::socket_path(agent.dir.path());
+        let removed = vec!["shop/web".into()];
         match cause {
             0 => send(&mut agent.control, Kind::Update(TableUpdate { removed, ..Default::default() }))
                 .await

@@ -126,7 +126,8 @@ pub(crate) fn state_source(handles: StateHandles, consensus: Handle<CommandResul
     let published = handles.published.clone();
     let read = move || {
         // Read the age before the state, so that the state is never older than reported.
-        let (staleness, at) = (consensus.staleness(), Instant::now());
+        let staleness = consensus.staleness();
+        let at = Instant::now();
         let published = handles.newest();
         // Injected bug: reports an index that may be newer than the state.
         let index = match on(Fault::IndexUnapplied) {

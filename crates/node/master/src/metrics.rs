@@ -220,7 +220,9 @@ pub(crate) fn calls_of(kind: Type) -> u64 {
 
 /// Updates the metrics about drained agents and maintenance from the applied state.
 pub(crate) fn administration(state: &State) {
-    let (mut draining, mut drained, mut deactivated) = (0_u32, 0_u32, 0_u32);
+    let mut draining = 0_u32;
+    let mut drained = 0_u32;
+    let mut deactivated = 0_u32;
     for agent in state.agents() {
         match agent.administration.drain.map(|drain| drain.state) {
             Some(DrainState::Draining) => draining += 1,

@@ -199,7 +199,8 @@ impl Master {
         let zookeeper =
             options.zookeeper_listen.map(|address| ReservedPort::take("zookeeper_listen", address, None));
         let zookeeper = zookeeper.transpose()?;
-        let (client_address, raft_address) = (client.address(), raft.address());
+        let client_address = client.address();
+        let raft_address = raft.address();
         let advertise =
             NodeInfo { raft: options.advertised(raft_address), client: options.advertised(client_address) };
         let identity = MasterIdentity::new(NodeId(options.node_id), &advertise.client);
@@ -233,14 +234,16 @@ impl Master {
         warn_of_other_address(&options, &handle, &advertise);
         let client = client.open()?;
         let zookeeper = zookeeper.map(ReservedPort::open).transpose()?;
-        let (streams, links) = (Arc::new(SchedulerStreams::default()), Arc::new(Links::default()));
+        let streams = Arc::new(SchedulerStreams::default());
+        let links = Arc::new(Links::default());
         let effect_executor = EffectExecutor {
             handles: handles.clone(),
             streams: streams.clone(),
             links: links.clone(),
             silence_max: options.agent_silence_max(),
         };
-        let (stop, stop_serving) = (CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let stop_serving = CancellationToken::new();
         let (leadership_sender, leadership) = watch::channel(Leadership::Electing { term: 0 });
         let leader = LeaderDeps {
             consensus: handle.clone(),
@@ -254,7 +257,8 @@ impl Master {
             effect_executor,
         };
         let bodies = BodyReader::new(options.port.body_limits());
-        let (source, started) = (state_source(handles.clone(), handle.clone()), wall_now());
+        let source = state_source(handles.clone(), handle.clone());
+        let started = wall_now();
         let view_of_master = MasterView {
             identity: identity.clone(),
             started,
@@ -333,7 +337,9 @@ async fn refuse_second_cluster(options: &Options, raft: ReservedPort) -> Result<
     if !must_listen || !is_new().map_err(mesarch_consensus::StartError::from)? {
         return Ok(raft);
     }
-    let (setting, address, wait_ms) = (raft.setting, raft.address, options.bootstrap_wait_ms);
+    let setting = raft.setting;
+    let address = raft.address;
+    let wait_ms = options.bootstrap_wait_ms;
     let listener = raft.open()?;
     tracing::info!(wait_ms, "listening for the masters of an existing cluster before a new one is created");
     match calling_master(&listener, std::time::Duration::from_millis(wait_ms)).await {

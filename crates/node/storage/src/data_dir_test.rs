@@ -78,7 +78,8 @@ fn a_node_creates_at_most_one_cluster() {
 #[test]
 fn a_new_node_joins_only_one_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (ClusterId([1; 16]), ClusterId([2; 16]));
+    let ours = ClusterId([1; 16]);
+    let theirs = ClusterId([2; 16]);
     assert_eq!(open(dir.path()).unwrap().adopt(ours, 3).unwrap(), (ours, 3));
     let reopened = open(dir.path()).unwrap();
     assert_eq!(reopened.adopt(theirs, 9).unwrap(), (ours, 3));
@@ -88,7 +89,8 @@ fn a_new_node_joins_only_one_cluster() {
 #[test]
 fn the_first_disk_id_of_a_peer_is_kept() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, second) = (DiskId::draw(), DiskId::draw());
+    let first = DiskId::draw();
+    let second = DiskId::draw();
     assert_eq!(open(dir.path()).unwrap().know_peer(NodeId(2), first).unwrap(), first);
     assert_eq!(open(dir.path()).unwrap().know_peer(NodeId(2), second).unwrap(), first);
 }

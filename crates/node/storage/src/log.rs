@@ -224,7 +224,8 @@ impl InMemoryLog {
         let first = self.first_index().unwrap_or(0);
         let length = self.entries.len();
         let position = |index: u64| (index.saturating_sub(first) as usize).min(length);
-        let (from, to) = (position(from), position(to));
+        let from = position(from);
+        let to = position(to);
         self.entries.range(from.min(to)..to)
     }
 

@@ -137,7 +137,8 @@ async fn append(log: &mut Log, entries: Vec<Entry>) -> io::Result<()> {
 }
 
 fn recorded() -> (Log, Recorder, Fatal) {
-    let (recorder, fatal) = (Recorder::default(), Fatal::default());
+    let recorder = Recorder::default();
+    let fatal = Fatal::default();
     let log = Log::open(Path::new("/log"), Box::new(recorder.clone()), fatal.clone()).unwrap();
     (log, recorder, fatal)
 }

@@ -85,7 +85,8 @@ pub(crate) fn spawn(
     fatal: Fatal,
 ) -> io::Result<Running> {
     let metrics = LogMetrics::new();
-    let (group, unwritten) = (SyncBatch::default(), Vec::new());
+    let group = SyncBatch::default();
+    let unwritten = Vec::new();
     let worker = Worker { backend, queue, times, fatal, metrics, failed: None, group, unwritten };
     #[cfg(not(feature = "turmoil"))]
     {

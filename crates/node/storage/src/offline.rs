@@ -119,7 +119,8 @@ impl StoredLog {
         let wrong = |error: CodecError| DiskError::corrupt(path, error.to_string());
         let read =
             |key| records.meta().get(&key).map_or(Ok(None), |value| decode_log_id(value)).map_err(wrong);
-        let (purged, committed) = (read(MetaKey::Purged)?, read(MetaKey::Committed)?);
+        let purged = read(MetaKey::Purged)?;
+        let committed = read(MetaKey::Committed)?;
         let first = purged.map_or(0, |purged| purged.index + 1);
         let expected = Some(first.max(from));
         Ok(Self { path: path.to_path_buf(), purged, committed, expected, ready: None, records })
@@ -197,7 +198,8 @@ fn lock_for_reading(path: &Path) -> Result<Option<File>, StoppedDirError> {
 fn copy_files(from: &Path, to: &Path) -> Result<(), DiskError> {
     for entry in fs::read_dir(from).map_err(cannot("list", from))? {
         let entry = entry.map_err(cannot("list", from))?;
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         if entry.file_type().map_err(cannot("inspect", &source))?.is_dir() {
             fs::create_dir(&target).map_err(cannot("create the directory", &target))?;
             copy_files(&source, &target)?;

@@ -46,7 +46,8 @@ fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 /// Reads the log from index `from` on. Returns the indexes of all entries and the texts of all errors.
 fn read(dir: &Path, from: u64) -> (Vec<u64>, Vec<String>) {
     let scratch = tempfile::tempdir().unwrap();
-    let (mut indexes, mut errors) = (Vec::new(), Vec::new());
+    let mut indexes = Vec::new();
+    let mut errors = Vec::new();
     for item in OfflineDataDir::open(dir).unwrap().log(from, scratch.path()).unwrap() {
         match item {
             Ok(entry) => indexes.push(entry.log_id.index),

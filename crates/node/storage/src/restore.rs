@@ -174,7 +174,8 @@ mod tests {
 
     fn seed() -> RestoreImage {
         let info = NodeInfo { raft: "m4:5052".into(), client: "m4:5050".into() };
-        let (cluster, last) = (ClusterId([7; 16]), log_id(5, 100));
+        let cluster = ClusterId([7; 16]);
+        let last = log_id(5, 100);
         RestoreImage { node: NodeId(4), info, cluster, incarnation: 3, last }
     }
 
@@ -209,7 +210,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let restore =
             |name| write(&folder.path().join(name), &seed(), |out| out.write_all(b"state")).unwrap();
-        let (first, second) = (restore("first"), restore("second"));
+        let first = restore("first");
+        let second = restore("second");
         assert!(second >= first + INDEXES_PER_MS, "{first} {second}");
     }
 

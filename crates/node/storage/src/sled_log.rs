@@ -118,13 +118,17 @@ impl SledLog {
         let tree = |name: &str| {
             as_damage(path, || db.open_tree(name).map_err(|error| sled_error(path, "open the log", error)))
         };
-        let (log, meta) = (tree("log")?, tree("meta")?);
+        let log = tree("log")?;
+        let meta = tree("meta")?;
         let (newest, recorded) = as_damage(path, || newest_sync(path, &meta))?;
         let sync_marker = SyncMarker::open(path, newest)?;
         let file_path = path.join("db");
         let file = File::open(&file_path).map_err(cannot("open", &file_path))?;
-        let (syncer, path) = (syncer(file), path.to_path_buf());
-        let (chunks, sums, to_delete) = (BTreeMap::new(), RunningChecksums::default(), VecDeque::new());
+        let syncer = syncer(file);
+        let path = path.to_path_buf();
+        let chunks = BTreeMap::new();
+        let sums = RunningChecksums::default();
+        let to_delete = VecDeque::new();
         let mut opened = Self {
             db,
             log,

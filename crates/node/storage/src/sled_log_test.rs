@@ -45,7 +45,8 @@ fn synced_entries_survive_a_crash() {
 fn every_sync_calls_fdatasync_after_flushing_sled() {
     let dir = tempfile::tempdir().unwrap();
     let on_disk = Arc::new(Mutex::new(Vec::new()));
-    let (seen, path) = (on_disk.clone(), dir.path().to_path_buf());
+    let seen = on_disk.clone();
+    let path = dir.path().to_path_buf();
     let make_syncer = move |file: File| -> Syncer {
         Box::new(move || {
             seen.lock().push(reopened(crash_copy(&path).path()).records.len());

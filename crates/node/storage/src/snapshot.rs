@@ -110,7 +110,8 @@ impl SnapshotFile {
     fn moved_to(&self, path: &Path) -> Result<Self, DiskError> {
         let Open { file, bytes, body_from, meta, .. } = &*self.0;
         let file = file.try_clone().map_err(cannot("open", path))?;
-        let (temporary, path) = (AtomicBool::new(false), path.to_path_buf());
+        let temporary = AtomicBool::new(false);
+        let path = path.to_path_buf();
         Ok(Self(Arc::new(Open {
             path,
             file,
@@ -493,7 +494,8 @@ fn check_trailer(path: &Path, file: &File, content: u64) -> Result<(), DiskError
 
 fn checksum(file: &File, bytes: u64) -> io::Result<u32> {
     let mut buffer = vec![0; BUFFER_BYTES];
-    let (mut crc, mut at) = (0, 0);
+    let mut crc = 0;
+    let mut at = 0;
     while at < bytes {
         let length = (bytes - at).min(BUFFER_BYTES as u64) as usize;
         file.read_exact_at(&mut buffer[..length], at)?;

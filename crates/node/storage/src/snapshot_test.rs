@@ -53,7 +53,8 @@ fn a_slow_build_does_not_replace_a_newer_snapshot() {
 
 #[test]
 fn a_received_snapshot_is_used_only_after_installation() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     let sent = write(&SnapshotStore::open(from.path()).unwrap(), 3, b"state");
     let store = SnapshotStore::open(to.path()).unwrap();
     let receive = || {
@@ -76,7 +77,8 @@ fn a_received_snapshot_is_used_only_after_installation() {
 
 #[test]
 fn transfers_with_wrong_size_or_checksum_are_rejected() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     let sent = write(&SnapshotStore::open(from.path()).unwrap(), 3, b"state");
     let store = SnapshotStore::open(to.path()).unwrap();
     let bytes = sent.read_at(0, 1 << 20).unwrap();

@@ -36,7 +36,8 @@ fn unpack(archive: &Path, into: &Path) {
 fn check_identity(dir: &DataDir) {
     let found = dir.identity();
     // These two ids were generated when the directory was written.
-    let (disk, cluster) = (found.disk, found.cluster);
+    let disk = found.disk;
+    let cluster = found.cluster;
     let stored = fs::read(dir.path().join("identity")).unwrap();
     for drawn in [disk.0, cluster.unwrap().0] {
         assert!(stored.windows(drawn.len()).any(|bytes| bytes == drawn), "{found:?}");

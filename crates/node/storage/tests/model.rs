@@ -105,7 +105,8 @@ proptest! {
 
     #[test]
     fn random_operations_give_equal_logs(steps in prop::collection::vec(step(), 1..40)) {
-        let (dir, mut memory) = (tempfile::tempdir().unwrap(), MemoryLog::default());
+        let dir = tempfile::tempdir().unwrap();
+        let mut memory = MemoryLog::default();
         let open = |memory: &mut MemoryLog| {
             let mut sled = SledLog::open(dir.path()).unwrap();
             assert_eq!(sled.load().unwrap(), memory.load().unwrap());

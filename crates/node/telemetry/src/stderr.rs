@@ -188,7 +188,8 @@ impl LineQueue {
 
     /// Returns false if lines are still waiting after `within`.
     fn wait_until_written(&self, within: Duration) -> bool {
-        let (deadline, mut state) = (Instant::now() + within, self.state.lock());
+        let deadline = Instant::now() + within;
+        let mut state = self.state.lock();
         while state.is_writing || !state.lines.is_empty() {
             if self.is_written.wait_until(&mut state, deadline).timed_out() {
                 return false;
@@ -224,7 +225,8 @@ mod tests {
 
     /// Reads up to the last line. Returns the number of lines that were read, and the number that were reported as dropped.
     fn read_to_last(reader: io::PipeReader) -> (u64, u64) {
-        let (mut read, mut reported) = (1, 0);
+        let mut read = 1;
+        let mut reported = 0;
         for line in BufReader::new(reader).lines().map(Result::unwrap).take_while(|line| line != "last") {
             match line.strip_prefix("mesarch: ").and_then(|note| note.split_once(" log lines were dropped")) {
                 Some((count, _)) => reported += count.parse::<u64>().unwrap(),

@@ -145,7 +145,8 @@ impl Admission {
                 Some(hangups) => drop(tokio::time::timeout(RELOAD_INTERVAL, hangups.recv()).await),
                 None => tokio::time::sleep(RELOAD_INTERVAL).await,
             }
-            let (identity, files): (_, HttpsCertificate) = (identity.clone(), files.clone());
+            let identity = identity.clone();
+            let files: HttpsCertificate = files.clone();
             let mut reading = tokio::task::spawn_blocking(move || identity.serve_https(&files));
             // A second read would only block another thread.
             let read = loop {

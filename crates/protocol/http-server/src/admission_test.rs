@@ -104,8 +104,8 @@ async fn admit(case: Case) -> Result<Admitted, Rejection> {
     let bodies = BodyReader::new(BodyLimits { small_bytes: LARGE_BYTES / 2, ..BodyLimits::of(LARGE_BYTES) });
     let mut client = Client::new([127, 0, 0, 1].into(), Peer::default());
     client.peer.is_encrypted = case.is_encrypted;
-    let (service, header) =
-        (Service { bodies, admits_all: case.admits_all }, case.credential.map(HeaderValue::from_static));
+    let service = Service { bodies, admits_all: case.admits_all };
+    let header = case.credential.map(HeaderValue::from_static);
     admission.admit(&service, case.access, &client, header.as_ref()).await
 }
 

@@ -255,7 +255,8 @@ impl BodyReader {
         let encoding = ContentEncoding::of(headers)?;
         let mut whole = self.receive(body, max).await?;
         if encoding == ContentEncoding::Gzip && !whole.bytes.is_empty() {
-            let (received, limits) = (whole.bytes.len(), &self.limits);
+            let received = whole.bytes.len();
+            let limits = &self.limits;
             let reserve = |bytes: usize| {
                 let both = received + bytes;
                 if bytes > max {
@@ -273,10 +274,12 @@ impl BodyReader {
         B: Body<Data = Bytes> + Unpin,
     {
         let limits = &self.limits;
-        let (mut began, give_up) = (Instant::now(), Instant::now() + limits.wait_max);
+        let mut began = Instant::now();
+        let give_up = Instant::now() + limits.wait_max;
         let mut permit = MemoryPermit { reader: self.clone(), bytes: 0 };
         // Most bodies arrive in one piece, which is used without a copy.
-        let (mut first, mut rest) = (Bytes::new(), BytesMut::new());
+        let mut first = Bytes::new();
+        let mut rest = BytesMut::new();
         loop {
             let so_far = first.len().max(rest.len());
             let Ok(frame) = timeout_at(limits.deadline(began, so_far), body.frame()).await else {
@@ -321,11 +324,13 @@ impl BufferedBody {
 impl MemoryPermit {
     /// Increases the memory of this body to `bytes`. Fails if a total then exceeds its limit.
     fn grow(&mut self, bytes: usize) -> Result<(), BodyError> {
-        let (more, BodyReader { limits, in_flight, share, .. }) = (bytes - self.bytes, &self.reader);
+        let more = bytes - self.bytes;
+        let BodyReader { limits, in_flight, share, .. } = &self.reader;
         self.bytes = bytes;
         metrics::body_bytes().increment(more as f64);
         let add = |counter: &AtomicUsize| counter.fetch_add(more, Ordering::Relaxed) + more;
-        let (total, own) = (add(in_flight), share.as_deref().map_or(0, add));
+        let total = add(in_flight);
+        let own = share.as_deref().map_or(0, add);
         // A body of the maximum size must fit, together with its compressed form.
         let share_max = (limits.in_flight_max / 4).max(2 * limits.bytes_max);
         match (own > share_max, total > limits.in_flight_max) {

@@ -47,7 +47,8 @@ pub(crate) async fn gunzip(
     mut reserve: impl FnMut(usize) -> Result<(), BodyError>,
 ) -> Result<Bytes, BodyError> {
     let mut decoder = MultiGzDecoder::new(compressed);
-    let (mut plain, mut step) = (BytesMut::new(), vec![0; STEP]);
+    let mut plain = BytesMut::new();
+    let mut step = vec![0; STEP];
     loop {
         let count = decoder.read(&mut step).map_err(|_| BodyError::Corrupt)?;
         if count == 0 {

@@ -94,7 +94,8 @@ pub(crate) async fn answer(
     mut request: Request<Incoming>,
     context: RequestContext,
 ) -> Response<Body> {
-    let (deadline, bodies) = (context.deadline, context.bodies.clone());
+    let deadline = context.deadline;
+    let bodies = context.bodies.clone();
     let is_counted = request.uri().path().ends_with(OPERATOR_CALL) && !context.caller.is_admin;
     request.extensions_mut().insert(context);
     let work = call(services.clone(), &bodies, request).map(|response| match is_counted {

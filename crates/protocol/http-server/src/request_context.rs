@@ -105,7 +105,8 @@ mod tests {
                 header.into_iter().fold(request, |request, level| request.header(CONSISTENCY, level));
             let request = request.body(()).unwrap();
             let client = Arc::new(Client::new([127, 0, 0, 1].into(), Default::default()));
-            let (id, bodies) = (RequestId::of(request.headers()), BodyReader::new(crate::BodyLimits::of(1)));
+            let id = RequestId::of(request.headers());
+            let bodies = BodyReader::new(crate::BodyLimits::of(1));
             RequestContext::of(&request, id, client, Caller::unrestricted(), bodies).unwrap().consistency
         };
         for (uri, expect) in [

@@ -130,7 +130,8 @@ mod tests {
     async fn messages_do_not_depend_on_the_size_of_frames() {
         let messages: [&[u8]; 4] = [b"one", b"", &[7; 100], b"last"];
         for size in [1, 2, 5, 7, 1000] {
-            let (mut stream, reader) = (stream_of(&messages.map(framed).concat(), size), reader());
+            let mut stream = stream_of(&messages.map(framed).concat(), size);
+            let reader = reader();
             for message in messages {
                 assert_eq!(stream.next(&reader).await.unwrap().unwrap().bytes, message);
             }

@@ -324,7 +324,8 @@ async fn connection<S: ConnectionService>(
     if let Err(error) = prepare(&stream) {
         tracing::debug!(%error, "failed to set the socket options of a connection");
     }
-    let (limits, local) = (&port.limits, stream.local_addr().ok());
+    let limits = &port.limits;
+    let local = stream.local_addr().ok();
     let first_wait = if reserved { limits.reserve_first_wait } else { limits.first_wait };
     let timeouts = ConnectionTimeouts::new(first_wait, limits.idle_wait);
     let mut must_close = std::pin::pin!(async {
@@ -446,7 +447,8 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 }
 
 fn builder<S: ConnectionService>(port: &Port, spawner: Spawner<S>) -> Builder<Spawner<S>> {
-    let (mut builder, limits) = (Builder::new(spawner), &port.limits);
+    let mut builder = Builder::new(spawner);
+    let limits = &port.limits;
     let streams_max = match port.admission.mode {
         SecurityMode::Required => SECURE_STREAMS_PER_CONNECTION_MAX,
         SecurityMode::Optional | SecurityMode::Off => STREAMS_PER_CONNECTION_MAX,
@@ -530,8 +532,10 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         let id = RequestId::of(request.headers());
         let span = tracing::info_span!("request", %id);
         let called = SubscriptionId::of(request.headers());
-        let (subscriptions, host) = (self.port.subscriptions.clone(), self.client.address);
-        let (service, stranger) = (self.service.clone(), self.stranger.clone());
+        let subscriptions = self.port.subscriptions.clone();
+        let host = self.client.address;
+        let service = self.service.clone();
+        let stranger = self.stranger.clone();
         let (mut response, mut sender) =
             self.answer(request, connection.clone(), id.clone()).instrument(span).await;
         metrics::responded(&response);
@@ -576,7 +580,8 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         if is_of_browser && let Some(credential) = self.service.session(request.headers()) {
             request.headers_mut().insert(header::AUTHORIZATION, credential);
         }
-        let (path, authorization) = (request.uri().path(), request.headers().get(header::AUTHORIZATION));
+        let path = request.uri().path();
+        let authorization = request.headers().get(header::AUTHORIZATION);
         let is_call = grpc::is_call(path);
         let access = match self.port.admission.mode {
             SecurityMode::Off => EndpointAccess::Open,

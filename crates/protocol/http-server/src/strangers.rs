@@ -89,7 +89,8 @@ impl Strangers {
 
     /// Adds a new connection.
     pub(crate) fn enter(self: &Arc<Self>) -> Stranger {
-        let (mut open, evicted) = (self.open.lock(), CancellationToken::new());
+        let mut open = self.open.lock();
+        let evicted = CancellationToken::new();
         if open.by_age.len() >= self.connections_max {
             open.evict_oldest();
         }
@@ -221,7 +222,8 @@ mod tests {
     #[test]
     fn the_oldest_connection_without_an_identity_makes_room() {
         let all = Strangers::new(4);
-        let (known, oldest) = (all.enter(), all.enter());
+        let known = all.enter();
+        let oldest = all.enter();
         known.leave();
         let newer = [all.enter(), all.enter()];
         assert!(oldest.evicted.is_cancelled());
@@ -239,7 +241,8 @@ mod tests {
 
     #[test]
     fn one_owner_cannot_keep_all_connections() {
-        let (all, owner) = (Strangers::new(16), Arc::from("eve"));
+        let all = Strangers::new(16);
+        let owner = Arc::from("eve");
         let enter = || {
             let connection = all.enter();
             connection.leave_for(&owner);

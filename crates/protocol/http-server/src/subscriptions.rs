@@ -186,11 +186,9 @@ mod tests {
     async fn the_connection_of_the_last_call_stays_open_as_long_as_the_stream() {
         let subscriptions = Arc::new(Subscriptions::default());
         let stream = subscriptions.open(client("a"), HOST);
-        let (older, newer, other) = (
-            ConnectionTimeouts::new(LONG, SHORT),
-            ConnectionTimeouts::new(LONG, SHORT),
-            ConnectionTimeouts::new(LONG, SHORT),
-        );
+        let older = ConnectionTimeouts::new(LONG, SHORT);
+        let newer = ConnectionTimeouts::new(LONG, SHORT);
+        let other = ConnectionTimeouts::new(LONG, SHORT);
         for (id, connection) in [("a", &older), ("a", &newer), ("b", &other)] {
             drop(connection.busy());
             subscriptions.called(&client(id), connection);

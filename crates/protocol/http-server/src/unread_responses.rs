@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn charges_add_up_to_the_limit_and_idle_users_are_forgotten() {
-        let (unread, ann) = (UnreadResponses::default(), "ann".into());
+        let unread = UnreadResponses::default();
+        let ann = "ann".into();
         let charges = [BYTES_MAX - 2, 2, 1].map(|bytes| unread.charge(&ann, bytes));
         assert_eq!(charges.map(|charge| charge.is_ok()), [true, true, false]);
         unread.charge(&"bob".into(), 1).unwrap();
@@ -155,9 +156,11 @@ mod tests {
 
     #[tokio::test]
     async fn the_responses_of_a_user_count_until_their_data_is_sent() {
-        let (unread, ann) = (Arc::<UnreadResponses>::default(), "ann".into());
+        let unread = Arc::<UnreadResponses>::default();
+        let ann = "ann".into();
         let is_served = |user: &str, bytes| unread.count(&user.into(), whole(bytes)).status().is_success();
-        let (large, mut buffered) = (UNCOUNTED_BYTES + 1, stream(1));
+        let large = UNCOUNTED_BYTES + 1;
+        let mut buffered = stream(1);
         buffered.extensions_mut().insert(BufferedBytes(BYTES_MAX));
         for response in [whole(BYTES_MAX + 1), stream(BYTES_MAX), buffered] {
             let data = unread.count(&ann, response).into_body().frame().await.unwrap().unwrap();

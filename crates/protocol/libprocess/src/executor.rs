@@ -62,7 +62,8 @@ fn call_of(kind: Type, framework_id: FrameworkId, executor_id: ExecutorId) -> Ca
 
 /// Drivers expect the acknowledgement for the uuid of the update, and some leave the status without a uuid and a source.
 fn update_of(StatusUpdate { status, timestamp, uuid, .. }: StatusUpdate) -> call::Update {
-    let (source, timestamp) = (Some(Source::Executor as i32), status.timestamp.or(Some(timestamp)));
+    let source = Some(Source::Executor as i32);
+    let timestamp = status.timestamp.or(Some(timestamp));
     call::Update { status: TaskStatus { uuid, source, timestamp, ..status } }
 }
 
@@ -101,7 +102,8 @@ impl Encoder {
                 .into()
             }
             event::Type::Launch => {
-                let (framework, task) = (framework_info.clone(), event.launch?.task);
+                let framework = framework_info.clone();
+                let task = event.launch?.task;
                 RunTaskMessage { framework_id: Some(framework_id), framework, pid: None, task }.into()
             }
             event::Type::Kill => {
@@ -113,7 +115,8 @@ impl Encoder {
                 StatusUpdateAcknowledgementMessage { agent_id, framework_id, task_id, uuid }.into()
             }
             event::Type::Message => {
-                let (executor_id, data) = (executor_info.executor_id.clone(), event.message?.data);
+                let executor_id = executor_info.executor_id.clone();
+                let data = event.message?.data;
                 FrameworkToExecutorMessage { agent_id, framework_id, executor_id, data }.into()
             }
             // This event can come without SUBSCRIBED, and drivers do not read the ids.

@@ -76,7 +76,8 @@ impl<T: Named> From<T> for Message {
 impl Message {
     /// Returns the HTTP request that carries this message to the process with the id `to`.
     pub fn to_request(&self, from: &Pid, to: &str) -> Vec<u8> {
-        let (name, length) = (self.name, self.body.len());
+        let name = self.name;
+        let length = self.body.len();
         let head = format!(
             "POST /{to}/{name} HTTP/1.1\r\nHost: \r\nUser-Agent: libprocess/{from}\r\nLibprocess-From: {from}\r\n\
              Connection: Keep-Alive\r\nContent-Length: {length}\r\n\r\n"

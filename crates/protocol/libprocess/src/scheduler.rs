@@ -178,7 +178,8 @@ pub fn encode(event: Event, framework: &FrameworkId, master: &Pid) -> Option<Mes
         }
         event::Type::Failure => {
             let event::Failure { agent_id, executor_id, status } = event.failure?;
-            let (agent_id, status) = (agent_id?, status.unwrap_or(-1));
+            let agent_id = agent_id?;
+            let status = status.unwrap_or(-1);
             match executor_id {
                 Some(executor_id) => {
                     ExitedExecutorMessage { agent_id, framework_id, executor_id, status }.into()
@@ -209,7 +210,9 @@ pub fn update(status: v1::TaskStatus, framework_id: FrameworkId, master: &Pid) -
 /// if the user wants to act as another one. A final newline is no part of the secret, because frameworks send a file as it is.
 pub fn plain_credential(data: &[u8]) -> Option<(&str, &str)> {
     let mut parts = str::from_utf8(data).ok()?.splitn(3, '\0');
-    let (acts_as, user, secret) = (parts.next()?, parts.next()?, parts.next()?);
+    let acts_as = parts.next()?;
+    let user = parts.next()?;
+    let secret = parts.next()?;
     (acts_as.is_empty() || acts_as == user).then_some((user, secret.strip_suffix('\n').unwrap_or(secret)))
 }
 

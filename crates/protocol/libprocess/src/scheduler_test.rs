@@ -26,7 +26,8 @@ fn a_subscription_has_other_field_numbers_than_in_v1() {
 
 #[test]
 fn legacy_messages_become_valid_calls() {
-    let (agent_id, executor_id) = (v1::AgentId { value: "a".into() }, v1::ExecutorId { value: "e".into() });
+    let agent_id = v1::AgentId { value: "a".into() };
+    let executor_id = v1::ExecutorId { value: "e".into() };
     let status = v1::TaskStatus { agent_id: Some(agent_id.clone()), ..Default::default() };
     let launch = |tasks| LaunchTasksMessage { framework_id: framework(), tasks, ..Default::default() };
     let info = v1::FrameworkInfo { id: Some(framework()), ..Default::default() };

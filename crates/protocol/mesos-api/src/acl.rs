@@ -64,7 +64,8 @@ pub fn import_acls(text: &str) -> Result<(Acls, Vec<Skipped>), InvalidFile> {
             .and_then(|text| text.parse().ok())
             .ok_or(InvalidFile("permissive: must be true or false".to_owned()))?,
     };
-    let (mut acls, mut skipped) = (Acls { permissive, ..Acls::default() }, Vec::new());
+    let mut acls = Acls { permissive, ..Acls::default() };
+    let mut skipped = Vec::new();
     for (name, value) in fields {
         match action(&name) {
             Ok(action) => drop(acls.lists.insert(name, list(action, &value, &mut skipped)?)),
@@ -116,7 +117,8 @@ pub fn action(list: &str) -> Result<Action, InvalidFile> {
 }
 
 fn list(action: Action, value: &Value, skipped: &mut Vec<Skipped>) -> Result<Vec<Rule>, InvalidFile> {
-    let (name, mut rules) = (action.list(), Vec::new());
+    let name = action.list();
+    let mut rules = Vec::new();
     if items(value).len() > RULES_MAX {
         return invalid(format!("{name}: must be a list of at most {RULES_MAX} rules"));
     }
@@ -155,7 +157,8 @@ fn rule(action: Action, value: &Value, skip: &mut impl FnMut(String, bool)) -> R
         let mut skip = |text: String, widens: bool| skip(format!("{name}: {text}"), widens || forbids(value));
         entity(&value[name], &mut skip).map_err(|error| format!("{name}: {error}"))
     };
-    let (principals, objects) = (read("principals")?, read(field)?);
+    let principals = read("principals")?;
+    let objects = read(field)?;
     match &objects {
         Entity::Some(_) if !action.names_objects() => Err(format!("{field}: type must be ANY or NONE")),
         Entity::Some(values) if action.is_hierarchical() && !has_valid_patterns(values) => {
@@ -261,7 +264,8 @@ mod tests {
 
     #[test]
     fn the_parts_that_mesos_ignores_are_skipped_and_listed() {
-        let (any, none) = (r#"{"type":"ANY"}"#, r#"{"type":"NONE"}"#);
+        let any = r#"{"type":"ANY"}"#;
+        let none = r#"{"type":"NONE"}"#;
         let file = |head: &str, list: &str, rule: &str| {
             format!(r#"{{{head}"{list}":[{{"principals":{any},{rule}}}]}}"#)
         };

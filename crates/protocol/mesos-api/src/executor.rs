@@ -92,7 +92,8 @@ pub fn validate_status(status: &TaskStatus, executor_id: &ExecutorId) -> Result<
         return Err(InvalidCall::BadUuid(uuid.len()));
     }
     if let Some(other) = status.executor_id.as_ref().filter(|other| *other != executor_id) {
-        let (call, status) = (executor_id.value.clone(), other.value.clone());
+        let call = executor_id.value.clone();
+        let status = other.value.clone();
         return Err(InvalidCall::ExecutorMismatch { call, status });
     }
     if status.source != Some(task_status::Source::Executor as i32) {

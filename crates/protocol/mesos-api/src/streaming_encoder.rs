@@ -246,7 +246,8 @@ mod tests {
     #[test]
     fn the_encoder_passes_on_everything_and_stops_if_told_to() {
         for content_type in [ContentType::Json, ContentType::Protobuf] {
-            let (mut passed, mut times) = (Vec::new(), 0);
+            let mut passed = Vec::new();
+            let mut times = 0;
             let list = |answer: &mut MessageWriter<'_>| {
                 answer.list(Field("tasks", 2), (0..5000).map(|number| task(&number.to_string())));
             };

@@ -64,7 +64,8 @@ fn read_fn(message: &Message, out: &mut String) -> std::fmt::Result {
 }
 
 fn read_field(message: &Message, field: &Field) -> String {
-    let (ident, kind) = (names::field(&field.name), kind(field));
+    let ident = names::field(&field.name);
+    let kind = kind(field);
     match &field.label {
         Label::Required => format!("read::required::<{kind}, _, _>(map, &mut self.{ident})"),
         Label::Optional => format!("read::optional::<{kind}, _, _>(map, &mut self.{ident})"),

@@ -85,7 +85,8 @@ fn table(
         let required = matches!(field.label, Label::Required);
         let check = check(field, sets, ids);
         if required || check != "Check::Nothing" {
-            let (name, number) = (&field.name, field.number);
+            let name = &field.name;
+            let number = field.number;
             writeln!(
                 out,
                 "    Field {{ number: {number}, name: {name:?}, required: {required}, check: {check} }},"
@@ -108,7 +109,8 @@ fn check(field: &Field, [demanding, listing]: [&BTreeSet<&str>; 2], ids: &BTreeM
             if demanding.contains(name.as_str())
                 || (listing.contains(name.as_str()) && !matches!(label, Label::Map)) =>
         {
-            let (id, path) = (ids[name.as_str()], names::type_path(name));
+            let id = ids[name.as_str()];
+            let path = names::type_path(name);
             match label {
                 Label::Map => {
                     let empty = format!("|| prost::Message::encode_to_vec(&{path}::default())");

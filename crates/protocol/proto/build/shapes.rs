@@ -40,8 +40,10 @@ fn shape(id: usize, message: &Message, ids: &BTreeMap<&str, usize>, out: &mut St
     assert!(oneofs.len() <= 1, "{}: `transcode` supports one oneof per message", message.name);
     writeln!(out, "static S{id}: MessageLayout = MessageLayout(&[")?;
     for field in &message.fields {
-        let (number, key) = (field.number, format!("{:?}:", field.name));
-        let (label, kind) = (label(message, field), kind(message, field, ids));
+        let number = field.number;
+        let key = format!("{:?}:", field.name);
+        let label = label(message, field);
+        let kind = kind(message, field, ids);
         writeln!(out, "    Field {{ number: {number}, key: {key:?}, label: {label}, kind: {kind} }},")?;
     }
     let path = names::type_path(&message.name);

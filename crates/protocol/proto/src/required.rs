@@ -179,7 +179,9 @@ fn complete_message(table: &Table, bytes: &[u8], depth: usize) -> Result<Option<
     }
     let depth = depth.checked_sub(1).ok_or(Fault::TooDeep)?;
     // `out` stays empty until the first change.
-    let (mut out, mut copied, mut rest) = (Vec::new(), 0, bytes);
+    let mut out = Vec::new();
+    let mut copied = 0;
+    let mut rest = bytes;
     while !rest.is_empty() {
         let from = bytes.len() - rest.len();
         let (number, value) = record(&mut rest, depth)?;

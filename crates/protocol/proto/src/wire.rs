@@ -109,7 +109,8 @@ pub fn without(message: &[u8], path: &[u32]) -> Option<Vec<u8>> {
 /// Returns an encoded message with only the given fields. If the message is invalid, the fields after the invalid one are
 /// missing.
 pub fn only(message: &[u8], fields: &[u32]) -> Vec<u8> {
-    let (mut kept, mut rest) = (Vec::new(), message);
+    let mut kept = Vec::new();
+    let mut rest = message;
     while !rest.is_empty() {
         let begin = message.len() - rest.len();
         let Ok((field, _)) = record(&mut rest) else { break };

@@ -178,7 +178,8 @@ impl Reader {
 
     /// Waits for the end of the response. Returns the size of the chunks that this reader has still to read.
     pub(crate) async fn remaining_bytes(&mut self) -> Result<usize, Aborted> {
-        let (start, mut bytes) = (self.at.clone(), 0);
+        let start = self.at.clone();
+        let mut bytes = 0;
         while let Some(piece) = self.next().await {
             bytes += piece?.len();
         }

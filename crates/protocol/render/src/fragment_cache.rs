@@ -127,11 +127,15 @@ pub(crate) fn write_list<'a, T: CachedItem>(
     entities: impl Iterator<Item = &'a Arc<T>>,
 ) -> io::Result<Amounts> {
     let list = (place, sink.compresses());
-    let (kept, mut next) = (sink.fragments(), Groups::new());
-    let (before, mut held) = (kept.groups(&list), Amounts::default());
+    let kept = sink.fragments();
+    let mut next = Groups::new();
+    let before = kept.groups(&list);
+    let mut held = Amounts::default();
     let mut entities = entities.peekable();
-    let (mut group, mut text) = (Vec::with_capacity(GROUP_MAX), Vec::new());
-    let (mut leads, mut length) = (true, 0);
+    let mut group = Vec::with_capacity(GROUP_MAX);
+    let mut text = Vec::new();
+    let mut leads = true;
+    let mut length = 0;
     while let Some(first) = entities.next() {
         group.clear();
         group.push(first);

@@ -118,7 +118,9 @@ mod tests {
         fn fragments_and_text_in_any_order_form_one_gzip_stream(
             all in prop::collection::vec((any::<bool>(), 0..100_000_usize, 1..400_usize), 0..12),
         ) {
-            let (mut gzip, mut expect, mut stream) = (Gzip::new(), Vec::new(), Vec::new());
+            let mut gzip = Gzip::new();
+            let mut expect = Vec::new();
+            let mut stream = Vec::new();
             for (is_part, length, period) in all {
                 let text: Vec<u8> = (0..length).map(|at| (at % period * period % 251) as u8).collect();
                 match is_part {

@@ -37,7 +37,8 @@ pub fn of_state_for_operators(state: &State, offer: &Offer) -> Option<v1::Offer>
 /// Converts an outstanding inverse offer for its framework. Returns `None` if it no longer exists. The message lists no
 /// resources, because it applies to all resources of the framework on the agent.
 pub fn inverse_of_state(state: &State, framework: &FrameworkId, agent: &AgentId) -> Option<v1::InverseOffer> {
-    let (offer, agent) = (state.inverse_offer(framework, agent)?, state.agent(agent)?);
+    let offer = state.inverse_offer(framework, agent)?;
+    let agent = state.agent(agent)?;
     Some(v1::InverseOffer {
         id: v1::OfferId { value: offer.id.to_string() },
         url: Some(url(agent)),

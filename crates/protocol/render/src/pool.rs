@@ -232,8 +232,10 @@ impl RenderPool {
     /// Returns an error if a thread cannot be started.
     pub fn new(source: Arc<StateSource>, master: MasterView, begin: fn()) -> io::Result<Self> {
         let (jobs, queue) = mpsc::channel(JOBS_MAX);
-        let (queue, rows) = (Arc::new(Mutex::new(queue)), Rows::default());
-        let (fragments, master) = (Arc::<FragmentCache>::default(), Arc::new(master));
+        let queue = Arc::new(Mutex::new(queue));
+        let rows = Rows::default();
+        let fragments = Arc::<FragmentCache>::default();
+        let master = Arc::new(master);
         tokio::spawn(FragmentCache::forget_in_time(Arc::downgrade(&fragments)));
         for _ in 0..THREADS {
             let worker = Worker {
@@ -376,7 +378,8 @@ impl Worker {
             let _ = rendering.version.set(version);
             (published, version)
         };
-        let (source, joined) = (source.clone(), rendering.clone());
+        let source = source.clone();
+        let joined = rendering.clone();
         let before_chunk = move || {
             // No new request can join a response from an old state. Drop the start, so that chunks are freed after all
             // readers have received them.

@@ -40,7 +40,8 @@ pub(crate) fn fetch<'a>(group: impl Iterator<Item = &'a Task> + Clone) {
     let mut read = 0;
     tasks().for_each(|task| read ^= task.spec.info.len() ^ task.statuses.len() ^ task.state as usize);
     for task in tasks() {
-        let (middle, last) = (task.spec.info.len() / 2, task.spec.info.last());
+        let middle = task.spec.info.len() / 2;
+        let last = task.spec.info.last();
         read ^=
             first(&task.spec.info) ^ first(&task.spec.info[middle..]) ^ last.copied().map_or(0, usize::from);
         read ^= first(task.spec.id.as_str().as_bytes());

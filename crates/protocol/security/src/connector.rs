@@ -62,7 +62,8 @@ impl Default for Connector {
 
 impl Connector {
     fn new(tls: Tls) -> Self {
-        let (connect_timeout, handshake_timeout) = (CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT);
+        let connect_timeout = CONNECT_TIMEOUT;
+        let handshake_timeout = HANDSHAKE_TIMEOUT;
         Self { tls, role: MachineRole::Master, key: None, local: None, connect_timeout, handshake_timeout }
     }
 
@@ -156,7 +157,8 @@ impl Connector {
         let is_reachable =
             |remote: &SocketAddr| self.local.is_none_or(|local| local.is_ipv4() == remote.is_ipv4());
         let mut remotes = remotes.into_iter().filter(is_reachable);
-        let (mut attempts, mut failure) = (JoinSet::new(), io::Error::from(io::ErrorKind::AddrNotAvailable));
+        let mut attempts = JoinSet::new();
+        let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
         let mut has_failed = false;
         loop {
             if let Some(remote) = remotes.next() {
@@ -281,7 +283,9 @@ mod tests {
 
     #[tokio::test]
     async fn addresses_that_are_silent_or_refuse_do_not_hide_the_next_one() {
-        let (closed, full, open) = (bound(), bound().listen(0).unwrap(), bound().listen(1).unwrap());
+        let closed = bound();
+        let full = bound().listen(0).unwrap();
+        let open = bound().listen(1).unwrap();
         let remotes = [full.local_addr(), closed.local_addr(), open.local_addr()].map(Result::unwrap);
         // Linux drops requests for connections while the queue of a listener is full.
         let _queued = TcpStream::connect(remotes[0]).await.unwrap();
@@ -296,12 +300,13 @@ mod tests {
     #[tokio::test]
     async fn a_frozen_server_does_not_hide_the_next_address() {
         let authority = crate::Authority::generate().unwrap();
-        let (roots, master) =
-            (authority.certify(&authority).unwrap(), Identity::in_memory(MachineRole::Master).unwrap());
+        let roots = authority.certify(&authority).unwrap();
+        let master = Identity::in_memory(MachineRole::Master).unwrap();
         let client = Connector::trusting(&Trust::from_pem(&roots).unwrap());
         let chain = authority.issue(MachineRole::Master, &master.as_peer(), &[]).unwrap();
         master.install(&crate::Certificates { generation: 1, chain, roots }).unwrap();
-        let (frozen, open) = (bound().listen(1).unwrap(), bound().listen(1).unwrap());
+        let frozen = bound().listen(1).unwrap();
+        let open = bound().listen(1).unwrap();
         let remotes = [frozen.local_addr(), open.local_addr()].map(Result::unwrap);
         let _server = tokio::spawn(async move { master.accept(open.accept().await?.0, None).await });
         timeout(HANDSHAKE_TIMEOUT / 2, client.connect_to_any(remotes.into())).await.unwrap().unwrap();

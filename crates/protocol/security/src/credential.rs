@@ -27,8 +27,8 @@ pub struct UserToken {
 impl UserToken {
     /// Creates a random token.
     pub fn generate(user: &str) -> Self {
-        let (name, random) =
-            (BASE64_URL_SAFE_NO_PAD.encode(user), BASE64_URL_SAFE_NO_PAD.encode(random_bytes::<32>()));
+        let name = BASE64_URL_SAFE_NO_PAD.encode(user);
+        let random = BASE64_URL_SAFE_NO_PAD.encode(random_bytes::<32>());
         Self { user: user.to_owned(), text: format!("{TOKEN_PREFIX}{name}.{random}").into() }
     }
 
@@ -100,8 +100,8 @@ impl Credential {
         let text = match (self, agent) {
             (Self::Token(token), None) => format!("Bearer {}", token.text.expose()),
             (Self::Token(token), Some(agent)) => {
-                let (user, proof) =
-                    (BASE64_URL_SAFE_NO_PAD.encode(&token.user), token.signing_key().sign(&agent.0));
+                let user = BASE64_URL_SAFE_NO_PAD.encode(&token.user);
+                let proof = token.signing_key().sign(&agent.0);
                 format!("{PROOF_SCHEME} {user}.{}", BASE64_URL_SAFE_NO_PAD.encode(proof))
             }
             (Self::Password { user, password }, _) => {

@@ -115,7 +115,9 @@ mod tests {
 
     #[test]
     fn an_address_with_a_success_has_a_higher_limit() {
-        let (failures, now, address) = (FailedLogins::default(), Instant::now(), IpAddr::from([10, 0, 0, 1]));
+        let failures = FailedLogins::default();
+        let now = Instant::now();
+        let address = IpAddr::from([10, 0, 0, 1]);
         failures.record_success(address, "ann", now);
         for _ in 0..LIMIT_AFTER_SUCCESS.0 {
             assert_eq!(failures.wait(address, Some("ann"), now), None);
@@ -126,7 +128,8 @@ mod tests {
 
     #[test]
     fn a_burst_is_allowed_and_then_one_failure_per_interval() {
-        let (failures, now) = (FailedLogins::default(), Instant::now());
+        let failures = FailedLogins::default();
+        let now = Instant::now();
         let [address, neighbor, other] =
             ["2001:db8::1", "2001:db8::2", "10.0.0.1"].map(|it| it.parse().unwrap());
         for _ in 0..BURST {

@@ -27,8 +27,10 @@ pub struct HttpsCertificate {
 
 impl HttpsCertificate {
     pub(crate) fn read(&self) -> Result<CertifiedKey, FileError> {
-        let (chain, key) = (read_certificates(&self.chain)?, read_key(&self.key)?);
-        let (chain_file, key_file) = (self.chain.display(), self.key.display());
+        let chain = read_certificates(&self.chain)?;
+        let key = read_key(&self.key)?;
+        let chain_file = self.chain.display();
+        let key_file = self.key.display();
         let reissue = format!(
             "ask for a new one with `openssl req -new -key {key_file} -subj /CN=NAME -addext subjectAltName=DNS:NAME`, or add \
              `-x509 -days 365` to sign it yourself"
@@ -85,7 +87,8 @@ pub(crate) fn has_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) 
 /// Reads the certificates of a PEM file. Returns at least one.
 pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let bytes = std::fs::read(path).map_err(FileError::at(path))?;
-    let (text, file) = (String::from_utf8_lossy(&bytes), path.display());
+    let text = String::from_utf8_lossy(&bytes);
+    let file = path.display();
     certificates(&text).map_err(|_| {
         FileError::at(path)(if bytes.first() == Some(&DER_SEQUENCE) {
             format!(
@@ -108,7 +111,8 @@ pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     let bytes = std::fs::read(path).map_err(FileError::at(path))?;
-    let (text, file) = (String::from_utf8_lossy(&bytes), path.display());
+    let text = String::from_utf8_lossy(&bytes);
+    let file = path.display();
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| {
         FileError::at(path)(if text.contains("ENCRYPTED") {
             format!("the key has a passphrase; write a copy without it with `openssl pkey -in {file} -out NEW`")

@@ -120,7 +120,8 @@ impl Identity {
             }
         };
         let identity = Self::new(role, key, Some(dir.to_owned())).map_err(FileError::at(&path))?;
-        let (chain, roots) = (read_optional(&dir.join(CHAIN_FILE))?, read_optional(&dir.join(ROOTS_FILE))?);
+        let chain = read_optional(&dir.join(CHAIN_FILE))?;
+        let roots = read_optional(&dir.join(ROOTS_FILE))?;
         if let (Some(chain), Some(roots)) = (chain, roots) {
             let line = roots.lines().next().and_then(|line| line.strip_prefix(GENERATION_PREFIX));
             let generation = line.and_then(|number| number.parse().ok()).unwrap_or(1);
@@ -159,8 +160,8 @@ impl Identity {
     fn new(role: MachineRole, key: KeyPair, dir: Option<PathBuf>) -> Result<Self, CertificateError> {
         let certificate = machine_parameters(role, &[]).self_signed(&key).map_err(CertificateError::of)?;
         let own = certified(&key, vec![certificate.der().clone()])?;
-        let (for_machines, for_others) =
-            (server_config(own.clone(), true), server_config(own.clone(), false));
+        let for_machines = server_config(own.clone(), true);
+        let for_others = server_config(own.clone(), false);
         let configs = ArcSwap::from_pointee(Configs { own, trust: None, for_machines, for_others });
         let (https, generation, installing) = Default::default();
         Ok(Self(Arc::new(Shared { role, key, dir, configs, https, generation, installing })))
@@ -210,7 +211,8 @@ impl Identity {
     }
 
     fn configs(&self, chain: &str, roots: &str) -> Result<Configs, CertificateError> {
-        let (chain, trust) = (certificates(chain)?, Trust::from_pem(roots)?);
+        let chain = certificates(chain)?;
+        let trust = Trust::from_pem(roots)?;
         let own = certified(&self.0.key, chain.clone())?;
         // A machine that joins knows only the fingerprint of the root.
         let with_root = chain.into_iter().chain(certificates(roots)?.into_iter().take(1)).collect();

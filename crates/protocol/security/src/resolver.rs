@@ -113,7 +113,8 @@ impl Resolver {
         if cache.lookups >= LOOKUPS_MAX {
             return Err(io::Error::other(format!("{LOOKUPS_MAX} other names are waiting for DNS")));
         }
-        let (resolver, address) = (self.clone(), address.to_owned());
+        let resolver = self.clone();
+        let address = address.to_owned();
         thread::Builder::new().name("dns".to_owned()).spawn(move || {
             let began = Instant::now();
             let result = (resolver.lookup)(&address);

@@ -136,8 +136,8 @@ mod tests {
     #[test]
     fn only_the_owner_can_read_the_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, keys) =
-            (dir.path().join("security/cluster.key"), [SealingKey::generate(), SealingKey::generate()]);
+        let path = dir.path().join("security/cluster.key");
+        let keys = [SealingKey::generate(), SealingKey::generate()];
         assert_eq!(SealingKey::read_all(&path).unwrap(), []);
         SealingKey::write_all(&keys, &path).unwrap();
         assert_eq!(SealingKey::read_all(&path).unwrap(), keys);

@@ -36,7 +36,8 @@ impl Session {
         let (sign_outs, credential) = rest.split_first_chunk()?;
         let mut credential = HeaderValue::from_bytes(credential).ok()?;
         credential.set_sensitive(true);
-        let (expires_ms, sign_outs) = (u64::from_be_bytes(*expires_ms), u64::from_be_bytes(*sign_outs));
+        let expires_ms = u64::from_be_bytes(*expires_ms);
+        let sign_outs = u64::from_be_bytes(*sign_outs);
         (now_ms < expires_ms).then_some(Self { credential, expires_ms, sign_outs })
     }
 }

@@ -291,7 +291,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_needs_the_key_of_its_certificate() {
-        let (authority, master) = (Authority::generate().unwrap(), Identity::in_memory(Master).unwrap());
+        let authority = Authority::generate().unwrap();
+        let master = Identity::in_memory(Master).unwrap();
         let chain = authority.issue(Master, &master.as_peer(), &[]).unwrap();
         let roots = authority.certify(&authority).unwrap();
         master.install(&Certificates { generation: 1, chain, roots }).unwrap();
@@ -325,7 +326,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_handshake_takes_one_round_trip_and_a_fast_group() {
-        let (authority, master) = (Authority::generate().unwrap(), Identity::in_memory(Master).unwrap());
+        let authority = Authority::generate().unwrap();
+        let master = Identity::in_memory(Master).unwrap();
         let chain = authority.issue(Master, &master.as_peer(), &[]).unwrap();
         master
             .install(&Certificates { generation: 1, chain, roots: authority.certify(&authority).unwrap() })

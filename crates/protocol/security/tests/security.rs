@@ -76,7 +76,8 @@ fn machine(identity: &Identity) -> Connector {
 #[tokio::test]
 async fn both_sides_learn_the_role_of_the_other() {
     let ca = Ca::new();
-    let (master, agent) = (ca.machine(Master), ca.machine(Agent));
+    let master = ca.machine(Master);
+    let agent = ca.machine(Agent);
     let peer = connect(&machine(&agent), &master).await.unwrap();
     assert_eq!(peer.fingerprint(), Some(agent.fingerprint()));
     assert_eq!((master.has_certified(&peer, Agent), master.has_certified(&peer, Master)), (true, false));
@@ -87,7 +88,8 @@ async fn both_sides_learn_the_role_of_the_other() {
 
 #[tokio::test]
 async fn an_agent_cannot_act_as_a_master_under_any_name() {
-    let (ca, agent) = (Ca::new(), Identity::in_memory(Agent).unwrap());
+    let ca = Ca::new();
+    let agent = Identity::in_memory(Agent).unwrap();
     let names = ["master.mesarch.invalid", "MASTER.Mesarch.invalid.", "*.mesarch.invalid", "*.*.invalid"];
     ca.certify(&agent, Agent, &names.map(str::to_owned));
     assert!(is_untrusted(&connect(&ca.client(), &agent).await.unwrap_err()));
@@ -96,14 +98,16 @@ async fn an_agent_cannot_act_as_a_master_under_any_name() {
 
 #[tokio::test]
 async fn machines_of_another_cluster_are_not_trusted() {
-    let (ca, other) = (Ca::new(), Ca::new());
+    let ca = Ca::new();
+    let other = Ca::new();
     assert!(is_untrusted(&connect(&ca.client(), &other.machine(Master)).await.unwrap_err()));
     assert!(!ca.machine(Master).has_certified(&other.machine(Master).as_peer(), Master));
 }
 
 #[tokio::test]
 async fn a_new_machine_needs_only_the_fingerprint_of_the_ca() {
-    let (ca, new) = (Ca::new(), Identity::in_memory(Agent).unwrap());
+    let ca = Ca::new();
+    let new = Identity::in_memory(Agent).unwrap();
     let joining = Connector::joining(&new, Trust::pinned(Fingerprint::of_pem(&ca.roots).unwrap()));
     let master = ca.machine(Master);
     let peer = connect(&joining, &master).await.unwrap();
@@ -116,7 +120,8 @@ async fn a_new_machine_needs_only_the_fingerprint_of_the_ca() {
 #[tokio::test]
 async fn old_clients_follow_rotations_and_old_machines_lose_their_role() {
     let first = Ca::new();
-    let (master, removed) = (first.machine(Master), first.machine(Master).as_peer());
+    let master = first.machine(Master);
+    let removed = first.machine(Master).as_peer();
     assert!(master.has_certified(&removed, Master));
     let third = first.rotated().rotated();
     tokio::join!(master.distrusts(&removed, Master), async { third.certify(&master, Master, &[]) });
@@ -129,7 +134,8 @@ async fn old_clients_follow_rotations_and_old_machines_lose_their_role() {
 
 #[test]
 fn certificates_of_the_same_generation_replace_the_present_ones() {
-    let (first, second) = (Ca::new(), Ca::new());
+    let first = Ca::new();
+    let second = Ca::new();
     let master = first.machine(Master);
     second.certify(&master, Master, &[]);
     assert!(master.has_certified(&second.machine(Master).as_peer(), Master));
@@ -137,7 +143,8 @@ fn certificates_of_the_same_generation_replace_the_present_ones() {
 
 #[test]
 fn an_identity_survives_a_restart() {
-    let (ca, dir) = (Ca::new().rotated(), tempfile::tempdir().unwrap());
+    let ca = Ca::new().rotated();
+    let dir = tempfile::tempdir().unwrap();
     let before = Identity::open(dir.path(), Agent).unwrap();
     ca.certify(&before, Agent, &[]);
     let after = Identity::open(dir.path(), Agent).unwrap();
@@ -147,7 +154,8 @@ fn an_identity_survives_a_restart() {
 
 #[tokio::test]
 async fn a_new_machine_refuses_a_complete_chain_of_another_ca() {
-    let (ca, new) = (Ca::new(), Identity::in_memory(Agent).unwrap());
+    let ca = Ca::new();
+    let new = Identity::in_memory(Agent).unwrap();
     let joining = Connector::joining(&new, Trust::pinned(Fingerprint::of_pem(&ca.roots).unwrap()));
     connect(&joining, &ca.machine(Master)).await.unwrap();
     assert!(is_untrusted(&connect(&joining, &Ca::new().machine(Master)).await.unwrap_err()));
@@ -156,7 +164,8 @@ async fn a_new_machine_refuses_a_complete_chain_of_another_ca() {
 
 #[tokio::test]
 async fn the_pinned_ca_replaces_the_cas_of_a_machine() {
-    let (old, new) = (Ca::new(), Ca::new());
+    let old = Ca::new();
+    let new = Ca::new();
     let pinned = Trust::pinned(Fingerprint::of_pem(&new.roots).unwrap());
     let joining = Connector::joining(&old.machine(Agent), pinned);
     connect(&joining, &new.machine(Master)).await.unwrap();
@@ -175,7 +184,8 @@ async fn only_optional_security_falls_back_to_plain_connections() {
         }
     });
     let ca = Ca::new();
-    let (joined, new) = (ca.machine(Agent), Identity::in_memory(Agent).unwrap());
+    let joined = ca.machine(Agent);
+    let new = Identity::in_memory(Agent).unwrap();
     for (connector, falls_back) in [
         (Connector::of_machine(&joined, SecurityMode::Optional), true),
         (Connector::of_machine(&new, SecurityMode::Optional), true),
@@ -191,7 +201,8 @@ async fn only_optional_security_falls_back_to_plain_connections() {
 
 #[test]
 fn a_machine_without_a_cluster_certifies_nobody() {
-    let (new, master) = (Identity::in_memory(Master).unwrap(), Ca::new().machine(Master));
+    let new = Identity::in_memory(Master).unwrap();
+    let master = Ca::new().machine(Master);
     assert!(!new.has_certified(&new.as_peer(), Master));
     assert!(!new.has_certified(&master.as_peer(), Master));
     assert!(!master.has_certified(&Peer::default(), Master));
@@ -200,7 +211,8 @@ fn a_machine_without_a_cluster_certifies_nobody() {
 #[test]
 fn a_peer_is_distrusted_when_its_ca_is_retired_and_not_before() {
     let ca = Ca::new();
-    let (master, peer) = (ca.machine(Master), ca.machine(Master).as_peer());
+    let master = ca.machine(Master);
+    let peer = ca.machine(Master).as_peer();
     let mut distrusts = pin!(master.distrusts(&peer, Master));
     let mut is_distrusted = || distrusts.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
     assert!(!is_distrusted());
@@ -217,7 +229,8 @@ fn sent(token: &UserToken, agent: Option<Fingerprint>) -> Authorization {
 
 #[test]
 fn a_token_matches_only_its_hash() {
-    let (token, other) = (UserToken::generate("alice"), UserToken::generate("alice"));
+    let token = UserToken::generate("alice");
+    let other = UserToken::generate("alice");
     for agent in [None, Some(Fingerprint([1; 32]))] {
         assert!(sent(&token, None).proves_token(&token.hash(), &token.proof_key(), agent));
         assert!(!sent(&other, None).proves_token(&token.hash(), &token.proof_key(), agent));
@@ -226,7 +239,8 @@ fn a_token_matches_only_its_hash() {
 
 #[test]
 fn a_proof_is_valid_for_one_agent_and_one_token() {
-    let (token, agent) = (UserToken::generate("alice"), Some(Fingerprint([1; 32])));
+    let token = UserToken::generate("alice");
+    let agent = Some(Fingerprint([1; 32]));
     let is_valid = |proof: Authorization, at| proof.proves_token(&token.hash(), &token.proof_key(), at);
     assert!(is_valid(sent(&token, agent), agent));
     assert!(!is_valid(sent(&token, agent), Some(Fingerprint([2; 32]))));
@@ -299,7 +313,8 @@ proptest! {
 
 #[test]
 fn only_the_same_wrong_password_is_no_new_guess() {
-    let (failures, address) = (FailedLogins::default(), [10, 0, 0, 1].into());
+    let failures = FailedLogins::default();
+    let address = [10, 0, 0, 1].into();
     failures.remember_wrong(address, "ann", [1; 32], std::time::Instant::now());
     let attempts = [("ann", 1), ("ann", 2), ("bob", 1)];
     assert_eq!(

@@ -62,7 +62,8 @@ fn program(id: &str) -> TaskBuilder {
 
 /// Launches tasks in one ACCEPT, and waits for their end. The CPU time is that of the agent, its executors and their tasks.
 async fn burst(args: &Args, logs: &Logs, report: &mut Report) -> anyhow::Result<()> {
-    let (count, mut agent_flags) = (args.burst, args.flags.clone());
+    let count = args.burst;
+    let mut agent_flags = args.flags.clone();
     agent_flags.push(format!("--resources=cpus:{count};mem:{}", u64::from(count) * 32));
     let cluster = crate::security::start_cluster(1, 1, Settings { agent_flags, ..logs.settings() }).await?;
     let agent = cluster.agents.first().and_then(|agent| agent.pid()).context("the agent has ended")?;
@@ -73,7 +74,9 @@ async fn burst(args: &Args, logs: &Logs, report: &mut Report) -> anyhow::Result<
         timeout(TASK_MAX, next_offer(&mut scheduler, &mut Vec::new())).await.context("no offer")??;
     let resources = carve(&offer.resources, 0.1, 32.0).context("the agent is too small")?;
     let task = |number| program(&format!("task-{number}")).resources(resources.clone()).on(&offer.agent_id);
-    let (began, cpu_before, mut finished) = (Instant::now(), cpu_used(agent)?, 0);
+    let began = Instant::now();
+    let cpu_before = cpu_used(agent)?;
+    let mut finished = 0;
     scheduler.calls().launch([offer.id.clone()], (0..count).map(task)).await?;
     while finished < count {
         if let Event::Update(status) = timeout(TASK_MAX, scheduler.next()).await.context("a task hangs")??
@@ -115,7 +118,8 @@ async fn start_times(
     let mut scheduler =
         Scheduler::connect(crate::security::scheduler_options(cluster.addresses(), framework("bench")))
             .await?;
-    let (mut times, mut offers) = (Vec::new(), Vec::new());
+    let mut times = Vec::new();
+    let mut offers = Vec::new();
     for number in 0..args.tasks {
         let task = task(&format!("task-{number}"));
         let time = timeout(TASK_MAX, start_time(&mut scheduler, task, &mut offers)).await;
@@ -136,7 +140,8 @@ async fn start_time(
     let offer = next_offer(scheduler, offers).await?;
     let resources = carve(&offer.resources, 0.1, 32.0).context("the agent is too small")?;
     let task = task.resources(resources).on(&offer.agent_id);
-    let (began, mut time) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut time = None;
     scheduler.calls().launch([offer.id], [task]).await?;
     loop {
         match scheduler.next().await? {

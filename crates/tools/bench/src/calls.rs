@@ -68,8 +68,8 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     report.condition("accept_connections", args.accept_connections);
     for &connections in &args.connections {
         let labels = [("call", "SUPPRESS"), ("connections", &connections.to_string())];
-        let (mut runs, frameworks) =
-            (Vec::new(), Suppressors::subscribe(&cluster, &args, connections).await?);
+        let mut runs = Vec::new();
+        let frameworks = Suppressors::subscribe(&cluster, &args, connections).await?;
         for _ in 0..args.runs {
             runs.push(frameworks.run(&cluster, Duration::from_secs(args.seconds)).await?);
         }
@@ -128,7 +128,8 @@ struct Suppressors {
 
 impl Suppressors {
     async fn subscribe(cluster: &Cluster, args: &Args, count: usize) -> anyhow::Result<Self> {
-        let (mut schedulers, mut requests) = (Vec::new(), Vec::new());
+        let mut schedulers = Vec::new();
+        let mut requests = Vec::new();
         for number in 0..count {
             let info = builders::framework(&format!("suppresses {number}"));
             let scheduler =
@@ -146,7 +147,8 @@ impl Suppressors {
         for request in &self.requests {
             connections.push((Connection::open(&cluster.leader).await?, request.clone()));
         }
-        let (cpu, began) = (cpu_used(cluster.leader_pid()?)?, Instant::now());
+        let cpu = cpu_used(cluster.leader_pid()?)?;
+        let began = Instant::now();
         let mut senders = JoinSet::new();
         for (mut connection, request) in connections {
             senders.spawn(async move {
@@ -192,7 +194,8 @@ async fn accept_all(cluster: &Cluster, args: &Args, tasks: usize) -> anyhow::Res
     for batch in batches {
         connections.push((Connection::open(leader).await?, batch));
     }
-    let (cpu, began) = (cpu_used(cluster.leader_pid()?)?, Instant::now());
+    let cpu = cpu_used(cluster.leader_pid()?)?;
+    let began = Instant::now();
     let mut senders = JoinSet::new();
     for (mut connection, batch) in connections {
         senders.spawn(async move {

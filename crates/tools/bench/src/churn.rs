@@ -48,7 +48,8 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     ] {
         report.condition(name, value);
     }
-    let (progress, began) = (Arc::<Progress>::default(), Instant::now());
+    let progress = Arc::<Progress>::default();
+    let began = Instant::now();
     let churn = populate::churn(&masters, args.tasks, args.frameworks, &progress);
     let looks = async {
         for look in 1..=args.looks {

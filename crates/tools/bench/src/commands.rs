@@ -75,7 +75,8 @@ async fn measure(cluster: &Cluster, args: &Args, report: &mut Report) -> anyhow:
     ] {
         let mut times = Vec::new();
         for _ in 0..RUNS {
-            let (mut command, began) = (cluster.command(words), Instant::now());
+            let mut command = cluster.command(words);
+            let began = Instant::now();
             let output = command
                 .envs(words.starts_with("--").then_some(("MESARCH_COMPLETE", "fish")))
                 .output()

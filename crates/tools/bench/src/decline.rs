@@ -81,7 +81,8 @@ impl IdleFrameworks {
         refuse: Option<Duration>,
     ) -> anyhow::Result<Self> {
         let declined = Arc::new(AtomicU64::new(0));
-        let (mut hosts, mut clients) = (Vec::new(), JoinSet::new());
+        let mut hosts = Vec::new();
+        let mut clients = JoinSet::new();
         for number in 0..agents {
             let spec = Spec::new(format!("idle-{number}"), 4.0, 4096.0, Finish::All);
             hosts.push(SimAgent::start(&cluster.leader, spec).await?);
@@ -119,8 +120,9 @@ struct Figures {
 impl Figures {
     /// Measures one value of each result over `seconds`.
     async fn measure(&mut self, cluster: &Cluster, declined: &AtomicU64, seconds: u64) -> anyhow::Result<()> {
-        let (index, offers, begin) =
-            (applied(cluster).await?, declined.load(Ordering::Relaxed), Instant::now());
+        let index = applied(cluster).await?;
+        let offers = declined.load(Ordering::Relaxed);
+        let begin = Instant::now();
         let cpu = share_of_a_core(cluster.leader_pid()?, seconds).await?;
         let offers = (declined.load(Ordering::Relaxed) - offers) as f64 / begin.elapsed().as_secs_f64();
         let entries = (applied(cluster).await? - index) / begin.elapsed().as_secs_f64();

@@ -206,7 +206,8 @@ fn idle_host() -> Spec {
 impl Scene {
     async fn lose_the_leader(&mut self, fault: Fault) -> anyhow::Result<LeaderLoss> {
         let lost = self.cluster.wait_for_leader().await?;
-        let (term, inventories) = (self.fleet.term(), self.fleet.inventories());
+        let term = self.fleet.term();
+        let inventories = self.fleet.inventories();
         let mut left = self.cluster.addresses();
         let leader = left.remove(lost);
         let others = Operator::new(left.clone()).with_access(crate::security::access());

@@ -27,7 +27,8 @@ impl Sizes {
         };
         let mut followers = cluster.masters.iter().map(memory).collect::<anyhow::Result<Vec<_>>>()?;
         let leader = followers.remove(leader);
-        let (mut logs, mut snapshots) = (Vec::new(), Vec::new());
+        let mut logs = Vec::new();
+        let mut snapshots = Vec::new();
         for master in 0..cluster.masters.len() {
             let of_snapshots = bytes_in(&cluster.data_dir(master).join("snapshots"))?;
             logs.push(cluster.data_bytes(master)?.saturating_sub(of_snapshots) as f64 / 1e6);

@@ -169,7 +169,8 @@ pub(crate) fn get(host: &str, path: &str, headers: &str) -> Vec<u8> {
 
 /// Builds a POST request. `headers` has the same format as for [`get`].
 pub(crate) fn post(host: &str, path: &str, headers: &str, body: &[u8]) -> Vec<u8> {
-    let (length, credential) = (body.len(), crate::security::header_line());
+    let length = body.len();
+    let credential = crate::security::header_line();
     let head = format!(
         "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\n{credential}{headers}\r\n"
     );

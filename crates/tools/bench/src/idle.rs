@@ -20,7 +20,8 @@ pub(crate) struct Args {
 
 /// Measures the leader's CPU use in percent of one core.
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
-    let (mut healthy, mut degraded) = (Vec::new(), Vec::new());
+    let mut healthy = Vec::new();
+    let mut degraded = Vec::new();
     for _ in 0..args.runs {
         let mut cluster = Cluster::start(MASTERS, logs).await?;
         let leader = cluster.leader_pid()?;
@@ -37,7 +38,8 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
 
 /// CPU use of a process over `seconds`, in percent of one core.
 pub(crate) async fn share_of_a_core(pid: u32, seconds: u64) -> anyhow::Result<f64> {
-    let (before, began) = (cpu_used(pid)?, std::time::Instant::now());
+    let before = cpu_used(pid)?;
+    let began = std::time::Instant::now();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     Ok((cpu_used(pid)? - before).as_secs_f64() / began.elapsed().as_secs_f64() * 100.0)
 }

@@ -197,7 +197,8 @@ impl Launcher<'_> {
         let finished = (!failed).then(Instant::now);
         let per_s = |took: Duration| tasks / took.as_secs_f64();
         let per_task = |used: Duration| used.as_secs_f64() * 1e6 / tasks;
-        let (launches_per_s, lifecycles_per_s) = (per_s(took(self.all_running)), per_s(took(finished)));
+        let launches_per_s = per_s(took(self.all_running));
+        let lifecycles_per_s = per_s(took(finished));
         self.latencies.resize(self.args.tasks, RUN_DEADLINE.as_secs_f64() * 1e3);
         Run {
             failed,
@@ -213,7 +214,8 @@ impl Launcher<'_> {
     fn take(&mut self, calls: &Calls, offer: Offer) {
         let room = (builders::total(&offer.resources, "cpus") / TASK_CPUS) as usize;
         let count = room.min(self.args.per_accept).min(self.args.tasks - self.launched);
-        let (calls, places) = (calls.clone(), self.places.clone());
+        let calls = calls.clone();
+        let places = self.places.clone();
         if count == 0 {
             self.calls.spawn(async move {
                 let _place = places.acquire().await;
@@ -273,8 +275,8 @@ mod tests {
     #[test]
     fn a_missing_answer_counts_as_the_deadline() {
         let args = Args { tasks: 3, agents: 1, per_accept: 1, runs: 1, masters: 1 };
-        let (before, after) =
-            (CpuUsed(Duration::ZERO, Duration::ZERO), CpuUsed(Duration::from_micros(6), Duration::ZERO));
+        let before = CpuUsed(Duration::ZERO, Duration::ZERO);
+        let after = CpuUsed(Duration::from_micros(6), Duration::ZERO);
         let run = launcher(&args, vec![1.0]).figures(true, &before, &after);
         assert!(run.failed);
         assert_eq!(run.accept_to_running_ms, [1.0, 60_000.0, 60_000.0]);

@@ -284,7 +284,8 @@ async fn lost_links(agents: &[SimAgent]) -> usize {
 }
 
 async fn start_agents(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<SimAgent>> {
-    let (mut agents, mut starting) = (Vec::with_capacity(count), JoinSet::new());
+    let mut agents = Vec::with_capacity(count);
+    let mut starting = JoinSet::new();
     let mut channel = connect(&cluster.leader).await?;
     for number in 0..count {
         if number % AGENTS_PER_CONNECTION == AGENTS_PER_CONNECTION - 1 {
@@ -310,7 +311,8 @@ async fn wait(
     progress: &Progress,
     frameworks: &mut JoinSet<anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
-    let (mut last, mut since) = ((0, 0), Instant::now());
+    let mut last = (0, 0);
+    let mut since = Instant::now();
     let mut ticks = tokio::time::interval(LOOK_EVERY);
     loop {
         tokio::select! {
@@ -356,7 +358,8 @@ struct Share {
 impl Share {
     /// Launches all tasks and stays subscribed. Events are also read while calls wait for their commits.
     async fn keep(mut self, mut scheduler: Scheduler, progress: Arc<Progress>) -> anyhow::Result<()> {
-        let (calls, mut sending) = (scheduler.calls(), JoinSet::new());
+        let calls = scheduler.calls();
+        let mut sending = JoinSet::new();
         loop {
             tokio::select! {
                 event = scheduler.next() => match event? {
@@ -399,7 +402,8 @@ impl Share {
                 }
             }
             other => {
-                let (task, why) = (&status.task_id.value, status.message());
+                let task = &status.task_id.value;
+                let why = status.message();
                 bail!("task {task} changed to {}: {why}", other.as_str_name())
             }
         }
@@ -414,7 +418,8 @@ impl Share {
         offers: Vec<Offer>,
         progress: Arc<Progress>,
     ) -> impl Future<Output = anyhow::Result<()>> + Send + 'static {
-        let (mut launches, mut left) = (Vec::new(), Vec::new());
+        let mut launches = Vec::new();
+        let mut left = Vec::new();
         for offer in offers {
             let most = self.per_offer.min(room(&offer));
             let tasks: Vec<TaskInfo> = (0..most).map_while(|_| self.task(&offer)).collect();

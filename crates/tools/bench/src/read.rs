@@ -117,7 +117,8 @@ async fn measure(cluster: &Cluster, args: &Args, report: &mut Report) -> anyhow:
 
 async fn alone(cluster: &Cluster, kind: &Kind, reads: usize, report: &mut Report) -> anyhow::Result<()> {
     let mut connection = Connection::open(&cluster.leader).await?;
-    let (mut times, mut bytes) = (Vec::new(), 0);
+    let mut times = Vec::new();
+    let mut bytes = 0;
     let before = cpu_used(cluster.leader_pid()?)?;
     for _ in 0..reads {
         let (answer, took) = connection.timed(&kind.request).await?;
@@ -141,7 +142,8 @@ async fn with_pollers(cluster: &Cluster, args: &Args, report: &mut Report) -> an
     probe.during(sleep(Duration::from_secs(1))).await?;
     let duration = Duration::from_secs(args.seconds);
     report.figure("commit_alone_ms", "ms", probe.during(sleep(duration)).await?.0);
-    let (polled, stop) = (Arc::new(Polled::default()), Arc::new(AtomicBool::new(false)));
+    let polled = Arc::new(Polled::default());
+    let stop = Arc::new(AtomicBool::new(false));
     let mut pollers = JoinSet::new();
     for number in 0..args.pollers {
         let every = Duration::from_millis(args.poll_every_ms);
@@ -151,7 +153,8 @@ async fn with_pollers(cluster: &Cluster, args: &Args, report: &mut Report) -> an
         let poller = Poller { request, every, wait, stop: stop.clone(), polled: polled.clone() };
         pollers.spawn(poller.run(cluster.leader.clone()));
     }
-    let (peak, watched) = (Arc::new(AtomicU64::new(0)), stop.clone());
+    let peak = Arc::new(AtomicU64::new(0));
+    let watched = stop.clone();
     let watch = tokio::spawn(watch_memory(leader, peak.clone(), watched));
     let (commits, cpu) = tokio::join!(probe.during(sleep(duration)), share_of_a_core(leader, args.seconds));
     stop.store(true, Ordering::Relaxed);

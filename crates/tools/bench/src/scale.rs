@@ -62,7 +62,8 @@ struct Scene {
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     let mut fleet = Fleet::new(connections(args.shape.agents, args.per_connection), MASTERS)?;
     let cluster = security::start_cluster(MASTERS, 0, logs.settings()).await?;
-    let (masters, began) = (cluster.addresses(), Instant::now());
+    let masters = cluster.addresses();
+    let began = Instant::now();
     eprintln!("{} agents register", args.shape.agents);
     let hosts: Vec<Spec> = (0..args.shape.agents).map(populate::host).collect();
     fleet.add(&masters, &hosts, args.per_connection, FLEET_WITHIN).await?;
@@ -119,7 +120,10 @@ impl Scene {
         let mut commits = Commits::subscribe(&self.cluster.addresses(), &address).await?;
         // The first commits run with cold caches and are ignored.
         commits.during(sleep(Duration::from_secs(1))).await?;
-        let (mut calm, mut beside, mut took, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let mut calm = Vec::new();
+        let mut beside = Vec::new();
+        let mut took = Vec::new();
+        let mut bytes = 0;
         // The two measurements alternate, so that changes in the machine's load affect both.
         let pause = Duration::from_secs(args.seconds) / args.snapshots;
         for _ in 0..args.snapshots {

@@ -146,7 +146,9 @@ async fn serve(channel: Channel, tasks: &mut Tasks, attached: impl Fn(u64)) -> a
                 continue;
             }
         };
-        let (mut next, mut answers, mut welcome) = (Some(message), Vec::new(), None);
+        let mut next = Some(message);
+        let mut answers = Vec::new();
+        let mut welcome = None;
         let mut room = TOGETHER_MAX;
         while let Some(message) = next {
             let fence = message.fence.context("a message without a fence")?;

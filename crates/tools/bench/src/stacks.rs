@@ -84,7 +84,8 @@ impl Figures {
 }
 
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
-    let (mut report, mut figures) = (Report::of_cluster("stacks", MASTERS), Figures::default());
+    let mut report = Report::of_cluster("stacks", MASTERS);
+    let mut figures = Figures::default();
     report.condition("agents", args.agents);
     report.condition("instances", args.instances);
     report.condition("stacks", args.stacks);
@@ -230,13 +231,17 @@ impl<'a> Scene<'a> {
         sleep(CALM).await;
         let leader =
             &self.cluster.masters[self.cluster.leader().await.context("the cluster has no leader")?];
-        let (address, pid) = (leader.address.to_string(), leader.pid().context("the leader is not running")?);
+        let address = leader.address.to_string();
+        let pid = leader.pid().context("the leader is not running")?;
         let log_kb = async || {
             anyhow::Ok(metrics::read(&address, "mesarch_raft_log_appended_bytes_total").await? / 1e3)
         };
-        let (kb, entries, began) = (log_kb().await?, applied(&address).await?, Instant::now());
+        let kb = log_kb().await?;
+        let entries = applied(&address).await?;
+        let began = Instant::now();
         self.figures.add("leader_cpu", "%", stacks, share_of_a_core(pid, self.args.seconds).await?);
-        let (kb, entries) = (log_kb().await? - kb, applied(&address).await? - entries);
+        let kb = log_kb().await? - kb;
+        let entries = applied(&address).await? - entries;
         self.figures.add("log_entries", "1/s", stacks, entries as f64 / began.elapsed().as_secs_f64());
         self.figures.add("log_growth", "KB/s", stacks, kb / began.elapsed().as_secs_f64());
         Ok(memory_kb(pid)? / 1024.0)
@@ -249,7 +254,9 @@ impl<'a> Scene<'a> {
             let leader = self.cluster.leader().await.context("the cluster has no leader")?;
             let mut others = self.cluster.addresses();
             others.remove(leader);
-            let (probes, term, at) = (probe::start(others, None).await, self.fleet.term(), Instant::now());
+            let probes = probe::start(others, None).await;
+            let term = self.fleet.term();
+            let at = Instant::now();
             self.cluster.masters[leader].kill()?;
             let (commands, attached) = tokio::join!(
                 probes.success_after(at, DEADLINE),

@@ -21,7 +21,8 @@ impl World {
             return;
         }
         self.soon(20, 1500, Event::Fault);
-        let (agent, scheduler) = (self.rng.index(self.hosts.len()), self.rng.index(self.schedulers.len()));
+        let agent = self.rng.index(self.hosts.len());
+        let scheduler = self.rng.index(self.schedulers.len());
         match self.rng.between(0, 100) {
             0..8 => self.leader_dies(),
             8..28 => self.break_link(agent),
@@ -90,7 +91,8 @@ impl World {
     /// Cuts a connection. Each side notices this soon, late, or only because of missing messages.
     pub(crate) fn broken(&mut self, agent: usize, conn: ConnId) {
         self.cut(conn);
-        let (agent_late, leader_late) = (self.rng.chance(20), self.rng.chance(20));
+        let agent_late = self.rng.chance(20);
+        let leader_late = self.rng.chance(20);
         let high = |late| if late { 20_000 } else { 800 };
         self.soon(1, high(agent_late), Event::AgentEndGone { agent, conn });
         self.soon(1, high(leader_late) * 5, Event::LeaderEndGone { conn });
@@ -111,7 +113,8 @@ impl World {
             return;
         };
         stream.cut = true;
-        let (stream, epoch) = (stream.clone(), stream.epoch);
+        let stream = stream.clone();
+        let epoch = stream.epoch;
         self.end_stream(&stream);
         self.soon(1, 5000, Event::StreamGone { framework, epoch });
     }

@@ -73,8 +73,9 @@ fn read_task(info: &Bytes) -> TaskSpec {
     }
     let text = std::str::from_utf8(info).unwrap_or_default();
     let mut parts = text.split('|');
-    let (id, used, own) =
-        (parts.next().unwrap_or(""), parts.next().unwrap_or(""), parts.next().unwrap_or(""));
+    let id = parts.next().unwrap_or("");
+    let used = parts.next().unwrap_or("");
+    let own = parts.next().unwrap_or("");
     let life = parts.next().and_then(|life| life.parse().ok()).unwrap_or_default();
     let executor = own.split_once('/').map(|(id, used)| executor_spec(id, used));
     task_spec(&TaskId::from(id), used, executor, life)
@@ -109,7 +110,8 @@ pub(crate) fn agent_spec(number: usize) -> AgentSpec {
 
 /// The first message of agent `number` on the link with the serial `link`.
 pub(crate) fn hello(number: usize, link: u64, hello: agent::Hello) -> LinkHandshake {
-    let (spec, nonce) = (agent_spec(number), [number as u8 + 1; 16]);
+    let spec = agent_spec(number);
+    let nonce = [number as u8 + 1; 16];
     let process = mesarch_leader_core::Process { id: nonce, link, has_moved: false };
     let Some(agent) = hello.agent else {
         return LinkHandshake::Register { nonce, spec, process };

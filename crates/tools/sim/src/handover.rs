@@ -52,7 +52,8 @@ struct Play {
 pub(crate) fn play(seed: u64) -> Result<(), Violation> {
     let mut rng = Rng::new(seed);
     let mut play = Play::new(&mut rng);
-    let (count, latency) = (play.rules.len(), 1 + rng.index(4));
+    let count = play.rules.len();
+    let latency = 1 + rng.index(4);
     let are_all_sick = play.is_sick.iter().all(|is_sick| *is_sick);
     while play.now < HEALTHY_FOR + SICK_FOR {
         play.step(latency);
@@ -86,7 +87,8 @@ impl Play {
             Sickness::Overloaded,
             Sickness::FullDisk,
         ];
-        let (mut is_sick, leader) = (vec![rng.chance(40); count], rng.index(count));
+        let mut is_sick = vec![rng.chance(40); count];
+        let leader = rng.index(count);
         is_sick[if rng.chance(80) { leader } else { rng.index(count) }] = true;
         if count == 5 {
             is_sick[rng.index(count)] = true;

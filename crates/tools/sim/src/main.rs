@@ -98,8 +98,12 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let (seeds, began) = (arguments.seeds(), Instant::now());
-    let (mut played, mut failed, mut told, mut returns) = (0_u64, 0_u64, began, Returns::default());
+    let seeds = arguments.seeds();
+    let began = Instant::now();
+    let mut played = 0_u64;
+    let mut failed = 0_u64;
+    let mut told = began;
+    let mut returns = Returns::default();
     play(&arguments, |seed, report| {
         played += 1;
         failed += u64::from(!is_good(&arguments, seed, report.as_ref()));
@@ -124,11 +128,13 @@ fn main() -> ExitCode {
 
 /// Runs all seeds and passes each report to `hear`; `None` if the simulation panicked.
 fn play(arguments: &Arguments, mut hear: impl FnMut(u64, Option<Report>)) {
-    let (Range { start, end }, (sender, told)) = (arguments.seeds(), mpsc::channel());
+    let Range { start, end } = arguments.seeds();
+    let (sender, told) = mpsc::channel();
     let next = AtomicU64::new(start);
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
-            let (sender, next) = (sender.clone(), &next);
+            let sender = sender.clone();
+            let next = &next;
             scope.spawn(move || {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);

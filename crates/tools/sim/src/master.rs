@@ -156,9 +156,12 @@ impl World {
     fn apply(&mut self, commands: Vec<Command>) -> (Vec<Outcome>, Input) {
         self.master.index += 1;
         let index = self.master.index;
-        let (mut outcomes, mut changes, mut effects) = (Vec::new(), Vec::new(), Vec::new());
+        let mut outcomes = Vec::new();
+        let mut changes = Vec::new();
+        let mut effects = Vec::new();
         for (position, command) in (0..).zip(commands) {
-            let (term, wall) = (self.master.term, self.wall());
+            let term = self.master.term;
+            let wall = self.wall();
             let applied =
                 self.apply_one(CommandStamp { index, position, term, now: self.now, wall }, command);
             outcomes.push(applied.outcome);
@@ -370,7 +373,8 @@ impl World {
     pub(crate) fn connect_agent(&mut self, agent: usize) -> Option<ConnId> {
         self.master.leader.as_ref()?;
         let conn = self.fresh();
-        let (up_at, down_at) = (self.now, self.now);
+        let up_at = self.now;
+        let down_at = self.now;
         self.master.conns.insert(conn, Conn { agent, cut: false, up_at, down_at });
         Some(conn)
     }
@@ -461,14 +465,17 @@ impl World {
     fn subscribed(&mut self, scheduler: usize, outcome: &Outcome) {
         match outcome {
             Outcome::Subscribed { framework, stream, resumed, .. } => {
-                let (epoch, at) = (*stream, self.now);
+                let epoch = *stream;
+                let at = self.now;
                 let stream = Stream { scheduler, epoch, cut: false, at };
                 if let Some(old) = self.master.streams.insert(framework.clone(), stream) {
                     self.end_stream(&old);
                 }
                 let known = self.master.state.framework(framework).and_then(|known| known.stream());
                 let Some((stream, _)) = known else { return };
-                let (framework, stream, resumed) = (framework.clone(), stream.clone(), *resumed);
+                let framework = framework.clone();
+                let stream = stream.clone();
+                let resumed = *resumed;
                 self.notify(
                     &framework.clone(),
                     News::Subscribed { framework: framework.clone(), stream, resumed },
@@ -487,7 +494,9 @@ impl World {
         let delay = self.rng.between(1, 30);
         let stream = self.master.streams.get_mut(framework).filter(|stream| !stream.cut)?;
         stream.at = stream.at.max(Millis(self.now.0 + delay));
-        let (at, scheduler, epoch) = (stream.at, stream.scheduler, stream.epoch);
+        let at = stream.at;
+        let scheduler = stream.scheduler;
+        let epoch = stream.epoch;
         self.at(at, Event::Tell { scheduler, epoch, news });
         Some(at)
     }
@@ -496,7 +505,8 @@ impl World {
     pub(crate) fn end_stream(&mut self, stream: &Stream) {
         let delay = self.rng.between(1, 500);
         let at = stream.at.max(Millis(self.now.0 + delay));
-        let (scheduler, epoch) = (stream.scheduler, stream.epoch);
+        let scheduler = stream.scheduler;
+        let epoch = stream.epoch;
         self.at(at, Event::Tell { scheduler, epoch, news: News::Closed });
     }
 
@@ -513,7 +523,8 @@ impl World {
                 let Some(pending) = known.pending().filter(|pending| pending.uuid == Some(uuid)) else {
                     return;
                 };
-                let (state, agent) = (pending.state, known.agent.clone());
+                let state = pending.state;
+                let agent = known.agent.clone();
                 self.notify(&framework, News::Update { task, uuid, state, agent });
             }
             Effect::SendOperation { framework, operation, uuid } => {

@@ -246,10 +246,8 @@ impl World {
         let role = role_of(number);
         let offered = self.master.state.offer(offer).map(|offer| offer.resources.without_allocation());
         let reserved = offered.unwrap_or_default().filter(|resource| !resource.reservations.is_empty());
-        let (volumes, plain) = (
-            reserved.filter(|resource| resource.is_persistent()),
-            reserved.filter(|resource| !resource.is_persistent()),
-        );
+        let volumes = reserved.filter(|resource| resource.is_persistent());
+        let plain = reserved.filter(|resource| !resource.is_persistent());
         let mut conversions = Vec::new();
         match self.rng.between(0, 6) {
             0 => {
@@ -286,7 +284,8 @@ impl World {
 
     /// Creates a task. Half of them reuse the id of an ended task, if there is one.
     fn new_task(&mut self, number: usize) -> Launch {
-        let (own, again) = (self.rng.chance(45), self.rng.chance(50));
+        let own = self.rng.chance(45);
+        let again = self.rng.chance(50);
         let nth = self.rng.index(self.schedulers[number].spare.len());
         let life = self.fresh();
         let scheduler = &mut self.schedulers[number];

@@ -156,7 +156,8 @@ impl World {
             },
             other => other,
         };
-        let (stack, framework) = (name.to_owned(), name.into());
+        let stack = name.to_owned();
+        let framework = name.into();
         self.order(Command::ChangeStack(ChangeStack {
             stack,
             framework,

@@ -36,7 +36,8 @@ fn play_stacks(seed: u64) -> usize {
 fn equal_seeds_produce_equal_logs() {
     for seed in 0..3 {
         let options = Options { seed, stacks: seed == 2, ..Options::default() };
-        let (first, second) = (run(options), run(options));
+        let first = run(options);
+        let second = run(options);
         assert_eq!(
             (first.trace_hash, first.events, first.lines),
             (second.trace_hash, second.events, second.lines)

@@ -217,7 +217,9 @@ impl Cluster {
             Some(host) => usual_ports(1, std::slice::from_ref(host)),
             None => free_addresses(2)?,
         };
-        let (settings, program, dir) = (self.settings.clone(), self.program.clone(), self.dir().to_owned());
+        let settings = self.settings.clone();
+        let program = self.program.clone();
+        let dir = self.dir().to_owned();
         Ok(Spares { settings, program, dir, host, client: addresses[0], raft: addresses[1], next: first })
     }
 
@@ -283,7 +285,8 @@ impl Cluster {
             let work_dir = work_dir(dir.path(), settings, number - 1);
             kit.agent((name, &work_dir), *address, &clients, hosts.get(seats.len() + number - 1))
         });
-        let (agents, settings) = (agents.collect(), settings.clone());
+        let agents = agents.collect();
+        let settings = settings.clone();
         Ok(Self {
             masters,
             agents,
@@ -362,7 +365,8 @@ impl Cluster {
 
     /// Waits until all masters report the same leader and all agents are attached to it.
     pub async fn wait_until_complete(&self) -> Result<()> {
-        let (masters, agents) = (self.addresses(), addresses_of(&self.agents));
+        let masters = self.addresses();
+        let agents = addresses_of(&self.agents);
         wait_for("all masters and agents", async || {
             readiness::check(&self.access, &masters, &agents).await.ok()
         })

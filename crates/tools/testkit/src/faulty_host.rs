@@ -59,7 +59,8 @@ impl FaultyHost {
 
 /// Compiles the C source `text` to a shared library in `folder`, and returns its path.
 pub(crate) fn compile(folder: &Path, name: &str, text: &str) -> Result<PathBuf> {
-    let (source, library) = (folder.join(format!("{name}.c")), folder.join(format!("{name}.so")));
+    let source = folder.join(format!("{name}.c"));
+    let library = folder.join(format!("{name}.so"));
     fs::write(&source, text)?;
     let built = Command::new("cc")
         .args(["-shared", "-fPIC", "-O1", "-o"])

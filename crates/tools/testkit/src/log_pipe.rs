@@ -32,7 +32,8 @@ impl LogPipe {
     pub(crate) fn new(log: &Path) -> io::Result<Self> {
         let (reader, writer) = io::pipe()?;
         let pipe = Self { writer: Arc::new(writer), gate: Arc::default() };
-        let (gate, log) = (pipe.gate.clone(), log.to_owned());
+        let gate = pipe.gate.clone();
+        let log = log.to_owned();
         thread::spawn(move || copy(reader, &gate, log));
         Ok(pipe)
     }

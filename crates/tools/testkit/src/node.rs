@@ -95,7 +95,8 @@ impl Node {
             };
             opened.with_context(|| format!("cannot write {}", self.log.display()))
         };
-        let (output, errors) = (open()?, open()?);
+        let output = open()?;
+        let errors = open()?;
         let mut words = self.enter.iter().map(OsStr::new).chain([self.program.as_os_str()]);
         let first = words.next().unwrap_or(self.program.as_os_str());
         let child = Command::new(first)

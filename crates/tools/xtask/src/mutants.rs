@@ -218,7 +218,8 @@ pub(crate) fn mutants(only: &[String]) -> Result<ExitCode> {
     for name in only {
         ensure!(names.contains(&name.as_str()), "{name} has no mutants; choose from {}", names.join(", "));
     }
-    let (program, mut problems) = (install()?, Vec::new());
+    let program = install()?;
+    let mut problems = Vec::new();
     for target in
         TARGETS.iter().filter(|target| only.is_empty() || only.iter().any(|name| name == target.name))
     {
@@ -244,7 +245,8 @@ fn survivors(program: &Path, target: &Target) -> Result<String> {
 
 /// Returns a message for each survivor without a reason, and for each reason without a survivor.
 fn review(target: &Target, survivors: &str) -> Vec<String> {
-    let (mut unused, mut problems) = (target.accepted.to_vec(), Vec::new());
+    let mut unused = target.accepted.to_vec();
+    let mut problems = Vec::new();
     for survivor in survivors.lines().filter(|survivor| target.is_decision(survivor)) {
         match unused.iter().position(|(change, _reason)| survivor.ends_with(change)) {
             Some(position) => drop(unused.remove(position)),

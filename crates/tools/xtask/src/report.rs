@@ -32,7 +32,9 @@ impl Tests {
     /// which counts as a failed test.
     pub(crate) fn read(binary: &str, stdout: &str, stderr: &str) -> Self {
         let mut tests = Self::default();
-        let (mut passed, mut is_complete, mut unfinished) = (Vec::new(), false, 0_u64);
+        let mut passed = Vec::new();
+        let mut is_complete = false;
+        let mut unfinished = 0_u64;
         for line in stdout.lines() {
             if let Some(counts) = line.strip_prefix("test result: ") {
                 tests.add_counts(counts);

@@ -92,7 +92,8 @@ pub(crate) fn self_test(only: Option<&str>, seeds: u64) -> Result<ExitCode> {
         "--target-dir",
         TARGET,
     ])?;
-    let (mut rows, mut good) = (Vec::new(), true);
+    let mut rows = Vec::new();
+    let mut good = true;
     for bug in bugs {
         let hunt = hunt(bug, seeds)?;
         // The control run without a bug must be clean. It shows that the bugs cause the anomalies of the other runs.
@@ -168,6 +169,8 @@ fn row(bug: &Bug, hunt: &Hunt) -> String {
         None if bug.fault.is_empty() => ("clean".to_owned(), String::new()),
         None => ("NOT CAUGHT".to_owned(), String::new()),
     };
-    let (nemesis, runs, seconds) = (bug.nemesis, hunt.runs, hunt.took.as_secs());
+    let nemesis = bug.nemesis;
+    let runs = hunt.runs;
+    let seconds = hunt.took.as_secs();
     format!("| {fault} | `{workload}` | `{nemesis}` | {seed} | {runs} | {seconds} | {anomaly} |")
 }

@@ -215,7 +215,8 @@ fn run_one(
     };
     let [stdout, stderr] =
         files.map(|file| fs::read(file).map(|text| String::from_utf8_lossy(&text).into_owned()));
-    let (stdout, stderr) = (stdout?, stderr?);
+    let stdout = stdout?;
+    let stderr = stderr?;
     let mut tests = Tests::read(name, &stdout, &stderr);
     if status.success() {
         return Ok((tests, None));
@@ -280,7 +281,8 @@ mod tests {
 
     #[test]
     fn a_test_binary_that_hangs_or_crashes_has_failed() {
-        let (short, long) = (Duration::from_millis(300), Duration::from_secs(60));
+        let short = Duration::from_millis(300);
+        let long = Duration::from_secs(60);
         let good = "echo 'test a ... ok <0.1s>'; echo 'test result: ok. 1 passed; 0 failed; 0 ignored'";
         assert_eq!(counts_of("good", good, long), "1 passed, 0 failed");
         assert_eq!(counts_of("late-crash", &format!("{good}; kill -SEGV $$"), long), "1 passed, 1 failed");

@@ -39,7 +39,8 @@ pub(crate) fn upgrade_test(from: &str) -> Result<ExitCode> {
 /// Builds the program in a separate working tree and target folder, and then deletes both.
 fn build(commit: &str, program: &Path) -> Result<()> {
     let folder = program.parent().context("the program lies in a folder")?;
-    let (source, target) = (folder.join("source"), folder.join("target"));
+    let source = folder.join("source");
+    let target = folder.join("target");
     let tree = path(&source)?;
     if !source.is_dir() {
         say(&format!("upgrade-test: checking {commit} out in {}", source.display()))?;

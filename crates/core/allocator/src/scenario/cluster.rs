@@ -105,7 +105,8 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new(scenario: &Scenario, policies: Policies) -> Self {
-        let (options, default) = (&scenario.options, Config::default());
+        let options = &scenario.options;
+        let default = Config::default();
         let interval = scenario.allocation_interval_ms.map_or(Millis(1000), |ms| Millis(ms.get()));
         let min_allocatable = options.min_allocatable_resources.clone();
         let config = Config {

@@ -35,7 +35,8 @@ type Offers = BTreeMap<Holding, Resources>;
 pub(super) fn check(step: &Step, news: &mut NewOffers, cluster: &Cluster) -> Result<(), Mismatch> {
     match step {
         Step::Expect(expected) => {
-            let (expected, got) = (merged(expected), merged(&take(&mut news.offers)));
+            let expected = merged(expected);
+            let got = merged(&take(&mut news.offers));
             equal(expected == got, || (show_offers(&expected), show_offers(&got)))
         }
         Step::ExpectOneOf(sets) => {
@@ -118,7 +119,8 @@ fn fractions_of(
 
 fn share_of(name: &str, cluster: &Cluster) -> f64 {
     let framework = FrameworkId::from(name);
-    let (role, allocator) = (Role::from(name), &cluster.allocator);
+    let role = Role::from(name);
+    let allocator = &cluster.allocator;
     match cluster.frameworks.contains_key(&framework) && !allocator.knows_role(&role) {
         true => allocator.framework_share(&framework).as_f64(),
         false => allocator.role_share(&role).as_f64(),

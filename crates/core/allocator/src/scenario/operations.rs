@@ -71,7 +71,8 @@ impl Cluster {
     }
 
     pub(super) fn launch(&mut self, step: &Offer) -> Result<Scope, Refused> {
-        let (holding, resources) = (step.holding(), &step.resources);
+        let holding = step.holding();
+        let resources = &step.resources;
         if resources.is_empty()
             || !self.offered.get(&holding).is_some_and(|offered| offered.contains(resources))
         {
@@ -83,7 +84,8 @@ impl Cluster {
     }
 
     pub(super) fn free(&mut self, step: &Offer) -> Result<Scope, Refused> {
-        let (holding, resources) = (step.holding(), &step.resources);
+        let holding = step.holding();
+        let resources = &step.resources;
         let Some(used) =
             self.used.get_mut(&holding).filter(|used| used.contains(resources) && !resources.is_empty())
         else {
@@ -104,7 +106,8 @@ impl Cluster {
         step: &Operation,
         conversion: fn(Resources) -> Conversion,
     ) -> Result<Scope, Refused> {
-        let (framework, agent) = (step.framework.as_ref(), &step.agent);
+        let framework = step.framework.as_ref();
+        let agent = &step.agent;
         let operation = &conversion(step.resources.clone());
         let Some(view) = self.agents.get(agent).cloned() else {
             return refused(format_args!("there is no agent {agent}"));

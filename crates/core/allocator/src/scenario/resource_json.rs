@@ -188,7 +188,8 @@ impl DiskInfo {
             part.as_ref().and_then(|part| part[field].as_str().map(Arc::from))
         };
         let kind: Option<Arc<str>> = text(&self.source, "type");
-        let (persistence_id, source_id) = (text(&self.persistence, "id"), text(&self.source, "id"));
+        let persistence_id = text(&self.persistence, "id");
+        let source_id = text(&self.source, "id");
         if self.persistence.is_some() && persistence_id.is_none() {
             return Err("disk.persistence has no id".to_owned());
         }

@@ -69,7 +69,8 @@ pub fn play_with(registry: &Registry, scenario: &Scenario, report: &mut dyn FnMu
             return Verdict { name, failure: Some(failure) };
         }
     };
-    let (mut cluster, mut news) = (Cluster::new(scenario, policies), NewOffers::default());
+    let mut cluster = Cluster::new(scenario, policies);
+    let mut news = NewOffers::default();
     for (step, number) in scenario.steps.iter().zip(1..) {
         let outcome = run(step, &mut cluster, &mut news);
         report_step(number, &mut cluster, &mut news, report);

@@ -185,7 +185,8 @@ impl Run<'_> {
 
     /// The free resources that the client may get.
     fn fitting(&self, (framework, role): &Client, agent: &AgentId) -> Resources {
-        let (view, host) = (&self.facts.frameworks[framework], &self.facts.agents[agent]);
+        let view = &self.facts.frameworks[framework];
+        let host = &self.facts.agents[agent];
         let knows = |one| view.capabilities.has(one);
         let gpus = host.total.iter().any(|resource| &*resource.name == "gpus");
         let old = !host.capabilities.has(AgentCapability::MultiRole) && knows(FrameworkCapability::MultiRole)

@@ -76,7 +76,8 @@ impl Links {
         else {
             return;
         };
-        let (older, hello) = (*older, hello.clone());
+        let older = *older;
+        let hello = hello.clone();
         self.end(link);
         if self.is_open(older) {
             self.close(context, older, CloseReason::Unanswered);

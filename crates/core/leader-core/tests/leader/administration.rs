@@ -57,7 +57,8 @@ fn a_drain_survives_a_failover() {
 fn a_gone_agent_is_shut_down_now_or_when_it_returns() {
     for connected in [true, false] {
         let (mut cluster, mut players) = scene(5);
-        let (id, link) = (agent(&players), players.agents[0].link.expect("connected"));
+        let id = agent(&players);
+        let link = players.agents[0].link.expect("connected");
         if !connected {
             players.agents[0].disconnect(&mut cluster);
         }
@@ -157,7 +158,8 @@ fn answers_to_inverse_offers_survive_a_failover() {
         cluster.pass(1000);
         let framework = players.frameworks[0].id.clone().expect("subscribed");
         let asked = cluster.state.inverse_offer(&framework, &agent(&players)).expect("asked");
-        let (offers, refuse) = (vec![asked.id.clone()], Refuse { duration: Millis::from_secs(60) });
+        let offers = vec![asked.id.clone()];
+        let refuse = Refuse { duration: Millis::from_secs(60) };
         let answer = AnswerInverseOffers { framework, offers, accepted, refuse };
         cluster.command(Command::AnswerInverseOffers(answer));
         let given = answers(&cluster);

@@ -104,7 +104,8 @@ fn a_shared_volume_in_use_is_offered_to_its_whole_role() {
     };
     let launch = |cluster: &mut Cluster, framework: &FrameworkId| {
         let offer = cluster.state.offers().find(|offer| offer.framework == *framework).expect("offered");
-        let (offers, role) = (vec![offer.id.clone()], offer.role.clone());
+        let offers = vec![offer.id.clone()];
+        let role = offer.role.clone();
         let task = |id: &str| TaskSpec {
             id: id.into(),
             info: Default::default(),
@@ -112,7 +113,8 @@ fn a_shared_volume_in_use_is_offered_to_its_whole_role() {
             executor: None,
         };
         let launch = |id| Launch { agent: None, group: None, task: ValidatedTask::Valid(task(id)) };
-        let (framework, launches) = (framework.clone(), vec![launch("a"), launch("b")]);
+        let framework = framework.clone();
+        let launches = vec![launch("a"), launch("b")];
         let refuse = Refuse { duration: Millis::default() };
         let accept = AcceptOffers { framework, offers, launches, operations: Vec::new(), refuse };
         cluster.command(Command::AcceptOffers(accept));

@@ -59,12 +59,15 @@ impl Scene {
             source: Source::Executor,
             reason: None,
         };
-        let (link, message) = (self.link, FromAgent::Updates(vec![update]));
+        let link = self.link;
+        let message = FromAgent::Updates(vec![update]);
         self.cluster.input(Input::FromAgent { link, message });
     }
 
     fn acknowledge(&mut self, uuid: UpdateUuid) {
-        let (framework, agent, task) = (self.framework.clone(), self.agent.clone(), self.task.clone());
+        let framework = self.framework.clone();
+        let agent = self.agent.clone();
+        let task = self.task.clone();
         let items = vec![Acknowledgement { framework, agent, task, uuid }];
         self.cluster.command(Command::AcknowledgeUpdates(AcknowledgeUpdates { items }));
     }
@@ -175,7 +178,8 @@ fn a_launch_right_before_an_attachment_is_sent_once() {
     let mut scene = Scene::new();
     let (framework, _) = scene.cluster.subscribe(subscription("ops", 600));
     scene.cluster.pass(2000);
-    let (link, hello) = (scene.cluster.link(), LinkHandshake::Attach(scene.hello()));
+    let link = scene.cluster.link();
+    let hello = LinkHandshake::Attach(scene.hello());
     scene.link = link;
     scene.cluster.step(Input::LinkOpened { link, hello });
     let (_, attach) = scene.cluster.queue.pop_front().expect("its attachment is proposed");
@@ -267,7 +271,8 @@ fn a_returning_agent_attaches_by_digest() {
 fn pending_messages_follow_the_attachment() {
     let mut scene = Scene::new();
     scene.cluster.input(Input::LinkClosed { link: scene.link });
-    let (framework, task) = (scene.framework.clone(), scene.task.clone());
+    let framework = scene.framework.clone();
+    let task = scene.task.clone();
     let kill = RequestKill { framework: framework.clone(), task: task.clone(), agent: None, policy: None };
     scene.cluster.command(Command::RequestKill(kill));
     scene.cluster.fail_over();
@@ -338,7 +343,8 @@ fn owed_launches_are_sent_in_launch_order_not_by_task_id() {
 fn a_stranger_with_the_id_of_an_agent_does_not_disturb_its_link() {
     let mut scene = Scene::new();
     scene.cluster.take_outputs();
-    let (link, hello) = (scene.cluster.link(), Attach { nonce: [9; 16], ..scene.hello() });
+    let link = scene.cluster.link();
+    let hello = Attach { nonce: [9; 16], ..scene.hello() };
     scene.cluster.input(Input::LinkOpened { link, hello: LinkHandshake::Attach(hello) });
     assert_eq!(scene.cluster.take_outputs(), [Output::CloseLink { link, reason: CloseReason::WrongNonce }]);
 }
@@ -347,8 +353,8 @@ fn a_stranger_with_the_id_of_an_agent_does_not_disturb_its_link() {
 fn an_agent_that_is_missing_from_a_backup_keeps_the_nonce_of_its_first_attachment() {
     let mut scene = Scene::new();
     let agent = AgentId::from("registered-later");
-    let (link, hello) =
-        (scene.cluster.link(), Attach { agent: agent.clone(), nonce: [9; 16], ..scene.hello() });
+    let link = scene.cluster.link();
+    let hello = Attach { agent: agent.clone(), nonce: [9; 16], ..scene.hello() };
     scene.cluster.input(Input::LinkOpened { link, hello: LinkHandshake::Attach(hello) });
     scene.cluster.input(Input::LinkInventory { link, inventory: Default::default() });
     assert_eq!(scene.cluster.state.check_nonce(&agent, &[9; 16]), Ok(()));
@@ -383,7 +389,8 @@ fn repeated_updates_are_answered_without_a_proposal() {
     scene.update(TaskState::Finished, news);
     scene.cluster.take_outputs();
     scene.update(TaskState::Finished, news);
-    let (framework, task) = (scene.framework.clone(), scene.task.clone());
+    let framework = scene.framework.clone();
+    let task = scene.task.clone();
     let forwarded = Output::Perform(Effect::SendUpdate { framework, task, uuid: news });
     assert_eq!(
         scene.cluster.take_outputs(),
@@ -407,7 +414,8 @@ fn repeated_confirmations_are_logged_once() {
         scene.cluster.proposed.iter().filter(forgot).count()
     };
     for (again, expect) in [("at once", 1), ("to the same leader", 1)] {
-        let (link, message) = (scene.link, forgot(&scene));
+        let link = scene.link;
+        let message = forgot(&scene);
         scene.cluster.input(Input::FromAgent { link, message });
         scene.cluster.pass(60);
         assert_eq!(recorded(&scene), expect, "{again}");
@@ -417,7 +425,8 @@ fn repeated_confirmations_are_logged_once() {
     let said = scene.attach(hello);
     assert_eq!(said, [scene.attached(AttachMethod::Digest)], "nothing is owed any more");
     let link = scene.cluster.state.agent(&scene.agent).expect("known").link;
-    let (before, message) = (recorded(&scene), forgot(&scene));
+    let before = recorded(&scene);
+    let message = forgot(&scene);
     scene.cluster.input(Input::FromAgent { link, message });
     scene.cluster.pass(60);
     assert_eq!(recorded(&scene), before, "to the next leader");
@@ -462,7 +471,8 @@ fn a_lost_link_detaches_the_agent_after_a_second() {
 #[test]
 fn a_link_closed_before_its_attachment_applies_is_detached() {
     let mut scene = Scene::new();
-    let (hello, link) = (scene.hello(), scene.cluster.link());
+    let hello = scene.hello();
+    let link = scene.cluster.link();
     scene.cluster.step(Input::LinkOpened { link, hello: LinkHandshake::Attach(hello) });
     scene.cluster.step(Input::LinkClosed { link });
     scene.cluster.settle();
@@ -518,7 +528,8 @@ fn a_link_lost_near_the_timeout_gets_the_normal_grace_period() {
     let mut scene = Scene::new();
     scene.cluster.fail_over();
     scene.cluster.pass(4900);
-    let (hello, link) = (scene.hello(), scene.cluster.link());
+    let hello = scene.hello();
+    let link = scene.cluster.link();
     scene.cluster.step(Input::LinkOpened { link, hello: LinkHandshake::Attach(hello) });
     scene.cluster.step(Input::LinkClosed { link });
     scene.cluster.settle();
@@ -607,7 +618,9 @@ fn an_oversized_attachment_closes_the_link() {
 #[test]
 fn an_executor_exit_is_confirmed_after_it_is_applied() {
     let mut scene = Scene::new();
-    let (framework, link, newest) = (scene.framework.clone(), scene.link, scene.launch);
+    let framework = scene.framework.clone();
+    let link = scene.link;
+    let newest = scene.launch;
     let executor = mesarch_types::ExecutorId::from("e");
     let message = FromAgent::ExecutorExited {
         framework: framework.clone(),

@@ -180,7 +180,9 @@ impl Cluster {
         if let Err(violation) = check(&self.state) {
             panic!("{violation:?} after {described}");
         }
-        let (index, changes, effects) = (self.index, applied.changes, applied.effects);
+        let index = self.index;
+        let changes = applied.changes;
+        let effects = applied.effects;
         (Input::Applied { index, changes, effects }, applied.outcome)
     }
 

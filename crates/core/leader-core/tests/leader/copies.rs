@@ -153,7 +153,8 @@ fn the_challenge_moves_to_a_new_link_of_the_original() {
 fn one_of_two_copies_that_start_together_is_accepted() {
     let (mut scene, original) = Scene::new();
     scene.cluster.input(Input::LinkClosed { link: original });
-    let (first, second) = (scene.attach(process(2, 1)), scene.attach(process(3, 1)));
+    let first = scene.attach(process(2, 1));
+    let second = scene.attach(process(3, 1));
     scene.answer(first);
     assert_eq!((scene.attached(), scene.end(second)), (Some(first), copied("h2")));
 }

@@ -87,12 +87,15 @@ impl Agent {
             if life.unacknowledged.is_empty() && life.acknowledged.is_some() {
                 digest.insert(task_hash(framework, task, life.launch, life.acknowledged));
             } else {
-                let (framework, task, launch) = (framework.clone(), task.clone(), life.launch);
+                let framework = framework.clone();
+                let task = task.clone();
+                let launch = life.launch;
                 listed.push(TaskKey { framework, task, launch });
             }
         }
         let highest = Some(FencingToken { cluster: CLUSTER, incarnation: 1, term });
-        let (spec, inventory_wanted) = (self.spec(), false);
+        let spec = self.spec();
+        let inventory_wanted = false;
         Attach {
             nonce: [self.nonce; 16],
             agent,
@@ -359,7 +362,8 @@ impl Framework {
                 let Some(asked) = cluster.state.inverse_offer(&framework, &agent) else {
                     return;
                 };
-                let (offers, refuse) = (vec![asked.id.clone()], Refuse { duration: self.refuse });
+                let offers = vec![asked.id.clone()];
+                let refuse = Refuse { duration: self.refuse };
                 let answer = AnswerInverseOffers { framework, offers, accepted: true, refuse };
                 cluster.command(Command::AnswerInverseOffers(answer));
             }
@@ -388,8 +392,8 @@ impl Framework {
         let id = TaskId::from(format!("{}-{}", self.name, self.named));
         let info = id.as_str().to_owned().into();
         let spec = TaskSpec { id, info, resources: resources("cpus:1;mem:64"), executor: None };
-        let (offers, launches) =
-            (vec![offer], vec![Launch { agent: None, group: None, task: ValidatedTask::Valid(spec) }]);
+        let offers = vec![offer];
+        let launches = vec![Launch { agent: None, group: None, task: ValidatedTask::Valid(spec) }];
         cluster.command(Command::AcceptOffers(AcceptOffers {
             framework,
             offers,

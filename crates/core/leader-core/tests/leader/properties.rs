@@ -125,8 +125,10 @@ impl World {
         let agent = self.cluster.state.agents().nth(usize::from(choice % 4)).map(|agent| agent.id.clone());
         self.cluster.command(match what {
             0 | 1 => {
-                let (guarantees, limits) = (amounts(choice >> 2), amounts(choice >> 4));
-                let (guarantees, limits) = (guarantees.expect("good"), limits.expect("good"));
+                let guarantees = amounts(choice >> 2);
+                let limits = amounts(choice >> 4);
+                let guarantees = guarantees.expect("good");
+                let limits = limits.expect("good");
                 let Ok(quota) = Quota::new(role, guarantees, limits) else { return };
                 Command::SetQuota(SetQuota { quotas: vec![quota], force: what == 0, there: None })
             }
@@ -265,7 +267,8 @@ fn kill(cluster: &mut Cluster, nth: usize) {
     let Some(task) = cluster.state.tasks().nth(nth) else {
         return;
     };
-    let (framework, task) = (task.framework.clone(), task.spec.id.clone());
+    let framework = task.framework.clone();
+    let task = task.spec.id.clone();
     cluster.command(Command::RequestKill(RequestKill { framework, task, agent: None, policy: None }));
 }
 

@@ -40,7 +40,8 @@ fn crowd(config: Config, count: u8) -> (Cluster, Vec<(AgentId, Link)>) {
 #[test]
 fn an_agent_that_answers_no_ping_for_75_seconds_is_unreachable() {
     let (mut cluster, crowd) = crowd(Config::default(), 2);
-    let (silent, alive) = (&crowd[0], &crowd[1]);
+    let silent = &crowd[0];
+    let alive = &crowd[1];
     pass(&mut cluster, 70, &[alive.1]);
     assert_eq!(agents(&cluster), 2);
     pass(&mut cluster, 22, &[alive.1]);
@@ -51,7 +52,8 @@ fn an_agent_that_answers_no_ping_for_75_seconds_is_unreachable() {
 #[test]
 fn an_agent_is_not_offered_while_it_answers_no_ping() {
     let (mut cluster, crowd) = crowd(Config::default(), 2);
-    let (silent, alive) = (&crowd[0], &crowd[1]);
+    let silent = &crowd[0];
+    let alive = &crowd[1];
     let unresponsive =
         |cluster: &Cluster| Vec::from_iter(cluster.leader.as_ref().unwrap().unresponsive_agents().cloned());
     pass(&mut cluster, 4, &[alive.1]);
@@ -134,7 +136,8 @@ fn a_dead_agent_is_marked_although_the_leader_changes_every_eight_seconds() {
 fn a_reinstalled_agent_replaces_the_earlier_one_at_once() {
     for failover in [false, true] {
         let (mut cluster, crowd) = crowd(Config::default(), 2);
-        let ((old, link), (other, _)) = (&crowd[0], &crowd[1]);
+        let (old, link) = &crowd[0];
+        let (other, _) = &crowd[1];
         cluster.input(Input::LinkClosed { link: *link });
         if failover {
             cluster.fail_over();
@@ -343,7 +346,8 @@ fn an_agent_that_waits_for_its_attachment_to_be_committed_is_not_absent() {
         let (agent, link) = crowd[0].clone();
         cluster.input(Input::LinkClosed { link });
         cluster.pass(if detached { 2 * SECOND } else { 0 });
-        let (link, before) = (cluster.link(), cluster.proposed.len());
+        let link = cluster.link();
+        let before = cluster.proposed.len();
         // The log accepts no proposals from here on.
         cluster.step(Input::LinkOpened { link, hello: hello(agent, false) });
         for _ in 0..200 {

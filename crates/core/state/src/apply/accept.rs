@@ -255,7 +255,8 @@ impl ApplyContext<'_> {
         let task = spec.id.clone();
         self.start_task(&offered.agent, &holder, spec, launch);
         if self.is_attached(&offered.agent) {
-            let (agent, framework) = (offered.agent.clone(), offered.framework.clone());
+            let agent = offered.agent.clone();
+            let framework = offered.framework.clone();
             self.effect(Effect::RunTask { agent, framework, task, launch });
         }
         Ok(launch)
@@ -263,7 +264,8 @@ impl ApplyContext<'_> {
 
     /// Rejects further tasks of a team whose tasks take too much memory on the masters. Quota does not limit that.
     pub(super) fn check_team_share(&self, offered: &OfferedResources) -> Result<(), Rejection> {
-        let (team, max) = (offered.role.top_level(), crate::model::TASK_BYTES_PER_TEAM_MAX);
+        let team = offered.role.top_level();
+        let max = crate::model::TASK_BYTES_PER_TEAM_MAX;
         if self.state.free_task_bytes(&offered.role) > 0 {
             return Ok(());
         }

@@ -20,7 +20,8 @@ fn results(applied: &Applied) -> &[LaunchResult] {
 #[test]
 fn accept_creates_a_staging_task_and_declines_the_rest() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:4;mem:1024");
     let spec = task("t", "cpus:1;mem:128");
     let applied = world.apply(Command::AcceptOffers(AcceptOffers {
@@ -59,7 +60,8 @@ fn accept_creates_a_staging_task_and_declines_the_rest() {
 #[test]
 fn an_executor_is_charged_once_and_its_info_cannot_change() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:8;mem:1024");
     let mut differing = task_with_executor("c", "e");
     differing.executor.as_mut().expect("has one").info = b"other".as_slice().into();
@@ -78,7 +80,8 @@ fn an_executor_is_charged_once_and_its_info_cannot_change() {
 #[test]
 fn similar_tasks_share_equal_values_in_memory() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let ids = ["a", "b"];
     for id in &ids {
         world.launch(&framework, &agent, &task(id, "cpus:1;mem:64"));
@@ -97,7 +100,8 @@ fn similar_tasks_share_equal_values_in_memory() {
 #[test]
 fn each_task_of_an_accept_is_validated_separately() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("live", "cpus:1"));
     let offer = world.offer(&framework, &agent, "cpus:2;mem:512");
     let bad = ValidatedTask::Invalid { task: TaskId::from("bad"), message: "no command".into() };
@@ -134,7 +138,8 @@ fn each_task_of_an_accept_is_validated_separately() {
 #[test]
 fn the_refusal_of_a_surplus_task_says_that_nothing_is_left() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:1");
     world.accept(&framework, &[offer], &["first", "surplus"].map(|id| task(id, "cpus:1")));
     let message = &world.news(&framework)[0].message;
@@ -157,7 +162,8 @@ fn accept_with_valid_offers_never_ends_a_live_task() {
     for (name, validated) in second_launches() {
         for known in [TaskState::Staging, TaskState::Running, TaskState::Unreachable] {
             let mut world = World::new();
-            let (agent, framework) = (world.agent(1), world.framework());
+            let agent = world.agent(1);
+            let framework = world.framework();
             let launch = world.launch(&framework, &agent, &task("live", "cpus:1"));
             if known != TaskState::Staging {
                 world.record(&framework, "live", TaskState::Running, 1);
@@ -201,7 +207,8 @@ fn accept_with_valid_offers_never_ends_a_live_task() {
 #[test]
 fn a_task_id_repeated_in_one_accept_is_launched_once() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:4");
     let applied = world.accept(&framework, &[offer], &[task("t", "cpus:1"), task("t", "cpus:1")]);
     let launch = LaunchResult::Launched(world.at().launch(0));
@@ -213,7 +220,8 @@ fn a_task_id_repeated_in_one_accept_is_launched_once() {
 #[test]
 fn the_id_of_an_acknowledged_ended_task_can_be_reused() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let first = world.launch(&framework, &agent, &task("t", "cpus:1"));
     world.record(&framework, "t", TaskState::Finished, 1);
     let offer = world.offer(&framework, &agent, "cpus:1");
@@ -233,7 +241,8 @@ fn the_id_of_an_acknowledged_ended_task_can_be_reused() {
 #[test]
 fn the_status_of_a_rejected_task_has_the_agent_of_the_task_info() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let bad = ValidatedTask::Invalid { task: TaskId::from("bad"), message: "no command".into() };
     let big = ValidatedTask::Valid(task("big", "cpus:3"));
     for (offers, named, expect) in [
@@ -277,8 +286,8 @@ fn accept_of_invalid_offers_loses_the_tasks_with_mesos_message() {
                 c.spec.capabilities = Default::default();
             }
         });
-        let (gone, valid) =
-            (world.offer(&framework, &agent, "cpus:1"), world.offer(&framework, &agent, "cpus:2"));
+        let gone = world.offer(&framework, &agent, "cpus:1");
+        let valid = world.offer(&framework, &agent, "cpus:2");
         world.apply(Command::RescindOffers(crate::command::RescindOffers { offers: vec![gone.clone()] }));
         let applied = world.accept(&framework, &[valid.clone(), gone], &[task("t", "cpus:1")]);
         assert_eq!(results(&applied), [LaunchResult::Refused(LaunchRefusal::InvalidOffers)]);
@@ -292,7 +301,8 @@ fn accept_of_invalid_offers_loses_the_tasks_with_mesos_message() {
 #[test]
 fn a_repeated_accept_never_loses_the_task() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:2;mem:512");
     let tasks = [task("t", "cpus:1")];
     world.accept(&framework, std::slice::from_ref(&offer), &tasks);
@@ -307,7 +317,9 @@ fn a_repeated_accept_never_loses_the_task() {
 #[test]
 fn a_task_on_an_unreachable_agent_keeps_its_id() {
     let mut world = World::new();
-    let (away, agent, framework) = (world.agent(1), world.agent(2), world.framework());
+    let away = world.agent(1);
+    let agent = world.agent(2);
+    let framework = world.framework();
     world.launch(&framework, &away, &task("t", "cpus:1"));
     world.give_up(&away);
     let offer = world.offer(&framework, &agent, "cpus:2");
@@ -322,7 +334,8 @@ fn a_task_on_an_unreachable_agent_keeps_its_id() {
 #[test]
 fn a_framework_without_partition_aware_can_use_the_id_of_a_lost_task_again() {
     let mut world = World::new();
-    let (away, agent) = (world.agent(1), world.agent(2));
+    let away = world.agent(1);
+    let agent = world.agent(2);
     let framework = world.framework_with(|c| c.spec.capabilities = Default::default());
     world.launch(&framework, &away, &task("t", "cpus:1"));
     world.record(&framework, "t", TaskState::Running, 1);
@@ -340,7 +353,9 @@ fn a_framework_without_partition_aware_can_use_the_id_of_a_lost_task_again() {
 #[test]
 fn accept_with_offers_of_two_agents_is_rejected() {
     let mut world = World::new();
-    let (one, two, framework) = (world.agent(1), world.agent(2), world.framework());
+    let one = world.agent(1);
+    let two = world.agent(2);
+    let framework = world.framework();
     let offers = [world.offer(&framework, &one, "cpus:1"), world.offer(&framework, &two, "cpus:1")];
     let doubled = [offers[0].clone(), offers[0].clone()];
     let mut other = world.clone();
@@ -354,7 +369,8 @@ fn accept_with_offers_of_two_agents_is_rejected() {
 #[test]
 fn a_launch_is_sent_when_the_expected_agent_attaches() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.begin_term();
     world.apply(Command::Subscribe(crate::command::Subscribe {
         framework: Some(framework.clone()),

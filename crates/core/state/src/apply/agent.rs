@@ -45,7 +45,8 @@ impl ApplyContext<'_> {
         self.withdraw_inverse_offers_of_agent(&c.agent);
         let tasks_ended = self.end_tasks_of_detached(&c.agent, expected);
         let executors_ended = self.end_executors_of_detached(&c.agent, expected);
-        let (since, at) = (self.epoch(), self.at.now);
+        let since = self.epoch();
+        let at = self.at.now;
         if let Some(agent) = self.agent_mut(&c.agent) {
             agent.owes_inventory |= tasks_ended || executors_ended;
             agent.attachment = Attachment::Detached { since, at };

@@ -226,7 +226,8 @@ impl ApplyContext<'_> {
             self.end_with_agent(&key, conclusion);
         }
         self.take_out(id);
-        let (epoch, wall) = (self.epoch(), self.at.wall);
+        let epoch = self.epoch();
+        let wall = self.at.wall;
         self.state.gone.insert(id.clone(), GoneAgent { epoch, wall });
         self.state.gone_by_age.insert((epoch, id.clone()));
         if was_present {

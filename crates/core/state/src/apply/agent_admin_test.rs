@@ -32,7 +32,8 @@ fn state_of(world: &World, agent: &AgentId) -> Option<DrainState> {
 /// Creates a framework with one task on one agent.
 fn scene() -> (World, FrameworkId, AgentId) {
     let mut world = World::new();
-    let (framework, agent) = (world.framework(), world.agent(1));
+    let framework = world.framework();
+    let agent = world.agent(1);
     world.launch(&framework, &agent, &task("t", "cpus:1;mem:128"));
     (world, framework, agent)
 }
@@ -95,7 +96,8 @@ fn the_shortest_grace_period_applies_to_drained_tasks() {
     let policy = |grace: i64| KillPolicy { grace_period: Some(DurationInfo { nanoseconds: secs(grace) }) };
     let check = |own: Option<i64>, max: Option<u64>, expect: Option<i64>| {
         let mut world = World::new();
-        let (framework, agent) = (world.framework(), world.agent(1));
+        let framework = world.framework();
+        let agent = world.agent(1);
         let info = TaskInfo { kill_policy: own.map(policy), ..TaskInfo::default() };
         let spec =
             crate::command::TaskSpec { info: info.encode_to_vec().into(), ..task("t", "cpus:1;mem:128") };

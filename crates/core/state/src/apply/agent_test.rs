@@ -134,7 +134,8 @@ fn a_recorded_terminal_status_survives_its_agent() {
 #[test]
 fn registering_with_the_same_nonce_returns_the_same_id() {
     let mut world = World::new();
-    let (one, two) = (world.agent(1), world.agent(2));
+    let one = world.agent(1);
+    let two = world.agent(2);
     assert_eq!(one.as_str(), "abababab-abab-abab-abab-abababababab-1-S0");
     assert_ne!(one, two);
     assert_eq!(world.agent(1), one);

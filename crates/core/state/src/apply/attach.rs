@@ -210,7 +210,9 @@ impl ApplyContext<'_> {
 
     /// Attaches the agent with its new link, and with its new description if that changed.
     fn link_up(&mut self, c: &AttachAgent) {
-        let (since, wall, incarnation) = (self.epoch(), self.at.wall, self.state.meta.incarnation);
+        let since = self.epoch();
+        let wall = self.at.wall;
+        let incarnation = self.state.meta.incarnation;
         let Some(known) = self.state.agents.get(&c.agent).cloned() else {
             return;
         };

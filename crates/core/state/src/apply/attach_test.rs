@@ -17,7 +17,8 @@ use crate::{
 /// reported.
 fn three_tasks() -> (World, AgentId, FrameworkId) {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     for id in ["quiet", "loud", "new"] {
         world.launch(&framework, &agent, &task(id, "cpus:1"));
     }
@@ -126,7 +127,8 @@ fn after_a_restore_an_inventory_is_needed() {
 #[test]
 fn a_changed_agent_rescinds_its_offers() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("t", "cpus:2"));
     world.offer(&framework, &agent, "cpus:1");
     let version = world.state.agent(&agent).expect("known").version;
@@ -226,7 +228,8 @@ fn tasks_unknown_to_the_master_are_adopted() {
         frameworks: vec![(framework.clone(), info.encode_to_vec().into())],
         ..Inventory::default()
     };
-    let (agent, spec) = (AgentId::from("own"), Some(agent_spec()));
+    let agent = AgentId::from("own");
+    let spec = Some(agent_spec());
     let attach = AttachAgent {
         agent: agent.clone(),
         link: link(1),
@@ -250,7 +253,8 @@ fn tasks_unknown_to_the_master_are_adopted() {
 #[test]
 fn adopted_tasks_can_overcommit_the_agent_until_they_end() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("known", "cpus:2"));
     world.record(&framework, "known", TaskState::Running, 1);
     let mut inventory = world.inventory(&agent);
@@ -268,7 +272,9 @@ fn adopted_tasks_can_overcommit_the_agent_until_they_end() {
 #[test]
 fn an_agent_replaces_the_task_of_another_only_with_a_newer_launch_after_a_restore() {
     let mut world = World::new();
-    let (agent, other, framework) = (world.agent(1), world.agent(2), world.framework());
+    let agent = world.agent(1);
+    let other = world.agent(2);
+    let framework = world.framework();
     let launch = world.launch(&framework, &agent, &task("t", "cpus:1"));
     let mut item = world.inventory(&agent).tasks.remove(0);
     item.state = TaskState::Running;
@@ -302,7 +308,9 @@ fn one_nonce_cannot_attach_under_a_second_id() {
     let mut world = World::new();
     world.agent(1);
     let attach = |nonce| {
-        let (agent, spec, inventory) = ("second".into(), Some(agent_spec()), Some(Inventory::default()));
+        let agent = "second".into();
+        let spec = Some(agent_spec());
+        let inventory = Some(Inventory::default());
         Command::AttachAgent(AttachAgent {
             agent,
             link: link(9),
@@ -337,7 +345,8 @@ fn tasks_of_a_removed_framework_are_shut_down() {
 fn an_executor_missing_from_the_inventory_is_freed_unless_its_task_never_arrived() {
     for (reported, executors) in [(false, 1), (true, 0)] {
         let mut world = World::new();
-        let (agent, framework) = (world.agent(1), world.framework());
+        let agent = world.agent(1);
+        let framework = world.framework();
         world.launch(&framework, &agent, &task_with_executor("t", "e"));
         if reported {
             world.record(&framework, "t", TaskState::Running, 1);
@@ -364,7 +373,9 @@ fn an_acknowledgement_known_only_to_the_agent_is_kept() {
 fn an_older_launch_of_a_completed_task_is_killed_silently() {
     for state in [TaskState::Running, TaskState::Failed] {
         let mut world = World::new();
-        let (away, agent, framework) = (world.agent(1), world.agent(2), world.framework());
+        let away = world.agent(1);
+        let agent = world.agent(2);
+        let framework = world.framework();
         let first = world.launch(&framework, &away, &task("t", "cpus:1"));
         world.record(&framework, "t", TaskState::Running, 1);
         world.acknowledge(&framework, &away, "t", 1);

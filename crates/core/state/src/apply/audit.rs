@@ -48,7 +48,8 @@ impl ApplyContext<'_> {
         let is_of_user = is_limited && action != EXEC_ACTION;
         let [before, after] = from_first_difference(changed_lines([before, after]));
         let [object, before, after] = [object, before, after].map(shortened);
-        let (epoch, at) = (self.epoch(), self.at.wall);
+        let epoch = self.epoch();
+        let at = self.at.wall;
         let record =
             Arc::new(AuditRecord { epoch, at, origin: c.origin, action, object, before, after, is_of_user });
         if let Some(position) = replaced_by(&self.state.audit, &record) {

@@ -54,7 +54,8 @@ fn free_resources_can_be_reserved_and_unreserved() {
 #[test]
 fn a_reservation_rescinds_only_the_offers_it_needs() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offers: Vec<OfferId> = ["cpus:3", "mem:64", "cpus:3"]
         .into_iter()
         .map(|text| world.offer(&framework, &agent, text))
@@ -75,7 +76,8 @@ fn a_reservation_rescinds_only_the_offers_it_needs() {
 #[test]
 fn conversions_of_missing_or_used_resources_are_denied() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("t", "cpus:2;mem:512"));
     let offer = world.offer(&framework, &agent, "cpus:1");
     let table = [
@@ -140,7 +142,8 @@ fn reservations_are_replaced_in_one_step() {
         target: resources(target),
     };
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     convert(&mut world, &agent, reserve("cpus(eng,op):3"));
     let offer = world.offer(&framework, &agent, "cpus:5");
     let applied = convert(&mut world, &agent, otherwise("cpus(eng,op):2", "cpus(ops,op):2"));

@@ -35,7 +35,8 @@ impl Scene {
     /// Creates a cluster with the task `t`, which was just launched.
     fn new() -> Self {
         let mut world = World::new();
-        let (agent, framework) = (world.agent(1), world.framework());
+        let agent = world.agent(1);
+        let framework = world.framework();
         let like = task_with_executor("t", "e");
         let executor = ExecutorInfo { data: DATA, ..ExecutorInfo::default() };
         let info = TaskInfo { data: DATA, executor: Some(executor.clone()), ..TaskInfo::default() };
@@ -97,8 +98,10 @@ fn task_data_is_removed_with_its_framework() {
 #[test]
 fn the_history_of_large_tasks_is_short() {
     const LONG: usize = 1 << 20;
-    let (mut world, id) = (World::new(), TaskId::from("t"));
-    let (agent, framework) = (world.agent(1), world.framework());
+    let mut world = World::new();
+    let id = TaskId::from("t");
+    let agent = world.agent(1);
+    let framework = world.framework();
     let labels = Labels { labels: vec![Label { key: "k".repeat(LONG), value: None }] };
     let info = TaskInfo { name: "n".into(), labels: Some(labels), ..TaskInfo::default() };
     let like = task_with_executor("t", "e");

@@ -140,13 +140,16 @@ impl ApplyContext<'_> {
         let resumed = current.is_some();
         if let Connection::Connected { stream, epoch } = &known.connection {
             let error = (!resumed).then_some(FAILED_OVER);
-            let (framework, stream, epoch) = (known.id.clone(), stream.clone(), *epoch);
+            let framework = known.id.clone();
+            let stream = stream.clone();
+            let epoch = *epoch;
             self.effect(Effect::CloseStream { framework, stream, epoch, error });
         }
         if !resumed {
             self.start_afresh(&known.id);
         }
-        let (epoch, wall) = (self.epoch(), self.at.wall);
+        let epoch = self.epoch();
+        let wall = self.at.wall;
         let stream = current.unwrap_or(c.stream);
         let spec = with_fixed_fields(c.spec, &known.spec);
         if let Some(framework) = self.framework_mut(&known.id) {
@@ -228,7 +231,8 @@ impl ApplyContext<'_> {
         let last = known.last_stream().cloned();
         self.withdraw_offers_of_framework(&c.framework);
         self.drop_refusals(&c.framework);
-        let (epoch, at) = (self.epoch(), self.at.now);
+        let epoch = self.epoch();
+        let at = self.at.now;
         if let Some(framework) = self.framework_mut(&c.framework) {
             framework.connection = Connection::Disconnected { epoch, at, last };
             framework.version = epoch;

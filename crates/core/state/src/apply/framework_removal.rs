@@ -148,7 +148,9 @@ impl ApplyContext<'_> {
     }
 
     fn remember_removed(&mut self, mut framework: Arc<Framework>) {
-        let (epoch, at, wall) = (self.epoch(), self.at.now, self.at.wall);
+        let epoch = self.epoch();
+        let at = self.at.now;
+        let wall = self.at.wall;
         let id = framework.id.clone();
         let record = Arc::make_mut(&mut framework);
         record.outbox = OrdMap::new();

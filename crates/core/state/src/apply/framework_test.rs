@@ -31,7 +31,8 @@ fn new_frameworks_get_numbered_ids_and_unknown_ids_are_accepted() {
     assert_eq!(world.framework().as_str(), "abababab-abab-abab-abab-abababababab-1-0001");
     let own = FrameworkId::from("own");
     let applied = world.apply(Command::Subscribe(again(&own, "s")));
-    let (stream, id) = (world.epoch(), StreamId::from("s"));
+    let stream = world.epoch();
+    let id = StreamId::from("s");
     let outcome = Outcome::Subscribed { framework: own.clone(), stream, id, resumed: false };
     assert_eq!(applied, Applied { outcome, changes: vec![Change::Framework(own)], effects: vec![] });
 }
@@ -39,10 +40,11 @@ fn new_frameworks_get_numbered_ids_and_unknown_ids_are_accepted() {
 #[test]
 fn a_new_subscription_replaces_the_old_one_without_rescinds() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let first = world.state.framework(&framework).and_then(|known| known.stream().map(|(_, epoch)| epoch));
-    let (kept, rescinded) =
-        (world.offer(&framework, &agent, "cpus:1"), world.offer(&framework, &agent, "cpus:1"));
+    let kept = world.offer(&framework, &agent, "cpus:1");
+    let rescinded = world.offer(&framework, &agent, "cpus:1");
     world.launch(&framework, &agent, &task("t", "cpus:1"));
     world.record(&framework, "t", TaskState::Running, 1);
     world.apply(Command::RescindOffers(RescindOffers { offers: vec![rescinded] }));
@@ -75,7 +77,8 @@ fn a_new_subscription_replaces_the_old_one_without_rescinds() {
 fn a_resumed_stream_keeps_its_offers() {
     for new_term in [false, true] {
         let mut world = World::new();
-        let (agent, framework) = (world.agent(1), world.framework());
+        let agent = world.agent(1);
+        let framework = world.framework();
         let offer = world.offer(&framework, &agent, "cpus:1");
         if new_term {
             world.begin_term();
@@ -135,7 +138,9 @@ fn resuming_a_replaced_stream_fails() {
 fn after_a_restore_any_stream_may_subscribe_and_gets_no_old_events() {
     for is_away in [false, true] {
         let mut world = World::new();
-        let (agent, lost, framework) = (world.agent(1), world.agent(2), world.framework());
+        let agent = world.agent(1);
+        let lost = world.agent(2);
+        let framework = world.framework();
         let stream = world.epoch();
         world.launch(&framework, &agent, &task("t", "cpus:1"));
         world.record(&framework, "t", TaskState::Running, 1);
@@ -211,7 +216,8 @@ fn a_rejected_user_change_is_reverted_in_the_stored_info() {
 #[test]
 fn disconnecting_releases_offers_and_keeps_tasks() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let stream = world.epoch();
     world.launch(&framework, &agent, &task("t", "cpus:1"));
     world.offer(&framework, &agent, "cpus:4");
@@ -246,7 +252,8 @@ fn the_failover_timeout_applies_only_to_its_disconnection() {
 /// Creates a framework with two tasks on one agent, one of them with an executor.
 fn with_tasks() -> (World, AgentId, FrameworkId) {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("t", "cpus:1"));
     world.launch(&framework, &agent, &task_with_executor("u", "e"));
     (world, agent, framework)
@@ -315,7 +322,8 @@ fn suppress_and_revive_accept_only_subscribed_roles() {
 #[test]
 fn filters_are_removed_with_the_stream() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let stream = world.epoch();
     let offer = world.offer(&framework, &agent, "cpus:1");
     let decline = crate::command::DeclineOffers {
@@ -339,7 +347,8 @@ fn update(framework: &FrameworkId, edit: impl FnOnce(&mut FrameworkSpec)) -> Upd
 #[test]
 fn leaving_a_role_removes_its_offers() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:1");
     let same = update(&framework, |spec| spec.name = "new".into());
     let applied = world.apply(Command::UpdateFramework(same));

@@ -111,7 +111,8 @@ fn a_group_is_resent_until_the_agent_reports_every_task() {
 fn a_group_is_still_resent_when_one_task_is_killed() {
     let mut scene = Scene::new();
     scene.accept(&valid(&["a", "b"]));
-    let (framework, task) = (scene.framework.clone(), "a".into());
+    let framework = scene.framework.clone();
+    let task = "a".into();
     scene.world.apply(Command::RequestKill(RequestKill { framework, task, agent: None, policy: None }));
     let owed = open_work(&scene.world.state);
     let place = |wanted: fn(&Effect) -> bool| owed.iter().position(wanted).expect("owed");

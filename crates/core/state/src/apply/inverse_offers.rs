@@ -49,7 +49,8 @@ impl ApplyContext<'_> {
 
     /// Records the framework's answer. Unknown inverse offers and those to other frameworks are ignored.
     pub(crate) fn answer_inverse_offers(&mut self, c: &AnswerInverseOffers) -> Outcome {
-        let (at, until) = (self.at.wall, self.at.now.saturating_add(c.refuse.duration));
+        let at = self.at.wall;
+        let until = self.at.now.saturating_add(c.refuse.duration);
         let answered: BTreeSet<&OfferId> = c.offers.iter().collect();
         for agent in self.state.inverse_offers_of(&c.framework) {
             if !answered.contains(&agent.1.id) {

@@ -38,7 +38,8 @@ fn stop(name: &str) -> Command {
 /// Creates a framework with a task on an agent whose machine is scheduled for maintenance.
 fn scene() -> (World, FrameworkId, AgentId) {
     let mut world = World::new();
-    let (framework, agent) = (world.framework(), world.agent(1));
+    let framework = world.framework();
+    let agent = world.agent(1);
     world.launch(&framework, &agent, &task("t", "cpus:1;mem:128"));
     world.apply(schedule(&["host", "other"], 1));
     (world, framework, agent)
@@ -53,7 +54,8 @@ fn ask(world: &mut World, framework: &FrameworkId, agent: &AgentId) -> Outcome {
 #[test]
 fn offers_of_scheduled_machines_are_renewed_with_the_outage() {
     let mut world = World::new();
-    let (framework, agent) = (world.framework(), world.agent(1));
+    let framework = world.framework();
+    let agent = world.agent(1);
     world.offer(&framework, &agent, "cpus:1;mem:128");
     assert_eq!(world.apply(schedule(&["host"], 1)).outcome, Outcome::Changed { rescinded: 1 });
     assert_eq!(world.state.agent(&agent).expect("known").view().unavailability, Some(outage(1)));
@@ -139,7 +141,8 @@ fn each_framework_with_resources_gets_one_inverse_offer() {
 
     let answer = |framework: &FrameworkId| {
         let offers = vec![offer.clone(), "unknown".into()];
-        let (framework, refuse) = (framework.clone(), refuse(5));
+        let framework = framework.clone();
+        let refuse = refuse(5);
         Command::AnswerInverseOffers(AnswerInverseOffers { framework, offers, accepted: true, refuse })
     };
     world.apply(answer(&other));

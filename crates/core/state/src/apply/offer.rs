@@ -89,7 +89,9 @@ impl ApplyContext<'_> {
             return Err(OfferRefusal::Resources);
         }
         self.check_limit(role, wanted)?;
-        let (framework, role, agent) = (framework.id.clone(), role.clone(), agent.id.clone());
+        let framework = framework.id.clone();
+        let role = role.clone();
+        let agent = agent.id.clone();
         Ok(OfferItem { framework, role, agent, ..item })
     }
 

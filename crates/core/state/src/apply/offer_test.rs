@@ -25,7 +25,8 @@ fn issue(world: &mut World, items: Vec<OfferItem>) -> Vec<Result<OfferId, OfferR
 #[test]
 fn an_offer_is_allocated_to_its_role_and_sent() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let item = world.offer_item(&framework, &agent, "cpus:4");
     let policy = world.state.policy_version();
     let applied = world.apply(Command::IssueOffers(IssueOffers { policy, items: vec![item] }));
@@ -49,7 +50,8 @@ fn an_offer_is_allocated_to_its_role_and_sent() {
 #[test]
 fn a_stale_plan_is_refused() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let good = world.offer_item(&framework, &agent, "cpus:4");
     let item = |edit: &dyn Fn(&mut OfferItem)| {
         let mut item = good.clone();
@@ -79,7 +81,8 @@ fn a_stale_plan_is_refused() {
 #[test]
 fn a_change_of_weights_does_not_stop_a_planned_offer() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let item = world.offer_item(&framework, &agent, "cpus:1");
     let policy = world.state.policy_version();
     let applied = world.apply(Command::SetWeights(SetWeights { weights: vec![(role(), weight(2000))] }));
@@ -94,7 +97,8 @@ fn a_change_of_weights_does_not_stop_a_planned_offer() {
 fn long_offer_filters_are_stored_until_they_expire() {
     for (secs, kept) in [(0, 0), (5, 0), (10, 0), (11, 1), (u64::MAX / 1000, 1)] {
         let mut world = World::new();
-        let (agent, framework) = (world.agent(1), world.framework());
+        let agent = world.agent(1);
+        let framework = world.framework();
         let offer = world.offer(&framework, &agent, "cpus:4");
         let decline = DeclineOffers {
             framework: framework.clone(),
@@ -121,7 +125,9 @@ fn long_offer_filters_are_stored_until_they_expire() {
 #[test]
 fn only_the_owner_declines_and_revive_clears_filters_by_role() {
     let mut world = World::new();
-    let (agent, framework, other) = (world.agent(1), world.framework(), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
+    let other = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:4");
     let decline = DeclineOffers { framework: other.clone(), offers: vec![offer.clone()], refuse: refuse(0) };
     assert_eq!(world.apply(Command::DeclineOffers(decline)).changes, []);
@@ -134,7 +140,8 @@ fn only_the_owner_declines_and_revive_clears_filters_by_role() {
 #[test]
 fn rescinding_an_offer_notifies_and_releases_resources() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:4");
     let rescind = RescindOffers { offers: vec![offer.clone(), OfferId::from("unknown")] };
     let applied = world.apply(Command::RescindOffers(rescind.clone()));

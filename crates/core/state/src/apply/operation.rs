@@ -86,7 +86,8 @@ impl ApplyContext<'_> {
     /// Rejects an operation on invalid offers and notifies its framework.
     pub(super) fn reject_operation(&mut self, framework: &FrameworkId, id: &OperationId, message: &Arc<str>) {
         if !self.send_known_operation(framework, id) {
-            let (operation, message) = (id.clone(), message.clone());
+            let operation = id.clone();
+            let message = message.clone();
             let state = OperationState::Error;
             self.notify_operation(
                 framework,
@@ -147,7 +148,8 @@ impl ApplyContext<'_> {
     }
 
     fn add_operation(&mut self, operation: Operation) {
-        let (key, agent) = (operation.key(), operation.agent.clone());
+        let key = operation.key();
+        let agent = operation.agent.clone();
         self.state.operations.insert(key.clone(), Arc::new(operation));
         if let Some(known) = self.agent_mut(&agent) {
             known.operations.insert(key);
@@ -247,7 +249,8 @@ impl ApplyContext<'_> {
             return;
         };
         operation.finished = true;
-        let (agent, effect) = (operation.agent.clone(), finished(operation));
+        let agent = operation.agent.clone();
+        let effect = finished(operation);
         if let Some(agent) = self.agent_mut(&agent) {
             agent.operations.remove(key);
         }

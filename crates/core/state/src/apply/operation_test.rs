@@ -59,7 +59,8 @@ fn accept(
     tasks: &[TaskSpec],
 ) -> Applied {
     let launches = tasks.iter().cloned().map(launch_on_nothing).collect();
-    let (framework, refuse) = (framework.clone(), refuse(0));
+    let framework = framework.clone();
+    let refuse = refuse(0);
     world.apply(Command::AcceptOffers(AcceptOffers { framework, offers, launches, operations, refuse }))
 }
 
@@ -277,7 +278,8 @@ fn masters_adopt_newer_resources_stored_by_the_agent() {
     let (mut world, agent, _) = reserved();
     let version = owed_version(&world, &agent);
     let delivered_updates = |version, made: &str| {
-        let (taken, made) = (resources("disk:20"), resources(made));
+        let taken = resources("disk:20");
+        let made = resources(made);
         StoredResources { version, taken, made }
     };
     let newer = ResourceVersion { incarnation: version.incarnation + 1, ..version };
@@ -412,7 +414,8 @@ fn an_agent_with_less_than_its_converted_resources_is_rejected() {
             capabilities: AgentCapabilities::all(),
             ..agent_spec()
         });
-        let (inventory, stored) = (Some(Inventory::default()), ResourceVersion::default());
+        let inventory = Some(Inventory::default());
+        let stored = ResourceVersion::default();
         let attach = AttachAgent { agent: agent.clone(), link, spec, inventory, stored, nonce: None };
         let outcome = world.apply(Command::AttachAgent(attach)).outcome;
         let expected = expect.map_or(Outcome::AgentAttached { agent: agent.clone() }, Outcome::Refused);

@@ -55,12 +55,14 @@ fn a_quota_is_stored_changed_and_removed() {
 #[test]
 fn quota_preconditions_are_checked_when_the_command_is_applied() {
     let mut world = World::new();
-    let (one, other) = (quota("eng", "", "cpus:1"), quota("eng", "", "cpus:2"));
+    let one = quota("eng", "", "cpus:1");
+    let other = quota("eng", "", "cpus:2");
     let mut apply = |quota: &Quota, there| {
         let quotas = vec![quota.clone()];
         world.apply(Command::SetQuota(SetQuota { quotas, force: true, there: Some(there) })).outcome
     };
-    let (done, eng) = (Outcome::Changed { rescinded: 0 }, || Role::from("eng"));
+    let done = Outcome::Changed { rescinded: 0 };
+    let eng = || Role::from("eng");
     assert_eq!(apply(&one, true), Outcome::Denied(OperatorError::HasNoQuota(eng())));
     assert_eq!(apply(&one, false), done);
     assert_eq!(apply(&other, false), Outcome::Denied(OperatorError::HasQuota(eng())));
@@ -72,7 +74,8 @@ fn quota_preconditions_are_checked_when_the_command_is_applied() {
 #[test]
 fn impossible_guarantees_are_denied_unless_forced() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("t", "cpus:2;mem:512"));
     let table = [
         (
@@ -137,7 +140,8 @@ fn offers_above_the_limit_of_the_top_level_role_are_rejected() {
 #[test]
 fn a_lower_limit_rescinds_the_newest_offers_above_it() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("t", "cpus:1;mem:1"));
     let offers = [
         world.offer(&framework, &agent, "cpus:1"),
@@ -155,7 +159,8 @@ fn a_lower_limit_rescinds_the_newest_offers_above_it() {
 #[test]
 fn a_guarantee_rescinds_offers_of_roles_without_guarantee() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offers: Vec<_> = ["cpus:3", "mem:64", "cpus:3", "cpus:2"]
         .into_iter()
         .map(|text| world.offer(&framework, &agent, text))
@@ -173,7 +178,8 @@ fn a_plan_from_before_a_change_respects_the_new_guarantees_and_whitelist() {
     };
     let whitelist = |host: Arc<str>| Command::SetWhitelist(SetWhitelist { hosts: Some([host].into()) });
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let host = world.state.agent(&agent).expect("registered").spec.hostname.clone();
     let changes = [
         (guarantee("cpus:1"), 1),

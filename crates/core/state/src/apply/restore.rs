@@ -198,7 +198,8 @@ mod tests {
     fn a_task_that_ended_after_the_backup_frees_its_resources_silently() {
         for is_reported in [false, true] {
             let mut world = World::new();
-            let (framework, agent) = (world.framework(), world.agent(1));
+            let framework = world.framework();
+            let agent = world.agent(1);
             world.launch(&framework, &agent, &task_with_executor("t", "e"));
             if is_reported {
                 world.record(&framework, "t", TaskState::Running, 2);
@@ -218,7 +219,9 @@ mod tests {
     fn a_task_that_was_started_again_after_the_backup_is_never_reported_as_ended() {
         for moves in [false, true] {
             let mut world = World::new();
-            let (framework, agent, other) = (world.framework(), world.agent(1), world.agent(2));
+            let framework = world.framework();
+            let agent = world.agent(1);
+            let other = world.agent(2);
             world.launch(&framework, &agent, &task("t", "cpus:1"));
             world.record(&framework, "t", TaskState::Running, 2);
             let backup = world.clone();
@@ -245,7 +248,9 @@ mod tests {
     fn an_accept_that_was_answered_from_the_backup_is_answered_again_if_the_task_has_ended() {
         for (is_unreachable, before) in [(false, TaskState::Running), (true, TaskState::Unreachable)] {
             let mut world = World::new();
-            let (framework, agent, other) = (world.framework(), world.agent(1), world.agent(2));
+            let framework = world.framework();
+            let agent = world.agent(1);
+            let other = world.agent(2);
             world.launch(&framework, &agent, &task("t", "cpus:1"));
             world.record(&framework, "t", TaskState::Running, 2);
             world.acknowledge(&framework, &agent, "t", 2);
@@ -269,7 +274,9 @@ mod tests {
     #[test]
     fn an_accept_that_is_repeated_after_a_restore_does_not_end_its_task() {
         let mut world = World::new();
-        let (framework, agent, other) = (world.framework(), world.agent(1), world.agent(2));
+        let framework = world.framework();
+        let agent = world.agent(1);
+        let other = world.agent(2);
         world.launch(&framework, &agent, &task("t", "cpus:1"));
         world.record(&framework, "t", TaskState::Running, 2);
         world.acknowledge(&framework, &agent, "t", 2);
@@ -290,7 +297,8 @@ mod tests {
     #[test]
     fn updates_continue_if_several_were_acknowledged_after_the_backup() {
         let mut world = World::new();
-        let (framework, agent) = (world.framework(), world.agent(1));
+        let framework = world.framework();
+        let agent = world.agent(1);
         world.launch(&framework, &agent, &task("t", "cpus:1"));
         world.record(&framework, "t", TaskState::Starting, 2);
         let backup = world.clone();
@@ -309,7 +317,8 @@ mod tests {
     #[test]
     fn a_launch_that_its_agent_never_received_is_not_sent_after_a_restore() {
         let mut world = World::new();
-        let (framework, agent) = (world.framework(), world.agent(1));
+        let framework = world.framework();
+        let agent = world.agent(1);
         world.launch(&framework, &agent, &task("t", "cpus:1"));
         let backup = world.clone();
         world.restore(&backup);
@@ -321,7 +330,8 @@ mod tests {
     #[test]
     fn a_restored_shutdown_does_not_end_a_later_run_of_the_executor() {
         let mut world = World::new();
-        let (framework, agent) = (world.framework(), world.agent(1));
+        let framework = world.framework();
+        let agent = world.agent(1);
         world.launch(&framework, &agent, &task_with_executor("t", "e"));
         world.record(&framework, "t", TaskState::Running, 2);
         let executor = world.state.executors().next().expect("runs").key.clone();
@@ -337,7 +347,8 @@ mod tests {
     #[test]
     fn a_restored_drain_does_not_kill_current_tasks() {
         let mut world = World::new();
-        let (framework, agent) = (world.framework(), world.agent(1));
+        let framework = world.framework();
+        let agent = world.agent(1);
         world.apply(Command::DrainAgent(DrainAgent {
             agent: agent.clone(),
             max_grace_ns: Some(5),
@@ -412,7 +423,8 @@ mod tests {
     fn an_unknown_agent_replaces_tasks_of_others_only_soon_after_a_restore() {
         for (seconds_since_restore, is_replaced) in [(Some(60), true), (Some(601), false), (None, false)] {
             let mut world = World::new();
-            let (framework, agent) = (world.framework(), world.agent(1));
+            let framework = world.framework();
+            let agent = world.agent(1);
             world.launch(&framework, &agent, &task("t", "cpus:1"));
             world.record(&framework, "t", TaskState::Running, 2);
             let mut inventory = world.full_inventory(&agent);

@@ -72,7 +72,8 @@ fn secured() -> World {
 }
 
 fn join(token: Option<&str>, key: u8, nonce: Option<u8>) -> SecurityChange {
-    let (token, nonce) = (token.map(str::to_owned), nonce.map(|nonce| [nonce; 16]));
+    let token = token.map(str::to_owned);
+    let nonce = nonce.map(|nonce| [nonce; 16]);
     SecurityChange::Join { token, key: [key; 32], nonce, name: "host".into(), node: None }
 }
 
@@ -195,7 +196,8 @@ fn audited_commands_cannot_be_nested() {
 #[test]
 fn a_master_is_admitted_under_a_node_id_that_is_not_retired() {
     let mut world = secured();
-    let (id, hash) = ("m".to_owned(), [0; 32]);
+    let id = "m".to_owned();
+    let hash = [0; 32];
     let create = SecurityChange::CreateJoinToken {
         id,
         is_for_masters: true,
@@ -205,7 +207,8 @@ fn a_master_is_admitted_under_a_node_id_that_is_not_retired() {
     };
     secure(&mut world, create).unwrap();
     let admit = |world: &mut World, node: u8| {
-        let (token, name) = (Some("m".to_owned()), "host".to_owned());
+        let token = Some("m".to_owned());
+        let name = "host".to_owned();
         secure(
             world,
             SecurityChange::Join { token, key: [node; 32], nonce: None, name, node: Some(node.into()) },
@@ -274,7 +277,8 @@ fn a_removed_team_leaves_no_members_and_no_secrets() {
     for name in ["eng", "eng-2/a", "eng/a", "eng0"] {
         secure(&mut world, SecurityChange::SetSecret(name.into(), Bytes::new())).unwrap();
     }
-    let (framework, remove) = (world.framework(), || SecurityChange::RemoveTeam("eng".into()));
+    let framework = world.framework();
+    let remove = || SecurityChange::RemoveTeam("eng".into());
     assert_eq!(secure(&mut world, remove()), Err(SecurityError::TeamInUse(framework.clone())));
     world.apply(Command::Teardown(Teardown { framework }));
     secure(&mut world, remove()).unwrap();
@@ -358,7 +362,8 @@ fn only_the_key_of_an_agent_that_is_not_registered_is_revoked_directly() {
 
 #[test]
 fn the_reports_of_an_agent_replace_only_its_own() {
-    let (mut world, [of_user, of_agent, of_all]) = (secured(), EXEC_RECORDS_MAX);
+    let mut world = secured();
+    let [of_user, of_agent, of_all] = EXEC_RECORDS_MAX;
     add_user(&mut world, "ann");
     let mut write = |action: &str, agent: usize, principal: &str, count| {
         for _ in 0..count {
@@ -408,7 +413,8 @@ fn the_record_of_new_acls_has_the_rules_that_changed() {
 #[test]
 fn with_security_an_agent_reports_only_work_that_was_sent_to_it() {
     let mut world = secured();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     for name in ["real", "grown", "finished"] {
         world.launch(&framework, &agent, &task_with_executor(name, name));
         world.record(&framework, name, TaskState::Running, 1);
@@ -424,7 +430,8 @@ fn with_security_an_agent_reports_only_work_that_was_sent_to_it() {
         .executors
         .push(InventoryExecutor { framework: framework.clone(), spec: ghost.executor.clone().unwrap() });
     inventory.tasks.push(InventoryTask { spec: ghost, ..inventory.tasks[0].clone() });
-    let (taken, made) = (resources("cpus:1"), resources("cpus(shop):1"));
+    let taken = resources("cpus:1");
+    let made = resources("cpus(shop):1");
     inventory.resources = Some(StoredResources {
         version: ResourceVersion { incarnation: 9, ..Default::default() },
         taken,
@@ -462,7 +469,8 @@ fn with_security_an_agent_reports_only_work_that_was_sent_to_it() {
 #[test]
 fn with_security_known_work_continues_when_its_agent_attaches_again() {
     let mut world = secured();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task_with_executor("t", "e"));
     world.record(&framework, "t", TaskState::Running, 1);
     let inventory = world.inventory(&agent);
@@ -474,7 +482,8 @@ fn with_security_known_work_continues_when_its_agent_attaches_again() {
 #[test]
 fn only_a_task_that_the_masters_gave_up_returns_and_only_as_it_was_sent() {
     let mut world = secured();
-    let (agent, framework) = (world.agent(1), world.framework_with(|it| it.spec.checkpoint = false));
+    let agent = world.agent(1);
+    let framework = world.framework_with(|it| it.spec.checkpoint = false);
     world.launch(&framework, &agent, &task("t", "cpus:1"));
     world.record(&framework, "t", TaskState::Running, 1);
     world.acknowledge(&framework, &agent, "t", 1);
@@ -504,7 +513,8 @@ fn executors_that_return_keep_their_reported_descriptions_only_within_a_limit() 
     let sent = task_with_executor("b", "b").executor.unwrap().info.len();
     for (first, second) in [(half, half), (half + 1, sent)] {
         let mut world = secured();
-        let (agent, framework) = (world.agent(1), world.framework());
+        let agent = world.agent(1);
+        let framework = world.framework();
         for id in ["a", "b"] {
             world.launch(&framework, &agent, &task_with_executor(id, id));
         }
@@ -525,7 +535,8 @@ fn executors_that_return_keep_their_reported_descriptions_only_within_a_limit() 
 #[test]
 fn a_task_that_its_agent_has_denied_does_not_return() {
     let mut world = secured();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("t", "cpus:1"));
     world.record(&framework, "t", TaskState::Running, 1);
     let inventory = world.inventory(&agent);
@@ -541,7 +552,8 @@ fn an_agent_cannot_reserve_more_for_a_team_than_when_it_registered() {
     let agent = world.agent(1);
     let mut attach = |serial, total: &str| {
         let spec = Some(crate::command::AgentSpec { total: resources(total), ..agent_spec() });
-        let (agent, stored): (AgentId, _) = (agent.clone(), ResourceVersion::default());
+        let agent: AgentId = agent.clone();
+        let stored = ResourceVersion::default();
         let attach = AttachAgent { agent, link: link(serial), spec, inventory: None, stored, nonce: None };
         world.apply(Command::AttachAgent(attach)).outcome
     };
@@ -576,7 +588,8 @@ fn a_user_cannot_push_out_the_removed_frameworks_of_others() {
 #[test]
 fn the_tasks_of_a_team_have_a_share_of_the_masters_memory() {
     let mut world = secured();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("first", "cpus:0.1"));
     let offers = vec![world.offer(&framework, &agent, "cpus:1")];
     let launches = |world: &World, free_bytes: usize| {
@@ -584,7 +597,8 @@ fn the_tasks_of_a_team_have_a_share_of_the_masters_memory() {
         let mut large = crate::model::Task::clone(state.task(&framework, &"first".into()).unwrap());
         large.spec.info = vec![0; crate::model::TASK_BYTES_PER_TEAM_MAX - free_bytes].into();
         state.task_sizes.added(&large);
-        let (launches, operations) = (vec![launch_on_nothing(task("t", "cpus:0.1"))], Vec::new());
+        let launches = vec![launch_on_nothing(task("t", "cpus:0.1"))];
+        let operations = Vec::new();
         let accept = crate::command::AcceptOffers {
             framework: framework.clone(),
             offers: offers.clone(),
@@ -606,7 +620,8 @@ fn the_tasks_of_a_team_have_a_share_of_the_masters_memory() {
 #[test]
 fn large_statuses_wait_while_those_of_their_team_take_too_much_memory() {
     let mut world = secured();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("t", "cpus:0.1"));
     let mut command = world.status(&framework, "t", mesarch_types::TaskState::Running, 1);
     world.apply(Command::RecordUpdates(command.clone()));
@@ -652,8 +667,9 @@ fn after_a_restore_a_certificate_admits_for_an_hour_and_a_key_acts_as_one_agent(
     world.state.meta.incarnation += 1;
     world.state.meta.restored_at = Some(world.at().now);
     let mut attach = |id: &str| {
-        let (spec, inventory, stored) =
-            (Some(agent_spec()), Some(Default::default()), ResourceVersion::default());
+        let spec = Some(agent_spec());
+        let inventory = Some(Default::default());
+        let stored = ResourceVersion::default();
         let attach = AttachAgent { agent: id.into(), link: link(50), spec, inventory, stored, nonce };
         world.state.apply(world.at(), Command::AttachAgent(attach)).outcome
     };

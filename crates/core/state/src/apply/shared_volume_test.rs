@@ -53,7 +53,9 @@ fn accept(world: &mut World, framework: &FrameworkId, offers: &[OfferId], tasks:
         ..task(id, "cpus:1")
     };
     let launches = tasks.iter().map(with_volume).map(launch_on_nothing).collect();
-    let (framework, offers, operations) = (framework.clone(), offers.to_vec(), Vec::new());
+    let framework = framework.clone();
+    let offers = offers.to_vec();
+    let operations = Vec::new();
     world.apply(Command::AcceptOffers(AcceptOffers {
         framework,
         offers,
@@ -117,7 +119,8 @@ fn destroying_an_unused_shared_volume_rescinds_its_offers() {
     world.apply(Command::AcceptOffers(own.clone()));
     assert_eq!(world.free(&agent), FREE.replace("cpus:8", "cpus:7"));
     world.record(&one, "a", TaskState::Finished, 1);
-    let (theirs, mine) = (offer(&mut world, &one, &agent), offer(&mut world, &other, &agent));
+    let theirs = offer(&mut world, &one, &agent);
+    let mine = offer(&mut world, &other, &agent);
     own.offers = vec![mine.expect("available")];
     let applied = world.apply(Command::AcceptOffers(own));
     assert!(world.state.offer(&theirs.expect("available")).is_none(), "its offer is rescinded");

@@ -52,7 +52,8 @@ impl ApplyContext<'_> {
     /// `Change::Taken` for its resources.
     pub(crate) fn add_task(&mut self, task: Task, announced: bool) {
         let task = self.state.with_common_parts(task);
-        let (key, agent) = (task.key(), task.agent.clone());
+        let key = task.key();
+        let agent = task.agent.clone();
         let holder = (task.framework.clone(), task.role.clone());
         let held = held_by(&task);
         self.index_task(&key, &task);
@@ -120,7 +121,8 @@ impl ApplyContext<'_> {
             return false;
         }
         let held = held_by(task);
-        let (agent, holder) = (task.agent.clone(), (task.framework.clone(), task.role.clone()));
+        let agent = task.agent.clone();
+        let holder = (task.framework.clone(), task.role.clone());
         self.edit_task(key, |task| {
             task.state = newest;
             task.kill = task.kill.take().filter(|_| !newest.is_terminal());
@@ -166,7 +168,9 @@ impl ApplyContext<'_> {
     /// Records that the framework has acknowledged this update.
     pub(crate) fn mark_acknowledged(&mut self, key: &TaskKey, uuid: UpdateUuid) {
         let Some(task) = self.state.tasks.get(key) else { return };
-        let (agent, was_unsettled, before) = (task.agent.clone(), task.is_unsettled(), task.set_hash());
+        let agent = task.agent.clone();
+        let was_unsettled = task.is_unsettled();
+        let before = task.set_hash();
         let after = self.edit_task(key, |task| {
             task.acknowledged = Some(uuid);
             task.set_hash()

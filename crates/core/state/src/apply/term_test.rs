@@ -18,7 +18,8 @@ use crate::{
 #[test]
 fn a_new_term_expects_all_agents_and_detaches_none() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:1");
     world.launch(&framework, &agent, &task("t", "cpus:1"));
     let applied = world.begin_term();
@@ -39,7 +40,8 @@ fn a_new_term_expects_all_agents_and_detaches_none() {
 #[test]
 fn a_snapshot_contains_which_agents_are_expected() {
     let mut world = World::new();
-    let (back, away) = (world.agent(1), world.agent(2));
+    let back = world.agent(1);
+    let away = world.agent(2);
     world.begin_term();
     world.attach(&back, None);
     let mut bytes = Vec::new();
@@ -111,7 +113,8 @@ fn cluster_time_is_monotonic() {
 #[test]
 fn delivered_events_are_removed_only_for_the_current_stream() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let stream = world.epoch();
     world.give_up(&agent);
     let delivered =
@@ -159,7 +162,8 @@ fn a_full_outbox_drops_failure_events_first() {
 fn a_subscribed_framework_receives_all_updates_of_an_agent_with_many_tasks() {
     const TASKS: usize = OUTBOX_MAX;
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("0", "mem:0.5"));
     let listed = world.inventory(&agent).tasks.remove(0);
     let tasks = (0..TASKS).map(|id| InventoryTask {
@@ -168,7 +172,8 @@ fn a_subscribed_framework_receives_all_updates_of_an_agent_with_many_tasks() {
         ..listed.clone()
     });
     let inventory = Some(Inventory { tasks: tasks.collect(), ..Inventory::default() });
-    let (link, stored) = (Link { term: 1, serial: 2 }, Default::default());
+    let link = Link { term: 1, serial: 2 };
+    let stored = Default::default();
     let attach = AttachAgent { agent: agent.clone(), link, spec: None, inventory, stored, nonce: None };
     for command in [Command::AttachAgent(attach), Command::MarkAgentGone(MarkAgentGone { agent })] {
         world.index += 1;
@@ -184,7 +189,9 @@ fn a_subscribed_framework_receives_all_updates_of_an_agent_with_many_tasks() {
 #[test]
 fn undelivered_events_are_sent_to_the_next_stream_in_any_term() {
     let mut world = World::new();
-    let (agent, gone, framework) = (world.agent(1), world.agent(2), world.framework());
+    let agent = world.agent(1);
+    let gone = world.agent(2);
+    let framework = world.framework();
     let offer = world.offer(&framework, &agent, "cpus:1");
     world.apply(Command::RescindOffers(RescindOffers { offers: vec![offer] }));
     world.give_up(&gone);

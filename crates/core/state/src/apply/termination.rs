@@ -18,7 +18,8 @@ impl ApplyContext<'_> {
         if elsewhere || task.state.is_terminal() {
             return Ok(Outcome::Done);
         }
-        let (agent, launch) = (task.agent.clone(), task.launch);
+        let agent = task.agent.clone();
+        let launch = task.launch;
         let policy = self.within_drain(&key, c.policy);
         self.edit_task(&key, |task| task.kill = Some(Kill { policy }));
         if self.is_attached(&agent) {
@@ -36,7 +37,8 @@ impl ApplyContext<'_> {
         for (task, launch) in c.tasks {
             let known = self.state.task(&c.framework, &task);
             if known.is_some_and(|known| launch.is_none_or(|launch| launch == known.launch)) {
-                let (framework, policy) = (c.framework.clone(), c.policy.clone());
+                let framework = c.framework.clone();
+                let policy = c.policy.clone();
                 self.request_kill(RequestKill { framework, task, agent: None, policy })?;
             }
         }

@@ -61,7 +61,9 @@ impl ApplyContext<'_> {
         // An unreachable agent must send an inventory anyway.
         record.owes_inventory = false;
         record.unavailability = None;
-        let (epoch, since, wall) = (self.epoch(), self.at.now, self.at.wall);
+        let epoch = self.epoch();
+        let since = self.at.now;
+        let wall = self.at.wall;
         let away = UnreachableAgent { agent, epoch, since, wall, tasks, has_left: false };
         self.state.unreachable.insert(id.clone(), Arc::new(away));
         self.state.unreachable_by_age.insert((epoch, id.clone()));
@@ -132,7 +134,8 @@ impl ApplyContext<'_> {
         self.state.unreachable_by_age.remove(&(away.epoch, id.clone()));
         let mut agent = away.agent.clone();
         let unavailability = self.state.unavailability_of(&agent.spec.hostname);
-        let (since, at) = (away.epoch, away.since);
+        let since = away.epoch;
+        let at = away.since;
         let record = Arc::make_mut(&mut agent);
         record.attachment = Attachment::Detached { since, at };
         record.unavailability = unavailability;

@@ -31,7 +31,8 @@ struct Running {
 /// Creates a cluster with the task `t`, which was just launched.
 fn launched() -> Running {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let launch = world.launch(&framework, &agent, &task("t", "cpus:1"));
     Running { world, agent, framework, launch }
 }
@@ -72,7 +73,8 @@ impl Running {
     }
 
     fn owes(&self, id: u8) -> bool {
-        let (task, uuid) = (TaskId::from("t"), uuid(id));
+        let task = TaskId::from("t");
+        let uuid = uuid(id);
         self.world.state.owes_acknowledgement(&self.agent, &self.framework, &task, self.launch, uuid)
     }
 
@@ -103,7 +105,9 @@ fn an_acknowledgement_is_resent_until_the_agent_confirms_it() {
     assert_eq!(it.record(TaskState::Running, 1).0, Ok(()));
     it.acknowledge(1);
     assert_eq!(open_work(&it.world.state), [it.send_acknowledgement(1)]);
-    let (agent, framework, launch) = (it.agent.clone(), it.framework.clone(), it.launch);
+    let agent = it.agent.clone();
+    let framework = it.framework.clone();
+    let launch = it.launch;
     it.world.forgot(&agent, &framework, "t", launch, 9);
     assert_eq!(open_work(&it.world.state).len(), 1, "another update's confirmation");
     assert_eq!([it.owes(1), it.owes(9)], [true, false]);
@@ -124,7 +128,9 @@ fn a_completed_task_keeps_its_pending_acknowledgement() {
     let agent = it.world.state.agent(&it.agent).expect("known");
     assert_ne!(agent.set_hash, Default::default(), "the agent still has it");
     assert!(it.owes(1));
-    let (agent, framework, launch) = (it.agent.clone(), it.framework.clone(), it.launch);
+    let agent = it.agent.clone();
+    let framework = it.framework.clone();
+    let launch = it.launch;
     it.world.forgot(&agent, &framework, "t", launch, 1);
     assert_eq!(it.world.state.agent(&agent).expect("known").set_hash, Default::default());
     assert!(!it.owes(1));
@@ -209,7 +215,9 @@ fn a_kill_is_resent_until_the_task_ends() {
             policy: Some(b"policy".as_slice().into()),
         })
     };
-    let (elsewhere, unknown, kill) = (kill(Some("x"), "t"), kill(None, "x"), kill(None, "t"));
+    let elsewhere = kill(Some("x"), "t");
+    let unknown = kill(None, "x");
+    let kill = kill(None, "t");
     assert_eq!(it.world.apply(elsewhere).effects, []);
     assert_eq!(it.world.apply(unknown).outcome, Outcome::Refused(CommandRejection::UnknownTask));
     assert_eq!(it.world.apply(kill.clone()).effects, [it.kill_task()]);
@@ -229,7 +237,8 @@ fn a_kill_is_resent_until_the_task_ends() {
 #[test]
 fn an_executor_shutdown_is_sent_and_its_exit_reported() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task_with_executor("t", "e"));
     let key =
         ExecutorKey { framework: framework.clone(), agent: agent.clone(), executor: ExecutorId::from("e") };
@@ -264,7 +273,9 @@ fn consecutive_statuses_with_equal_state_keep_only_the_last() {
 
 /// Commands about the first launch that may still arrive after the task id is used again.
 fn late_of_the_first_life(it: &Running, second: &Running) -> Vec<(&'static str, Command)> {
-    let (framework, agent, first) = (it.framework.clone(), it.agent.clone(), it.launch);
+    let framework = it.framework.clone();
+    let agent = it.agent.clone();
+    let first = it.launch;
     let update = |state, latest, id| {
         let mut update = second.world.status(&framework, "t", state, id);
         update.updates[0].launch = first;
@@ -314,7 +325,9 @@ fn late_messages_of_an_earlier_launch_do_not_affect_the_next() {
             assert_eq!(it.record(state, id).0, Ok(()));
             it.acknowledge(id);
         }
-        let (agent, framework, first) = (it.agent.clone(), it.framework.clone(), it.launch);
+        let agent = it.agent.clone();
+        let framework = it.framework.clone();
+        let first = it.launch;
         if confirmed {
             it.world.forgot(&agent, &framework, "t", first, 2);
         }
@@ -343,7 +356,8 @@ fn late_messages_of_an_earlier_launch_do_not_affect_the_next() {
 #[test]
 fn the_exit_of_an_earlier_run_does_not_remove_the_executor() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let key =
         ExecutorKey { framework: framework.clone(), agent: agent.clone(), executor: ExecutorId::from("e") };
     let first = world.launch(&framework, &agent, &task_with_executor("t1", "e"));
@@ -369,7 +383,8 @@ fn the_exit_of_an_earlier_run_does_not_remove_the_executor() {
 #[test]
 fn a_terminating_executor_gets_no_more_tasks() {
     let mut world = World::new();
-    let (agent, framework) = (world.agent(1), world.framework());
+    let agent = world.agent(1);
+    let framework = world.framework();
     let key =
         ExecutorKey { framework: framework.clone(), agent: agent.clone(), executor: ExecutorId::from("e") };
     world.launch(&framework, &agent, &task_with_executor("t1", "e"));
@@ -392,7 +407,8 @@ fn a_terminating_executor_gets_no_more_tasks() {
 #[test]
 fn messages_that_the_masters_write_are_short() {
     let mut world = World::new();
-    let (framework, at) = (world.framework(), world.at());
+    let framework = world.framework();
+    let at = world.at();
     let refused = GeneratedStatus::new(TaskState::Error, Reason::TaskInvalid, &"\u{fc}".repeat(5000));
     ApplyContext::new(&mut world.state, at).send_status(&framework, &TaskId::from("t"), None, refused);
     assert_eq!(world.news(&framework)[0].message.len(), 4096);
@@ -401,14 +417,16 @@ fn messages_that_the_masters_write_are_short() {
 #[test]
 fn large_statuses_wait_while_others_are_not_acknowledged() {
     let mut it = launched();
-    let (agent, framework) = (it.agent.clone(), it.framework.clone());
+    let agent = it.agent.clone();
+    let framework = it.framework.clone();
     it.world.launch(&framework, &agent, &task("u", "cpus:1"));
     assert_eq!(it.record(TaskState::Running, 1).0, Ok(()));
     let mut large = it.world.status(&framework, "u", TaskState::Finished, 2);
     large.updates[0].status = vec![0; SMALL_STATUS_BYTES + 1].into();
     let record = |it: &mut Running, pending_bytes: usize| {
         // Commands of this size would make the checks of `World::apply` slow.
-        let (key, at) = ((it.framework.clone(), TaskId::from("t")), it.world.at());
+        let key = (it.framework.clone(), TaskId::from("t"));
+        let at = it.world.at();
         ApplyContext::new(&mut it.world.state, at).edit_task(&key, |task| {
             let report = task.statuses.last_mut().expect("one");
             Arc::make_mut(report).status = vec![0; pending_bytes].into();

@@ -182,7 +182,8 @@ pub struct Converted {
 impl Converted {
     /// Returns the difference between `base` and `total`; `None` if they are equal.
     pub(crate) fn between(base: &Resources, total: &Resources) -> Option<Arc<Self>> {
-        let (taken, made) = (base.saturating_sub(total), total.saturating_sub(base));
+        let taken = base.saturating_sub(total);
+        let made = total.saturating_sub(base);
         (!taken.is_empty() || !made.is_empty()).then(|| Arc::new(Self { taken, made }))
     }
 

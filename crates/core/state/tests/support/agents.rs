@@ -33,7 +33,8 @@ impl Driver {
     }
 
     pub(super) fn register(&mut self, a: u8, b: u8) -> Command {
-        let (link, spec) = (self.link(), self.spec(b));
+        let link = self.link();
+        let spec = self.spec(b);
         Command::RegisterAgent(RegisterAgent { nonce: [a % 16; 16], spec, link })
     }
 

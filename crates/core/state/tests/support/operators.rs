@@ -20,7 +20,8 @@ impl Driver {
 
     /// Returns a change of the CA, users, ACLs, join tokens or secrets.
     pub(super) fn secure(&self, a: u8, b: u8) -> Command {
-        let (name, is_odd) = (format!("n{}", b % 2), a >= 128);
+        let name = format!("n{}", b % 2);
+        let is_odd = a >= 128;
         let credential = Credential {
             verifier: Verifier::Password(b.to_string()),
             created: Default::default(),
@@ -29,7 +30,8 @@ impl Driver {
         let user = User::new(is_odd, credential.clone());
         let generation =
             self.state.security().authority.as_ref().map_or(0, |authority| authority.generation) + 1;
-        let (key, previous) = (vec![b].into(), is_odd.then(|| "old".to_owned()));
+        let key = vec![b].into();
+        let previous = is_odd.then(|| "old".to_owned());
         let authority =
             StoredAuthority { generation, root: "root".into(), key, cross: Vec::new(), previous }.into();
         let nonce = self.state.agents().nth(usize::from(b % 4)).and_then(|agent| agent.nonce);
@@ -107,8 +109,10 @@ impl Driver {
     pub(super) fn come_back(&mut self, choice: u8) -> Command {
         let gone = self.state.gone_agents().map(|(id, _)| id.clone());
         let agent = pick(gone, choice).unwrap_or_else(|| self.agent(choice));
-        let (link, spec) = (self.link(), Some(self.spec(choice)));
-        let (inventory, stored) = (Some(Inventory::default()), ResourceVersion::default());
+        let link = self.link();
+        let spec = Some(self.spec(choice));
+        let inventory = Some(Inventory::default());
+        let stored = ResourceVersion::default();
         Command::AttachAgent(AttachAgent { agent, link, spec, inventory, stored, nonce: None })
     }
 
@@ -153,7 +157,8 @@ impl Driver {
         });
         let mut items: Vec<_> = pick(held, a).into_iter().collect();
         if b.is_multiple_of(8) {
-            let (framework, agent) = (self.framework(a), self.agent(b));
+            let framework = self.framework(a);
+            let agent = self.agent(b);
             items.push(InverseOfferItem { framework, agent, agent_version: Epoch(1) });
         }
         Command::IssueInverseOffers(IssueInverseOffers { items })

@@ -216,7 +216,8 @@ fn rereserve(source: &Resources, target: &Resources) -> Result<(Resources, Resou
     if map(source, bare)? != map(target, bare)? {
         return Err(ConversionError::OtherResources { target: target.clone(), found: source.clone() });
     }
-    let (from, to) = (uniform(source)?, uniform(target)?);
+    let from = uniform(source)?;
+    let to = uniform(target)?;
     let common = from.iter().zip(to.iter()).take_while(|(one, other)| one == other).count();
     let made = |list: &[Reservation]| list.iter().all(|one| one.kind == ReservationKind::Dynamic);
     let is_dynamic = to.last().is_some_and(|innermost| innermost.kind == ReservationKind::Dynamic);
@@ -251,7 +252,8 @@ fn without_volume(volume: &Resource) -> Result<Resource, ConversionError> {
 /// The consumed resources and the larger volume.
 fn grow(volume: &Resource, addition: &Resource) -> Result<(Resources, Resources), ConversionError> {
     let below = resizable(volume)?;
-    let (size, more) = (amount(volume), amount(addition));
+    let size = amount(volume);
+    let more = amount(addition);
     if (Resource { value: Value::Scalar(more), ..below }) != *addition || more <= Scalar::ZERO {
         return Err(ConversionError::OtherKind {
             addition: addition.to_string(),
@@ -370,7 +372,9 @@ mod tests {
             ("ports:[1-9]", "ports(eng,):[2-3]", "ports:[1-1, 4-9];ports(eng,):[2-3]"),
         ];
         for (before, reserved, after) in table {
-            let (before, reserved, after) = (r(before), r(reserved), r(after));
+            let before = r(before);
+            let reserved = r(reserved);
+            let after = r(after);
             assert_eq!(before.apply(&Conversion::Reserve(reserved.clone())), Ok(after.clone()));
             assert_eq!(after.apply(&Conversion::Unreserve(reserved)), Ok(before));
         }

@@ -73,7 +73,8 @@ impl Resources {
         let Some(first_out) = self.0.iter().position(|entry| !keep(&entry.resource)) else {
             return self.clone();
         };
-        let (before, after) = (&self.0[..first_out], &self.0[first_out + 1..]);
+        let before = &self.0[..first_out];
+        let after = &self.0[first_out + 1..];
         let kept = before.iter().chain(after.iter().filter(|entry| keep(&entry.resource)));
         Self::from_canonical(kept.cloned().collect())
     }
@@ -245,7 +246,8 @@ fn overflow(entry: &Entry) -> ResourceError {
 /// Finds a name that has values of two kinds. Entries must be sorted by name, then kind.
 pub(super) fn kind_conflict(entries: &[Entry]) -> Option<Arc<str>> {
     let conflict = entries.windows(2).find(|pair| {
-        let (left, right) = (&pair[0].resource, &pair[1].resource);
+        let left = &pair[0].resource;
+        let right = &pair[1].resource;
         left.value.kind() != right.value.kind() && left.name == right.name
     });
     conflict.map(|pair| pair[0].resource.name.clone())

@@ -99,7 +99,8 @@ impl Scalar {
 impl fmt::Display for Scalar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let magnitude = self.0.unsigned_abs();
-        let (units, thousandths) = (magnitude / 1000, magnitude % 1000);
+        let units = magnitude / 1000;
+        let thousandths = magnitude % 1000;
         let sign = if self.0 < 0 { "-" } else { "" };
         if thousandths == 0 {
             return write!(f, "{sign}{units}");

@@ -97,8 +97,10 @@ fn read(file: &Path) -> Result<(Acls, bool)> {
 }
 
 async fn set(target: &Target, file: &Path, confirmation: &Confirmation) -> Result<()> {
-    let ((acls, allows_more), before) = (read(file)?, stored(target).await?);
-    let (old, new) = (before.lines(), acls.lines());
+    let (acls, allows_more) = read(file)?;
+    let before = stored(target).await?;
+    let old = before.lines();
+    let new = acls.lines();
     for (sign, these, others) in [('-', &old, &new), ('+', &new, &old)] {
         let others: BTreeSet<_> = others.iter().collect();
         these.iter().filter(|line| !others.contains(line)).for_each(|line| eprint(&format!("{sign} {line}")));

@@ -116,7 +116,8 @@ async fn retire_previous(target: &Target) -> Result<()> {
 }
 
 async fn update(target: &Target) -> Result<()> {
-    let (roots, masters) = (roots(target).await?, member_addresses(target).await?);
+    let roots = roots(target).await?;
+    let masters = member_addresses(target).await?;
     let stored = match &target.context {
         Some(name) => Config::main_file()?.of_context(name)?,
         None => Config::of_user()?,

@@ -41,7 +41,8 @@ pub struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let (shells, mut script) = (Shells::builtins(), Vec::new());
+    let shells = Shells::builtins();
+    let mut script = Vec::new();
     let shell = shells.completer(&arguments.shell).context("this shell has no completions")?;
     shell.write_registration(VARIABLE, "mesarch", "mesarch", "mesarch", &mut script)?;
     print(&String::from_utf8_lossy(&script))?;

@@ -167,7 +167,9 @@ pub(crate) fn reactivate(arguments: &AgentArguments) -> Result<ExitCode> {
 
 pub(crate) fn gone(arguments: &GoneArguments) -> Result<ExitCode> {
     with_agent(&arguments.selection, Some("mark_agent_gone"), async |target, agent, agent_id| {
-        let (label, condition, tasks) = (agent_label(agent), agent.state(), agent.tasks);
+        let label = agent_label(agent);
+        let condition = agent.state();
+        let tasks = agent.tasks;
         let consequence = format!(
             "removes the {condition} agent {label} for good, with its persistent volumes and all tasks (you see {tasks})"
         );
@@ -230,7 +232,8 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
             reported = text;
         }
     };
-    let (operator, mut freshness) = (target.operator()?, None);
+    let operator = target.operator()?;
+    let mut freshness = None;
     loop {
         let found =
             match operator.find(&NameRequest { freshness, ..named(Kind::Agent, &agent.id, None) }).await {
@@ -263,7 +266,8 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
 
 /// Says what a drain waits for. `found` has the agent.
 async fn progress(operator: &Operator, found: &Objects, agent: &Agent) -> Option<String> {
-    let (freshness, agent) = (not_older_than(found.source.as_ref()), Some(agent.id.clone()));
+    let freshness = not_older_than(found.source.as_ref());
+    let agent = Some(agent.id.clone());
     let live = operator
         .list(&ListRequest { freshness, kind: Kind::Task.into(), agent, ..ListRequest::default() })
         .await

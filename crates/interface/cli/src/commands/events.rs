@@ -101,7 +101,9 @@ fn line(event: &Event, output: Output) -> Result<String> {
     }
     let Event { time, kind, object, event, detail, .. } = event;
     let screen = Screen::of_stdout();
-    let (time, object, event) = (utc_seconds(*time), printable(object), screen.state(&printable(event)));
+    let time = utc_seconds(*time);
+    let object = printable(object);
+    let event = screen.state(&printable(event));
     let line = format!("{time}  {kind:<9}  {object}  {event}  {}", printable(detail));
     Ok(screen.wrap(line.trim_end()) + "\n")
 }

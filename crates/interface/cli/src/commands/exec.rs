@@ -168,7 +168,8 @@ impl RemoteCommand {
 
 /// Returns the raw wait status of a command whose output has ended. The agent needs a master to check the credential.
 async fn exit_status(session: &Session) -> Result<i32> {
-    let (deadline, mut has_reported) = (Instant::now() + STATUS_WITHIN, false);
+    let deadline = Instant::now() + STATUS_WITHIN;
+    let mut has_reported = false;
     loop {
         match session.wait().await {
             Ok(status) => return Ok(status),
@@ -193,7 +194,9 @@ async fn copy_output(
     has_input: bool,
     terminate: impl Future<Output = ()>,
 ) -> Result<()> {
-    let (mut terminate, mut signal_at, mut has_reported) = (pin!(terminate.fuse()), None, false);
+    let mut terminate = pin!(terminate.fuse());
+    let mut signal_at = None;
+    let mut has_reported = false;
     loop {
         let output = tokio::select! {
             () = &mut terminate => {

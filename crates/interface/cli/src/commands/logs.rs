@@ -126,7 +126,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn copy(arguments: &Arguments) -> Result<ExitCode> {
     let operator = arguments.target.viewer()?;
-    let (name, framework) = (&arguments.task, arguments.framework.as_deref());
+    let name = &arguments.task;
+    let framework = arguments.framework.as_deref();
     let found = operator.resolve(&named(Kind::Task, name, framework)).await?;
     let is_exact = found.tasks.iter().any(|task| [&task.id, &task.short_id, &task.name].contains(&name));
     if !is_exact && framework.is_none() && means_service(&operator, name).await {
@@ -164,7 +165,8 @@ async fn means_service(operator: &Operator, name: &str) -> bool {
 
 /// Returns the tasks that the argument means, oldest first.
 async fn select(operator: &Operator, arguments: &Arguments, found: Objects) -> Result<Vec<Task>> {
-    let (name, framework) = (&arguments.task, arguments.framework.as_deref());
+    let name = &arguments.task;
+    let framework = arguments.framework.as_deref();
     let is_name = found.tasks.iter().all(|task| task.name == *name && task.id != *name);
     let mut tasks = if is_name { current(operator, found.tasks).await } else { Vec::new() };
     if tasks.len() < 2 {

@@ -130,7 +130,8 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
         }
         Action::Down { hosts, confirmation } => {
             let hosts = in_schedule(hosts)?;
-            let (mut machines, down) = (scheduled(&schedule, &hosts)?, down_machines(target).await?);
+            let mut machines = scheduled(&schedule, &hosts)?;
+            let down = down_machines(target).await?;
             machines.retain(|machine| !down.contains(machine));
             if machines.is_empty() {
                 return Ok(format!("{}: already down\n", first_few(&hosts.hosts)));
@@ -240,7 +241,8 @@ fn agents_on<'a>(all: &'a [Agent], machines: &[MachineId]) -> impl Iterator<Item
 }
 
 async fn warn_about_instances(target: &Target, agents: impl Iterator<Item = &Agent>) -> Result<()> {
-    let (operator, stacks) = (target.operator()?, live_stacks(target).await);
+    let operator = target.operator()?;
+    let stacks = live_stacks(target).await;
     for agent in agents.filter(|agent| agent.tasks > 0 && !stacks.is_empty()) {
         let request =
             ListRequest { kind: Kind::Task.into(), agent: Some(agent.id.clone()), ..ListRequest::default() };

@@ -54,7 +54,8 @@ struct Status {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let (cluster, operator) = (arguments.target.masters()?.to_string(), arguments.target.viewer()?);
+    let cluster = arguments.target.masters()?.to_string();
+    let operator = arguments.target.viewer()?;
     let page = async |freshness| {
         let summary = operator.summary(SummaryRequest { freshness }).await?;
         let mut warnings = masters::warnings(operator.access(), &summary.masters).await;

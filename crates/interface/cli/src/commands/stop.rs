@@ -80,7 +80,8 @@ struct Selection {
 }
 
 async fn stop(arguments: &Arguments) -> Result<()> {
-    let (operator, stacks) = (&arguments.target.operator()?, live_stacks(&arguments.target).await);
+    let operator = &arguments.target.operator()?;
+    let stacks = live_stacks(&arguments.target).await;
     // All names are checked before the first task is killed.
     let selection = resolve(operator, arguments, &stacks).await?;
     confirm(operator, arguments, &stacks, &selection).await?;
@@ -269,7 +270,8 @@ async fn kill(operator: &Operator, tasks: &[Task], grace_period: Option<Span>) -
 /// Waits for tasks of one framework, and prints how each has ended.
 async fn wait_for_ends(operator: &Operator, arguments: &Arguments, mut waiting: Vec<Task>) -> Result<()> {
     let within = END_WITHIN + arguments.grace_period.map_or(Duration::ZERO, |span| span.0);
-    let (mut announce_at, mut deadline) = (Some(Instant::now() + ANNOUNCE_AFTER), Instant::now() + within);
+    let mut announce_at = Some(Instant::now() + ANNOUNCE_AFTER);
+    let mut deadline = Instant::now() + within;
     let framework = model::framework(operator, &waiting[0].framework_id).await?;
     let mut request = ListRequest {
         kind: Kind::Task.into(),

@@ -90,8 +90,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
         Action::Add { name, limit, guarantee, unix_user, publish, confirmation } => {
-            let (limits, guarantees) =
-                (amounts("--limit", limit.as_deref())?, amounts("--guarantee", guarantee.as_deref())?);
+            let limits = amounts("--limit", limit.as_deref())?;
+            let guarantees = amounts("--guarantee", guarantee.as_deref())?;
             confirm_adoption(target, &name, &confirmation).await?;
             add(
                 target,

@@ -162,7 +162,8 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 _ => ReadAccess::None,
             };
             let has_rights = admin || read_access != ReadAccess::None || !team.is_empty();
-            let (ttl_ms, head) = (token.ttl.map(Span::as_ms), config_head(target, token.config).await?);
+            let ttl_ms = token.ttl.map(Span::as_ms);
+            let head = config_head(target, token.config).await?;
             let user = User {
                 name,
                 is_admin: admin,
@@ -182,7 +183,8 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             print_token(head, &token.text)
         }
         Action::Reset { name, token } => {
-            let (request, head) = (token.request(name), config_head(target, token.config).await?);
+            let request = token.request(name);
+            let head = config_head(target, token.config).await?;
             print_token(
                 head,
                 &change_security(target, async |mut client| client.reset_user(request.clone()).await)
@@ -191,7 +193,8 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             )
         }
         Action::Token(TokenAction::Add { name, token }) => {
-            let (request, head) = (token.request(name), config_head(target, token.config).await?);
+            let request = token.request(name);
+            let head = config_head(target, token.config).await?;
             print_token(
                 head,
                 &change_security(target, async |mut client| client.add_user_token(request.clone()).await)
@@ -229,10 +232,8 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 } else {
                     json!(user.teams.join(","))
                 };
-                let (access, secret) = (
-                    access_name(user.is_admin, user.read_access()),
-                    if user.has_password { "password" } else { "token" },
-                );
+                let access = access_name(user.is_admin, user.read_access());
+                let secret = if user.has_password { "password" } else { "token" };
                 json!({ "name": user.name, "access": access, "teams": teams, "secret": secret })
             });
             print(&listing(output, &["name", "access", "teams", "secret"], rows)?)

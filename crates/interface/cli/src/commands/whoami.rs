@@ -66,7 +66,8 @@ fn describe(caller: &Caller) -> Vec<String> {
         }
     });
     for team in &caller.teams {
-        let (name, user) = (&team.name, &team.unix_user);
+        let name = &team.name;
+        let user = &team.unix_user;
         lines.push(format!(
             "Team:   {name}; you may run, see, read, enter and stop everything in the role {name} and below"
         ));

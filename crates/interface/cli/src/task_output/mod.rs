@@ -263,7 +263,8 @@ impl Copier {
     /// Copies the output until `has_ended` is true and everything is copied. Waits for an agent that does not answer.
     /// Returns false if a part was deleted before it could be copied.
     pub(crate) async fn follow(mut self, mut has_ended: watch::Receiver<bool>) -> Result<bool> {
-        let (mut pause, mut failing_since) = (PAUSE_MIN, None);
+        let mut pause = PAUSE_MIN;
+        let mut failing_since = None;
         loop {
             // Nothing can follow if the task had ended before the read.
             let is_last = *has_ended.borrow();
@@ -355,7 +356,8 @@ impl Copier {
 
 /// Splits a chunk into the parts that were written in one second each. Bytes before the first entry have the time `second`.
 fn split_by_second<'a>(chunk: &'a Chunk, entries: &[Entry], mut second: u64) -> Vec<(u64, &'a [u8])> {
-    let (mut parts, mut start) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut start = 0;
     for entry in entries {
         let end = entry.position.saturating_sub(chunk.position).clamp(start as u64, chunk.data.len() as u64)
             as usize;

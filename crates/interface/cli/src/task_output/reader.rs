@@ -101,7 +101,8 @@ impl Reader {
     /// The position at which the last `lines` lines before `end` begin; 0 if some of them were rotated away.
     pub(super) async fn tail(&mut self, lines: u64, end: u64) -> Result<u64, Status> {
         // The last line may end with a line break or without.
-        let (mut missing, mut until) = (lines, end.saturating_sub(1));
+        let mut missing = lines;
+        let mut until = end.saturating_sub(1);
         if lines == 0 {
             return Ok(end);
         }
@@ -138,7 +139,9 @@ impl Reader {
             let index = output_index::name_of(&name);
             let entries = self.entry_count(&index).await?;
             has_index |= entries > 0;
-            let (mut low, mut high, mut found) = (0, entries, None);
+            let mut low = 0;
+            let mut high = entries;
+            let mut found = None;
             while low < high {
                 let middle = low.midpoint(high);
                 match self.entry(&index, middle).await?.filter(|entry| entry.second >= second) {
@@ -166,8 +169,10 @@ impl Reader {
     }
 
     async fn entries_in(&self, index: &str, chunk: &Chunk) -> Result<Vec<Entry>, Status> {
-        let (count, bytes) = (self.entry_count(index).await?, chunk.data.len() as u64);
-        let (mut low, mut high) = (0, count);
+        let count = self.entry_count(index).await?;
+        let bytes = chunk.data.len() as u64;
+        let mut low = 0;
+        let mut high = count;
         while high - low > ENTRIES_AT_ONCE {
             let middle = low.midpoint(high);
             match self.entry(index, middle).await? {

@@ -174,8 +174,10 @@ impl Session {
         events: mpsc::Sender<QueuedEvent<Event>>,
         queue: mpsc::Receiver<Queued>,
     ) -> Self {
-        let (held, not_repeated) = (Unacknowledged::default(), VecDeque::new());
-        let (answer_within, budget) = (ANSWER_WITHIN, EventBudget::new());
+        let held = Unacknowledged::default();
+        let not_repeated = VecDeque::new();
+        let answer_within = ANSWER_WITHIN;
+        let budget = EventBudget::new();
         Self { environment, content_type, events, budget, queue, held, not_repeated, answer_within }
     }
 

@@ -220,7 +220,8 @@ impl Operator {
         };
         let index = |answer: &T| source(answer).as_ref().map_or(0, |source| source.index);
         let mut answers: FuturesUnordered<_> = self.masters.iter().map(ask).collect();
-        let (mut deadline, mut best) = (Instant::now() + wait + ANSWER_WITHIN, None);
+        let mut deadline = Instant::now() + wait + ANSWER_WITHIN;
+        let mut best = None;
         while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
             match (answer, &best) {
                 (Ok(new), Some(Ok(old))) if index(&new) <= index(old) => {}

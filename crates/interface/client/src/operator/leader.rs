@@ -66,7 +66,8 @@ impl Operator {
         call: impl AsyncFn(GrpcChannel) -> Result<Response<T>, Status>,
     ) -> Result<T, OperatorError> {
         let deadline = Instant::now() + self.leader_timeout;
-        let (mut leader, mut redirects) = (self.leader().await?, 0);
+        let mut leader = self.leader().await?;
+        let mut redirects = 0;
         while redirects < REDIRECTS_MAX {
             let channel = self.connect_to_leader(&mut leader, deadline).await?;
             let lost = |leader: String, what| match delivery {

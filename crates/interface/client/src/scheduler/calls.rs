@@ -86,7 +86,8 @@ enum AttemptResult {
 
 impl Calls {
     pub(super) fn new(phase: watch::Receiver<Phase>, terms: SubscriptionState, options: &Options) -> Self {
-        let (content_type, call_max) = (options.content_type, options.call_max);
+        let content_type = options.content_type;
+        let call_max = options.call_max;
         Self {
             shared: Arc::new(Shared {
                 phase,
@@ -440,7 +441,8 @@ impl Calls {
             }
             return AttemptResult::Done;
         }
-        let (pause, out_of) = (retry_after(&response), out_of(&response));
+        let pause = retry_after(&response);
+        let out_of = out_of(&response);
         let reason = read_reason(response).await;
         match status {
             // Mesos uses the same status for a framework that is not subscribed, which a retry can change.

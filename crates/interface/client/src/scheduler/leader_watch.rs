@@ -102,7 +102,8 @@ impl LeaderWatch {
 
 async fn run(access: Access, masters: Vec<String>, cluster: OwnCluster, reports: watch::Sender<Report>) {
     let mut changes = reports.subscribe();
-    let (mut watches, mut watched) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut watches = FuturesUnordered::new();
+    let mut watched = BTreeSet::new();
     loop {
         let known = known(&masters, &changes.borrow_and_update());
         for master in known.into_iter().filter(|master| watched.insert(master.clone())) {
@@ -217,7 +218,8 @@ mod tests {
             ((2, "b"), (1, "a"), false),
             ((2, ""), (2, ""), false),
         ] {
-            let (known, reported) = (report(known.0, known.1), report(reported.0, reported.1));
+            let known = report(known.0, known.1);
+            let reported = report(reported.0, reported.1);
             assert_eq!(reported.says_more_than(&known), news, "{reported:?} after {known:?}");
         }
     }

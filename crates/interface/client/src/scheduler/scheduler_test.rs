@@ -183,7 +183,8 @@ async fn calls_are_retried_if_the_leader_is_busy_but_not_if_rejected() {
 #[tokio::test]
 async fn a_full_leader_is_reported_after_the_deadline() {
     let master = FakeMaster::start().await;
-    let (mut options, mut master) = (Options::new(vec![master.address.clone()], framework("f")), master);
+    let mut options = Options::new(vec![master.address.clone()], framework("f"));
+    let mut master = master;
     // The timeout is shorter than the requested pause, so there is no third attempt.
     options.call_max = Duration::from_secs(2);
     let (scheduler, _stream) = subscribed_with(options, &mut master).await;
@@ -319,7 +320,8 @@ async fn silence_for_several_heartbeats_counts_as_a_lost_leader() {
 
 #[tokio::test]
 async fn a_master_address_that_serves_something_else_is_skipped() {
-    let (mut other, mut master) = (FakeMaster::start().await, FakeMaster::start().await);
+    let mut other = FakeMaster::start().await;
+    let mut master = FakeMaster::start().await;
     let connect = Scheduler::connect(Options::new(vec![other.address.clone()], framework("f")));
     let connect = tokio::spawn(connect);
     other.request().await.answer("404 Not Found", "", "no such page").await;
@@ -358,7 +360,8 @@ const FOREIGN_CLUSTER: &str = "02020202-0202-0202-0202-020202020202";
 
 #[tokio::test]
 async fn masters_of_another_cluster_are_ignored() {
-    let (mut foreign, mut master) = (FakeMaster::start().await, FakeMaster::start().await);
+    let mut foreign = FakeMaster::start().await;
+    let mut master = FakeMaster::start().await;
     let connect = Scheduler::connect(Options::new(vec![master.address.clone()], framework("f")));
     let connect = tokio::spawn(connect);
     let stream = master.request().await;
@@ -496,7 +499,8 @@ async fn subscribed_beside_a_teller(
 
 #[tokio::test]
 async fn a_silent_leader_is_left_when_another_master_names_a_new_one() {
-    let (mut dead, mut next) = (FakeMaster::start().await, FakeMaster::start().await);
+    let mut dead = FakeMaster::start().await;
+    let mut next = FakeMaster::start().await;
     let (mut scheduler, stream, leads) = subscribed_beside_a_teller(&mut dead).await;
     assert!(matches!(scheduler.next().await.unwrap(), Event::Subscribed { .. }));
     leads.send_replace(link::LeaderChange { term: 2, leader: next.address.clone(), ..Default::default() });
@@ -513,7 +517,8 @@ async fn a_silent_leader_is_left_when_another_master_names_a_new_one() {
 
 #[tokio::test]
 async fn a_sick_follower_does_not_hide_a_new_leader() {
-    let (mut old, mut next) = (FakeMaster::start().await, FakeMaster::start().await);
+    let mut old = FakeMaster::start().await;
+    let mut next = FakeMaster::start().await;
     let report = |term, leader: &FakeMaster| link::LeaderChange {
         term,
         leader: leader.address.clone(),
@@ -539,7 +544,8 @@ async fn a_sick_follower_does_not_hide_a_new_leader() {
 
 #[tokio::test]
 async fn a_launch_does_not_wait_for_a_leader_that_was_replaced() {
-    let (mut sick, mut next) = (FakeMaster::start().await, FakeMaster::start().await);
+    let mut sick = FakeMaster::start().await;
+    let mut next = FakeMaster::start().await;
     let (scheduler, _stream, leads) = subscribed_beside_a_teller(&mut sick).await;
     let launched = launch(&scheduler.calls());
     let _unanswered = sick.request().await;
@@ -564,10 +570,12 @@ async fn a_slow_leader_with_two_names_gets_one_subscription() {
 
 #[tokio::test]
 async fn a_slow_leader_with_two_addresses_keeps_the_later_subscription() {
-    let (mut one, mut other) = (FakeMaster::start().await, FakeMaster::start().await);
+    let mut one = FakeMaster::start().await;
+    let mut other = FakeMaster::start().await;
     let options = Options::new(vec![one.address.clone(), other.address.clone()], framework("f"));
     let mut scheduler = Scheduler::start(options);
-    let (first, second) = (one.request().await, other.request().await);
+    let first = one.request().await;
+    let second = other.request().await;
     // A commit on slow disks.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     first.subscribed("s1", "F1").await;
@@ -624,7 +632,8 @@ async fn unread_events_use_limited_memory_and_none_is_lost() {
 
 #[tokio::test]
 async fn a_call_finds_the_next_leader_while_events_are_not_read() {
-    let (mut dead, mut next) = (FakeMaster::start().await, FakeMaster::start().await);
+    let mut dead = FakeMaster::start().await;
+    let mut next = FakeMaster::start().await;
     let (mut scheduler, stream, leads) = subscribed_beside_a_teller(&mut dead).await;
     for _ in 0..=EVENTS_QUEUED_MAX {
         stream.record(&update(&[7; 16])).await;

@@ -174,7 +174,8 @@ impl Session {
                 Ok(stream) => stream,
                 Err(refused) => return self.finish(Ended::Refused(refused)),
             };
-            let (leader, opened) = (stream.leader.clone(), Instant::now());
+            let leader = stream.leader.clone();
+            let opened = Instant::now();
             match self.read_stream(stream).await {
                 StreamError::Over(ended) => return self.finish(ended),
                 StreamError::Lost(reason) => {
@@ -219,7 +220,8 @@ impl Session {
         }
         let mut redirects = 0;
         // State of this round: the last rejection, and whether any master may still accept the subscription later.
-        let (mut refusal, mut may_accept) = (None, false);
+        let mut refusal = None;
+        let mut may_accept = false;
         // The addresses of the requests without an answer.
         let mut asked = BTreeSet::new();
         loop {
@@ -301,7 +303,8 @@ impl Session {
         headers.extend(self.last_stream.iter().map(|stream| (RESUME, stream.to_string())));
         headers.extend(self.cluster.get().map(|cluster| (CLUSTER, cluster.clone())));
         let body = mesarch_mesos_api::encode(self.options.content_type, &self.subscribe_call());
-        let (answer_max, access) = (self.answer_max, self.options.access.clone());
+        let answer_max = self.answer_max;
+        let access = self.options.access.clone();
         let asked = self.asked_masters.clone();
         async move {
             let result = match subscribe_at(&access, &asked, &master, &headers, body, answer_max).await {
@@ -391,7 +394,8 @@ impl Session {
                 }
                 let interval = subscribed.heartbeat_interval_seconds;
                 let begun = self.begin(subscribed, stream);
-                let ((room, _), (farewell, _)) = (self.room(0).await?, self.room(0).await?);
+                let (room, _) = self.room(0).await?;
+                let (farewell, _) = self.room(0).await?;
                 room.send((begun, None));
                 self.farewell = Some(farewell);
                 return Ok(interval.and_then(|s| Duration::try_from_secs_f64(s).ok()));
@@ -420,7 +424,8 @@ impl Session {
     /// Waits for room in the event queue. The stream is not read meanwhile, so only a report can show that the leader is
     /// lost.
     async fn room(&mut self, bytes: usize) -> Result<QueueRoom, StreamError> {
-        let (events, budget) = (self.events.clone(), self.budget.clone());
+        let events = self.events.clone();
+        let budget = self.budget.clone();
         let room = async move { Ok((events.reserve_owned().await?, budget.reserve(bytes).await)) };
         tokio::pin!(room);
         loop {

@@ -88,7 +88,8 @@ impl StackRow {
                 // The advice to choose another agent would lose the data of an agent that can return.
                 let absent = template.volumes.iter().find_map(|volume| {
                     let agent = &view.state.volume_pin(volume)?.agent;
-                    let (host, state) = (view.state.host_of(agent), view.agent(agent.as_str())?.state);
+                    let host = view.state.host_of(agent);
+                    let state = view.agent(agent.as_str())?.state;
                     (state != AgentState::Active)
                         .then(|| format!("its volume {volume} is on {host}, which is {state}"))
                 });
@@ -133,7 +134,8 @@ impl StackRow {
 impl View {
     /// Returns a stack without its revisions, events and slots.
     pub(crate) fn stack_message(&self, row: &StackRow) -> cluster::Stack {
-        let (stack, newest) = (&row.stack, row.stack.revisions.last_key_value());
+        let stack = &row.stack;
+        let newest = row.stack.revisions.last_key_value();
         cluster::Stack {
             name: stack.name.to_string(),
             state: row.state.into(),
@@ -190,7 +192,8 @@ impl View {
     }
 
     fn service_message(&self, row: &StackRow, service: &ServiceRow) -> StackService {
-        let (record, spec) = (&service.record, &service.spec);
+        let record = &service.record;
+        let spec = &service.spec;
         let is_scheduled = row.stack.pause.is_none()
             && !self.is_leader_full
             && record.revision.is_some()
@@ -220,7 +223,8 @@ impl View {
     }
 
     fn summary_parts(&self, row: &StackRow, service: &ServiceRow) -> Vec<String> {
-        let (record, spec) = (&service.record, &service.spec);
+        let record = &service.record;
+        let spec = &service.spec;
         if service.rollout == Rollout::Removing {
             return vec![format!("being removed; {} left", counted(record.instances.len(), "instance"))];
         }
@@ -308,8 +312,10 @@ impl View {
     }
 
     fn slot_messages(&self, row: &StackRow, service: &ServiceRow) -> Vec<StackSlot> {
-        let (record, by_slot) = (&service.record, instances_by_slot(&service.record));
-        let (check, instances) = (check_text(&service.spec.template), record.instances.iter());
+        let record = &service.record;
+        let by_slot = instances_by_slot(&service.record);
+        let check = check_text(&service.spec.template);
+        let instances = record.instances.iter();
         let mut messages = Vec::from_iter(
             instances.map(|(id, instance)| self.instance_message(row, service, id, instance, &check)),
         );
@@ -354,7 +360,8 @@ impl View {
             _ => SlotState::Starting,
         };
         let slot = service.record.slots.get(&instance.slot);
-        let (task, host) = (self.state.task(&row.stack.framework, id), self.state.host_of(&instance.agent));
+        let task = self.state.task(&row.stack.framework, id);
+        let host = self.state.host_of(&instance.agent);
         let is_checked = instance.fingerprint == service.spec.template.fingerprint
             && task.is_some_and(|task| task.state == TaskState::Running);
         let is_awaited = || match service.rollout {
@@ -391,7 +398,8 @@ impl View {
     }
 
     fn empty_slot_message(&self, row: &StackRow, service: &ServiceRow, id: SlotId, slot: &Slot) -> StackSlot {
-        let (record, end) = (&service.record, slot.last_end.as_ref());
+        let record = &service.record;
+        let end = slot.last_end.as_ref();
         let of_run = record.runs.iter().find(|run| run.number == id.run).map(|run| run.revision);
         let (state, reason) = match &service.spec.job {
             _ if slot.is_complete => (SlotState::Succeeded, end.map(|end| end.message.clone())),
@@ -453,7 +461,8 @@ fn keeps_instance(reason: WaitReason) -> bool {
 
 fn revision_message(number: u32, revision: &Revision) -> StackRevision {
     let mark = if revision.has_failed { " (failed)" } else { "" };
-    let (author, description) = (revision.author.clone(), revision.description.clone() + mark);
+    let author = revision.author.clone();
+    let description = revision.description.clone() + mark;
     StackRevision { number, time: seconds(revision.at), author, description }
 }
 

@@ -231,7 +231,8 @@ impl View {
             return instances.iter().any(|(_, instance)| !instance.is_reachable);
         }
         let age_ms = |since: Millis| self.built.0.saturating_sub(self.wall_time(since).0);
-        let (policy, is_crashing) = (service.spec.update, slot.failures >= CRASH_LOOP_FAILURES);
+        let policy = service.spec.update;
+        let is_crashing = slot.failures >= CRASH_LOOP_FAILURES;
         let ready = instances.iter().filter(|(_, instance)| instance.is_ready());
         if let Some(since) = ready.filter_map(|(_, instance)| instance.ready_since).min() {
             // An instance without a check is ready between two crashes.

@@ -92,7 +92,8 @@ impl View {
 
     fn of_services(&self, row: &StackRow, code: Code) -> Option<Problem> {
         let service = row.services_with(code).next()?;
-        let (stack, name) = (&row.stack.name, format!("{}/{}", row.stack.name, service.name));
+        let stack = &row.stack.name;
+        let name = format!("{}/{}", row.stack.name, service.name);
         let (mut found, since) = match code {
             Code::InstancesMissing => {
                 let noun = if service.is_job() { "Job" } else { "Service" };
@@ -108,7 +109,8 @@ impl View {
                 (problem(code, cause, self.obstacle(row, service).unwrap_or_default(), remedy), None)
             }
             Code::RolloutFailed => {
-                let ((revision, reason), rollout) = (service.failed_rollout()?, &service.record.rollout);
+                let (revision, reason) = service.failed_rollout()?;
+                let rollout = &service.record.rollout;
                 let result = match rollout.phase {
                     Phase::RollingBack => "It is being rolled back",
                     Phase::RolledBack => "It was rolled back",

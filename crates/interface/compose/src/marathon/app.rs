@@ -86,7 +86,8 @@ impl App<'_, '_> {
     }
 
     fn command(&mut self) {
-        let (cmd, args) = (self.fields.take("cmd"), self.fields.take("args"));
+        let cmd = self.fields.take("cmd");
+        let args = self.fields.take("args");
         let words: Vec<String> =
             args.items().iter().inspect(|word| check_addresses(word)).filter_map(Field::scalar).collect();
         match self.shell_line(&cmd) {
@@ -177,14 +178,16 @@ impl App<'_, '_> {
     }
 
     fn resources(&mut self) {
-        let (limits, resources) =
-            (self.fields.take("resourceLimits").object(), &mut self.service["deploy"]["resources"]);
+        let limits = self.fields.take("resourceLimits").object();
+        let resources = &mut self.service["deploy"]["resources"];
         let kinds = [
             ("cpus", "cpus", 1.0, "MARATHON_APP_RESOURCE_CPUS"),
             ("mem", "memory", 128.0, "MARATHON_APP_RESOURCE_MEM"),
         ];
         for (key, name, default, variable) in kinds {
-            let (field, limit, is_memory) = (self.fields.take(key), limits.take(key), key == "mem");
+            let field = self.fields.take(key);
+            let limit = limits.take(key);
+            let is_memory = key == "mem";
             let amount = field.number(AMOUNT_MAX).unwrap_or(default);
             self.constants.insert(variable, format!("{amount:?}"));
             if amount == 0.0 {
@@ -208,7 +211,8 @@ impl App<'_, '_> {
     }
 
     fn scheduling(&mut self) {
-        let (fields, service) = (self.fields, &mut self.service);
+        let fields = self.fields;
+        let service = &mut self.service;
         let instances = fields.take("instances").integer(u32::MAX).unwrap_or(1);
         service["deploy"]["replicas"] = instances.into();
         service["deploy"]["update_config"] =
@@ -274,7 +278,8 @@ impl App<'_, '_> {
 
     /// Converts a field that a stack has only once.
     fn stack_setting(&mut self, key: &'static str) {
-        let (field, setting) = (self.fields.take(key), &mut self.stack["x-mesarch"][key]);
+        let field = self.fields.take(key);
+        let setting = &mut self.stack["x-mesarch"][key];
         match field.text() {
             None | Some("*") => field.omit(),
             Some(value) if setting.is_null() => {

@@ -12,7 +12,8 @@ const SANDBOX: &str = "/mnt/mesos/sandbox";
 impl<'a> App<'a, '_> {
     pub(super) fn container(&mut self) {
         let container = self.fields.take("container").object();
-        let (engine, docker) = (container.take("type"), container.take("docker").object());
+        let engine = container.take("type");
+        let docker = container.take("docker").object();
         let is_mesos = engine.choice(&["DOCKER", "MESOS"]) == Some("MESOS");
         let image = if docker.field.is_set() { docker.require("image") } else { None };
         self.network(&container, &docker, image.is_some());
@@ -27,7 +28,8 @@ impl<'a> App<'a, '_> {
             self.service["x-mesarch"]["runtime"] = "runc".into();
         }
         self.volumes(&container.take("volumes").items());
-        let (privileged, parameters) = (docker.take("privileged"), docker.take("parameters"));
+        let privileged = docker.take("privileged");
+        let parameters = docker.take("parameters");
         if self.runtime != Runtime::Docker {
             if privileged.is_true() {
                 privileged.dropped("it needs Docker")
@@ -43,7 +45,8 @@ impl<'a> App<'a, '_> {
         self.service["privileged"] = privileged.is_true().then_some(true).into();
         for item in parameters.items() {
             let fields = item.object();
-            let (key, value) = (fields.require("key"), fields.take("value").scalar());
+            let key = fields.require("key");
+            let value = fields.take("value").scalar();
             if let Some((key, value)) = key.zip(value)
                 && parameter(&mut self.service, key, &value).is_none()
             {
@@ -62,7 +65,8 @@ impl<'a> App<'a, '_> {
             let fields = item.object();
             let Some(path) = fields.require("containerPath") else { continue };
             let suffix = if fields.take("mode").choice(&["RW", "RO"]) == Some("RO") { ":ro" } else { "" };
-            let (host_path, external) = (fields.take("hostPath").text(), fields.take("external"));
+            let host_path = fields.take("hostPath").text();
+            let external = fields.take("external");
             let source = match host_path {
                 _ if item.child("secret").is_set() => {
                     self.secret_file(&fields, path);
@@ -109,8 +113,10 @@ impl<'a> App<'a, '_> {
     }
 
     fn external_volume(&mut self, external: &Object) -> Option<String> {
-        let (name, options) = (external.require("name")?, external.take("options").object());
-        let (key, driver) = (format!("external-{}", dns_label(&[name])), options.take("dvdi/driver").text());
+        let name = external.require("name")?;
+        let options = external.take("options").object();
+        let key = format!("external-{}", dns_label(&[name]));
+        let driver = options.take("dvdi/driver").text();
         external.take("provider").omit();
         external.field.note("becomes a Docker volume; install its driver on the agents");
         self.stack["volumes"][&key] = json!({ "name": name, "external": true, "driver": driver });
@@ -131,7 +137,8 @@ impl<'a> App<'a, '_> {
 
 /// Adds a Docker parameter to a service. Returns `None` if it has no equivalent.
 fn parameter(service: &mut Value, key: &str, value: &str) -> Option<()> {
-    let (field, pair) = (key.replace('-', "_"), value.split_once('='));
+    let field = key.replace('-', "_");
+    let pair = value.split_once('=');
     match key {
         "hostname" | "shm-size" | "stop-signal" | "user" => service[field] = value.into(),
         "init" | "privileged" | "read-only" => {

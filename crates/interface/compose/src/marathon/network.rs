@@ -89,7 +89,8 @@ impl<'a> App<'a, '_> {
     pub(super) fn network(&mut self, container: &Object<'a>, docker: &Object<'a>, has_image: bool) {
         let networks = self.fields.take("networks").items();
         networks.iter().skip(1).for_each(|network| network.dropped("a service has one network"));
-        let (mut field, network) = (docker.take("network"), networks.first().map(Field::object));
+        let mut field = docker.take("network");
+        let network = networks.first().map(Field::object);
         let mut mode = field.choice(&["HOST", "BRIDGE", "USER", "NONE"]).unwrap_or("HOST");
         if let Some(network) = &network {
             field.dropped("`networks` overrides it");
@@ -104,7 +105,8 @@ impl<'a> App<'a, '_> {
             field.note("becomes the bridge, and each port also opens on the agent; services reach each other by name");
         }
         let mappings = [container.take("portMappings"), docker.take("portMappings")];
-        let (definitions, numbers) = (self.fields.take("portDefinitions"), self.fields.take("ports"));
+        let definitions = self.fields.take("portDefinitions");
+        let numbers = self.fields.take("ports");
         let is_required = self.fields.take("requirePorts").is_true();
         if has_mappings {
             self.ports = mappings.iter().flat_map(Field::items).map(|item| Port::mapping(&item)).collect();
@@ -155,7 +157,8 @@ impl<'a> App<'a, '_> {
             }
         }
         // The first entries keep the numbers of $PORT0, $PORT1, ….
-        let (mut first, mut further) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut further = Vec::new();
         for (index, port) in self.ports.iter().enumerate() {
             let mut entries = port_entries(port, is_published && !disabled.contains(&index)).into_iter();
             first.extend(entries.next());
@@ -171,8 +174,9 @@ impl<'a> App<'a, '_> {
             let words = words.filter(|word| !word.is_empty() && !word.starts_with('-'));
             words.map(|word| format!("{matcher}(`{word}`)")).collect::<Vec<_>>().join(" || ")
         };
-        let (target, rule, paths) =
-            (self.ports[index].target, any("Host", hosts.value), any("PathPrefix", paths));
+        let target = self.ports[index].target;
+        let rule = any("Host", hosts.value);
+        let paths = any("PathPrefix", paths);
         let is_disabled = self.fields.field.value["labels"][format!("HAPROXY_{index}_ENABLED")].as_str();
         if rule.is_empty()
             || target == 0
@@ -213,7 +217,8 @@ impl<'a> App<'a, '_> {
         let (interval, timeout, grace) =
             if is_readiness { (30, 10, DEADLINE_SECONDS) } else { (60, 20, 300) };
         let seconds = |key, default| check.take(key).seconds().unwrap_or(default);
-        let (grace, failures) = (seconds("gracePeriodSeconds", grace), check.take("maxConsecutiveFailures"));
+        let grace = seconds("gracePeriodSeconds", grace);
+        let failures = check.take("maxConsecutiveFailures");
         let retries = failures.integer(u32::MAX);
         let mut healthcheck = json!({
             "interval": duration(seconds("intervalSeconds", interval).max(1)),
@@ -246,10 +251,10 @@ impl<'a> App<'a, '_> {
 
     /// Returns `x-mesarch.check`.
     fn port_check(&self, check: &Object, protocol: &str) -> Option<Value> {
-        let (path, number) =
-            (check.take("path"), check.take("port").integer(PORT_MAX).filter(|port| *port > 0));
-        let (index, name) =
-            (check.take("portIndex").integer(PORT_MAX).unwrap_or(0), check.take("portName").text());
+        let path = check.take("path");
+        let number = check.take("port").integer(PORT_MAX).filter(|port| *port > 0);
+        let index = check.take("portIndex").integer(PORT_MAX).unwrap_or(0);
+        let name = check.take("portName").text();
         let port = match (number, name) {
             (Some(number), _) => self.ports.iter().find(|port| port.host == number),
             (None, Some(name)) => self.ports.iter().find(|port| port.name == name),

@@ -30,7 +30,8 @@ fn lines(value: &Value) -> Vec<String> {
             let mut entries: Vec<_> = entries.iter().collect();
             entries.sort_by_cached_key(|&(key, _)| (rank(key), key == "x-mesarch", key));
             for (key, value) in entries {
-                let (key, nested) = (quote(key), lines(value));
+                let key = quote(key);
+                let nested = lines(value);
                 if !value.is_array() && !value.is_object() {
                     all.extend(nested.iter().map(|scalar| format!("{key}: {scalar}")));
                 } else if !nested.is_empty() {

@@ -57,8 +57,8 @@ impl ClusterDir {
         let ports = match record {
             Some(record) => check_plan(plan, record.ports)?,
             None => {
-                let (masters, agents) =
-                    (plan.masters.unwrap_or(MASTERS_DEFAULT), plan.agents.unwrap_or(AGENTS_DEFAULT));
+                let masters = plan.masters.unwrap_or(MASTERS_DEFAULT);
+                let agents = plan.agents.unwrap_or(AGENTS_DEFAULT);
                 let ports = ports::choose(masters, agents, plan.base_port)?;
                 write(dir, &Record { version: VERSION, ports: ports.clone() })?;
                 ports
@@ -143,7 +143,8 @@ fn read(dir: &Path) -> Result<Option<Record>> {
 
 /// Writes the record atomically and durably. This must happen before any process of the cluster starts.
 fn write(dir: &Path, record: &Record) -> Result<()> {
-    let (fresh, path) = (dir.join(RECORD_NEW), dir.join(RECORD));
+    let fresh = dir.join(RECORD_NEW);
+    let path = dir.join(RECORD);
     let text = serde_json::to_string(record)?;
     let written = || -> io::Result<()> {
         let mut file = File::create(&fresh)?;

@@ -166,7 +166,8 @@ impl Cluster {
     /// Waits until every master names the same leader and every agent is attached to that leader. Fails if a process
     /// ends.
     pub(crate) async fn ready(&mut self) -> Result<Ready> {
-        let (masters, agents) = (self.master_addresses(), addresses(&self.agents));
+        let masters = self.master_addresses();
+        let agents = addresses(&self.agents);
         let leader = self.leader(&agents).await?;
         let nodes = self.masters.iter().chain(&self.agents);
         let pids = nodes.filter_map(|node| Some((node.address.to_string(), node.pid()?))).collect();

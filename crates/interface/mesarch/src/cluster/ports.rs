@@ -74,7 +74,8 @@ fn from_base(masters: u16, agents: u16, base: u16) -> Result<Ports> {
 }
 
 fn free(masters: u16, agents: u16) -> Result<Ports> {
-    let (masters, agents) = (usize::from(masters), usize::from(agents));
+    let masters = usize::from(masters);
+    let agents = usize::from(agents);
     let mut free = free_addresses(2 * masters + agents)?;
     let agents = free.split_off(2 * masters);
     let masters = free.chunks(2).map(|pair| MasterPorts { client: pair[0], raft: pair[1] }).collect();

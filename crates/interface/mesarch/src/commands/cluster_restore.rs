@@ -92,7 +92,8 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
         }
         false => (String::new(), "`mesarch members add`"),
     };
-    let (listen, raft) = (&member.client, &member.raft);
+    let listen = &member.client;
+    let raft = &member.raft;
     eprint(&format!(
         "next steps: make sure that no old master starts again; {key}start this master with --node-id={} --data-dir={} \
          --listen={listen} --raft-listen={raft}; add other masters with {others}",

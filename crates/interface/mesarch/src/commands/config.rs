@@ -95,7 +95,9 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
 /// Checks the tables of all hosts, and that no two of them have the same number or address.
 fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     file.settings(service, "")?;
-    let (mut owners, mut founder, mut common) = (BTreeMap::new(), None, BTreeMap::new());
+    let mut owners = BTreeMap::new();
+    let mut founder = None;
+    let mut common = BTreeMap::new();
     for (host, _) in file.hosts(service.get_name()) {
         let mut settings = file.settings(service, host)?;
         // Files and directories may exist only on that host.

@@ -70,7 +70,8 @@ async fn serve(arguments: Arguments) -> Result<ExitCode> {
             (made.path().to_path_buf(), Some(made))
         }
     };
-    let (masters, agents) = (arguments.masters, arguments.agents);
+    let masters = arguments.masters;
+    let agents = arguments.agents;
     let plan = Plan { masters, agents, dir, base_port: arguments.base_port, secure: arguments.secure };
     let mut signals = StopSignals::new()?;
     let mut cluster = Cluster::spawn(&plan).await?;

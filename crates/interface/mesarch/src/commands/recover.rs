@@ -51,7 +51,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     }
     let dir = debug::open(&arguments.from, "--from")?;
     let past = Past::up_to(&dir, arguments.to)?;
-    let (last, reach) = (past.last(), past.reach());
+    let last = past.last();
+    let reach = past.reach();
     print(&format!("{}: {reach}\n", arguments.from.display()))?;
     check_markers(&dir, last.index, arguments.look || arguments.i_accept_a_damaged_or_removed_master)?;
     let Some(target) = arguments.target.filter(|_| !arguments.look) else {

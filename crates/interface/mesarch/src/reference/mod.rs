@@ -28,7 +28,8 @@ fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String
 
 /// Joins the lines of a help text, and escapes the characters that Markdown would interpret outside of backquotes.
 fn prose(text: &str) -> String {
-    let (mut escaped, mut is_code) = (String::new(), false);
+    let mut escaped = String::new();
+    let mut is_code = false;
     for character in Vec::from_iter(text.split_whitespace()).join(" ").chars() {
         is_code ^= character == '`';
         if !is_code && "<*$~".contains(character) {
@@ -60,7 +61,8 @@ fn metrics() -> String {
 #[test]
 fn the_reference_is_current() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    let (cli, protos) = (crate::arguments::built(crate::Cli::command()), api::compile(&root.join("proto")));
+    let cli = crate::arguments::built(crate::Cli::command());
+    let protos = api::compile(&root.join("proto"));
     let page = |text: String| format!("{NOTICE}\n{}\n", text.trim_end());
     let files = [
         ("commands.md", page(commands::commands(&cli))),

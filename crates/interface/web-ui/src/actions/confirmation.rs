@@ -221,8 +221,8 @@ impl PageContext {
             ));
         }
         // The form names what the user has seen, also after a failed attempt.
-        let (role_field, resources) =
-            (Form(None).field("role", role), Form(None).field("resources", reserved.to_string()));
+        let role_field = Form(None).field("role", role);
+        let resources = Form(None).field("resources", reserved.to_string());
         Ok(Question {
             title: format!("Release the reservation of {role} on {}?", row.agent.spec.hostname),
             explanation: "Other roles can then use these resources. This fails while a task uses them.",
@@ -299,7 +299,8 @@ impl PageContext {
         let text = |quantities: Option<&Quantities>| quantities.map(ToString::to_string).unwrap_or_default();
         let guarantee = form.field("guarantee", text(quota.map(|quota| quota.guarantees())));
         let limit = form.field("limit", text(quota.map(|quota| quota.limits())));
-        let (role, force) = (form.field("role", name), form.field("force", ""));
+        let role = form.field("role", name);
+        let force = form.field("force", "");
         let entered_role = Role::from(form.0.map_or(name, |entered| entered.get("role").trim_ascii()));
         let present = quota_text(&self.view, &entered_role);
         let replaced = (form.0.is_some() && !present.is_empty())
@@ -335,7 +336,8 @@ impl PageContext {
 
     fn ask_weight(&self, name: &str, form: Form<'_>) -> Question {
         let present = self.view.state.weight(&Role::from(name)).thousandths() as f64 / 1000.0;
-        let (role, weight) = (form.field("role", name), form.field("weight", present.to_string()));
+        let role = form.field("role", name);
+        let weight = form.field("weight", present.to_string());
         Question {
             title: if name.is_empty() {
                 "Set a weight".to_owned()
@@ -368,7 +370,8 @@ impl PageContext {
 
     fn ask_window(&self, form: Form<'_>) -> Question {
         let next_hour = format!("{}Z", utc(WallMillis((self.now.0 / HOUR_MS + 1) * HOUR_MS)));
-        let (machines, start) = (form.field("machines", ""), form.field("start", &next_hour));
+        let machines = form.field("machines", "");
+        let start = form.field("start", &next_hour);
         let duration = form.field("duration", "2h");
         Question {
             title: "Plan a maintenance window".to_owned(),
@@ -437,7 +440,8 @@ impl PageContext {
     fn ask_member(&self, action: &Action) -> Result<Question, Problem> {
         let member = self.masters.members.iter().find(|member| member.node.to_string() == action.object);
         let member = member.ok_or_else(|| Problem::not_found("Master", &action.object))?;
-        let (node, voters) = (member.node, self.masters.voters());
+        let node = member.node;
+        let voters = self.masters.voters();
         let (title, explanation, button, verb, voters) = match action.kind {
             ActionKind::PromoteMaster => (
                 format!("Make master {node} a voter?"),

@@ -40,7 +40,8 @@ impl PageContext {
             Err(QueryError::Ambiguous(text)) => return Err(Problem::new(ProblemKind::Invalid, text)),
             Err(_) => return self.gone_agent_page(name),
         };
-        let (agent, usage) = (&row.agent, row.usage);
+        let agent = &row.agent;
+        let usage = row.usage;
         let (host, domain) =
             agent.spec.hostname.split_at(self.view.short_hosts().of(&agent.spec.hostname).len());
         let title = html! { span.name { (host) } span.soft { (domain) } " " (self.agent_status(row)) };
@@ -91,7 +92,8 @@ impl PageContext {
     }
 
     fn agent_facts(&self, row: &AgentRow) -> Markup {
-        let (agent, spec) = (&row.agent, &row.agent.spec);
+        let agent = &row.agent;
+        let spec = &row.agent.spec;
         let outage =
             agent.unavailability.filter(|_| self.visitor.permissions.allows(Action::GetSchedule, None));
         html! {
@@ -167,7 +169,8 @@ impl PageContext {
             self.view.tasks_on(row).partition(|task| !task.state.is_terminal());
         let failed =
             ended.into_iter().filter(|task| task.failed_since(self.view.hour_ago()).is_some()).collect();
-        let (live, failed) = (newest(live, PAGE_ROWS), newest(failed, SIDE_ROWS_MAX));
+        let live = newest(live, PAGE_ROWS);
+        let failed = newest(failed, SIDE_ROWS_MAX);
         let url = |state| Section::Tasks.url(&[("state", state), ("agent", self.view.short(&row.agent.id))]);
         html! {
             section #tasks {
@@ -186,7 +189,8 @@ impl PageContext {
     }
 
     fn reservations(&self, row: &AgentRow) -> Markup {
-        let (total, id) = (row.agent.total(), self.view.short(&row.agent.id));
+        let total = row.agent.total();
+        let id = self.view.short(&row.agent.id);
         let roles: BTreeMap<&str, &Role> =
             total.iter().filter_map(Resource::reserved_role).map(|role| (role.as_str(), role)).collect();
         let rows = html! {

@@ -101,7 +101,9 @@ impl Grid {
     fn path(self, mut start: usize, end: usize) -> String {
         let mut path = String::new();
         while start < end {
-            let (column, row, left) = (start / self.rows, start % self.rows, end - start);
+            let column = start / self.rows;
+            let row = start % self.rows;
+            let left = end - start;
             let (columns, rows) = match row == 0 && left >= self.rows {
                 true => (left / self.rows, self.rows),
                 false => (1, left.min(self.rows - row)),
@@ -114,7 +116,8 @@ impl Grid {
     }
 
     fn block(self, zone: &Zone) -> Markup {
-        let (width, height) = (zone.agents.div_ceil(self.rows) * self.pitch, self.rows * self.pitch);
+        let width = zone.agents.div_ceil(self.rows) * self.pitch;
+        let height = self.rows * self.pitch;
         let starts = zone.cells.iter().scan(0, |end, cells| Some(std::mem::replace(end, *end + cells)));
         let name = if zone.name == NO_ZONE { "No zone".to_owned() } else { shortened(&zone.name) };
         let used = percent(share(zone.used_cpus, zone.cpus));
@@ -148,7 +151,8 @@ impl PageContext {
             });
             return section(&counted(agents.len(), "agent"), html! {}, self.agent_table(&rows, None));
         }
-        let (grid, all) = (Grid::for_agents(agents.len()), &self.view.overview().zones);
+        let grid = Grid::for_agents(agents.len());
+        let all = &self.view.overview().zones;
         let mut zones = first_by_key(all, ZONES_MAX, |zone| Reverse(zone.agents));
         zones.sort_by_key(|zone| &zone.name);
         let edge = grid.pitch as f32 - 0.5;

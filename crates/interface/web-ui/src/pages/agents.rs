@@ -20,7 +20,8 @@ const RESOURCES: [(Kind, &str, &str); 3] =
     [(Kind::Cpus, "", "-cpus"), (Kind::Memory, "p2", "-mem"), (Kind::Disk, "p3", "-disk")];
 
 fn matches(row: &AgentRow, search: Search<'_>, short_id: &str) -> bool {
-    let (agent, mut attributes) = (&row.agent, row.agent.spec.attributes.iter());
+    let agent = &row.agent;
+    let mut attributes = row.agent.spec.attributes.iter();
     search.matches(&agent.spec.hostname)
         || search.matches(short_id)
         || search.0 == agent.id.as_str()
@@ -40,19 +41,23 @@ fn compare(column: &str, one: &AgentRow, other: &AgentRow) -> Ordering {
             Kind::named(column).map_or(Ordering::Equal, |kind| used(one, kind).total_cmp(&used(other, kind)))
         }
     };
-    let (one, other) = (&one.agent, &other.agent);
+    let one = &one.agent;
+    let other = &other.agent;
     first.then_with(|| (&one.spec.hostname, &one.id).cmp(&(&other.spec.hostname, &other.id)))
 }
 
 impl PageContext {
     pub(super) fn agents_page(&self) -> Markup {
-        let (view, parameters) = (&self.view, &self.parameters);
+        let view = &self.view;
+        let parameters = &self.parameters;
         let head = page_head("Agents", "", html! { a.btn href="/slaves?consistency=stale" { "As JSON" } });
         if view.agents.is_empty() {
             return html! { (head) (self.first_agent_hint()) };
         }
         let list = List { section: Section::Agents, parameters, default_sort: "state" };
-        let (search, zone, state) = (parameters.search(), parameters.get("zone"), parameters.get("state"));
+        let search = parameters.search();
+        let zone = parameters.get("zone");
+        let state = parameters.get("state");
         let in_zone = view.agents.iter().filter(|row| zone.is_empty() || zone_name(row) == zone);
         let mut rows: Vec<_> =
             in_zone.filter(|row| matches(row, search, view.short(&row.agent.id))).collect();
@@ -105,7 +110,8 @@ impl PageContext {
                     td { (self.agent_status(row)) }
                     @if has_zones { td.p2 { (shortened(&row.zone)) } }
                     @for (kind, class, _) in RESOURCES {
-                        @let (used, total) = (row.usage.used[kind], row.total[kind]);
+                        @let used = row.usage.used[kind];
+                        @let total = row.total[kind];
                         td class={ "n " (class) } { (kind.number_like(used, total)) " " small { "of " (kind.text(total)) } }
                         td class={ "barc p2 " (class) } { (mini_bar(share(used, total))) }
                     }

@@ -39,7 +39,8 @@ fn difference(AuditRecord { action, before, after, .. }: &AuditRecord) -> Markup
     if before.is_empty() || before == after {
         return html! { (after) };
     }
-    let (old, new) = (words_and_separators(before), words_and_separators(after));
+    let old = words_and_separators(before);
+    let new = words_and_separators(after);
     let words = TextDiff::from_slices(&old, &new);
     if words.ratio() < COMMON_MIN {
         return html! { span.soft { (before) } " → " (after) };
@@ -66,7 +67,8 @@ impl PageContext {
     /// Returns the object of a record without its id, if it is an agent or a framework: `ID (NAME)`.
     fn audit_object<'a>(&self, record: &'a AuditRecord) -> (Option<String>, &'a str) {
         let (id, name) = record.object.split_once(" (").unwrap_or((&record.object, &record.object));
-        let (view, name) = (&self.view, name.strip_suffix(')').unwrap_or(name));
+        let view = &self.view;
+        let name = name.strip_suffix(')').unwrap_or(name);
         match id {
             _ if view.agent(id).is_some() || view.state.gone_agent(&id.into()).is_some() => {
                 (Some(view.agent_path(&id.into())), name)
@@ -90,8 +92,9 @@ impl PageContext {
             return Err(Problem::only_for_administrators());
         }
         let list = List { section: Section::Audit, parameters: &self.parameters, default_sort: "" };
-        let (search, who, kind) =
-            (self.parameters.search(), self.parameters.get("who"), self.parameters.get("kind"));
+        let search = self.parameters.search();
+        let who = self.parameters.get("who");
+        let kind = self.parameters.get("kind");
         let is_wanted = |record: &&AuditRecord| {
             let AuditRecord { origin, action, object, before, after, .. } = record;
             let texts = [&origin.principal, &origin.address, &origin.request, action, object, before, after];

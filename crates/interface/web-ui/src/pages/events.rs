@@ -47,7 +47,8 @@ pub(super) fn recent_events(view: &View) -> Vec<Event> {
             url: view.framework_path(&framework.id),
         });
     }
-    let (at, text) = (view.wall_time(view.state.term_began()), format!("Term {} began", view.state.term()));
+    let at = view.wall_time(view.state.term_began());
+    let text = format!("Term {} began", view.state.term());
     events.push(Event { at, tone: Tone::Plain, text, url: Section::Masters.path().to_owned() });
     newest(events)
 }

@@ -179,8 +179,8 @@ impl Explanation {
         let mut merged = BTreeMap::new();
         for why in reasons.iter().filter(|why| !matches!(why.reason, Reason::Holds { .. })) {
             let (order, effect, title, advice) = describe(&why.reason);
-            let (role, example) =
-                (why.role.as_ref().map(Role::to_string), why.agent.as_ref().map(ToString::to_string));
+            let role = why.role.as_ref().map(Role::to_string);
+            let example = why.agent.as_ref().map(ToString::to_string);
             let holder = match &why.reason {
                 Reason::OfferedToOther { framework } => Some(framework.clone()),
                 _ => None,

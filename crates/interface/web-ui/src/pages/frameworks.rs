@@ -29,19 +29,23 @@ fn compare(column: &str, one: &FrameworkRow, other: &FrameworkRow) -> Ordering {
         _ => Kind::named(column)
             .map_or(Ordering::Equal, |kind| one.usage.used[kind].total_cmp(&other.usage.used[kind])),
     };
-    let (one, other) = (&one.framework, &other.framework);
+    let one = &one.framework;
+    let other = &other.framework;
     first.then_with(|| (one.registered, &one.id).cmp(&(other.registered, &other.id)))
 }
 
 impl PageContext {
     pub(super) fn frameworks_page(&self) -> Markup {
-        let (view, parameters) = (&self.view, &self.parameters);
+        let view = &self.view;
+        let parameters = &self.parameters;
         let head =
             page_head("Frameworks", "", html! { a.btn href="/frameworks?consistency=stale" { "As JSON" } });
         let list = List { section: Section::Frameworks, parameters, default_sort: "-cpus" };
-        let (search, state) = (parameters.search(), parameters.get("state"));
+        let search = parameters.search();
+        let state = parameters.get("state");
         let is_found = |row: &&FrameworkRow| {
-            let (id, spec) = (&row.framework.id, &row.framework.spec);
+            let id = &row.framework.id;
+            let spec = &row.framework.spec;
             let mut texts =
                 [&*row.name, view.short(id)].into_iter().chain(spec.roles.iter().map(|it| it.as_str()));
             search.0 == id.as_str() || texts.any(|text| search.matches(text))
@@ -84,7 +88,8 @@ impl PageContext {
         };
         let rows = html! {
             @for row in rows {
-                @let (framework, used) = (&row.framework, row.usage.used);
+                @let framework = &row.framework;
+                @let used = row.usage.used;
                 tr {
                     td.key { (self.framework_link(&framework.id)) " " small.mono.p2 { (self.view.short(&framework.id)) } }
                     td { (self.framework_status(row)) }
@@ -121,7 +126,8 @@ impl PageContext {
     ) -> Result<Document, Problem> {
         let view = &self.view;
         let row = view.find_framework(id).ok().ok_or_else(|| Problem::not_found("Framework", id))?;
-        let (framework, short_id) = (&row.framework, view.short(&row.framework.id));
+        let framework = &row.framework;
+        let short_id = view.short(&row.framework.id);
         let buttons = html! {
             @if framework.is_built_in() {
                 a.btn href=(Section::Stacks.object_path(&framework.spec.name)) { "Show its stack" }
@@ -150,7 +156,8 @@ impl PageContext {
     }
 
     fn framework_facts(&self, row: &FrameworkRow) -> Markup {
-        let (framework, spec) = (&row.framework, &row.framework.spec);
+        let framework = &row.framework;
+        let spec = &row.framework.spec;
         html! {
             dl.facts {
                 (id_fact(framework.id.as_str()))

@@ -81,7 +81,8 @@ impl PageContext {
         let list = List { section: Section::Maintenance, parameters: &self.parameters, default_sort: "" };
         let mut groups = self.machine_groups();
         groups.sort_by_key(|(window, ..)| window.unavailability.start_ns);
-        let (page, hosts) = (list.page(groups), self.hosts());
+        let page = list.page(groups);
+        let hosts = self.hosts();
         let columns = html! {
             (headings(&[("Machines", "key"), ("State", "")]))
             th.wide.p3 scope="col" { span.axis { @for label in ["6 h ago", "in 6 h", "in 18 h", "in 30 h", "in 42 h"] { span { (label) } } } }
@@ -117,7 +118,8 @@ impl PageContext {
         machines: &[&MachineId],
         hosts: &Hosts<'_>,
     ) -> Markup {
-        let (start, length) = (start_of(window.unavailability), length_of(window.unavailability));
+        let start = start_of(window.unavailability);
+        let length = length_of(window.unavailability);
         let (tone, label, class) = match mode {
             MachineMode::Down => (Tone::Off, "Down", "offered"),
             MachineMode::Draining if start <= self.now => (Tone::Warn, "Due", "warnf"),
@@ -125,7 +127,8 @@ impl PageContext {
         };
         let position =
             |ms: u64| 100.0 * share(ms as f64 - self.now.0 as f64 + AXIS_PAST_MS as f64, AXIS_MS as f64);
-        let (left, right) = (position(start.0), position(start.0.saturating_add(length.unwrap_or(u64::MAX))));
+        let left = position(start.0);
+        let right = position(start.0.saturating_add(length.unwrap_or(u64::MAX)));
         let first = machines.first().map(ToString::to_string).unwrap_or_default();
         let button = |kind: ActionKind, label| self.button(&kind.on(&first), label, "");
         html! {

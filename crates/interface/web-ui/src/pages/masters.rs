@@ -11,7 +11,8 @@ use crate::{
 impl PageContext {
     /// Says who leads and how many masters may fail.
     pub(super) fn leadership_summary(&self) -> String {
-        let (masters, state) = (&self.masters, &self.view.state);
+        let masters = &self.masters;
+        let state = &self.view.state;
         let Some(leader) = masters.leader else { return self.health_summary() };
         let age = self.now.0.saturating_sub(self.view.wall_time(state.term_began()).0);
         let age = if state.term() == masters.term { duration(age) } else { "a moment".to_owned() };
@@ -20,7 +21,8 @@ impl PageContext {
 
     fn health_summary(&self) -> String {
         let masters = &self.masters;
-        let (all, voters) = (masters.members.len(), masters.voters());
+        let all = masters.members.len();
+        let voters = masters.voters();
         let healthy = match all - masters.unhealthy().count() {
             healthy if healthy == all => format!("All {all} masters are healthy"),
             healthy => format!("{healthy} of {all} masters are healthy"),
@@ -41,7 +43,8 @@ impl PageContext {
     }
 
     pub(super) fn masters_page(&self) -> Markup {
-        let (masters, state) = (&self.masters, &self.view.state);
+        let masters = &self.masters;
+        let state = &self.view.state;
         let title =
             masters.leader.map_or("No master leads".to_owned(), |leader| format!("Master {leader} leads"));
         let columns = headings(&[
@@ -73,7 +76,8 @@ impl PageContext {
     }
 
     fn member_row(&self, member: &Member) -> Markup {
-        let (node, is_leader) = (member.node.to_string(), self.masters.leader == Some(member.node));
+        let node = member.node.to_string();
+        let is_leader = self.masters.leader == Some(member.node);
         let button = |kind: ActionKind, label, class| self.button(&kind.on(&node), label, class);
         html! {
             tr id={ "master-" (node) } {

@@ -107,7 +107,8 @@ impl OverviewData {
 
 impl PageContext {
     pub(super) fn overview_page(&self) -> Markup {
-        let (data, totals) = (self.view.overview(), self.view.totals());
+        let data = self.view.overview();
+        let totals = self.view.totals();
         let problems = self.view.problems(&self.masters);
         let title = match problems.len() {
             _ if self.masters.leader.is_none() => "No master leads".to_owned(),

@@ -30,8 +30,9 @@ fn quota_lines(quota: &Quota, consumed: &Quantities) -> Markup {
         quota.limits().iter().chain(quota.guarantees().iter()).map(|it| &**it.0).collect();
     let line = |name: &str| {
         let text = |amount: Scalar| Kind::named(name).unwrap_or(Kind::Cpus).text(amount.to_f64());
-        let (used, guarantee, limit) =
-            (consumed.get(name), quota.guarantees().get(name), quota.limits().get_exact(name));
+        let used = consumed.get(name);
+        let guarantee = quota.guarantees().get(name);
+        let limit = quota.limits().get_exact(name);
         let end = limit.unwrap_or(guarantee.max(used)).to_f64();
         let is_full = limit.is_some_and(|limit| used >= limit);
         let segment =
@@ -67,7 +68,8 @@ impl PageContext {
         fn with_ancestors(role: &Role) -> impl Iterator<Item = &str> {
             role.ancestors().chain([role.as_str()])
         }
-        let (view, mut roles) = (&self.view, BTreeMap::<&str, RoleRow<'_>>::new());
+        let view = &self.view;
+        let mut roles = BTreeMap::<&str, RoleRow<'_>>::new();
         let configured =
             view.state.weights().map(|(role, _)| role).chain(view.state.quotas().map(Quota::role));
         for name in configured.flat_map(with_ancestors) {
@@ -131,7 +133,9 @@ impl PageContext {
     }
 
     fn role_row(&self, role: &Role, row: &RoleRow<'_>) -> Markup {
-        let (view, name, used) = (&self.view, role.as_str(), row.usage.used);
+        let view = &self.view;
+        let name = role.as_str();
+        let used = row.usage.used;
         let (kind, largest) = used.largest_share(view.total, &Kind::ALL);
         let quota = view.state.quota(role).map(|quota| (quota, view.consumption(role)));
         html! {

@@ -77,7 +77,8 @@ fn table_section(title: &str, [shown, all]: [usize; 2], columns: &[(&str, &str)]
 impl PageContext {
     pub(super) fn stacks_page(&self) -> Markup {
         let list = List { section: Section::Stacks, parameters: &self.parameters, default_sort: "state" };
-        let (search, state) = (self.parameters.search(), self.parameters.get("state"));
+        let search = self.parameters.search();
+        let state = self.parameters.get("state");
         let is_found =
             |row: &&StackRow| stack_matches(row, search) || search.matches(row.stack.role.as_str());
         let found: Vec<_> = self.view.stacks().iter().filter(is_found).collect();
@@ -136,7 +137,8 @@ impl PageContext {
     pub(super) fn stack_page(&self, name: &str) -> Result<Document, Problem> {
         let view = &self.view;
         let row = view.find_stack(name).map_err(|_| Problem::not_found("Stack", name))?;
-        let (stack, framework) = (view.stack_details(row), &row.stack.framework);
+        let stack = view.stack_details(row);
+        let framework = &row.stack.framework;
         let buttons =
             html! { a.btn href=(Section::Tasks.url(&[("fw", view.short(framework))])) { "All tasks" } };
         let main = html! {

@@ -131,7 +131,8 @@ impl PageContext {
                 }
             }
         };
-        let (name, stop) = (TaskLabel::of(task).name, ActionKind::StopTask.on(&self.view.task_object(task)));
+        let name = TaskLabel::of(task).name;
+        let stop = ActionKind::StopTask.on(&self.view.task_object(task));
         let buttons = html! { @if !task.state.is_terminal() { (self.button(&stop, "Stop", "danger")) } };
         let main = html! {
             (object_head(Section::Tasks, html! { (name) " " (task_status(task.state)) }, buttons))
@@ -197,7 +198,8 @@ impl PageContext {
         let steps = html! {
             ol.steps {
                 @for (position, report) in task.statuses.iter().enumerate() {
-                    @let (message, next) = (reports::message(report), task.statuses.get(position + 1));
+                    @let message = reports::message(report);
+                    @let next = task.statuses.get(position + 1);
                     li {
                         (task_status(report.state))
                         // Each result of a health check replaces the status RUNNING, so its time is not the start.
@@ -279,10 +281,12 @@ impl PageContext {
     }
 
     pub(super) fn file_page(&self, sandbox: &TaskSandbox, part: &FilePart) -> Document {
-        let (task, file) = (&sandbox.task, self.parameters.get("file"));
+        let task = &sandbox.task;
+        let file = self.parameters.get("file");
         let name = TaskLabel::of(task).name;
         let at = |offset: u64| self.file_url(task, file, &[("offset", &offset.to_string())]);
-        let (has_earlier, has_later) = (part.offset > 0, part.offset.saturating_add(PART_BYTES) < part.size);
+        let has_earlier = part.offset > 0;
+        let has_later = part.offset.saturating_add(PART_BYTES) < part.size;
         let main = html! {
             div.head { div { p.crumb { a href=(self.task_url(task)) { (name) } } h1 { (file) } } }
             nav.pager aria-label="Parts of the file" {

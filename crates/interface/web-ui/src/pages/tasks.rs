@@ -60,7 +60,8 @@ impl PageContext {
             return html! { (head) (hint) (command("mesarch run -- echo hello")) };
         }
         let list = List { section: Section::Tasks, parameters: &self.parameters, default_sort: "-started" };
-        let (mut rows, state) = (self.filtered_tasks(), self.parameters.get("state"));
+        let mut rows = self.filtered_tasks();
+        let state = self.parameters.get("state");
         let wanted = TaskState::ALL.into_iter().find(|it| state_parameter(*it) == state);
         let mut counts: Vec<_> = TaskCounts::of(rows.iter().copied()).present().collect();
         counts
@@ -87,12 +88,15 @@ impl PageContext {
 
     /// Applies all filters except the state.
     fn filtered_tasks(&self) -> Vec<&TaskRow> {
-        let (view, parameters) = (&self.view, &self.parameters);
+        let view = &self.view;
+        let parameters = &self.parameters;
         let rows = match parameters.get("fw") {
             "" => &view.tasks,
             id => view.find_framework(id).ok().map_or(&[][..], |row| view.tasks_of(row)),
         };
-        let (search, role, agent) = (parameters.search(), parameters.get("role"), parameters.get("agent"));
+        let search = parameters.search();
+        let role = parameters.get("role");
+        let agent = parameters.get("agent");
         let agent_id =
             view.find_agent(agent).ok().map_or(view.full_id(agent), |row| row.agent.id.to_string());
         let is_wanted = |row: &&TaskRow| {
@@ -179,8 +183,8 @@ impl PageContext {
             Some(list) => list.heading(label, class, sort),
             None => headings(&[(label, class)]),
         };
-        let (has_framework, has_agent) =
-            (columns != TaskColumns::OfFramework, columns != TaskColumns::OfAgent);
+        let has_framework = columns != TaskColumns::OfFramework;
+        let has_agent = columns != TaskColumns::OfAgent;
         let columns = html! {
             (heading("Task", "key", "name")) (heading("State", "", "state"))
             @if has_framework { (heading("Framework", "p2", "fw")) }
@@ -190,7 +194,8 @@ impl PageContext {
         };
         let rows = html! {
             @for row in rows {
-                @let (task, amounts) = (&row.task, Amounts::of(&row.task.spec.resources));
+                @let task = &row.task;
+                @let amounts = Amounts::of(&row.task.spec.resources);
                 tr {
                     td.key { (self.task_link(task)) }
                     td {

@@ -59,8 +59,8 @@ impl Cluster {
     }
 
     pub(crate) fn agent(&mut self, host: &str, zone: &str, total: &str) -> AgentId {
-        let (region, named) =
-            (fault_domain::RegionInfo { name: "eu".into() }, fault_domain::ZoneInfo { name: zone.into() });
+        let region = fault_domain::RegionInfo { name: "eu".into() };
+        let named = fault_domain::ZoneInfo { name: zone.into() };
         let domain = Some(v1::DomainInfo { fault_domain: Some(FaultDomain { region, zone: named }) });
         let spec = AgentSpec {
             info: v1::AgentInfo { domain, ..Default::default() }.encode_to_vec().into(),
@@ -73,8 +73,8 @@ impl Cluster {
             ip: None,
             forwarder_port: 0,
         };
-        let (nonce, link) =
-            (u128::from(self.at.index).to_le_bytes(), Link { term: 1, serial: self.at.index });
+        let nonce = u128::from(self.at.index).to_le_bytes();
+        let link = Link { term: 1, serial: self.at.index };
         match self.apply(Command::RegisterAgent(RegisterAgent { nonce, spec, link })) {
             Outcome::AgentAttached { agent } => agent,
             other => panic!("{other:?}"),
@@ -171,7 +171,8 @@ impl Cluster {
         status: &v1::TaskStatus,
     ) {
         let task = self.state.task(framework, &id.into()).expect("launched");
-        let (agent, uuid) = (task.agent.clone(), UpdateUuid(u128::from(self.at.index).to_le_bytes()));
+        let agent = task.agent.clone();
+        let uuid = UpdateUuid(u128::from(self.at.index).to_le_bytes());
         let update = StatusUpdate {
             framework: framework.clone(),
             task: id.into(),
@@ -272,8 +273,9 @@ impl Browser {
 
     /// Returns the URL and the HTML of every page that links lead to. Follows each set of parameter names once per path.
     pub(crate) fn crawl(&self) -> Vec<(String, Page)> {
-        let (mut queue, mut seen, mut pages) =
-            (vec!["/".to_owned(), "/ui/search?q=e".to_owned()], BTreeSet::new(), vec![]);
+        let mut queue = vec!["/".to_owned(), "/ui/search?q=e".to_owned()];
+        let mut seen = BTreeSet::new();
+        let mut pages = vec![];
         while let Some(url) = queue.pop() {
             let kind: Vec<_> = url.split('&').map(|part| part.split('=').next().map(str::to_owned)).collect();
             if !seen.insert(kind) {

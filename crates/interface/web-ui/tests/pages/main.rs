@@ -134,8 +134,8 @@ fn an_empty_cluster_names_the_first_steps() {
 fn no_page_shows_what_the_acls_hide() {
     let mut cluster = cluster_named("");
     let agent = cluster.state.agents().next().expect("registered").id.clone();
-    let (own, other) =
-        (cluster.framework("mine", "ann", "open"), cluster.framework("hidden", "hidden", "hidden"));
+    let own = cluster.framework("mine", "ann", "open");
+    let other = cluster.framework("hidden", "hidden", "hidden");
     cluster.launch(&own, &agent, &["visible".into()], None);
     cluster.launch(&own, &agent, &["hidden-1".into()], Some("hidden"));
     cluster.launch(&other, &agent, &["hidden-2".into(), "hidden-3".into()], None);
@@ -172,8 +172,8 @@ fn no_page_shows_what_the_acls_hide() {
 #[test]
 fn a_restricted_user_is_not_told_that_all_is_well() {
     let mut cluster = Cluster::new();
-    let (agent, framework) =
-        (cluster.agent("host", "a", "cpus:4;mem:1024"), cluster.framework("f", "bob", "web"));
+    let agent = cluster.agent("host", "a", "cpus:4;mem:1024");
+    let framework = cluster.framework("f", "bob", "web");
     cluster.launch(&framework, &agent, &["task".into()], None);
     let open = |lists, url| cluster.browser(Some(allowing(lists))).open(url).html;
     let overview = open(&[], "/");
@@ -190,8 +190,8 @@ fn the_owner_and_users_who_may_tear_down_can_stop_a_task() {
     for (owner, teardown_of, may_stop) in [("ann", "eve", true), ("bob", "bob", true), ("bob", "eve", false)]
     {
         let mut cluster = Cluster::new();
-        let (agent, framework) =
-            (cluster.agent("host", "a", "cpus:4;mem:1024"), cluster.framework(owner, "u", "web"));
+        let agent = cluster.agent("host", "a", "cpus:4;mem:1024");
+        let framework = cluster.framework(owner, "u", "web");
         cluster.launch(&framework, &agent, &["task".into()], None);
         let lists = [("view_frameworks", "u"), ("view_tasks", "u"), ("teardown_frameworks", teardown_of)];
         let html = cluster.browser(Some(allowing(&lists))).open("/ui/tasks/1-0000/task/stop").html;
@@ -223,7 +223,8 @@ fn a_framework_cannot_choose_the_address_of_another_one() {
     let spec =
         FrameworkSpec { name: "second".into(), ..(*cluster.state.framework(&first).unwrap().spec).clone() };
     let framework = Some("1-0000".into());
-    let (suppressed, stream) = (Default::default(), "other".into());
+    let suppressed = Default::default();
+    let stream = "other".into();
     cluster.apply(Command::Subscribe(Subscribe { framework, spec, suppressed, stream, resume: None }));
     let pages = cluster.browser(None).crawl();
     for name in ["first", "second"] {
@@ -309,8 +310,8 @@ fn forms_are_checked() {
 #[test]
 fn a_sandbox_needs_the_permission_for_its_user_and_has_no_way_out() {
     let mut cluster = Cluster::new();
-    let (agent, framework) =
-        (cluster.agent("host", "a", "cpus:4;mem:1024"), cluster.framework("f", "ann", "web"));
+    let agent = cluster.agent("host", "a", "cpus:4;mem:1024");
+    let framework = cluster.framework("f", "ann", "web");
     cluster.launch(&framework, &agent, &["own".into(), "forged".into()], None);
     cluster.launch(&framework, &agent, &["of-root".into()], Some("root"));
     for (task, container) in [("own", "c1"), ("forged", "../../x")] {

@@ -39,7 +39,8 @@ pub(crate) fn named(kind: Kind, name: &str) -> NameRequest {
 
 fn attach_again(cluster: &mut Cluster, agent: mesarch_types::AgentId) {
     cluster.at.wall.0 += 1;
-    let (link, stored) = (Link { term: cluster.at.term, serial: 99 }, Default::default());
+    let link = Link { term: cluster.at.term, serial: 99 };
+    let stored = Default::default();
     cluster.apply(Command::AttachAgent(AttachAgent {
         agent,
         link,
@@ -123,7 +124,8 @@ fn each_sickness_of_a_master_is_named() {
         [Code::NoLeader]
     );
     for expect in [None, Some(Code::FrequentElections)] {
-        let (id, level) = (cluster.state.cluster().unwrap(), cluster.state.level());
+        let id = cluster.state.cluster().unwrap();
+        let level = cluster.state.level();
         cluster.at.term += 1;
         cluster.apply(Command::BeginTerm(BeginTerm { cluster: id, incarnation: 1, level, policy: None }));
         assert_eq!(codes(&view(&cluster), &healthy()), Vec::from_iter(expect));
@@ -134,7 +136,8 @@ fn each_sickness_of_a_master_is_named() {
 #[test]
 fn a_drain_that_waits_for_a_framework_is_a_problem_and_can_be_taken_back() {
     let mut cluster = Cluster::new();
-    let (agent, framework) = (cluster.agent("host", "z", "cpus:1;mem:64"), cluster.framework("f", "u", "r"));
+    let agent = cluster.agent("host", "z", "cpus:1;mem:64");
+    let framework = cluster.framework("f", "u", "r");
     cluster.launch(&framework, &agent, &ids(&["t"]), None);
     cluster.operate(
         "",
@@ -170,7 +173,8 @@ fn a_drain_that_waits_for_a_framework_is_a_problem_and_can_be_taken_back() {
 #[test]
 fn pages_have_each_task_once_and_names_mean_the_live_task() {
     let mut cluster = Cluster::new();
-    let (agent, framework) = (cluster.agent("host", "z", "cpus:9;mem:999"), cluster.framework("f", "u", "r"));
+    let agent = cluster.agent("host", "z", "cpus:9;mem:999");
+    let framework = cluster.framework("f", "u", "r");
     cluster.launch(&framework, &agent, &ids(&["a1", "a2", "b", "c", "d"]), None);
     let mut request = ListRequest { kind: Kind::Task.into(), limit: 2, ..ListRequest::default() };
     let mut next = |cluster: &Cluster| {
@@ -229,7 +233,8 @@ fn one_task_id_in_two_frameworks_needs_the_framework() {
 #[test]
 fn a_kill_spares_a_later_launch_and_only_administrators_see_who_sent_it() {
     let mut cluster = Cluster::new();
-    let (agent, framework) = (cluster.agent("host", "z", "cpus:9;mem:999"), cluster.framework("f", "u", "r"));
+    let agent = cluster.agent("host", "z", "cpus:9;mem:999");
+    let framework = cluster.framework("f", "u", "r");
     cluster.launch(&framework, &agent, &ids(&["t"]), None);
     let task = |cluster: &Cluster| cluster.state.task(&framework, &"t".into()).unwrap().clone();
     let launch = task(&cluster).launch;
@@ -265,7 +270,8 @@ fn a_kill_spares_a_later_launch_and_only_administrators_see_who_sent_it() {
 #[test]
 fn the_quota_comes_before_the_filter_that_it_causes() {
     let mut cluster = Cluster::new();
-    let (agent, framework) = (cluster.agent("host", "z", "cpus:9;mem:999"), cluster.framework("f", "u", "r"));
+    let agent = cluster.agent("host", "z", "cpus:9;mem:999");
+    let framework = cluster.framework("f", "u", "r");
     let quota = Quota::new("r".into(), Default::default(), "cpus:1".parse().unwrap()).unwrap();
     cluster.operate("", Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
     let why = Why {
@@ -343,7 +349,8 @@ fn wrong_programs_do_not_blame_an_agent_and_the_only_agent_is_not_to_be_deactiva
         );
         let framework = cluster.framework("f", "u", "r");
         cluster.launch(&framework, &agents[0], &ids(&["a", "b", "c"]), None);
-        let (source, reason) = (Some(source.into()), Some(Reason::ContainerLaunchFailed.into()));
+        let source = Some(source.into());
+        let reason = Some(Reason::ContainerLaunchFailed.into());
         let status = v1::TaskStatus { source, reason, ..Default::default() };
         ["a", "b", "c"].into_iter().for_each(|id| cluster.update(&framework, id, TaskState::Failed, &status));
         Vec::from_iter(view(&cluster).problems(&healthy()).into_iter().map(|problem| problem.remedy))
@@ -356,7 +363,8 @@ fn wrong_programs_do_not_blame_an_agent_and_the_only_agent_is_not_to_be_deactiva
 #[test]
 fn executors_that_end_at_once_make_an_agent_suspect_until_it_is_out_of_service() {
     let mut cluster = Cluster::new();
-    let (agent, framework) = (cluster.agent("host", "z", "cpus:9;mem:999"), cluster.framework("f", "u", "r"));
+    let agent = cluster.agent("host", "z", "cpus:9;mem:999");
+    let framework = cluster.framework("f", "u", "r");
     cluster.launch(&framework, &agent, &ids(&["a", "b", "c"]), None);
     let status = v1::TaskStatus {
         reason: Some(v1::task_status::Reason::ExecutorTerminated.into()),
@@ -390,7 +398,8 @@ fn a_name_means_the_new_agent_while_the_link_of_the_old_one_is_open() {
     let mut cluster = Cluster::new();
     let old = cluster.agent("host", "z", "cpus:1");
     cluster.at.wall.0 += 1;
-    let (new, framework) = (cluster.agent("host", "z", "cpus:1"), cluster.framework("f", "u", "r"));
+    let new = cluster.agent("host", "z", "cpus:1");
+    let framework = cluster.framework("f", "u", "r");
     let view = view_at(
         &cluster,
         NOW,

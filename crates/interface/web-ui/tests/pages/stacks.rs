@@ -364,14 +364,16 @@ fn a_pause_is_a_problem_unless_a_user_wants_it() {
 #[test]
 fn a_stack_has_an_exact_name_and_its_framework_a_short_id_and_no_problems() {
     let mut shop = Shop::new(service(1), false);
-    let (view, mut health) = (shop.view_after(0), healthy());
+    let view = shop.view_after(0);
+    let mut health = healthy();
     assert_eq!(view.complete(&named(Kind::Stack, "sh")).unwrap().names, ["shop"]);
     assert_eq!(["sh", "shop"].map(|name| view.resolve(&named(Kind::Stack, name)).unwrap().total), [0, 1]);
     health.allocation.starving.insert((FRAMEWORK.into(), "*".into()));
     assert_eq!(codes(&view, &health), []);
 
     let spec = FrameworkSpec { principal: None, ..(*view.frameworks[0].framework.spec).clone() };
-    let (framework, suppressed) = (Some("stack-01234567".into()), Default::default());
+    let framework = Some("stack-01234567".into());
+    let suppressed = Default::default();
     shop.cluster.apply(Command::Subscribe(Subscribe {
         framework,
         spec,
@@ -505,7 +507,8 @@ fn a_running_instance_names_the_check_that_has_not_passed() {
     for (port, network, text) in
         [(None, Host, "health check"), (Some(80), Host, "$PORT0"), (Some(80), Bridge, "0.0.0.0:80")]
     {
-        let (mut spec, mut task) = (service(1), v1::TaskInfo::default());
+        let mut spec = service(1);
+        let mut task = v1::TaskInfo::default();
         task.health_check.get_or_insert_default().tcp =
             port.map(|port| v1::health_check::TcpCheckInfo { port, protocol: None });
         task.container.get_or_insert_default().docker.get_or_insert_default().set_network(network);

@@ -133,7 +133,8 @@ impl Driven {
     }
 
     fn link(&mut self, link: u64) -> mpsc::Receiver<FromAgent> {
-        let ((sender, messages), (open, ended)) = (mpsc::channel(64), oneshot::channel());
+        let (sender, messages) = mpsc::channel(64);
+        let (open, ended) = oneshot::channel();
         self.runner.take(Request::LinkOpened { link, master: "m:5050".into(), sender, open });
         self._links.push(ended);
         messages
@@ -227,7 +228,8 @@ impl Driven {
             reply,
         });
         // Volumes are linked into the sandbox, which an executor always has.
-        let (agent, run) = (self.runner.core.id().unwrap(), self.runner.core.runs().next().unwrap().run);
+        let agent = self.runner.core.id().unwrap();
+        let run = self.runner.core.runs().next().unwrap().run;
         std::fs::create_dir_all(SandboxPaths::new(self.dir.path(), agent, &run).sandbox).unwrap();
         answer.try_recv().unwrap().unwrap()
     }
@@ -320,7 +322,8 @@ async fn an_agent_is_stuck_while_its_disk_does_not_answer() {
     // The agent must store its id.
     driven.hear(1, MasterMessage::Attached("S1".into()));
     let disk = driven.runner.checkpoint.as_mut().unwrap().hang();
-    let (progress, running) = (driven.runner.progress.clone(), tokio::spawn(driven.runner.run()));
+    let progress = driven.runner.progress.clone();
+    let running = tokio::spawn(driven.runner.run());
     while !progress.pass_time() {
         tokio::task::yield_now().await;
     }
@@ -367,7 +370,8 @@ async fn messages_that_are_not_read_are_dropped_and_close_neither_stream_nor_lin
         driven.runner.call(call, None).unwrap();
         driven.runner.flush().await.unwrap();
     }
-    let (to_executor, to_master) = (events(&mut executor).len(), messages(&mut link).len());
+    let to_executor = events(&mut executor).len();
+    let to_master = messages(&mut link).len();
     assert!((1..=STREAM_MESSAGES_BYTES_MAX / MESSAGE_BYTES).contains(&to_executor), "{to_executor} messages");
     assert!((1..=LINK_MESSAGES_BYTES_MAX / MESSAGE_BYTES).contains(&to_master), "{to_master} messages");
     driven.launch(1, "t2", None);
@@ -393,7 +397,8 @@ async fn a_task_without_its_volume_fails_alone() {
     driven.prepare_directories().await;
     let states = driven.runner.core.durable().tasks.iter();
     let states: Vec<_> = states.map(|(key, task)| (key.task.as_str(), task.state)).collect();
-    let (open, failed) = (TaskState::Staging, TaskState::Failed);
+    let open = TaskState::Staging;
+    let failed = TaskState::Failed;
     assert_eq!(states, [("t1", open), ("t2", failed), ("t3", open)]);
     assert_eq!(events(&mut executor), []);
 }

@@ -208,7 +208,8 @@ impl AgentLoop {
             return;
         }
         let tasks = launched(&launch.event).iter().map(|task| task.task_id.value.as_str().into()).collect();
-        let (run, message) = (launch.run.clone(), message.into());
+        let run = launch.run.clone();
+        let message = message.into();
         self.step(Input::LaunchAbandoned { run, tasks, message });
     }
 
@@ -297,7 +298,8 @@ impl AgentLoop {
         let sandbox = SandboxPaths::new(&self.facts.work_dir, self.core.id()?, run).sandbox;
         let shares = tasks.iter().flat_map(|task| &task.resources).any(|resource| resource.shared.is_some());
         let in_use = if shares { self.volumes_in_use(run, tasks) } else { Vec::new() };
-        let (containerizer, tasks) = (self.containerizer.clone(), tasks.to_vec());
+        let containerizer = self.containerizer.clone();
+        let tasks = tasks.to_vec();
         let prepare = async move {
             let gpus = gpus?;
             for task in &tasks {

@@ -23,7 +23,8 @@ impl AgentLoop {
     /// Starts to create the volumes in `made` and to wipe those in `gone`.
     pub(super) fn align_volumes(&self, made: &Resources, gone: &Resources) {
         let path = |volume: &Resource| volume_paths::path(&self.facts.work_dir, volume);
-        let (volumes, mut paths) = (self.containerizer.volumes().clone(), Vec::new());
+        let volumes = self.containerizer.volumes().clone();
+        let mut paths = Vec::new();
         // This also includes volumes from earlier calls.
         volumes.set_wiping(self.core.durable().resources.gone.iter().filter_map(path).collect());
         for volume in made.iter().filter(|resource| resource.is_persistent()) {
@@ -47,7 +48,8 @@ impl AgentLoop {
 
     /// Wipes volumes in the background. If a volume is a whole file system, all its files must be deleted, which may take long.
     fn wipe(&self, gone: Resources) {
-        let (work_dir, requests) = (self.facts.work_dir.clone(), self.request_sender.clone());
+        let work_dir = self.facts.work_dir.clone();
+        let requests = self.request_sender.clone();
         // The job may outlive this agent. Until the job or the process ends, no other agent may use the work directory.
         let lock = self.checkpoint.as_ref().map(Checkpoint::lock);
         self.tasks.spawn("wiping of volumes", async move {
@@ -64,7 +66,8 @@ impl AgentLoop {
 async fn wipe(work_dir: PathBuf, gone: Resources, lock: Option<Arc<File>>) -> io::Result<()> {
     let shown = gone.clone();
     let mut job = tokio::task::spawn_blocking(move || {
-        let (_lock, mut wiped) = (lock, Vec::new());
+        let _lock = lock;
+        let mut wiped = Vec::new();
         let result = without_files(|| volumes::wipe(&work_dir, &gone, &mut wiped));
         volumes::delete(wiped);
         result

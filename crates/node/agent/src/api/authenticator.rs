@@ -114,7 +114,9 @@ impl Authenticator {
         }
         let request = AuthenticateRequest { authorization: header.to_vec().into(), ..Default::default() };
         // Before the cache, which would otherwise confirm guessed passwords without a limit.
-        let (user, hash, address) = (user_of_password(header), hash_of(&request), client.address);
+        let user = user_of_password(header);
+        let hash = hash_of(&request);
+        let address = client.address;
         if let Some(wait) =
             user.as_deref().and_then(|user| self.failures.wait(address, Some(user), Instant::now()))
         {

@@ -76,7 +76,8 @@ impl HandlerContext {
             owners = self.owners(|run| sandbox.may_be_of(self.facts.id().as_ref(), run)).await?;
             // Sandboxes last much longer than the agent remembers their runs.
             if owners.is_empty() {
-                let (facts, teams) = (self.facts.clone(), self.caller.permissions.rights().teams.clone());
+                let facts = self.facts.clone();
+                let teams = self.caller.permissions.rights().teams.clone();
                 let find =
                     move || Ok(sandbox.owner(&facts.work_dir).ok().and_then(|id| team_with_id(teams, id)));
                 owners.extend(self.blocking(find).await?);
@@ -99,7 +100,8 @@ impl HandlerContext {
         parent: &Parent,
         command: &CommandInfo,
     ) -> Authorized {
-        let (container, (executor_user, task_user)) = (&parent.run.container, parent.users());
+        let container = &parent.run.container;
+        let (executor_user, task_user) = parent.users();
         let roles = parent.roles();
         let target = LaunchTarget { container, executor_user, task_user, roles: &roles };
         let user = permissions::check_launch(&self.caller, actions, &target, command.user.as_deref())

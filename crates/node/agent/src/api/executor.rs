@@ -51,7 +51,8 @@ pub(crate) async fn open(
     let max = context.bodies.limits().bytes_max;
     call.subscribe.iter_mut().for_each(|subscribe| {
         subscribe.unacknowledged_updates.retain(|update| {
-            let (bytes, task) = (update.encoded_len(), &update.status.task_id.value);
+            let bytes = update.encoded_len();
+            let task = &update.status.task_id.value;
             if bytes > max {
                 tracing::warn!(task, bytes, max, "dropping a status update that is larger than the limit");
             }

@@ -46,7 +46,9 @@ fn tasks(snapshot: &AgentSnapshot, set: &mut impl FnMut(&str, f64)) {
 }
 
 fn executors(snapshot: &AgentSnapshot, set: &mut impl FnMut(&str, f64)) {
-    let (mut registering, mut running, mut terminating) = (0_u32, 0_u32, 0_u32);
+    let mut registering = 0_u32;
+    let mut running = 0_u32;
+    let mut terminating = 0_u32;
     for view in snapshot.core.runs() {
         match view.phase {
             RunPhase::Starting | RunPhase::Recovering => registering += 1,
@@ -64,7 +66,8 @@ fn amounts(snapshot: &AgentSnapshot, set: &mut impl FnMut(&str, f64)) {
     let total = resources(&snapshot.identity.info.resources).quantities();
     let used = snapshot.allocated().quantities();
     for kind in ["cpus", "gpus", "mem", "disk"] {
-        let (total, used) = (total.get(kind).to_f64(), used.get(kind).to_f64());
+        let total = total.get(kind).to_f64();
+        let used = used.get(kind).to_f64();
         set(&format!("{kind}_total"), total);
         set(&format!("{kind}_used"), used);
         set(&format!("{kind}_percent"), if total > 0.0 { used / total } else { 0.0 });

@@ -237,10 +237,8 @@ mod tests {
 
     #[test]
     fn a_user_needs_the_acl_for_each_run_and_at_least_one_run() {
-        let (action, users) = (
-            Action::AccessSandbox,
-            ["web", "db"].map(|user| Owner { user: user.to_owned(), roles: Vec::new() }),
-        );
+        let action = Action::AccessSandbox;
+        let users = ["web", "db"].map(|user| Owner { user: user.to_owned(), roles: Vec::new() });
         assert_eq!(check_owners(&user_without(action, "root"), action, &users), Ok(()));
         assert_eq!(check_owners(&user_without(action, "db"), action, &users), Err(denied(action, "db")));
         assert_eq!(check_owners(&user_without(action, "root"), action, &[]), Err(UnknownContainer(action)));

@@ -179,7 +179,8 @@ mod tests {
     fn a_process_id_is_valid_only_for_its_container_and_agent_and_is_no_token() {
         let [tokens, other] = [1, 2].map(|nonce| ExecutorTokens::new([nonce; 16], ExecutorAuth::Optional));
         let container = ContainerId::from("c1");
-        let (id, token) = (tokens.process_id(&container), tokens.issue(&container));
+        let id = tokens.process_id(&container);
+        let token = tokens.issue(&container);
         for wrong in [id.replacen("c1", "c2", 1), other.process_id(&container), format!("slave-{token}")] {
             assert_eq!(tokens.verify_process_id(&wrong), None, "{wrong}");
         }

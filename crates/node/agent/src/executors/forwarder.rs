@@ -92,7 +92,8 @@ impl Supervisor {
 
     /// Runs until the forwarder ends. Returns true if it has sent a status, or had no reason to stay.
     async fn serve(&self, mut stream: UnixStream) -> bool {
-        let ((reader, writer), mut has_answered) = (stream.split(), false);
+        let (reader, writer) = stream.split();
+        let mut has_answered = false;
         let Err(error) = tokio::select! {
             ended = self.send_routes(writer) => ended,
             ended = self.read_statuses(reader, &mut has_answered) => ended,
@@ -105,7 +106,9 @@ impl Supervisor {
     }
 
     async fn send_routes(&self, mut writer: WriteHalf<'_>) -> io::Result<Infallible> {
-        let (mut tables, mut sent_table, mut sent_generation) = (self.table.clone(), None, None);
+        let mut tables = self.table.clone();
+        let mut sent_table = None;
+        let mut sent_generation = None;
         loop {
             let generation = self.identity.as_ref().map_or(0, Identity::generation);
             if sent_generation.replace(generation) != Some(generation) {
@@ -166,7 +169,8 @@ impl Supervisor {
             )
         };
         self.faults.send_if_modified(|known| {
-            let (old, new) = (texts(known), texts(&faults));
+            let old = texts(known);
+            let new = texts(&faults);
             new.iter()
                 .filter(|text| !old.contains(text))
                 .for_each(|text| tracing::warn!("the forwarder {text}"));

@@ -62,7 +62,8 @@ impl DiskUse {
             for (run, used, limit) in measured.into_iter().filter(|_| enforce) {
                 let Some(limit) = limit.filter(|limit| used > *limit) else { continue };
                 let limitation = Limitation::Disk { limit: limit / MB, used: used.div_ceil(MB) };
-                let (reason, message) = (limitation.reason(), limitation.to_string().into());
+                let reason = limitation.reason();
+                let message = limitation.to_string().into();
                 let _ = requests.send(Request::Input(Input::LimitExceeded { run, reason, message })).await;
             }
         }
@@ -91,7 +92,8 @@ fn measure(state: &AgentSnapshot) -> Vec<(Run, u64, Option<u64>)> {
 
 /// The space of a directory with everything in it. Symbolic links are not followed, and a file with several names counts once.
 fn bytes_below(directory: &Path) -> u64 {
-    let (mut sum, mut open) = (0, vec![directory.to_owned()]);
+    let mut sum = 0;
+    let mut open = vec![directory.to_owned()];
     let mut linked = BTreeSet::new();
     while let Some(directory) = open.pop() {
         // The task can delete anything at any time.

@@ -44,7 +44,8 @@ pub(crate) async fn clean_up(
     requests: mpsc::Sender<Request>,
 ) {
     loop {
-        let (work_dir, runs) = (work_dir.clone(), runs.clone());
+        let work_dir = work_dir.clone();
+        let runs = runs.clone();
         let cleaned = tokio::task::spawn_blocking(move || clean_once(&work_dir, &settings, &runs)).await;
         if let Err(error) = cleaned.map_err(io::Error::other).flatten() {
             tracing::warn!(%error, "cannot delete old sandboxes and caches");
@@ -59,7 +60,8 @@ fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer)
     mesarch_telemetry::metrics::record_disk(work_dir);
     let used = used_part(&statvfs(work_dir)?, work_dir);
     let age_max = age_max(settings, used);
-    let (mut deleted, now) = (0_u32, SystemTime::now());
+    let mut deleted = 0_u32;
+    let now = SystemTime::now();
     for sandbox in sandboxes(work_dir) {
         let is_old = |changed| now.duration_since(changed).unwrap_or_default() >= age_max;
         let container = sandbox.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();

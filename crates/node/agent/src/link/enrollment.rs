@@ -34,7 +34,8 @@ const TOKEN_MASTERS_FILE: &str = "token-masters";
 /// Returns the last masters that the agent of this work directory has known, and those of its token. Empty if it has not joined a
 /// cluster.
 pub fn stored_masters(work_dir: &Path) -> Vec<String> {
-    let (mut masters, mut seen) = (read_masters(work_dir, MASTERS_FILE), BTreeSet::new());
+    let mut masters = read_masters(work_dir, MASTERS_FILE);
+    let mut seen = BTreeSet::new();
     masters.extend(read_masters(work_dir, TOKEN_MASTERS_FILE));
     masters.retain(|master| seen.insert(master.clone()));
     masters
@@ -86,7 +87,8 @@ impl Enrollment {
     /// Returns true if the certificate shows that the host name leads to this agent, but not its IP address, as behind NAT.
     pub(crate) fn is_only_known_by_name(&self) -> bool {
         let own = self.identity.as_peer();
-        let (name, ip) = (self.names.first(), self.address.ip().to_string());
+        let name = self.names.first();
+        let ip = self.address.ip().to_string();
         name.is_some_and(|name| own.has_name(name)) && !own.has_name(&ip)
     }
 
@@ -117,7 +119,8 @@ impl Enrollment {
 
     /// Stores addresses of masters for the next start.
     async fn store_masters(&self, file: &str, masters: &[String]) {
-        let (path, text) = (self.work_dir.join(SECURITY_FOLDER).join(file), masters.join("\n"));
+        let path = self.work_dir.join(SECURITY_FOLDER).join(file);
+        let text = masters.join("\n");
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write_private(&path, &text)).await {
             tracing::warn!(%error, "cannot store the addresses of the masters");
         }

@@ -38,7 +38,8 @@ fn prepared(task: &TaskInfo, framework: &FrameworkInfo) -> RunTask {
 
 #[test]
 fn launches_without_a_framework_info_use_the_previous_one() {
-    let (info, mut newest) = (FrameworkInfo { checkpoint: Some(true), ..Default::default() }, None);
+    let info = FrameworkInfo { checkpoint: Some(true), ..Default::default() };
+    let mut newest = None;
     let mut prepare =
         |framework, info| validator().prepare(launch_of(framework, &task(), info), &mut newest, None);
     let first = prepare("F", Some(&info)).expect("valid").framework;

@@ -107,8 +107,10 @@ impl LeaderConnector {
         let mut backoff = Backoff::new();
         loop {
             let leader = self.finder.leader_above(None).await;
-            let (channel, status) = (leader.channel.clone(), leader.status.clone());
-            let (term, master) = (leader.term, leader.master.clone());
+            let channel = leader.channel.clone();
+            let status = leader.status.clone();
+            let term = leader.term;
+            let master = leader.master.clone();
             let cluster = leader.status.borrow().cluster.clone();
             self.links += 1;
             let link = self.links;
@@ -158,7 +160,9 @@ impl LeaderConnector {
     }
 
     fn session(&self, link: u64) -> Session {
-        let (requests, rules, progress) = (self.requests.clone(), self.rules.clone(), self.progress.clone());
+        let requests = self.requests.clone();
+        let rules = self.rules.clone();
+        let progress = self.progress.clone();
         Session::new(
             link,
             requests,
@@ -176,7 +180,8 @@ impl LeaderConnector {
 
     /// Logs each reason once, and a warning if the next link ends for the same reason: the agent may never be able to attach.
     fn log_end(&mut self, link: u64, term: u64, end: &LinkEnd) {
-        let (text, (last, count)) = (end.to_string(), &self.last_end);
+        let text = end.to_string();
+        let (last, count) = &self.last_end;
         let count = if text == *last { count + 1 } else { 1 };
         match end {
             LinkEnd::OtherCluster if count == 1 => {

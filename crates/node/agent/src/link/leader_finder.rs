@@ -50,7 +50,8 @@ impl Leader {
     fn of(status: &watch::Receiver<MasterStatus>) -> Option<Self> {
         let now = status.borrow();
         let (term, channel) = now.leads.clone()?;
-        let (master, connection) = (now.master().clone(), now.connection);
+        let master = now.master().clone();
+        let connection = now.connection;
         Some(Self { term, master, channel, connection, status: status.clone() })
     }
 

@@ -154,7 +154,8 @@ impl LinkEncoder {
     fn hello(&self, hello: Hello) -> from_agent::Kind {
         let nonce = Bytes::copy_from_slice(&self.nonce);
         // The version of the Mesos API, because tools compare this field with the version of Mesos agents.
-        let (info, version) = (self.identity.bytes.clone(), API_VERSION.to_owned());
+        let info = self.identity.bytes.clone();
+        let version = API_VERSION.to_owned();
         let capabilities = self.identity.capabilities.iter().map(|one| *one as i32).collect();
         let has_ip = !self.enrollment.as_ref().is_some_and(Enrollment::is_only_known_by_name);
         let process = Some(

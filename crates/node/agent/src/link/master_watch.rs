@@ -297,7 +297,8 @@ async fn watch_once(
         let LeaderChange { term, leader, here, masters, cluster, ca_generation } = now;
         tracing::debug!(master = %blank.master, term, %leader, here, "received a leader report");
         let leads = here.then(|| (term, channel.clone()));
-        let (membership, names) = ((term, masters.into()), leader.into());
+        let membership = (term, masters.into());
+        let names = leader.into();
         blank.handled_term.fetch_max(term, Relaxed);
         let cluster = cluster.into();
         status.send_replace(MasterStatus {

@@ -105,7 +105,8 @@ fn the_oldest_entries_are_evicted_first() {
 
 #[test]
 fn large_descriptions_of_ended_executors_are_bounded() {
-    let (mut history, info) = (History::default(), Bytes::from(vec![0; RUNS_BYTES_MAX / 4]));
+    let mut history = History::default();
+    let info = Bytes::from(vec![0; RUNS_BYTES_MAX / 4]);
     for number in 0..10 {
         history.apply(&Record::Framework(FrameworkSpec {
             id: "F".into(),

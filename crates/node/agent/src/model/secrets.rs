@@ -84,7 +84,8 @@ mod tests {
     #[test]
     fn only_reveal_shows_a_value() {
         let task = TaskBuilder::command("t", "true").secret("PASSWORD", "db").on(&Default::default());
-        let (secrets, info) = (TaskSecrets::new([1; 16]), Bytes::from(task.encode_to_vec()));
+        let secrets = TaskSecrets::new([1; 16]);
+        let info = Bytes::from(task.encode_to_vec());
         let given = [SecretValue { value: Some(Value::Text("hunter2".into())) }];
         let stored = secrets.attach(&info, &task, &given).unwrap();
         assert!(!stored.windows(7).any(|bytes| bytes == b"hunter2"));

@@ -35,7 +35,8 @@ impl StatusBuilder {
         };
         // Only the text of the limit is stored.
         let limitation = message.parse::<Limitation>().ok().filter(|limit| Some(limit.reason()) == reason);
-        let (reason, limitation) = (reason.map(|reason| reason as i32), limitation.map(Limitation::resource));
+        let reason = reason.map(|reason| reason as i32);
+        let limitation = limitation.map(Limitation::resource);
         let status = TaskStatus {
             task_id: TaskId { value: key.task.to_string() },
             state: update.state as i32,

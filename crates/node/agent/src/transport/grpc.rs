@@ -193,9 +193,11 @@ impl Health for AgentHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (service, health) = (request.into_inner().service, Self(self.0.clone()));
+        let service = request.into_inner().service;
+        let health = Self(self.0.clone());
         let changes = stream::unfold(None, move |last| {
-            let (service, health) = (service.clone(), Self(health.0.clone()));
+            let service = service.clone();
+            let health = Self(health.0.clone());
             async move {
                 let mut status = health.status(&service);
                 while Some(status) == last {

@@ -127,7 +127,8 @@ impl ConnectionService for AgentPort {
             return self.drivers.answer(request, timeouts, context).await;
         }
         // The input of a session is one long request.
-        let (revoked, context) = (context.caller.revoked.clone(), self.context.of(context));
+        let revoked = context.caller.revoked.clone();
+        let context = self.context.of(context);
         let response = revoked.run_until_cancelled(route(&context, request.map(Body::new))).await;
         response.map(|handled| handled.unwrap_or_else(|refused| *refused)).unwrap_or_else(|| {
             mesarch_http_server::refusal(axum::http::StatusCode::FORBIDDEN, "the credential was revoked")

@@ -17,7 +17,8 @@ pub(crate) fn disk_shortage(disk: &StatVfs, work_dir: &Path) -> Option<String> {
         return None;
     }
     if disk.f_files > 0 && disk.f_favail < FREE_INODES_MIN {
-        let (free, work_dir) = (disk.f_favail, work_dir.display());
+        let free = disk.f_favail;
+        let work_dir = work_dir.display();
         return Some(format!(
             "the disk of the agent is full: {free} more files can be created at {work_dir}, and a launch needs {FREE_INODES_MIN}"
         ));

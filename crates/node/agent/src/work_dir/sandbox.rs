@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn a_sandbox_belongs_to_one_work_directory_under_any_path() {
-        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         let sandbox = SandboxPaths::new(dir.path(), &"S1".into(), &run("c1")).sandbox;
         let work_dir = work_dir_of(&sandbox).unwrap();
         assert!(!is_elsewhere(work_dir, &dir.path().join(".")));

@@ -285,7 +285,8 @@ mod tests {
     #[test]
     fn a_volume_that_has_filled_its_disk_is_wiped() {
         use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-        let (dir, volumes) = (tempfile::tempdir().unwrap(), all(&[volume("v", "eng")]));
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = all(&[volume("v", "eng")]);
         // The root and the four directories of the volume use all inodes.
         mount("mesarch-test", dir.path(), "tmpfs", MountFlags::empty(), c"nr_inodes=5").expect("needs root");
         create(dir.path(), &volumes);
@@ -361,7 +362,8 @@ mod tests {
     #[test]
     fn volumes_keep_their_data_until_they_are_destroyed() {
         let dir = tempfile::tempdir().unwrap();
-        let (kept, gone) = (volume("kept", "eng"), volume("gone", "eng"));
+        let kept = volume("kept", "eng");
+        let gone = volume("gone", "eng");
         let at = |volume: &Resource| path(dir.path(), volume).unwrap();
         for volume in [&kept, &gone] {
             create(dir.path(), &all(std::slice::from_ref(volume)));
@@ -376,7 +378,8 @@ mod tests {
     #[test]
     fn volumes_may_have_any_valid_id_as_name() {
         let dir = tempfile::tempdir().unwrap();
-        let (odd, other) = (volume(WIPED, "eng"), volume("v1", "eng"));
+        let odd = volume(WIPED, "eng");
+        let other = volume("v1", "eng");
         create(dir.path(), &all(&[odd.clone(), other.clone()]));
         let file = path(dir.path(), &odd).unwrap().join("file");
         fs::write(&file, "kept").unwrap();
@@ -411,7 +414,8 @@ mod tests {
     #[test]
     fn volumes_are_linked_into_sandboxes_and_nowhere_else() {
         let dir = tempfile::tempdir().unwrap();
-        let (v1, v2) = (volume("v1", "eng"), volume("v2", "eng"));
+        let v1 = volume("v1", "eng");
+        let v2 = volume("v2", "eng");
         create(dir.path(), &all(&[v1, v2]));
         let sandbox = dir.path().join("sandbox");
         fs::create_dir(&sandbox).unwrap();
@@ -452,7 +456,8 @@ mod tests {
     fn a_shared_volume_of_a_team_is_closed_to_other_users() {
         let text = r#"{"name":"disk","type":"SCALAR","scalar":{"value":9},"shared":{},"reservations":[{"type":"DYNAMIC","role":"eng"}],
             "disk":{"persistence":{"id":"v"},"volume":{"container_path":"./data","mode":"RW"}}}"#;
-        let (shared, dir) = ([json::decode(text.as_bytes()).unwrap()], tempfile::tempdir().unwrap());
+        let shared = [json::decode(text.as_bytes()).unwrap()];
+        let dir = tempfile::tempdir().unwrap();
         let volume = dir.path().join("volumes/roles/eng/v");
         fs::create_dir_all(&volume).unwrap();
         fs::set_permissions(&volume, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();

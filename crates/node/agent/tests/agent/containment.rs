@@ -18,7 +18,8 @@ fn with(name: &str, amount: f64, task: TaskInfo) -> TaskInfo {
 
 #[tokio::test]
 async fn a_task_that_exceeds_its_memory_fails_with_the_reason() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     // `tail` has to keep everything, because there is no line break.
@@ -32,7 +33,8 @@ async fn a_task_that_exceeds_its_memory_fails_with_the_reason() {
 
 #[tokio::test]
 async fn a_task_that_fills_the_disk_fails_with_the_reason() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let enforced = |options: &mut Options| {
         (options.enforce_container_disk_quota, options.container_disk_watch_interval_ms) = (true, 10);
     };
@@ -52,10 +54,12 @@ async fn a_task_that_fills_the_disk_fails_with_the_reason() {
 
 #[tokio::test]
 async fn nothing_that_a_task_has_started_survives_it() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
-    let (note, group) = (dir.path().join("pid"), dir.path().join("group"));
+    let note = dir.path().join("pid");
+    let group = dir.path().join("group");
     // The process leaves the session, the process group and the process tree of the task.
     let command = format!(
         "grep -m 1 -o '/mesarch/.*' /proc/self/cgroup > {}; echo \\$\\$ > {}; exec sleep 1000",
@@ -75,7 +79,8 @@ async fn nothing_that_a_task_has_started_survives_it() {
 
 #[tokio::test]
 async fn a_fork_bomb_ends_with_its_task() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let place = dir.path().join("group").display().to_string();
@@ -99,7 +104,8 @@ async fn a_fork_bomb_ends_with_its_task() {
 
 #[tokio::test]
 async fn the_output_of_a_task_does_not_fill_the_disk() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let small = |options: &mut Options| options.output_mb_max = 1;
     let _agent = Process::start_with(dir.path(), &[&master], small).await;
     master.attach().await;
@@ -114,7 +120,8 @@ async fn the_output_of_a_task_does_not_fill_the_disk() {
 
 #[tokio::test]
 async fn a_task_without_output_still_reports_its_end() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exec >&- 2>&-; sleep 0.1; exit 3"), 1).await;

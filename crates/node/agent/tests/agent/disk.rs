@@ -98,7 +98,8 @@ async fn an_agent_that_starts_on_a_full_disk_reserves_space_for_its_log_later() 
     let Some(disk) = SmallDisk::mount("size=64m") else {
         return skip();
     };
-    let (work_dir, filler) = (disk.path().join("agent"), disk.path().join("filler"));
+    let work_dir = disk.path().join("agent");
+    let filler = disk.path().join("filler");
     std::fs::write(&filler, vec![0; (disk.free_bytes() - (1 << 20)) as usize]).unwrap();
     let master = Master::start().await;
     let _agent =
@@ -118,7 +119,8 @@ async fn a_task_is_killed_although_the_disk_has_no_space_for_the_log() {
     let Some(disk) = SmallDisk::mount("size=64m") else {
         return skip();
     };
-    let (work_dir, filler) = (disk.path().join("agent"), disk.path().join("filler"));
+    let work_dir = disk.path().join("agent");
+    let filler = disk.path().join("filler");
     std::fs::write(&filler, vec![0; (disk.free_bytes() - (1 << 19)) as usize]).unwrap();
     let mut master = Master::leading(1).await;
     let hour = |options: &mut Options| options.disk_watch_interval_ms = 3_600_000;
@@ -166,7 +168,8 @@ async fn a_volume_that_does_not_answer_delays_only_its_own_task() {
         r#","reservations":[{"type":"DYNAMIC","role":"eng","principal":"op"}],
             "disk":{"persistence":{"id":"v1"},"volume":{"container_path":"data","mode":"RW"}}"#,
     );
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let mut agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.convert(&resource(""), &volume).await;
@@ -219,7 +222,8 @@ async fn a_shared_volume_keeps_its_owner_while_a_task_uses_it() {
         r#","reservations":[{"type":"DYNAMIC","role":"eng","principal":"op"}],"shared":{},
             "disk":{"persistence":{"id":"v1"},"volume":{"container_path":"data","mode":"RW"}}"#,
     );
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.convert(&resource(""), &volume).await;
@@ -240,7 +244,8 @@ async fn a_read_only_volume_cannot_be_written_and_its_files_can_be_read() {
     if !rustix::process::geteuid().is_root() {
         return skip();
     }
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let volume = dir.path().join("volumes/roles/eng/v");

@@ -10,7 +10,8 @@ use crate::{
 
 #[tokio::test]
 async fn random_requests_do_not_harm_an_agent() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.idle_during(bytes::throw_at(agent.address)).await;

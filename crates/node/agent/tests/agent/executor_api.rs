@@ -136,7 +136,8 @@ async fn until_known(agent: SocketAddr) {
 
 #[tokio::test]
 async fn a_custom_executor_runs_from_subscribe_to_shutdown() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&custom(), 1).await;
@@ -184,7 +185,8 @@ async fn a_custom_executor_runs_from_subscribe_to_shutdown() {
 #[tokio::test]
 async fn a_resubscribing_executor_may_exceed_the_call_size_limit() {
     const UPDATES: usize = 10;
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&custom(), 1).await;
@@ -202,7 +204,8 @@ async fn a_resubscribing_executor_may_exceed_the_call_size_limit() {
 
 #[tokio::test]
 async fn invalid_updates_of_a_resubscribing_executor_are_dropped() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&custom(), 1).await;
@@ -217,7 +220,8 @@ async fn invalid_updates_of_a_resubscribing_executor_are_dropped() {
 #[tokio::test]
 async fn the_idle_connection_of_a_subscribed_executor_stays_open() {
     const IDLE_TIMEOUT_MS: u64 = 1000;
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start_with(dir.path(), &[&master], |options| {
         options.port.first_request_timeout_ms = IDLE_TIMEOUT_MS;
         options.port.idle_timeout_ms = IDLE_TIMEOUT_MS;
@@ -245,7 +249,8 @@ async fn the_idle_connection_of_a_subscribed_executor_stays_open() {
 
 #[tokio::test]
 async fn a_custom_executor_has_its_own_session_and_environment() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&custom(), 1).await;
@@ -275,7 +280,8 @@ async fn a_custom_executor_has_its_own_session_and_environment() {
 
 #[tokio::test]
 async fn request_checks_run_in_order() {
-    let (dir, master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     let good = call("SUBSCRIBE", json!({ "subscribe": {} })).to_string();
     let table = [
@@ -302,7 +308,8 @@ async fn request_checks_run_in_order() {
 
 #[tokio::test]
 async fn the_state_lists_running_tasks() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exec sleep 1000"), 1).await;
@@ -325,7 +332,8 @@ async fn the_state_lists_running_tasks() {
 
 #[tokio::test]
 async fn the_state_lists_completed_tasks() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "true"), 1).await;
@@ -389,7 +397,8 @@ pub(crate) async fn variable(file: &Path, name: &str) -> Option<String> {
 #[tokio::test]
 async fn only_the_token_of_an_executor_allows_calls_in_its_name() {
     const TOKEN: &str = "MESOS_EXECUTOR_AUTHENTICATION_TOKEN";
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent =
         Process::start_with(dir.path(), &[&master], |options| options.executor_auth = ExecutorAuth::Required)
             .await;

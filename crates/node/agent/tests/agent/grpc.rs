@@ -64,7 +64,8 @@ async fn next(events: &mut Streaming<Event>, kind: event::Type) -> Event {
 
 #[tokio::test]
 async fn executors_can_use_grpc() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let mut agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let mut client = ExecutorClient::new(channel(&agent).await);
@@ -105,7 +106,8 @@ async fn executors_can_use_grpc() {
 
 #[tokio::test]
 async fn operators_can_use_grpc_and_health_checks() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let channel = channel(&agent).await;
@@ -139,7 +141,8 @@ async fn operators_can_use_grpc_and_health_checks() {
 
 #[tokio::test]
 async fn executors_need_their_token_with_grpc_too() {
-    let (dir, master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let master = Master::leading(1).await;
     let required = |options: &mut Options| options.executor_auth = ExecutorAuth::Required;
     let agent = Process::start_with(dir.path(), &[&master], required).await;
     let mut client = ExecutorClient::new(channel(&agent).await);

@@ -19,7 +19,8 @@ use crate::{
 #[tokio::test]
 async fn the_agent_attaches_to_a_new_leader_and_repeats_updates() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut first, mut second) = (Master::leading(1).await, Master::start().await);
+    let mut first = Master::leading(1).await;
+    let mut second = Master::start().await;
     let _agent = Process::start(dir.path(), &[&first, &second]).await;
     first.attach().await;
     first.run(&shell("t", "exec sleep 1000"), 1).await;
@@ -37,7 +38,8 @@ async fn the_agent_attaches_to_a_new_leader_and_repeats_updates() {
 
 #[tokio::test]
 async fn messages_of_an_earlier_term_are_rejected() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(5).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(5).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exec sleep 1000"), 1).await;
@@ -50,7 +52,8 @@ async fn messages_of_an_earlier_term_are_rejected() {
 
 #[tokio::test]
 async fn a_broken_link_is_opened_again_and_pings_are_answered() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.hang_up();
@@ -62,7 +65,8 @@ async fn a_broken_link_is_opened_again_and_pings_are_answered() {
 
 #[tokio::test]
 async fn an_agent_of_another_cluster_ends_with_instructions() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let mut agent = Process::start(dir.path(), &[&master]).await;
     master.hello().await;
     master.send_away(Status::unavailable("the agent opened a newer link")).await;
@@ -82,12 +86,14 @@ async fn an_agent_of_another_cluster_ends_with_instructions() {
 
 #[tokio::test]
 async fn a_copied_agent_ends_with_instructions() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let mut agent = Process::start(dir.path(), &[&master]).await;
     let from_agent::Kind::Register(first) = master.attach().await else { panic!("registers") };
     master.hang_up();
     let from_agent::Kind::Attach(second) = master.hello().await else { panic!("comes back") };
-    let (first, second) = (first.process.unwrap(), second.process.unwrap());
+    let first = first.process.unwrap();
+    let second = second.process.unwrap();
     assert!(first.id == second.id && first.link < second.link, "{first:?} {second:?}");
     master.send_away(Status::already_exists("the same agent runs on node-7, port 5051")).await;
     let text = agent.end().await.expect_err("it ends by itself").to_string();
@@ -99,7 +105,8 @@ async fn a_copied_agent_ends_with_instructions() {
 #[tokio::test]
 async fn an_agent_rejected_by_a_foreign_master_finds_its_own_masters() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut stray, mut own) = (Master::leading(9).await, Master::start().await);
+    let mut stray = Master::leading(9).await;
+    let mut own = Master::start().await;
     let _agent = Process::start(dir.path(), &[&stray, &own]).await;
     stray.hello().await;
     own.lead(1);
@@ -113,7 +120,8 @@ async fn an_agent_rejected_by_a_foreign_master_finds_its_own_masters() {
 
 #[tokio::test]
 async fn an_accepted_agent_waits_for_its_own_masters() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     for _ in 0..2 {
@@ -124,7 +132,8 @@ async fn an_accepted_agent_waits_for_its_own_masters() {
 
 #[tokio::test]
 async fn an_unanswered_registration_is_repeated_with_the_same_nonce() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     let from_agent::Kind::Register(first) = master.hello().await else { panic!("registers") };
     master.hang_up();
@@ -139,7 +148,8 @@ const SOON: Duration = Duration::from_secs(15);
 
 #[tokio::test]
 async fn a_link_on_a_stuck_connection_is_replaced() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let cable = Cable::before(&mut master).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach_for(500).await;
@@ -151,7 +161,8 @@ async fn a_link_on_a_stuck_connection_is_replaced() {
 #[tokio::test]
 async fn a_stuck_leader_connection_is_detected_through_another_master() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut first, mut second) = (Master::start().await, Master::leading(1).await);
+    let mut first = Master::start().await;
+    let mut second = Master::leading(1).await;
     let cable = Cable::before(&mut second).await;
     let _agent = Process::start(dir.path(), &[&first, &second]).await;
     // The first answer on a connection has a longer timeout. The proxy must therefore have carried data before it

@@ -161,7 +161,8 @@ fn native(options: &mut Options) {
 
 /// Starts an agent, and launches the task `t` on a custom executor.
 async fn start(change: fn(&mut Options)) -> (TempDir, Master, Process, Driver) {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start_with(dir.path(), &[&master], change).await;
     master.attach().await;
     master.run(&custom(), 1).await;
@@ -237,7 +238,8 @@ async fn an_old_driver_that_cannot_be_served_fails_its_task_with_the_reason() {
 #[tokio::test]
 async fn forged_and_malformed_messages_of_old_drivers_change_nothing() {
     let (dir, mut master, _agent, mut driver) = start(native).await;
-    let (id, other) = (driver.agent.id().to_owned(), "other@127.0.0.1:1".parse().unwrap());
+    let id = driver.agent.id().to_owned();
+    let other = "other@127.0.0.1:1".parse().unwrap();
     let malformed = |name| Message { name, body: vec![0xff] };
     for wrong in ["slave(1)", &id.replace('.', ".0")] {
         assert_eq!(driver.send_as(&other, wrong, registration("E")).await, 403);

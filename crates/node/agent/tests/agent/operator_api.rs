@@ -89,7 +89,8 @@ async fn running(master: &mut Master, work_dir: &std::path::Path, line: &str) ->
 
 #[tokio::test]
 async fn the_operator_api_shows_running_tasks() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let (agent, pid) = running(&mut master, dir.path(), "exec sleep 1000").await;
     let state = called(agent.address, "GET_STATE").await;
     let task = &state["get_tasks"]["launched_tasks"][0];
@@ -130,7 +131,8 @@ async fn the_operator_api_shows_running_tasks() {
 
 #[tokio::test]
 async fn containers_of_task_groups_are_listed_on_request() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let executor = ExecutorInfo {
@@ -162,7 +164,8 @@ async fn until_empty(agent: SocketAddr) {
 
 #[tokio::test]
 async fn json_and_protobuf_responses_are_equal() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let (agent, _) = running(&mut master, dir.path(), "exec sleep 1000").await;
     let call = Call { r#type: Some(call::Type::GetState as i32), ..Call::default() };
     let (code, head, body) = ask(agent.address, "POST /api/v1", PROTOBUF, &call.encode_to_vec()).await;
@@ -175,7 +178,8 @@ async fn json_and_protobuf_responses_are_equal() {
 
 #[tokio::test]
 async fn only_files_of_sandboxes_are_served() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let line = "ln -s ../../../../../../../../secret away; echo hello > made; mv made whole; exec sleep 1000";
     let (agent, _) = running(&mut master, dir.path(), line).await;
     std::fs::write(dir.path().join("secret"), "secret").unwrap();
@@ -226,7 +230,8 @@ async fn only_files_of_sandboxes_are_served() {
 
 #[tokio::test]
 async fn a_large_file_is_downloaded_completely() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let line = "head -c 1000000 /dev/zero > made; mv made whole; exec sleep 1000";
     let (agent, _) = running(&mut master, dir.path(), line).await;
     let state = get_json(agent.address, "/state").await;
@@ -240,7 +245,8 @@ async fn a_large_file_is_downloaded_completely() {
 
 #[tokio::test]
 async fn invalid_and_unsupported_calls_are_rejected() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let check = async |body: Value, expect: u16, words: &str| {
@@ -292,7 +298,8 @@ async fn foreign_web_pages_can_read_only_if_jsonp_is_allowed() {
 
 #[tokio::test]
 async fn an_adopted_executor_keeps_its_process_id() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let (agent, pid) = running(&mut master, dir.path(), "exec sleep 1000").await;
     let agent = agent.restart().await;
     master.attach().await;
@@ -305,7 +312,8 @@ async fn an_adopted_executor_keeps_its_process_id() {
 
 #[tokio::test]
 async fn drained_tasks_end_with_the_drain_reason() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let (agent, _) = running(&mut master, dir.path(), "exec sleep 1000").await;
     master.drain("t", 1).await;
     let told = status(&master.update().await);
@@ -317,7 +325,8 @@ async fn drained_tasks_end_with_the_drain_reason() {
 
 #[tokio::test]
 async fn reservations_of_operators_are_shown() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let before = get_json(agent.address, "/state").await;
@@ -350,7 +359,8 @@ const NOT_HERE: &str = include_str!("../../../../../ops/docs/reference/metrics-o
 
 #[tokio::test]
 async fn every_metric_of_mesos_agents_is_served_or_documented() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let (agent, _) = running(&mut master, dir.path(), "exec sleep 1000").await;
     let snapshot = get_json(agent.address, "/metrics/snapshot").await;
     let served = snapshot.as_object().unwrap();

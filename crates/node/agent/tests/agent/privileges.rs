@@ -39,7 +39,8 @@ async fn a_program_does_not_start_in_a_directory_that_its_user_cannot_reach() {
 
 #[tokio::test]
 async fn the_launcher_does_not_look_for_control_groups_in_the_volumes_of_a_task() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let container = br#"{ "type": "MESOS",
@@ -47,7 +48,8 @@ async fn the_launcher_does_not_look_for_control_groups_in_the_volumes_of_a_task(
     // The launcher of a check joins the volumes, and changes its control group to fetch files.
     let check = br#"{ "type": "COMMAND", "delay_seconds": 0, "grace_period_seconds": 0,
         "command": { "value": "true", "uris": [{ "value": "/etc/passwd" }] } }"#;
-    let (container, health_check) = (Some(decode(container).unwrap()), Some(decode(check).unwrap()));
+    let container = Some(decode(container).unwrap());
+    let health_check = Some(decode(check).unwrap());
     let mut task = TaskInfo { container, health_check, ..shell("t", "exec sleep 1000") };
     task.command.as_mut().unwrap().user = Some("nobody".to_owned());
     master.run(&task, 1).await;
@@ -58,7 +60,8 @@ async fn the_launcher_does_not_look_for_control_groups_in_the_volumes_of_a_task(
 #[tokio::test]
 async fn a_command_of_another_user_does_not_inherit_the_variables_of_the_task() {
     for (user, inherited) in [("nobody", "yes"), ("root", "")] {
-        let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+        let dir = tempfile::tempdir().unwrap();
+        let mut master = Master::leading(1).await;
         let _agent = Process::start(dir.path(), &[&master]).await;
         master.attach().await;
         let command = json!({ "value": "exec sleep 1000", "user": "nobody",
@@ -96,7 +99,8 @@ async fn inspect_curl(server: &tokio::net::TcpListener) -> (u32, bool) {
 
 #[tokio::test]
 async fn a_task_cannot_read_the_environment_of_a_download_and_no_check_runs_curl_as_root() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -56,7 +56,8 @@ impl Process {
         let (stop, stopped) = oneshot::channel();
         let until_asked = async { drop(stopped.await) };
         let running = runtime.spawn(agent.run(until_asked));
-        let (stop, running) = (Some(stop), Some(running));
+        let stop = Some(stop);
+        let running = Some(running);
         Self { runtime: Some(runtime), address: options.listen, options, stop, running, succeeded: false }
     }
 

@@ -22,13 +22,15 @@ use crate::{
 
 /// A command that records its start and ends when the test creates a file.
 fn patient(dir: &std::path::Path) -> String {
-    let (ran, end) = (dir.join("ran"), dir.join("end"));
+    let ran = dir.join("ran");
+    let end = dir.join("end");
     format!("echo x >> {}; while [ ! -e {} ]; do sleep 0.02; done", ran.display(), end.display())
 }
 
 #[tokio::test]
 async fn a_running_task_survives_an_agent_restart() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", &patient(dir.path())), 1).await;
@@ -52,14 +54,15 @@ async fn a_running_task_survives_an_agent_restart() {
 #[tokio::test]
 async fn an_executor_that_starts_too_late_for_its_agent_is_replaced() {
     let slow = |options: &mut Options| {
-        let (script, program) =
-            (options.work_dir.with_file_name("slow"), options.executor_program.take().unwrap());
+        let script = options.work_dir.with_file_name("slow");
+        let program = options.executor_program.take().unwrap();
         let lines = format!("#!/bin/sh\nsleep 0.5\nexec {} \"$@\"\n", program.display());
         std::fs::write(&script, lines).unwrap();
         std::fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
         options.executor_program = Some(script);
     };
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let work_dir = dir.path().join("agent");
     let agent = Process::start_with(&work_dir, &[&master], slow).await;
     master.attach().await;
@@ -79,7 +82,8 @@ async fn an_executor_that_starts_too_late_for_its_agent_is_replaced() {
 
 #[tokio::test]
 async fn an_agent_does_not_change_its_address_while_executors_know_only_the_old_one() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let mut agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exec sleep 1000"), 1).await;
@@ -104,7 +108,8 @@ async fn an_agent_does_not_change_its_address_while_executors_know_only_the_old_
 #[tokio::test]
 async fn the_environment_of_an_executor_does_not_affect_the_next_agent_process() {
     for is_readable in [true, false] {
-        let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+        let dir = tempfile::tempdir().unwrap();
+        let mut master = Master::leading(1).await;
         let agent = Process::start(dir.path(), &[&master]).await;
         master.attach().await;
         let mut task = custom();
@@ -141,7 +146,8 @@ async fn the_environment_of_an_executor_does_not_affect_the_next_agent_process()
 
 #[tokio::test]
 async fn sigterm_ends_the_agent_but_no_task() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let mut agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exec sleep 1000"), 1).await;
@@ -153,7 +159,8 @@ async fn sigterm_ends_the_agent_but_no_task() {
 
 #[tokio::test]
 async fn a_task_that_ends_while_its_agent_is_down_is_reported_after_the_restart() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let mut agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", &patient(dir.path())), 1).await;
@@ -168,12 +175,14 @@ async fn a_task_that_ends_while_its_agent_is_down_is_reported_after_the_restart(
 
 #[tokio::test]
 async fn an_agent_with_a_copied_work_directory_does_not_touch_the_original_s_tasks() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _original = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exec sleep 1000"), 1).await;
     let executor = executor_of(dir.path(), &master.goes_through(&[TaskStarting, TaskRunning]).await);
-    let (copy, mut other) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let copy = tempfile::tempdir().unwrap();
+    let mut other = Master::leading(1).await;
     let copied = Command::new("cp").arg("-a").arg(dir.path().join(".")).arg(copy.path()).status().unwrap();
     assert!(copied.success());
     let _copy = Process::start(copy.path(), &[&other]).await;
@@ -186,7 +195,8 @@ async fn an_agent_with_a_copied_work_directory_does_not_touch_the_original_s_tas
 
 #[tokio::test]
 async fn a_task_can_be_killed_after_an_agent_restart() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exec sleep 1000"), 1).await;
@@ -200,7 +210,8 @@ async fn a_task_can_be_killed_after_an_agent_restart() {
 /// The executor is killed between two agent processes, so the second agent finds no process.
 #[tokio::test]
 async fn an_executor_that_died_with_the_agent_is_detected() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exec sleep 1000"), 1).await;
@@ -216,7 +227,8 @@ async fn an_executor_that_died_with_the_agent_is_detected() {
 /// Kills only the executor. Its task would run on, but must have ended when TASK_FAILED is reported.
 #[tokio::test]
 async fn a_task_has_ended_when_its_lost_executor_is_reported() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let mut agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exec sleep 1000"), 1).await;
@@ -233,7 +245,8 @@ async fn a_task_has_ended_when_its_lost_executor_is_reported() {
 
 #[tokio::test]
 async fn completed_tasks_are_kept_over_a_restart() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let ran = dir.path().join("ran");

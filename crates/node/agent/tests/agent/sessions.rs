@@ -50,7 +50,8 @@ impl Test {
 
 /// Reads the output to its end. Returns standard output, standard error, and the raw wait status.
 async fn finish(mut session: Session) -> (String, String, i32) {
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     while let Some(output) = session.next().await.unwrap() {
         match output {
             Output::Stdout(data) => stdout.extend_from_slice(&data),
@@ -87,7 +88,8 @@ async fn a_command_runs_in_the_sandbox_with_the_variables_of_the_task() {
 
 #[tokio::test]
 async fn a_command_sees_the_volumes_of_the_task() {
-    let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let outside = tempfile::tempdir().unwrap();
     std::fs::write(outside.path().join("file"), "content\n").unwrap();
     let container = json!({ "type": "MESOS", "network_infos": [{ "name": "default" }],
         "rlimit_info": { "rlimits": [{ "type": "RLMT_NOFILE", "soft": 99, "hard": 100 }] },

@@ -32,7 +32,8 @@ fn task() -> TaskInfo {
 #[tokio::test]
 async fn files_and_checks_survive_the_agent_and_end_with_the_task() {
     for executor_crashes in [false, true] {
-        let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+        let dir = tempfile::tempdir().unwrap();
+        let mut master = Master::leading(1).await;
         let agent = Process::start(dir.path(), &[&master]).await;
         master.attach().await;
         master.run_with_secrets(&task(), 1, &VALUES).await;

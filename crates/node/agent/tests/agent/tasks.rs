@@ -21,7 +21,8 @@ use crate::{
 
 #[tokio::test]
 async fn a_task_runs_and_finishes() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     let from_agent::Kind::Register(register) = master.attach().await else { panic!("registers first") };
     assert_eq!(register.nonce.len(), 16);
@@ -42,7 +43,8 @@ async fn a_task_runs_and_finishes() {
 
 #[tokio::test]
 async fn a_failed_task_reports_its_exit_status() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     master.run(&shell("t", "exit 3"), 1).await;
@@ -57,7 +59,8 @@ fn as_user(name: &str, task: TaskInfo) -> TaskInfo {
 
 #[tokio::test]
 async fn a_task_runs_as_its_user_and_inherits_nothing_from_the_agent() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     // The C library uses the signals from 32 itself.
@@ -86,7 +89,8 @@ async fn a_task_runs_as_its_user_and_inherits_nothing_from_the_agent() {
 
 #[tokio::test]
 async fn the_sandboxes_of_ended_executors_are_deleted() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let soon = |options: &mut Options| (options.gc_delay_ms, options.disk_watch_interval_ms) = (0, 10);
     let _agent = Process::start_with(dir.path(), &[&master], soon).await;
     master.attach().await;
@@ -101,7 +105,8 @@ async fn the_sandboxes_of_ended_executors_are_deleted() {
 
 #[tokio::test]
 async fn a_task_is_killed_with_its_processes_after_the_grace_period() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let alive = dir.path().join("alive");
@@ -123,7 +128,8 @@ async fn a_task_is_killed_with_its_processes_after_the_grace_period() {
 
 #[tokio::test]
 async fn a_repeated_launch_runs_once() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let ran = dir.path().join("ran");
@@ -139,7 +145,8 @@ async fn a_repeated_launch_runs_once() {
 
 #[tokio::test]
 async fn a_delayed_launch_of_a_reused_task_id_does_not_run() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let ran = dir.path().join("ran");
@@ -157,7 +164,8 @@ async fn a_delayed_launch_of_a_reused_task_id_does_not_run() {
 
 #[tokio::test]
 async fn a_task_id_can_be_used_again() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     for launch in 1..=3 {
@@ -168,7 +176,8 @@ async fn a_task_id_can_be_used_again() {
 
 #[tokio::test]
 async fn an_update_is_repeated_until_it_is_acknowledged() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start_with(dir.path(), &[&master], |it| it.update_repeat_ms = 20).await;
     master.attach().await;
     master.run(&shell("t", "true"), 1).await;
@@ -198,7 +207,8 @@ async fn an_update_is_repeated_until_it_is_acknowledged() {
 
 #[tokio::test]
 async fn a_task_can_have_a_terminal() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let container = r#"{ "type": "MESOS", "tty_info": { "window_size": { "rows": 30, "columns": 100 } } }"#;
@@ -213,7 +223,8 @@ async fn a_task_can_have_a_terminal() {
 
 #[tokio::test]
 async fn each_task_has_gpus_of_its_own() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let two = |options: &mut Options| options.resources = Some("gpus:2".to_owned());
     let agent = Process::start_with(dir.path(), &[&master], two).await;
     master.attach().await;
@@ -237,7 +248,8 @@ async fn each_task_has_gpus_of_its_own() {
 
 #[tokio::test]
 async fn a_task_fails_if_the_leader_sends_no_value_for_its_secret() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let variable = environment::Variable {
@@ -255,7 +267,8 @@ async fn a_task_fails_if_the_leader_sends_no_value_for_its_secret() {
 
 #[tokio::test]
 async fn a_daemon_does_not_delay_the_end_of_its_task_without_control_groups() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start_with(dir.path(), &[&master], |options| options.no_limits = true).await;
     master.attach().await;
     let line =
@@ -270,10 +283,12 @@ async fn a_daemon_does_not_delay_the_end_of_its_task_without_control_groups() {
 
 #[tokio::test]
 async fn an_executor_that_gets_sigterm_lets_its_task_end_in_order() {
-    let (dir, mut master) = (tempfile::tempdir().unwrap(), Master::leading(1).await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
-    let (ready, saved) = (dir.path().join("ready"), dir.path().join("saved"));
+    let ready = dir.path().join("ready");
+    let saved = dir.path().join("saved");
     let on_signal = format!("echo saving && touch {}; exit", saved.display());
     let line = format!("trap '{on_signal}' TERM; touch {}; while :; do sleep 0.05; done", ready.display());
     master.run(&shell("t", &line), 1).await;

@@ -82,8 +82,8 @@ impl Campaign {
 
     /// Asks `others` whether they would vote for this node. Returns true if a quorum would.
     async fn pre_vote(&self, others: &[u64]) -> bool {
-        let (me, members) =
-            (*self.raft.node_id(), self.raft.metrics().borrow_watched().membership_config.clone());
+        let me = *self.raft.node_id();
+        let members = self.raft.metrics().borrow_watched().membership_config.clone();
         let raft = self.election.borrow().raft().clone();
         let request = VoteRequest::new(vote(raft.term + 1, me, false), self.log.last());
         let ask = async |node: &u64| {
@@ -102,8 +102,9 @@ impl Campaign {
 
     fn report(&self) {
         let state = self.election.borrow();
-        let (term, round, has_leader_crashed) =
-            (state.raft().term + 1, state.round(Instant::now()), state.crashed_term().is_some());
+        let term = state.raft().term + 1;
+        let round = state.round(Instant::now());
+        let has_leader_crashed = state.crashed_term().is_some();
         drop(state);
         metrics::counter!(CRASH_ELECTIONS).increment(u64::from(has_leader_crashed));
         tracing::info!(term, has_leader_crashed, round_ms = round.as_millis(), "starting an election");

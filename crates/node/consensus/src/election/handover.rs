@@ -97,8 +97,9 @@ impl RaftControl {
         let _one_at_a_time = self.transferring.lock().await;
         let _resume = ResumeOnDrop(&self.election, term);
         let round = self.election.borrow().round(Instant::now()).min(ROUND_MAX);
-        let (mut election, mut metrics, mut ended) =
-            (self.election.subscribe(), self.raft.metrics(), BTreeSet::new());
+        let mut election = self.election.subscribe();
+        let mut metrics = self.raft.metrics();
+        let mut ended = BTreeSet::new();
         loop {
             let target = match self.target(to, &ended) {
                 Ok(target) => target,
@@ -141,7 +142,8 @@ impl RaftControl {
 
     /// Returns the vitals of this node and of the members that respond.
     pub(crate) fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
-        let (members, now) = (self.members(), Instant::now());
+        let members = self.members();
+        let now = Instant::now();
         let state = self.election.borrow();
         let others =
             members.all().filter_map(|(node, _)| Some((*node, state.responsive(node.0, now)?.vitals)));
@@ -222,9 +224,13 @@ impl Supervisor {
     }
 
     async fn supervise(&self, asked_at: &Mutex<Option<Instant>>) {
-        let (began, mut rule, mut timers) = (Instant::now(), HandoverRule::default(), Default::default());
-        let (mut transfer, mut last) = (None, HandoverDecision::Lead);
-        let (mut ticks, mut last_write) = (interval(MEASURE_EVERY), (Duration::ZERO, began));
+        let began = Instant::now();
+        let mut rule = HandoverRule::default();
+        let mut timers = Default::default();
+        let mut transfer = None;
+        let mut last = HandoverDecision::Lead;
+        let mut ticks = interval(MEASURE_EVERY);
+        let mut last_write = (Duration::ZERO, began);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -286,7 +292,8 @@ impl Supervisor {
 
     fn decide(&self, rule: &mut HandoverRule, uptime: Duration, own: Vitals) -> HandoverDecision {
         let (term_age, round, is_misplaced) = {
-            let (state, now) = (self.control.election.borrow(), Instant::now());
+            let state = self.control.election.borrow();
+            let now = Instant::now();
             (state.term_age(now), state.round(now), state.is_misplaced)
         };
         let Some(term_age) = term_age else { return rule.decide(uptime, None) };

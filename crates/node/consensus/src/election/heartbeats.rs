@@ -62,7 +62,8 @@ impl Heartbeats {
     }
 
     async fn keep_stream(&self, node: NodeId, info: &NodeInfo) {
-        let (began, mut warned_for) = (Instant::now(), None);
+        let began = Instant::now();
+        let mut warned_for = None;
         let failures = metrics::counter!(PEER_FAILURES, "node" => node.to_string());
         loop {
             let Err(error) = self.exchange(node, info).await;

@@ -100,7 +100,8 @@ fn a_restarted_voter_keeps_the_promises_of_its_last_process() {
 #[test]
 fn followers_of_a_crashed_leader_run_in_order_and_sick_ones_last() {
     assert_eq!([2, 3].map(|me| Node::after_crash(me).campaigns_at(10)), [10, 90]);
-    let (mut sick, mut other) = (Node::after_crash(2), Node::after_crash(3));
+    let mut sick = Node::after_crash(2);
+    let mut other = Node::after_crash(3);
     sick.state.vitals.delay = ms(3000);
     other.answer(2, 0, ms(3000));
     assert_eq!([sick.campaigns_at(10), other.campaigns_at(10)], [90, 10]);
@@ -177,7 +178,8 @@ fn an_election_gets_more_time_with_slow_disks_and_after_failures() {
 fn a_leader_without_a_quorum_stops_its_claim_and_its_appends() {
     let mut leader = Node::new(1, Timing::default());
     let leads = |leader: &Node, time| {
-        let (claim, now) = (leader.state.heartbeat(leader.at(time)).claim, leader.at(time));
+        let claim = leader.state.heartbeat(leader.at(time)).claim;
+        let now = leader.at(time);
         assert_eq!(
             [leader.state.accepts_entries(now), leader.state.has_leader(now)],
             [claim == Claim::Leads; 2]

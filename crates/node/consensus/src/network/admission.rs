@@ -81,8 +81,9 @@ pub(super) struct Admission {
 
 impl Admission {
     pub(super) fn new(service: Service, transport: Transport) -> Self {
-        let (verifier, raft, election) =
-            (service.verifier.clone(), service.raft.clone(), service.election.clone());
+        let verifier = service.verifier.clone();
+        let raft = service.raft.clone();
+        let election = service.election.clone();
         let server = RaftServer::new(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);

@@ -131,7 +131,8 @@ impl Dialer {
 
     /// Returns the link to a member.
     pub(crate) fn link(&self, node: NodeId, info: &NodeInfo) -> Link {
-        let (address, _runtime) = (self.dialed(node, info), self.runtime.enter());
+        let address = self.dialed(node, info);
+        let _runtime = self.runtime.enter();
         let mut links = self.links.lock();
         let link = links
             .entry((node, address.clone()))
@@ -149,7 +150,8 @@ impl Dialer {
     pub(crate) fn retain_links(&self, members: &Members) {
         let present: BTreeMap<_, _> =
             members.all().map(|(node, info)| (*node, self.dialed(*node, info))).collect();
-        let (mut links, mut former) = (self.links.lock(), self.former.lock());
+        let mut links = self.links.lock();
+        let mut former = self.former.lock();
         let unused = links.extract_if(.., |(node, address), _| present.get(node) != Some(address));
         former.extend(unused.map(|((node, _), link)| (node, Arc::downgrade(&link.address))));
         former.retain(|(node, address)| {
@@ -279,7 +281,8 @@ impl Peer {
         let message = self.verifier.request(self.id, to_append(request))?;
         let lease_request = self.lease.ask(request.vote.leader_id.term);
         let reply = self.answer(option.hard_ttl(), client.append(message)).await?;
-        let (lease, reply) = (ms_of(reply.lease_ms), append_reply_of(reply)?);
+        let lease = ms_of(reply.lease_ms);
+        let reply = append_reply_of(reply)?;
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
             self.lease.grant(self.id, lease_request, lease);
         }
@@ -315,7 +318,8 @@ impl Peer {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         let unanswered = Arc::new(InFlightAppends::new(APPEND_DEADLINE));
-        let (sending, asking) = (unanswered.clone(), self.lease.clone());
+        let sending = unanswered.clone();
+        let asking = self.lease.clone();
         let requests = input.map(move |request| {
             let lease_request = asking.ask(request.vote.leader_id.term);
             sending.sent(lease_request, request.entries.iter().map(entry_bytes).sum());
@@ -324,7 +328,8 @@ impl Peer {
         let mut client = self.client();
         let message = self.verifier.request(self.id, requests)?;
         let replies = self.answer(option.hard_ttl(), client.stream_append(message)).await?;
-        let (lease, throttle) = (self.lease.clone(), self.throttle.clone());
+        let lease = self.lease.clone();
+        let throttle = self.throttle.clone();
         let answers = Answers { replies, unanswered, from: self.id, lease, throttle };
         Ok(Box::pin(stream::unfold(Some(answers), next_reply)))
     }

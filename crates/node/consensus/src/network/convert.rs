@@ -142,7 +142,8 @@ pub(crate) fn stream_reply_of(reply: pb::AppendReply) -> Result<StreamAppendResu
 }
 
 pub(crate) fn to_vote_request(request: &VoteRequest<Types>) -> pb::VoteRequest {
-    let (vote, last) = (Some(to_vote(&request.vote)), request.last_log_id.as_ref().map(to_log_id));
+    let vote = Some(to_vote(&request.vote));
+    let last = request.last_log_id.as_ref().map(to_log_id);
     pb::VoteRequest { vote, last, process: Default::default() }
 }
 

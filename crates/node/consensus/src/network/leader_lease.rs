@@ -106,7 +106,8 @@ impl QuorumLease {
 
     /// Returns true if a quorum of every set in `voters` still keeps its promise to this node (`me`), the leader of `term`.
     pub(crate) fn is_valid(&self, me: u64, term: u64, voters: &[BTreeSet<u64>]) -> bool {
-        let (newest, now) = (self.0.newest.lock(), LeaseTime::now());
+        let newest = self.0.newest.lock();
+        let now = LeaseTime::now();
         let holds = |(request, lease): &(LeaseRequest, Duration)| {
             request.term == term && now.since(request.at) < *lease
         };
@@ -147,7 +148,8 @@ mod tests {
 
     #[test]
     fn the_lease_lasts_as_long_as_the_voters_have_promised() {
-        let (lease, hour) = (QuorumLease::default(), Duration::from_secs(3600));
+        let lease = QuorumLease::default();
+        let hour = Duration::from_secs(3600);
         let is_valid = |term| lease.is_valid(1, term, &[BTreeSet::from([1, 2, 3])]);
         lease.grant(2, lease.ask(7), Duration::ZERO);
         assert!(!is_valid(7), "an answer without a promise");

@@ -84,9 +84,11 @@ where
 }
 
 fn channel(name: &Address, transport: &Transport) -> Channel {
-    let (name, transport) = (name.clone(), transport.clone());
+    let name = name.clone();
+    let transport = transport.clone();
     let connect = move |_| {
-        let (name, transport) = (name.lock().clone(), transport.clone());
+        let name = name.lock().clone();
+        let transport = transport.clone();
         async move {
             transport.connect(&name).await.map(|stream| TokioIo::new(TrafficChannel::Raft.meter(stream)))
         }

@@ -256,7 +256,8 @@ impl PeerVerifier {
     /// Counts a refusal, and logs it unless the same one was logged recently.
     fn note(&self, refusal: &Refusal) {
         metrics::counter!(REFUSED_PEERS).increment(1);
-        let (text, now) = (refusal.to_string(), Instant::now());
+        let text = refusal.to_string();
+        let now = Instant::now();
         let mut noted = self.noted.lock();
         noted.retain(|_, last| now.duration_since(*last) < REPEAT_AFTER);
         if noted.contains_key(&text) || noted.len() >= NOTED_MAX {
@@ -324,7 +325,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_node_joins_the_first_cluster_that_contacts_it() {
-        let (ours, theirs, blank) = (bootstrapped(1), bootstrapped(3), node(2));
+        let ours = bootstrapped(1);
+        let theirs = bootstrapped(3);
+        let blank = node(2);
         assert!(blank.verifier.request(1, ()).is_err(), "without a cluster it has nothing to say");
         assert!(send(&ours, 9, &blank).await.unwrap_err().message().contains("is for node 9"));
         assert_eq!(blank.dir.identity().cluster, None);
@@ -339,7 +342,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_id_with_another_disk_is_rejected_in_both_directions() {
-        let (leader, follower, replaced) = (bootstrapped(1), node(2), node(2));
+        let leader = bootstrapped(1);
+        let follower = node(2);
+        let replaced = node(2);
         send(&leader, 2, &follower).await.unwrap();
         send(&leader, 2, &replaced).await.unwrap();
         let reply = |from: &Node| from.verifier.reply_header(1);
@@ -354,7 +359,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_disk_under_an_old_number_is_told_what_to_do() {
-        let (leader, lost, empty) = (bootstrapped(1), node(2), node(2));
+        let leader = bootstrapped(1);
+        let lost = node(2);
+        let empty = node(2);
         send(&leader, 2, &lost).await.unwrap();
         send(&lost, 1, &leader).await.unwrap();
         assert_eq!(send(&leader, 2, &lost).await.unwrap(), 1);
@@ -365,7 +372,10 @@ mod tests {
 
     #[tokio::test]
     async fn disk_ids_learned_from_the_leader_are_enforced() {
-        let (leader, new, lost, empty) = (bootstrapped(1), node(3), node(2), node(2));
+        let leader = bootstrapped(1);
+        let new = node(3);
+        let lost = node(2);
+        let empty = node(2);
         for (to, at) in [(3, &new), (2, &lost), (2, &empty)] {
             send(&leader, to, at).await.unwrap();
         }
@@ -431,7 +441,10 @@ mod tests {
     /// The leader may promote the new node and crash. The others then need its vote, and have never heard from it.
     #[tokio::test]
     async fn a_new_node_with_an_old_membership_admits_the_members_that_the_leader_has_named() {
-        let (leader, follower, new, stranger) = (bootstrapped(1), node(2), node(3), node(2));
+        let leader = bootstrapped(1);
+        let follower = node(2);
+        let new = node(3);
+        let stranger = node(2);
         for (to, at) in [(2, &follower), (3, &new), (2, &stranger)] {
             send(&leader, to, at).await.unwrap();
         }

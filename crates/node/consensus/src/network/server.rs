@@ -85,7 +85,8 @@ fn connections(
     });
     let mut handshakes = Handshakes::default();
     let authenticate = move |accepted: io::Result<TcpStream>| {
-        let (transport, stop) = (transport.clone(), stop.clone());
+        let transport = transport.clone();
+        let stop = stop.clone();
         let address = accepted.as_ref().ok().and_then(|stream| stream.peer_addr().ok()).map(|peer| peer.ip());
         let aborted = handshakes.begin(address, stop.child_token());
         async move {
@@ -138,9 +139,12 @@ impl RaftService for Service {
         request: Request<Streaming<pb::Heartbeat>>,
     ) -> Result<Response<Self::HeartbeatsStream>, Status> {
         let sender = sender(&request)?;
-        let (raft, verifier, election) = (self.raft.clone(), self.verifier.clone(), self.election.clone());
+        let raft = self.raft.clone();
+        let verifier = self.verifier.clone();
+        let election = self.election.clone();
         let answers = request.into_inner().map(move |message| {
-            let (heartbeat, now) = (heartbeat_of(message?), Instant::now());
+            let heartbeat = heartbeat_of(message?);
+            let now = Instant::now();
             sender.check()?;
             check_term(&raft, &verifier, heartbeat.term)?;
             election.send_modify(|state| state.heard(sender.node, &heartbeat, now));
@@ -156,7 +160,9 @@ impl RaftService for Service {
         let sender = sender(&request)?;
         // Answers arrive in the order of the appends, so a queue matches them.
         let (notices, mut answered) = mpsc::channel(UNANSWERED_MAX);
-        let (raft, verifier, election) = (self.raft.clone(), self.verifier.clone(), self.election.clone());
+        let raft = self.raft.clone();
+        let verifier = self.verifier.clone();
+        let election = self.election.clone();
         let appends = request.into_inner().scan((), move |(), message| {
             let append = sender.check().and(message).and_then(|message| append_of(message).map_err(invalid));
             let append = append
@@ -214,7 +220,8 @@ impl RaftService for Service {
 
     async fn pre_vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
         let from = sender(&request)?.node;
-        let (theirs, ours) = (self.candidate_request(request).await?.last_log_id, self.log.last());
+        let theirs = self.candidate_request(request).await?.last_log_id;
+        let ours = self.log.last();
         Ok(self.vote_reply(update(&self.election, |state| {
             state.grant_pre_vote(from, theirs, ours, Instant::now())
         })))

@@ -76,7 +76,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(folder.path()).unwrap();
         let file = store.write(&SnapshotMeta::default(), |out| out.write_all(b"state")).unwrap();
-        let (transfers, bytes) = (SnapshotTransfers::default(), file.bytes());
+        let transfers = SnapshotTransfers::default();
+        let bytes = file.bytes();
         let transfer = transfers.begin(2, file);
         assert_eq!(transfers.progress(NodeId(2)), Some(SnapshotProgress { sent: 0, bytes }));
         assert_eq!(transfers.progress(NodeId(3)), None);

@@ -105,7 +105,8 @@ mod tests {
     #[test]
     fn staleness_counts_from_the_newest_fully_applied_message() {
         let (apply, applied) = watch::channel(0);
-        let (staleness, began) = (StalenessTracker::new(applied), LeaseTime::now());
+        let staleness = StalenessTracker::new(applied);
+        let began = LeaseTime::now();
         let at = |ms: u64| began.after(Duration::from_millis(ms), Duration::ZERO);
         let check = |now: u64, expect: Option<u64>| {
             assert_eq!(staleness.staleness_at(at(now)), expect.map(Duration::from_millis), "at {now}");
@@ -134,16 +135,19 @@ mod tests {
     #[test]
     fn a_state_ages_while_the_machine_is_suspended() {
         let (_apply, applied) = watch::channel(0);
-        let (staleness, began) = (StalenessTracker::new(applied), LeaseTime::now());
+        let staleness = StalenessTracker::new(applied);
+        let began = LeaseTime::now();
         staleness.note(0, began);
-        let (awake, suspended) = (Duration::from_secs(1), Duration::from_secs(3600));
+        let awake = Duration::from_secs(1);
+        let suspended = Duration::from_secs(3600);
         assert_eq!(staleness.staleness_at(began.after(awake, suspended)), Some(awake + suspended));
     }
 
     #[test]
     fn a_node_lags_while_it_has_committed_entries_to_apply() {
         let (apply, applied) = watch::channel(0);
-        let (staleness, began) = (StalenessTracker::new(applied), LeaseTime::now());
+        let staleness = StalenessTracker::new(applied);
+        let began = LeaseTime::now();
         let at = |ms: u64| began.after(Duration::from_millis(ms), Duration::ZERO);
         let behind = |now: u64| staleness.behind_at(at(now)).as_millis();
         staleness.note(0, at(0));

@@ -316,7 +316,8 @@ async fn a_stopping_leader_transfers_to_the_available_follower() {
         let mut cluster = Cluster::start(3, slow_timers).await;
         cluster.commit(1).await;
         let (leader, _) = cluster.leader().await;
-        let (gone, left) = ((leader - 1 + gone) % 3 + 1, (leader + 2 - gone) % 3 + 1);
+        let left = (leader + 2 - gone) % 3 + 1;
+        let gone = (leader - 1 + gone) % 3 + 1;
         until(|| {
             let followers = cluster.handle(leader).status().replication;
             let matched: Vec<_> = followers.values().map(|follower| follower.matched).collect();
@@ -498,7 +499,8 @@ async fn a_leader_with_low_disk_space_transfers_its_leadership() {
 async fn readers_of_the_staleness_do_not_block_commits() {
     let mut cluster = Cluster::start(1, plain).await;
     cluster.commit(0).await;
-    let (handle, (finish, finished)) = (cluster.handle(1).clone(), std::sync::mpsc::channel::<()>());
+    let handle = cluster.handle(1).clone();
+    let (finish, finished) = std::sync::mpsc::channel::<()>();
     let reader = std::thread::spawn(move || {
         while finished.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
             assert!(handle.staleness().is_some());

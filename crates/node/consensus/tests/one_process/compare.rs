@@ -39,7 +39,8 @@ async fn damaged(leads: bool) {
     let why = must_stop(&mut cluster, wrong).await;
     assert!(why.contains("on a majority of the masters"), "{why}");
     // The others continue. The stopped node's data on disk is correct, so the node can start again.
-    let (_, expected) = (cluster.commit(7).await, [vec![1], (100..100 + 20).collect(), vec![7]].concat());
+    let _ = cluster.commit(7).await;
+    let expected = [vec![1], (100..100 + 20).collect(), vec![7]].concat();
     cluster.start_node(wrong, None).await.unwrap();
     cluster.all_settled(&expected).await;
     cluster.commit(8).await;

@@ -268,7 +268,8 @@ async fn a_directory_of_another_cluster_exchanges_no_data() {
     ours.commit(1).await;
     ours.all_settled(&[1]).await;
     ours.halt(3).await;
-    let (from, to) = (theirs.options(3).data_dir, ours.options(3).data_dir);
+    let from = theirs.options(3).data_dir;
+    let to = ours.options(3).data_dir;
     fs::remove_dir_all(&to).unwrap();
     let copied = Command::new("cp").arg("-r").args([&from, &to]).status().unwrap();
     assert!(copied.success());

@@ -31,7 +31,8 @@ async fn commit_in_turns(cluster: &Cluster, first: u64, lengths: &[usize]) -> Ve
     let handle = cluster.handle(leader).clone();
     // Until a quorum has answered a new leader, Raft may refuse one entry and accept the next.
     handle.read_barrier().await.unwrap();
-    let (mut numbers, mut tickets) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut tickets = Vec::new();
     for (number, length) in (first..).step_by(2).zip(lengths) {
         for (number, command) in [(number, command(number)), (number + 1, long_command(number + 1, *length))]
         {

@@ -69,7 +69,8 @@ async fn a_node_whose_addition_was_not_committed_is_not_removed() {
     let (leader, _) = cluster.leader().await;
     cluster.add(4).await;
     cluster.start_node(4, None).await.unwrap();
-    let (handle, info) = (cluster.handle(leader).clone(), cluster.infos[&NodeId(4)].clone());
+    let handle = cluster.handle(leader).clone();
+    let info = cluster.infos[&NodeId(4)].clone();
 
     // Only node 4 receives the entry that adds it. Then the leader ends.
     cluster.connect(leader, false).await;
@@ -135,7 +136,8 @@ async fn a_change_that_would_lose_the_quorum_is_rejected() {
     let mut cluster = Cluster::start(3, plain).await;
     cluster.commit(1).await;
     let (leader, _) = cluster.leader().await;
-    let (away, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let away = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     cluster.halt(away).await;
     let handle = cluster.handle(leader).clone();
     until(|| handle.health().get(&NodeId(away)).is_some_and(|health| !health.healthy).then_some(())).await;

@@ -26,7 +26,8 @@ fn request<T>(header: &pb::Header, message: T) -> Request<T> {
 /// A header with everything that a stranger can find out.
 fn stranger(cluster: &Cluster, to: u64) -> pb::Header {
     let (id, incarnation) = cluster.handle(to).identity();
-    let (cluster, disk) = (id.unwrap().0.to_vec().into(), vec![9; 16].into());
+    let cluster = id.unwrap().0.to_vec().into();
+    let disk = vec![9; 16].into();
     pb::Header { cluster, incarnation, from: 99, to, disk, ..pb::Header::default() }
 }
 
@@ -130,7 +131,8 @@ async fn a_stranger_is_rejected_although_its_body_never_arrives() {
 async fn no_message_can_use_up_the_terms() {
     let (mut cluster, headers) = start(1).await;
     let leader = cluster.leader().await;
-    let (header, mut client) = (headers[&1].clone(), client(&cluster, 1).await);
+    let header = headers[&1].clone();
+    let mut client = client(&cluster, 1).await;
     let vote = Some(pb::BallotVote { term: u64::MAX, node: 99, committed: true });
     let ask = pb::VoteRequest { vote, last: None, process: Default::default() };
     let append = pb::AppendRequest { vote, ..Default::default() };

@@ -38,7 +38,8 @@ const PAUSE: Duration = Duration::from_millis(600);
 /// A guarantee was broken, or a node ended by itself.
 pub(crate) fn play(seed: u64, pauses: bool) -> Result<Arc<Story>, String> {
     mesarch_storage::turmoil_runtime::begin(seed);
-    let (story, members) = (Arc::new(Story::default()), if seed.is_multiple_of(2) { 3 } else { 5 });
+    let story = Arc::new(Story::default());
+    let members = if seed.is_multiple_of(2) { 3 } else { 5 };
     let machine = |id| Arc::new(Machine::new(id, members, seed, story.clone()));
     let machines: Vec<Arc<Machine>> = (1..=members).map(machine).collect();
     let mut sim = turmoil::Builder::new()
@@ -125,7 +126,8 @@ impl Scene<'_> {
 
     /// Waits until the cluster completes an operation.
     fn serves(&mut self) -> Result<(), String> {
-        let (before, until) = (self.story.answered(), self.sim.elapsed() + SERVES_WITHIN);
+        let before = self.story.answered();
+        let until = self.sim.elapsed() + SERVES_WITHIN;
         while self.story.answered() == before {
             if self.sim.elapsed() >= until {
                 return Err(format!("nothing is done for {} s", SERVES_WITHIN.as_secs()));

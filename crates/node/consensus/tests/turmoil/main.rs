@@ -90,7 +90,8 @@ fn seeds() -> Vec<u64> {
 fn every_seed_keeps_the_promises() -> ExitCode {
     let seeds = seeds();
     assert!(!seeds.is_empty(), "no seed was asked for");
-    let (seeds, failed) = (Mutex::new(seeds.into_iter()), Mutex::new(Vec::new()));
+    let seeds = Mutex::new(seeds.into_iter());
+    let failed = Mutex::new(Vec::new());
     let play_on = || {
         while let Some(seed) = { seeds.lock().next() } {
             let output = results(seed, &[]);
@@ -118,7 +119,8 @@ fn every_seed_keeps_the_promises() -> ExitCode {
 
 /// The second run pauses in real time, as on a busy machine. Only virtual time may have an effect.
 fn the_same_seed_is_the_same_story() {
-    let (first, second) = (results(3, &[]).stdout, results(3, &[PAUSES]).stdout);
+    let first = results(3, &[]).stdout;
+    let second = results(3, &[PAUSES]).stdout;
     assert!(first.iter().filter(|byte| **byte == b'\n').count() > 100, "{}", String::from_utf8_lossy(&first));
     assert!(first == second, "seed 3 is two stories");
 }

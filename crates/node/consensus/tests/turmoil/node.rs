@@ -77,7 +77,8 @@ impl Machine {
 
     /// Runs the node from a start to a crash. If the node ends by itself, the run has failed.
     pub(crate) async fn run(self: Arc<Self>) -> turmoil::Result {
-        let (history, machine) = (History::default(), self.clone());
+        let history = History::default();
+        let machine = self.clone();
         *self.history.lock() = history.clone();
         let open = move |_: &Path| -> Result<Box<dyn LogBackend>, DiskError> {
             // The crash has lost the unsynced changes, except for a random number of the first ones.

@@ -94,7 +94,8 @@ mod tests {
             fs::write(dir.join(TASKS).join("cgroup.procs"), process).unwrap();
             Cgroup(vec![dir])
         };
-        let (runs, slice) = (group("runs", 1, ""), group("slice", 1, ""));
+        let runs = group("runs", 1, "");
+        let slice = group("slice", 1, "");
         group("runs/one", 200, "7\n");
         group("runs/with-docker", 100, "");
         group("slice/docker-1.scope", 100, "");

@@ -96,7 +96,8 @@ impl Cgroup {
     fn limit_event(&self) -> io::Result<OwnedFd> {
         let mut controls = self.0.iter().map(|dir| (dir, dir.join("memory.oom_control")));
         let (dir, control) = controls.find(|(_, file)| file.exists()).ok_or(io::ErrorKind::NotFound)?;
-        let (event, control) = (eventfd(0, EventfdFlags::CLOEXEC)?, fs::File::open(control)?);
+        let event = eventfd(0, EventfdFlags::CLOEXEC)?;
+        let control = fs::File::open(control)?;
         let registration = format!("{} {}", event.as_raw_fd(), control.as_raw_fd());
         write(&dir.join("cgroup.event_control"), &registration)?;
         Ok(event)
@@ -127,11 +128,13 @@ mod tests {
     fn processes_that_are_killed_for_another_reason_do_not_count() {
         let run = Cgroup::root().unwrap().child(&format!("test-memory-{}", std::process::id()));
         run.create_run().unwrap();
-        let (tasks, task) = (run.child(TASKS), run.child(TASKS).child("one"));
+        let tasks = run.child(TASKS);
+        let task = run.child(TASKS).child("one");
         task.create_for_children().unwrap();
         let memory = task.watch_memory();
         // The limit of the child stands for the memory of the machine.
-        let (child, limits) = (task.child("child"), Limits { memory_mb: Some(32.0), ..Limits::default() });
+        let child = task.child("child");
+        let limits = Limits { memory_mb: Some(32.0), ..Limits::default() };
         child.create().unwrap();
         child.limit(&limits).unwrap();
         let enter: Vec<_> =

@@ -76,7 +76,8 @@ impl Runtime for CommandRuntime {
             let recorded = || ProcessId::noted(&container.run.meta().join(PROGRAM));
             let process =
                 || container.process.clone().or_else(recorded).ok_or_else(|| gone_error("the task"));
-            let (info, user) = (container.info_with_read_only_volumes()?, container.user(None));
+            let info = container.info_with_read_only_volumes()?;
+            let user = container.user(None);
             container.program(command).beside(info.as_ref(), user.as_deref(), process)
         });
         exec.await

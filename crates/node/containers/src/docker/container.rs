@@ -81,7 +81,8 @@ impl DockerContainer {
         signals: &mut mpsc::Receiver<Signal>,
     ) -> Option<Ending> {
         let stop = found.config.as_ref().and_then(|config| config.stop_signal.as_deref());
-        let (first, silent) = (self.first_process(found), CancellationToken::new());
+        let first = self.first_process(found);
+        let silent = CancellationToken::new();
         let watch = async {
             let ending = self.watch(signals, stop.unwrap_or(STOP_SIGNAL), first.as_ref()).await;
             if ending.is_none() {
@@ -103,7 +104,8 @@ impl DockerContainer {
         first: Option<&ProcessId>,
     ) -> Option<Ending> {
         let mut end = std::pin::pin!(self.ended());
-        let (mut is_killed, mut sending) = (false, None);
+        let mut is_killed = false;
+        let mut sending = None;
         loop {
             tokio::select! {
                 found = &mut end => return Some(ending(found.as_ref())),

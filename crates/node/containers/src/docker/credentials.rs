@@ -95,7 +95,8 @@ mod tests {
     #[test]
     fn credentials_come_from_the_sandbox_or_the_agent() {
         let dir = tempfile::tempdir().unwrap();
-        let (sandbox, agent) = (dir.path().join("sandbox"), dir.path().join("agent.json"));
+        let sandbox = dir.path().join("sandbox");
+        let agent = dir.path().join("agent.json");
         std::fs::create_dir_all(sandbox.join(".docker")).unwrap();
         let login = |user: &str| STANDARD.encode(format!("{user}:p:w"));
         let hub = format!(r#"{{"auths":{{"https://index.docker.io/v1/":{{"auth":"{}"}}}}}}"#, login("hub"));

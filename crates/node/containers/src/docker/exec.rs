@@ -159,11 +159,13 @@ impl DockerExec {
     }
 
     fn resize(&self) -> Resize {
-        let (docker, id) = (self.docker.clone(), self.id.clone());
+        let docker = self.docker.clone();
+        let id = self.id.clone();
         Box::new(move |size: WindowSize| {
             let characters = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
             let size = ResizeExecOptions { height: characters(size.rows), width: characters(size.columns) };
-            let (docker, id) = (docker.clone(), id.clone());
+            let docker = docker.clone();
+            let id = id.clone();
             Box::pin(async move { docker.resize_exec(&id, size).await.map_err(failed) })
         })
     }

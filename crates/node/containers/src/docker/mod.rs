@@ -110,7 +110,8 @@ impl Runtime for DockerRuntime {
         unless_killed(&mut signals, container.fetch()).await?;
         unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
         let files = container.blocking(move |container| secret_files::write_for_mounts(container, team_ids));
-        let (run, member) = (&container.run, names::Member::of(&container));
+        let run = &container.run;
+        let member = names::Member::of(&container);
         let hosts = async { OptionFuture::from(member.as_ref().map(names::Member::hosts)).await.transpose() };
         let options = ContainerOptions {
             hosts: unless_killed(&mut signals, hosts).await?.unwrap_or_default(),
@@ -215,7 +216,8 @@ fn create_sandbox_volumes(container: &Container) -> io::Result<()> {
     if info.docker.as_ref().is_some_and(|docker| docker.volume_driver.is_some()) {
         return Ok(());
     }
-    let (directory, owner) = (container.directory(), container.owner(None)?);
+    let directory = container.directory();
+    let owner = container.owner(None)?;
     let persistent = container.resolve_volumes()?;
     let sandbox =
         Sandbox { directory: &directory, parent: None, owner: owner.as_ref(), link_targets: &persistent };

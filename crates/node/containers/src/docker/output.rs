@@ -56,7 +56,8 @@ impl DockerContainer {
     /// Copies until the end of the container. Returns false if the daemon has ended first.
     async fn copy_attached(&self, attached: Attached, outputs: &mut Outputs) -> bool {
         let (is_complete, lost_at) = {
-            let (mut copy, mut end) = (pin!(outputs.copy(attached)), pin!(self.daemon_lost_at()));
+            let mut copy = pin!(outputs.copy(attached));
+            let mut end = pin!(self.daemon_lost_at());
             tokio::select! {
                 copied = &mut copy => (copied.is_ok(), end.await),
                 lost_at = &mut end => {
@@ -148,7 +149,8 @@ impl Outputs {
         while result.is_ok()
             && let Some(chunks) = output.next().await
         {
-            let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+            let mut stdout = Vec::new();
+            let mut stderr = Vec::new();
             for chunk in chunks {
                 match chunk {
                     Ok(LogOutput::StdErr { message }) => stderr.extend(self.stderr.missing(message)),
@@ -169,7 +171,8 @@ impl Outputs {
         recent_from: SystemTime,
     ) -> Result<[Vec<u8>; 2], Error> {
         for output in [&mut self.stdout, &mut self.stderr] {
-            let (repeated, known_until) = (output.copied, output.known_until);
+            let repeated = output.copied;
+            let known_until = output.known_until;
             output.log = Some(LogPosition { repeated, known_until, recent: Vec::new(), recent_from });
         }
         let copied = self.copy(log).await;
@@ -180,7 +183,8 @@ impl Outputs {
     /// Copies the beginning of a new connection without what was also in the log. `recent` is the end of the log.
     async fn skip_repeated(&mut self, attached: &mut Attached, recent: [Vec<u8>; 2]) {
         let [known_stdout, known_stderr] = recent;
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
         let begin = async {
             while stdout.len() < known_stdout.len() || stderr.len() < known_stderr.len() {
                 match attached.next().await {
@@ -199,7 +203,8 @@ impl Outputs {
 
 impl Output {
     fn new(file: OutputFile) -> Self {
-        let (writer, known_until) = (OutputWriter::new(file), SystemTime::UNIX_EPOCH);
+        let writer = OutputWriter::new(file);
+        let known_until = SystemTime::UNIX_EPOCH;
         Self { writer, copied: 0, known_until, log: None }
     }
 

@@ -71,7 +71,8 @@ async fn record(run: &RunContainers) -> Removal {
 
 /// Removes a container, and then its record.
 fn remove_recorded(settings: &Settings, container: String) -> Removal {
-    let (socket, record) = (settings.docker_socket.clone(), records(settings).join(&container));
+    let socket = settings.docker_socket.clone();
+    let record = records(settings).join(&container);
     Box::pin(async move {
         if remove_unused(&socket, &container).await {
             // If this fails, the next agent process finds that the container does not exist.
@@ -83,7 +84,8 @@ fn remove_recorded(settings: &Settings, container: String) -> Removal {
 /// Removes a container with its anonymous volumes, and ends it if it is running. If the container does not exist, waits whether
 /// the daemon is still creating it. Returns false if the daemon cannot remove the ended container.
 async fn remove_unused(socket: &Path, name: &str) -> bool {
-    let (began, mut pause) = (Instant::now(), PAUSE);
+    let began = Instant::now();
+    let mut pause = PAUSE;
     loop {
         match remove_once(socket, name).await {
             RemovalResult::Missing if began.elapsed() < CREATED_WITHIN => {}

@@ -41,8 +41,8 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     // Unlike binds, mounts can have colons in their paths. Ids of tasks are part of the path of a sandbox.
     let mut mounts = vec![mount(sandbox.to_string(), SANDBOX.to_owned())];
     mounts.extend(options.volumes.iter().map(|volume| {
-        let (path, read_only) =
-            (volume.display().to_string(), options.read_only.contains(volume).then_some(true));
+        let path = volume.display().to_string();
+        let read_only = options.read_only.contains(volume).then_some(true);
         Mount { read_only, ..mount(path.clone(), path) }
     }));
     mounts.extend(options.files.iter().map(|file| Mount {
@@ -108,7 +108,8 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
 }
 
 fn mount(source: String, target: String) -> Mount {
-    let (source, target) = (Some(source), Some(target));
+    let source = Some(source);
+    let target = Some(target);
     Mount { source, target, typ: Some(MountType::BIND), ..Default::default() }
 }
 

@@ -59,7 +59,8 @@ pub(super) struct RuncContainer {
 impl RuncContainer {
     /// `name` is the name of the container in its run.
     pub(super) fn new(run: &RunContainers, name: &str) -> Self {
-        let (directory, settings) = (containers(run).join(name), run.settings.clone());
+        let directory = containers(run).join(name);
+        let settings = run.settings.clone();
         Self { name: format!("{}-{name}", run.id), directory, settings }
     }
 
@@ -70,7 +71,8 @@ impl RuncContainer {
         container: &Container,
         owner: Option<&User>,
     ) -> io::Result<Program> {
-        let (task, directory) = (&container.task, container.directory());
+        let task = &container.task;
+        let directory = container.directory();
         let persistent = container.resolve_volumes()?;
         let sandbox = Sandbox {
             directory: &directory,

@@ -494,8 +494,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = ImageStore { directory: dir.path().into(), ..Default::default() };
         fs::create_dir(dir.path().join("layers")).unwrap();
-        let (layer, in_use) =
-            (Blob { digest: format!("sha256:{}", "0".repeat(64)) }, tempfile::tempfile().unwrap());
+        let layer = Blob { digest: format!("sha256:{}", "0".repeat(64)) };
+        let in_use = tempfile::tempfile().unwrap();
         assert!(store.unpack(&layer, &Arc::new(in_use)).await.is_err());
         assert!(entries(&dir.path().join("layers")).all(|path| is_lock(&path)));
     }

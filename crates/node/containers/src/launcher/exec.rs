@@ -71,7 +71,8 @@ impl LauncherExec {
             ExecMode::Check => {
                 // A program with input leads a session instead.
                 launcher.process_group(0);
-                let (input, output) = (Box::pin(tokio::io::sink()), stream::empty().boxed());
+                let input = Box::pin(tokio::io::sink());
+                let output = stream::empty().boxed();
                 (ExecStreams { input, output, resize: None }, None)
             }
             ExecMode::Pipes => open_pipes(&mut launcher, &mut program, owner.as_ref())?,

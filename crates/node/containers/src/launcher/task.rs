@@ -74,7 +74,8 @@ impl TaskProcess {
             None => {
                 // A program with a terminal leads a session instead.
                 launcher.process_group(0);
-                let ((out, stdout), (err, stderr)) = (OutputPipe::new(stdout)?, OutputPipe::new(stderr)?);
+                let (out, stdout) = OutputPipe::new(stdout)?;
+                let (err, stderr) = OutputPipe::new(stderr)?;
                 launcher.stdout(out).stderr(err);
                 (vec![stdout, stderr], None)
             }
@@ -93,7 +94,8 @@ impl TaskProcess {
         signals: &mut Signals,
         mut deliver: impl FnMut(&Self, Signal),
     ) -> io::Result<Ending> {
-        let (mut is_over, mut terminating) = (false, Vec::new());
+        let mut is_over = false;
+        let mut terminating = Vec::new();
         let status = loop {
             tokio::select! {
                 biased;

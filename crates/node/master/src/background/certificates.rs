@@ -36,8 +36,10 @@ pub(super) async fn run(server: &ServerContext) -> Result<Infallible, SecurityEr
 }
 
 async fn follow(server: &ServerContext, identity: &Identity) -> Result<Infallible, SecurityError> {
-    let (mut security, mut leadership) = (server.handles.security.clone(), server.leadership.clone());
-    let (mut certified, mut proposed) = (None, None);
+    let mut security = server.handles.security.clone();
+    let mut leadership = server.leadership.clone();
+    let mut certified = None;
+    let mut proposed = None;
     loop {
         server.authenticator.refresh();
         let authority = security.borrow_and_update().authority.clone();
@@ -53,7 +55,8 @@ async fn follow(server: &ServerContext, identity: &Identity) -> Result<Infallibl
         if let Some(authority) = &authority
             && has_newer_certificate(server, identity)
         {
-            let (dir, own) = (server.keys.dir.clone(), identity.generation());
+            let dir = server.keys.dir.clone();
+            let own = identity.generation();
             return Err(SecurityError::NewerCertificate { dir, own, cluster: authority.generation });
         }
         certified = authority;
@@ -76,7 +79,8 @@ fn is_cut_off(server: &ServerContext, identity: &Identity) -> bool {
 /// Returns true if this master has certificates of a CA that its state does not know yet, although it leads. This happens if
 /// the operator has copied them to a master that was restored from an older backup.
 fn has_newer_certificate(server: &ServerContext, identity: &Identity) -> bool {
-    let (own, leads) = (identity.generation(), matches!(*server.leadership.borrow(), Leadership::Leading(_)));
+    let own = identity.generation();
+    let leads = matches!(*server.leadership.borrow(), Leadership::Leading(_));
     leads
         && server
             .newest()
@@ -95,7 +99,8 @@ async fn certify_self(
 ) -> Result<(), SecurityError> {
     let names = own_names(&server.options, server.identity.address());
     let certificates = server.keys.certify(authority, MachineRole::Master, &identity.as_peer(), &names)?;
-    let (identity, is_first) = (identity.clone(), identity.generation() == 0);
+    let identity = identity.clone();
+    let is_first = identity.generation() == 0;
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || identity.install(&certificates)).await {
         // Backups and the report of readiness need the files, and so does the next start once there are other masters.
         if is_first {
@@ -146,8 +151,8 @@ async fn initialize(
 
 /// Stores the administrator's token before the commit, so that no crash leaves a cluster whose token nobody has.
 fn prepare(server: &ServerContext) -> Result<Initialization, SecurityError> {
-    let (authority, token) =
-        (server.keys.new_authority(None, &server.keys.key_file.ring(None))?, UserToken::generate(ADMIN));
+    let authority = server.keys.new_authority(None, &server.keys.key_file.ring(None))?;
+    let token = UserToken::generate(ADMIN);
     let members = server.consensus.membership();
     let masters: Vec<&str> = members.all().map(|(_, member)| member.client.as_str()).collect();
     let config = format!(

@@ -50,7 +50,9 @@ fn named(amounts: Amounts) -> impl Iterator<Item = (&'static str, f64)> {
 
 /// Updates [`LeaderHandle::cluster_metrics`]. Returns the pause before the next pass.
 pub(super) async fn refresh(server: &ServerContext, leader: &LeaderHandle) -> Duration {
-    let (health, views, published) = (health::local(server), server.views.clone(), server.newest());
+    let health = health::local(server);
+    let views = server.views.clone();
+    let published = server.newest();
     let began = Instant::now();
     let write = move || {
         let view = views.get(&Permissions::all(), &health.allocation.agents, published.index, || published);
@@ -105,7 +107,8 @@ fn record_agents(view: &View) {
         matches!(row.state, AgentState::Unresponsive | AgentState::Disconnected | AgentState::Unreachable)
     });
     for row in missing.take(NAMED_MAX) {
-        let (id, hostname) = (label(row.agent.id.as_str()), label(&row.agent.spec.hostname));
+        let id = label(row.agent.id.as_str());
+        let hostname = label(&row.agent.spec.hostname);
         gauge!("mesarch_cluster_agent_missing", "agent" => id, "hostname" => hostname).set(1);
     }
 }
@@ -117,7 +120,8 @@ fn record_frameworks(view: &View) {
             .set(in_state(state).count() as f64);
     }
     for row in in_state(FrameworkState::Disconnected).take(NAMED_MAX) {
-        let (id, name) = (label(row.framework.id.as_str()), label(&row.framework.spec.name));
+        let id = label(row.framework.id.as_str());
+        let name = label(&row.framework.spec.name);
         gauge!("mesarch_cluster_framework_missing", "framework" => id, "name" => name).set(1);
     }
 }
@@ -163,11 +167,13 @@ fn record_quotas(state: &State) {
     if quotas.peek().is_none() {
         return;
     }
-    let (consumption, nothing) = (state.consumption_in_use(), Quantities::default());
+    let consumption = state.consumption_in_use();
+    let nothing = Quantities::default();
     for quota in quotas {
         let consumed = consumption.get(quota.role()).unwrap_or(&nothing);
         for (name, factor) in RESOURCES {
-            let (guarantee, limit) = (quota.guarantees().get_exact(name), quota.limits().get_exact(name));
+            let guarantee = quota.guarantees().get_exact(name);
+            let limit = quota.limits().get_exact(name);
             for (metric, amount) in [
                 ("mesarch_role_quota_guarantee", guarantee),
                 ("mesarch_role_quota_limit", limit),

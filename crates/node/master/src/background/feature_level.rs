@@ -23,7 +23,8 @@ pub(super) async fn raise(
     leader: &LeaderHandle,
     logged: &Mutex<BTreeMap<NodeId, Option<u32>>>,
 ) -> Duration {
-    let (level, highest) = (server.newest().state.level(), server.options.feature_level_max);
+    let level = server.newest().state.level();
+    let highest = server.options.feature_level_max;
     if level >= highest {
         return ASK_EVERY;
     }

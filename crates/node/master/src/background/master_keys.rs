@@ -17,7 +17,8 @@ const HANDSHAKE_WITHIN: Duration = Duration::from_secs(3);
 /// Binds each member without a key to the key that it proves at its address. Returns the pause before the next pass.
 pub(super) async fn bind(server: &ServerContext, leader: &LeaderHandle) -> Duration {
     let Some(identity) = &server.keys.identity else { return PAUSE };
-    let (members, security) = (server.consensus.membership(), server.handles.security.borrow().clone());
+    let members = server.consensus.membership();
+    let security = server.handles.security.borrow().clone();
     for (node, member) in members.all().filter(|(node, _)| !security.master_keys.contains_key(&node.0)) {
         let is_own = node.0 == server.options.node_id;
         let key = if is_own { Some(identity.fingerprint()) } else { key_at(identity, &member.client).await };

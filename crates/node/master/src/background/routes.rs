@@ -30,7 +30,9 @@ pub(super) async fn run(server: &ServerContext, leader: &Arc<LeaderHandle>) -> I
     }
     let mut stacks = BTreeSet::from_iter(server.newest().state.stacks().map(|stack| stack.name.clone()));
     loop {
-        let (began, published, owned) = (Instant::now(), server.newest(), leader.clone());
+        let began = Instant::now();
+        let published = server.newest();
+        let owned = leader.clone();
         let woken =
             spawn_blocking(move || owned.router.refresh(&published.state, stacks)).await.unwrap_or_default();
         let pause = PAUSE_PER_AGENT * woken as u32 + began.elapsed() * TIME_SHARE_DIVISOR;

@@ -74,7 +74,8 @@ struct Driver {
 
 /// Keeps one task for each stack.
 pub(super) async fn run(server: &ServerContext, leader: Arc<LeaderHandle>) -> Infallible {
-    let (handles, clock) = (server.handles.clone(), server.clock.clone());
+    let handles = server.handles.clone();
+    let clock = server.clock.clone();
     let driver = Arc::new(Driver {
         handles,
         clock,
@@ -111,7 +112,8 @@ impl Driver {
     async fn drive(self: Arc<Self>, name: Arc<str>, changed: Arc<Notify>, delay: Duration) {
         let _ = timeout(delay, changed.notified()).await;
         // The time until which the stack has used its share.
-        let (mut used_until, mut retry_pause) = (Instant::now(), RETRY_PAUSE);
+        let mut used_until = Instant::now();
+        let mut retry_pause = RETRY_PAUSE;
         loop {
             let (next, took) = self.decide(&name).await;
             used_until = used_until.max(Instant::now()) + took * TIME_SHARE_DIVISOR;
@@ -138,8 +140,9 @@ impl Driver {
             return (Next::Sleep(Some(Millis::ZERO)), Duration::ZERO);
         };
         let _permit = self.permits.acquire().await;
-        let (published, now, nothing) =
-            (self.handles.newest(), self.clock.now(), (Next::Sleep(None), Duration::ZERO));
+        let published = self.handles.newest();
+        let now = self.clock.now();
+        let nothing = (Next::Sleep(None), Duration::ZERO);
         let Some(stack) = published.state.stack(name).cloned() else { return nothing };
         if self.consensus.shortage().is_some() {
             self.last_shortage.fetch_max(now.0, Ordering::Relaxed);
@@ -147,7 +150,8 @@ impl Driver {
         let last_shortage = Millis(self.last_shortage.load(Ordering::Relaxed));
         let allocation = self.leader.allocation.load_full();
         let decided = spawn_blocking(move || {
-            let (began, wall) = (Instant::now(), wall_now());
+            let began = Instant::now();
+            let wall = wall_now();
             (
                 next(&published.state, stack, &allocation.agents.full, now, wall, last_shortage),
                 began.elapsed(),
@@ -270,7 +274,8 @@ mod tests {
 
     #[test]
     fn during_a_shortage_a_stack_waits_but_can_be_removed() {
-        let (mut cluster, now) = (with_new_stack(), Millis(5000));
+        let mut cluster = with_new_stack();
+        let now = Millis(5000);
         let decide = |state: &State, shortage| {
             next(state, state.stack("shop").unwrap().clone(), &BTreeSet::new(), now, WallMillis(0), shortage)
         };

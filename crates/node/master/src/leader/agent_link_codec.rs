@@ -444,7 +444,8 @@ fn inventory_task(task: link::InventoryTask) -> Result<InventoryTask, InvalidMes
 fn inventory_executor(executor: link::InventoryExecutor) -> Result<InventoryExecutor, InvalidMessage> {
     let info = decode_essentials::<v1::ExecutorInfo>(&executor.info, "executor info", &EXECUTOR_ESSENTIALS)?;
     decode_id::<ExecutorId>("executor_id", &info.executor_id.value)?;
-    let (framework, role) = (decode_id("framework", &executor.framework)?, role_of(&info.resources));
+    let framework = decode_id("framework", &executor.framework)?;
+    let role = role_of(&info.resources);
     let spec = spec_conversion::executor_spec(info, &framework, &role)?;
     Ok(InventoryExecutor { framework, spec })
 }

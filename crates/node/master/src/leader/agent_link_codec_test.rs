@@ -35,8 +35,10 @@ fn invalid_content_of_an_executor_does_not_hide_the_state_of_tasks() {
 fn ids_and_host_names_of_agents_cannot_contain_paths_or_lines() {
     let attach = |agent: &str, hostname: &str, version: &str| {
         let info = v1::AgentInfo { hostname: hostname.into(), ..Default::default() }.encode_to_vec().into();
-        let (nonce, digest) = (vec![1; 16].into(), vec![0; 16].into());
-        let (agent, version) = (agent.into(), version.into());
+        let nonce = vec![1; 16].into();
+        let digest = vec![0; 16].into();
+        let agent = agent.into();
+        let version = version.into();
         let process = Some(link::Process { id: vec![2; 16].into(), ..Default::default() });
         let attach = link::Attach { agent, version, info, nonce, digest, process, ..Default::default() };
         hello(link::from_agent::Kind::Attach(attach), &Client::new([127, 0, 0, 1].into(), Default::default()))

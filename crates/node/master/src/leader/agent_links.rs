@@ -259,7 +259,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_link_that_overflows_ends_with_a_reason() {
-        let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
+        let links = Links::default();
+        let link = Link { term: 1, serial: 1 };
         let mut queue = links.open(link, QueueBudgets::default());
         for _ in 0..=LINK_MESSAGES_MAX {
             links.send(link, ToAgent::default());
@@ -274,9 +275,11 @@ mod tests {
 
     #[tokio::test]
     async fn consecutive_launches_contain_the_framework_info_once() {
-        let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
+        let links = Links::default();
+        let link = Link { term: 1, serial: 1 };
         let mut queue = links.open(link, QueueBudgets::default());
-        let (old, new) = (Bytes::from(vec![1; 10]), Bytes::from(vec![2; 10]));
+        let old = Bytes::from(vec![1; 10]);
+        let new = Bytes::from(vec![2; 10]);
         let run = |framework: &str, info: &Bytes| RunTask {
             key: Some(TaskKey { framework: framework.into(), ..Default::default() }),
             framework_info: Some(info.clone()),
@@ -308,7 +311,8 @@ mod tests {
     #[tokio::test]
     async fn resource_lists_that_are_not_read_close_the_link() {
         const LIST_BYTES: usize = 8 << 20;
-        let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
+        let links = Links::default();
+        let link = Link { term: 1, serial: 1 };
         let _queue = links.open(link, QueueBudgets::default());
         let list = Resources { made: vec![vec![0; LIST_BYTES].into()], ..Default::default() };
         let is_open = || {
@@ -322,7 +326,8 @@ mod tests {
     #[tokio::test]
     async fn scheduler_messages_that_are_not_read_are_dropped_without_closing_the_link() {
         const MESSAGE_BYTES: usize = 8 << 20;
-        let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
+        let links = Links::default();
+        let link = Link { term: 1, serial: 1 };
         let mut queue = links.open(link, QueueBudgets::default());
         let send = |data: Bytes| {
             let message =
@@ -345,8 +350,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_links_of_one_agent_have_a_common_limit() {
-        let (links, large) = (Links::default(), Bytes::from(vec![0; SCHEDULER_MESSAGES_BYTES_MAX / 2]));
-        let (budgets, ids) = (QueueBudgets::default(), [links.name(1), links.name(1)]);
+        let links = Links::default();
+        let large = Bytes::from(vec![0; SCHEDULER_MESSAGES_BYTES_MAX / 2]);
+        let budgets = QueueBudgets::default();
+        let ids = [links.name(1), links.name(1)];
         let _queues = ids.map(|link| links.open(link, budgets.clone()));
         assert!(matches!(
             ids.map(|link| links.admit_scheduler_message(link, large.clone())),
@@ -356,7 +363,8 @@ mod tests {
 
     #[tokio::test]
     async fn scheduler_messages_of_all_links_have_a_common_limit() {
-        let (links, large) = (Links::default(), Bytes::from(vec![0; SCHEDULER_MESSAGES_BYTES_MAX / 2]));
+        let links = Links::default();
+        let large = Bytes::from(vec![0; SCHEDULER_MESSAGES_BYTES_MAX / 2]);
         let agents = (1..=20).map(|serial| Link { term: 1, serial });
         let _queues: Vec<_> = agents.clone().map(|link| links.open(link, QueueBudgets::default())).collect();
         let admitted: Vec<_> =
@@ -366,7 +374,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_status_code_shows_why_a_link_was_closed() {
-        let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
+        let links = Links::default();
+        let link = Link { term: 1, serial: 1 };
         for (reason, code) in [
             (CloseReason::ForeignCluster, tonic::Code::PermissionDenied),
             (CloseReason::Copied { host: "h".into(), port: 1 }, tonic::Code::AlreadyExists),
@@ -404,7 +413,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_link_closes_after_its_queued_messages() {
-        let (links, link) = (Links::default(), Link { term: 1, serial: 1 });
+        let links = Links::default();
+        let link = Link { term: 1, serial: 1 };
         let mut queue = links.open(link, QueueBudgets::default());
         links.send(link, ToAgent::default());
         links.close(link, "why");

@@ -200,7 +200,8 @@ fn send_inverse_offers(state: &State, stream: &Stream, agents: &[AgentId]) {
 
 /// Passes the messages to `send` in batches of at most [`BATCH_BYTES_MAX`]. A larger message is sent alone.
 fn in_batches<T: Message>(messages: impl Iterator<Item = T>, mut send: impl FnMut(Vec<T>)) {
-    let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0;
     for message in messages {
         let bytes = message.encoded_len();
         if batch_bytes + bytes > BATCH_BYTES_MAX && !batch.is_empty() {

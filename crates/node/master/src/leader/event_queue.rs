@@ -278,7 +278,8 @@ mod tests {
 
     fn handles(state: State) -> StateHandles {
         let published = watch::channel(Arc::new(Published { state, index: 0 })).1;
-        let (security, ca_generation) = (watch::channel(Arc::default()).1, watch::channel(0).1);
+        let security = watch::channel(Arc::default()).1;
+        let ca_generation = watch::channel(0).1;
         StateHandles {
             published,
             security,
@@ -332,7 +333,8 @@ mod tests {
     #[tokio::test]
     async fn queues_have_a_common_limit() {
         const QUEUES: usize = 8;
-        let (memory, handles) = (QueueMemory::new(ALL_STREAMS_BYTES_MAX), handles(State::new()));
+        let memory = QueueMemory::new(ALL_STREAMS_BYTES_MAX);
+        let handles = handles(State::new());
         let open = || queue(EventEncoding::Message, handles.clone(), &memory);
         let queues: Vec<_> = (0..QUEUES).map(|_| open()).collect();
         let large = Bytes::from(vec![0; STREAM_BYTES_MAX / 4]);
@@ -352,7 +354,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_queue_can_be_evicted() {
-        let (memory, handles) = (QueueMemory::new(2 * HEARTBEAT_COST), handles(State::new()));
+        let memory = QueueMemory::new(2 * HEARTBEAT_COST);
+        let handles = handles(State::new());
         let [(closed, _unread), (open, reader)] =
             [(); 2].map(|()| with_bound(EventEncoding::Message, handles.clone(), &memory, usize::MAX));
         for _ in 0..2 {

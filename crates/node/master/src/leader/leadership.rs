@@ -67,7 +67,8 @@ mod tests {
     #[tokio::test]
     async fn the_wait_for_a_leader_ends_at_its_timeout_or_at_shutdown() {
         let (send, leadership) = watch::channel(Leadership::Electing { term: 1 });
-        let (began, leader_wait) = (Instant::now(), Duration::from_millis(20));
+        let began = Instant::now();
+        let leader_wait = Duration::from_millis(20);
         assert!(matches!(settled(&leadership, leader_wait).await, Leadership::Electing { .. }));
         assert!(began.elapsed() >= leader_wait);
         drop(send);

@@ -246,7 +246,8 @@ impl From<&Command> for Encoded {
         let can_wait = matches!(command, Command::DeclineOffers(_));
         // These can be large, and an agent or framework that cannot return loses its tasks.
         let returns = matches!(command, Command::AttachAgent(_) | Command::Subscribe(_));
-        let (bytes, requirements) = (command.encode(), requirements(command));
+        let bytes = command.encode();
+        let requirements = requirements(command);
         let is_allowed = returns || bytes.len() <= RESERVE_COMMAND_BYTES_MAX;
         let reserve = if is_allowed { requirements.reserve } else { ReserveUse::None };
         Self {
@@ -328,7 +329,8 @@ mod tests {
         let info = AgentInfo { hostname: "h".to_owned(), ..Default::default() };
         let mut spec = agent_spec(&info.encode_to_vec(), "1", &[]).expect("valid");
         spec.info = vec![0; 2 * RESERVE_COMMAND_BYTES_MAX].into();
-        let (agent, link) = (AgentId::from("a"), Link { term: 1, serial: 1 });
+        let agent = AgentId::from("a");
+        let link = Link { term: 1, serial: 1 };
         let attach = AttachAgent {
             agent,
             link,

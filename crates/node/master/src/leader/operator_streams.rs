@@ -131,7 +131,8 @@ impl Subscribers {
             // The stream may already have ended.
             let _ = oldest.map(|(.., permit)| permit.send(CloseReason::Replaced));
         }
-        let (number, (permit, taken)) = (open.next, oneshot::channel());
+        let number = open.next;
+        let (permit, taken) = oneshot::channel();
         open.next += 1;
         open.permits.push_back((number, principal.to_owned(), permit));
         metrics::subscribers_open(open.permits.len());
@@ -385,7 +386,8 @@ mod tests {
 
     #[tokio::test]
     async fn every_later_change_is_sent_once_and_in_order() {
-        let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
+        let subscribers = Subscribers::default();
+        let events = StateEventBroker::default();
         let (subscription, records) = subscription(&subscribers, &events, 7);
         (6..=10).for_each(|index| step(&events, index));
         drop(events);
@@ -395,7 +397,8 @@ mod tests {
 
     #[tokio::test]
     async fn slow_and_lagging_subscribers_are_disconnected() {
-        let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
+        let subscribers = Subscribers::default();
+        let events = StateEventBroker::default();
         let (slow, _records) = subscription(&subscribers, &events, 0);
         for index in 1..=RECORDS_MAX {
             slow.queue
@@ -433,7 +436,8 @@ mod tests {
 
     #[tokio::test]
     async fn unread_copies_of_the_state_have_a_common_limit() {
-        let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
+        let subscribers = Subscribers::default();
+        let events = StateEventBroker::default();
         let memory = QueueMemory::new(10);
         let subscribe = || {
             let (mut subscription, _) = subscription(&subscribers, &events, 0);
@@ -455,7 +459,8 @@ mod tests {
 
     #[tokio::test]
     async fn at_the_limit_a_new_subscriber_replaces_the_oldest() {
-        let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
+        let subscribers = Subscribers::default();
+        let events = StateEventBroker::default();
         let (oldest, _first) = subscription(&subscribers, &events, 0);
         let (younger, _second) = subscription(&subscribers, &events, 0);
         let others: Vec<SubscriberSlot> = (2..SUBSCRIBERS_MAX).map(|_| subscribers.enter("")).collect();
@@ -469,7 +474,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_snapshot_that_replaces_the_state_ends_the_stream() {
-        let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
+        let subscribers = Subscribers::default();
+        let events = StateEventBroker::default();
         let (subscription, records) = subscription(&subscribers, &events, 0);
         step(&events, 1);
         events.replaced();
@@ -479,7 +485,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_of_the_leader_ends_with_its_term() {
-        let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
+        let subscribers = Subscribers::default();
+        let events = StateEventBroker::default();
         let (mut subscription, _records) = subscription(&subscribers, &events, 0);
         let (_sender, following) = tokio::sync::watch::channel(Leadership::Electing { term: 4 });
         subscription.leader = Some((3, following));
@@ -488,7 +495,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_streams_of_a_user_who_does_not_see_everything_share_one_limit() {
-        let (subscribers, events) = (Subscribers::default(), StateEventBroker::default());
+        let subscribers = Subscribers::default();
+        let events = StateEventBroker::default();
         let (mut stream, _unread) = subscription(&subscribers, &events, 0);
         stream.caller = Caller::unknown();
         stream.write = |_, _, _| vec![vec![0; BYTES_MAX / 16].into()];

@@ -74,7 +74,8 @@ mod tests {
                 CommandStamp { index, position: 0, term: 1, now: Millis::ZERO, wall: WallMillis::default() };
             state.apply(at, command).outcome
         };
-        let (cluster, level) = (ClusterId([7; 16]), FEATURE_LEVEL_MAX);
+        let cluster = ClusterId([7; 16]);
+        let level = FEATURE_LEVEL_MAX;
         apply(1, Command::BeginTerm(BeginTerm { cluster, incarnation: 1, level, policy: None }));
         let info = FrameworkInfo { failover_timeout: Some(30.0), ..Default::default() };
         let subscribe = Subscribe {

@@ -113,7 +113,8 @@ mod tests {
     fn only_returning_frameworks_subscribe_with_reserved_resources() {
         for (framework, reserve) in [(Some("f".into()), ReserveUse::All), (None, ReserveUse::None)] {
             let spec = framework_spec(FrameworkInfo::default(), OfferRules::default());
-            let (suppressed, stream) = (Default::default(), "s".into());
+            let suppressed = Default::default();
+            let stream = "s".into();
             let subscribe = Subscribe { framework, spec, suppressed, stream, resume: None };
             assert_eq!(requirements(&Command::Subscribe(subscribe)).reserve, reserve);
         }

@@ -94,7 +94,8 @@ impl Router {
             let old = self.index.read().stack(&name);
             (StackRoutes::of(state, &name, &old), name)
         };
-        let (computed, mut affected) = (Vec::from_iter(stacks.into_iter().map(compute)), Affected::default());
+        let computed = Vec::from_iter(stacks.into_iter().map(compute));
+        let mut affected = Affected::default();
         let mut index = self.index.write();
         computed.into_iter().for_each(|(routes, name)| index.set(&name, routes, &mut affected));
         index.set_gone_agents(state, &mut affected);
@@ -115,7 +116,8 @@ impl Router {
         let mut watchers = self.watchers.lock();
         let streams = watchers.get(agent).map(|known| known.streams.clone());
         let streams = streams.unwrap_or_else(|| Arc::new(Semaphore::new(STREAMS_PER_AGENT_MAX)));
-        let (_permit, (sender, changed)) = (streams.clone().try_acquire_owned().ok()?, watch::channel(()));
+        let _permit = streams.clone().try_acquire_owned().ok()?;
+        let (sender, changed) = watch::channel(());
         watchers.insert(agent.to_owned(), Watcher { changed: sender, streams, report });
         Some(Subscription { changed, _permit })
     }

@@ -260,7 +260,8 @@ impl EventReceiver {
     /// Returns a future with the result true if the stream has ended and this receiver is not dropped in time. The transport
     /// should then close its connection. The result is false as soon as the receiver is dropped.
     pub(crate) fn is_overdue(&self) -> impl Future<Output = bool> + use<> {
-        let (mut deadline, dropped) = (self.stream.read_deadline.subscribe(), self.dropped.token().clone());
+        let mut deadline = self.stream.read_deadline.subscribe();
+        let dropped = self.dropped.token().clone();
         let expired = async move {
             loop {
                 let current = *deadline.borrow_and_update();
@@ -280,7 +281,8 @@ impl EventReceiver {
     /// delivered.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
         if let Some(up_to) = self.delivered.take() {
-            let (framework, epoch) = (self.stream.framework.clone(), self.stream.epoch);
+            let framework = self.stream.framework.clone();
+            let epoch = self.stream.epoch;
             let input = mesarch_leader_core::Input::Delivered { framework, epoch, up_to };
             self.leader.send(LeaderInput::Input(input)).await;
         }
@@ -334,7 +336,8 @@ impl SchedulerStreams {
         tokio::spawn(async move {
             stream.send_heartbeats().await;
             streams.remove(&stream);
-            let (framework, epoch) = (stream.framework.clone(), stream.epoch);
+            let framework = stream.framework.clone();
+            let epoch = stream.epoch;
             leader
                 .send(LeaderInput::Input(mesarch_leader_core::Input::StreamClosed { framework, epoch }))
                 .await;

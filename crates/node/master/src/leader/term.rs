@@ -88,7 +88,9 @@ impl Term {
         inbox: mpsc::Receiver<LeaderInput>,
         first: AppliedEntry,
     ) -> Option<Self> {
-        let (config, now, begun) = (deps.config.clone(), deps.clock.now(), Instant::now());
+        let config = deps.config.clone();
+        let now = deps.clock.now();
+        let begun = Instant::now();
         let AppliedEntry { index, published, .. } = first;
         let read = tokio::task::spawn_blocking(move || Leader::begin(config, &published.state, index, now));
         let (core, outputs) = match read.await.map_err(JoinError::try_into_panic) {
@@ -327,13 +329,15 @@ impl Term {
         stream: Arc<crate::leader::scheduler_streams::Stream>,
         subscribed: Box<crate::leader::events::Event>,
     ) {
-        let (framework, epoch) = (stream.framework.clone(), stream.epoch);
+        let framework = stream.framework.clone();
+        let epoch = stream.epoch;
         self.works.push_back(EffectTask::Open { stream, subscribed });
         self.step(Input::StreamOpened { framework, epoch }, None);
     }
 
     fn step(&mut self, input: Input, index: Option<u64>) {
-        let (newest, begun) = (self.handles.newest(), Instant::now());
+        let newest = self.handles.newest();
+        let begun = Instant::now();
         let refused = &self.leader.refused_clients;
         let outputs = refused.step(&mut self.core, &newest.state, self.clock.now(), input);
         self.watch_plan(begun);

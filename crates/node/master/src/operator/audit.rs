@@ -26,7 +26,8 @@ impl Operator<'_> {
     /// Returns the command that records a change under the name of the caller.
     pub(super) fn audited(&self, subject: AuditSubject) -> Command {
         let context = self.context;
-        let (principal, address) = (context.caller.name().to_owned(), context.client.address.to_string());
+        let principal = context.caller.name().to_owned();
+        let address = context.client.address.to_string();
         let origin = Origin { principal, address, request: context.id.to_string() };
         Command::Audited(Audited { origin, subject })
     }
@@ -37,7 +38,8 @@ impl Operator<'_> {
         let note =
             self.record(AuditSubject::Note { action: action.to_owned(), object: object.clone(), values });
         if !matches!(tokio::time::timeout(NOTE_WITHIN, note).await, Ok(Ok(_))) {
-            let (principal, address) = (self.context.caller.name(), self.context.client.address);
+            let principal = self.context.caller.name();
+            let address = self.context.client.address;
             tracing::info!(principal, %address, action, object, "audit (not in the replicated trail)");
         }
     }
@@ -47,8 +49,10 @@ impl Operator<'_> {
         let text = |text: &str, max| {
             String::from_iter(text.chars().take(max).map(|it| if it.is_control() { ' ' } else { it }))
         };
-        let (peer, published) = (&self.context.client.peer, self.server.newest());
-        let (state, key) = (&published.state, peer.fingerprint().ok_or(Forbidden::NotMachine)?);
+        let peer = &self.context.client.peer;
+        let published = self.server.newest();
+        let state = &published.state;
+        let key = peer.fingerprint().ok_or(Forbidden::NotMachine)?;
         let (action, object, after) = if self.server.authenticator.is_master(peer) {
             (
                 "save_stale_snapshot",
@@ -59,8 +63,8 @@ impl Operator<'_> {
             let id =
                 valid_agent_key(state.security(), key).and_then(|key| state.agent_with_nonce(&key.nonce));
             let agent = id.and_then(|id| state.agent(id)).ok_or(Forbidden::NotMachine)?;
-            let (task, command) =
-                (text(&report.task, NAME_CHARS_MAX), text(&report.command, COMMAND_CHARS_MAX));
+            let task = text(&report.task, NAME_CHARS_MAX);
+            let command = text(&report.command, COMMAND_CHARS_MAX);
             (EXEC_ACTION, format!("{} ({})", agent.id, agent.spec.hostname), format!("in {task}: {command}"))
         };
         let origin = Origin {

@@ -85,7 +85,8 @@ impl Operator<'_> {
             masters.push(self.server.identity.address().to_owned());
         }
         let token = JoinToken::generate(role, ca, masters);
-        let (id, hash) = (token.id.clone(), sha256(token.secret.expose().as_bytes()));
+        let id = token.id.clone();
+        let hash = sha256(token.secret.expose().as_bytes());
         let is_for_masters = role == MachineRole::Master;
         self.secure(SecurityChange::CreateJoinToken { id, is_for_masters, hash, lifetime, uses })
             .await
@@ -149,7 +150,8 @@ impl Operator<'_> {
 
     /// Stores keys on all members. A member without the key in use could not lead.
     async fn distribute(&self, ring: &KeyRing) -> Result<(), ApiError> {
-        let (members, security) = (self.server.consensus.membership(), self.security()?);
+        let members = self.server.consensus.membership();
+        let security = self.security()?;
         let store = async |node: &NodeId, address: &str| {
             let key = security.master_keys.get(&node.0).zip(self.server.keys.identity.as_ref());
             let (key, identity) = key.ok_or("it has not proved its key yet")?;

@@ -90,7 +90,8 @@ impl Reader<'_> {
         freshness: Option<Freshness>,
         answer: impl FnOnce(&View, &Health) -> Result<T, QueryError> + Send + 'static,
     ) -> Result<(T, Option<Source>), ApiError> {
-        let (server, Freshness { min_index, wait_ms }) = (self.server, freshness.unwrap_or_default());
+        let server = self.server;
+        let Freshness { min_index, wait_ms } = freshness.unwrap_or_default();
         if wait_ms > WAIT_MS_MAX {
             return Err(invalid(format!("wait_ms: {wait_ms} exceeds the limit of {WAIT_MS_MAX}")).into());
         }
@@ -102,9 +103,11 @@ impl Reader<'_> {
             is_leading && matches!(timeout(LEASE_WAIT, server.consensus.lease_read()).await, Ok(Ok(())));
         let health = health::current(server).await;
         // The age is read before the state, so that the state is never older than reported.
-        let (age, newest) = (server.consensus.staleness(), server.newest().index);
-        let (views, handles, permissions) =
-            (server.views.clone(), server.handles.clone(), self.caller.permissions.clone());
+        let age = server.consensus.staleness();
+        let newest = server.newest().index;
+        let views = server.views.clone();
+        let handles = server.handles.clone();
+        let permissions = self.caller.permissions.clone();
         let read = move || {
             let view =
                 views.get(&permissions, &health.allocation.agents, min_index.unwrap_or(newest), || {
@@ -130,7 +133,8 @@ impl Reader<'_> {
 
     /// Waits for at most `limit` until this master has applied the entry `index`, and may build a view of it.
     async fn wait_for(&self, index: u64, limit: Duration) -> Result<(), ApiError> {
-        let (deadline, mut applied) = (Instant::now() + limit, self.server.consensus.applied());
+        let deadline = Instant::now() + limit;
+        let mut applied = self.server.consensus.applied();
         let changed = async {
             drop(applied.wait_for(|applied| *applied >= index).await.map(drop));
             sleep_until(self.server.views.reuse_until().into()).await;
@@ -149,8 +153,9 @@ pub(crate) async fn cached_view(
     health: Arc<Health>,
     index_min: u64,
 ) -> Result<Arc<View>, ApiError> {
-    let (views, handles, permissions) =
-        (server.views.clone(), server.handles.clone(), caller.permissions.clone());
+    let views = server.views.clone();
+    let handles = server.handles.clone();
+    let permissions = caller.permissions.clone();
     let get = move || views.get(&permissions, &health.allocation.agents, index_min, || handles.newest());
     server.view_pool.run(get).await.map_err(|_| ApiError::TooManyReads)
 }

@@ -47,7 +47,8 @@ fn parse_launch(text: &str) -> Result<Option<LaunchId>, Invalid> {
 fn effective_kills(state: &State, framework: &Framework, kill: KillTasks) -> Result<Vec<Command>, ApiError> {
     /// Maximum length of the ids in one command, in bytes. A record keeps 1 KiB, with the id of the framework.
     const ID_BYTES_MAX: usize = 700;
-    let (mut groups, mut bytes) = (Vec::<Vec<_>>::new(), 0);
+    let mut groups = Vec::<Vec<_>>::new();
+    let mut bytes = 0;
     for (id, launch) in kill.tasks {
         let key = (framework.id.clone(), id.clone());
         let Some(task) = state.task(&key.0, &id).or_else(|| state.unreachable_task(&key)) else {
@@ -116,7 +117,8 @@ impl Operator<'_> {
         id: &FrameworkId,
         commands: impl FnOnce(&State, &Framework) -> Result<Vec<Command>, ApiError>,
     ) -> Result<(), ApiError> {
-        let (caller, published) = (&self.context.caller, self.server.newest());
+        let caller = &self.context.caller;
+        let published = self.server.newest();
         let viewer = Viewer(&caller.permissions);
         let is_removed = || {
             let newest = self.server.newest();
@@ -157,7 +159,8 @@ impl Operator<'_> {
         self.leader.send(LeaderInput::Explain { framework, agent, answer }).await;
         match tokio::time::timeout(EXPLANATION_WAIT, why).await {
             Ok(Ok(why)) => {
-                let (state, viewer) = (&self.server.newest().state, Viewer(&self.context.caller.permissions));
+                let state = &self.server.newest().state;
+                let viewer = Viewer(&self.context.caller.permissions);
                 Ok(explanation::ranked(state, explanation::without_hidden_names(state, viewer, why)))
             }
             Ok(Err(_)) => Err(ApiError::Unavailable("this master does not lead any more".to_owned())),

@@ -35,7 +35,8 @@ pub(crate) async fn current(server: &ServerContext) -> Arc<Health> {
         return Arc::new(local);
     };
     let members = local.members.iter().map(|member| (member.node, member.is_voter)).collect();
-    let (key, mut cached) = ((local.term, local.leader, members), server.leader_health.lock().await);
+    let key = (local.term, local.leader, members);
+    let mut cached = server.leader_health.lock().await;
     if !cached.as_ref().is_some_and(|(at, old, _)| at.elapsed() < ANSWER_LIFETIME && *old == key) {
         let answer = timeout(ANSWER_WAIT, ask(server, &leader)).await.ok().flatten();
         *cached = Some((Instant::now(), key, answer));
@@ -52,8 +53,9 @@ async fn ask(server: &ServerContext, leader: &str) -> Option<Health> {
 
 /// Returns what this master knows by itself. That is everything if it leads.
 pub(crate) fn local(server: &ServerContext) -> Health {
-    let (report, vitals, now) =
-        (MembershipReport::of(&server.consensus), server.consensus.vitals(), wall_now());
+    let report = MembershipReport::of(&server.consensus);
+    let vitals = server.consensus.vitals();
+    let now = wall_now();
     let reaches_quorum =
         |node: &u64| vitals.get(&NodeId(*node)).is_some_and(|leader| leader.quorum_delay != Duration::MAX);
     let (leader, allocation) = match &*server.leadership.borrow() {

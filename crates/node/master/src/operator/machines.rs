@@ -133,7 +133,8 @@ impl Operator<'_> {
 
     /// Returns true if the caller, an agent with a certificate, answers at one of these addresses.
     async fn answers_at(&self, addresses: &[IpAddr], port: u32) -> bool {
-        let (keys, peer) = (&self.server.keys, &self.context.client.peer);
+        let keys = &self.server.keys;
+        let peer = &self.context.client.peer;
         let (Some(identity), Some(key), Ok(port @ 1..)) =
             (&keys.identity, peer.fingerprint(), u16::try_from(port))
         else {

@@ -77,7 +77,8 @@ impl Operator<'_> {
     /// Checks that the caller is the voter `node` already, or was admitted as `node` with a token that is still valid.
     fn check_admitted(&self, node: NodeId) -> Result<(), ApiError> {
         let published = self.server.newest();
-        let (state, key) = (&published.state, self.context.client.peer.fingerprint());
+        let state = &published.state;
+        let key = self.context.client.peer.fingerprint();
         let is_own = key.is_some_and(|key| state.security().master_keys.get(&node.0) == Some(&key.0));
         if is_own && self.server.consensus.membership().voters.contains_key(&node) {
             return Ok(());
@@ -102,7 +103,8 @@ impl Operator<'_> {
 
     async fn add_member(&self, node: NodeId, info: NodeInfo) -> Result<(), ApiError> {
         self.check_not_retired(node)?;
-        let (consensus, level) = (&self.server.consensus, self.server.newest().state.level());
+        let consensus = &self.server.consensus;
+        let level = self.server.newest().state.level();
         if let Some(old) =
             with_retries(self.server, || consensus.predecessor(node, info.clone(), level)).await?
         {
@@ -119,7 +121,8 @@ impl Operator<'_> {
     /// Removes a member, or withdraws the admission of a master that is not one yet. If this master is removed, the next
     /// leader completes the removal when the client repeats the request there.
     async fn remove_member(&self, node: NodeId) -> Result<(), ApiError> {
-        let (consensus, published) = (&self.server.consensus, self.server.newest());
+        let consensus = &self.server.consensus;
+        let published = self.server.newest();
         let is_member = consensus.membership().contains(node);
         if !is_member && !published.state.security().node_ids.contains_key(&node.0) {
             return Err(MembershipError::from(MembershipRefusal::NotAMember(node)).into());

@@ -45,8 +45,8 @@ async fn find(server: &ServerContext, address: &str) -> Result<(MachineRole, Str
     }
     let unknown = || ApiError::NotFound("no master or agent of this cluster has this address".to_owned());
     let (host, port) = address.rsplit_once(':').ok_or_else(unknown)?;
-    let (host, port) =
-        (host.trim_matches(['[', ']']).to_owned(), port.parse::<u16>().map_err(|_| unknown())?);
+    let host = host.trim_matches(['[', ']']).to_owned();
+    let port = port.parse::<u16>().map_err(|_| unknown())?;
     let published = server.newest();
     let search = move || {
         let mut agents =

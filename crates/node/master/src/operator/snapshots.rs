@@ -43,7 +43,8 @@ pub(crate) async fn backup(
 
 /// A failure is only logged, because a cluster without a leader must allow backups.
 async fn report_stale_backup(server: &ServerContext, context: &RequestContext) {
-    let (principal, address) = (context.caller.name().to_owned(), context.client.address.to_string());
+    let principal = context.caller.name().to_owned();
+    let address = context.client.address.to_string();
     tracing::info!(principal, %address, "sending a snapshot");
     if server.keys.identity.is_none() {
         return;

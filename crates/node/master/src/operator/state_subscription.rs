@@ -54,7 +54,8 @@ pub(crate) async fn subscribe(
     if !Viewer(&caller.permissions).sees_all_details() {
         server.subscribers.make_room_for_private(caller.name());
     }
-    let (permit, from) = (server.subscribers.enter(caller.name()), version.index);
+    let permit = server.subscribers.enter(caller.name());
+    let from = version.index;
     let subscription =
         Subscription { permit, events, from, content_type, caller, leader, queue, heartbeat, write: encode };
     let (end_sender, end) = oneshot::channel();

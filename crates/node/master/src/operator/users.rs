@@ -168,7 +168,8 @@ impl Operator<'_> {
 
     /// Returns the secrets that the caller may manage.
     pub(crate) fn secrets(&self) -> Result<Vec<(String, Arc<StoredSecret>)>, ApiError> {
-        let (caller, security) = (&self.context.caller, self.server.newest().state.security().clone());
+        let caller = &self.context.caller;
+        let security = self.server.newest().state.security().clone();
         let own = |(name, secret): (&String, &Arc<StoredSecret>)| {
             check_secret(caller, name).ok().map(|()| (name.clone(), secret.clone()))
         };

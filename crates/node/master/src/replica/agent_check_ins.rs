@@ -33,7 +33,8 @@ impl AgentCheckIns {
     pub(crate) fn check_in(&self, identity: impl Hash, agents: usize, now: Instant) -> Duration {
         let mut hasher = DefaultHasher::new();
         identity.hash(&mut hasher);
-        let (agent, one_in) = (hasher.finish(), agents.div_ceil(SAMPLE_SIZE).next_power_of_two() as u32);
+        let agent = hasher.finish();
+        let one_in = agents.div_ceil(SAMPLE_SIZE).next_power_of_two() as u32;
         if !agent.is_multiple_of(one_in.into()) {
             // The agent asks again in case the cluster shrinks. All others together ask as often as the sample.
             return CHECK_IN_EVERY * one_in;
@@ -66,7 +67,8 @@ mod tests {
 
     #[test]
     fn an_agent_counts_once_and_only_while_it_checks_in() {
-        let (check_ins, began) = (AgentCheckIns::default(), Instant::now());
+        let check_ins = AgentCheckIns::default();
+        let began = Instant::now();
         let at = |ms| began + Duration::from_millis(ms);
         let count = |ms| {
             let AgentContacts { recent, steady } = check_ins.count(at(ms));
@@ -83,7 +85,8 @@ mod tests {
 
     #[test]
     fn the_load_and_the_memory_do_not_grow_with_the_cluster() {
-        let (check_ins, now) = (AgentCheckIns::default(), Instant::now());
+        let check_ins = AgentCheckIns::default();
+        let now = Instant::now();
         let per_second: f64 =
             (0..50_000).map(|agent| 1.0 / check_ins.check_in(agent, 50_000, now).as_secs_f64()).sum();
         assert!(per_second < 2.0 * SAMPLE_SIZE as f64, "{per_second}");

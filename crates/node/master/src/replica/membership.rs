@@ -97,7 +97,8 @@ impl MembershipReport {
             })
             .collect();
         members.sort_by_key(|member| member.node);
-        let (term, leader) = (status.term, leader.map(|node| node.0));
+        let term = status.term;
+        let leader = leader.map(|node| node.0);
         Self { term, leader, changing: consensus.is_changing_members(), failures_tolerated, members }
     }
 }

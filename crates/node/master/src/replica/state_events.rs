@@ -51,7 +51,9 @@ impl StateEventBroker {
     /// Publishes an applied entry. Never blocks, and does nothing without subscribers.
     pub(crate) fn applied(&self, before: &Arc<Published>, after: &Arc<Published>, changes: &[Change]) {
         if self.0.receiver_count() > 0 && !changes.is_empty() {
-            let (before, after, changes) = (before.clone(), after.clone(), changes.to_vec());
+            let before = before.clone();
+            let after = after.clone();
+            let changes = changes.to_vec();
             let written = Default::default();
             // Sending fails only if the last subscriber has just left.
             let _ =

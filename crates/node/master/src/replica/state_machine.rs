@@ -170,7 +170,9 @@ impl MasterStateMachine {
 /// Writes one line. The texts are quoted, so they cannot forge other lines.
 fn log_audit(record: &AuditRecord) {
     let AuditRecord { origin, action, object, before, after, .. } = record;
-    let (principal, address, request) = (&origin.principal, &origin.address, &origin.request);
+    let principal = &origin.principal;
+    let address = &origin.address;
+    let request = &origin.request;
     tracing::info!(principal, %address, %request, %action, object, before, after, "audit");
 }
 
@@ -183,10 +185,12 @@ impl Machine for MasterStateMachine {
         entry: EntryContext,
         commands: Vec<Bytes>,
     ) -> Result<Vec<CommandResult>, Corrupt> {
-        let (index, before) = (entry.index, self.state.now());
+        let index = entry.index;
+        let before = self.state.now();
         let earlier = self.publish.borrow().clone();
-        let (mut answers, mut changes, mut effects) =
-            (Vec::with_capacity(commands.len()), Vec::new(), Vec::new());
+        let mut answers = Vec::with_capacity(commands.len());
+        let mut changes = Vec::new();
+        let mut effects = Vec::new();
         for (position, bytes) in commands.iter().enumerate() {
             let command = Command::decode(bytes).map_err(|error| {
                 Corrupt::new(format!("command {position} of log entry {index} does not decode: {error}"))

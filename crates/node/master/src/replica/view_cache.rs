@@ -58,7 +58,9 @@ impl ViewCache {
         newest: impl FnOnce() -> Arc<Published>,
     ) -> Arc<View> {
         let mut entries = self.entries.lock();
-        let (published, reuse_until, started) = (newest(), self.reuse_until(), Instant::now());
+        let published = newest();
+        let reuse_until = self.reuse_until();
+        let started = Instant::now();
         if let Some(entry) = entries.iter().find(|entry| entry.permissions == *permissions)
             && let Some(view) = entry.view.upgrade()
         {
@@ -99,7 +101,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_view_is_shared_only_with_the_same_permissions_and_until_a_change_is_required() {
-        let (cache, all) = (ViewCache::default(), Permissions::all());
+        let cache = ViewCache::default();
+        let all = Permissions::all();
         let get = |permissions: &Arc<Permissions>, index_min, index| {
             cache.get(permissions, &AgentHealth::default(), index_min, || {
                 Arc::new(Published { state: State::new(), index })

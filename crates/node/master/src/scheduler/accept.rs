@@ -38,8 +38,9 @@ impl CallContext<'_> {
         let context = self.context(&offers, &accept.operations);
         let mut requester = self.requester(&context);
         let is_large = accept.operations.iter().map(Message::encoded_len).sum::<usize>() > LARGE_BYTES;
-        let (framework, list, refuse) =
-            (self.framework(), accept.operations, refuse(accept.filters.as_ref()));
+        let framework = self.framework();
+        let list = accept.operations;
+        let refuse = refuse(accept.filters.as_ref());
         let write = move || {
             let (launches, operations) = validate_all(list, &context, &mut requester);
             let command = AcceptOffers { framework, offers, launches, operations, refuse };
@@ -153,7 +154,8 @@ fn validate_all(
     context: &Context,
     requester: &mut RequesterInfo,
 ) -> (Vec<Launch>, Vec<Operation>) {
-    let (mut all, mut operations) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut operations = Vec::new();
     for operation in list {
         match kind(&operation) {
             Type::Launch => all.extend(launches(operation, context)),

@@ -57,7 +57,8 @@ impl ResourcesSize {
     /// Counts an operation. Returns an error if the call has too many for an agent of this size.
     pub(crate) fn count_operation(&mut self) -> Result<(), String> {
         self.operations += 1;
-        let (count, max) = (self.count, VISITS_MAX / self.count.max(1));
+        let count = self.count;
+        let max = VISITS_MAX / self.count.max(1);
         if self.operations > max {
             return Err(format!(
                 "the agent has {count} distinct resources, so one call may have at most {max} operations; use further calls"
@@ -70,7 +71,8 @@ impl ResourcesSize {
     /// error if the agent would exceed a limit.
     pub(crate) fn add(&mut self, made: &Resources) -> Result<(), String> {
         let made = Self::of(made);
-        let (count, bytes) = (self.count + made.count, self.bytes + made.bytes);
+        let count = self.count + made.count;
+        let bytes = self.bytes + made.bytes;
         if count > AGENT_RESOURCES_MAX {
             return Err(format!(
                 "the agent would have {count} distinct reservations and volumes; at most {AGENT_RESOURCES_MAX} are allowed"
@@ -83,8 +85,8 @@ impl ResourcesSize {
             ));
         }
         let of_teams = self.of_teams.map(|(count, bytes)| (count + made.count, bytes + made.bytes));
-        let (count_max, bytes_max) =
-            (AGENT_RESOURCES_MAX / TEAM_SHARE, AGENT_RESOURCES_BYTES_MAX / TEAM_SHARE);
+        let count_max = AGENT_RESOURCES_MAX / TEAM_SHARE;
+        let bytes_max = AGENT_RESOURCES_BYTES_MAX / TEAM_SHARE;
         if let Some((count, bytes)) =
             of_teams.filter(|(count, bytes)| *count > count_max || *bytes > bytes_max)
         {

@@ -579,7 +579,8 @@ impl CallContext<'_> {
         let requested = reconcile.tasks;
         let is_large =
             reconcile::is_large(&self.server.newest().state, &self.stream.framework, requested.len());
-        let (handles, stream) = (self.server.handles.clone(), self.stream.clone());
+        let handles = self.server.handles.clone();
+        let stream = self.stream.clone();
         let answer = move || {
             let requested = requested.into_iter();
             let requested =

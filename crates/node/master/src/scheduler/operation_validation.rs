@@ -77,7 +77,8 @@ fn convert(operation: &offer::Operation, requester: &mut RequesterInfo) -> Resul
         }
         Type::GrowVolume => {
             let grow = operation.grow_volume.as_ref().ok_or_else(missing)?;
-            let (volume, addition) = (single(&grow.volume, requester)?, single(&grow.addition, requester)?);
+            let volume = single(&grow.volume, requester)?;
+            let addition = single(&grow.addition, requester)?;
             Conversion::Grow { volume, addition }
         }
         Type::ShrinkVolume => {

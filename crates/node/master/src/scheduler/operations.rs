@@ -38,7 +38,8 @@ impl CallContext<'_> {
         let requested: Vec<OperationQuery> = requested
             .map(|one| (one.operation_id.value.into(), one.agent_id.map(|id| id.value.into())))
             .collect();
-        let (handles, stream) = (self.server.handles.clone(), self.stream.clone());
+        let handles = self.server.handles.clone();
+        let stream = self.stream.clone();
         let answer = move || {
             let mut rest = named(&handles.newest().state, &stream.framework, requested);
             stream.push_answers(|| {

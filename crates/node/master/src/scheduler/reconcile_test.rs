@@ -169,7 +169,8 @@ fn the_state_of_an_unknown_task_depends_on_its_agent() {
     let mut world = World::new();
     let aware = world.framework(FrameworkCapabilities::NONE.with(FrameworkCapability::PartitionAware));
     let unaware = world.framework(FrameworkCapabilities::NONE);
-    let (here, away) = (world.agent(1), world.agent(2));
+    let here = world.agent(1);
+    let away = world.agent(2);
     let mark = MarkUnreachable { agents: vec![(away.clone(), Link { term: 1, serial: 2 })] };
     world.apply(Command::MarkUnreachable(mark));
     let nobody = AgentId::from("nobody");

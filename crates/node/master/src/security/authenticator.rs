@@ -195,7 +195,9 @@ impl Authenticator {
 
     /// Counts a refused request. Returns false if the caller has had too many to write this one to the log and the audit trail.
     pub(crate) fn may_report_refusal(&self, caller: &Caller) -> bool {
-        let (anywhere, user, now) = (IpAddr::from([0; 4]), Some(caller.name()), Instant::now());
+        let anywhere = IpAddr::from([0; 4]);
+        let user = Some(caller.name());
+        let now = Instant::now();
         let may_report = self.refusals.wait(anywhere, user, now).is_none();
         if may_report {
             self.refusals.record(anywhere, user, now);
@@ -267,7 +269,8 @@ impl Authenticator {
         // Count the attempt before the hash, because a client that disconnects does not wait for the result.
         self.check_failures(address, Some(name))?;
         self.failures.record(address, Some(name), Instant::now());
-        let (password, hash) = (password.clone(), hash.to_owned());
+        let password = password.clone();
+        let hash = hash.to_owned();
         let verify = move || (password::verify(&password, &hash), permit);
         let (is_valid, _permit) = tokio::task::spawn_blocking(verify).await.map_err(|_| busy())?;
         if let Some(now) = self.cache().users.get_mut(name).filter(|now| is_valid && same_user(now)) {
@@ -362,7 +365,8 @@ impl Cache {
             }
             earlier.inspect(|earlier| earlier.caller.outdated.cancel());
             let revoked = earlier.map(|earlier| earlier.caller.revoked.clone()).unwrap_or_default();
-            let (kind, outdated) = (CallerKind::User(name.as_str().into()), revoked.child_token());
+            let kind = CallerKind::User(name.as_str().into());
+            let outdated = revoked.child_token();
             let caller =
                 Caller { kind, is_admin: user.is_admin, permissions: permissions.clone(), revoked, outdated };
             let last_use = earlier.map(|earlier| earlier.last_use.clone()).unwrap_or_default();

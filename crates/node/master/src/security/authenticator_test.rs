@@ -139,7 +139,8 @@ fn permissive() -> Option<Arc<Acls>> {
 #[tokio::test]
 async fn a_token_identifies_only_its_own_user() {
     let master = Fixture::new(SecurityMode::Required);
-    let (ann, root) = (master.with_token("ann", false), master.with_token("root", true));
+    let ann = master.with_token("ann", false);
+    let root = master.with_token("root", true);
     let caller = master.login(&ann).await.unwrap();
     assert_eq!((caller.name(), caller.is_admin, may_drain(&caller)), ("ann", false, false));
     assert!(master.login(&root).await.unwrap().is_admin);
@@ -156,7 +157,8 @@ async fn a_token_identifies_only_its_own_user() {
 #[tokio::test]
 async fn a_proof_needs_the_token_of_its_user_and_its_agent() {
     let master = Fixture::new(SecurityMode::Required);
-    let (ann, agent) = (master.with_token("ann", false), Some(Fingerprint([1; 32])));
+    let ann = master.with_token("ann", false);
+    let agent = Some(Fingerprint([1; 32]));
     master.with_password("bob", "s1");
     let refusal = async |credential: &Credential, at| {
         master.authenticator.verify(credential.header(agent).as_bytes(), ADDRESS, at).await.err()
@@ -176,7 +178,8 @@ async fn a_proof_needs_the_token_of_its_user_and_its_agent() {
 #[tokio::test]
 async fn a_wrong_password_is_refused_before_and_after_the_right_one_is_cached() {
     let master = Fixture::new(SecurityMode::Required);
-    let (right, wrong) = (master.with_password("ann", "s1"), basic("ann", "s2"));
+    let right = master.with_password("ann", "s1");
+    let wrong = basic("ann", "s2");
     for (credential, refusal) in [
         (&wrong, Some(Invalid)),
         (&wrong, Some(Invalid)),
@@ -194,7 +197,8 @@ async fn a_wrong_password_is_refused_before_and_after_the_right_one_is_cached() 
 #[tokio::test]
 async fn a_password_that_is_replaced_during_its_check_is_refused_and_not_cached() {
     let master = Fixture::new(SecurityMode::Required);
-    let (old, new) = (master.with_password("ann", "s1"), basic("ann", "s2"));
+    let old = master.with_password("ann", "s1");
+    let new = basic("ann", "s2");
     let replacement = Verifier::Password(password::hash(&"s2".into()).unwrap());
     let mut login = std::pin::pin!(master.login(&old));
     // The first poll starts the hash on another thread. On a busy machine, the hash may end within this poll.
@@ -213,7 +217,8 @@ async fn a_password_that_is_replaced_during_its_check_is_refused_and_not_cached(
 #[tokio::test]
 async fn guesses_are_limited_but_do_not_lock_out_a_token() {
     let master = Fixture::new(SecurityMode::Required);
-    let (ann, bob) = (master.with_token("ann", false), master.with_password("bob", "s1"));
+    let ann = master.with_token("ann", false);
+    let bob = master.with_password("bob", "s1");
     // After a success, the limit is 1000 failures.
     for _ in 0..2000 {
         master.login(&bob).await.expect("right passwords do not count");
@@ -265,7 +270,8 @@ async fn wrong_tokens_do_not_lock_out_the_password() {
 
 #[tokio::test]
 async fn only_the_certificate_of_a_master_replaces_a_credential() {
-    let (master, foreign) = (Fixture::new(SecurityMode::Required), Fixture::new(SecurityMode::Required));
+    let master = Fixture::new(SecurityMode::Required);
+    let foreign = Fixture::new(SecurityMode::Required);
     let caller = master.request(master.member(2), None).await.unwrap();
     assert_eq!((&caller.kind, caller.is_admin), (&CallerKind::Master, true));
     for peer in [Peer::default(), master.machine(Agent), foreign.machine(Master)] {
@@ -279,7 +285,8 @@ async fn only_the_certificate_of_a_master_replaces_a_credential() {
 
 #[test]
 fn the_stored_key_of_an_agent_overrides_its_certificate() {
-    let (master, foreign) = (Fixture::new(SecurityMode::Required), Fixture::new(SecurityMode::Required));
+    let master = Fixture::new(SecurityMode::Required);
+    let foreign = Fixture::new(SecurityMode::Required);
     let agent = master.machine(Agent);
     assert!(master.authenticator.is_agent(&agent));
     for stranger in [Peer::default(), master.machine(Master), foreign.machine(Agent)] {
@@ -337,8 +344,10 @@ async fn a_reset_or_a_removal_revokes_only_that_user() {
 async fn new_acls_replace_the_cached_permissions() {
     let master = Fixture::new(SecurityMode::Required);
     master.change(|security| security.acls = permissive());
-    let (ann, root) = (master.with_token("ann", false), master.with_token("root", true));
-    let (before, admin) = (master.login(&ann).await.unwrap(), master.login(&root).await.unwrap());
+    let ann = master.with_token("ann", false);
+    let root = master.with_token("root", true);
+    let before = master.login(&ann).await.unwrap();
+    let admin = master.login(&root).await.unwrap();
     assert!(may_drain(&before));
     master.change(|security| security.acls = Some(Arc::default()));
     assert!(
@@ -368,12 +377,14 @@ async fn a_token_that_expires_or_is_removed_ends_alone() {
     let edit = |edit: &dyn Fn(&mut User)| {
         master.change(|security| edit(Arc::make_mut(security.users.get_mut("ann").unwrap())))
     };
-    let (short, removed) = (UserToken::generate("ann"), UserToken::generate("ann"));
+    let short = UserToken::generate("ann");
+    let removed = UserToken::generate("ann");
     let expires = Some(mesarch_types::WallMillis(crate::replica::clock::wall_now().0 + 2000));
     let stored = [credential(&short, expires), credential(&removed, None)];
     edit(&|user| user.credentials.extend(stored.clone()));
     assert_eq!(master.authenticator.last_use("ann", &stored[0]), None);
-    let (tokens, mut callers) = ([first, Credential::Token(short), Credential::Token(removed)], Vec::new());
+    let tokens = [first, Credential::Token(short), Credential::Token(removed)];
+    let mut callers = Vec::new();
     for token in &tokens {
         callers.push(master.login(token).await.unwrap());
     }
@@ -401,7 +412,9 @@ fn the_reported_refusals_of_each_user_are_limited() {
 #[tokio::test]
 async fn the_certificate_of_a_master_counts_only_with_the_key_of_a_member() {
     let master = Fixture::new(SecurityMode::Required);
-    let (removed, staying, forged) = (master.member(2), master.member(3), master.machine(Master));
+    let removed = master.member(2);
+    let staying = master.member(3);
+    let forged = master.machine(Master);
     let before = master.request(removed.clone(), None).await.unwrap();
     let other = master.request(staying.clone(), None).await.unwrap();
     master.members.send_modify(|members| drop(members.learners.remove(&NodeId(2))));

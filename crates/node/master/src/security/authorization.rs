@@ -147,8 +147,8 @@ pub(crate) fn check_work_of_teams(
 pub(crate) fn check_may_stop(caller: &Caller, state: &State, framework: &Framework) -> Result<(), Forbidden> {
     check_not_revoked(caller)?;
     let run = state.stack_of(&framework.id).filter(|stack| stack.is_run);
-    let (permissions, owner) =
-        (&caller.permissions, run.map(|run| run.creator.as_str()).or(framework.spec.principal.as_deref()));
+    let permissions = &caller.permissions;
+    let owner = run.map(|run| run.creator.as_str()).or(framework.spec.principal.as_deref());
     if owner.is_some()
         && caller.principal().map(|name| &**name) == owner
         && check_work_of_teams(permissions, state, framework).is_ok()
@@ -256,7 +256,8 @@ pub(crate) fn check_owner(caller: &Caller, spec: &FrameworkSpec) -> Result<(), I
     if let (Some(authenticated), Some(claimed)) = (caller.principal(), &spec.principal)
         && authenticated != claimed
     {
-        let (authenticated, claimed) = (authenticated.to_string(), claimed.to_string());
+        let authenticated = authenticated.to_string();
+        let claimed = claimed.to_string();
         return Err(InvalidCall::PrincipalMismatch { authenticated, claimed });
     }
     Ok(())

@@ -108,7 +108,8 @@ fn framework(principal: Option<&str>, roles: &[&str]) -> FrameworkSpec {
 
 #[test]
 fn each_command_needs_its_own_acl() {
-    let (agent, machines) = (|| "S1".into(), || Machines { machines: Vec::new() });
+    let agent = || "S1".into();
+    let machines = || Machines { machines: Vec::new() };
     let drain = |mark_gone| {
         Command::DrainAgent(commands::DrainAgent {
             agent: agent(),
@@ -166,8 +167,8 @@ fn a_teardown_needs_the_acl_for_the_principal_of_the_framework() {
 
 #[test]
 fn no_acl_replaces_an_administrator() {
-    let (user, command) =
-        (ann(&Permissions::all()), Command::Secure(SecurityChange::RemoveUser("bob".into())));
+    let user = ann(&Permissions::all());
+    let command = Command::Secure(SecurityChange::RemoveUser("bob".into()));
     assert_eq!((require_admin(&admin()), require_admin(&user)), (Ok(()), Err(Forbidden::NotAdmin)));
     assert_eq!(check_command(&admin(), &State::new(), &command), Ok(()));
     assert_eq!(check_command(&user, &State::new(), &command), Err(Forbidden::NotAdmin));
@@ -175,7 +176,8 @@ fn no_acl_replaces_an_administrator() {
 
 #[test]
 fn a_revoked_administrator_may_do_nothing() {
-    let (caller, command) = (admin(), Command::SetWhitelist(SetWhitelist { hosts: None }));
+    let caller = admin();
+    let command = Command::SetWhitelist(SetWhitelist { hosts: None });
     caller.revoked.cancel();
     assert_eq!(require_admin(&caller), Err(Forbidden::Revoked));
     assert_eq!(check_command(&caller, &State::new(), &command), Err(Forbidden::Revoked));
@@ -200,7 +202,8 @@ fn only_the_request_of_a_master_is_forwarded_without_a_credential() {
 
 #[test]
 fn a_subscription_needs_its_roles_and_those_of_a_framework_without_an_owner() {
-    let (a, b) = ((RegisterFramework, Some("a")), (RegisterFramework, Some("b")));
+    let a = (RegisterFramework, Some("a"));
+    let b = (RegisterFramework, Some("b"));
     let subscribe = |stored: Option<FrameworkSpec>, roles: &'static [&str]| {
         move |permissions: &Permissions| {
             check_subscription(permissions, stored.as_ref(), &framework(Some("ann"), roles))
@@ -240,7 +243,8 @@ fn tasks_are_stopped_by_their_owner_or_with_the_right_to_tear_down() {
 fn each_conversion_needs_its_acl_for_all_of_its_resources() {
     let reservations = || list([reserved(&[("a", "bob")]), reserved(&[("b", "dora"), ("b/c", "carl")])]);
     let volumes = || list([volume("a", "bob"), volume("b", "carl")]);
-    let (outer, inner) = (("a", "bob"), ("a/b", "carl"));
+    let outer = ("a", "bob");
+    let inner = ("a/b", "carl");
     let subtract = Default::default();
     let table: &[(Conversion, &[Grant])] = &[
         (Conversion::Reserve(reservations()), &[(Reserve, Some("a")), (Reserve, Some("b/c"))]),
@@ -291,7 +295,8 @@ fn task_with(mut fields: Value) -> TaskInfo {
 /// Asserts that a task with these fields needs exactly its role and `grants`.
 #[track_caller]
 fn task_needs(grants: &[Grant], framework_user: &str, task: Value) {
-    let (task, grants) = (task_with(task), [grants, &[(RegisterFramework, Some("a"))][..]].concat());
+    let task = task_with(task);
+    let grants = [grants, &[(RegisterFramework, Some("a"))][..]].concat();
     needs(&grants, |permissions| check_task(permissions, framework_user, &"a".into(), &task));
 }
 
@@ -318,7 +323,8 @@ fn a_task_needs_the_acl_for_each_of_its_users_and_secrets() {
 
 #[test]
 fn a_file_needs_the_acl_for_its_secret_and_no_privileges() {
-    let (web, image) = ((RunTask, Some("web")), (UseImage, Some("app")));
+    let web = (RunTask, Some("web"));
+    let image = (UseImage, Some("app"));
     let task = |kind| {
         let source = json!({"type": kind, "secret": {"reference": {"name": "a"}}});
         let mesos = json!({"image": {"type": "DOCKER", "docker": {"name": "app"}}});
@@ -331,7 +337,8 @@ fn a_file_needs_the_acl_for_its_secret_and_no_privileges() {
 
 #[test]
 fn a_container_needs_the_acls_for_its_image_and_for_access_to_the_host() {
-    let (image, privileged) = ((UseImage, Some("app")), (RunPrivileged, None));
+    let image = (UseImage, Some("app"));
+    let privileged = (RunPrivileged, None);
     let mesos = json!({"image": {"type": "DOCKER", "docker": {"name": "app"}}});
     let volumes = |key: &str, value| json!([{"mode": "RW", "container_path": "a", key: value}]);
     let with_source = |source| json!({"type": "MESOS", "volumes": volumes("source", source)});
@@ -448,7 +455,8 @@ fn a_member_stops_and_explains_only_frameworks_of_the_team() {
     let mut world = World::new();
     for (roles, is_allowed) in [(&["shop/web"][..], true), (&["blog"], false), (&["shop", "blog"], false)] {
         let id = world.subscribe(framework(Some("bob"), roles));
-        let (caller, known) = (member(false), world.state.framework(&id).unwrap());
+        let caller = member(false);
+        let known = world.state.framework(&id).unwrap();
         let results = [
             check_may_stop(&caller, &world.state, known),
             check_may_explain(&caller, Some(known)),
@@ -480,7 +488,8 @@ fn work_in_the_role_of_a_team_needs_the_permission_for_that_role() {
 
 #[test]
 fn a_member_reserves_only_offered_resources_that_the_quota_limits() {
-    let (reserve, role) = (Conversion::Reserve(list([reserved(&[("shop", "ann")])])), Role::from("shop"));
+    let reserve = Conversion::Reserve(list([reserved(&[("shop", "ann")])]));
+    let role = Role::from("shop");
     let is_allowed = |limits: Option<&str>| {
         let limits: Option<Quantities> = limits.map(|text| text.parse().unwrap());
         check_conversion(&member(false).permissions, &reserve, limits.as_ref().map(|limits| (&role, limits)))
@@ -492,7 +501,8 @@ fn a_member_reserves_only_offered_resources_that_the_quota_limits() {
 #[test]
 fn only_a_user_gives_a_framework_its_first_principal() {
     let described = |principal| FrameworkSpec { info: "info".into(), ..framework(principal, &["a"]) };
-    let (stranger, claim) = (Caller::admin(CallerKind::Anonymous), described(Some("ann")));
+    let stranger = Caller::admin(CallerKind::Anonymous);
+    let claim = described(Some("ann"));
     assert_eq!(
         check_first_principal(&stranger, &described(None), &claim),
         Err(Forbidden::PrincipalNotProved)

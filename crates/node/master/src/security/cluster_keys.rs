@@ -134,7 +134,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || KeyFile::open(dir.path().join("cluster.key")).unwrap();
         let first = KeyRing::generate();
-        let (second, file) = (first.with_new_key(), open());
+        let second = first.with_new_key();
+        let file = open();
         for ring in [&first, &second, &second, &second.with_new_key()] {
             file.add(ring).unwrap();
         }
@@ -150,7 +151,8 @@ mod tests {
     #[test]
     fn a_key_that_cannot_be_stored_is_not_used() {
         let first = KeyRing::generate();
-        let (file, second) = (KeyFile::in_memory(first.current().clone()), first.with_new_key());
+        let file = KeyFile::in_memory(first.current().clone());
+        let second = first.with_new_key();
         assert!(file.add(&second).is_err());
         assert_eq!(file.ring(Some(&authority(&second))), first);
     }

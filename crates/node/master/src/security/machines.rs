@@ -130,7 +130,8 @@ mod tests {
 
     /// Returns a state with the token `t`, whose secret is `s`.
     fn with_token(uses_left: u32, last_key: Option<Fingerprint>) -> Security {
-        let (hash, last_key) = (sha256(b"s"), last_key.map(|key| key.0));
+        let hash = sha256(b"s");
+        let last_key = last_key.map(|key| key.0);
         let token = StoredJoinToken { is_for_masters: false, hash, expires: EXPIRES, uses_left, last_key };
         let mut security = Security::default();
         security.join_tokens.insert("t".to_owned(), Arc::new(token));
@@ -183,7 +184,8 @@ mod tests {
     #[test]
     fn a_certificate_replaces_the_token_only_for_an_unknown_agent() {
         let certified = |machine| Applicant { is_certified_agent: true, ..applicant(machine, None) };
-        let (restored, revoked) = (Security::default(), with_agent(Some(Revocation::Replaced)));
+        let restored = Security::default();
+        let revoked = with_agent(Some(Revocation::Replaced));
         assert_eq!(check_join(&restored, &certified(AGENT), NOW), Ok(None));
         assert_eq!(check_join(&restored, &applicant(AGENT, None), NOW), Err(TokenNeeded));
         assert_eq!(check_join(&restored, &certified(MASTER), NOW), Err(TokenNeeded));
@@ -228,7 +230,8 @@ mod tests {
     #[test]
     fn a_key_opens_only_the_link_of_its_agent() {
         let key = |revocation| AgentKey { nonce: NONCE, revocation, host: String::new() };
-        let (own, other) = (AgentId::from("S1"), AgentId::from("S2"));
+        let own = AgentId::from("S1");
+        let other = AgentId::from("S2");
         assert!(may_open_link(&key(None), &NONCE, None));
         assert!(!may_open_link(&key(None), &[2; 16], None));
         assert!(!may_open_link(&key(Some(Revocation::Replaced)), &NONCE, None));

@@ -125,7 +125,8 @@ impl MasterKeys {
     /// Reads or creates the keys. If the master is new and has a join token, waits until the cluster has admitted it.
     /// `address` is its client address.
     pub(crate) async fn open(options: &Options, address: &str) -> Result<Self, SecurityError> {
-        let (mode, dir) = (options.security, options.data_dir.join(SECURITY_FOLDER));
+        let mode = options.security;
+        let dir = options.data_dir.join(SECURITY_FOLDER);
         let key_file =
             KeyFile::open(options.cluster_key.clone().unwrap_or_else(|| dir.join(CLUSTER_KEY_FILE)))?;
         if mode == SecurityMode::Off {

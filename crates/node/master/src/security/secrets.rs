@@ -171,7 +171,8 @@ mod tests {
             Bytes::from(task.executor.unwrap().encode_to_vec())
         };
         let first = KeyRing::generate();
-        let (second, running) = (first.with_new_key(), sealed(&first, None));
+        let second = first.with_new_key();
+        let running = sealed(&first, None);
         assert_eq!(sealed(&second, Some(&running)), running);
         assert_ne!(sealed(&second, None), running);
         assert_eq!(sealed(&second, Some(&Bytes::new())), sealed(&second, None));
@@ -207,7 +208,8 @@ mod tests {
 
     #[test]
     fn the_largest_valid_task_gets_its_values() {
-        let (plain, ring) = (task_with(&[64 << 10, 64 << 10], &[128 << 10, 0]), KeyRing::generate());
+        let plain = task_with(&[64 << 10, 64 << 10], &[128 << 10, 0]);
+        let ring = KeyRing::generate();
         let mut task = plain.clone();
         seal(&mut task, "", &ring, None);
         let launch = RunTask { info: task.encode_to_vec().into(), ..Default::default() };

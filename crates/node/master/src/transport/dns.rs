@@ -52,7 +52,8 @@ pub(crate) struct Sockets {
 
 impl Sockets {
     pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
-        let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
+        let udp = std::net::UdpSocket::bind(address)?;
+        let tcp = std::net::TcpListener::bind(address)?;
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
         Ok(Self { udp: UdpSocket::from_std(udp)?, tcp: TcpListener::from_std(tcp)? })
@@ -80,7 +81,8 @@ async fn serve_udp(socket: &UdpSocket, server: &ServerContext) {
 }
 
 async fn serve_tcp(listener: &TcpListener, server: &ServerContext) {
-    let (mut connections, mut handles) = (FuturesUnordered::new(), VecDeque::new());
+    let mut connections = FuturesUnordered::new();
+    let mut handles = VecDeque::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -126,7 +128,8 @@ fn respond(state: Option<&State>, query: &[u8], is_udp: bool) -> Option<Vec<u8>>
     if query.has_flags(PacketFlag::RESPONSE) {
         return None;
     }
-    let (question, mut reply) = (query.questions.first()?, Packet::new_reply(query.id()));
+    let question = query.questions.first()?;
+    let mut reply = Packet::new_reply(query.id());
     reply.questions.push(question.clone());
     if query.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -188,7 +191,8 @@ fn lookup(state: &State, labels: &[&str]) -> Option<Records> {
     let Some((label, labels)) = labels.split_last() else { return Some(Records::default()) };
     let service = stack.services.keys().find(|service| service.eq_ignore_ascii_case(label))?;
     let address = |endpoint: &Endpoint<'_>| endpoint.agent.host().parse::<IpAddr>().ok();
-    let (ready, mut records) = (ready_instances(state, stack, service), Records::default());
+    let ready = ready_instances(state, stack, service);
+    let mut records = Records::default();
     let mut addresses = ready_instances(state, stack, service).filter_map(|endpoint| address(&endpoint));
     match labels {
         [] => records.addresses.extend(addresses.take(RECORDS_MAX)),
@@ -241,7 +245,8 @@ fn add_records<'a>(
     }
     if reply.answers.is_empty() {
         // Resolvers keep the absence for `minimum` seconds.
-        let (mname, rname) = (owned(ZONE), owned(ZONE));
+        let mname = owned(ZONE);
+        let rname = owned(ZONE);
         let start = SOA { mname, rname, serial: 1, refresh: 1, retry: 1, expire: 1, minimum: TTL_SECONDS };
         reply.name_servers.push(record(owned(ZONE), RData::SOA(start)));
     }
@@ -353,7 +358,8 @@ mod tests {
 
     #[test]
     fn a_long_answer_is_truncated_only_for_udp() {
-        let (state, query) = (state(40), query("_3000._tcp.web.shop.mesarch", TYPE::SRV));
+        let state = state(40);
+        let query = query("_3000._tcp.web.shop.mesarch", TYPE::SRV);
         let [udp, tcp] = [true, false].map(|is_udp| respond(Some(&state), &query, is_udp).unwrap());
         let [short, whole] = [&udp, &tcp].map(|reply| Packet::parse(reply).unwrap());
         assert!(udp.len() <= 512 && short.has_flags(PacketFlag::TRUNCATION) && !short.answers.is_empty());
@@ -362,7 +368,8 @@ mod tests {
 
     #[test]
     fn damaged_queries_cause_no_panic_and_replies_get_no_reply() {
-        let (state, query) = (state(1), query("_3000._tcp.web.shop.mesarch", TYPE::SRV));
+        let state = state(1);
+        let query = query("_3000._tcp.web.shop.mesarch", TYPE::SRV);
         for position in 0..query.len() {
             respond(Some(&state), &query[..position], true);
             for byte in [0, 1, 12, 63, 64, 0xc0, 0xff] {

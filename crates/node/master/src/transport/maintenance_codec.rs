@@ -52,7 +52,8 @@ pub(crate) fn machines(ids: &[v1::MachineId]) -> Result<Machines, Invalid> {
 }
 
 fn machine(info: &v1::MachineId, named: &mut BTreeSet<MachineId>) -> Result<MachineId, Invalid> {
-    let (hostname, ip) = (info.hostname().to_lowercase(), info.ip());
+    let hostname = info.hostname().to_lowercase();
+    let ip = info.ip();
     if hostname.is_empty() && ip.is_empty() {
         return Err(invalid("machine: needs a hostname or an ip"));
     }

@@ -100,7 +100,8 @@ fn tasks(state: &State, values: &mut Values) {
 fn resources(state: &State, values: &mut Values) {
     for kind in ["cpus", "mem", "disk", "gpus"] {
         for revocable in [false, true] {
-            let (mut total, mut used) = (Scalar::ZERO, Scalar::ZERO);
+            let mut total = Scalar::ZERO;
+            let mut used = Scalar::ZERO;
             for agent in state.agents().filter(|agent| agent.is_active()) {
                 total = total.saturating_add(amount(&agent.total(), kind, revocable));
                 for held in agent.ledger.used().values() {
@@ -133,7 +134,8 @@ fn operations(state: &State, values: &mut Values) {
 
 fn allocator(state: &State, values: &mut Values) {
     for kind in ["cpus", "mem", "disk"] {
-        let (mut total, mut taken) = (Scalar::ZERO, Scalar::ZERO);
+        let mut total = Scalar::ZERO;
+        let mut taken = Scalar::ZERO;
         for agent in state.agents() {
             total = total.saturating_add(amount(&agent.total(), kind, false));
             for held in agent.ledger.used().values().chain(agent.ledger.offered().values()) {

@@ -329,7 +329,8 @@ fn drain(request: &call::DrainAgent) -> Result<DrainAgent, Invalid> {
 /// Converts a protobuf duration to nanoseconds. Returns `None` if the duration is negative or malformed. Values above
 /// `i64::MAX` nanoseconds are reduced to that.
 fn nanoseconds(seconds: i64, nanos: i32) -> Option<u64> {
-    let (seconds, nanos) = (u64::try_from(seconds).ok()?, u32::try_from(nanos).ok()?);
+    let seconds = u64::try_from(seconds).ok()?;
+    let nanos = u32::try_from(nanos).ok()?;
     let whole = seconds.saturating_mul(1_000_000_000).saturating_add(u64::from(nanos));
     (nanos < 1_000_000_000).then_some(whole.min(i64::MAX.unsigned_abs()))
 }

@@ -78,7 +78,8 @@ async fn one_request_can_acknowledge_several_updates() {
     let address = cluster.address(cluster.leader().await);
     let mut agent = FakeAgent::register(address).await;
     let mut scheduler = Scheduler::subscribe(address, framework_info("together"), &[]).await;
-    let (mut updates, mut uuids) = (Vec::new(), BTreeSet::new());
+    let mut updates = Vec::new();
+    let mut uuids = BTreeSet::new();
     for task in ["t1", "t2"] {
         let offer = scheduler.offer().await;
         scheduler.launch(&offer, task).await;

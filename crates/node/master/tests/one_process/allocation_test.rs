@@ -258,7 +258,8 @@ async fn the_check_and_the_change_of_a_quota_are_atomic() {
     for round in 0..40 {
         let role = format!("role-{round}");
         let once = json!({"type": "SET_QUOTA", "set_quota": {"quota_request": {"role": role, "force": true, "guarantee": [scalar]}}});
-        let (once, mut other) = (once.to_string(), operator.clone());
+        let once = once.to_string();
+        let mut other = operator.clone();
         let over = limit(&role, 2000);
         let (once, over) =
             tokio::join!(request(address, "POST", "/api/v1", &[JSON], once.as_bytes()), async move {

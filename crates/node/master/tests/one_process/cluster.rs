@@ -57,7 +57,8 @@ impl Cluster {
                 (node, MasterAddress { client: address(client).to_string(), raft: address(raft).to_string() })
             })
             .collect();
-        let (mut nodes, mut all) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut all = Vec::new();
         for (node, (client, raft)) in (1..).zip(listeners) {
             let mut options = Options {
                 security: mesarch_security::SecurityMode::Off,

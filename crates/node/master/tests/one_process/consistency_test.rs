@@ -11,8 +11,10 @@ use crate::{
 #[tokio::test(flavor = "multi_thread")]
 async fn every_master_serves_stale_reads_with_their_age() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    let (leader, follower) = (cluster.address(leader), cluster.address(follower));
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
+    let leader = cluster.address(leader);
+    let follower = cluster.address(follower);
     let agent = FakeAgent::register(leader).await;
     for address in [follower, leader] {
         let reply = wait_for("the agent at this master", || async {
@@ -64,8 +66,10 @@ async fn the_age_of_stale_reads_grows_without_a_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_serves_linearizable_reads_and_all_changes() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    let (leader, follower) = (cluster.address(leader), cluster.address(follower));
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
+    let leader = cluster.address(leader);
+    let follower = cluster.address(follower);
     let path = "/master/slaves?consistency=linearizable";
     let elsewhere = get(follower, path).await;
     assert_eq!(

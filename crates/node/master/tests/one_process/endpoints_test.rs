@@ -198,7 +198,8 @@ async fn the_summary_counts_tasks_by_state_agent_and_framework() {
     scheduler.launch(&offer, "t1").await;
     agent.run_task().await;
     let summary = get(address, "/state-summary").await.json();
-    let (slave, framework) = (&summary["slaves"][0], &summary["frameworks"][0]);
+    let slave = &summary["slaves"][0];
+    let framework = &summary["frameworks"][0];
     for counted in [slave, framework] {
         assert_eq!((&counted["TASK_STAGING"], &counted["TASK_LOST"]), (&json!(1), &json!(0)), "{counted}");
     }

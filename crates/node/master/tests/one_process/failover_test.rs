@@ -12,8 +12,10 @@ use crate::{
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_redirects_clients_before_it_validates_requests() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    let (leader, follower) = (cluster.address(leader), cluster.address(follower));
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
+    let leader = cluster.address(leader);
+    let follower = cluster.address(follower);
     let table: &[(&str, &str, &[u8], &str)] = &[
         ("POST", SCHEDULER, b"{", "/master/api/v1/scheduler"),
         ("GET", SCHEDULER, b"", "/master/api/v1/scheduler"),

@@ -19,7 +19,10 @@ async fn the_first_violated_rule_of_a_scheduler_call_is_reported() {
     let address = cluster.address(cluster.leader().await);
     let scheduler = Scheduler::subscribe(address, framework_info("gates"), &[]).await;
     let of = |kind: &str| json!({"type": kind, "framework_id": {"value": scheduler.framework}}).to_string();
-    let (kill, revive, suppress, odd) = (of("KILL"), of("REVIVE"), of("SUPPRESS"), of("UNKNOWN"));
+    let kill = of("KILL");
+    let revive = of("REVIVE");
+    let suppress = of("SUPPRESS");
+    let odd = of("UNKNOWN");
     let unknown = json!({"type": "REVIVE", "framework_id": {"value": "nobody"}}).to_string();
     let stream = ("Mesos-Stream-Id", scheduler.stream_id.as_str());
     let subscribe =
@@ -80,7 +83,8 @@ async fn a_batch_may_contain_only_acknowledgements_of_one_framework() {
     const UUID: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
     let good = of("ACKNOWLEDGE", &scheduler.framework, UUID);
     let revive = of("REVIVE", &scheduler.framework, UUID);
-    let (other, short) = (of("ACKNOWLEDGE", "x", UUID), of("ACKNOWLEDGE", &scheduler.framework, "AAAA"));
+    let other = of("ACKNOWLEDGE", "x", UUID);
+    let short = of("ACKNOWLEDGE", &scheduler.framework, "AAAA");
     let stream = ("Mesos-Stream-Id", scheduler.stream_id.as_str());
     let all = [RECORDS, JSON_EACH, stream];
     let one = || records(std::slice::from_ref(&good));
@@ -125,7 +129,8 @@ async fn a_framework_without_a_stream_is_not_subscribed() {
     let cluster = Cluster::start(1).await;
     let address = cluster.address(cluster.leader().await);
     let scheduler = Scheduler::subscribe(address, framework_info("gone"), &[]).await;
-    let (framework, stream_id) = (scheduler.framework.clone(), scheduler.stream_id.clone());
+    let framework = scheduler.framework.clone();
+    let stream_id = scheduler.stream_id.clone();
     drop(scheduler);
     let call = json!({"type": "REVIVE", "framework_id": {"value": framework}}).to_string();
     let headers = [JSON, ("Mesos-Stream-Id", stream_id.as_str())];

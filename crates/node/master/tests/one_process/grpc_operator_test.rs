@@ -146,7 +146,8 @@ async fn grpc_errors_for_operators_have_the_same_text_as_http() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_names_the_leader_and_answers_stale_reads() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let mut client = operator(cluster.address(follower)).await;
     let refused = client.submit(of(call::Type::GetAgents)).await.expect_err("a follower");
     assert_eq!(refused.code(), Code::FailedPrecondition);
@@ -245,7 +246,8 @@ async fn health(address: SocketAddr, service: &str) -> Result<ServingStatus, Cod
 async fn the_health_service_shows_which_master_leads() {
     use ServingStatus::{NotServing, Serving};
     let mut cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let table = [
         ("", Ok(Serving), Ok(Serving)),
         ("mesarch.api.Scheduler", Ok(Serving), Ok(NotServing)),

@@ -77,7 +77,8 @@ async fn scheduler_calls_over_grpc_follow_the_same_rules() {
 #[tokio::test(flavor = "multi_thread")]
 async fn admins_list_members_move_the_leader_and_set_weights() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let mut at_follower = AdminClient::new(channel(cluster.address(follower)).await);
     let status = at_follower.status(StatusRequest {}).await.expect("a status").into_inner();
     assert_eq!((status.members.len(), status.leading), (3, false));

@@ -31,10 +31,8 @@ async fn read(address: SocketAddr, kind: &str) -> Value {
     let accept = ("Accept", PROTOBUF);
     let other = request(address, "POST", PATH, &[JSON, accept], body.as_bytes()).await;
     assert_eq!((other.status, other.header("content-type")), (200, Some(PROTOBUF)), "{kind}");
-    let (text, binary): (Response, Response) = (
-        decode(ContentType::Json, &reply.body).expect("the JSON of a Response"),
-        decode(ContentType::Protobuf, &other.body).expect("the protobuf of a Response"),
-    );
+    let text: Response = decode(ContentType::Json, &reply.body).expect("the JSON of a Response");
+    let binary: Response = decode(ContentType::Protobuf, &other.body).expect("the protobuf of a Response");
     assert_eq!(text, binary, "{kind}");
     let answer = reply.json();
     assert_eq!(answer["type"], kind);

@@ -169,8 +169,8 @@ async fn resuming_with_a_stream_id_does_not_replace_a_newer_stream() {
     let first = Scheduler::subscribe(address, framework_info("heirs"), &[]).await;
     let again = first.info_again(framework_info("heirs"));
     let second = Scheduler::subscribe(address, again.clone(), &[]).await;
-    let (resume, requested_id) =
-        (("Mesarch-Resume", first.stream_id.as_str()), uuid::Uuid::new_v4().to_string());
+    let resume = ("Mesarch-Resume", first.stream_id.as_str());
+    let requested_id = uuid::Uuid::new_v4().to_string();
     let (_, mut events) = open(address, &[resume, ("Mesarch-Stream-Id", &requested_id)], &again).await;
     assert_eq!(events.event().await.expect("ERROR")["error"]["message"], "Framework failed over");
     second.accepted("REVIVE", json!(null)).await;
@@ -199,7 +199,8 @@ async fn a_teardown_during_subscribe_ends_the_stream() {
     let cluster = Cluster::start(1).await;
     let address = cluster.address(cluster.leader().await);
     for round in 0..ROUNDS {
-        let (mut info, id) = (framework_info("short"), format!("short-{round}"));
+        let mut info = framework_info("short");
+        let id = format!("short-{round}");
         info["id"] = json!({"value": id});
         let form = format!("frameworkId={id}");
         let torn_down = async {

@@ -123,7 +123,8 @@ async fn operator_events_are_also_available_as_protobuf() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_stale_subscriptions_survive_a_change_of_leader() {
     let mut cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let body = br#"{"type":"SUBSCRIBE"}"#;
     let elsewhere = request(cluster.address(follower), "POST", PATH, &[JSON], body).await;
     assert_eq!(elsewhere.status, 307);

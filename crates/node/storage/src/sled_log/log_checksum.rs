@@ -68,7 +68,8 @@ impl RunningChecksums {
             sums.push(record);
         }
         if !recorded.is_empty() && (sums.first != recorded.first || sums.next() < recorded.next) {
-            let (left, last) = (sums.sums.len(), recorded.next - 1);
+            let left = sums.sums.len();
+            let last = recorded.next - 1;
             return Err(format!("expected entries {} to {last}, found only {left}", recorded.first));
         }
         match recorded.is_empty() || sums.up_to(recorded.next) == recorded.sum {

@@ -93,7 +93,8 @@ struct Backup<'a> {
 impl<'a> Backup<'a> {
     /// Copies the files, or restores them from the copy that an earlier process has left.
     fn create(path: &'a Path, free_bytes: u64) -> Result<Self, DiskError> {
-        let (copy, partial) = (path.join(COPY), path.join(PARTIAL_COPY));
+        let copy = path.join(COPY);
+        let partial = path.join(PARTIAL_COPY);
         remove_folder(&partial)?;
         if exists(&copy)? {
             tracing::warn!(copy = %copy.display(), "restoring the log from the copy of an interrupted start");
@@ -140,7 +141,8 @@ impl<'a> Backup<'a> {
         if self.in_memory.is_some() {
             return Ok(());
         }
-        let (copy, partial) = (self.path.join(COPY), self.path.join(PARTIAL_COPY));
+        let copy = self.path.join(COPY);
+        let partial = self.path.join(PARTIAL_COPY);
         fs::rename(&copy, &partial).map_err(cannot("rename", &copy))?;
         sync_dir(self.path)?;
         remove_folder(&partial)
@@ -171,7 +173,8 @@ fn copy_files(from: &Path, to: &Path) -> Result<(), DiskError> {
     fs::create_dir_all(&blobs).map_err(cannot("create the directory", &blobs))?;
     let names = file_names(from)?;
     for name in &names {
-        let (source, target) = (from.join(name), to.join(name));
+        let source = from.join(name);
+        let target = to.join(name);
         fs::copy(&source, &target).map_err(cannot("copy", &source))?;
         File::open(&target).and_then(|file| file.sync_all()).map_err(cannot("sync", &target))?;
     }

@@ -92,7 +92,8 @@ pub async fn throw_at(address: SocketAddr) {
         check_response(name, request, &exchange(address, request).await);
     }
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let (seed, seconds) = (number(SEED).unwrap_or(1), number(SECONDS));
+    let seed = number(SEED).unwrap_or(1);
+    let seconds = number(SECONDS);
     let end = seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let mut count = 0;
     while end.map_or(count < COUNT, |end| Instant::now() < end) {
@@ -125,7 +126,8 @@ async fn exchange(address: SocketAddr, request: &[u8]) -> Vec<u8> {
         // The write can fail, because a server that has rejected a head may not read the rest.
         let _ = stream.write_all(request).await;
         let _ = stream.shutdown().await;
-        let (mut answer, mut buffer) = (Vec::new(), [0; 4096]);
+        let mut answer = Vec::new();
+        let mut buffer = [0; 4096];
         loop {
             match timeout(QUIET, stream.read(&mut buffer)).await {
                 Ok(Ok(count @ 1..)) => answer.extend_from_slice(&buffer[..count]),

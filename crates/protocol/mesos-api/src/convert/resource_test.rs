@@ -53,7 +53,8 @@ fn every_invalid_resource_is_rejected() {
         set: Some(value::Set { item: vec!["a".into(), "a".into()] }),
         ..Default::default()
     };
-    let (fixed, dynamic) = (Some(Type::Static), Some(Type::Dynamic));
+    let fixed = Some(Type::Static);
+    let dynamic = Some(Type::Dynamic);
     let new =
         |list: &[v1::resource::ReservationInfo]| with(scalar("cpus", 1.0), |r| r.reservations = list.into());
     let table = [
@@ -163,7 +164,8 @@ fn encode_resource_writes_the_same_bytes_as_prost() {
         let all = parse_resources(text, &Role::any()).unwrap();
         for resource in all.iter().chain(all.allocated_to(&role).iter()) {
             for form in [ResourceForm::New, ResourceForm::Old, ResourceForm::Both] {
-                let (mut expect, mut got) = (Vec::new(), Vec::new());
+                let mut expect = Vec::new();
+                let mut got = Vec::new();
                 Encoder::new(&mut expect).whole(7, &resource_to_v1(resource, form).unwrap());
                 encode_resource(7, resource, form, &mut Encoder::new(&mut got));
                 assert_eq!(got, expect, "{text} {form:?}");

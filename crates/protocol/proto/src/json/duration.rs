@@ -19,7 +19,9 @@ impl Message for prost_types::Duration {
     }
 
     fn read<'de, A: MapAccess<'de>>(&mut self, field: usize, map: &mut A) -> Result<bool, A::Error> {
-        let (mut seconds, mut nanos, mut nanoseconds) = (0_i64, 0_i32, 0_i64);
+        let mut seconds = 0_i64;
+        let mut nanos = 0_i32;
+        let mut nanoseconds = 0_i64;
         let set = match field {
             0 => read::required::<kind::Int<i64>, _, _>(map, &mut seconds),
             1 => read::required::<kind::Int<i32>, _, _>(map, &mut nanos),

@@ -144,7 +144,9 @@ fn separate(out: &mut Vec<u8>, start: usize) {
 
 /// Returns the position of each field plus one, or zero for missing fields.
 fn places(shape: &MessageLayout, bytes: &[u8]) -> Result<[u32; FIELDS_MAX], NonCanonical> {
-    let (mut places, mut rest, mut last) = ([0; FIELDS_MAX], bytes, None);
+    let mut places = [0; FIELDS_MAX];
+    let mut rest = bytes;
+    let mut last = None;
     let mut has_member = false;
     while !rest.is_empty() {
         let from = bytes.len() - rest.len();
@@ -230,7 +232,8 @@ fn each<'a>(
 fn entry<'a>(kind: &Kind, found: Value<'a>) -> Result<(&'a str, Value<'a>), NonCanonical> {
     const KEY: u32 = 1;
     const VALUE: u32 = 2;
-    let (mut key, mut value) = (&[][..], kind.zero());
+    let mut key = &[][..];
+    let mut value = kind.zero();
     let mut rest = found.bytes().ok_or(NonCanonical)?;
     while !rest.is_empty() {
         match record(&mut rest)? {

@@ -16,8 +16,8 @@ fn lines(table: &str) -> BTreeSet<String> {
 }
 
 fn same(ours: &BTreeSet<String>, theirs: &BTreeSet<String>) {
-    let (extra, missing): (Vec<_>, Vec<_>) =
-        (ours.difference(theirs).collect(), theirs.difference(ours).collect());
+    let extra: Vec<_> = ours.difference(theirs).collect();
+    let missing: Vec<_> = theirs.difference(ours).collect();
     assert!(extra.is_empty() && missing.is_empty(), "not in Mesos: {extra:#?}\nmissing here: {missing:#?}");
 }
 

@@ -247,7 +247,8 @@ mod tests {
 
     #[test]
     fn writing_stops_when_all_readers_are_gone() {
-        let (mut sink, mut made) = (crate::response_writer::testing::unread(), 0);
+        let mut sink = crate::response_writer::testing::unread();
+        let mut made = 0;
         let mut out = JsonWriter { text: Vec::new(), sink: Some(&mut sink) };
         let written = out.list("n", std::iter::repeat_n("item", 100_000), |item, out| {
             made += 1;

@@ -94,7 +94,8 @@ fn holdings(state: &State) -> BTreeMap<Role, RoleHoldings<'_>> {
 
 fn view<'a>(state: &'a State, role: &Role, held: &RoleHoldings<'a>) -> RoleView<'a> {
     let unused = held.reserved.iter();
-    let (allocated, offered) = (quantities(&held.allocated), quantities(&held.offered));
+    let allocated = quantities(&held.allocated);
+    let offered = quantities(&held.offered);
     let unreserved_use: Vec<Resources> = held.allocated.iter().map(Resources::unreserved).collect();
     let quota = state.quota(role);
     RoleView {

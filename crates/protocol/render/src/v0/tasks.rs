@@ -190,7 +190,8 @@ fn limits(info: &bytes::Bytes) -> serde_json::Map<String, serde_json::Value> {
 pub(super) fn list(state: &State, query: &Query, out: &mut JsonWriter<'_>) -> io::Result<()> {
     #[derive(Serialize)]
     struct Empty {}
-    let (limit, offset) = (query.count("limit").unwrap_or(LIMIT), query.count("offset").unwrap_or(0));
+    let limit = query.count("limit").unwrap_or(LIMIT);
+    let offset = query.count("offset").unwrap_or(0);
     let all = state.frameworks().flat_map(|framework| {
         let live = state.tasks_of(&framework.id).map(TaskView::of);
         let completed = framework.completed.iter().map(|task| TaskView::of(task));

@@ -28,7 +28,8 @@ pub fn heartbeat() -> Event {
 /// Returns the events for the changes of one log entry. Hidden objects, and those that the entry has both added and
 /// removed, are omitted.
 pub fn fold(before: &State, after: &State, changes: &[Change], viewer: Viewer<'_>) -> Vec<Event> {
-    let (agents, frameworks) = (BTreeMap::new(), BTreeMap::new());
+    let agents = BTreeMap::new();
+    let frameworks = BTreeMap::new();
     let mut events = EventBuilder { before, after, viewer, agents, frameworks, events: Vec::new() };
     changes.iter().for_each(|change| events.take(change));
     events.events

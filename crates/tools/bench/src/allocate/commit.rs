@@ -30,7 +30,8 @@ pub(super) async fn run(
     let cluster = Cluster::start(masters, logs).await?;
     let mut crowd =
         IdleFrameworks::join(&cluster, agents as usize, frameworks as usize, Some(Duration::ZERO)).await?;
-    let (mut took_ms, mut offers) = (Vec::new(), Vec::new());
+    let mut took_ms = Vec::new();
+    let mut offers = Vec::new();
     let mut last = Planned::read(&cluster).await?;
     for plan in 0..WARM_UP + plans as usize {
         let next = last.next(&cluster, &mut crowd).await?;

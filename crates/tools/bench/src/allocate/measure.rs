@@ -57,9 +57,11 @@ pub(super) fn full(shape: Shape, rounds: u64) -> anyhow::Result<Run> {
     let mut load = Load::new(shape);
     let plans = load.plan();
     load.take(plans);
-    let (mut run, mut used) = (Run::default(), Duration::ZERO);
+    let mut run = Run::default();
+    let mut used = Duration::ZERO;
     for _ in 0..rounds {
-        let (before, begin) = (cpu()?, Instant::now());
+        let before = cpu()?;
+        let begin = Instant::now();
         load.decline_all(None);
         let proposals = propose(load.plan());
         run.cycle_ms.push(ms(begin.elapsed()));
@@ -94,13 +96,15 @@ fn task_ends(load: &mut Load, run: &mut Run) {
 pub(super) fn filtered(shape: Shape, rounds: u64) -> anyhow::Result<Run> {
     let mut load = Load::new(shape);
     load.refuse_everything(REFUSE_MS);
-    let (mut run, mut used) = (Run::default(), Duration::ZERO);
+    let mut run = Run::default();
+    let mut used = Duration::ZERO;
     // The first plan evaluates the filters and caches the result.
     if !load.plan().is_empty() {
         bail!("resources were offered although all agents are filtered");
     }
     for _ in 0..rounds {
-        let (before, begin) = (cpu()?, Instant::now());
+        let before = cpu()?;
+        let begin = Instant::now();
         load.allocator.end_interval();
         let plans = load.plan();
         run.cycle_ms.push(ms(begin.elapsed()));

@@ -102,7 +102,8 @@ pub(crate) fn print(args: &Args) -> anyhow::Result<ExitCode> {
         writeln!(out, "{}", line(measured))?;
     }
     if let Some(single) = all.iter().find(|measured| measured.row.name == DECISION) {
-        let (values, peak) = (spread(&single.task_end_ms, 4), spread(&single.peak_rss_mb, 0));
+        let values = spread(&single.task_end_ms, 4);
+        let peak = spread(&single.peak_rss_mb, 0);
         writeln!(
             out,
             "| one task ends, {DECISION} | `{}` | next tick of 1 s | {values} ms | – | {peak} MB | ≤ {DECISION_TARGET_MS} ms |",
@@ -119,7 +120,8 @@ fn line(measured: &Measured) -> String {
     let targets: Vec<String> = targets.into_iter().flatten().collect();
     let target = if targets.is_empty() { "–".to_owned() } else { targets.join(", ") };
     let [cycle, cpu] = [&measured.cycle_ms, &measured.cycle_cpu_ms].map(|values| spread(values, 2));
-    let (Row { name, arguments, mesos, .. }, peak) = (row, spread(&measured.peak_rss_mb, 0));
+    let Row { name, arguments, mesos, .. } = row;
+    let peak = spread(&measured.peak_rss_mb, 0);
     format!("| {name} | `{arguments}` | {mesos} | {cycle} ms | {cpu} ms | {peak} MB | {target} |")
 }
 

@@ -116,7 +116,8 @@ impl<'a, R: Rng> Cluster<'a, R> {
     /// Uses the slots of an offer one by one, and declines those that the framework does not want.
     fn answer(&mut self, PlannedOffer { framework, role, agent, resources, .. }: &PlannedOffer) {
         let job = self.jobs.get_mut(framework).expect("only these frameworks were added");
-        let (node, base) = (self.nodes[agent], &self.model);
+        let node = self.nodes[agent];
+        let base = &self.model;
         let mut free = self.slots.iter().position(|slots| slots == resources).expect("whole slots only");
         while free > 0 {
             let base_ms = match job.offered(node, self.now) {

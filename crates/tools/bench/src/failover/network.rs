@@ -53,7 +53,8 @@ pub(super) fn hosts(masters: usize) -> Vec<Host> {
 /// Connects or disconnects a master. Indexes start at zero.
 pub(super) fn link(master: usize, is_on: bool) -> anyhow::Result<()> {
     // State numbers of the kernel: 0 is disabled, 3 is forwarding.
-    let (port, state) = (format!("v{}", master + 1), if is_on { "3" } else { "0" });
+    let port = format!("v{}", master + 1);
+    let state = if is_on { "3" } else { "0" };
     run(Command::new("bridge").args(["link", "set", "dev", &port, "state", state]))
 }
 

@@ -136,7 +136,8 @@ async fn send_all(targets: Vec<Arc<Target>>, places: Arc<Semaphore>, seen: Arc<w
     for target in targets.iter().cycle() {
         ticks.tick().await;
         let Ok(place) = places.clone().try_acquire_owned() else { continue };
-        let (target, seen) = (target.clone(), seen.clone());
+        let target = target.clone();
+        let seen = seen.clone();
         tokio::spawn(async move {
             let sent = Instant::now();
             let status = timeout(ANSWER_WITHIN, target.try_once()).await;

@@ -170,7 +170,9 @@ impl Fleet {
         let threads = self.threads.handle()?;
         let mut apart = self.apart.iter().cycle();
         for specs in specs.chunks(per_connection.max(1)) {
-            let (masters, specs, roll) = (masters.to_vec(), specs.to_vec(), self.roll.clone());
+            let masters = masters.to_vec();
+            let specs = specs.to_vec();
+            let roll = self.roll.clone();
             let crew = AgentGroup { address: own_address(self.crews), masters, specs, roll };
             self.crews += 1;
             match apart.next() {
@@ -254,7 +256,9 @@ impl AgentGroup {
     fn begin_with_keys(self, token: &JoinToken, running: &mut JoinSet<()>, threads: &Handle) {
         for spec in self.specs {
             let tasks = Tasks::new(spec, self.roll.inventories.clone());
-            let (token, masters, roll) = (token.clone(), self.masters.clone(), self.roll.clone());
+            let token = token.clone();
+            let masters = self.masters.clone();
+            let roll = self.roll.clone();
             let run = async move {
                 let connector =
                     security::join_agent(&token, tasks.nonce.clone()).await.expect("the token is valid");
@@ -322,8 +326,10 @@ struct SimAgent {
 impl SimAgent {
     /// Connects to the leader with the highest term, again and again.
     async fn run(mut self) {
-        let (mut backoff, newest) = (Backoff::new(), AtomicU64::new(0));
-        let (mut leaders, mut lost) = (self.leaders.clone(), None);
+        let mut backoff = Backoff::new();
+        let newest = AtomicU64::new(0);
+        let mut leaders = self.leaders.clone();
+        let mut lost = None;
         while let Some((term, channel)) = leader_above(&mut self.leaders, None).await {
             let attached = |term| {
                 if newest.fetch_max(term, Ordering::Relaxed) < term {

@@ -51,7 +51,8 @@ impl IsolatedFdThread {
     }
 
     fn start() -> anyhow::Result<Self> {
-        let ((crews, coming), (ready, begun)) = (mpsc::channel(), mpsc::channel());
+        let (crews, coming) = mpsc::channel();
+        let (ready, begun) = mpsc::channel();
         let live = move || match own_runtime() {
             Ok(runtime) => {
                 // The thread that started this one waits for the result.

@@ -91,8 +91,9 @@ impl Tasks {
 
     /// The first message on a link.
     pub(super) fn hello(&self) -> Say {
-        let (nonce, info, version) =
-            (self.nonce.clone(), self.info.clone(), env!("CARGO_PKG_VERSION").into());
+        let nonce = self.nonce.clone();
+        let info = self.info.clone();
+        let version = env!("CARGO_PKG_VERSION").into();
         static LINKS: AtomicU64 = AtomicU64::new(1);
         let process = Some(link::Process {
             id: nonce.clone(),
@@ -108,11 +109,13 @@ impl Tasks {
                 ..link::Register::default()
             });
         }
-        let (mut digest, mut listed) = (SetHash::default(), Vec::new());
+        let mut digest = SetHash::default();
+        let mut listed = Vec::new();
         for ((framework, name), task) in &self.live {
             if task.is_quiescent() {
                 let launch = LaunchId { index: task.launch.index, position: task.launch.position };
-                let (framework, name) = (framework.as_str().into(), name.as_str().into());
+                let framework = framework.as_str().into();
+                let name = name.as_str().into();
                 digest.insert(task_hash(&framework, &name, launch, task.acknowledged));
             } else {
                 listed.push(key(framework, name, task.launch));

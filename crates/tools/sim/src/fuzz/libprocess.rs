@@ -49,7 +49,8 @@ fn put(number: u32, content: &[u8], out: &mut Vec<u8>) {
 }
 
 fn body(text: &str) -> Vec<u8> {
-    let (mut out, mut outer) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut outer = Vec::new();
     for word in text.split_ascii_whitespace() {
         if let Some((number, "")) = field(word, '{') {
             outer.push((number, std::mem::take(&mut out)));

@@ -63,7 +63,8 @@ pub(crate) fn play(text: &str) {
     let connect = packet(steps.next().unwrap_or_default());
     let Ok((mut session, _)) = Session::open(&connect, next_tree(), 1) else { return };
     for step in steps {
-        let (request, mut output) = (packet(step), Vec::new());
+        let request = packet(step);
+        let mut output = Vec::new();
         if step.trim() == "ELECTION" {
             session.advance(next_tree(), &mut output);
         } else {

@@ -45,7 +45,9 @@ impl ApplyContext<'_> {
             return Err(StackError::Removing);
         }
         c.change.revision().map(|revision| self.check_published_ports(&stack, revision)).transpose()?;
-        let (at, first_event, mut run) = (self.at, stack.next_event(), 0);
+        let at = self.at;
+        let first_event = stack.next_event();
+        let mut run = 0;
         let may_grow =
             c.change.revision().is_some() || matches!(c.change, StackChange::Scale(..) | StackChange::Resume);
         match c.change {
@@ -158,7 +160,8 @@ impl ApplyContext<'_> {
 impl Stack {
     fn deploy(&mut self, at: CommandStamp, revision: Revision) -> Result<(), StackError> {
         self.end_pause(at);
-        let (services, is_rollback) = (revision.services.clone(), revision.is_rollback);
+        let services = revision.services.clone();
+        let is_rollback = revision.is_rollback;
         self.add_revision(at, revision);
         self.clear_failure();
         for (name, spec) in services {
@@ -190,7 +193,8 @@ impl Stack {
 
     /// Asks for the rollout of a service's newest definition. Its number of replicas applies at once.
     fn roll_out_newest(&mut self, at: CommandStamp, name: &str) -> Option<()> {
-        let (revision, replicas) = (self.revision(), self.spec(name, self.revision())?.replicas);
+        let revision = self.revision();
+        let replicas = self.spec(name, self.revision())?.replicas;
         let service = self.service_mut(name)?;
         service.request_rollout(at, revision);
         service.earlier_replicas = service.earlier_replicas.or(service.completed.map(|_| service.replicas));

@@ -38,7 +38,8 @@ impl ApplyContext<'_> {
         if state.stacks.is_empty() {
             return;
         }
-        let (mut tasks, mut frameworks) = (BTreeSet::new(), BTreeSet::new());
+        let mut tasks = BTreeSet::new();
+        let mut frameworks = BTreeSet::new();
         for change in &self.changes {
             match change {
                 Change::TaskAdded(framework, task) | Change::TaskUpdated { framework, task, .. } => {
@@ -75,7 +76,8 @@ impl ApplyContext<'_> {
 
     /// Makes an instance prove again that it is stable. It may have failed while its agent was disconnected.
     pub(crate) fn restart_monitor(&mut self, (framework, task): &TaskKey) -> Option<()> {
-        let (at, stack) = (self.at, self.stack_mut_of(framework)?);
+        let at = self.at;
+        let stack = self.stack_mut_of(framework)?;
         let (name, instance) = stack.instance(task).map(|(name, instance)| (name, instance.clone()))?;
         let service = stack.service_mut(name)?;
         service.reset_backoff(at, &instance);
@@ -95,7 +97,8 @@ impl ApplyContext<'_> {
         else {
             return;
         };
-        let (at, host) = (self.at, self.state.host_of(&task.agent).to_owned());
+        let at = self.at;
+        let host = self.state.host_of(&task.agent).to_owned();
         self.adopt_instance(&task);
         if let Some(stack) = self.stack_mut_of(&task.framework) {
             stack.update_instance(at, &task, is_reachable, &host);
@@ -109,7 +112,8 @@ impl ApplyContext<'_> {
 
     /// Adds a missing record if the task's service exists, or completes the record once the task's revision does.
     fn adopt_instance(&mut self, task: &Task) -> Option<()> {
-        let (id, stack) = (&task.spec.id, self.state.stack_of(&task.framework)?);
+        let id = &task.spec.id;
+        let stack = self.state.stack_of(&task.framework)?;
         if stack.instance(id).is_some_and(|(_, instance)| instance.revision.is_some()) {
             return None;
         }
@@ -118,7 +122,8 @@ impl ApplyContext<'_> {
             stack.spec(name, *revision).is_some_and(|spec| spec.template.fingerprint == fingerprint)
         };
         let revision = stack.revisions.keys().copied().rfind(is_origin);
-        let (spec, role) = (stack.spec(name, stack.revision())?.clone(), stack.role.clone());
+        let spec = stack.spec(name, stack.revision())?.clone();
+        let role = stack.role.clone();
         let is_restored = stack.pause == Some(Pause::Restore);
         let mounted = volumes_in(task);
         let volumes =
@@ -185,7 +190,8 @@ impl ApplyContext<'_> {
     pub(crate) fn end_instance(&mut self, task: &Task) {
         let Some(name) = self.state.stack_of(&task.framework).map(|stack| stack.name.clone()) else { return };
         self.settle_volumes(task);
-        let (at, host) = (self.at, self.state.host_of(&task.agent).to_owned());
+        let at = self.at;
+        let host = self.state.host_of(&task.agent).to_owned();
         if let Some(stack) = self.stack_mut_of(&task.framework)
             && let Some((kind, text)) = stack.remove_instance(at, task)
         {
@@ -266,7 +272,8 @@ impl Stack {
         if let Some(run) = service.runs.iter_mut().find(|run| run.number == instance.slot.run) {
             run.last_task = Some(id.clone());
         }
-        let (is_job, retirement) = (instance.slot.run > 0, instance.retirement.map(|(reason, _)| reason));
+        let is_job = instance.slot.run > 0;
+        let retirement = instance.retirement.map(|(reason, _)| reason);
         let was_unhealthy = retirement == Some(StopReason::Unhealthy);
         // An unreachable instance of a service has usually been replaced long ago.
         let counts = is_job
@@ -305,7 +312,8 @@ impl Service {
         message: &str,
     ) -> Option<(EventKind, String)> {
         let state = task.state;
-        let (is_job, is_current) = (spec.job.is_some(), instance.fingerprint == spec.template.fingerprint);
+        let is_job = spec.job.is_some();
+        let is_current = instance.fingerprint == spec.template.fingerprint;
         let is_exit = state == TaskState::Finished && instance.retirement.is_none();
         let has_predecessor =
             is_exit && self.instances.values().any(|other| other.slot == instance.slot && other.is_ready());

@@ -58,7 +58,8 @@ impl ApplyContext<'_> {
 
     /// Updates the size of a stack, and checks all limits. A stack may always shrink.
     fn check_stack_limits(&self, stack: &mut Stack) -> Result<(), StackError> {
-        let (mut replicated_slots, mut task_bytes) = (0, 0);
+        let mut replicated_slots = 0;
+        let mut task_bytes = 0;
         let mut bytes: usize = stack.revisions.values().map(|revision| cbor::encoded_len(&**revision)).sum();
         for (name, service) in &stack.services {
             let Some(spec) = stack.spec(name, stack.revision()) else { continue };
@@ -79,7 +80,8 @@ impl ApplyContext<'_> {
         if self.state.stack(&stack.name).is_some_and(|stored| stored.bytes >= stack.bytes) {
             return Ok(());
         }
-        let (security, stack) = (&self.state.security, &*stack);
+        let security = &self.state.security;
+        let stack = &*stack;
         let is_of_team = |stack: &Stack| security.teams.contains_key(stack.role.top_level());
         let is_of_user = |stack: &Stack| security.is_limited(&stack.creator);
         self.check_quarters(stack, 1, ["stacks of one user", "bytes in the stacks of one user"], |other| {

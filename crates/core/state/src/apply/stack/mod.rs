@@ -26,7 +26,9 @@ const RUNS_KEPT: usize = 20;
 impl ApplyContext<'_> {
     /// Runs `apply`, and undoes all that it did if it fails.
     fn atomically<T, E>(&mut self, apply: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
-        let (state, changes, effects) = (self.state.clone(), self.changes.len(), self.effects.len());
+        let state = self.state.clone();
+        let changes = self.changes.len();
+        let effects = self.effects.len();
         apply(self).inspect_err(|_| {
             *self.state = state;
             self.changes.truncate(changes);

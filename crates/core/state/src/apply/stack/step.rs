@@ -82,7 +82,8 @@ impl ApplyContext<'_> {
                 service.slot_mut(id).map(|slot| (slot.is_updating, slot.failures) = (true, 0))
             }
             ServiceAction::CompleteSlot(id) => {
-                let (revision, rollout) = (service.revision, &mut service.rollout);
+                let revision = service.revision;
+                let rollout = &mut service.rollout;
                 (rollout.progress_at, rollout.slot_completed_at, rollout.failures) =
                     (at.now, Some(at.now), 0);
                 service.slot_mut(id).map(|slot| (slot.revision, slot.is_updating) = (revision, false))
@@ -130,7 +131,8 @@ impl ApplyContext<'_> {
     /// Takes an instance out of service. An instance that has ended meanwhile is ignored.
     fn retire(&self, stack: &mut Stack, task: &TaskId, reason: StopReason) -> Result<(), CommandRejection> {
         let Some((name, instance)) = stack.instance(task) else { return Ok(()) };
-        let (was_ready, host) = (instance.is_ready(), self.state.host_of(&instance.agent).to_owned());
+        let was_ready = instance.is_ready();
+        let host = self.state.host_of(&instance.agent).to_owned();
         let is_overdue = reason == StopReason::DrainDeadline;
         require(
             !was_ready || is_overdue || stack.may_retire(name, instance, reason),
@@ -309,7 +311,8 @@ impl Stack {
 
     fn begin_rollout(&mut self, at: CommandStamp, name: &str) -> Option<()> {
         let service = self.services.get(name)?;
-        let (revision, old) = (service.next?, service.revision.and_then(|old| self.spec(name, old)).cloned());
+        let revision = service.next?;
+        let old = service.revision.and_then(|old| self.spec(name, old)).cloned();
         let new = self.spec(name, revision)?.clone();
         let has_template =
             |run: &&Run| self.spec(name, run.revision).is_some_and(|spec| spec.template == new.template);
@@ -375,7 +378,8 @@ impl Stack {
                 Arc::make_mut(slot).is_updating = false;
             }
         }
-        let (failed, completed) = (service.revision?, service.completed?);
+        let failed = service.revision?;
+        let completed = service.completed?;
         let text = format!("revision {failed} failed: {reason}; rolling back to revision {completed}");
         service.revision = Some(completed);
         service.enter(at, Phase::RollingBack, Some((failed, reason)));

@@ -89,7 +89,8 @@ enum Object {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let (target, operator) = (&arguments.target, arguments.target.viewer()?);
+    let target = &arguments.target;
+    let operator = arguments.target.viewer()?;
     let request = match &arguments.object {
         Object::Agent { name } => named(Kind::Agent, name, None),
         Object::Framework { name } => named(Kind::Framework, name, None),
@@ -169,8 +170,9 @@ impl Details<'_> {
     }
 
     async fn add_history(self, page: &mut Page, kind: Kind, id: &str, launch: &str) -> Result<()> {
-        let (freshness, id, launch) =
-            (not_older_than(self.found.source.as_ref()), id.to_owned(), launch.to_owned());
+        let freshness = not_older_than(self.found.source.as_ref());
+        let id = id.to_owned();
+        let launch = launch.to_owned();
         let request = EventsRequest { freshness, kind: kind.into(), id, launch, ..EventsRequest::default() };
         page.history(&self.operator.events(&request).await?.events)
     }
@@ -235,7 +237,8 @@ async fn framework(target: &Target, details: Details<'_>, framework: &Framework)
 }
 
 async fn task(details: Details<'_>, task: Task) -> Result<Page> {
-    let (access, mut measured) = (details.operator.access(), [MeasuredTask::from(task.clone())]);
+    let access = details.operator.access();
+    let mut measured = [MeasuredTask::from(task.clone())];
     let directory = async {
         let address = task.agent_address.as_deref()?;
         mesarch_client::resolve_ahead(&[address]).await;

@@ -89,8 +89,8 @@ impl Page {
 
     /// Adds the history, in which no reason is shortened.
     pub(super) fn history(&mut self, events: &[Event]) -> Result<()> {
-        let (title, newest) =
-            (with_total("History", events.len()), &events[events.len().saturating_sub(ROWS_MAX)..]);
+        let title = with_total("History", events.len());
+        let newest = &events[events.len().saturating_sub(ROWS_MAX)..];
         let rows = newest.iter().map(|it| vec![utc_seconds(it.time), it.event.clone(), it.detail.clone()]);
         self.table(
             &title,

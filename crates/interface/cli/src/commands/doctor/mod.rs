@@ -127,7 +127,8 @@ async fn stack_authors(target: &Target) -> Option<Check> {
 
 async fn examine(target: &Target) -> Result<Vec<Check>> {
     let operator = target.viewer()?;
-    let (summary, access) = (operator.summary(SummaryRequest::default()).await?, operator.access().clone());
+    let summary = operator.summary(SummaryRequest::default()).await?;
+    let access = operator.access().clone();
     staleness(summary.source.as_ref()).iter().for_each(|text| eprint(text));
     let request = ListRequest {
         freshness: not_older_than(summary.source.as_ref()),
@@ -150,7 +151,9 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
     }
     let probes =
         probes.into_iter().map(async |(name, role, address)| (name, probe(&access, role, address).await));
-    let (mut machines, mut silent, mut forbidden) = (Vec::new(), Vec::new(), Vec::new());
+    let mut machines = Vec::new();
+    let mut silent = Vec::new();
+    let mut forbidden = Vec::new();
     for (name, figures) in futures::stream::iter(probes).buffered(MACHINES_AT_ONCE).collect::<Vec<_>>().await
     {
         match figures {

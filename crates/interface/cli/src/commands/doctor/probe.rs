@@ -33,7 +33,8 @@ pub(super) async fn probe(
     address: &str,
 ) -> Result<Option<Figures>, String> {
     mesarch_client::resolve_ahead(&[address]).await;
-    let (asked_at, began) = (now(), Instant::now());
+    let asked_at = now();
+    let began = Instant::now();
     let reply = timeout(ANSWER_WITHIN, access.get(role, address, "/metrics")).await;
     let reply = reply.map_err(|_| format!("no answer within {} s", ANSWER_WITHIN.as_secs()))?;
     let reply = reply.map_err(|error| with_causes(&error))?;

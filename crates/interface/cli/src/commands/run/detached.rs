@@ -75,7 +75,8 @@ pub(super) async fn start(
     definition: Definition,
     interrupted: oneshot::Receiver<Signal>,
 ) -> Result<u8> {
-    let (operator, name) = (arguments.target.operator()?, stack_name(arguments.task.name()));
+    let operator = arguments.target.operator()?;
+    let name = stack_name(arguments.task.name());
     arguments.report(&format!(
         "running on the cluster at {}, as the stack {name}",
         arguments.target.masters()?.label()
@@ -138,7 +139,8 @@ async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Re
     };
     let tasks = operator.list_all(&request).await?.tasks;
     let by_slot: BTreeMap<_, &Task> = tasks.iter().map(|task| (service_and_slot(task), task)).collect();
-    let (program, mut exit_status) = (arguments.task.command.first().map(String::as_str), 0);
+    let program = arguments.task.command.first().map(String::as_str);
+    let mut exit_status = 0;
     for task in by_slot.into_values() {
         let status = TaskStatus {
             task_id: TaskId { value: task.id.clone() },

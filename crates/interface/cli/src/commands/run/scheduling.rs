@@ -319,7 +319,8 @@ impl<'a> Run<'a> {
             let Some((number, info)) = placed else { break };
             launches[number].push((index, info));
         }
-        let (calls, mut unused) = (self.scheduler.calls(), Vec::new());
+        let calls = self.scheduler.calls();
+        let mut unused = Vec::new();
         for (offer, tasks) in offers.into_iter().zip(launches) {
             match tasks.is_empty() {
                 true => unused.push(offer),

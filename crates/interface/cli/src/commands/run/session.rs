@@ -20,8 +20,9 @@ const PASS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Runs the command, and ends its task. Returns the exit status. The command gets SIGTERM when `terminate` is dropped.
 pub(super) async fn run(command: RemoteCommand, terminate: oneshot::Receiver<()>) -> Result<u8> {
-    let (access, agent, container) =
-        (command.access.clone(), command.agent.clone(), command.container.clone());
+    let access = command.access.clone();
+    let agent = command.agent.clone();
+    let container = command.container.clone();
     let program = command.words.first().cloned().unwrap_or_default();
     let status = match command.run(async { drop(terminate.await) }).await {
         Ok(status) => status,

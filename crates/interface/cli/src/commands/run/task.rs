@@ -133,7 +133,8 @@ impl TaskArguments {
             }
         }
         self.check_ports()?;
-        let (command, image) = (&self.command, self.docker.as_ref().or(self.image.as_ref()));
+        let command = &self.command;
+        let image = self.docker.as_ref().or(self.image.as_ref());
         let task = match (image, command.first()) {
             (Some(image), _) if image.is_empty() => {
                 return Err(usage("--docker and --image need the name of an image"));
@@ -299,7 +300,8 @@ impl FromStr for Volume {
         if !Path::new(host).is_absolute() || container.is_empty() {
             return Err("HOST must be an absolute path on the agent, and CONTAINER must not be empty");
         }
-        let (host_path, container_path) = (Some(host.to_owned()), container.to_owned());
+        let host_path = Some(host.to_owned());
+        let container_path = container.to_owned();
         Ok(Self(v1::Volume { mode: mode as i32, host_path, container_path, ..v1::Volume::default() }))
     }
 }

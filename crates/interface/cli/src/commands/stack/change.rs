@@ -76,7 +76,8 @@ impl Request {
         if removed.is_empty() || !(replaces_all || self.is_name_implicit && added > 0) {
             return Ok(());
         }
-        let (stack, which) = (&self.stack, if replaces_all { "all services" } else { "services" });
+        let stack = &self.stack;
+        let which = if replaces_all { "all services" } else { "services" };
         self.confirmation.ask(
             target,
             &format!("removes {which} of the stack {stack} ({removed}), unless you choose another --name"),

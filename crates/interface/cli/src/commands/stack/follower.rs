@@ -57,7 +57,8 @@ impl<'a> Follower<'a> {
     /// Waits up to a second for a newer state. Returns `None` if the stack was removed.
     pub(crate) async fn next(&mut self) -> Result<Option<Stack>> {
         sleep_until(self.next_request).await;
-        let (began, mut has_reported) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut has_reported = false;
         self.next_request = began + INTERVAL;
         loop {
             let request = NameRequest { freshness: self.freshness, ..named(Kind::Stack, self.name, None) };

@@ -139,7 +139,8 @@ impl JobName {
 async fn follow_run(operator: &Operator, stack: &Stack, name: &str, reply: &ChangeReply) -> Result<()> {
     let mut follower = Follower::new(operator, &stack.name, reply.index);
     let mut copies = Copies::new(operator, stack, Selection::default());
-    let (mut reasons, mut task_ids) = (Reasons::default(), BTreeSet::new());
+    let mut reasons = Reasons::default();
+    let mut task_ids = BTreeSet::new();
     let run = loop {
         let stack = follower.next_existing().await?;
         let job = service_of(&stack, name)?;

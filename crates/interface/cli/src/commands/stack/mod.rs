@@ -281,7 +281,8 @@ async fn plan(target: &Target, arguments: &PlanArguments) -> Result<()> {
             "--name, --team and --pull need a file; write ./{subject} if this is one"
         )));
     }
-    let (operator, mut agents) = (target.operator()?, Vec::new());
+    let operator = target.operator()?;
+    let mut agents = Vec::new();
     for host in without {
         agents.push(model::agent(&operator, host).await?.id);
     }
@@ -324,15 +325,16 @@ async fn assign_volume(
     confirmation: &Confirmation,
 ) -> Result<()> {
     let operator = target.operator()?;
-    let (volumes, agent) =
-        (model::stack(&operator, stack).await?.volumes, model::agent(&operator, agent).await?);
+    let volumes = model::stack(&operator, stack).await?.volumes;
+    let agent = model::agent(&operator, agent).await?;
     let find = |name: &str| volumes.iter().find(|volume| volume.name == name);
     let Some(volume) = find(name).or(find(&format!("{stack}_{name}"))) else {
         return Err(usage(format!(
             "{stack} has no volume {name:?}; see `mesarch stack volume list {stack}`"
         )));
     };
-    let (users, label) = (volume.services.join(", "), agent_label(&agent));
+    let users = volume.services.join(", ");
+    let label = agent_label(&agent);
     confirmation.ask(target, &format!("moves {users} to {label}, but not the data of {}", volume.name))?;
     operator
         .change_stack(

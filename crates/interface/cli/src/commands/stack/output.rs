@@ -126,7 +126,8 @@ impl Copies {
 
     /// Returns the tasks that are not copied yet, without the live ones beyond [`COPIES_MAX`].
     fn admit<'a>(&mut self, tasks: &BTreeMap<&'a str, bool>) -> Vec<(&'a str, bool)> {
-        let (mut admitted, mut live) = (Vec::new(), self.running.len());
+        let mut admitted = Vec::new();
+        let mut live = self.running.len();
         for (id, is_live) in tasks.iter().filter(|(id, _)| !id.is_empty() && !self.ends.contains_key(**id)) {
             live += usize::from(*is_live);
             if !is_live || live <= COPIES_MAX {

@@ -100,7 +100,8 @@ pub(super) fn status(stack: &Stack, shows_all: bool) -> String {
 
 /// Lists at most `limit` slots of each service. Those that need attention are left out last.
 fn instances(stack: &Stack, limit: usize) -> String {
-    let (mut rows, mut hidden) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut hidden = 0;
     for service in &stack.services {
         let mut slots: Vec<&StackSlot> = service.slots.iter().collect();
         slots.sort_by_key(|slot| {

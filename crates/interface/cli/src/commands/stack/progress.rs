@@ -49,7 +49,8 @@ impl Progress {
 
     /// Prints what has changed since the last call.
     pub(super) async fn print(&mut self, operator: &Operator, stack: &Stack) -> Result<()> {
-        let (now, mut states) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut states = Vec::new();
         for service in &stack.services {
             let progress = self.services.entry(service.name.clone()).or_default();
             states.extend(progress.count(service, now));
@@ -166,7 +167,8 @@ mod tests {
         });
         let mut service =
             StackService { name: "web".into(), desired: 1000, slots: slots.collect(), ..Default::default() };
-        let (mut progress, now) = (ServiceProgress::default(), Instant::now());
+        let mut progress = ServiceProgress::default();
+        let now = Instant::now();
         let lines =
             [0, 1, 2].map(|step| progress.reasons.update(&service, now + REASON_AFTER * step).concat());
         assert_eq!(lines, ["", "web.1 and 999 more: restart in 1s", ""]);
@@ -186,8 +188,10 @@ mod tests {
     fn slow_starts_and_stops_are_explained_once() {
         for state in [State::Starting, State::Stopping] {
             let slots = vec![StackSlot { state: state.into(), reason: "slow".into(), ..Default::default() }];
-            let (slow, done) = (StackService { slots, ..Default::default() }, StackService::default());
-            let (mut reasons, now) = (Reasons::default(), Instant::now());
+            let slow = StackService { slots, ..Default::default() };
+            let done = StackService::default();
+            let mut reasons = Reasons::default();
+            let now = Instant::now();
             let steps = [(0, &slow), (2, &slow), (20, &slow), (21, &done), (22, &slow), (60, &slow)];
             let lines = steps
                 .map(|(seconds, service)| reasons.update(service, now + Duration::from_secs(seconds)).len());

@@ -40,7 +40,8 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let (from, to) = (arguments.from.unwrap_or(0), arguments.to.unwrap_or(u64::MAX));
+    let from = arguments.from.unwrap_or(0);
+    let to = arguments.to.unwrap_or(u64::MAX);
     if from > to {
         return Err(usage(format!("--from {from} is greater than --to {to}")));
     }
@@ -109,7 +110,8 @@ impl<W: Write> Listing<W> {
     }
 
     fn entry(&mut self, entry: &Entry) -> io::Result<()> {
-        let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
+        let index = entry.log_id.index;
+        let term = entry.log_id.leader_id.term;
         let (kind, data) = payload_parts(&entry.payload);
         let whole = match kind {
             EntryKind::Blank => return self.plain(index, term, "Blank", &json!({})),

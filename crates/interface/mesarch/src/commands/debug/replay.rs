@@ -229,7 +229,8 @@ impl Past {
             }
             let path = file.path().display().to_string();
             let mut bytes = file.state().with_context(|| path.clone())?;
-            let (index, term) = (covered.index, covered.leader_id.term);
+            let index = covered.index;
+            let term = covered.leader_id.term;
             let state = snapshot::decode(&mut bytes).context(path)?;
             return Ok(Self { index, term, committed: 0, state });
         }
@@ -245,7 +246,8 @@ impl Past {
         let (kind, data) = payload_parts(&entry.payload);
         if kind == EntryKind::Commands {
             let envelope = Envelope::decode(Payload(data))?;
-            let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
+            let index = entry.log_id.index;
+            let term = entry.log_id.leader_id.term;
             let context = EntryContext { index, term, stamp: envelope.stamp };
             for (position, bytes) in envelope.commands.iter().enumerate() {
                 let command = Command::decode(bytes).with_context(|| format!("command {position}"))?;
@@ -289,11 +291,11 @@ impl Past {
 
     /// Formats the objects that have not ended, with their full ids, which the log has as well.
     fn table(&self, kind: Kind, output: Output) -> Result<String> {
-        let (published, wall) =
-            (Published { state: self.state.clone(), index: self.index }, self.state.wall());
+        let published = Published { state: self.state.clone(), index: self.index };
+        let wall = self.state.wall();
         let view = View::new(&published, &Permissions::all(), &Default::default(), wall, None);
-        let (mut request, mut all) =
-            (ListRequest { kind: kind.into(), ..ListRequest::default() }, Objects::default());
+        let mut request = ListRequest { kind: kind.into(), ..ListRequest::default() };
+        let mut all = Objects::default();
         loop {
             let page = view.list(&request, &Health::default())?;
             all.merge(page.encode_to_vec().as_slice())?;
@@ -302,10 +304,8 @@ impl Past {
             }
             request.page = page.next_page;
         }
-        let (format, now) = (
-            if matches!(output, Output::Json) { Format::Json } else { Format::Wide },
-            wall.0 as f64 / 1000.0,
-        );
+        let format = if matches!(output, Output::Json) { Format::Json } else { Format::Wide };
+        let now = wall.0 as f64 / 1000.0;
         show_objects(kind, &all, format, now)
     }
 

@@ -29,7 +29,8 @@ impl Framework {
     pub(super) async fn subscribe(name: &str, masters: Vec<String>) -> Result<Self> {
         let info = FrameworkInfo { failover_timeout: Some(60.0), ..builders::framework(name) };
         let mut scheduler = Scheduler::connect(Options::new(masters, info)).await?;
-        let (calls, (sender, events)) = (scheduler.calls(), watch::channel(Events::new()));
+        let calls = scheduler.calls();
+        let (sender, events) = watch::channel(Events::new());
         let mut listener = JoinSet::new();
         listener.spawn(async move {
             while let Ok(event) = scheduler.next().await {
@@ -74,7 +75,8 @@ impl Framework {
 
     /// The states that a task has reported, in order. A repeated update counts once.
     pub(super) fn states(&self, task: &str) -> Vec<TaskState> {
-        let (events, mut seen) = (self.events.borrow(), BTreeSet::new());
+        let events = self.events.borrow();
+        let mut seen = BTreeSet::new();
         let updates = events.iter().filter_map(|(_, event)| match event {
             Event::Update(status) if status.task_id.value == task => Some(status),
             _ => None,

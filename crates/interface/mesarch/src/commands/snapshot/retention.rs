@@ -88,7 +88,8 @@ mod tests {
         let theirs = Origin { cluster: ClusterId([2; 16]), ..ours };
         let restored = Origin { incarnation: 2, ..ours };
         let name = |day: &str, origin, end: &str| format!("mesarch-{day}T000000.000Z{}{end}", suffix(origin));
-        let (now, long_ago) = (SystemTime::now(), SystemTime::UNIX_EPOCH);
+        let now = SystemTime::now();
+        let long_ago = SystemTime::UNIX_EPOCH;
         let table = [
             (new_path(directory.path(), ours).display().to_string(), now, true),
             (name("29990101", ours, ""), now, true),

@@ -187,7 +187,8 @@ mod tests {
     fn concurrent_saves_keep_the_first_complete_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("backup");
-        let (mut first, second) = (create_beside(&file).unwrap(), create_beside(&file).unwrap());
+        let mut first = create_beside(&file).unwrap();
+        let second = create_beside(&file).unwrap();
         first.write_all(b"first").unwrap();
         rename_complete(first, &file).unwrap();
         assert!(rename_complete(second, &file).is_err());

@@ -41,7 +41,8 @@ pub(super) fn kind(file: &File) -> io::Result<Kind> {
 /// Lists the entries of a directory by name. `path` is the directory's path in the response. Returns `None` if there
 /// are too many entries. Blocking.
 pub(super) fn list(folder: &File, path: &str) -> io::Result<Option<Vec<FileInfo>>> {
-    let (users, groups) = (Names::read("/etc/passwd"), Names::read("/etc/group"));
+    let users = Names::read("/etc/passwd");
+    let groups = Names::read("/etc/group");
     let mut entries = BTreeMap::new();
     for entry in Dir::read_from(folder.as_fd())? {
         let entry = entry?;
@@ -172,7 +173,8 @@ impl Names {
     fn parse(text: &str) -> Self {
         let name = |line: &str| {
             let mut fields = line.split(':');
-            let (name, number) = (fields.next()?, fields.nth(1)?);
+            let name = fields.next()?;
+            let number = fields.nth(1)?;
             Some((number.parse().ok()?, name.to_owned()))
         };
         // If an id occurs twice, the first name counts, as in other programs.

@@ -46,8 +46,9 @@ impl SandboxPath {
 
     /// Returns true if this is the sandbox of the run, or the latest one of its executor.
     pub(crate) fn may_be_of(&self, agent: Option<&AgentId>, run: &Run) -> bool {
-        let (agent, framework, executor) =
-            (agent.map_or("", AgentId::as_str), run.framework.as_str(), run.executor.as_str());
+        let agent = agent.map_or("", AgentId::as_str);
+        let framework = run.framework.as_str();
+        let executor = run.executor.as_str();
         let runs: PathBuf =
             ["slaves", agent, "frameworks", framework, "executors", executor, "runs"].iter().collect();
         self.runs == runs && (self.container == "latest" || self.container == run.container.as_str())
@@ -69,7 +70,8 @@ pub(super) fn find(work_dir: &Path, agent: Option<&AgentId>, path: &str) -> Opti
         return None;
     };
     let runs = ["slaves", &agent, "frameworks", framework, "executors", executor, "runs"];
-    let (runs, rest) = (runs.iter().collect(), rest.iter().collect());
+    let runs = runs.iter().collect();
+    let rest = rest.iter().collect();
     Some(SandboxPath { runs, container: (*container).to_owned(), rest })
 }
 

@@ -22,7 +22,8 @@ pub(super) struct Volume {
 
 /// Returns the volumes that the executor and its tasks have now. Later, another framework may use them.
 pub(super) fn of_sandbox(snapshot: &AgentSnapshot, sandbox: &SandboxPath) -> Vec<Volume> {
-    let (durable, mut volumes) = (snapshot.core.durable(), Vec::new());
+    let durable = snapshot.core.durable();
+    let mut volumes = Vec::new();
     let mut add = |base: &Path, resources: &[Resource]| {
         let located = resources
             .iter()
@@ -34,8 +35,8 @@ pub(super) fn of_sandbox(snapshot: &AgentSnapshot, sandbox: &SandboxPath) -> Vec
         if !sandbox.may_be_of(snapshot.core.id(), &run) {
             continue;
         }
-        let (executor, root) =
-            (ExecutorInfo::decode(facts.spec.info.clone()).unwrap_or_default(), Path::new(""));
+        let executor = ExecutorInfo::decode(facts.spec.info.clone()).unwrap_or_default();
+        let root = Path::new("");
         let running = durable.tasks_of(&run).filter(|(_, task)| !task.state.is_terminal());
         for task in running.filter_map(|(_, task)| TaskInfo::decode(task.info.clone()).ok()) {
             match &task.executor {

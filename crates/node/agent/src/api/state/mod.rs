@@ -33,7 +33,8 @@ impl AgentSnapshot {
     pub(crate) fn render(&self) -> Value {
         let info = &self.identity.info;
         let total = self.converted();
-        let (allocated, none) = (self.allocated(), serde_json::Map::new());
+        let allocated = self.allocated();
+        let none = serde_json::Map::new();
         let mut document = json!({
             "version": API_VERSION,
             "mesarch_version": env!("CARGO_PKG_VERSION"),
@@ -101,7 +102,8 @@ impl AgentSnapshot {
 
     /// Ended executor runs by framework, and completed tasks by container.
     fn past(&self) -> (BTreeMap<&FrameworkId, Vec<&CompletedExecutor>>, TasksByRun<'_>) {
-        let (mut runs, mut tasks) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut runs = BTreeMap::<_, Vec<_>>::new();
+        let mut tasks = BTreeMap::<_, Vec<_>>::new();
         for over in self.history.ended() {
             runs.entry(&over.run.framework).or_default().push(over);
         }

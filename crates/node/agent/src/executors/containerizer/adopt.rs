@@ -33,7 +33,8 @@ impl Inner {
                 .report(&run, None, RunEnd::Clean, Input::ExecutorNeverStarted { run: run.clone() })
                 .await;
         }
-        let (mut session, memory) = (None, self.watch_memory(&run));
+        let mut session = None;
+        let memory = self.watch_memory(&run);
         let note = meta.join(PROCESS);
         let record = self.identify(&run, &note, if rebooted { 1 } else { BUSY_TRIES }).await;
         let is_of_earlier_boot =
@@ -77,7 +78,8 @@ impl Inner {
             }
         }
         loop {
-            let (container, work_dir) = (run.container.clone(), self.work_dir.clone());
+            let container = run.container.clone();
+            let work_dir = self.work_dir.clone();
             let is_of_run = move |directory: &Path| {
                 // The directories of tasks can be below the sandbox.
                 let sandbox = directory.ancestors().find(|path| path.ends_with(container.as_str()));

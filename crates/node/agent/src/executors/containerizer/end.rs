@@ -50,7 +50,8 @@ impl Inner {
     pub(super) async fn report(&self, run: &Run, memory: Option<MemoryWatch>, end: RunEnd, input: Input) {
         if let Some((limit, used)) = memory.and_then(|memory| memory.exceeded_mb()) {
             let limitation = Limitation::Memory { limit, used };
-            let (reason, message) = (limitation.reason(), limitation.to_string().into());
+            let reason = limitation.reason();
+            let message = limitation.to_string().into();
             let exceeded = Input::LimitExceeded { run: run.clone(), reason, message };
             // Fails only if the main loop has ended, like the report below.
             let _ = self.requests.send(Request::Input(exceeded)).await;

@@ -108,7 +108,8 @@ impl Containerizer {
         requests: mpsc::Sender<Request>,
         tasks: Tasks,
     ) -> Self {
-        let (runs, accepted) = (Mutex::default(), SetOnce::new());
+        let runs = Mutex::default();
+        let accepted = SetOnce::new();
         Self(Arc::new(Inner {
             work_dir: settings.containers.work_dir.clone(),
             common,
@@ -129,8 +130,8 @@ impl Containerizer {
 
     /// Starts a run in the background, as soon as [`Containerizer::accept`] was called.
     pub(crate) fn start(&self, agent: AgentId, start: StartExecutor, limits: Limits) {
-        let (inner, killed) =
-            (self.0.clone(), self.0.track(&agent, &start.run, &start.executor, Some(limits)));
+        let inner = self.0.clone();
+        let killed = self.0.track(&agent, &start.run, &start.executor, Some(limits));
         self.0.tasks.spawn("executor", inner.run(agent, start, limits, killed));
     }
 
@@ -207,7 +208,8 @@ impl Containerizer {
     /// Tracks a run that a previous agent process may have started. `rebooted` means that this process ran before the last
     /// boot of the machine.
     pub(crate) fn adopt(&self, agent: &AgentId, run: Run, executor: &ExecutorSpec, rebooted: bool) {
-        let (inner, killed) = (self.0.clone(), self.0.track(agent, &run, executor, None));
+        let inner = self.0.clone();
+        let killed = self.0.track(agent, &run, executor, None);
         self.0.tasks.spawn("adopted executor", inner.watch_adopted(run, killed, rebooted));
     }
 

@@ -64,7 +64,8 @@ pub(crate) async fn accept(listener: UnixListener, tokens: ExecutorTokens, reque
             continue;
         };
         while connections.try_join_next().is_some() {}
-        let (tokens, requests) = (tokens.clone(), requests.clone());
+        let tokens = tokens.clone();
+        let requests = requests.clone();
         connections.spawn(async move {
             let (mut calls, writer) = split(&mut socket);
             let Some(token) = calls.record().await? else { return Ok(()) };

@@ -66,7 +66,8 @@ impl Inner {
         killed: CancellationToken,
     ) {
         let run = start.run.clone();
-        let (inner, token) = (self.clone(), killed.clone());
+        let inner = self.clone();
+        let token = killed.clone();
         let prepared = async {
             self.accepted.wait().await;
             let resources = ExecutorInfo::decode(start.executor.info.clone())?.resources;
@@ -113,7 +114,8 @@ impl Inner {
         let mut launch = Launch::spawn(prepared.command).map_err(StartError::Spawn)?;
         self.note_pid(run, &launch.child);
         let Some(program) = prepared.custom else {
-            let (session, group) = (pid_of(&launch.child), self.group(run));
+            let session = pid_of(&launch.child);
+            let group = self.group(run);
             let serve = async {
                 if let Err(error) = socket::serve(launch.socket, &run.container, &self.requests).await {
                     tracing::debug!(executor = %run.executor, %error, "closing the socket of an executor");

@@ -173,9 +173,11 @@ impl Sessions {
         share: Option<String>,
         parent_ended: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), SessionError> {
-        let ((input, _), (signals, received)) = (mpsc::channel(1), mpsc::channel(CHUNKS_MAX));
+        let (input, _) = mpsc::channel(1);
+        let (signals, received) = mpsc::channel(CHUNKS_MAX);
         let (ended, status) = watch::channel(None);
-        let (id, meta) = (container.id.clone(), Some(container.meta()));
+        let id = container.id.clone();
+        let meta = Some(container.meta());
         self.admit(Session { id, input, signals, status, readers: Readers::default(), meta, share })?;
         self.0.tasks.spawn("nested container", async move {
             ended.send_replace(Some(container.watch(received, parent_ended).await));
@@ -359,7 +361,9 @@ async fn drive(
     };
     let copy_input = copy_input(input, resize, inputs);
     tokio::pin!(copy_output, copy_input, container_ended);
-    let (mut has_output, mut has_input, mut is_wanted) = (true, true, true);
+    let mut has_output = true;
+    let mut has_input = true;
+    let mut is_wanted = true;
     let status = loop {
         tokio::select! {
             status = exec.wait() => break status.map_or(KILLED, ExitStatusExt::into_raw),

@@ -121,7 +121,8 @@ impl Parent {
 
     /// Waits until the container has ended.
     pub(super) fn ended(&self, containerizer: &Containerizer) -> impl Future<Output = ()> + use<> {
-        let (containerizer, run) = (containerizer.clone(), self.run.container.clone());
+        let containerizer = containerizer.clone();
+        let run = self.run.container.clone();
         let process = self.program.and_then(|pid| ProcessId::of(pid).ok());
         async move {
             let task_ended = async {
@@ -164,7 +165,8 @@ impl Parent {
 
     /// Describes the container as its executor does.
     pub(super) async fn container(&self, containerizer: &Containerizer) -> io::Result<Arc<Container>> {
-        let (parent, containerizer) = (self.clone(), containerizer.clone());
+        let parent = self.clone();
+        let containerizer = containerizer.clone();
         tokio::task::spawn_blocking(move || parent.describe(&containerizer).map(Arc::new)).await?
     }
 

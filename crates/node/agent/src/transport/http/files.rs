@@ -71,7 +71,8 @@ pub(super) async fn read_part(context: &HandlerContext, query: Query) -> Handled
 
 /// Handles `/files/download`. Sends the file in chunks, up to its size at the start of the download.
 pub(super) async fn download(context: &HandlerContext, query: Query) -> Handled {
-    let (path, tasks) = (path_of(&query)?, context.tasks.clone());
+    let path = path_of(&query)?;
+    let tasks = context.tasks.clone();
     let file = SandboxFile::find(context, path.clone()).await?;
     let Some(permit) = context.downloads.begin(context.caller.name()) else {
         return Err(ApiError::Unavailable("too many downloads; try again later\n".to_owned()));
@@ -93,9 +94,11 @@ pub(super) async fn download(context: &HandlerContext, query: Query) -> Handled 
 /// Stops if the client has disconnected or is too slow, or if reading fails. The client notices this, because the
 /// response is shorter than announced.
 async fn send(file: File, bytes: u64, pieces: &mpsc::Sender<io::Result<Bytes>>) {
-    let (file, mut offset) = (Arc::new(file), 0);
+    let file = Arc::new(file);
+    let mut offset = 0;
     while offset < bytes {
-        let (part, rest) = (file.clone(), bytes - offset);
+        let part = file.clone();
+        let rest = bytes - offset;
         let read = tokio::task::spawn_blocking(move || listing::part(&part, offset, Some(rest))).await;
         let piece = match read.map_err(io::Error::other).flatten() {
             Ok((_, data)) if data.is_empty() => Err(io::ErrorKind::UnexpectedEof.into()),

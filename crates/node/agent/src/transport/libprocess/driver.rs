@@ -209,7 +209,8 @@ impl Driver {
 
     /// Logs what the driver cannot be told. Only the first problem is a warning, because an executor can cause any number.
     fn warn(&self, text: &str, reason: impl Display) {
-        let (container, driver) = (&self.container, &self.pid);
+        let container = &self.container;
+        let driver = &self.pid;
         if self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::debug!(%container, %driver, %reason, "{text}");
         } else {

@@ -230,8 +230,9 @@ impl Drivers {
             pid.clone(),
             link,
         );
-        let ((calls, queue), drivers, container) =
-            (mpsc::channel(QUEUED_CALLS_MAX), self.clone(), container.clone());
+        let (calls, queue) = mpsc::channel(QUEUED_CALLS_MAX);
+        let drivers = self.clone();
+        let container = container.clone();
         self.context.tasks.spawn("driver of an executor", async move {
             driver.run(queue, registration).await;
             drivers.by_container.lock().remove(&container);

@@ -179,7 +179,8 @@ fn no_data_of_frameworks_in_a_torn_tail_looks_like_a_frame() {
     let frame = frames::frame(&[0; 16], b"batch")[16..].to_vec();
     let data = [frame, [0, 0, 16, 0].repeat(2 << 20)].concat();
     checkpoint.append(&[update(Body::Executor(data.into()))]).unwrap();
-    let (path, bytes) = (checkpoint.path.clone(), checkpoint.bytes);
+    let path = checkpoint.path.clone();
+    let bytes = checkpoint.bytes;
     drop(checkpoint);
     OpenOptions::new().write(true).open(path).unwrap().set_len(bytes - 1).unwrap();
     assert_eq!(reopen(dir.path()), []);
@@ -206,7 +207,8 @@ fn damage_before_the_end_is_an_error_with_its_offset() {
 fn a_damaged_length_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let (mut checkpoint, _) = Checkpoint::open(dir.path()).unwrap();
-    let (path, marker) = (checkpoint.path.clone(), checkpoint.marker);
+    let path = checkpoint.path.clone();
+    let marker = checkpoint.marker;
     let second = fs::read(&path).unwrap().len();
     checkpoint.append(&all()).unwrap();
     checkpoint.append(&all()).unwrap();

@@ -60,7 +60,8 @@ pub(super) fn split(content: &[u8]) -> Result<Content<'_>, FrameError> {
         VERSION => *content[start..].first_chunk().ok_or(FrameError::Foreign)?,
         version => return Err(FrameError::Version(version)),
     };
-    let (mut batches, mut at) = (Vec::new(), start + marker.len());
+    let mut batches = Vec::new();
+    let mut at = start + marker.len();
     while let Some((batch, end)) = whole_frame(content, at, &marker) {
         batches.push((at, batch));
         at = end;
@@ -74,7 +75,8 @@ pub(super) fn split(content: &[u8]) -> Result<Content<'_>, FrameError> {
 /// The batch of an intact frame at `at`, and the end of the frame. `None` if the frame is incomplete or damaged.
 fn whole_frame<'a>(content: &'a [u8], at: usize, marker: &[u8]) -> Option<(&'a [u8], usize)> {
     let header = content.get(at..)?.strip_prefix(marker)?.first_chunk::<FRAME_HEADER_BYTES>()?;
-    let (length, sum) = (word(header, 0), word(header, 4));
+    let length = word(header, 0);
+    let sum = word(header, 4);
     let start = at + marker.len() + FRAME_HEADER_BYTES;
     let end = start.checked_add(length as usize)?;
     let batch = content.get(start..end)?;

@@ -197,7 +197,8 @@ impl Checkpoint {
                 }
                 FrameError::Broken(offset) => corrupt(offset, "checksum mismatch".to_owned()),
             })?;
-        let (mut nonce, mut records) = (None, Vec::new());
+        let mut nonce = None;
+        let mut records = Vec::new();
         for (offset, batch) in batches {
             match cbor::from_slice(batch).map_err(|error| corrupt(offset, error.to_string()))? {
                 Batch::First { nonce: stored, records: first } => {
@@ -326,7 +327,8 @@ fn replace(
     records: &[Record],
     sync: impl Fn(&File) -> io::Result<()>,
 ) -> Result<(File, Marker, u64), CheckpointError> {
-    let (fresh, marker) = (path.with_extension("new"), rand::rng().random());
+    let fresh = path.with_extension("new");
+    let marker = rand::rng().random();
     // Once the log has moved, the error must not look like a shortage, after which the old log would be used again.
     let folder = path.parent().unwrap_or(Path::new("/"));
     let folder_file = File::open(folder).map_err(|error| failed(folder, "opening the folder", error))?;

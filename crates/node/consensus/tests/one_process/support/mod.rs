@@ -200,7 +200,9 @@ async fn carry(
 ) {
     while let Ok((mut near, _)) = listener.accept().await {
         accepted.fetch_add(1, Ordering::Relaxed);
-        let (mut whole, to, lanes) = (whole.subscribe(), to.clone(), lanes.clone());
+        let mut whole = whole.subscribe();
+        let to = to.clone();
+        let lanes = lanes.clone();
         tokio::spawn(async move {
             if !*whole.borrow() {
                 return;
@@ -223,7 +225,8 @@ async fn join(near: &mut TcpStream, far: &mut TcpStream, lanes: Lanes) {
         let _ = tokio::io::copy_bidirectional(near, far).await;
         return;
     };
-    let ((near_read, near_write), (far_read, far_write)) = (near.split(), far.split());
+    let (near_read, near_write) = near.split();
+    let (far_read, far_write) = far.split();
     let _ = tokio::try_join!(there.pump(near_read, far_write), back.pump(far_read, near_write));
 }
 

@@ -69,7 +69,8 @@ impl Operator<'_> {
 
     /// Applies a change to a copy of the state, and runs the scheduler there.
     pub(crate) async fn plan_stack(&self, request: PlanRequest) -> Result<StackPlan, ApiError> {
-        let (change, without) = (request.request.unwrap_or_default(), request.without_agents);
+        let change = request.request.unwrap_or_default();
+        let without = request.without_agents;
         if without.len() > WITHOUT_AGENTS_MAX {
             return Err(invalid(format!("without_agents: at most {WITHOUT_AGENTS_MAX} are allowed")).into());
         }
@@ -106,7 +107,8 @@ impl Operator<'_> {
 
     /// Checks a request against the newest state, and records a refusal.
     async fn prepare(&self, request: ChangeRequest) -> Result<(Translator, Prepared), ApiError> {
-        let (caller, published) = (&self.context.caller, self.server.newest());
+        let caller = &self.context.caller;
+        let published = self.server.newest();
         let members = self.server.consensus.membership();
         let addresses = members.all().flat_map(|(_, member)| [&member.client, &member.raft]);
         let ports = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok());

@@ -235,7 +235,8 @@ impl Translator {
             .stack(name)
             .map(|_| format!("remove the one from the backup with `mesarch stack rm {name}`, and "))
             .unwrap_or_default();
-        let (role, user) = (orphan.spec.roles.first().map_or("*", Role::as_str), &orphan.spec.user);
+        let role = orphan.spec.roles.first().map_or("*", Role::as_str);
+        let user = &orphan.spec.user;
         Err(ApiError::Conflict(format!(
             "agents run a stack {name} that is newer than the backup. To adopt it, {first}deploy with the role {role} and the user {user}; `mesarch teardown {}` stops it",
             orphan.id
@@ -299,7 +300,8 @@ impl Translator {
         else {
             return Err(ApiError::Denied(StackError::Unknown("running service", name.to_owned()).into()));
         };
-        let (mut spec, mut services) = (ServiceSpec::clone(spec), newest.services.clone());
+        let mut spec = ServiceSpec::clone(spec);
+        let mut services = newest.services.clone();
         spec.template.restarted_in = stack.revision() + 1;
         spec.template.update_fingerprint();
         services.insert(name.to_owned(), Arc::new(spec));
@@ -343,7 +345,8 @@ impl Translator {
                 .try_for_each(|task| check_task(&self.permissions, &owner.user, &owner.role, task));
             allowed.map_err(|forbidden| forbidden.in_service(&service.name))?;
         }
-        let (context, mut copied) = (self.validation_context(owner), Copied::default());
+        let context = self.validation_context(owner);
+        let mut copied = Copied::default();
         let compiled = compile(&definition.services, |name, task| {
             self.copy_secrets(task, &mut copied)?;
             validate_template(task, &context)?;

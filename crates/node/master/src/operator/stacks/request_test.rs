@@ -177,7 +177,8 @@ fn stopping_changes() -> [Change; 3] {
 #[test]
 fn only_its_team_and_the_acl_manage_a_stack() {
     let mut cluster = Cluster::new();
-    let (alice, bob) = (cluster.user(&["shop"], &[]), cluster.user(&["blog"], &[]));
+    let alice = cluster.user(&["shop"], &[]);
+    let bob = cluster.user(&["blog"], &[]);
     let reader = Arc::new(
         Acls::default()
             .permissions_with(None, Rights { teams: Vec::new(), read_access: Some(ReadAccess::Cluster) }),
@@ -217,11 +218,9 @@ fn only_its_team_and_the_acl_manage_a_stack() {
 #[test]
 fn a_member_may_stop_but_not_start_what_an_administrator_has_deployed() {
     let mut cluster = Cluster::new();
-    let (alice, admin, denied) = (
-        cluster.user(&["shop"], &[]),
-        Permissions::all(),
-        "services.web: Not authorized: the ACL 'run_privileged",
-    );
+    let alice = cluster.user(&["shop"], &[]);
+    let admin = Permissions::all();
+    let denied = "services.web: Not authorized: the ACL 'run_privileged";
     cluster.expect(
         &alice,
         "a",
@@ -291,7 +290,8 @@ fn a_volume_belongs_to_the_team_that_has_used_it_first() {
 #[test]
 fn secrets_are_copied_and_sealed_and_only_a_new_value_makes_a_revision() {
     let mut cluster = Cluster::new();
-    let (alice, admin) = (cluster.user(&["shop"], &[]), Permissions::all());
+    let alice = cluster.user(&["shop"], &[]);
+    let admin = Permissions::all();
     ["shop/key", "blog/key"].into_iter().for_each(|name| cluster.set_secret(name, "swordfish"));
     for (name, error) in [
         ("blog/key", "use_secrets"),
@@ -317,7 +317,8 @@ fn secrets_are_copied_and_sealed_and_only_a_new_value_makes_a_revision() {
 
 #[test]
 fn a_task_is_validated_and_its_secrets_are_bounded() {
-    let (mut cluster, admin) = (Cluster::new(), Permissions::all());
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
     cluster.expect(&admin, "A", deploy("", Value::Null), "name: must");
     cluster.expect(
         &admin,
@@ -334,7 +335,8 @@ fn a_task_is_validated_and_its_secrets_are_bounded() {
 
 #[test]
 fn a_rollback_skips_restarts_and_failed_revisions() {
-    let (mut cluster, admin) = (Cluster::new(), Permissions::all());
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
     let version = |number: u8| deploy("", json!({"command": {"value": number.to_string()}}));
     [1, 2].into_iter().for_each(|number| cluster.expect(&admin, "a", version(number), ""));
     cluster.0.now.0 += 3_600_000;
@@ -349,8 +351,9 @@ fn a_rollback_skips_restarts_and_failed_revisions() {
 #[test]
 fn a_stack_that_is_newer_than_the_backup_is_adopted_and_never_runs_twice() {
     let mut cluster = Cluster::new();
-    let (alice, bob, file) =
-        (cluster.user(&["shop"], &[]), cluster.user(&["blog"], &[]), || deploy("", Value::Null));
+    let alice = cluster.user(&["shop"], &[]);
+    let bob = cluster.user(&["blog"], &[]);
+    let file = || deploy("", Value::Null);
     cluster.expect(&alice, "a", file(), "");
     cluster.0.apply(Command::BeginTerm(BeginTerm {
         cluster: ClusterId([1; 16]),
@@ -456,7 +459,8 @@ fn a_published_port_is_none_that_the_machines_need() {
 #[test]
 fn a_link_needs_the_right_to_change_its_stack() {
     let mut cluster = Cluster::new();
-    let (alice, bob) = (cluster.user(&["shop"], &[]), cluster.user(&["blog"], &[]));
+    let alice = cluster.user(&["shop"], &[]);
+    let bob = cluster.user(&["blog"], &[]);
     let linking = |service: &str| deploy_container(|web| drop(web.links.insert("db".into(), service.into())));
     cluster.expect(&alice, "data", deploy_container(|_| {}), "");
     cluster.expect(&alice, "a", linking("data/web"), "");

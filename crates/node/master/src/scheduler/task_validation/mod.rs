@@ -114,7 +114,8 @@ pub(crate) fn validate_template(template: &v1::TaskInfo, context: &Context) -> R
 
 /// Authorizes a valid task, and converts it to its stored form.
 fn described(mut info: v1::TaskInfo, context: &Context) -> Launch {
-    let (agent, id) = (named_agent(&info), TaskId::from(info.task_id.value.as_str()));
+    let agent = named_agent(&info);
+    let id = TaskId::from(info.task_id.value.as_str());
     let TaskSecurity { permissions, framework_user, stored, ring } = &context.security;
     if let Err(denied) = check_task(permissions, framework_user, &context.role, &info) {
         return Launch {

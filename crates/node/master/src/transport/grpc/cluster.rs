@@ -73,7 +73,8 @@ impl Cluster for Service {
         &self,
         request: Request<DrainAgentRequest>,
     ) -> Result<Response<DrainAgentReply>, Status> {
-        let (context, request) = (context(&request)?, request.into_inner());
+        let context = context(&request)?;
+        let request = request.into_inner();
         if !valid_text_id(&request.agent) {
             return respond(Err(invalid("agent: must be the full id of an agent").into()));
         }
@@ -93,7 +94,8 @@ impl Cluster for Service {
         &self,
         request: Request<RemoveFrameworkRequest>,
     ) -> Result<Response<RemoveFrameworkReply>, Status> {
-        let (context, framework) = (context(&request)?, request.into_inner().framework.into());
+        let context = context(&request)?;
+        let framework = request.into_inner().framework.into();
         let removed =
             async { Operator::at_leader(&self.server, &context).await?.remove_framework(framework).await };
         respond(removed.await.map(|()| RemoveFrameworkReply {}))

@@ -78,7 +78,8 @@ async fn answer(
     };
     let kind = ResponseKind::V1(read, ContentType::Protobuf);
     let rendered = reads::render(server, &context.caller, source, kind, false).await?;
-    let (version, mut bytes) = (rendered.version, BytesMut::from(rendered.first.clone()));
+    let version = rendered.version;
+    let mut bytes = BytesMut::from(rendered.first.clone());
     if let Some(rest) = rendered.rest() {
         let rest: Result<Vec<Bytes>, _> = rest.try_collect().await;
         let rest = rest.map_err(|_| ApiError::Internal(UNWRITTEN.to_owned()))?;
@@ -128,7 +129,8 @@ async fn parse(server: &ServerContext, bytes: Bytes) -> Result<(Box<Call>, Type)
 /// Sends each record as a message, and a final status at the end. If the stream ends because the client reads too
 /// slowly, the queued records are dropped, because the client might never read them.
 fn outgoing(records: Records, end: oneshot::Receiver<CloseReason>) -> Outgoing<Bytes> {
-    let (waiting, (sender, receiver)) = (records.waiting(), oneshot::channel());
+    let waiting = records.waiting();
+    let (sender, receiver) = oneshot::channel();
     tokio::spawn(async move {
         let Ok(end) = end.await else { return };
         if end == CloseReason::TooSlow {

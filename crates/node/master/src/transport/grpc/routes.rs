@@ -43,7 +43,8 @@ impl BytesService for Service {
 
 impl Service {
     async fn watch(self, request: Request<Bytes>) -> Result<Response<Outgoing<Bytes>>, Status> {
-        let (server, key) = (self.server, context(&request)?.client.peer.fingerprint());
+        let server = self.server;
+        let key = context(&request)?.client.peer.fingerprint();
         let refused = || Status::unauthenticated("only the key of a registered agent gets routes");
         let identify = |nonce: &[u8]| {
             let state = &server.newest().state;

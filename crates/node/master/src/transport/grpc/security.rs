@@ -71,7 +71,8 @@ impl Security for Service {
 
     async fn list_tokens(&self, request: Request<Empty>) -> Reply<ListTokensReply> {
         self.operate(request, async |operator, _| {
-            let (security, now) = (operator.security()?, operator.server.clock.now());
+            let security = operator.security()?;
+            let now = operator.server.clock.now();
             let needed = operator.tokens_of_joining_masters(&security);
             let usable = (security.join_tokens.iter()).filter(|(id, token)| {
                 token.expires > now && (token.uses_left > 0 || needed.contains(id.as_str()))
@@ -156,7 +157,8 @@ impl Security for Service {
     }
 
     async fn list_user_tokens(&self, request: Request<Name>) -> Reply<pb::ListUserTokensReply> {
-        let (caller, name) = (context(&request)?.caller, request.into_inner().name);
+        let caller = context(&request)?.caller;
+        let name = request.into_inner().name;
         if caller.principal().is_none_or(|own| **own != name) {
             require_admin(&caller).map_err(|error| status(&error.into()))?;
         }
@@ -174,7 +176,8 @@ impl Security for Service {
 
     async fn get_caller(&self, request: Request<Empty>) -> Reply<pb::Caller> {
         let caller = context(&request)?.caller;
-        let (permissions, rights) = (&caller.permissions, caller.permissions.rights());
+        let permissions = &caller.permissions;
+        let rights = caller.permissions.rights();
         let teams = rights.teams.iter().cloned().map(|team| pb::Team {
             name: team.name,
             unix_user: team.unix_user,
@@ -221,7 +224,8 @@ impl Security for Service {
 
     async fn list_agent_keys(&self, request: Request<Empty>) -> Reply<pb::ListAgentKeysReply> {
         self.operate(request, async |operator, _| {
-            let (security, published) = (operator.security()?, operator.server.newest());
+            let security = operator.security()?;
+            let published = operator.server.newest();
             let valid = security.agent_keys.iter().filter(|(_, key)| key.revocation.is_none());
             let keys = valid.map(|(fingerprint, key)| pb::list_agent_keys_reply::Key {
                 id: operator::agent_key_id(fingerprint),
@@ -381,7 +385,8 @@ impl Machines for Service {
     }
 
     async fn authenticate(&self, request: Request<AuthenticateRequest>) -> Reply<AuthenticateReply> {
-        let (client, security) = (context(&request)?.client, self.server.handles.security.borrow().clone());
+        let client = context(&request)?.client;
+        let security = self.server.handles.security.borrow().clone();
         let agent = client.peer.fingerprint().filter(|key| valid_agent_key(&security, *key).is_some());
         let agent = agent
             .ok_or_else(|| Status::permission_denied("the master does not know the key of this agent"))?;
@@ -406,7 +411,8 @@ impl Machines for Service {
             })?;
         let permissions = caller.permissions.at_agent();
         let permissions = if self.server.is_cut_off() { permissions.only_reads() } else { permissions };
-        let (principal, permissions) = (caller.name().to_owned(), cbor::to_vec(&permissions).into());
+        let principal = caller.name().to_owned();
+        let permissions = cbor::to_vec(&permissions).into();
         Ok(Response::new(AuthenticateReply { principal, permissions }))
     }
 }
@@ -439,6 +445,8 @@ fn authority(server: &ServerContext) -> Result<Authority, ApiError> {
 
 fn audit_record(record: &AuditRecord) -> pb::AuditRecord {
     let AuditRecord { at, origin, action, object, before, after, .. } = record.clone();
-    let (principal, address, request_id) = (origin.principal, origin.address, origin.request);
+    let principal = origin.principal;
+    let address = origin.address;
+    let request_id = origin.request;
     pb::AuditRecord { time_ms: at.0, principal, address, request_id, action, object, before, after }
 }

@@ -50,7 +50,8 @@ impl BytesService for Calls {
 }
 
 async fn change(Calls { server }: Calls, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
-    let (context, bytes) = (context(&request)?, request.into_inner());
+    let context = context(&request)?;
+    let bytes = request.into_inner();
     let reply = async {
         let _permit = server.stack_requests.acquire(context.caller.name()).await?;
         Operator::at_leader(&server, &context).await?.change_stack(decode(bytes, SERVICES_OF_CHANGE)?).await
@@ -59,7 +60,8 @@ async fn change(Calls { server }: Calls, request: Request<Bytes>) -> Result<Resp
 }
 
 async fn plan(Calls { server }: Calls, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
-    let (context, bytes) = (context(&request)?, request.into_inner());
+    let context = context(&request)?;
+    let bytes = request.into_inner();
     let plan = async {
         let _permit = server.stack_requests.acquire(context.caller.name()).await?;
         Operator::at_leader(&server, &context).await?.plan_stack(decode(bytes, SERVICES_OF_PLAN)?).await

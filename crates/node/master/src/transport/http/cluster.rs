@@ -88,7 +88,8 @@ async fn execute(
     query: Option<&str>,
     context: &RequestContext,
 ) -> Result<Value, ApiError> {
-    let (parameters, mut names) = (Parameters(Query::parse(query)), BTreeSet::new());
+    let parameters = Parameters(Query::parse(query));
+    let mut names = BTreeSet::new();
     let mut given = query.unwrap_or_default().split('&').filter_map(|pair| Some(pair.split_once('=')?.0));
     if !given.all(|name| names.insert(name)) {
         return Err(invalid("a parameter is given twice; separate several states by commas").into());

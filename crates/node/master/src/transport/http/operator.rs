@@ -127,7 +127,9 @@ pub(super) fn state_response(
     rendered: Rendered,
     media_type: &'static str,
 ) -> Response<Body> {
-    let (is_compressed, version, first) = (rendered.is_compressed, rendered.version, rendered.first.clone());
+    let is_compressed = rendered.is_compressed;
+    let version = rendered.version;
+    let first = rendered.first.clone();
     let buffered = rendered.bytes.map(mesarch_http_server::BufferedBytes);
     let body = match rendered.rest() {
         None => Body::from(first),

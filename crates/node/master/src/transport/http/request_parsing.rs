@@ -73,7 +73,8 @@ fn records<M: ApiMessage>(
     max: usize,
 ) -> Result<Vec<M>, (StatusCode, String)> {
     let malformed = |error: String| (StatusCode::BAD_REQUEST, format!("Failed to parse body: {error}"));
-    let (mut records, mut messages) = (recordio::Decoder::default(), Vec::new());
+    let mut records = recordio::Decoder::default();
+    let mut messages = Vec::new();
     records.push(body);
     while let Some(record) = records.next_record().map_err(|error| malformed(error.to_string()))? {
         if messages.len() == max {

@@ -83,11 +83,14 @@ impl Mailbox {
         timeouts: Arc<ConnectionTimeouts>,
         link: Link,
     ) -> Self {
-        let ((queue, messages), closed) = (mpsc::unbounded_channel(), CancellationToken::new());
-        let (address, credentials) = (link.address(), Credentials::default());
+        let (queue, messages) = mpsc::unbounded_channel();
+        let closed = CancellationToken::new();
+        let address = link.address();
+        let credentials = Credentials::default();
         // A clone of the client would keep this mailbox, and with it the task.
         let client = client.without_extensions();
-        let (source, failure) = (client.address, Arc::<OnceLock<String>>::default());
+        let source = client.address;
+        let failure = Arc::<OnceLock<String>>::default();
         let connection = Connection {
             server,
             link: Arc::new(link),
@@ -130,8 +133,8 @@ impl Mailbox {
         body: BufferedBody,
     ) -> Option<()> {
         let bytes = (body.bytes.len() + envelope.name.len() + MESSAGE_OVERHEAD).min(QUEUE_BYTES_MAX);
-        let (at, bytes) =
-            (Instant::now(), self.free_bytes.clone().acquire_many_owned(bytes as u32).await.ok()?);
+        let at = Instant::now();
+        let bytes = self.free_bytes.clone().acquire_many_owned(bytes as u32).await.ok()?;
         self.queue.send(Received { envelope, caller, body, at, _bytes: bytes }).ok()
     }
 }
@@ -162,8 +165,10 @@ struct Connection {
 impl Connection {
     /// Serves the connection, and ends at most [`LAST_CALLS_WAIT`] plus [`DRAIN_WAIT`] after it has closed.
     async fn run(self, messages: mpsc::UnboundedReceiver<Received>, source: IpAddr) {
-        let (server, has_subscribed) = (self.server.clone(), self.has_subscribed.clone());
-        let (closed, drained) = (self.closed.clone(), CancellationToken::new());
+        let server = self.server.clone();
+        let has_subscribed = self.has_subscribed.clone();
+        let closed = self.closed.clone();
+        let drained = CancellationToken::new();
         let linger = async {
             closed.cancelled().await;
             // A closed connection counts against no other limit.
@@ -283,8 +288,8 @@ impl Connection {
         let bytes = (call.encoded_len() + MESSAGE_OVERHEAD).min(UNCOMMITTED_BYTES_MAX);
         let permit = self.uncommitted_bytes.clone().acquire_many_owned(bytes as u32).await;
         let queued = CancellationToken::new();
-        let (result, guard) =
-            (session.submit(caller, call, Some(queued.clone())), queued.clone().drop_guard());
+        let result = session.submit(caller, call, Some(queued.clone()));
+        let guard = queued.clone().drop_guard();
         self.calls.spawn(async move {
             result.await;
             drop((permit, guard));

@@ -93,7 +93,8 @@ async fn receive(
         return Err(Refusal::Off);
     }
     let envelope = Envelope::of(&request)?;
-    let (client, address) = (&context.client, envelope.from.address());
+    let client = &context.client;
+    let address = envelope.from.address();
     if !may_connect(address.ip(), client.address, &server.options.native_scheduler_networks) {
         return Err(Refusal::ForeignAddress(address));
     }

@@ -83,7 +83,8 @@ impl Session {
         current: Option<&Session>,
     ) -> Option<Self> {
         // A driver ignores the answer while its detector has no leader. It then repeats its first subscription.
-        let (is_repeated, is_first) = (current.is_some(), force || id_of(&subscribe).is_none());
+        let is_repeated = current.is_some();
+        let is_first = force || id_of(&subscribe).is_none();
         if let Some(current) = current.filter(|_| id_of(&subscribe).is_none()) {
             subscribe.framework_info.id = Some(framework_id(&current.subscriber.framework));
         }
@@ -120,7 +121,8 @@ impl Session {
         let answer = codec::subscribed(subscribed.framework_id, master, is_repeated && !is_first);
         let rescinds = withdrawn.into_iter().map(|offer_id| RescindResourceOfferMessage { offer_id }.into());
         let first = [answer].into_iter().chain(rescinds).collect();
-        let (subscriber, (end, ended)) = (Subscriber { driver, leader, framework, stream }, mpsc::channel(1));
+        let subscriber = Subscriber { driver, leader, framework, stream };
+        let (end, ended) = mpsc::channel(1);
         let forwarding =
             AbortOnDropHandle::new(tokio::spawn(subscriber.clone().run(first, events, caller, ended)));
         Some(Self { subscriber, opened: Instant::now(), end, forwarding })
@@ -153,7 +155,8 @@ impl Session {
         call: Box<Call>,
         queued: Option<CancellationToken>,
     ) -> impl Future<Output = ()> + use<> {
-        let (subscriber, end) = (self.subscriber.clone(), self.end.clone());
+        let subscriber = self.subscriber.clone();
+        let end = self.end.clone();
         async move {
             if call
                 .accept
@@ -223,7 +226,8 @@ impl Subscriber {
     ///
     /// Ends with the leadership, and when the framework has subscribed again or is forgotten.
     async fn repeat_error(self, reason: String) {
-        let (server, link) = (&self.driver.server, &self.driver.link);
+        let server = &self.driver.server;
+        let link = &self.driver.link;
         let repeat = async {
             let mut pause = ERROR_REPEAT_PAUSE;
             loop {
@@ -263,7 +267,8 @@ impl Subscriber {
 
     /// Returns the text of the ERROR event, if the stream ends with one.
     async fn forward(&self, first: Vec<Message>, events: &mut EventReceiver) -> Option<String> {
-        let (framework, master) = (framework_id(&self.framework), self.driver.link.from());
+        let framework = framework_id(&self.framework);
+        let master = self.driver.link.from();
         let mut first = first.into_iter();
         loop {
             let message = match first.next() {
@@ -311,7 +316,9 @@ impl Subscriber {
         queued: Option<&CancellationToken>,
     ) -> Result<(), CallError> {
         let kind = validate(call, caller.principal().map(|name| &**name))?;
-        let (server, stream, began) = (&self.driver.server, Some(self.stream.as_str()), Instant::now());
+        let server = &self.driver.server;
+        let stream = Some(self.stream.as_str());
+        let began = Instant::now();
         loop {
             match scheduler::submit(
                 server,
@@ -362,7 +369,8 @@ impl Subscriber {
         for operation in accept.operations {
             let group = operation.launch_group.into_iter().flat_map(|launch| launch.task_group.tasks);
             for task in operation.launch.into_iter().flat_map(|launch| launch.task_infos).chain(group) {
-                let (id, agent) = (task.task_id.value.into(), task.agent_id.value.into());
+                let id = task.task_id.value.into();
+                let agent = task.agent_id.value.into();
                 let status = mesarch_render::status::of_master(
                     &id,
                     Some(&agent),

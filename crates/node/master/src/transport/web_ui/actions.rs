@@ -171,7 +171,8 @@ impl UiRequest<'_> {
 
     /// Executes a forwarded form. Never forwards it again.
     async fn answer_follower(&self, action: &Action, form: &Bytes) -> Response<Body> {
-        let (keys, RequestContext { id, caller, client, bodies, .. }) = (&self.server.keys, self.context);
+        let keys = &self.server.keys;
+        let RequestContext { id, caller, client, bodies, .. } = self.context;
         let is_trusted = keys.mode == SecurityMode::Off || self.server.authenticator.is_master(&client.peer);
         let address = client_address(client.address, self.header(FORWARDED_FOR), is_trusted);
         let context = RequestContext {
@@ -198,11 +199,13 @@ impl UiRequest<'_> {
         action: &Action,
         form: &Bytes,
     ) -> Result<u64, Failure> {
-        let (server, ui) = (self.server, self.ui);
+        let server = self.server;
+        let ui = self.ui;
         let operator = Operator::at_leader(server, context).await?;
         ui.require(server.newest().index);
         let view = self.view().await.map_err(|Busy| ApiError::TooManyReads)?;
-        let (action, form) = (action.clone(), form.clone());
+        let action = action.clone();
+        let form = form.clone();
         let parsed = server.view_pool.run(move || action.operation(&view, &Parameters::parse(&form))).await;
         let operation = parsed.map_err(ApiError::from)?.map_err(|error| ApiError::from(invalid(error)))?;
         execute(&operator, operation).await?;
@@ -211,7 +214,8 @@ impl UiRequest<'_> {
 }
 
 async fn execute(operator: &Operator<'_>, operation: Operation) -> Result<(), ApiError> {
-    let (server, context) = (operator.server, operator.context);
+    let server = operator.server;
+    let context = operator.context;
     match operation {
         Operation::DrainAgent(drain) => operator.drain_agent(drain).await,
         Operation::DeactivateAgent(agent) => operator.deactivate_agent(agent).await,

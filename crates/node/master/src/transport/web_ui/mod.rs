@@ -202,14 +202,17 @@ impl UiRequest<'_> {
 
     /// Returns this master's state as the caller may see it.
     async fn view(&self) -> Result<Arc<View>, Busy> {
-        let (server, index_min) = (self.server, self.ui.index_min.load(Ordering::Relaxed));
+        let server = self.server;
+        let index_min = self.ui.index_min.load(Ordering::Relaxed);
         let view = cached_view(server, &self.context.caller, health::current(server).await, index_min).await;
         view.map(|view| Arc::new(self.ui.overviews.lock().wrap(view))).map_err(|_| Busy)
     }
 
     async fn page_context(&self) -> Result<PageContext, Busy> {
-        let (server, caller) = (self.server, &self.context.caller);
-        let (name, permissions) = (caller.name().to_owned(), caller.permissions.clone());
+        let server = self.server;
+        let caller = &self.context.caller;
+        let name = caller.name().to_owned();
+        let permissions = caller.permissions.clone();
         Ok(PageContext {
             masters: health::current(server).await,
             view: self.view().await?,

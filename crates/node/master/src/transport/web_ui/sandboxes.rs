@@ -111,8 +111,8 @@ async fn in_time<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T,
 
 impl SandboxReader<'_> {
     async fn call(&mut self, kind: call::Type, call: Call) -> Result<agent::Response, Problem> {
-        let (mut headers, protobuf) =
-            (self.headers.clone(), HeaderValue::from_static("application/x-protobuf"));
+        let mut headers = self.headers.clone();
+        let protobuf = HeaderValue::from_static("application/x-protobuf");
         headers.extend([(header::CONTENT_TYPE, protobuf.clone()), (header::ACCEPT, protobuf)]);
         let body = Call { r#type: Some(kind as i32), ..call }.encode_to_vec().into();
         let response = self.connection.exchange("/api/v1", headers, Some(body)).await.map_err(silent)?;
@@ -219,7 +219,8 @@ impl UiRequest<'_> {
             Purpose::Read | Purpose::Download => Action::AccessSandbox,
             Purpose::Measure => Action::ViewContainer,
         };
-        let (limits, agent) = (&self.ui.agent_requests, sandbox.agent(permissions, action)?);
+        let limits = &self.ui.agent_requests;
+        let agent = sandbox.agent(permissions, action)?;
         let address = mesarch_mesos_api::url::authority(agent.host(), agent.port);
         let user = self.context.caller.name();
         let permits = match purpose {
@@ -277,7 +278,8 @@ impl UiRequest<'_> {
 
     /// Responds with a part of a file as a page, with the next part as JSON for the script, or with the whole file.
     pub(super) async fn file(&self, address: &TaskAddress) -> Result<Response<Body>, Busy> {
-        let (file, offset) = (self.parameters.get("file"), self.parameters.number("offset"));
+        let file = self.parameters.get("file");
+        let offset = self.parameters.number("offset");
         let sandbox = self.find_task(address);
         let open = async |purpose| self.open(sandbox.as_ref().map_err(Problem::clone)?, purpose).await;
         if !self.parameters.get("download").is_empty() {

@@ -104,7 +104,8 @@ impl UiRequest<'_> {
         // A copied token often ends with a space or a line break.
         let token = || Credential::new(None, secret.trim());
         let given = token().or_else(|| Credential::new(Some(user).filter(|user| !user.is_empty()), secret));
-        let (server, address) = (self.server, self.context.client.address);
+        let server = self.server;
+        let address = self.context.client.address;
         let credential = given.ok_or(AuthenticationError::Missing)?.header(None);
         let caller = server.authenticator.verify(credential.as_bytes(), address, None).await?;
         let security = server.handles.security.borrow().clone();

@@ -45,11 +45,13 @@ enum ResolveError {
 pub(super) async fn publish(server: &ServerContext, trees: watch::Sender<Option<Arc<Tree>>>) {
     let staleness_max = STALENESS_MAX.max(Duration::from_millis(server.options.election_max_ms));
     let mut leadership = server.consensus.leadership();
-    let (mut states, mut published_index) = (server.handles.published.clone(), None);
+    let mut states = server.handles.published.clone();
+    let mut published_index = None;
     loop {
         let RaftLeadership { term, leader, .. } = leadership.borrow_and_update().clone();
         let state = states.borrow_and_update().clone();
-        let (index, has_begun) = (state.state.term_index(), state.state.term() == term);
+        let index = state.state.term_index();
+        let has_begun = state.state.term() == term;
         drop(state);
         if server.consensus.staleness().is_none_or(|age| age > staleness_max) {
             published_index = None;

@@ -107,7 +107,8 @@ struct Service {
 
 impl Service {
     async fn accept_all(&self, listener: &TcpListener, connections_max: usize) {
-        let (limit, mut connections) = (SharedLimit::new(connections_max), FuturesUnordered::new());
+        let limit = SharedLimit::new(connections_max);
+        let mut connections = FuturesUnordered::new();
         loop {
             metrics::zookeeper_connections(connections.len());
             let accepted = tokio::select! {
@@ -142,7 +143,8 @@ impl Service {
         let mut trees = self.trees.clone();
         let new_id = (uuid::Uuid::new_v4().as_u64_pair().0 >> 1).cast_signed();
         let (mut session, connected) = Session::open(&connect, current(&mut trees)?, new_id)?;
-        let (mut output, mut is_closed) = (vec![connected], false);
+        let mut output = vec![connected];
+        let mut is_closed = false;
         while send(&mut packets, &mut output).await? && !is_closed {
             tokio::select! {
                 // A busy client must not miss a new leader.

@@ -150,7 +150,8 @@ fn other_reads_cause_no_event() {
 fn restored_watches_fire_at_once_only_if_the_client_has_missed_a_term() {
     let request = set_watches(5, &[DIRECTORY, LEADER], &[DIRECTORY]);
     let events = [event(DELETED, LEADER), event(CHILDREN_CHANGED, DIRECTORY)];
-    let (mut same_term, mut later_term) = (session(5), session(6));
+    let mut same_term = session(5);
+    let mut later_term = session(6);
     assert_eq!(send(&mut same_term, &request), [header(5, 0)]);
     assert_eq!(advance(&mut same_term, 6), events);
     assert_eq!(send(&mut later_term, &request), [&events[..], &[header(6, 0)]].concat());
@@ -177,7 +178,8 @@ fn requests_without_a_node_get_their_status() {
 fn incomplete_and_invalid_packets_are_malformed() {
     let open = |packet: &[u8]| Session::open(packet, tree(5), 1).err();
     let handle = |packet: &[u8]| session(5).handle(packet, &mut Vec::new()).err();
-    let (connect, malformed) = (connect(0, 0), Some(SessionError::Malformed));
+    let connect = connect(0, 0);
+    let malformed = Some(SessionError::Malformed);
     assert!((0..connect.len()).all(|length| open(&connect[..length]) == malformed));
     assert_eq!(open(&[&int(1), &connect[4..]].concat()), malformed);
     for request in [read(GET_DATA, LEADER, true), set_watches(5, &[LEADER], &[DIRECTORY])] {

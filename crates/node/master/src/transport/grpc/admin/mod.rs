@@ -67,7 +67,8 @@ impl Admin for Service {
             .collect();
         let leader = known.leader.map_or(0, |node| node.0);
         let leader_client = members.iter().find(|member| member.node == leader);
-        let (raft, client) = (self.server.raft_address.clone(), self.server.identity.address().to_owned());
+        let raft = self.server.raft_address.clone();
+        let client = self.server.identity.address().to_owned();
         // The list of the first masters can name other addresses on purpose, such as those of a proxy.
         let is_listed = |info: &NodeInfo| {
             self.server.options.initial_masters.values().any(|first| first.raft == info.raft)
@@ -216,7 +217,8 @@ impl Admin for Service {
         &self,
         request: Request<SetPolicyRequest>,
     ) -> Result<Response<SetPolicyReply>, Status> {
-        let (context, name) = (context(&request)?, request.into_inner().name);
+        let context = context(&request)?;
+        let name = request.into_inner().name;
         self.operate(&context, name, async |operator, name| operator.set_policy(&name).await).await?;
         Ok(Response::new(SetPolicyReply {}))
     }
@@ -233,7 +235,8 @@ impl Admin for Service {
         &self,
         request: Request<SetWhitelistRequest>,
     ) -> Result<Response<SetWhitelistReply>, Status> {
-        let (context, hosts) = (context(&request)?, request.into_inner().hosts);
+        let context = context(&request)?;
+        let hosts = request.into_inner().hosts;
         let hosts = hosts.map(|hosts| hosts.names);
         self.operate(&context, hosts, async |operator, hosts| operator.set_whitelist(hosts).await).await?;
         Ok(Response::new(SetWhitelistReply {}))
@@ -269,7 +272,8 @@ impl Admin for Service {
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainReply>, Status> {
-        let (context, ExplainRequest { framework, agent }) = (context(&request)?, request.into_inner());
+        let context = context(&request)?;
+        let ExplainRequest { framework, agent } = request.into_inner();
         let subject = (FrameworkId::from(framework), agent.map(AgentId::from));
         let explain =
             async |operator: Operator<'_>, (framework, agent)| operator.explain(framework, agent).await;
@@ -299,7 +303,8 @@ impl Service {
         request: Request<ConvertRequest>,
         conversion: fn(Resources) -> Conversion,
     ) -> Result<Response<ConvertReply>, Status> {
-        let (context, ConvertRequest { agent, resources, once }) = (context(&request)?, request.into_inner());
+        let context = context(&request)?;
+        let ConvertRequest { agent, resources, once } = request.into_inner();
         let resources =
             valid(requested_resources_from_v1(&resources).map_err(Invalid::from))?.without_allocation();
         let convert = async |operator: Operator<'_>, conversion| {

@@ -85,7 +85,8 @@ mod tests {
                 thousandths: *thousandths,
             };
             let list = |list: &[(&str, i64)]| list.iter().map(one).collect();
-            let (guarantees, limits) = (list(guarantees), list(limits));
+            let guarantees = list(guarantees);
+            let limits = list(limits);
             quota(RoleQuota { role: role.into(), guarantees, limits, consumed: Vec::new() })
         };
         assert!(of("eng", &[("cpus", 1000)], &[("cpus", 1000)]).is_ok());

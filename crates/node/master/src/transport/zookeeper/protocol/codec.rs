@@ -113,15 +113,19 @@ impl<'a> Reader<'a> {
 
 pub(super) fn decode_connect(packet: &[u8]) -> Option<Connect> {
     let mut reader = Reader(packet);
-    let (version, zxid, _timeout) = (reader.int()?, reader.long()?, reader.int()?);
-    let (session, _password) = (reader.long()?, reader.bytes()?);
+    let version = reader.int()?;
+    let zxid = reader.long()?;
+    let _timeout = reader.int()?;
+    let session = reader.long()?;
+    let _password = reader.bytes()?;
     (version == 0).then(|| Connect { zxid, session, has_read_only_flag: reader.flag().is_some() })
 }
 
 /// Returns the request with its xid, which the reply must repeat.
 pub(super) fn decode_request(packet: &[u8]) -> Option<(i32, Request<'_>)> {
     let mut reader = Reader(packet);
-    let (xid, opcode) = (reader.int()?, reader.int()?);
+    let xid = reader.int()?;
+    let opcode = reader.int()?;
     let request = match opcode {
         3 => reader.read(ReadKind::Exists)?,
         4 => reader.read(ReadKind::Data)?,
@@ -132,7 +136,9 @@ pub(super) fn decode_request(packet: &[u8]) -> Option<(i32, Request<'_>)> {
         -11 => Request::Close,
         100 => Request::Auth,
         101 => {
-            let (zxid, data, _missing_nodes) = (reader.long()?, reader.paths()?, reader.paths()?);
+            let zxid = reader.long()?;
+            let data = reader.paths()?;
+            let _missing_nodes = reader.paths()?;
             Request::SetWatches { zxid, data, children: reader.paths()? }
         }
         // create, delete, setData, setACL, multi, create2, reconfig, createContainer, deleteContainer, createTTL
