@@ -1,7 +1,7 @@
 //! Status updates. An update is stored before it is sent. Each task has one update in flight, which is repeated until
 //! it is acknowledged.
 
-use mesarch_types::{Millis, Reason, TaskKey, TaskState, UpdateUuid};
+use mesarch_types::{Millis, Reason, TaskKey, TaskState, UpdateUuid, backoff::doubled_millis};
 
 use crate::{
     Agent, Body, ExecutorEvent, ExecutorKey, ExecutorUpdate, Record, Run, TaskFacts, ToMaster, Update,
@@ -140,7 +140,7 @@ impl Agent {
         let Some((_, interval)) = delivery.repeat.take_if(|(due, _)| *due == at) else {
             return;
         };
-        let longer = Millis(interval.0.saturating_mul(2)).min(self.config.repeat_max);
+        let longer = doubled_millis(interval, self.config.repeat_max);
         self.send_head(out, key, longer);
     }
 

@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use mesarch_types::NodeId;
+use mesarch_types::{NodeId, backoff::doubled};
 
 /// Delay above which a master counts as sick. An fsync of one second stays below it.
 pub const DELAY_MAX: Duration = Duration::from_secs(2);
@@ -210,7 +210,7 @@ impl HandoverRule {
         self.retry_at =
             now + if trouble == Trouble::LacksResources { RETRY_RESOURCES_AFTER } else { RETRY_AFTER };
         if trouble == Trouble::Slow && view.own.stall <= WORK_WAITS_AFTER {
-            self.raised_hang_limit = (2 * hang_limit).min(HANG_LIMIT.1);
+            self.raised_hang_limit = doubled(hang_limit, HANG_LIMIT.1);
             self.raised_until = now + HANG_REMEMBERED_FOR;
         }
         if trouble.can_follow_leadership() {
@@ -223,7 +223,7 @@ impl HandoverRule {
         let shortest = if worked_for < YOUNG_TERM { PROBATION_MAX } else { PROBATION_MIN };
         let is_repeated = now < self.probation_ends + PROBATION_REMEMBERED_FOR;
         self.probation =
-            if is_repeated { (2 * self.probation).clamp(shortest, PROBATION_MAX) } else { shortest };
+            if is_repeated { doubled(self.probation, PROBATION_MAX).max(shortest) } else { shortest };
         self.probation_ends = now + self.probation;
     }
 }

@@ -11,7 +11,7 @@ use mesarch_state::{
     Command, Outcome,
     command::{IssueOffers, OfferItem, RescindOffers},
 };
-use mesarch_types::{AgentId, Epoch, Millis, Resources};
+use mesarch_types::{AgentId, Epoch, Millis, Resources, backoff::doubled_millis};
 
 use crate::{
     allocator_index::AllocatorIndex, message::ProposalId, proposals::ProposalKind, step_context::StepContext,
@@ -144,7 +144,7 @@ impl Planner {
             self.pause_refused = PAUSE_REFUSED;
         } else {
             self.not_before = self.not_before.max(now.saturating_add(self.pause_refused));
-            self.pause_refused = Millis(self.pause_refused.0 * 2).min(PAUSE_REFUSED_MAX);
+            self.pause_refused = doubled_millis(self.pause_refused, PAUSE_REFUSED_MAX);
         }
     }
 }

@@ -13,6 +13,7 @@
 
 pub mod acl;
 pub mod attribute;
+pub mod backoff;
 pub mod capability;
 pub mod cbor;
 pub mod constraint;

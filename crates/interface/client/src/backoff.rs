@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mesarch_types::backoff::ExponentialDelay;
 use rand::Rng;
 
 /// Upper bound of the first pause. A new leader is usually available after 20 to 50 ms.
@@ -13,9 +14,7 @@ pub const LONGEST: Duration = Duration::from_secs(1);
 /// pause is a random value from the upper half of its bound, so that many clients do not retry at the same moment.
 #[derive(Debug)]
 pub struct Backoff {
-    first: Duration,
-    next: Duration,
-    longest: Duration,
+    bounds: ExponentialDelay,
 }
 
 impl Default for Backoff {
@@ -37,12 +36,12 @@ impl Backoff {
 
     /// Creates a backoff with another first and longest pause.
     pub fn between(first: Duration, longest: Duration) -> Self {
-        Self { first, next: first, longest: longest.max(first) }
+        Self { bounds: ExponentialDelay::new(first, longest) }
     }
 
     /// Starts again with the first pause. Call this after a success.
     pub fn reset(&mut self) {
-        self.next = self.first;
+        self.bounds.reset();
     }
 
     /// Returns the next pause.
@@ -51,9 +50,8 @@ impl Backoff {
         reason = "waits are drawn one by one, and there is no end of them"
     )]
     pub fn next(&mut self) -> Duration {
-        let now = self.next;
-        self.next = (now * 2).min(self.longest);
-        rand::rng().random_range(now / 2..=now)
+        let bound = self.bounds.next_delay();
+        rand::rng().random_range(bound / 2..=bound)
     }
 }
 

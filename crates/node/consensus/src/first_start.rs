@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use mesarch_storage::types::{Entry, Membership, log_id};
 use mesarch_storage::{DataDir, Log, NodeInfo};
+use mesarch_types::backoff::ExponentialDelay;
 use mesarch_types::{ClusterId, NodeId};
 use openraft::EntryPayload;
 use openraft::errors::{InitializeError, RaftError};
@@ -65,7 +66,7 @@ impl FirstStart {
         let needed = members.iter().take(needed);
         let needed: Vec<_> = needed.map(|(id, info)| (*id, info, self.dialer.peer(*id, info))).collect();
         let mut log_at = Instant::now() + REPEAT_AFTER;
-        let mut pause = RETRY_FIRST;
+        let mut pauses = ExponentialDelay::new(RETRY_FIRST, RETRY_LAST);
         loop {
             let check = async |(id, info, peer): &(NodeId, &NodeInfo, Peer)| {
                 let found = obstacle(*id, info, peer.cluster().await)?;
@@ -88,8 +89,7 @@ impl FirstStart {
                     reasons(first, &obstacles)
                 );
             }
-            sleep(pause).await;
-            pause = (2 * pause).min(RETRY_LAST);
+            sleep(pauses.next_delay()).await;
         }
     }
 

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use mesarch_types::backoff::ExponentialDelay;
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, kill_process_group, pidfd_open};
 use tokio::{io::unix::AsyncFd, time::Instant};
@@ -302,7 +303,7 @@ impl Stat {
 /// because it is blocked in the kernel. Such processes are logged.
 pub async fn end_run(session: Option<i32>, group: Option<Cgroup>) {
     let began = Instant::now();
-    let mut pause = PAUSE_MIN;
+    let mut pauses = ExponentialDelay::new(PAUSE_MIN, PAUSE_MAX);
     let mut warn_at = WARN_EVERY;
     loop {
         let group = group.clone();
@@ -323,8 +324,7 @@ pub async fn end_run(session: Option<i32>, group: Option<Cgroup>) {
             );
             warn_at += WARN_EVERY;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(pauses.next_delay()).await;
     }
 }
 

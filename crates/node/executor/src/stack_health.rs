@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesarch_proto::mesos::v1::{HealthCheck, TaskInfo};
-use mesarch_types::START_INTERVAL_LABEL;
+use mesarch_types::{START_INTERVAL_LABEL, backoff::doubled};
 
 use crate::checks::seconds;
 
@@ -73,7 +73,8 @@ impl StackHealth {
         }
         if !passed && self.healthy == Some(true) {
             let hold = if since_report < HOLD_RESET { self.next_hold } else { Duration::ZERO };
-            (self.recovers_from, self.next_hold) = (age + hold, (hold * 2).clamp(HOLD_MIN, HOLD_MAX));
+            self.recovers_from = age + hold;
+            self.next_hold = doubled(hold, HOLD_MAX).max(HOLD_MIN);
         }
         (self.healthy, self.reported_at) = (Some(passed), age);
         true

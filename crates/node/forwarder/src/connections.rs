@@ -10,6 +10,7 @@ use std::{
 use mesarch_proto::forwarder::{ConnectReply, ConnectRequest, Instance, InstanceName, instance::State};
 use mesarch_routes::{Route, Table};
 use mesarch_security::{Fingerprint, MachineRole, Peer, Stream};
+use mesarch_types::backoff::ExponentialDelay;
 use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
 use tokio::{
     io::AsyncWriteExt,
@@ -205,7 +206,7 @@ struct Opened {
 /// Connects to an instance of the service that the caller knows as `host`, or else to one with the published port.
 async fn open(shared: &Shared, mut request: ConnectRequest, host: Option<&str>) -> Result<Opened, String> {
     let deadline = Instant::now() + INSTANCE_WITHIN;
-    let mut pause = PAUSES.0;
+    let mut pauses = ExponentialDelay::new(PAUSES.0, PAUSES.1);
     let mut error = "no instance runs".to_owned();
     let mut is_retry = false;
     loop {
@@ -231,8 +232,7 @@ async fn open(shared: &Shared, mut request: ConnectRequest, host: Option<&str>) 
         if Instant::now() >= deadline {
             return Err(error);
         }
-        sleep(pause).await;
-        pause = (2 * pause).min(PAUSES.1);
+        sleep(pauses.next_delay()).await;
     }
 }
 

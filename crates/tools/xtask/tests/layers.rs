@@ -33,7 +33,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "consensus",
         &["fault-injection", "storage", "consensus-core", "proto", "types", "security", "telemetry"],
     ),
-    ("forwarder", &["proto", "security", "routes"]),
+    ("forwarder", &["types", "proto", "security", "routes"]),
     ("containers", &["types", "proto", "mesos-api", "forwarder"]),
     ("client", &["types", "proto", "security", "mesos-api"]),
     ("compose", &["types", "proto"]),

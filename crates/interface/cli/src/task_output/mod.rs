@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use mesarch_client::{Access, AgentChannel};
 use mesarch_mesos_api::output_index::Entry;
 use mesarch_proto::cluster::Task;
+use mesarch_types::backoff::doubled;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -293,7 +294,7 @@ impl Copier {
                 }
             }
             tokio::select! {
-                () = sleep(pause) => pause = (pause * 2).min(PAUSE_MAX),
+                () = sleep(pause) => pause = doubled(pause, PAUSE_MAX),
                 Ok(()) = has_ended.changed() => {}
             }
         }

@@ -13,6 +13,7 @@ use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use mesarch_mesos_api::{recordio, url::authority};
+use mesarch_types::backoff::doubled;
 use rand::seq::SliceRandom;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
@@ -269,7 +270,7 @@ impl Session {
                 }
                 AttemptResult::AlreadyAsked => continue,
                 AttemptResult::Silent(reason) => {
-                    self.answer_max = (self.answer_max * 2).min(ANSWER_LONGEST);
+                    self.answer_max = doubled(self.answer_max, ANSWER_LONGEST);
                     may_accept = true;
                     reason
                 }

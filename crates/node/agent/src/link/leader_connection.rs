@@ -7,6 +7,7 @@ use mesarch_client::{
     backoff::{self, Backoff},
     join::JoinRefused,
 };
+use mesarch_types::backoff::doubled;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
@@ -209,7 +210,7 @@ impl LeaderConnector {
 /// ended; `None` means that a newer leader was found.
 fn first_message_timeout(last: Duration, end: Option<&LinkEnd>) -> Duration {
     match end {
-        Some(LinkEnd::NoAnswer) => (last * 2).min(FIRST_MESSAGE_TIMEOUT_MAX),
+        Some(LinkEnd::NoAnswer) => doubled(last, FIRST_MESSAGE_TIMEOUT_MAX),
         _ => FIRST_MESSAGE_TIMEOUT,
     }
 }

@@ -11,6 +11,7 @@
 use std::io;
 use std::time::Duration;
 
+use mesarch_types::backoff::doubled;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
 
@@ -50,7 +51,7 @@ pub(super) async fn watch(election: &Election, node: u64, link: &Link) {
         if !pause.is_zero() {
             sleep(pause).await;
         }
-        pause = PAUSE.min(FIRST_PAUSE.max(2 * pause));
+        pause = doubled(pause, PAUSE).max(FIRST_PAUSE);
     }
 }
 

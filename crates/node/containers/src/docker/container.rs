@@ -10,6 +10,7 @@ use bollard::{
     },
 };
 use futures::{FutureExt, StreamExt};
+use mesarch_types::backoff::ExponentialDelay;
 use rustix::process::{Pid, Signal, test_kill_process};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
@@ -237,13 +238,12 @@ async fn persist<T, F>(request: impl Fn() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
-    let mut pause = PAUSE;
+    let mut pauses = ExponentialDelay::new(PAUSE, PAUSE_MAX);
     loop {
         match request().await {
             Err(error) if !matches!(error, Error::DockerResponseServerError { .. }) => {
                 tracing::warn!(error = %describe(&error), "the Docker Engine does not answer; trying again");
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                tokio::time::sleep(pauses.next_delay()).await;
             }
             answer => return answer,
         }

@@ -11,6 +11,7 @@ use bollard::{
 };
 use futures::{StreamExt, stream};
 use mesarch_proto::mesos::v1::{CommandInfo, tty_info::WindowSize};
+use mesarch_types::backoff::ExponentialDelay;
 use rustix::{
     io::Errno,
     process::{Pid, Signal, test_kill_process},
@@ -100,20 +101,19 @@ impl Exec for DockerExec {
 
     async fn wait(&mut self) -> io::Result<ExitStatus> {
         self.output_ended.cancelled().await;
-        let mut pause = STATUS_PAUSE;
+        let mut pauses = ExponentialDelay::new(STATUS_PAUSE, STATUS_PAUSE_MAX);
         loop {
             let found = self.docker.inspect_exec(&self.id).await.map_err(failed)?;
             if found.running != Some(true) {
                 let status = found.exit_code.and_then(exit_status);
                 return status.ok_or_else(|| io::Error::other("the exit status of the command is unknown"));
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(STATUS_PAUSE_MAX);
+            tokio::time::sleep(pauses.next_delay()).await;
         }
     }
 
     async fn kill(&mut self) -> io::Result<Option<ExitStatus>> {
-        let mut pause = STATUS_PAUSE;
+        let mut pauses = ExponentialDelay::new(STATUS_PAUSE, STATUS_PAUSE_MAX);
         loop {
             match self.docker.inspect_exec(&self.id).await {
                 // A command that has not started has no exit status.
@@ -123,8 +123,7 @@ impl Exec for DockerExec {
                 Err(error) if is_missing(&error) => return Err(failed(error)),
                 _ => self.signal(Signal::KILL).await,
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(STATUS_PAUSE_MAX);
+            tokio::time::sleep(pauses.next_delay()).await;
         }
     }
 

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use mesarch_types::backoff::ExponentialDelay;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
@@ -85,19 +86,18 @@ fn remove_recorded(settings: &Settings, container: String) -> Removal {
 /// the daemon is still creating it. Returns false if the daemon cannot remove the ended container.
 async fn remove_unused(socket: &Path, name: &str) -> bool {
     let began = Instant::now();
-    let mut pause = PAUSE;
+    let mut pauses = ExponentialDelay::new(PAUSE, PAUSE_MAX);
     loop {
         match remove_once(socket, name).await {
             RemovalResult::Missing if began.elapsed() < CREATED_WITHIN => {}
             removal => return removal != RemovalResult::Failed,
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(pauses.next_delay()).await;
     }
 }
 
 async fn remove_once(socket: &Path, name: &str) -> RemovalResult {
-    let mut pause = PAUSE;
+    let mut pauses = ExponentialDelay::new(PAUSE, PAUSE_MAX);
     let docker = loop {
         match connect(socket) {
             Ok(docker) => break docker,
@@ -106,8 +106,7 @@ async fn remove_once(socket: &Path, name: &str) -> RemovalResult {
                 tracing::warn!(container = %name, %error, "cannot remove a Docker container; trying again")
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(pauses.next_delay()).await;
     };
     DockerContainer { docker, name: name.to_owned() }.remove().await
 }

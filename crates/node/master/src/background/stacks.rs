@@ -23,7 +23,7 @@ use mesarch_state::{
     command::{ChangeStack, StackChange},
     model::stack::{Pause, Stack},
 };
-use mesarch_types::{Millis, Role, WallMillis};
+use mesarch_types::{Millis, Role, WallMillis, backoff::doubled};
 use tokio::{
     sync::{Notify, Semaphore},
     task::spawn_blocking,
@@ -172,11 +172,12 @@ impl Driver {
             }
         };
         let Err(error) = result.await else { return RETRY_PAUSE };
-        if pause < RETRY_PAUSE_MAX && pause * 2 >= RETRY_PAUSE_MAX {
+        let next_pause = doubled(pause, RETRY_PAUSE_MAX);
+        if pause < RETRY_PAUSE_MAX && next_pause == RETRY_PAUSE_MAX {
             tracing::warn!(stack, error, "the steps of a stack are not applied; the leader keeps trying");
         }
         sleep(pause).await;
-        (pause * 2).min(RETRY_PAUSE_MAX)
+        next_pause
     }
 
     async fn sleep_until(&self, time: Option<Millis>) {

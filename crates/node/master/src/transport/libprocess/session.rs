@@ -20,7 +20,7 @@ use mesarch_proto::{
     },
 };
 use mesarch_state::{model::Framework, outcome::CommandRejection};
-use mesarch_types::{FrameworkId, Reason, StreamId, TaskState};
+use mesarch_types::{FrameworkId, Reason, StreamId, TaskState, backoff::ExponentialDelay};
 use prost::Message as _;
 use tokio::{
     sync::mpsc,
@@ -229,10 +229,9 @@ impl Subscriber {
         let server = &self.driver.server;
         let link = &self.driver.link;
         let repeat = async {
-            let mut pause = ERROR_REPEAT_PAUSE;
+            let mut pauses = ExponentialDelay::new(ERROR_REPEAT_PAUSE, ERROR_REPEAT_PAUSE_MAX);
             loop {
-                sleep(pause).await;
-                pause = (2 * pause).min(ERROR_REPEAT_PAUSE_MAX);
+                sleep(pauses.next_delay()).await;
                 if !self.is_last() {
                     return;
                 }
